@@ -182,7 +182,7 @@ impl DataDir {
             tx.commit()
         });
         replaced.map_err(Error::at(&from.db))?;
-        member::restore::write_wal(RealDisk::shared(), from, &cluster)
+        member::restore::write_wal(RealDisk::shared(), from, &cluster, Default::default())
             .map_err(Error::at(&from.wal))?;
         let rename = |from: &Path, to: &Path| {
             remove_empty(to)?;

@@ -382,5 +382,6 @@ fn write_wal(plan: &RestorePlan) -> Result<(), Exit> {
     let id = own.ok_or_else(|| Exit::error("--name is not in --initial-cluster"))?.id;
     let cluster = InitialCluster { cluster_id: plan.cluster.id, id, members };
     let layout = Layout::new(&plan.data_dir, Some(&plan.wal_dir));
-    member::restore::write_wal(RealDisk::shared(), &layout, &cluster).map_err(Exit::error)
+    member::restore::write_wal(RealDisk::shared(), &layout, &cluster, Default::default())
+        .map_err(Exit::error)
 }

@@ -1,4 +1,9 @@
-//! Unrecoverable errors. They stop the member, or keep it from starting, and are never retried.
+//! The errors that stop a member, or keep it from starting.
+
+use crate::repair::Divergence;
+use api::LogPosition;
+use std::io;
+use std::path::Path;
 
 /// An error that stops the member. The message gives the cause and, if there is one, the remedy.
 #[derive(Debug)]
@@ -7,10 +12,16 @@ pub enum Fatal {
     Config(String),
     /// The data is incomplete, or contradicts itself or the peers' data.
     Corrupt(String),
-    /// The backend is damaged, missing or quarantined. A [`Resync`](crate::Resync) can replace it.
+    /// The backend is damaged or missing. A [repair](crate::repair) can replace it.
     Damaged(String),
+    /// The device failed to read the backend or a side file. The data may be intact.
+    Unreadable(String),
     /// The backend is readable, but a majority of the voters has different data.
-    Diverged(String),
+    Diverged(String, Box<Divergence>),
+    /// The WAL is readable, but lacks records that were synced.
+    WalDamaged(String),
+    /// The leader knows of acknowledged entries that the WAL lacks, up to this position at most.
+    Stale(String, LogPosition),
     /// The operating system refused a file, socket, thread or memory.
     Io(String),
     /// Reading or writing the WAL or a `.snap` file failed.
@@ -21,6 +32,43 @@ pub enum Fatal {
     Internal(String),
 }
 
+impl Fatal {
+    /// Returns the error for a failed read of `path`.
+    pub(crate) fn reading(path: &Path, e: &io::Error) -> Fatal {
+        let text = format!("cannot read {}: {e}", path.display());
+        if disk::is_device_error(e) { Fatal::Unreadable(text) } else { Fatal::Io(text) }
+    }
+
+    /// Returns the error for a failed change of `path`.
+    pub(crate) fn writing(path: &Path, e: &io::Error) -> Fatal {
+        Fatal::Io(format!(
+            "cannot write {}: {e}. Check the disk's health, free space and permissions",
+            path.display()
+        ))
+    }
+
+    /// Returns whether the device failed a read, which may succeed later.
+    pub fn is_unreadable(&self) -> bool {
+        match self {
+            Fatal::Unreadable(_) => true,
+            Fatal::Wal(e) => e.is_unreadable(),
+            _ => false,
+        }
+    }
+
+    /// Returns the message without the remedy that applies to all errors of its kind.
+    pub fn cause(&self) -> String {
+        match self {
+            Fatal::Damaged(text)
+            | Fatal::Unreadable(text)
+            | Fatal::Diverged(text, _)
+            | Fatal::WalDamaged(text)
+            | Fatal::Stale(text, _) => text.clone(),
+            other => other.to_string(),
+        }
+    }
+}
+
 impl std::fmt::Display for Fatal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -28,7 +76,14 @@ impl std::fmt::Display for Fatal {
             | Fatal::Corrupt(text)
             | Fatal::Io(text)
             | Fatal::Internal(text) => f.write_str(text),
-            Fatal::Damaged(text) | Fatal::Diverged(text) => write!(
+            Fatal::Unreadable(text) => write!(
+                f,
+                "{text}. The data may be intact; check the disk, and start the member again"
+            ),
+            Fatal::Damaged(text)
+            | Fatal::Diverged(text, _)
+            | Fatal::WalDamaged(text)
+            | Fatal::Stale(text, _) => write!(
                 f,
                 "{text}. If a majority of the cluster is healthy, run `etcdctl member replace` for \
                  this member, or let --autopilot repair it"
@@ -45,6 +100,7 @@ impl From<store::Error> for Fatal {
     fn from(e: store::Error) -> Fatal {
         match e {
             store::Error::Damaged(text) => Fatal::Damaged(text),
+            store::Error::Unreadable(text) => Fatal::Unreadable(text),
             e => Fatal::Store(e),
         }
     }

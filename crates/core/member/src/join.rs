@@ -8,16 +8,20 @@
 //!
 //! * A cluster is bootstrapped only if every known peer has responded. A peer that does not respond
 //!   may hold the cluster's data.
+//! * A machine never bootstraps next to a member that has data. It starts with an empty log
+//!   instead, with which it can vote but not lead.
 //! * The ID of a member that has started is never reused, because its votes and acknowledged
 //!   entries were lost with its WAL.
-//! * A member is removed only if the cluster has a quorum without it, and its peer URL leads to a
-//!   machine without data.
+//! * A machine removes no member, because it cannot know whether it is only a copy of that member's
+//!   machine. It reports that it is empty, and the leader decides.
 
-use crate::InitialCluster;
 use crate::member::conf_change;
+use crate::status::{MemberStatus, PeerStatus};
+use crate::{Fatal, InitialCluster, Joined, Layout, Provenance, repair};
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
-use api::{ClusterId, MemberId};
+use api::{ClusterId, Lineage, MemberId};
+use disk::SharedDisk;
 use std::collections::BTreeMap;
 
 /// The cluster as one running member reports it.
@@ -28,6 +32,19 @@ pub struct ClusterView {
     /// Whether the member completed a linearizable read before it listed the members. If so, the
     /// list is current and the cluster has a quorum.
     pub has_quorum: bool,
+    /// The member's status, or `None` if it runs Go etcd.
+    pub status: Option<Box<MemberStatus>>,
+}
+
+impl ClusterView {
+    fn lineage(&self) -> Lineage {
+        self.status.as_ref().map_or(Lineage::UNKNOWN, |status| status.lineage())
+    }
+
+    /// Returns whether the two members may belong to one cluster with one history.
+    fn is_related_to(&self, other: &ClusterView) -> bool {
+        self.cluster_id == other.cluster_id && !self.lineage().conflicts_with(other.lineage())
+    }
 }
 
 /// The response from one peer URL.
@@ -55,7 +72,9 @@ pub struct Joiner {
     pub initial: Option<InitialCluster>,
     /// Whether a new cluster is restored from a backup.
     pub restores: bool,
-    /// Whether a started member with this machine's peer URL may be removed.
+    /// The peer URLs of each member of a cluster that this machine is known to have belonged to.
+    pub former_members: Vec<Vec<String>>,
+    /// Whether the leader may remove a started member with this machine's peer URL.
     pub may_replace: bool,
     pub max_learners: usize,
 }
@@ -66,10 +85,11 @@ pub enum Step<'a> {
     /// Create the WAL of this new cluster.
     Bootstrap(&'a InitialCluster),
     /// Restore the backup as the first of these members. The others then get it as a database
-    /// snapshot, so all agree on the restore point.
+    /// snapshot, so all agree on the restore point. First pass the backup's members to
+    /// [`Joiner::learn_former_members`].
     Restore(&'a InitialCluster),
     /// Create an empty WAL with this member ID. The leader replicates the log.
-    Start(MemberId, &'a ClusterView),
+    Start(MemberId, &'a ClusterView, Joined),
     /// Send [`Joiner::proposal`] for this change to a member that has a quorum.
     Propose(ConfChange, &'a ClusterView),
     /// Query the peers again later.
@@ -88,6 +108,9 @@ pub enum Obstacle {
     NameTaken(MemberId),
     UrlTaken(MemberId),
     UrlNotLocal(MemberId),
+    AwaitingRemoval(MemberId),
+    LeaderCannotReplace(MemberId),
+    NotAuthorized,
 }
 
 impl std::fmt::Display for Obstacle {
@@ -105,12 +128,13 @@ impl std::fmt::Display for Obstacle {
                 write!(f, "member {name} is restoring the backup; see its log for progress")
             }
             Obstacle::NoQuorum => f.write_str(
-                "the cluster has no quorum; start its members, or use etcdutl recover if they are \
-                 permanently lost",
+                "the cluster has no quorum; start its members, or run etcdctl cluster recover if \
+                 they are permanently lost",
             ),
-            Obstacle::SeveralClusters => {
-                f.write_str("the peers belong to different clusters; list the peers of only one")
-            }
+            Obstacle::SeveralClusters => f.write_str(
+                "the peers belong to different clusters, or have different histories; list or run \
+                 the peers of only one",
+            ),
             Obstacle::TooManyLearners => f.write_str(
                 "the cluster already has --max-learners learners; wait for a promotion, or remove \
                  a learner that is down",
@@ -131,6 +155,23 @@ impl std::fmt::Display for Obstacle {
                 "this peer URL belongs to member {id:x} and does not lead to this process; check \
                  --initial-advertise-peer-urls"
             ),
+            Obstacle::AwaitingRemoval(id) => write!(
+                f,
+                "member {id:x} has run at this peer URL, but its data is missing; the leader \
+                 replaces it once that member is silent and the URL leads to this process. If the \
+                 member still runs, this machine is a copy: give it its own name and peer URL"
+            ),
+            Obstacle::LeaderCannotReplace(id) => write!(
+                f,
+                "member {id:x} has run at this peer URL, but its data is missing, and the leader \
+                 runs Go etcd or has no --autopilot; check --data-dir. If the data is lost, run \
+                 etcdctl member replace {id:x} --peer-urls=URLS"
+            ),
+            Obstacle::NotAuthorized => f.write_str(
+                "authentication is enabled, and the cluster's peer port cannot tell members from \
+                 clients; add this member with etcdctl member add --learner, or give the peers \
+                 their own CA",
+            ),
         }
     }
 }
@@ -147,29 +188,91 @@ fn views(peers: &PeerStates) -> impl Iterator<Item = &ClusterView> {
     })
 }
 
+/// Returns the peer URLs of the members that the machine with `layout` knew before its latest
+/// repair.
+///
+/// # Errors
+/// The disk failed.
+pub fn former_members(disk: &SharedDisk, layout: &Layout) -> Result<Vec<Vec<String>>, Fatal> {
+    let Some(latest) = repair::kept_files(disk, layout)?.pop() else { return Ok(Vec::new()) };
+    let provenance = Provenance::load(disk, &layout.kept(latest.number))?.unwrap_or_default();
+    Ok(provenance.members.into_values().collect())
+}
+
+/// Decides for a member of the new cluster `initial` that has no `--autopilot`. Returns how it must
+/// join with an empty log if one of its running `peers` has restored data, or `None` to bootstrap.
+pub fn join_restored_peers(initial: &InitialCluster, peers: &[MemberStatus]) -> Option<Joined> {
+    let members = peers.iter().filter(|p| p.provenance.identity.cluster_id == initial.cluster_id);
+    let restored = members.filter(|peer| has_initial_data(peer.lineage()));
+
+    let newest = restored.max_by_key(|peer| peer.last)?;
+    Some(Joined { lineage: newest.lineage(), vote_floor: newest.applied })
+}
+
+/// Returns whether a history is known to have started with data that is not in its log.
+fn has_initial_data(lineage: Lineage) -> bool {
+    lineage.conflicts_with(Lineage::EMPTY) && !failpoint::mutant!("bootstrapBesideData")
+}
+
 impl Joiner {
-    /// Returns the next step. `peers` must cover the configured peer URLs and those of all members
-    /// that the responses list.
+    /// Returns the status that the peer port must report until the machine has joined.
+    pub fn status(&self) -> PeerStatus {
+        let replaces = if self.may_replace { self.peer_urls.clone() } else { Vec::new() };
+        PeerStatus::Joining { replaces }
+    }
+
+    /// Takes the peer URLs of each member in the backup that is about to be restored. Returns
+    /// whether the restore must wait, because this machine was a member and `peers` does not cover
+    /// the others. They may be down, with newer data than the backup.
+    pub fn learn_former_members(&mut self, members: Vec<Vec<String>>, peers: &PeerStates) -> bool {
+        let is_own = |urls: &Vec<String>| urls.iter().any(|url| self.peer_urls.contains(url));
+        let is_covered = |urls: &Vec<String>| urls.iter().all(|url| peers.contains_key(url));
+
+        let must_wait = members.iter().any(is_own)
+            && !members.iter().all(|urls| is_own(urls) || is_covered(urls))
+            && !failpoint::mutant!("restoreWithoutFormerPeers");
+        if must_wait {
+            self.former_members.extend(members);
+        }
+        must_wait
+    }
+
+    /// Returns the next step. `peers` must cover the configured peer URLs, those of
+    /// `former_members`, and those of all members that the responses list.
     pub fn next_step<'a>(&'a self, peers: &'a PeerStates) -> Step<'a> {
-        let mut current = views(peers).filter(|view| view.has_quorum);
-        let Some(view) = current.next() else { return self.step_without_quorum(peers) };
-        if current.any(|other| other.cluster_id != view.cluster_id) {
+        let current = || views(peers).filter(|view| view.has_quorum);
+        let Some(view) = current().max_by_key(|view| view.lineage()) else {
+            return self.step_without_quorum(peers);
+        };
+        if !current().all(|other| other.is_related_to(view)) {
             return Step::Wait(Obstacle::SeveralClusters);
         }
+
         let Some(own) = self.find_in(view) else { return self.add_learner(view) };
         let id = MemberId(own.id);
         if !has_started(own) || failpoint::mutant!("rejoinKeepsId") {
-            return self.start(id, view);
+            return self.start(id, view, peers);
         }
-        let states = || own.peer_ur_ls.iter().filter_map(|url| peers.get(url));
-        let is_local = states().any(|state| matches!(state, PeerState::Empty))
-            && !states().any(|state| matches!(state, PeerState::Running(_)));
-        match (is_local, self.may_replace) {
-            (false, _) => Step::Wait(Obstacle::UrlNotLocal(id)),
-            (true, false) => Step::Wait(Obstacle::UrlTaken(id)),
-            (true, true) => {
-                Step::Propose(conf_change(ConfChangeKind::RemoveNode, id, String::new()), view)
-            }
+
+        let mut at_own_urls = own.peer_ur_ls.iter().filter_map(|url| peers.get(url));
+        let has_autopilot = |view: &ClusterView| view.status.as_ref().is_some_and(|s| s.autopilot);
+        let is_leader =
+            |view: &ClusterView| view.status.as_ref().is_some_and(|s| s.leader == s.id());
+        let can_leader_replace = match current().find(|view| is_leader(view)) {
+            Some(leader) => has_autopilot(leader),
+            None => current().all(has_autopilot),
+        };
+
+        if at_own_urls.any(|state| matches!(state, PeerState::Running(_))) {
+            Step::Wait(Obstacle::UrlNotLocal(id))
+        } else if !self.may_replace {
+            Step::Wait(Obstacle::UrlTaken(id))
+        } else if failpoint::mutant!("joinerRemovesMember") {
+            Step::Propose(conf_change(ConfChangeKind::RemoveNode, id, String::new()), view)
+        } else if can_leader_replace {
+            Step::Wait(Obstacle::AwaitingRemoval(id))
+        } else {
+            Step::Wait(Obstacle::LeaderCannotReplace(id))
         }
     }
 
@@ -195,6 +298,10 @@ impl Joiner {
             ids.is_some_and(|(cluster_id, _)| view.cluster_id == cluster_id)
                 && (view.members.is_empty() || unstarted_id(view) == ids)
         };
+        let lineage = views(peers).map(ClusterView::lineage).max().unwrap_or_default();
+        if views(peers).any(|view| view.lineage().conflicts_with(lineage)) {
+            return Step::Wait(Obstacle::SeveralClusters);
+        }
         if !views(peers).all(agrees) {
             return Step::Wait(Obstacle::NoQuorum);
         }
@@ -204,7 +311,7 @@ impl Joiner {
             return Step::Wait(obstacle);
         }
         match (first.zip(ids), &self.initial) {
-            (Some((view, (_, id))), _) => self.start(id, view),
+            (Some((view, (_, id))), _) => self.start(id, view, peers),
             (None, Some(initial)) => match initial.members.first().filter(|_| self.restores) {
                 None => Step::Bootstrap(initial),
                 Some(first) if first.id == initial.id => Step::Restore(initial),
@@ -218,9 +325,12 @@ impl Joiner {
     fn find_unreachable(&self, peers: &PeerStates) -> Option<Obstacle> {
         let responded =
             |url: &String| matches!(peers.get(url), Some(PeerState::Empty | PeerState::Running(_)));
+        let is_own = |urls: &[String]| urls.iter().any(|url| self.peer_urls.contains(url));
+
         let initial = self.initial.iter().flat_map(|c| &c.members).map(|m| &m.peer_urls);
         let listed = views(peers).flat_map(|view| &view.members).map(|m| &m.peer_ur_ls);
-        let available = initial.chain(listed).filter(|urls| urls.iter().any(responded));
+        let members = initial.chain(listed).chain(&self.former_members);
+        let available = members.filter(|urls| urls.iter().any(responded) || is_own(urls));
         let available: Vec<&String> = available.flatten().chain(&self.peer_urls).collect();
         peers.iter().find_map(|(url, state)| match state {
             PeerState::Unreachable(error) if !available.contains(&url) => {
@@ -234,13 +344,27 @@ impl Joiner {
         view.members.iter().find(|m| m.peer_ur_ls.iter().any(|url| self.peer_urls.contains(url)))
     }
 
-    fn start<'a>(&'a self, id: MemberId, view: &'a ClusterView) -> Step<'a> {
-        match &self.initial {
-            Some(initial) if (initial.cluster_id, initial.id) == (view.cluster_id, id) => {
-                Step::Bootstrap(initial)
-            }
-            _ => Step::Start(id, view),
+    /// Returns how to start as the member `id`, which has never run, of the cluster `view`.
+    fn start<'a>(&'a self, id: MemberId, view: &'a ClusterView, peers: &PeerStates) -> Step<'a> {
+        let related = || views(peers).filter(|other| other.is_related_to(view));
+        let lineage = related().map(ClusterView::lineage).max().unwrap_or_default();
+
+        // The initial members of a cluster without any request all write the same first entries.
+        let is_new = related().all(|view| view.lineage() == Lineage::EMPTY)
+            || self.restores && !has_initial_data(lineage)
+            || failpoint::mutant!("bootstrapBesideData");
+        if let Some(initial) = &self.initial
+            && (initial.cluster_id, initial.id) == (view.cluster_id, id)
+            && is_new
+        {
+            return Step::Bootstrap(initial);
         }
+
+        // Without a quorum, it is unknown which of the peers' entries are committed.
+        let statuses = related().filter_map(|view| view.status.as_ref());
+        let ends =
+            statuses.map(|status| if view.has_quorum { status.applied } else { status.last });
+        Step::Start(id, view, Joined { lineage, vote_floor: ends.max().unwrap_or_default() })
     }
 
     fn add_learner<'a>(&self, view: &'a ClusterView) -> Step<'a> {
@@ -250,6 +374,11 @@ impl Joiner {
         if view.members.iter().filter(|m| m.is_learner).count() >= self.max_learners {
             return Step::Wait(Obstacle::TooManyLearners);
         }
+        let joinable = view.status.as_ref().and_then(|status| status.joinable_urls.as_ref());
+        if joinable.is_some_and(|urls| !self.peer_urls.iter().all(|url| urls.contains(url))) {
+            return Step::Wait(Obstacle::NotAuthorized);
+        }
+
         let (id, peer_urls) = (self.new_id, Some(self.peer_urls.clone()));
         let learner = store::Member { id, peer_urls, is_learner: true, ..Default::default() };
         Step::Propose(conf_change(ConfChangeKind::AddLearnerNode, id, learner.json()), view)
@@ -272,7 +401,29 @@ mod tests {
             is_learner: false,
         };
         let members = (1..=3).map(member).collect();
-        PeerState::Running(ClusterView { cluster_id: ClusterId(7), members, has_quorum })
+        let status = MemberStatus {
+            provenance: Provenance::new(Default::default(), Lineage::EMPTY),
+            autopilot: true,
+            ..MemberStatus::default()
+        };
+
+        let status = Some(Box::new(status));
+        PeerState::Running(ClusterView { cluster_id: ClusterId(7), members, has_quorum, status })
+    }
+
+    /// Returns the `running` member with a changed status. `None` stands for Go etcd.
+    fn with_status(mut running: PeerState, change: Option<fn(&mut MemberStatus)>) -> PeerState {
+        if let PeerState::Running(view) = &mut running {
+            match change {
+                Some(change) => change(view.status.as_mut().unwrap()),
+                None => view.status = None,
+            }
+        }
+        running
+    }
+
+    fn restored(status: &mut MemberStatus) {
+        status.provenance.lineage = Lineage::from_origin(5);
     }
 
     fn down() -> PeerState {
@@ -288,6 +439,7 @@ mod tests {
             peer_urls: vec!["1".into()],
             initial: Some(initial),
             restores: false,
+            former_members: Vec::new(),
             may_replace: true,
             max_learners: 1,
         }
@@ -299,7 +451,7 @@ mod tests {
         let step = match joiner.next_step(&peers) {
             Step::Bootstrap(_) => "Bootstrap".into(),
             Step::Restore(_) => "Restore".into(),
-            Step::Start(id, _) => format!("Start {id}"),
+            Step::Start(id, ..) => format!("Start {id}"),
             Step::Propose(change, _) => format!("{:?} {}", change.kind, change.node_id),
             Step::Wait(obstacle) => format!("{obstacle:?}"),
         };
@@ -335,6 +487,7 @@ mod tests {
                 cluster_id: ClusterId(id),
                 members: vec![],
                 has_quorum: false,
+                status: None,
             })
         };
         check(&with_first(1), [Empty, Empty, Empty], "Restore");
@@ -347,11 +500,46 @@ mod tests {
     }
 
     #[test]
-    fn only_a_member_whose_url_leads_to_an_empty_machine_is_removed() {
+    fn empty_machine_does_not_bootstrap_next_to_data() {
+        let restored = || with_status(running(false, false), Some(restored));
+        let go = with_status(running(false, false), None);
+
+        check(&joiner(), [Empty, restored(), Empty], "Start 1");
+        check(&joiner(), [Empty, go, Empty], "Start 1");
+        check(&joiner(), [Empty, restored(), running(false, false)], "SeveralClusters");
+    }
+
+    #[test]
+    fn restore_waits_for_the_members_that_the_backup_lists() {
+        let urls = |ids: &[&str]| Vec::from_iter(ids.iter().map(|id| vec![id.to_string()]));
+        let alone = PeerStates::from([("1".into(), Empty)]);
+        let mut joiner = joiner();
+
+        assert!(!joiner.learn_former_members(urls(&["1"]), &alone));
+        assert!(!joiner.learn_former_members(urls(&["2", "3"]), &alone), "another cluster");
+        assert!(joiner.learn_former_members(urls(&["1", "2", "3"]), &alone));
+        assert_eq!(joiner.former_members, urls(&["1", "2", "3"]));
+    }
+
+    #[test]
+    fn machine_adds_itself_only_with_a_url_that_the_cluster_allows() {
+        let only_4 = |status: &mut MemberStatus| status.joinable_urls = Some(["4".into()].into());
+        let peers = || [down(), down(), with_status(running(true, true), Some(only_4))];
+        let at = |url: &str| Joiner { name: None, peer_urls: vec![url.into()], ..joiner() };
+
+        check(&at("4"), peers(), "AddLearnerNode 9");
+        check(&at("5"), peers(), "NotAuthorized");
+    }
+
+    #[test]
+    fn machine_leaves_the_removal_of_its_member_to_the_leader() {
         let up = || running(true, true);
-        check(&joiner(), [Empty, up(), up()], "RemoveNode 1");
+        let go = || with_status(up(), None);
+
+        check(&joiner(), [Empty, up(), up()], "AwaitingRemoval");
+        check(&joiner(), [down(), up(), up()], "AwaitingRemoval");
+        check(&joiner(), [Empty, go(), go()], "LeaderCannotReplace");
         check(&joiner(), [up(), up(), up()], "UrlNotLocal");
-        check(&joiner(), [down(), up(), up()], "UrlNotLocal");
         check(&joiner(), [Empty, Empty, running(false, true)], "NoQuorum");
         check(&Joiner { may_replace: false, ..joiner() }, [Empty, up(), up()], "UrlTaken");
     }
@@ -364,7 +552,12 @@ mod tests {
         let new = Joiner { name: None, ..moved };
         check(&new, peers(), "AddLearnerNode 9");
         check(&Joiner { max_learners: 0, ..new.clone() }, peers(), "TooManyLearners");
-        let other = ClusterView { cluster_id: ClusterId(8), members: vec![], has_quorum: true };
+        let other = ClusterView {
+            cluster_id: ClusterId(8),
+            members: vec![],
+            has_quorum: true,
+            status: None,
+        };
         check(&new, [down(), running(true, true), PeerState::Running(other)], "SeveralClusters");
         let added = Joiner { initial: None, ..joiner() };
         check(&added, [Empty, running(true, false), down()], "Start 1");

@@ -5,9 +5,12 @@
 //! DATA/                         0700
 //! DATA/member/index.checkpoint  speeds up the start of a large member; safe to delete
 //! DATA/member/db.checksums      checksums of the backend's pages; recomputed if missing
-//! DATA/member/quarantine        exists while the backend must not be used, and gives the reason
+//! DATA/member/provenance        the lineage of the data, and what is known about peers' data
+//! DATA/member/quarantine        exists while the data is in doubt, and gives the reason
 //! DATA/member/backup.timeline   the name of this cluster's timeline under --backup-url
-//! DATA/member/damaged/          the files that the last repair replaced; safe to delete
+//! DATA/member/repair/           the files that a repair is preparing
+//! DATA/member/repair.plan       exists while a repair moves files
+//! DATA/member/damaged/N/        the files that the Nth repair replaced
 //! DATA/member/snap/db           backend
 //! DATA/member/snap/*.snap       raft snapshots
 //! DATA/member/wal/*.wal         WAL, unless --wal-dir is set
@@ -57,9 +60,29 @@ impl Layout {
         self.member.join("backup.timeline")
     }
 
-    /// Returns the directory in which a repair keeps the files that it has replaced.
+    /// Returns the path of the file that stores the [`Provenance`](crate::Provenance).
+    pub fn provenance(&self) -> PathBuf {
+        self.member.join("provenance")
+    }
+
+    /// Returns the directory in which repairs keep the files that they have replaced.
     pub fn damaged(&self) -> PathBuf {
         self.member.join("damaged")
+    }
+
+    /// Returns the layout of the files that the repair with this `number` has replaced.
+    pub fn kept(&self, number: u64) -> Layout {
+        Layout::new(&self.damaged().join(number.to_string()), None)
+    }
+
+    /// Returns the layout in which a repair prepares its new files.
+    pub(crate) fn staging(&self) -> Layout {
+        Layout::new(&self.member.join("repair"), None)
+    }
+
+    /// Returns the path of the file that exists while a repair moves files.
+    pub(crate) fn repair_plan(&self) -> PathBuf {
+        self.member.join("repair.plan")
     }
 
     /// Creates the directories and checks that they are writable. Returns warnings to log.

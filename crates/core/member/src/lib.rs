@@ -12,7 +12,8 @@
 //! The *runtime* supplies the inputs and carries out the effects. It is either the production
 //! server or a simulator. The stages that run on other threads are here too: request validation
 //! ([`call`]), reads ([`read`], [`coalesce`]), watches ([`watch`]) and the receipt of database
-//! snapshots ([`incoming`]).
+//! snapshots ([`incoming`]). So are the decisions that precede a start: how a machine without data
+//! becomes a member ([`join`]), and how one with bad data is repaired ([`repair`]).
 
 pub mod access;
 pub mod activity;
@@ -28,9 +29,12 @@ pub mod incoming;
 pub mod join;
 mod layout;
 mod member;
+mod provenance;
 pub mod read;
+pub mod repair;
 mod request;
 pub mod restore;
+pub mod status;
 mod tokens;
 pub mod v2;
 mod wal_writer;
@@ -44,6 +48,7 @@ pub use fatal::Fatal;
 pub use ids::IdGenerator;
 pub use layout::Layout;
 pub use member::*;
+pub use provenance::Provenance;
 pub use request::{Request, Response};
 pub use tokens::{TokenChange, TokenStatus, Tokens};
 pub use wal_writer::{WalSynced, WalTask, WalWriter};

@@ -9,9 +9,10 @@
 //! appends queued between two syncs share one `fdatasync` (group commit). A failed write or sync is
 //! fatal and poisons the WAL.
 
-use crate::Fatal;
+use crate::{Fatal, Layout, Provenance};
 use api::raft::{Entry, HardState, Message, Snapshot, SnapshotMetadata};
 use api::{LogIndex, MemberId, Term};
+use disk::SharedDisk;
 use wal::snap::Snapshotter;
 use wal::{Wal, WalError, WalSnapshot};
 
@@ -44,6 +45,10 @@ pub enum WalTask {
     Purge,
     /// Checks whether the disk has free space again.
     CheckSpace,
+    /// Replaces the provenance file. On a full disk, later tasks try again.
+    Provenance(Box<Provenance>),
+    /// Takes the damaged WAL segment with this sequence number out of use, if it is released.
+    Retire(u64),
 }
 
 /// The combined result of the WAL tasks that one sync covered.
@@ -59,6 +64,8 @@ pub struct WalSynced {
     /// A raft snapshot from the leader that is now durable in the WAL. Its database must be
     /// installed before the local raft node processes `msgs_after_append`.
     pub received_snapshot: Option<SnapshotMetadata>,
+    /// Whether a `WalTask::Retire` has taken its segment out of use.
+    pub has_retired_segment: bool,
     /// Whether the WAL has space for more data. False if the disk is full and the current segment
     /// is nearly full, because an append that needs a new segment would be fatal.
     pub has_space: bool,
@@ -84,7 +91,10 @@ pub struct WalWriter {
     unsynced: bool,
     /// Maximum number of WAL segments to retain; 0 is unlimited.
     max_wals: usize,
-    snapshotter: Snapshotter,
+    disk: SharedDisk,
+    layout: Layout,
+    /// The latest provenance, while the disk is too full to save it.
+    unsaved_provenance: Option<Box<Provenance>>,
     /// Index of the newest raft snapshot recorded since the WAL was opened.
     newest_snapshot: LogIndex,
     /// Free disk space at the last query, in bytes.
@@ -101,14 +111,17 @@ impl WalWriter {
         wal: Wal,
         hard_state: HardState,
         max_wals: usize,
-        snapshotter: Snapshotter,
+        disk: SharedDisk,
+        layout: Layout,
     ) -> WalWriter {
         WalWriter {
             wal,
             hard_state,
             unsynced: false,
             max_wals,
-            snapshotter,
+            disk,
+            layout,
+            unsaved_provenance: None,
             newest_snapshot: LogIndex(0),
             available: 0,
             appended_since_check: 0,
@@ -133,6 +146,31 @@ impl WalWriter {
             WalTask::Snapshot(snapshot) => self.record_snapshot(&snapshot),
             WalTask::Purge => self.purge_and_preallocate(),
             WalTask::CheckSpace => Ok(()),
+            WalTask::Provenance(provenance) => {
+                self.unsaved_provenance = Some(provenance);
+                self.try_save_provenance()
+            }
+            WalTask::Retire(seq) => {
+                self.result.has_retired_segment |= self.wal.retire(seq)?;
+                Ok(())
+            }
+        }
+    }
+
+    fn save_provenance(&mut self) -> std::io::Result<()> {
+        if let Some(provenance) = &self.unsaved_provenance {
+            provenance.save(&self.disk, &self.layout)?;
+            self.unsaved_provenance = None;
+        }
+        Ok(())
+    }
+
+    /// Saves the provenance unless the disk is full, because the member must keep running to free
+    /// space.
+    fn try_save_provenance(&mut self) -> Result<(), Fatal> {
+        match self.save_provenance() {
+            Err(e) if !disk::is_full(&e) => Err(Fatal::writing(&self.layout.provenance(), &e)),
+            _ => Ok(()),
         }
     }
 
@@ -162,8 +200,12 @@ impl WalWriter {
             snapshot.metadata.index,
             self.hard_state.commit
         );
+
+        // The backend must not become a copy before that fact is durable.
+        self.save_provenance().map_err(|e| Fatal::writing(&self.layout.provenance(), &e))?;
+
         failpoint::point!("raftBeforeSaveSnap");
-        self.snapshotter.save(&snapshot)?;
+        Snapshotter::new(self.disk.clone(), &self.layout.snap).save(&snapshot)?;
         let metadata = snapshot.metadata;
         let (index, term) = (metadata.index, metadata.term);
         self.wal.save_snapshot(&WalSnapshot {
@@ -265,6 +307,7 @@ impl WalWriter {
             "snapshot {} is past commit",
             snapshot.index
         );
+        self.try_save_provenance()?;
         failpoint::point!("raftBeforeWALSaveSnaphot");
         self.wal.save_snapshot(snapshot)?;
         self.wal.release_to(snapshot.index)?;
@@ -284,7 +327,7 @@ impl WalWriter {
         if let Err(e) = self.prepare_next() {
             tracing::error!(size = self.wal.segment_bytes(), error = %e, "failed to preallocate space when creating a new WAL");
         }
-        Ok(())
+        self.try_save_provenance()
     }
 
     fn prepare_next(&mut self) -> Result<(), WalError> {

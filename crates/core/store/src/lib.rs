@@ -67,5 +67,5 @@ pub use pins::{StatePin, StatePins};
 pub use published::Published;
 pub use space::Reclaim;
 pub use store::{Defragment, Flush, Options, REVISION_MAX, Store, read_consistent_index};
-pub use v2::{v2_snapshot_json, v2_snapshot_peer_urls};
+pub use v2::v2_snapshot_json;
 pub use v2_data::V2Data;

@@ -66,17 +66,6 @@ pub(crate) fn translate(data: &Bytes) -> Option<pb::InternalRaftRequest> {
     Some(request)
 }
 
-/// Returns the peer URLs of the members in the JSON of a `.snap` file, skipping invalid parts.
-pub fn v2_snapshot_peer_urls(json: &[u8]) -> Vec<String> {
-    let store: Value = serde_json::from_slice(json).unwrap_or_default();
-    let members = store["Root"]["Children"]["0"]["Children"]["members"]["Children"].as_object();
-    let urls = |member: &Value| -> Option<Vec<String>> {
-        let text = member["Children"]["raftAttributes"]["Value"].as_str()?;
-        serde_json::from_value(serde_json::from_str::<Value>(text).ok()?["peerURLs"].clone()).ok()
-    };
-    members.into_iter().flat_map(Map::values).filter_map(urls).flatten().collect()
-}
-
 /// Builds the nodes of a v2 store tree, assigning each the next store index.
 struct TreeBuilder {
     index: LogIndex,

@@ -206,6 +206,12 @@ table! {
     STATE_DISPUTED: IntGauge = gauge(),
         "oxetcd_state_disputed",
         "1 if this member's data differs from a peer's and no majority shows which is correct.";
+    FOREIGN_PEERS: IntGauge = gauge(),
+        "oxetcd_foreign_peers",
+        "The number of peers that have this cluster's IDs but a different history.";
+    PEER_PORT_EXPOSED: IntGauge = gauge(),
+        "oxetcd_peer_port_exposed",
+        "1 if authentication is enabled but the peer port admits others than members.";
     BACKGROUND_SLICE: Histogram = from_100us(),
         "oxetcd_background_slice_cpu_seconds",
         "The CPU time of each time slice of background work. The sum is its total CPU time.";

@@ -8,8 +8,8 @@ use crate::check::{CLUSTER_ID_MISMATCH, parse_hex};
 use crate::endpoints::{self, COMPACTED, FUTURE_REV, LEARNER_NOT_READY, MEMBER_NOT_LEARNER};
 use crate::http::{Dialer, HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
 use crate::io::Connector;
-use crate::joining::NO_DATA;
 use crate::local::{HashKv, LeaseInfo, MemberInfo, PeerIdentity};
+use crate::startup::NO_DATA;
 use crate::url::Url;
 use api::pb::etcdserverpb as pb;
 use api::pb::leasepb;
@@ -190,7 +190,8 @@ pub async fn members(
     }
 }
 
-/// Like [`members`], but returns `None` if the peer is a [`JoiningServer`](crate::JoiningServer).
+/// Like [`members`], but returns `None` if the peer is a [`StartupServer`](crate::StartupServer)
+/// without data.
 ///
 /// # Errors
 /// Fails if the request fails or the response is invalid. An empty list is valid.

@@ -10,7 +10,8 @@
 //! snapshot body    u64 length · Message · database snapshot until EOF
 //! ```
 //! All integers are big-endian. Both ends of a msgapp stream track a base (term, index), initially
-//! (0, 0). See rafthttp's `msgappv2_codec.go` and `msg_codec.go`.
+//! (0, 0). See rafthttp's `msgappv2_codec.go` and `msg_codec.go`. A 0x01 frame also has the
+//! lineage of the last 0x02 frame.
 //!
 //! # Invariants
 //!
@@ -22,7 +23,7 @@
 //! * A 0x01 frame is neither written nor accepted before a 0x02 frame has set the term.
 
 use api::raft::{Entry, Malformed, Message, MessageType};
-use api::{LogIndex, MemberId, Term};
+use api::{Lineage, LogIndex, MemberId, Term};
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use std::fmt;
@@ -243,6 +244,7 @@ pub struct AppDecoder {
     remote: MemberId,
     term: Term,
     index: LogIndex,
+    lineage: Lineage,
     next: Next,
     /// Number of raft entries still to be read in the current msgappv2 entries frame.
     left: u64,
@@ -262,6 +264,7 @@ impl AppDecoder {
             remote,
             term: Term(0),
             index: LogIndex(0),
+            lineage: Lineage::UNKNOWN,
             next: Next::Type,
             left: 0,
             entries: Vec::new(),
@@ -366,6 +369,7 @@ impl AppDecoder {
             index,
             entries,
             commit,
+            lineage: self.lineage,
             ..Message::default()
         }
     }
@@ -373,6 +377,7 @@ impl AppDecoder {
     fn message(&mut self, bytes: Bytes) -> Result<Step, CodecError> {
         let message = Message::decode(bytes)?;
         (self.term, self.index) = base(&message);
+        self.lineage = message.lineage;
         Ok(Step::Done(frame(message)))
     }
 }
@@ -411,6 +416,7 @@ pub fn put_message_heartbeat(buffer: &mut BytesMut) {
 pub struct AppEncoder {
     term: Term,
     index: LogIndex,
+    lineage: Lineage,
 }
 
 impl AppEncoder {
@@ -423,6 +429,7 @@ impl AppEncoder {
             buffer.put_u8(MESSAGE);
             put_message(buffer, message);
             (self.term, self.index) = base(message);
+            self.lineage = message.lineage;
         }
     }
 
@@ -441,6 +448,7 @@ impl AppEncoder {
             && m.index == self.index
             && m.log_term == self.term
             && m.term == self.term
+            && m.lineage == self.lineage
             && count <= ENTRIES_MAX
             && m.entries.last().is_none_or(|e| e.index.offset_from(m.index) == Some(count))
     }

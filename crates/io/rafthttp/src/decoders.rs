@@ -25,9 +25,3 @@ pub fn hash_kv_request(body: &[u8]) -> Option<(Revision, String)> {
 pub fn clock(body: &[u8]) -> Option<(jiff::Timestamp, String)> {
     probe::parse_response(body).map(|now| (now, probe::format_response(now)))
 }
-
-/// Parses a response with state digests, and returns the result with its re-encoded form.
-pub fn digests(body: &[u8]) -> Option<(std::collections::BTreeMap<api::LogIndex, u64>, Vec<u8>)> {
-    crate::integrity::parse_digests(body)
-        .map(|digests| (digests.clone(), crate::integrity::encode_digests(&digests)))
-}

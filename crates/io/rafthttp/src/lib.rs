@@ -19,7 +19,8 @@
 //! | `pipeline`, `snapshot`, `probe` | outgoing requests |
 //! | `serve`, `receive`, `endpoints` | incoming requests |
 //! | `client` | non-raft requests: joining, versions, and forwarding to the leader |
-//! | `joining` | the peer port of a process that is not a member yet |
+//! | `integrity` | oxetcd's own endpoints, for comparing and repairing members |
+//! | `startup` | the peer port of a process that does not run a member yet |
 //! | `secure` | TLS |
 //! | `http`, `io`, `link`, `meters` | connections, deadlines, per-peer state, counters |
 //!
@@ -57,7 +58,6 @@ mod http;
 mod idle;
 mod integrity;
 mod io;
-mod joining;
 mod link;
 mod local;
 mod meters;
@@ -69,6 +69,7 @@ mod receive;
 mod secure;
 mod serve;
 mod snapshot;
+mod startup;
 mod stream;
 mod transport;
 mod url;
@@ -77,13 +78,13 @@ pub use client::{
     PeerClient, PeerError, Versions, downgrade_enabled, hash_kv, lease_time_to_live, members,
     members_if_joined, post_message, promote, renew_lease, versions,
 };
-pub use integrity::{database, digests};
+pub use integrity::{database, status};
 pub use io::{Acceptor, BoxedIo, Connecting, Connector, Io, Plain};
-pub use joining::JoiningServer;
 pub use local::{
     DbSnapshotSink, DbSnapshotSource, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember,
     MemberInfo, PeerIdentity, ReplyReceiver,
 };
 pub use secure::{PeerConnector, TlsAcceptor};
+pub use startup::StartupServer;
 pub use transport::{Config, Timeouts, Transport};
 pub use url::{Scheme, Url};

@@ -1,9 +1,8 @@
 //! The interface through which the peer transport accesses the local member, and its data types.
 
 use api::raft::Message;
-use api::{ClusterId, LeaseId, LogIndex, MemberId, Revision};
+use api::{ClusterId, LeaseId, MemberId, Revision};
 use bytes::Bytes;
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -118,16 +117,16 @@ pub trait LocalMember: Send + Sync + 'static {
     /// Computes the KV hash at `revision`, where 0 means the current revision.
     fn hash_kv(&self, revision: Revision) -> ReplyReceiver<Result<HashKv, api::Error>>;
 
-    /// Returns the digests of the member's recent states, by raft index. By default it has none.
-    fn digests(&self) -> BTreeMap<LogIndex, u64> {
-        BTreeMap::new()
+    /// Returns the body of the member's status response. By default it has none, like Go etcd.
+    fn status(&self) -> Option<Bytes> {
+        None
     }
 
-    /// Opens a database snapshot for a peer whose own database is damaged. An error is sent to that
-    /// peer. By default the request fails.
-    fn database_for(
+    /// Opens a database snapshot for a damaged peer that has sent this request body. An error is
+    /// sent to that peer. By default the request fails.
+    fn database(
         &self,
-        _peer: MemberId,
+        _request: Bytes,
     ) -> ReplyReceiver<Result<Arc<dyn DbSnapshotSource>, api::Error>> {
         oneshot::channel().1
     }

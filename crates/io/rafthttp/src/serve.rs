@@ -14,7 +14,7 @@ use crate::endpoints::PROMOTE;
 use crate::http::OutgoingBody;
 use crate::http::next_chunk;
 use crate::idle::{BusyGuard, IdleConnections, TrackedConnection};
-use crate::integrity::{DATABASE, DIGESTS};
+use crate::integrity::{DATABASE, STATUS, status_response};
 use crate::io::{Acceptor, BoxedIo, RespondingFlag, RespondingGuard, TimeoutIo, configure_socket};
 use crate::stream::Outgoing;
 use crate::transport::{Shared, Timeouts};
@@ -212,9 +212,11 @@ impl RequestHandler {
             "/members" => self.members(&request),
             "/members/hashkv" => self.hash_kv(request).await,
             path if path.starts_with(PROMOTE) => self.promote(&request).await,
-            path if path.starts_with(DIGESTS) || path.starts_with(DATABASE) => {
-                self.integrity(&request).await
-            }
+            STATUS => match self.shared.local.status() {
+                Some(status) => status_response(&request, status),
+                None => error(StatusCode::NOT_FOUND, "404 page not found"),
+            },
+            DATABASE => self.database(request).await,
             "/leases" => return self.lease_renewal(request).await,
             "/leases/internal" => return self.lease_lookup(request).await,
             "/downgrade/enabled" => self.downgrade_enabled(&request).await,

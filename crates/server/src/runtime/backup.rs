@@ -168,15 +168,23 @@ impl Observer for StepLog {
 /// Creates the data directory from `--restore-url`. This member must be the first of `initial`.
 /// Returns the restored cluster, or `initial` if there is no backup and that is allowed.
 ///
+/// `must_wait` gets the peer URLs of each member in the backup. If it returns `true`, the directory
+/// stays empty, and the result is `None`.
+///
 /// # Errors
 /// The directory holds data, or the backup cannot be restored.
-pub fn restore(config: &Config, initial: &InitialCluster) -> Result<InitialCluster, Error> {
+pub fn restore(
+    config: &Config,
+    initial: &InitialCluster,
+    must_wait: impl FnOnce(Vec<Vec<String>>) -> bool,
+) -> Result<Option<InitialCluster>, Error> {
     let log = StepLog(super::threads::lifecycle().flag(Phase::Draining));
     let backup = Backup::open(&config.restore_url, &log)?;
     if backup.timelines.is_empty() && config.restore_allow_empty {
         warn!(url = config.restore_url, "found no backup to restore; starting an empty cluster");
-        return Ok(initial.clone());
+        return Ok(Some(initial.clone()));
     }
+
     let request = restore::Request {
         target: names::parse_target(&config.restore_to)?,
         timeline: config.restore_timeline.clone(),
@@ -187,6 +195,10 @@ pub fn restore(config: &Config, initial: &InitialCluster) -> Result<InitialClust
     for error in &restored.warnings {
         warn!(error, "used other backup objects in place of a damaged one");
     }
+    if must_wait(restored.peer_urls()?) {
+        return Ok(None);
+    }
+
     let revision = backup.bump_revision(&restored, &log)?;
     let cluster = output.finish(&restored, initial.members.clone())?;
     info!(
@@ -196,5 +208,5 @@ pub fn restore(config: &Config, initial: &InitialCluster) -> Result<InitialClust
         new_revision = revision.0,
         "restored backup"
     );
-    Ok(cluster)
+    Ok(Some(cluster))
 }

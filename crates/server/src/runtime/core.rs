@@ -23,6 +23,9 @@ use tracing::{info, warn};
 /// Maximum number of requests dequeued per event loop iteration: enough for efficient group commit,
 /// but few enough to keep ticks on time.
 const BATCH_MAX: usize = 4096;
+/// Minimum time between two updates of the status that peers fetch. The peer thread serves it from
+/// a copy, so that requests for it cannot load the core thread.
+const PEER_STATUS_INTERVAL_MS: u64 = 50;
 /// How long a member keeps running after it is removed from the cluster.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
 
@@ -46,6 +49,8 @@ pub struct Core {
     pub clock: Clock,
     pub host: Arc<dyn Host>,
     pub recorder: MetricsRecorder,
+    /// When to refresh the status that peers fetch, on the runtime's clock.
+    pub next_peer_status_ms: u64,
     /// Feature gate `StopGRPCServiceOnDefrag`: reports NOT_SERVING during defragmentation, so that
     /// load balancers avoid this member.
     pub stop_grpc_on_defrag: bool,
@@ -231,6 +236,12 @@ impl Core {
         self.hub.resync_if_needed(self.member.applied());
         self.recorder.publish_status(&self.member, &self.shared.stats);
         self.shared.status.set_leader(self.member.leader());
+
+        let now_ms = self.clock.now_ms();
+        if now_ms >= self.next_peer_status_ms {
+            self.next_peer_status_ms = now_ms + PEER_STATUS_INTERVAL_MS;
+            *self.shared.peer_status.lock() = self.member.peer_status();
+        }
     }
 
     /// Updates the overall gRPC health status.
@@ -316,7 +327,7 @@ impl Core {
                     self.hub.mark_gap();
                 }
                 Output::FetchVersions => self.forwarder.fetch_versions(),
-                Output::FetchDigests => self.forwarder.fetch_digests(),
+                Output::FetchStatuses => self.forwarder.fetch_statuses(),
                 Output::Removed => self.on_removed(),
                 Output::Forward(attempt) => self.forwarder.forward(attempt),
             }

@@ -1,12 +1,13 @@
 //! Sends the member's requests to other members' peer ports: attempts to forward a client request
-//! to the leader, and queries of versions and state digests. The member decides on retries and
+//! to the leader, and queries of versions and statuses. The member decides on retries and
 //! limits.
 
 use super::inbox::Inbox;
 use super::shared::Shared;
 use super::threads::spawn;
 use api::pb::etcdserverpb as pb;
-use api::{ClusterId, Identity, LeaseId, MemberId};
+use api::{LeaseId, MemberId};
+use member::status::PeerStatus;
 use member::{Fatal, ForwardAttempt, Input, Outcome, Principal, Request, Response};
 use rafthttp::{Connector, MemberInfo, PeerClient, PeerError, Url};
 use std::collections::BTreeMap;
@@ -21,8 +22,8 @@ enum Job {
     Leader(Box<ForwardAttempt>),
     /// Fetch the members' versions and send them to the core thread.
     Versions,
-    /// Fetch the peers' state digests and send them to the core thread.
-    Digests,
+    /// Fetch the peers' statuses and send them to the core thread.
+    Statuses,
 }
 
 /// A handle to the thread that forwards requests to the leader.
@@ -63,9 +64,9 @@ impl Forwarder {
         drop(self.jobs.send(Job::Leader(Box::new(attempt))));
     }
 
-    /// Starts to fetch the peers' state digests.
-    pub fn fetch_digests(&self) {
-        drop(self.jobs.send(Job::Digests));
+    /// Starts to fetch the peers' statuses.
+    pub fn fetch_statuses(&self) {
+        drop(self.jobs.send(Job::Statuses));
     }
 
     /// Starts to fetch the members' versions.
@@ -84,7 +85,7 @@ fn new_client(connector: Arc<dyn Connector>) -> PeerClient {
 async fn query_members<T: Send + 'static, F: Future<Output = Result<T, PeerError>> + Send>(
     members: Vec<pb::Member>,
     client: &PeerClient,
-    query: impl Fn(PeerClient, Url, MemberId) -> F + Copy + Send + 'static,
+    query: impl Fn(PeerClient, Url) -> F + Copy + Send + 'static,
 ) -> BTreeMap<MemberId, Option<T>> {
     let mut tasks = JoinSet::new();
     for member in members {
@@ -93,7 +94,7 @@ async fn query_members<T: Send + 'static, F: Future<Output = Result<T, PeerError
             let urls =
                 Url::parse_list(member.peer_ur_ls.iter().map(String::as_str)).unwrap_or_default();
             for url in urls {
-                if let Ok(response) = query(client.clone(), url, id).await {
+                if let Ok(response) = query(client.clone(), url).await {
                     return (id, Some(response));
                 }
             }
@@ -106,21 +107,31 @@ async fn query_members<T: Send + 'static, F: Future<Output = Result<T, PeerError
 /// Fetches the server version of every member, including this one.
 async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, Option<String>> {
     let members = shared.applied.load().members();
-    query_members(members, client, |client, url, _| async move {
+    query_members(members, client, |client, url| async move {
         Ok(rafthttp::versions(&client, &url).await?.server)
     })
     .await
 }
 
-/// Fetches the state digests of the peers that provide them.
-async fn digests(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, store::Digests> {
-    let (local, mut peers) = (shared.applied.load().header(), shared.applied.load().members());
-    peers.retain(|member| member.id != local.member_id);
-    let responses = query_members(peers, client, move |client, url, member_id| async move {
-        let peer = Identity { member_id, cluster_id: ClusterId(local.cluster_id) };
-        rafthttp::digests(&client, &url, peer).await
-    });
-    responses.await.into_iter().filter_map(|(id, digests)| Some((id, digests?))).collect()
+/// Fetches the status of the process at `url`. Returns `None` if it is Go etcd.
+///
+/// # Errors
+/// The request failed, or the response is invalid.
+pub async fn status(client: &PeerClient, url: &Url) -> Result<Option<PeerStatus>, PeerError> {
+    let Some(body) = rafthttp::status(client, url).await? else { return Ok(None) };
+    let status = PeerStatus::decode(&body).ok_or_else(|| format!("{url}: invalid status"))?;
+    Ok(Some(status))
+}
+
+/// Fetches the statuses of the peers that provide one.
+async fn statuses(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, PeerStatus> {
+    let local_id = shared.applied.load().header().member_id;
+    let mut peers = shared.applied.load().members();
+    peers.retain(|member| member.id != local_id);
+
+    let responses =
+        query_members(peers, client, |client, url| async move { status(&client, &url).await });
+    responses.await.into_iter().filter_map(|(id, status)| Some((id, status??))).collect()
 }
 
 async fn run_job(job: Job, shared: Arc<Shared>, client: PeerClient, inbox: Inbox) {
@@ -128,7 +139,7 @@ async fn run_job(job: Job, shared: Arc<Shared>, client: PeerClient, inbox: Inbox
         Job::Leader(attempt) => {
             Input::Forwarded { id: attempt.id, result: forward(&shared, client, &attempt).await }
         }
-        Job::Digests => Input::Digests(digests(&shared, &client).await),
+        Job::Statuses => Input::Statuses(statuses(&shared, &client).await),
         Job::Versions => Input::Versions(versions(&shared, &client).await),
     };
     // Sending fails only if the member has stopped, in which case it no longer needs the result.

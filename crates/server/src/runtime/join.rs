@@ -16,6 +16,8 @@ mod remote_cluster;
 mod remote_peers;
 mod srv;
 
+pub use automatic::AutomaticJoin;
+
 /// Parsers of untrusted input, exposed for fuzzing.
 #[doc(hidden)]
 pub mod decoders {
@@ -27,8 +29,8 @@ use crate::config::{self, Config, Url, UrlsMap};
 use api::MemberId;
 use api::identity::{cluster_id, member_id};
 use client::dns;
-use member::{Action, InitialCluster, InitialMember, Member};
-use rafthttp::{Connector, JoiningServer, MemberInfo};
+use member::{Action, InitialCluster, InitialMember, Joined, Member};
+use rafthttp::{Connector, MemberInfo};
 use remote_peers::RemotePeers;
 use std::sync::Arc;
 
@@ -44,15 +46,16 @@ pub struct Bootstrap {
     /// Members of the cluster being joined. Empty for a new cluster, whose first WAL entries list
     /// its members.
     pub remotes: Vec<MemberInfo>,
+    pub joined: Joined,
     pub changes: OwnChanges,
 }
 
-/// The membership changes that this process proposed in order to join.
+/// The membership changes by which this process has joined.
 #[derive(Clone, Copy, Default)]
 pub struct OwnChanges {
     /// Whether it added itself as a learner.
     added: bool,
-    /// Whether it removed the member whose data it has lost.
+    /// Whether the leader has removed the member whose data it has lost.
     removed: bool,
 }
 
@@ -77,18 +80,11 @@ pub fn finish<T>(config: &Config, changes: OwnChanges, member: &mut Member<T>) {
 }
 
 /// Resolves the bootstrap flags, contacting peers through `connector`. The result matters only for
-/// a new WAL. `joining` serves the peer port if the member has no WAL and [`is_automatic`].
+/// a new WAL. A member that has none and [`is_automatic`] needs an [`AutomaticJoin`] instead.
 ///
 /// # Errors
 /// The flags contradict each other or the running cluster. The message is Go etcd's, plus a hint.
-pub fn resolve(
-    config: &Config,
-    connector: &Arc<dyn Connector>,
-    joining: Option<&JoiningServer>,
-) -> Result<Bootstrap, String> {
-    if let Some(server) = joining {
-        return automatic::join(config, connector, server);
-    }
+pub fn resolve(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, String> {
     let is_joining = config.initial_cluster_state == "existing" || !config.join.is_empty();
     match config::has_wal(config) {
         // With autopilot, a member that the flags cannot bootstrap has joined by itself.
@@ -160,8 +156,23 @@ fn bootstrap_new(config: &Config, connector: &Arc<dyn Connector>) -> Result<Boot
         false => (urls_map, &config.initial_cluster_token),
     };
     let start = from_initial_members(config, &urls_map, token)?;
-    RemotePeers::new(config, &urls_map, connector.clone())?.check_bootstrap(&start.initial)?;
-    Ok(start)
+
+    let peers = RemotePeers::new(config, &urls_map, connector.clone())?;
+    let statuses = peers.check_bootstrap(&start.initial)?;
+    let Some(joined) = member::join::join_restored_peers(&start.initial, &statuses) else {
+        return Ok(start);
+    };
+
+    tracing::info!("a peer has restored data; joining it instead of starting an empty cluster");
+    let remote = |member: InitialMember| MemberInfo {
+        id: member.id,
+        name: member.name,
+        peer_urls: member.peer_urls,
+        ..MemberInfo::default()
+    };
+    let mut initial = start.initial;
+    let remotes = std::mem::take(&mut initial.members).into_iter().map(remote).collect();
+    Ok(Bootstrap { initial, remotes, joined, ..Bootstrap::default() })
 }
 
 /// Registers with the discovery service and returns the initial members.
@@ -212,7 +223,7 @@ fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, St
     Ok(Bootstrap {
         initial: InitialCluster { cluster_id: cluster.id, id, members: Vec::new() },
         remotes: cluster.members,
-        changes: OwnChanges::default(),
+        ..Bootstrap::default()
     })
 }
 

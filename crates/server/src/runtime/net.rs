@@ -217,7 +217,7 @@ pub fn reject_peers_during<T>(
     config: &Config,
     credentials: &Credentials,
     listeners: &[PeerListener<'_>],
-    joining: Option<&Arc<rafthttp::JoiningServer>>,
+    joining: Option<&Arc<rafthttp::StartupServer>>,
     work: impl FnOnce() -> T,
 ) -> Result<T, Fatal> {
     let failed = |e: io::Error| Fatal::Io(format!("cannot start the network: {e}"));

@@ -11,9 +11,11 @@ use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use api::{LeaseId, LogIndex, MemberId, Revision};
+use bytes::Bytes;
 use crossbeam_channel::{Sender, unbounded};
 use grpc::Caller;
 use member::incoming::SnapshotReceiver;
+use member::status::{DatabaseRequest, PeerStatus};
 use member::{Call, Input, Outcome, Principal, Request, Response, db_snapshot_name};
 use rafthttp::{
     DbSnapshotSink, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember, MemberInfo, PeerIdentity,
@@ -443,20 +445,26 @@ impl LocalMember for PeerHandler {
         receiver
     }
 
-    fn digests(&self) -> store::Digests {
-        self.shared.applied.load().digests()
+    fn status(&self) -> Option<Bytes> {
+        let status = Box::new(self.shared.peer_status.lock().clone());
+        Some(PeerStatus::Running(status).encode().into())
     }
 
-    fn database_for(
+    fn database(
         &self,
-        peer: MemberId,
+        request: Bytes,
     ) -> ReplyReceiver<Result<Arc<dyn rafthttp::DbSnapshotSource>, api::Error>> {
-        let ((opened, snapshot), (out, receiver)) = (oneshot::channel(), oneshot::channel());
+        let (out, receiver) = oneshot::channel();
+        let Some(request) = DatabaseRequest::decode(&request) else {
+            let _ = out.send(Err(api::Error::Other("invalid request".into())));
+            return receiver;
+        };
+
         // A full inbox drops the responder, which closes `snapshot`.
-        drop(
-            self.inbox
-                .try_send(Input::Resync { responder: Responder::Snapshot(opened), peer }.into()),
-        );
+        let (opened, snapshot) = oneshot::channel();
+        let responder = Responder::Snapshot(opened);
+        let _ = self.inbox.try_send(Input::DatabaseRequest { responder, request }.into());
+
         let shared = self.shared.clone();
         tokio::spawn(async move {
             let snapshot = snapshot.await.unwrap_or(Err(api::Error::RequestTooManyRequests));
@@ -527,7 +535,7 @@ impl rafthttp::DbSnapshotSource for ScheduledSnapshot {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> std::io::Result<()> {
         self.1.scheduler.step(buffer.len());
         self.0.read(offset, buffer).map_err(|e| match e {
-            ReadError::Disk(e @ store::Error::Damaged(_)) => {
+            ReadError::Disk(e @ (store::Error::Damaged(_) | store::Error::Unreadable(_))) => {
                 io::Error::other(self.1.lifecycle.fail(e.into()).to_string())
             }
             e => io::Error::other(e.to_string()),

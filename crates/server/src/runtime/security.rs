@@ -124,6 +124,30 @@ impl Credentials {
     }
 }
 
+/// Returns why the peer port admits others than members, or `None` if it does not.
+pub fn peer_port_exposure(config: &Config) -> Option<&'static str> {
+    let requires_certificate =
+        config.peer_client_cert_auth || !config.peer_trusted_ca_file.is_empty();
+    // File permissions restrict a Unix socket.
+    let is_open =
+        |url: &Url| url.socket_path().is_none() && !(url.is_tls() && requires_certificate);
+    if config.listen_peer_urls.iter().any(is_open) {
+        return Some("it does not require a certificate");
+    }
+
+    let checks_names =
+        !config.peer_cert_allowed_cn.is_empty() || !config.peer_cert_allowed_hostname.is_empty();
+    let peer_cas = certificates(&config.peer_trusted_ca_file);
+    let shares_ca = certificates(&config.trusted_ca_file).iter().any(|ca| peer_cas.contains(ca));
+    (shares_ca && !checks_names).then_some("client certificates are also valid for peers")
+}
+
+/// Returns the certificates in the PEM file at `path`, or none if it cannot be read.
+fn certificates(path: &str) -> Vec<Vec<u8>> {
+    let text = tls::read_file(path).unwrap_or_default();
+    tls::pem::blocks(&text).map(|block| block.der).collect()
+}
+
 /// Returns the resolver for checking a peer certificate's SANs against the remote address, or
 /// `None` if that check is disabled.
 fn peer_san_resolver(config: &Config) -> Option<tls::ReverseLookup> {

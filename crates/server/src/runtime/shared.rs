@@ -30,6 +30,8 @@ pub struct Shared {
     pub credentials: security::Credentials,
     /// The member's latest raft and backend status, for metrics.
     pub stats: Mutex<stats::MemberStatus>,
+    /// What the member reports to its peers.
+    pub peer_status: Mutex<member::status::MemberStatus>,
     /// The state of continuous backup, if it is enabled.
     pub backup: Mutex<Option<metrics::BackupStats>>,
     pub usage: Arc<grpc::UsageRecorder>,

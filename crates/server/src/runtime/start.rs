@@ -18,14 +18,15 @@ use super::stats::MetricsRecorder;
 use super::status::Status;
 use super::threads::{spawn, spawn_in};
 use super::wal_thread::WalHandle;
-use super::{core, db_snapshot, events, hub, join, net, peers, reply_batcher};
+use super::{core, db_snapshot, events, hub, join, net, peers, repair, reply_batcher, security};
 use crate::config::gates::Gate;
 use crate::config::{Config, Url};
 use crate::logging::{Level, LogRecord};
 use crossbeam_channel::bounded;
-use member::{BootConfig, Fatal, InitialCluster, Layout, Member, Tuning, Verify};
+use member::repair::Repair;
+use member::{BootConfig, Fatal, InitialCluster, Joined, Layout, Member, Tuning, Verify};
 use parking_lot::Mutex;
-use rafthttp::PeerIdentity;
+use rafthttp::{MemberInfo, PeerIdentity, StartupServer};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use tracing::{info, warn};
@@ -109,7 +110,13 @@ pub fn run(
         .log();
     if let Some(shared) = running.lock().take() {
         let applied = shared.applied.load_full();
-        match member::quarantine(&disk::RealDisk::shared(), &layout, &e, &applied, autopilot) {
+        match member::repair::quarantine(
+            &disk::RealDisk::shared(),
+            &layout,
+            &e,
+            &applied,
+            autopilot,
+        ) {
             Ok(true) => return Ok(ExitReason::NeedsRepair(e)),
             Ok(false) => {}
             Err(error) => warn!(%error, "failed to quarantine the member"),
@@ -134,6 +141,8 @@ fn serve(
     let connections = net::connections_allowed()?;
     let credentials = Credentials::open(config)?;
     let connector = &credentials.connector;
+    let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
+    member::repair::resume(&disk::RealDisk::shared(), &layout)?;
     let had_wal = crate::config::has_wal(config);
     events::starting(config, had_wal);
     let listeners = net::bind_all(config, &credentials)?;
@@ -143,40 +152,10 @@ fn serve(
         peer_listeners.iter().filter_map(net::PeerListener::chosen_port).collect();
     host.on_bound(&mut bound, &listeners.chosen_ports, &peer_ports);
     let config = &bound;
-    let joining = (!had_wal && join::is_automatic(config)).then(Arc::default);
-    let resolve = || join::resolve(config, connector, joining.as_deref());
-    let resolved =
-        net::reject_peers_during(config, &credentials, &peer_listeners, joining.as_ref(), resolve)?;
-    if lifecycle.phase() != Phase::Running {
+    let Some(started) = start_member(config, &credentials, &peer_listeners, clock, had_wal)? else {
         return Ok(ExitReason::Requested);
-    }
-    let (initial, remotes, changes) = match resolved {
-        Ok(start) => (Ok(start.initial), start.remotes, start.changes),
-        // Fail before the boot creates any directory.
-        Err(reason) if !config.restore_url.is_empty() => return Err(Fatal::Config(reason)),
-        Err(reason) => (Err(reason), Vec::new(), join::OwnChanges::default()),
     };
-    let collector = Collector::from_config(config)?;
-    super::summary::log(config, had_wal);
-    let boot = boot_config(config, initial, clock)?;
-    let booting = Instant::now();
-    let (mut member, wal, warnings) = match Member::boot(boot.clone()) {
-        Err(Fatal::Damaged(reason)) if config.autopilot && had_wal => {
-            let repair = || super::resync::run(config, &boot, connector, reason);
-            net::reject_peers_during(config, &credentials, &peer_listeners, None, repair)??;
-            if lifecycle.phase() != Phase::Running {
-                return Ok(ExitReason::Requested);
-            }
-            let mut booted = Member::boot(boot)?;
-            booted.0.record_action(member::Action::Resync);
-            booted
-        }
-        booted => booted?,
-    };
-    join::finish(config, changes, &mut member);
-    for warning in warnings {
-        warn!("{warning}");
-    }
+    let Started { member, wal, remotes, collector, booting } = started;
     if verify.any() {
         member.verify(verify)?;
         info!("verification of state and data files successful at startup");
@@ -202,6 +181,7 @@ fn serve(
         db_snapshots: db_snapshot::DbSnapshots::new(snap_dir.clone()),
         credentials: credentials.clone(),
         stats: Mutex::default(),
+        peer_status: Mutex::new(member.peer_status()),
         backup: Mutex::default(),
         usage: Arc::default(),
         features: config.feature_gates.all().collect(),
@@ -294,6 +274,7 @@ fn serve(
         clock,
         host: host.clone(),
         recorder: MetricsRecorder::default(),
+        next_peer_status_ms: 0,
         stop_grpc_on_defrag: config.enabled(Gate::StopGRPCServiceOnDefrag),
         verify,
     };
@@ -325,6 +306,101 @@ fn serve(
     Ok(if shared.status.is_removed() { ExitReason::Removed } else { ExitReason::Requested })
 }
 
+/// A member that has replayed its WAL, but does not run yet.
+struct Started {
+    member: Member<super::responder::Responder>,
+    wal: member::WalWriter,
+    /// The member list of the cluster that it has just joined, if any.
+    remotes: Vec<MemberInfo>,
+    collector: Option<Collector>,
+    /// When it began to open its files.
+    booting: Instant,
+}
+
+/// Finds the member's cluster, opens its files, and repairs them if necessary. Returns `None` if
+/// the process is asked to stop meanwhile.
+fn start_member(
+    config: &Config,
+    credentials: &Credentials,
+    peer_listeners: &[net::PeerListener<'_>],
+    clock: Clock,
+    has_wal: bool,
+) -> Result<Option<Started>, Fatal> {
+    let connector = &credentials.connector;
+    let is_stopping = || super::threads::lifecycle().phase() != Phase::Running;
+
+    let resolved = resolve_cluster(config, credentials, peer_listeners, has_wal)?;
+    if is_stopping() {
+        return Ok(None);
+    }
+    let (initial, start) = match resolved {
+        Ok(start) => (Ok(start.initial.clone()), start),
+        // Fail before the boot creates any directory.
+        Err(reason) if !config.restore_url.is_empty() => return Err(Fatal::Config(reason)),
+        Err(reason) => (Err(reason), join::Bootstrap::default()),
+    };
+
+    let collector = Collector::from_config(config)?;
+    super::summary::log(config, has_wal);
+    let boot = BootConfig { joined: start.joined, ..boot_config(config, initial, clock)? };
+    let booting = Instant::now();
+    let (mut member, wal, warnings) = match Member::boot(boot.clone()) {
+        Err(error) if config.autopilot && has_wal && Repair::applies_to(&error) => {
+            let plan = repair::begin(config, &boot, clock)?;
+            let server = Arc::new(StartupServer::new(plan.status().encode().into(), true));
+            let run = || repair::run(&plan, &boot, connector, clock, error);
+            let server = Some(&server);
+            match net::reject_peers_during(config, credentials, peer_listeners, server, run)?? {
+                repair::Outcome::Booted(booted) => *booted,
+                repair::Outcome::Stopped => return Ok(None),
+                repair::Outcome::SetAside => {
+                    drop(collector);
+                    return start_member(config, credentials, peer_listeners, clock, false);
+                }
+            }
+        }
+        booted => booted?,
+    };
+
+    join::finish(config, start.changes, &mut member);
+    for warning in warnings {
+        warn!("{warning}");
+    }
+    if let Some(cause) = security::peer_port_exposure(config)
+        && member.applied().auth().is_enabled()
+    {
+        warn!(
+            cause,
+            "authentication is enabled, but the peer port gives all data to others than members; \
+             use peer TLS with a CA that signs no client certificates, or --peer-cert-allowed-cn"
+        );
+    }
+
+    Ok(Some(Started { member, wal, remotes: start.remotes, collector, booting }))
+}
+
+/// Determines the cluster for a new WAL. The inner error matters only if one is needed.
+fn resolve_cluster(
+    config: &Config,
+    credentials: &Credentials,
+    peer_listeners: &[net::PeerListener<'_>],
+    has_wal: bool,
+) -> Result<Result<join::Bootstrap, String>, Fatal> {
+    let connector = &credentials.connector;
+    if has_wal || !join::is_automatic(config) {
+        let resolve = || join::resolve(config, connector);
+        return net::reject_peers_during(config, credentials, peer_listeners, None, resolve);
+    }
+
+    let automatic = match join::AutomaticJoin::new(config) {
+        Ok(automatic) => automatic,
+        Err(reason) => return Ok(Err(reason)),
+    };
+    let server = automatic.server.clone();
+    let run = || automatic.run(config, connector);
+    net::reject_peers_during(config, credentials, peer_listeners, Some(&server), run)
+}
+
 fn log_socket_options(config: &Config) {
     if config.socket_reuse_address || config.socket_reuse_port {
         info!(
@@ -350,14 +426,18 @@ fn boot_config(
     let defaults = Config::default();
     let or_default = |given: u64, default: u64| if given == 0 { default } else { given };
     let snapshot_count = or_default(config.snapshot_count, defaults.snapshot_count);
-    let mut seed = [0; 8];
-    getrandom::fill(&mut seed)
-        .map_err(|e| Fatal::Io(format!("failed to get a random seed from the OS: {e}")))?;
+    let random = || {
+        getrandom::u64()
+            .map_err(|e| Fatal::Io(format!("failed to get a random seed from the OS: {e}")))
+    };
+    // Without syncs, nothing is known to be durable.
+    let sync_tag = if config.unsafe_no_fsync { None } else { Some(random()? as u32) };
+
     Ok(BootConfig {
         disk: measured(!config.unsafe_no_fsync)?,
         data_dir,
         wal_dir: config.wal_path(),
-        wal: wal::WalOptions::default(),
+        wal: wal::WalOptions { sync_tag, ..wal::WalOptions::default() },
         store: store::Options {
             cache_bytes: PAGE_CACHE_BYTES,
             // Use the OS page size, as bbolt does, so that pages align with file system blocks.
@@ -382,7 +462,7 @@ fn boot_config(
             tick_ms: config.heartbeat_interval,
             election_ticks: config.election_timeout / config.heartbeat_interval,
             pre_vote: config.pre_vote,
-            seed: u64::from_le_bytes(seed),
+            seed: random()?,
             snapshot_count,
             catchup_entries: or_default(
                 config.snapshot_catchup_entries,
@@ -410,6 +490,7 @@ fn boot_config(
             max_unwritten_bytes: MAX_UNWRITTEN_BYTES,
         },
         initial,
+        joined: Joined::default(),
         force_new_cluster: config
             .force_new_cluster
             .then(|| join::url_strings(&config.initial_advertise_peer_urls)),
@@ -427,9 +508,8 @@ fn tuning(config: &Config) -> Tuning {
     let has_go_checks =
         !config.corrupt_check_time.is_zero() || config.enabled(Gate::CompactHashCheck);
     Tuning {
-        compare_interval_ms: Tuning::default()
-            .compare_interval_ms
-            .filter(|_| config.autopilot || !has_go_checks),
+        compares_digests: config.autopilot || !has_go_checks,
+        is_peer_port_restricted: security::peer_port_exposure(config).is_none(),
         scrub_interval_ms: Some(millis(config.scrub_interval)).filter(|ms| *ms > 0),
         idle_flushes: if default_batching { IDLE_FLUSHES } else { 0 },
         fast_lease_keep_alive: config.enabled(Gate::FastLeaseKeepAlive),

@@ -5,7 +5,7 @@
 use super::events::size_text;
 use super::slow;
 use api::MemberId;
-use member::{ActionCounts, Agreement, Member, MemberStats};
+use member::{ActionCounts, Member, MemberStats};
 use metrics::{Progress, RaftStats};
 use parking_lot::Mutex;
 use raft::progress::ProgressState;
@@ -135,10 +135,10 @@ impl MetricsRecorder {
         metrics::PROPOSALS_RETRIED.set(counters.proposals_retried);
         metrics::DISK_FULL.set(stats.is_disk_full.into());
         metrics::SCRUBS.set(counters.scrubs);
-        metrics::STATE_DISPUTED.set(matches!(stats.agreement, Agreement::Disputed(_)).into());
-        if let Agreement::Confirmed(index) = stats.agreement {
-            metrics::STATE_CONFIRMED.set(index.0.cast_signed());
-        }
+        metrics::STATE_DISPUTED.set(stats.is_disputed.into());
+        metrics::STATE_CONFIRMED.set(stats.confirmed_index.0.cast_signed());
+        metrics::FOREIGN_PEERS.set(stats.foreign_peers as i64);
+        metrics::PEER_PORT_EXPOSED.set(stats.is_peer_port_exposed.into());
         metrics::PROMOTE_SUCCESSES.set(counters.promoted);
         for (reason, count) in stats.promote_failures {
             metrics::PROMOTE_FAILURES.with(&[reason]).set(*count);

@@ -320,7 +320,6 @@ fn v2_corpus() -> Vec<Vec<u8>> {
 fn v2_entries(input: &[u8]) -> bool {
     let snapshot = store::V2Data::from_snapshot(input);
     let is_snapshot = snapshot.is_ok();
-    store::v2_snapshot_peer_urls(input);
     let mut data = snapshot.unwrap_or_default();
     data.apply(&entry(1, input.to_vec()));
     assert!(

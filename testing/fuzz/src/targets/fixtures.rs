@@ -100,6 +100,7 @@ pub fn boot(
             id: MemberId(1),
             members: (1..=cluster_size).map(initial_member).collect(),
         }),
+        joined: Default::default(),
         force_new_cluster: force.then(|| vec!["http://10.0.0.1:2380".into()]),
         now_ms: 0,
         wall_ms: 1_700_000_000_000,

@@ -10,6 +10,8 @@ use api::raft::{
 };
 use api::{LogIndex, MemberId, Term};
 use bytes::{Bytes, BytesMut};
+use member::Provenance;
+use member::status::{DatabaseRequest, PeerStatus};
 use raft::confchange::ConfChangeV2;
 use rafthttp::codec;
 use rafthttp::decoders;
@@ -73,8 +75,14 @@ fn endpoint_bodies(input: &[u8]) -> bool {
             "{text}"
         );
     }
-    if let Some((digests, bytes)) = decoders::digests(input) {
-        assert_eq!(decoders::digests(&bytes).map(|(digests, _)| digests), Some(digests));
+    if let Some(status) = PeerStatus::decode(input) {
+        assert_eq!(PeerStatus::decode(&status.encode()), Some(status));
+    }
+    if let Some(request) = DatabaseRequest::decode(input) {
+        assert_eq!(DatabaseRequest::decode(&request.encode()), Some(request));
+    }
+    if let Some(provenance) = Provenance::decode(input) {
+        assert_eq!(Provenance::decode(&provenance.encode()), Some(provenance));
     }
     let hash = decoders::hash_kv(input);
     if let Some((hash, text)) = &hash {

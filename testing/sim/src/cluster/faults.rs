@@ -369,7 +369,9 @@ impl World {
         }
         match node.boot(now_us, &mut self.rng, &self.plan) {
             Ok(effects) => {
-                (node.startup_index, node.download) = (stored, None);
+                node.startup_index = stored;
+                node.repair = None;
+                node.download = None;
                 self.leases_reset_us = self.queue.now_us();
                 self.log_event(|| format!("{id:x}: started"));
                 self.report.corruptions_survived += u64::from(self.nodes[&id].corrupted);
@@ -388,7 +390,7 @@ impl World {
                 self.queue.schedule(downtime, Event::Restart(id, crash));
                 Ok(())
             }
-            Err(Fatal::Damaged(reason)) if node.damaged => self.repair(id, &reason),
+            Err(e) if node.damaged && member::repair::Repair::applies_to(&e) => self.repair(id, &e),
             Err(e) if node.corrupted => {
                 self.log_event(|| format!("{id:x}: refused to start on corrupted data: {e}"));
                 self.report.corruptions_detected += 1;
@@ -404,7 +406,12 @@ impl World {
     fn on_started(&mut self, id: u64) -> Result<(), String> {
         let node = self.nodes.get_mut(&id).expect("the member just started");
         let found = node.recovered_wal();
-        node.shadow.check_recovered(&found).map_err(|e| format!("{id:x}: {e}"))?;
+        // A member whose WAL was corrupted may lack entries if it knows that it has lost them.
+        let floor = node.process.as_ref().map(|process| process.member.provenance().vote_floor);
+        let knows_loss = floor.is_some_and(|floor| floor.index.0 >= node.shadow.synced());
+        if !(node.corrupted && knows_loss) {
+            node.shadow.check_recovered(&found).map_err(|e| format!("{id:x}: {e}"))?;
+        }
         durability::check_wal(&node.disk).map_err(|e| format!("{id:x} after restart: {e}"))?;
         durability::check_segment_names(&node.disk)
             .map_err(|e| format!("{id:x} after restart: {e}"))?;

@@ -8,6 +8,7 @@ use api::pb::etcdserverpb as pb;
 use api::{ClusterId, MemberId};
 use disk::Crash;
 use member::join::{ClusterView, Joiner, PeerState, PeerStates, Step, has_started};
+use member::status::PeerStatus;
 use member::{Autopilot, InitialCluster};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,7 @@ pub struct Joiners {
     waiting: Vec<Joiner>,
     /// Members whose data is gone. They never run again.
     pub lost: BTreeSet<u64>,
-    /// Members whose removal a joiner has proposed.
+    /// Members at whose peer URL a machine without data has started.
     replaced: BTreeSet<u64>,
     /// Time at which each learner was added.
     added_us: BTreeMap<u64, u64>,
@@ -36,6 +37,12 @@ impl Joiners {
     /// Returns whether `member` is a machine that has not created its WAL yet.
     pub fn is_waiting(&self, member: &pb::Member) -> bool {
         self.waiting.iter().any(|joiner| joiner.peer_urls == member.peer_ur_ls)
+    }
+
+    /// Returns the status of the machine without a WAL at the peer URL of `member`, if there is one.
+    pub fn status_at(&self, member: &pb::Member) -> Option<PeerStatus> {
+        let joiner = self.waiting.iter().find(|joiner| joiner.peer_urls == member.peer_ur_ls)?;
+        Some(joiner.status())
     }
 }
 
@@ -93,6 +100,7 @@ impl World {
                 let members = self.nodes[&member.id].initial_members.clone();
                 let initial =
                     (!members.is_empty()).then_some(InitialCluster { cluster_id, id, members });
+                self.joiners.replaced.insert(member.id);
                 self.start_joiner(member.peer_ur_ls, initial);
             }
         }
@@ -105,6 +113,7 @@ impl World {
             peer_urls,
             initial,
             restores: false,
+            former_members: Vec::new(),
             may_replace: true,
             max_learners: MAX_LEARNERS,
         });
@@ -120,17 +129,11 @@ impl World {
             Step::Bootstrap(initial) | Step::Restore(initial) => {
                 return Err(format!("{:x} lost its disk and bootstrapped again", initial.id));
             }
-            Step::Start(id, _) if self.joiners.lost.contains(&id.0) => {
+            Step::Start(id, ..) if self.joiners.lost.contains(&id.0) => {
                 return Err(format!("{id:x} lost its disk and rejoined under the same ID"));
             }
-            Step::Start(id, _) => return self.add_node(id.0),
+            Step::Start(id, ..) => return self.add_node(id.0),
             Step::Propose(change, view) => {
-                if change.node_id != joiner.new_id {
-                    if !self.joiners.lost.contains(&change.node_id.0) {
-                        return Err(format!("a joiner removes intact member {:x}", change.node_id));
-                    }
-                    self.joiners.replaced.insert(change.node_id.0);
-                }
                 let to = view.members[self.rng.below(view.members.len() as u64) as usize].id;
                 let (message, now_us) =
                     (joiner.proposal(&change, MemberId(to)), self.queue.now_us());
@@ -157,6 +160,7 @@ impl World {
                     // This stands in for the linearizable read, which has its own checks.
                     has_quorum: process.member.leader() != MemberId::NONE
                         && process.visible.index().0 >= self.joiners.changed_index,
+                    status: Some(Box::new(process.member.peer_status())),
                 }),
                 None => PeerState::Unreachable("simulated failure".into()),
             };

@@ -131,8 +131,10 @@ pub struct Node {
     pub corrupted: bool,
     /// Whether a backend page may be damaged, or the member is quarantined.
     pub damaged: bool,
-    /// The leader's database and its consistent index, once it has arrived for a repair.
-    pub download: Option<(api::LogIndex, Vec<u8>)>,
+    /// The repair of a member that cannot start.
+    pub repair: Option<member::repair::Repair>,
+    /// A peer's database, once it has arrived for the repair.
+    pub download: Option<super::repair::Download>,
     pub shadow: ShadowWal,
     /// Index of the latest raft snapshot that is durably recorded in the WAL.
     pub snapshot_index: u64,
@@ -177,6 +179,7 @@ impl Node {
             pending_full_disk: None,
             corrupted: false,
             damaged: false,
+            repair: None,
             download: None,
             shadow: ShadowWal::default(),
             snapshot_index: 0,
@@ -272,6 +275,7 @@ impl Node {
             wal_dir: None,
             wal: wal::WalOptions {
                 segment_bytes: plan.segment_bytes,
+                sync_tag: Some(self.id as u32),
                 ..wal::WalOptions::default()
             },
             store: crate::files::with_checkpoint(
@@ -284,6 +288,7 @@ impl Node {
                 id: MemberId(self.id),
                 members: self.initial_members.clone(),
             }),
+            joined: Default::default(),
             force_new_cluster: None,
             now_ms,
             wall_ms: 1_700_000_000_000 + now_ms + off_ms - plan.wall_clock_skew_ms / 2,
@@ -319,7 +324,8 @@ impl Node {
                 nospace_clear_ms: 1000,
                 reclaim_min_bytes: 32 << 10,
                 scrub_interval_ms: Some(5000),
-                compare_interval_ms: Some(1000),
+                compare_interval_ms: 1000,
+                is_peer_port_restricted: true,
                 stall_bytes: plan.stall.0,
                 stall_entries: plan.stall.1,
                 snapshot_bytes: 64 << 10,

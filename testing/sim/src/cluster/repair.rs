@@ -6,17 +6,26 @@
 use super::node::{Input, Node, Responder};
 use super::world::{Event, Packet, World};
 use api::{LogIndex, MemberId};
-use member::{Fatal, Layout, Resync};
+use member::repair::{Peers, Repair, RepairStep};
+use member::status::{MemberStatus, PeerStatus};
+use member::{Fatal, Layout};
 use std::collections::BTreeMap;
 use std::path::Path;
-use store::Digests;
 
 /// Part of every error message about a damaged page.
 const DAMAGE: &str = "database file is corrupt";
 /// A repair performs fewer disk operations than this.
-const REPAIR_OPERATIONS: u64 = 45;
+const REPAIR_OPERATIONS: u64 = 90;
 /// Number of bytes of a meta page that the checksum file repeats.
 const META_BYTES: usize = 88;
+
+/// A peer's database that has arrived for a repair.
+pub struct Download {
+    source: MemberStatus,
+    /// The consistent index of `database`.
+    index: LogIndex,
+    database: Vec<u8>,
+}
 
 pub fn layout() -> Layout {
     Layout::new(Path::new("/data"), None)
@@ -56,16 +65,31 @@ impl World {
         node.damaged |= node.disk.corrupt(&layout().db, at as u64, 1 << self.rng.below(8));
     }
 
-    /// Returns the state digests of the peers that member `id` can reach.
-    fn peer_digests(&self, id: u64) -> BTreeMap<MemberId, Digests> {
-        let peers = self.nodes.keys().filter(|peer| **peer != id && self.is_reachable(id, **peer));
-        peers
-            .filter_map(|peer| Some((MemberId(*peer), self.visible(*peer).ok()?.digests())))
-            .collect()
+    /// Returns the status at the URL of each peer that member `id` can reach.
+    fn peer_statuses(&self, id: u64) -> BTreeMap<MemberId, PeerStatus> {
+        let mut statuses = BTreeMap::new();
+        for (peer, node) in self.nodes.iter().filter(|(peer, _)| **peer != id) {
+            if self.net.is_cut(id, *peer) || self.net.is_cut(*peer, id) {
+                continue;
+            }
+
+            let status = match (&node.process, &node.repair) {
+                (Some(process), _) => {
+                    Some(PeerStatus::Running(Box::new(process.member.peer_status())))
+                }
+                (None, Some(repair)) => Some(repair.status()),
+                (None, None) => {
+                    let member = self.members.1.iter().find(|member| member.id == *peer);
+                    member.and_then(|member| self.joiners.status_at(member))
+                }
+            };
+            statuses.extend(status.map(|status| (MemberId(*peer), status)));
+        }
+        statuses
     }
 
-    pub(super) fn fetch_digests(&mut self, id: u64) {
-        let input = Input::Digests(self.peer_digests(id));
+    pub(super) fn fetch_statuses(&mut self, id: u64) {
+        let input = Input::Statuses(self.peer_statuses(id));
         let delay = self.rng.below(20_000);
         self.schedule_arrival(delay, id, Packet::Local(self.nodes[&id].incarnation, input));
     }
@@ -74,73 +98,115 @@ impl World {
     pub(super) fn quarantine(&mut self, id: u64, error: &Fatal) -> Result<(), String> {
         self.log_event(|| format!("{id:x}: stopped: {error}"));
         let disk = self.nodes[&id].disk.shared();
-        let restarts = member::quarantine(&disk, &layout(), error, &*self.visible(id)?, true);
+        let restarts =
+            member::repair::quarantine(&disk, &layout(), error, &*self.visible(id)?, true);
         self.report.quarantined += u64::from(restarts.map_err(|e| e.to_string())?);
         let crash = self.random_crash_mode();
         self.crash(id, crash);
         Ok(())
     }
 
-    /// Takes the next step for a member that cannot start because of `reason`: requests the
-    /// leader's database, or installs it. Half of the installations are interrupted by a crash.
-    pub(super) fn repair(&mut self, id: u64, reason: &str) -> Result<(), String> {
+    /// Takes the next step for a member that cannot start because of `error`: requests a peer's
+    /// database, or installs it.
+    pub(super) fn repair(&mut self, id: u64, error: &Fatal) -> Result<(), String> {
         let crash = self.random_crash_mode();
         self.queue.schedule(500_000, Event::Restart(id, crash));
+
         let node = self.nodes.get_mut(&id).expect("the node exists");
-        let Some((index, database)) = node.download.take() else {
-            node.disk.crash_now();
-            let responder = Responder::Resync { from: id, incarnation: node.incarnation };
-            for peer in Vec::from_iter(self.nodes.keys().copied().filter(|peer| *peer != id)) {
-                self.send_once(
-                    id,
-                    peer,
-                    Packet::Local(0, Input::Resync { responder, peer: MemberId(id) }),
-                );
+        if node.repair.is_none() {
+            let boot = node.boot_config(self.queue.now_us(), &mut self.rng, &self.plan);
+            let secret = u128::from(self.rng.next_u64()).to_le_bytes();
+            node.repair = Some(Repair::new(boot, 0, secret, true));
+        }
+
+        match node.download.take() {
+            Some(download) => self.install_database(id, &download, error)?,
+            None => self.request_database(id, error)?,
+        }
+        self.nodes[&id].disk.crash_now();
+        Ok(())
+    }
+
+    fn request_database(&mut self, id: u64, error: &Fatal) -> Result<(), String> {
+        let statuses = self.peer_statuses(id).into_values().filter_map(PeerStatus::into_running);
+        let peers: Peers = statuses.map(|status| (status.id().to_string(), status)).collect();
+
+        let node = &self.nodes[&id];
+        let responder = Responder::Resync { from: id, incarnation: node.incarnation };
+        match node.repair.as_ref().expect("the repair has begun").next_step(0, error, &peers) {
+            Ok(RepairStep::Download(request, sources)) => {
+                let input = Input::DatabaseRequest { responder, request };
+                self.send_once(id, sources[0].1.id().0, Packet::Local(0, input));
             }
-            return Ok(());
-        };
+            Ok(RepairStep::Wait(obstacle)) => self.log_event(|| format!("{id:x}: {obstacle}")),
+            Err(_) if node.disk.crashed() => {}
+            other => {
+                return Err(format!("{id:x} has only a bad backend, but its repair is {other:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Installs `download`. Half of the installations are interrupted by a crash.
+    fn install_database(
+        &mut self,
+        id: u64,
+        download: &Download,
+        error: &Fatal,
+    ) -> Result<(), String> {
+        let Download { source, index, database } = download;
+        let node = self.nodes.get_mut(&id).expect("the node exists");
         if self.rng.one_in(2) {
             node.disk.crash_after(self.rng.below(REPAIR_OPERATIONS));
         }
-        node.shadow.allow_superseding(
-            &self.history.at(index.0).ok_or("the database is ahead of the history")?.entry,
-        );
-        let boot = node.boot_config(self.queue.now_us(), &mut self.rng, &self.plan);
-        let install = || -> Result<LogIndex, Box<dyn std::error::Error>> {
-            let resync = Resync::begin(&boot)?;
-            let mut file = resync.download()?;
-            file.write(&database)?;
-            Ok(resync.finish(file.sync()?, reason)?)
+
+        // The new WAL and backend start at `index`, which may be before the old backend's end.
+        let base = self.history.at(index.0).ok_or("the database is ahead of the history")?;
+        node.shadow.allow_superseding(&base.entry);
+        node.flushed_index = node.flushed_index.min(index.0);
+        node.startup_index = node.startup_index.min(index.0);
+        node.snapshot_index = node.snapshot_index.min(index.0);
+
+        let repair = node.repair.take().expect("the repair has begun");
+        let install = || -> Result<(), Box<dyn std::error::Error>> {
+            let mut file = repair.download()?;
+            file.write(database)?;
+            Ok(repair.finish(file.sync()?, source, error)?)
         };
         match install() {
-            Ok(_) => {
+            Ok(()) => {
                 node.damaged = false;
                 self.report.repaired += 1;
             }
             Err(_) if node.disk.crashed() => self.report.crashes_in_repair += 1,
             Err(e) => return Err(format!("{id:x} was not repaired: {e}")),
         }
-        node.disk.crash_now();
+
         // The process has ended, so late responses to its requests must not reach the next one.
         node.incarnation += 1;
         self.log_event(|| format!("{id:x}: ran a repair with the database at entry {index}"));
         Ok(())
     }
 
-    /// Gives the leader's database to the member `to` that has requested it, if that still waits.
+    /// Gives the database of member `from` to the member `to` that has requested it, if that still
+    /// waits.
     pub(super) fn send_database(
         &mut self,
-        leader: u64,
+        from: u64,
         to: u64,
         incarnation: u64,
     ) -> Result<(), String> {
-        let snapshot = self.visible(leader)?.db_snapshot();
-        let mut bytes = vec![0; snapshot.len() as usize];
-        snapshot.read_at(&mut bytes, 0).map_err(|e| format!("{leader:x}: {e}"))?;
-        let index =
-            crate::db_snapshot::open(&bytes, super::node::store_options(&self.plan))?.index();
+        let snapshot = self.visible(from)?.db_snapshot();
+        let mut database = vec![0; snapshot.len() as usize];
+        if let Err(e) = snapshot.read_at(&mut database, 0) {
+            return self.on_fatal_error(from, &Fatal::Io(e.to_string()));
+        }
+
+        let options = super::node::store_options(&self.plan);
+        let index = crate::db_snapshot::open(&database, options)?.index();
+        let source = self.process(from).member.peer_status();
         if let Some(node) = self.nodes.get_mut(&to).filter(|node| node.incarnation == incarnation) {
-            node.download = Some((index, bytes));
+            node.download = Some(Download { source, index, database });
         }
         Ok(())
     }
@@ -148,13 +214,15 @@ impl World {
     /// Checks that member `wrong`, which has just started with a modified value, stops at its next
     /// comparison and is repaired, and that no other member stops.
     pub(super) fn check_divergence(&mut self, wrong: u64) -> Result<(), String> {
-        let (own, peers) = (self.visible(wrong)?.digests(), self.peer_digests(wrong));
-        if !own.keys().any(|index| peers.values().all(|peer| peer.contains_key(index))) {
+        let own = self.visible(wrong)?.digests();
+        let peers = self.peer_statuses(wrong).into_values().filter_map(PeerStatus::into_running);
+        let peers = Vec::from_iter(peers);
+        if !own.keys().any(|index| peers.iter().all(|peer| peer.digests.contains_key(index))) {
             return Ok(());
         }
         let mut stopped = Vec::new();
         for id in Vec::from_iter(self.nodes.keys().copied()) {
-            let input = Input::Digests(self.peer_digests(id));
+            let input = Input::Statuses(self.peer_statuses(id));
             stopped.extend(self.process(id).member.handle(0, input).err().map(|e| (id, e)));
         }
         match &stopped[..] {

@@ -718,8 +718,8 @@ impl World {
                 self.fetch_peer_versions(id);
                 Ok(())
             }
-            Output::FetchDigests => {
-                self.fetch_digests(id);
+            Output::FetchStatuses => {
+                self.fetch_statuses(id);
                 Ok(())
             }
             // The damaged member repeats a request that was refused.

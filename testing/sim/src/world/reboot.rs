@@ -223,7 +223,11 @@ impl World {
             disk: self.disk.shared(),
             data_dir: "/data".into(),
             wal_dir: None,
-            wal: wal::WalOptions { segment_bytes: SEGMENT_BYTES, ..wal::WalOptions::default() },
+            wal: wal::WalOptions {
+                segment_bytes: SEGMENT_BYTES,
+                sync_tag: Some(0x7379_6e63),
+                ..wal::WalOptions::default()
+            },
             store: crate::files::with_checkpoint(self.store_options(), self.plan.flush_ms as usize),
             member,
             initial: Ok(InitialCluster {
@@ -235,6 +239,7 @@ impl World {
                     peer_urls: vec!["http://127.0.0.1:2380".into()],
                 }],
             }),
+            joined: Default::default(),
             force_new_cluster: None,
             now_ms: self.now_ms,
             wall_ms: 1_700_000_000_000 + self.now_ms,

@@ -159,7 +159,7 @@ impl World {
             | Output::Captured { .. }
             | Output::Apply(_)
             | Output::FetchVersions
-            | Output::FetchDigests
+            | Output::FetchStatuses
             | Output::SendSnapshot { .. }
             | Output::Replaced { .. } => {
                 Err("unexpected output for a single-member cluster".into())

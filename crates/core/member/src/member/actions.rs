@@ -11,14 +11,18 @@ pub enum Action {
     ClearAlarm,
     /// Compacted early because the database neared its quota.
     Compact,
-    /// Replaced its backend with the leader's.
+    /// Replaced its backend with a peer's.
     Resync,
+    /// Rebuilt its WAL, or took a damaged segment out of use.
+    RepairWal,
     /// Promoted a learner.
     Promote,
     /// Joined the cluster under a new ID after it lost its data.
     Rejoin,
     /// Removed a dead member.
     RemoveDead,
+    /// Removed a member that has lost its data, so that its machine can rejoin.
+    RemoveWiped,
 }
 
 impl Action {
@@ -28,9 +32,11 @@ impl Action {
         (Action::ClearAlarm, "clear_alarm"),
         (Action::Compact, "compact"),
         (Action::Resync, "resync"),
+        (Action::RepairWal, "repair_wal"),
         (Action::Promote, "promote"),
         (Action::Rejoin, "rejoin"),
         (Action::RemoveDead, "remove_dead"),
+        (Action::RemoveWiped, "remove_wiped"),
     ];
 }
 

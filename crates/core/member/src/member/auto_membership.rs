@@ -1,9 +1,12 @@
 //! Membership changes that a running member proposes without an operator.
 //!
-//! * With `--autopilot`, the leader promotes learners that keep up, and optionally removes members
-//!   that do not respond.
+//! * With `--autopilot`, the leader promotes learners that keep up, removes members whose machine
+//!   reports that it has lost its data, and optionally removes members that do not respond.
 //! * A learner that joined by itself (see [`crate::join`]) proposes its own promotion, because the
 //!   leader may run Go etcd or have no autopilot.
+//!
+//! Only the leader removes members, because only it knows which ones are alive. Promotions and
+//! removals pass the same checks as an operator's.
 //!
 //! The leader evaluates its peers once per *round*, which lasts an election timeout. It counts
 //! ticks instead of reading the clock, so that its own pause does not make its peers look dead.
@@ -11,13 +14,18 @@
 use super::events::{duration_text, hex};
 use super::{Action, Autopilot, Member, Output, conf_change, request_timeout_ms};
 use crate::join::has_started;
-use api::raft::{ConfChange, ConfChangeKind};
+use crate::status::PeerStatus;
+use api::raft::{ConfChange, ConfChangeKind, EntryKind, Message};
 use api::{LogIndex, MemberId, Term};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use store::ChangeContext;
 
 /// How long a learner must keep up with the leader before autopilot promotes it. A learner that
 /// crashes soon after each start must not become part of the quorum.
 const STABLE_MS: u64 = 10_000;
+/// Number of rounds in which a member must not have sent any message before the leader believes an
+/// empty machine at its peer URL. Both can be at one URL while a name resolves to two addresses.
+const WIPED_SILENT_ROUNDS: u64 = 2;
 
 /// The state of the automatic membership changes.
 #[derive(Debug, Default)]
@@ -26,6 +34,8 @@ pub struct AutoMembership {
     own_promotion: Option<OwnPromotion>,
     /// The latest automatic conf change, until it is applied.
     proposed: Option<Proposed>,
+    /// The peer URLs of the wiped members that a leader has removed, until they have rejoined.
+    vacated_urls: BTreeSet<String>,
 }
 
 #[derive(Debug)]
@@ -98,9 +108,11 @@ impl<T> Member<T> {
         self.end_round();
         // Raft drops a conf change while an earlier one is unapplied, so an accepted one was
         // decided on the latest configuration.
-        if self.accepts_conf_changes()
-            && let Some(proposed) = self.find_dead(autopilot).or_else(|| self.find_stable_learner())
-        {
+        if !self.accepts_conf_changes() {
+            return;
+        }
+        let removal = self.find_wiped().or_else(|| self.find_dead(autopilot));
+        if let Some(proposed) = removal.or_else(|| self.find_stable_learner()) {
             self.propose_automatic(proposed);
         }
     }
@@ -132,27 +144,79 @@ impl<T> Member<T> {
         let peers = &self.membership.auto.monitor.peers;
         let learners = self.applied.members().into_iter().filter(|m| m.is_learner);
         let mut ids = learners.filter(has_started).map(|m| MemberId(m.id));
-        let id = ids.find(|id| peers.get(id).is_some_and(|peer| peer.caught_up_ms >= stable_ms))?;
+        let is_stable = |id| peers.get(&id).is_some_and(|peer| peer.caught_up_ms >= stable_ms);
+
+        let id = ids.find(|id| is_stable(*id) && self.may_promote(*id))?;
         Some(promotion(id, format!("it has been caught up for {}", duration_text(stable_ms))))
     }
 
-    fn find_dead(&self, autopilot: Autopilot) -> Option<Proposed> {
-        let limit_ms = autopilot.remove_dead_after_ms?;
-        let (peers, voters) =
-            (&self.membership.auto.monitor.peers, &self.applied.conf_state().voters);
-        let healthy = peers.iter().filter(|(id, p)| voters.contains(id) && p.caught_up_ms > 0);
+    /// Returns whether learner `id` may become a voter without an operator.
+    fn may_promote(&self, id: MemberId) -> bool {
+        self.check_promote(id).is_ok() || failpoint::mutant!("joinerPromotedAtOnce")
+    }
+
+    /// Returns the members that have been silent for `silent_ms`, and that an operator could remove.
+    fn removable(&self, silent_ms: u64) -> Vec<(MemberId, &PeerHealth)> {
+        let peers = &self.membership.auto.monitor.peers;
+        let voters = &self.applied.conf_state().voters;
+
         // If the healthy voters are no majority, this leader may be the member that is cut off.
+        let healthy = peers.iter().filter(|(id, p)| voters.contains(id) && p.caught_up_ms > 0);
         if healthy.count() < voters.len() / 2 {
-            return None;
+            return Vec::new();
         }
+
+        // Removing a party would end a dispute without any evidence.
+        let disputed = &self.provenance().disputed;
+        let silent = peers.iter().filter(|(_, peer)| peer.silent_ms >= silent_ms);
+        silent
+            .map(|(id, peer)| (*id, peer))
+            .filter(|(id, _)| !disputed.contains_key(id) && self.check_remove(*id).is_ok())
+            .collect()
+    }
+
+    /// Finds a silent member at whose peer URL this leader has found a machine without data.
+    fn find_wiped(&self) -> Option<Proposed> {
+        let candidates = self.removable(WIPED_SILENT_ROUNDS * self.round_ms());
+        let members = self.applied.members().into_iter().filter(has_started);
+        let mut members = members.filter(|m| candidates.iter().any(|(id, _)| id.0 == m.id));
+
+        let member =
+            members.find(|member| match self.comparison.response(MemberId(member.id)) {
+                Some(PeerStatus::Joining { replaces }) => {
+                    replaces.iter().any(|url| member.peer_ur_ls.contains(url))
+                }
+                _ => false,
+            })?;
+
+        // The context, which Go etcd ignores, tells all members that this URL may rejoin.
+        let id = MemberId(member.id);
+        let context = store::member_json(id, &member.peer_ur_ls, &member.name);
+        Some(Proposed {
+            change: conf_change(ConfChangeKind::RemoveNode, id, context),
+            action: Action::RemoveWiped,
+            reason: "the machine at its peer URL has no data".into(),
+        })
+    }
+
+    fn find_dead(&self, autopilot: Autopilot) -> Option<Proposed> {
+        let voters = &self.applied.conf_state().voters;
         let may_shrink =
             voters.len() > autopilot.min_voters || failpoint::mutant!("minVotersIgnored");
-        let (id, peer) = peers
-            .iter()
-            .filter(|(id, peer)| peer.silent_ms >= limit_ms && (may_shrink || !voters.contains(id)))
+        // A member that is being repaired, or that has another history, is silent but has data.
+        let has_data = |id: MemberId| match self.comparison.response(id) {
+            Some(PeerStatus::Running(status)) => status.id() == id,
+            Some(PeerStatus::Repairing { .. }) => true,
+            Some(PeerStatus::Joining { .. }) | None => false,
+        };
+
+        let (id, peer) = self
+            .removable(autopilot.remove_dead_after_ms?)
+            .into_iter()
+            .filter(|(id, _)| !has_data(*id) && (may_shrink || !voters.contains(id)))
             .max_by_key(|(_, peer)| peer.silent_ms)?;
         Some(Proposed {
-            change: conf_change(ConfChangeKind::RemoveNode, *id, String::new()),
+            change: conf_change(ConfChangeKind::RemoveNode, id, String::new()),
             action: Action::RemoveDead,
             reason: format!("it has not responded for {}", duration_text(peer.silent_ms)),
         })
@@ -192,6 +256,35 @@ impl<T> Member<T> {
         }
     }
 
+    /// Returns the only peer URLs with which a machine may add itself, or `None` if any may.
+    pub(super) fn joinable_urls(&self) -> Option<&BTreeSet<String>> {
+        let is_exposed =
+            self.applied.auth().is_enabled() && !self.config.tuning.is_peer_port_restricted;
+        is_exposed.then_some(&self.membership.auto.vacated_urls)
+    }
+
+    /// Returns whether a peer may propose the automatic conf changes in `proposal`, if it has any.
+    /// Conf changes that clients have requested have an ID, and were checked by their proposer.
+    pub(super) fn admit_automatic_changes(&self, proposal: &Message) -> bool {
+        let entries = proposal.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
+        let changes = entries.filter_map(|entry| ConfChange::decode(entry.data.clone()).ok());
+
+        changes.filter(|change| change.id == 0).all(|change| {
+            let context = change_context(&change);
+            match change.kind {
+                ConfChangeKind::AddLearnerNode => self.joinable_urls().is_none_or(|joinable| {
+                    let urls = context.member.peer_urls.unwrap_or_default();
+                    !urls.is_empty() && urls.iter().all(|url| joinable.contains(url))
+                }),
+                // A follower forwards the promotion, and the leader decides.
+                ConfChangeKind::AddNode if context.is_promote => {
+                    self.leader_term.is_none() || self.may_promote(change.node_id)
+                }
+                _ => failpoint::mutant!("joinerRemovesMember"),
+            }
+        })
+    }
+
     fn propose_automatic(&mut self, proposed: Proposed) {
         // A dropped change is proposed again in a later round, if its reason still holds.
         if self.raft.propose_conf_change(&proposed.change).is_ok() {
@@ -202,15 +295,31 @@ impl<T> Member<T> {
     /// Logs and counts `applied` if this member proposed it automatically. Changes that clients
     /// requested never match, because they have a request ID.
     pub(super) fn complete_automatic(&mut self, applied: &ConfChange) {
+        // A rejected change has no member ID.
+        if applied.node_id != MemberId::NONE {
+            let vacated_urls = &mut self.membership.auto.vacated_urls;
+            for url in change_context(applied).member.peer_urls.unwrap_or_default() {
+                match applied.kind {
+                    ConfChangeKind::RemoveNode => vacated_urls.insert(url),
+                    _ => vacated_urls.remove(&url),
+                };
+            }
+        }
+
         let proposed = self.membership.auto.proposed.take_if(|p| p.change == *applied);
         let Some(Proposed { change, action, reason }) = proposed else { return };
         let member_id = hex(change.node_id);
         match action {
-            Action::RemoveDead => tracing::warn!(member_id, reason, "automatically removed member"),
-            _ => tracing::info!(member_id, reason, "automatically promoted learner"),
+            Action::Promote => tracing::info!(member_id, reason, "automatically promoted learner"),
+            _ => tracing::warn!(member_id, reason, "automatically removed member"),
         }
         self.record_action(action);
     }
+}
+
+/// Returns the member that a conf change describes, or an empty one if it describes none.
+fn change_context(change: &ConfChange) -> ChangeContext {
+    serde_json::from_slice(&change.context).unwrap_or_default()
 }
 
 fn promotion(id: MemberId, reason: String) -> Proposed {

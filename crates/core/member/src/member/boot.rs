@@ -3,6 +3,9 @@
 //! Startup requires: newest WAL snapshot record ≤ backend consistent index ≤ last WAL entry.
 //! Otherwise it fails with an error that gives the remedy. Conf changes at or below the consistent
 //! index are not applied to raft again, because the `members` bucket already reflects them.
+//!
+//! A start also checks the doubt behind a [quarantine](crate::repair::Quarantine) again, and ends
+//! the quarantine if the data proves to be intact.
 
 use super::apply::ApplyQueue;
 use super::backpressure::Backpressure;
@@ -12,15 +15,17 @@ use super::events::{self, BackendSize, hex, size_text};
 use super::flush::FlushState;
 use super::forward::Forwarder;
 use super::lifecycle::Phase;
+use super::lineage::{self, Ancestry};
 use super::read_index::ReadIndexQueue;
-use super::{Config, Member, compaction, force, install, leases, member_set};
-use crate::{Fatal, IdGenerator, Layout, WalTask, WalWriter, v2};
+use super::{Action, Config, Member, compaction, force, install, leases, member_set};
+use crate::repair::{self, Doubt, Quarantine, Rebuild};
+use crate::{Fatal, IdGenerator, Layout, Provenance, WalTask, WalWriter, v2};
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{
     ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata,
 };
 use api::version::Version;
-use api::{ClusterId, Identity, LogIndex, MemberId, Term};
+use api::{ClusterId, Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
 use bytes::Bytes;
 use disk::SharedDisk;
 use prost::Message as _;
@@ -28,7 +33,7 @@ use raft::{MemoryStorage, RawNode};
 use std::path::{Path, PathBuf};
 use store::Store;
 use wal::snap::Snapshotter;
-use wal::{Recovery, Replay, Wal, WalOptions, WalSnapshot};
+use wal::{Loss, Recovery, Replay, Wal, WalOptions, WalSnapshot};
 
 /// A member of a new cluster, as listed in `--initial-cluster`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +53,15 @@ pub struct InitialCluster {
     pub members: Vec<InitialMember>,
 }
 
+/// What a member that starts with an empty log has learned from the cluster that it joins.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Joined {
+    pub lineage: Lineage,
+    /// The end of its peers' logs. An earlier process with the same ID may have acknowledged
+    /// entries up to there before it lost its disk.
+    pub vote_floor: LogPosition,
+}
+
 /// Configuration for starting a member.
 #[derive(Clone)]
 pub struct BootConfig {
@@ -60,6 +74,8 @@ pub struct BootConfig {
     /// The IDs and membership for a new WAL, or the error in the bootstrap flags. An existing WAL
     /// stores its own IDs.
     pub initial: Result<InitialCluster, String>,
+    /// Used for a new WAL if `initial` has no members.
+    pub joined: Joined,
     /// Set for `--force-new-cluster`. Holds this member's peer URLs, which are used if the stored
     /// membership does not include it.
     pub force_new_cluster: Option<Vec<String>>,
@@ -69,12 +85,41 @@ pub struct BootConfig {
     pub wall_ms: u64,
 }
 
+impl BootConfig {
+    /// Returns the paths of the member's files.
+    pub fn layout(&self) -> Layout {
+        Layout::new(&self.data_dir, self.wal_dir.as_deref())
+    }
+
+    /// Opens the backend, which must exist.
+    fn open_store(&self) -> Result<Store, Fatal> {
+        let path = self.layout().db;
+        if !self.disk.exists(&path).map_err(|e| Fatal::Io(format!("{}: {e}", path.display())))? {
+            let text = format!("database file ({}) of the backend is missing", path.display());
+            return Err(Fatal::Damaged(text));
+        }
+
+        Ok(Store::open(self.disk.clone(), &path, self.store.clone())?)
+    }
+
+    /// Opens the backend, and verifies all its pages even if it has an index checkpoint.
+    pub(crate) fn open_verified_store(&self) -> Result<Store, Fatal> {
+        let mut store = self.open_store()?;
+        let (applied, _) = store.publish();
+        applied.scrub(0..u64::MAX, &|_| ())?;
+        Ok(store)
+    }
+}
+
 struct Opened {
     wal: Wal,
     replay: Replay,
     store: Store,
     snapshot: WalSnapshot,
     snapshotter: Snapshotter,
+    provenance: Provenance,
+    /// Whether `provenance` differs from its file.
+    is_provenance_new: bool,
 }
 
 impl<T> Member<T> {
@@ -83,7 +128,9 @@ impl<T> Member<T> {
     /// # Errors
     /// The flags or data files are invalid, or the disk failed. The message gives the remedy.
     pub fn boot(boot: BootConfig) -> Result<(Member<T>, WalWriter, Vec<String>), Fatal> {
-        let layout = Layout::new(&boot.data_dir, boot.wal_dir.as_deref());
+        let layout = boot.layout();
+        repair::resume(&boot.disk, &layout)?;
+
         let wal_exists = wal::exists(&boot.disk, &layout.wal);
         if let Ok(false) = wal_exists {
             // Validate the bootstrap flags before creating any directory.
@@ -91,8 +138,17 @@ impl<T> Member<T> {
         }
         let warnings = layout.prepare(&boot.disk)?;
         let existing = wal_exists?;
-        let opened =
-            if existing { open_existing(&boot, &layout)? } else { create_new(&boot, &layout)? };
+
+        let mut quarantine = None;
+        let mut has_rebuilt_wal = false;
+        let opened = if existing {
+            quarantine = check_quarantine(&boot, &layout)?;
+            open_existing(&boot, &layout, quarantine.as_ref(), &mut has_rebuilt_wal)?
+        } else {
+            create_new(&boot, &layout)?
+        };
+        repair::discard_staging(&boot.disk, &layout)?;
+
         let Identity { member_id, cluster_id: cluster } = identity(&opened.replay.metadata)?;
         let (local_member_id, cluster_id) = (hex(member_id), hex(cluster));
         if existing {
@@ -107,9 +163,59 @@ impl<T> Member<T> {
         } else {
             tracing::info!(local_member_id, cluster_id, "starting local member");
         }
-        let (member, wal_writer) = assemble(boot, &layout, opened)?;
+
+        let (mut member, wal_writer) = assemble(boot, &layout, opened)?;
+        if let Some(quarantine) = quarantine {
+            member.end_quarantine(quarantine)?;
+        }
+        if has_rebuilt_wal {
+            member.record_action(Action::RepairWal);
+        }
         Ok((member, wal_writer, warnings))
     }
+
+    /// Removes the quarantine of a member that has replayed its WAL, unless it still differs from
+    /// the majority.
+    fn end_quarantine(&self, quarantine: Quarantine) -> Result<(), Fatal> {
+        let install::Files { disk, layout, .. } = &self.files;
+        let is_cleared = match &quarantine.doubt {
+            Doubt::Diverged(majority) => {
+                self.applied.digests().get(&majority.index) == Some(&majority.digest)
+                    || failpoint::mutant!("quarantineIgnored")
+            }
+            Doubt::Damaged => !failpoint::mutant!("readErrorIsPermanent"),
+            Doubt::Stale(_) | Doubt::Undone => true,
+        };
+        if !is_cleared {
+            return Err(quarantine.into_error(layout));
+        }
+
+        tracing::warn!(reason = quarantine.reason, "ended the quarantine of this member");
+        Quarantine::remove(disk, layout)
+    }
+}
+
+/// Reads the quarantine marker. Fails if no check of the files could end the quarantine.
+fn check_quarantine(boot: &BootConfig, layout: &Layout) -> Result<Option<Quarantine>, Fatal> {
+    let Some(quarantine) = Quarantine::load(&boot.disk, layout)? else { return Ok(None) };
+    let is_forced = boot.force_new_cluster.is_some();
+
+    let may_start = match quarantine.doubt {
+        Doubt::Damaged => true,
+        Doubt::Diverged(_) => !is_forced,
+        // Without autopilot the member starts, as Go etcd does, but with a vote floor.
+        Doubt::Stale(_) => boot.member.tuning.autopilot.is_none(),
+        Doubt::Undone => is_forced,
+    };
+    if !may_start {
+        return Err(quarantine.into_error(layout));
+    }
+
+    // The digests must come from the records themselves.
+    if let (Doubt::Diverged(_), Some(checkpoint)) = (&quarantine.doubt, &boot.store.checkpoint) {
+        let _ = boot.disk.remove_file(&checkpoint.path);
+    }
+    Ok(Some(quarantine))
 }
 
 /// Opens the snapshot directory and deletes leftover files, except the database snapshot at index
@@ -148,13 +254,25 @@ fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
         )));
     }
     let snapshotter = snapshotter(boot, layout, None)?;
+
+    // Write the provenance first, so that the next start knows whether an empty WAL was meant to
+    // bootstrap a cluster or to join one.
+    let identity = Identity { member_id: initial.id, cluster_id: initial.cluster_id };
+    let mut provenance = Provenance::new(identity, Lineage::EMPTY);
+    if initial.members.is_empty() {
+        provenance.lineage = boot.joined.lineage;
+        provenance.vote_floor = boot.joined.vote_floor;
+    }
+    provenance.save(&boot.disk, layout).map_err(|e| Fatal::writing(&layout.provenance(), &e))?;
+    Quarantine::remove(&boot.disk, layout)?;
+
     let metadata = Metadata { node_id: Some(initial.id.0), cluster_id: Some(initial.cluster_id.0) };
     let metadata = Bytes::from(metadata.encode_to_vec());
     let mut wal = Wal::create(boot.disk.clone(), &layout.wal, metadata.clone(), boot.wal)?;
     let mut replay = Replay { metadata, hard_state: HardState::default(), entries: Vec::new() };
     bootstrap(&mut wal, &mut replay, initial)?;
     let snapshot = WalSnapshot { index: LogIndex(0), term: Term(0), conf_state: None };
-    Ok(Opened { wal, replay, store, snapshot, snapshotter })
+    Ok(Opened { wal, replay, store, snapshot, snapshotter, provenance, is_provenance_new: false })
 }
 
 /// Writes one committed AddNode entry per initial member at term 1, as Go raft's `StartNode` does.
@@ -204,7 +322,7 @@ fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Res
 }
 
 /// Decodes the member ID and cluster ID from the WAL metadata record.
-pub(super) fn identity(metadata: &Bytes) -> Result<Identity, Fatal> {
+pub(crate) fn identity(metadata: &Bytes) -> Result<Identity, Fatal> {
     let metadata = Metadata::decode(metadata.clone())
         .map_err(|e| Fatal::Corrupt(format!("failed to decode the WAL metadata record: {e}")))?;
     Ok(Identity {
@@ -235,7 +353,7 @@ pub(super) fn newest_snapshot(disk: &SharedDisk, layout: &Layout) -> Result<WalS
         false => snapshots.iter().max_by_key(|snapshot| snapshot.index),
     };
     let Some(snapshot) = newest.cloned() else {
-        return Err(Fatal::Corrupt(format!(
+        return Err(Fatal::WalDamaged(format!(
             "cannot replay the WAL in {} because it has no snapshot record; restore it from a \
              backup",
             layout.wal.display()
@@ -244,23 +362,23 @@ pub(super) fn newest_snapshot(disk: &SharedDisk, layout: &Layout) -> Result<WalS
     Ok(snapshot)
 }
 
-fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
-    let snapshot = newest_snapshot(&boot.disk, layout)?;
-    super::resync::check_quarantine(&boot.disk, layout)?;
-    if !boot
-        .disk
-        .exists(&layout.db)
-        .map_err(|e| Fatal::Io(format!("{}: {e}", layout.db.display())))?
-    {
-        return Err(Fatal::Damaged(format!(
-            "database file ({}) of the backend is missing",
-            layout.db.display()
-        )));
-    }
+/// Opens the files of a member that has a WAL. Sets `has_rebuilt_wal` if the WAL had to be rebuilt.
+fn open_existing(
+    boot: &BootConfig,
+    layout: &Layout,
+    quarantine: Option<&Quarantine>,
+    has_rebuilt_wal: &mut bool,
+) -> Result<Opened, Fatal> {
     // Lock and read the backend and the WAL before modifying either, so that a failed start leaves
     // the files intact for recovery.
-    let mut store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
+    let snapshot = newest_snapshot(&boot.disk, layout)?;
+    let mut store = match quarantine {
+        Some(_) => boot.open_verified_store()?,
+        None => boot.open_store()?,
+    };
     let (opening, mut replay) = Recovery::open(boot.disk.clone(), &layout.wal, &snapshot)?;
+    let identity = identity(&replay.metadata)?;
+
     if v2::is_possible(store.cluster_version()) {
         let found = v2::find(&boot.disk, layout, (snapshot.term, snapshot.index), &replay.entries);
         v2::check(found, layout, boot.member.tuning.drop_v2_data)?;
@@ -283,29 +401,137 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
         // voter, which never receives a database snapshot from a leader.
         check_torn(boot, &store, &opening, &replay)?;
     }
+
+    if let Some(loss) = find_loss(boot, &store, &opening, &replay)? {
+        if std::mem::replace(has_rebuilt_wal, true) {
+            return Err(Fatal::WalDamaged(describe_loss(&loss)));
+        }
+        drop(opening);
+        rebuild_wal(boot, store, &loss)?;
+        return open_existing(boot, layout, quarantine, has_rebuilt_wal);
+    }
+
     let snapshotter = snapshotter(boot, layout, install_pending.then_some(snapshot.index))?;
     let mut wal = opening.finish(boot.wal)?;
     if install_pending {
         store = recover_snapshot_backend(boot, layout, &snapshot, &replay, store)?;
         member_set::reconcile_members(&mut store, &snapshot, &replay)?;
     }
-    if replay.hard_state.is_empty()
+
+    let (mut provenance, mut is_provenance_new) =
+        lineage::load(&boot.disk, layout, identity, (&snapshot, &replay), &store)?;
+    let is_empty = replay.hard_state.is_empty()
         && snapshot.index == LogIndex(0)
-        && store.consistent_index() == LogIndex(0)
-    {
+        && store.consistent_index() == LogIndex(0);
+    // Go etcd leaves no provenance, so its empty WAL may have been meant to bootstrap a cluster.
+    if is_empty && (provenance.lineage == Lineage::EMPTY || is_provenance_new) {
         retry_bootstrap(boot, &mut wal, &mut replay)?;
     }
-    if let Some(peer_urls) = &boot.force_new_cluster {
-        let Identity { member_id, cluster_id } = identity(&replay.metadata)?;
-        let (conf, index, removed) =
-            (store.conf_state(), store.consistent_index(), store.is_removed(member_id));
-        force::new_cluster(
-            &mut wal,
-            &mut replay,
-            &force::LocalState { member_id, cluster_id, peer_urls, conf, index, removed },
-        )?;
+
+    let stored = provenance.clone();
+    if let Some(Quarantine { doubt: Doubt::Stale(floor), .. }) = quarantine {
+        provenance.vote_floor = provenance.vote_floor.max(*floor);
     }
-    Ok(Opened { wal, replay, store, snapshot, snapshotter })
+    if quarantine.is_some_and(|quarantine| quarantine.doubt == Doubt::Undone) {
+        provenance.is_forced = false;
+    }
+    apply_force_flag(boot, &store, &mut wal, &mut replay, &mut provenance)?;
+    is_provenance_new |= provenance != stored;
+
+    Ok(Opened { wal, replay, store, snapshot, snapshotter, provenance, is_provenance_new })
+}
+
+/// Starts a new history with this member as its only one, if `--force-new-cluster` asks for that.
+fn apply_force_flag(
+    boot: &BootConfig,
+    store: &Store,
+    wal: &mut Wal,
+    replay: &mut Replay,
+    provenance: &mut Provenance,
+) -> Result<(), Fatal> {
+    let Some(peer_urls) = &boot.force_new_cluster else {
+        provenance.is_forced = false;
+        return Ok(());
+    };
+
+    // A flag that was left in place would split off this member from the cluster that it has grown.
+    if provenance.is_forced && boot.member.tuning.autopilot.is_some() {
+        tracing::warn!(
+            "ignoring --force-new-cluster, which took effect at an earlier start; remove the flag. \
+             To force a new cluster again, start once without it"
+        );
+        return Ok(());
+    }
+
+    let Identity { member_id, cluster_id } = provenance.identity;
+    let local = force::LocalState {
+        member_id,
+        cluster_id,
+        peer_urls,
+        conf: store.conf_state(),
+        index: store.consistent_index(),
+        removed: store.is_removed(member_id),
+    };
+    let has_removed_peers = force::new_cluster(wal, replay, &local)?;
+
+    if has_removed_peers || !provenance.is_forced {
+        *provenance = Provenance::new(provenance.identity, Lineage::from_random(boot.member.seed));
+        provenance.is_forced = true;
+    }
+    Ok(())
+}
+
+/// Returns the place at which the WAL has lost synced records, if other members can replace them.
+///
+/// # Errors
+/// No other member has the records, and starting would erase later ones that are still readable.
+fn find_loss(
+    boot: &BootConfig,
+    store: &Store,
+    opening: &Recovery,
+    replay: &Replay,
+) -> Result<Option<Loss>, Fatal> {
+    if boot.wal.sync_tag.is_none() || failpoint::mutant!("lostEntriesForgotten") {
+        return Ok(None);
+    }
+    let Some(loss) = opening.find_loss()? else { return Ok(None) };
+
+    let local_id = identity(&replay.metadata)?.member_id;
+    if !is_sole_voter(boot, store, &replay.entries, local_id) {
+        return Ok(Some(loss));
+    }
+    if loss.has_later_records {
+        return Err(Fatal::Corrupt(format!(
+            "{}. Restore a backup of the data directory, or restore a snapshot",
+            describe_loss(&loss)
+        )));
+    }
+
+    // Refusing to start would not bring the records back, and a copy of a running member's
+    // directory looks the same.
+    tracing::error!(
+        error = describe_loss(&loss),
+        "starting without the last writes, which no other member has; check the disk"
+    );
+    Ok(None)
+}
+
+fn describe_loss(loss: &Loss) -> String {
+    format!(
+        "wal: {} is damaged at offset {}: a record is unreadable. This is not a torn write, because \
+         the record had been synced",
+        loss.path.display(),
+        loss.offset
+    )
+}
+
+/// Rebuilds a WAL whose `loss` Go etcd would take for a torn write. Go etcd starts in that case, so
+/// this needs no `--autopilot`.
+fn rebuild_wal(boot: &BootConfig, mut store: Store, loss: &Loss) -> Result<(), Fatal> {
+    match Rebuild::prepare(boot, &mut store)? {
+        Some(rebuild) => rebuild.replace_wal(boot, describe_loss(loss)),
+        None => Err(Fatal::WalDamaged(describe_loss(loss))),
+    }
 }
 
 /// Returns whether a crash interrupted the installation of a database snapshot from the leader.
@@ -369,7 +595,7 @@ pub(super) fn check_indexes(
     }
     let last = replay.entries.last().map_or(snapshot.index, |e| e.index);
     if index > last {
-        return Err(Fatal::Corrupt(format!(
+        return Err(Fatal::WalDamaged(format!(
             "database file ({} index {index}) is ahead of the WAL, which ends at index {last}: \
              applied entries are missing from the WAL. Restore the matching WAL, or restore a \
              snapshot",
@@ -403,23 +629,8 @@ fn check_torn(
     }
     let last = replay.entries.last().map_or(LogIndex(0), |e| e.index);
     let local_id = identity(&replay.metadata)?.member_id;
-    // To decide whether this member is the sole voter, also consider the conf changes in the WAL.
-    // The backend may lack recent ones, or have no members at all right after the first start.
-    let changes = replay
-        .entries
-        .iter()
-        .filter(|e| e.kind != EntryKind::Normal && e.index > store.consistent_index());
-    let changed = changes.map(|e| {
-        ConfChange::decode(e.data.clone()).map_or(MemberId::NONE, |change| change.node_id)
-    });
-    let mut member_ids = store.conf_state().voters.iter().copied().chain(changed).peekable();
-    let is_sole_voter = match member_ids.peek() {
-        Some(_) => member_ids.all(|id| id == local_id),
-        None => boot
-            .initial
-            .as_ref()
-            .is_ok_and(|initial| initial.members.iter().map(|f| f.id).eq([local_id])),
-    };
+    let is_sole_voter = is_sole_voter(boot, store, &replay.entries, local_id);
+
     match opening.torn_record()? {
         Some(tail) if is_sole_voter && tail.commit > last => Err(Fatal::Corrupt(format!(
             "wal: {} is damaged at offset {}: a record is unreadable. This is not a torn write, \
@@ -431,6 +642,32 @@ fn check_torn(
         ))),
         _ => Ok(()),
     }
+}
+
+/// Returns whether `local_id` is the only voter, before and after each of the WAL's `entries`.
+///
+/// The backend alone does not show that. It may lack recent conf changes, or have no members at all
+/// right after the first start.
+pub(crate) fn is_sole_voter(
+    boot: &BootConfig,
+    store: &Store,
+    entries: &[Entry],
+    local_id: MemberId,
+) -> bool {
+    let mut member_ids = store.conf_state().voters.clone();
+    for entry in entries {
+        if entry.kind != EntryKind::Normal && entry.index > store.consistent_index() {
+            let change = ConfChange::decode(entry.data.clone());
+            member_ids.push(change.map_or(MemberId::NONE, |change| change.node_id));
+        }
+    }
+    if member_ids.is_empty()
+        && let Ok(initial) = &boot.initial
+    {
+        member_ids.extend(initial.members.iter().map(|member| member.id));
+    }
+
+    !member_ids.is_empty() && member_ids.iter().all(|id| *id == local_id)
 }
 
 /// Defragments the backend at startup if that frees at least `threshold` bytes (etcd
@@ -470,7 +707,8 @@ fn assemble<T>(
     layout: &Layout,
     opened: Opened,
 ) -> Result<(Member<T>, WalWriter), Fatal> {
-    let Opened { wal, replay, mut store, snapshot, snapshotter } = opened;
+    let Opened { wal, replay, mut store, snapshot, snapshotter, provenance, is_provenance_new } =
+        opened;
     let Identity { member_id, cluster_id } = identity(&replay.metadata)?;
     if let Some(threshold) = boot.member.tuning.defrag_threshold_bytes {
         defragment(&mut store, &layout.db, threshold)?;
@@ -521,11 +759,12 @@ fn assemble<T>(
         log_level: Some(raft::LogLevel::Info),
         ..raft::Config::default()
     };
-    let raft = RawNode::new(raft_config, storage)
+    let mut raft = RawNode::new(raft_config, storage)
         .map_err(|e| Fatal::Config(format!("failed to start raft: {e}")))?;
+    raft.raise_vote_floor(provenance.vote_floor);
 
     let mut wal_writer =
-        WalWriter::new(wal, replay.hard_state, config.max_wals, snapshotter.clone());
+        WalWriter::new(wal, replay.hard_state, config.max_wals, boot.disk, layout.clone());
     let mut member = Member {
         member_id,
         cluster_id,
@@ -537,6 +776,7 @@ fn assemble<T>(
         raft,
         leader_term: None,
         lost_commit: None,
+        ancestry: Ancestry::new(provenance),
         leadership: Default::default(),
         membership: Default::default(),
         versions: Default::default(),
@@ -569,6 +809,10 @@ fn assemble<T>(
     if let Some(cluster) = member.applied.cluster_version().and_then(Version::parse) {
         member.snapshot_v2_entries(cluster);
     }
+    if is_provenance_new {
+        member.save_provenance();
+    }
+    member.record_members();
     member.recover(&mut wal_writer)?;
     Ok((member, wal_writer))
 }
@@ -591,6 +835,10 @@ impl<T> Member<T> {
         self.replay(wal_writer)?;
         let conf = self.applied.conf_state();
         if conf.voters == [self.member_id] {
+            // No peer can have a lineage that this one would conflict with.
+            if self.provenance().lineage == Lineage::UNKNOWN && !self.has_peers() {
+                self.adopt_lineage(Lineage::from_random(self.config.seed));
+            }
             self.raft.campaign();
             self.replay(wal_writer)?;
         }

@@ -1,165 +1,369 @@
-//! Compares this member's [state digests](store::Digests) with those of the voters.
+//! Fetches the peers' [statuses](crate::status), and compares their
+//! [state digests](store::Digests) with this member's.
 //!
-//! Each member checks only itself, and stops if a quorum of voters agrees on another state. No
-//! CORRUPT alarm is raised, because that would make the healthy majority reject writes. Go etcd
-//! members have no digests and count as neither agreeing nor disagreeing.
+//! Each member judges only itself, and stops if a quorum of voters independently has another state.
+//! No CORRUPT alarm is raised, because that would make the healthy majority reject writes. A
+//! difference without such a quorum is a *dispute*. It is remembered across restarts, and ends only
+//! when the two members agree again, one is outvoted, or one is removed.
+//!
+//! Go etcd members have no status, and count as neither agreeing nor disagreeing.
 
 use super::events::hex;
+use super::lineage::Difference;
 use super::{Member, Output};
-use crate::{Fatal, Principal, Request};
-use api::pb::etcdserverpb as pb;
-use api::{LogIndex, MemberId};
+use crate::Fatal;
+use crate::repair::Divergence;
+use crate::status::{self, DatabaseRequest, MemberStatus, PeerStatus};
+use api::{Identity, Lineage, LogIndex, LogPosition, MemberId};
 use std::collections::{BTreeMap, BTreeSet};
-use store::Digests;
 
-/// The result of comparing a member's state with that of the voters.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Agreement {
-    /// Too few voters could be compared, and none of them differs.
-    #[default]
-    Unknown,
-    /// A quorum had the same state at this index.
-    Confirmed(LogIndex),
-    /// These voters differ, but no quorum agrees on any state.
-    Disputed(BTreeSet<MemberId>),
-    /// A quorum agreed on another state at this index.
-    Diverged(LogIndex),
-}
+/// Pause between two fetches of the peers' statuses while there is no leader, in ticks. It is well
+/// below the election timeout, so that a member hears of newer data before it votes.
+const LEADERLESS_FETCH_TICKS: u64 = 2;
+/// Minimum number of voters that can prove a member wrong. One voter against one learner does not.
+const WITNESSES_MIN: usize = 2;
 
-/// The schedule and the last conclusive result of the comparison.
+/// The schedule and the results of the status exchange.
 #[derive(Debug, Default)]
 pub struct Comparison {
-    /// When to fetch digests next; `u64::MAX` while a fetch is running.
-    due_ms: u64,
-    pub agreement: Agreement,
+    is_fetching: bool,
+    /// When the last fetch ended, or `None` before the first.
+    fetched_ms: Option<u64>,
+    /// The response from each peer's URL in the last fetch.
+    responses: BTreeMap<MemberId, PeerStatus>,
+    /// The highest index at which a quorum had this member's state while nothing was disputed.
+    pub confirmed: LogIndex,
+    /// The highest position that a peer is known to have committed.
+    known_commit: LogPosition,
 }
 
-/// Decides by the newest index at which a `quorum` of `voters` agrees. `voters` includes this
-/// member unless it is a learner.
-fn compare(own: &Digests, voters: &BTreeMap<MemberId, Digests>, quorum: usize) -> Agreement {
-    let mut differing = BTreeSet::new();
-    for (index, digest) in own.iter().rev() {
-        let mut votes = BTreeMap::<u64, usize>::new();
-        for (id, theirs) in voters.iter().filter_map(|(id, all)| Some((*id, all.get(index)?))) {
-            if theirs != digest {
-                differing.insert(id);
-            } else if differing.contains(&id) {
-                // Agreement from before two states diverged confirms neither of them.
-                continue;
+impl Comparison {
+    /// Returns what the process at the URL of `peer` reported in the last fetch.
+    pub fn response(&self, peer: MemberId) -> Option<&PeerStatus> {
+        self.responses.get(&peer)
+    }
+}
+
+/// Returns the newest index at which both members have a digest, and whether the two are equal.
+fn compare(a: &MemberStatus, b: &MemberStatus) -> Option<(LogIndex, bool)> {
+    let mut newest_first = a.digests.iter().rev();
+    newest_first.find_map(|(index, digest)| Some((*index, b.digests.get(index)? == digest)))
+}
+
+/// Returns the evidence that a `quorum` of `voters` independently has another state than `subject`.
+fn find_divergence(
+    subject: &MemberStatus,
+    voters: &[&MemberStatus],
+    quorum: usize,
+) -> Option<Divergence> {
+    let is_opposing_witness = |voter: &&&MemberStatus| {
+        subject.provenance.accepts_as_witness(&voter.provenance)
+            && compare(subject, voter).is_some_and(|(_, is_equal)| !is_equal)
+    };
+    let opponents: Vec<_> = voters.iter().filter(is_opposing_witness).collect();
+    let needed = match failpoint::mutant!("anyMismatchStopsMember") {
+        true => 1,
+        false => quorum.max(WITNESSES_MIN),
+    };
+
+    for (index, own) in subject.digests.iter().rev() {
+        let mut by_digest = BTreeMap::<u64, BTreeSet<MemberId>>::new();
+        for opponent in &opponents {
+            if let Some(digest) = opponent.digests.get(index).filter(|digest| *digest != own) {
+                by_digest.entry(*digest).or_default().insert(opponent.id());
             }
-            *votes.entry(*theirs).or_default() += 1;
         }
-        if failpoint::mutant!("anyMismatchStopsMember") && !differing.is_empty() {
-            return Agreement::Diverged(*index);
-        }
-        match votes.into_iter().find(|(_, count)| *count >= quorum) {
-            Some((winner, _)) if winner == *digest => return Agreement::Confirmed(*index),
-            Some(_) => return Agreement::Diverged(*index),
-            None => {}
+
+        if let Some((digest, witnesses)) = by_digest.into_iter().find(|(_, w)| w.len() >= needed) {
+            return Some(Divergence { index: *index, digest, witnesses });
         }
     }
-    if differing.is_empty() { Agreement::Unknown } else { Agreement::Disputed(differing) }
+    None
+}
+
+/// Returns the newest index at which a `quorum` of `voters` has the state of `own`.
+fn find_confirmation(
+    own: &MemberStatus,
+    voters: &[&MemberStatus],
+    quorum: usize,
+) -> Option<LogIndex> {
+    let is_confirmed = |(index, digest): &(&LogIndex, &u64)| {
+        voters.iter().filter(|voter| voter.digests.get(index) == Some(digest)).count() >= quorum
+    };
+    own.digests.iter().rev().find(is_confirmed).map(|(index, _)| *index)
 }
 
 impl<T> Member<T> {
-    pub(super) fn tick_comparison(&mut self) {
-        let is_enabled = self.config.tuning.compare_interval_ms.is_some();
-        if is_enabled && self.has_peers() && self.now_ms >= self.comparison.due_ms {
-            self.comparison.due_ms = u64::MAX;
-            self.out.push(Output::FetchDigests);
+    /// Returns what this member reports to its peers.
+    pub fn peer_status(&self) -> MemberStatus {
+        MemberStatus {
+            provenance: self.provenance().clone(),
+            applied: self.applied_position(),
+            last: self.raft.last_position(),
+            leader: self.raft.leader(),
+            digests: self.applied.digests(),
+            autopilot: self.config.tuning.autopilot.is_some(),
+            joinable_urls: self.joinable_urls().cloned(),
         }
     }
 
-    /// Handles the digests of the peers that have responded.
-    pub(super) fn compare_digests(
-        &mut self,
-        mut members: BTreeMap<MemberId, Digests>,
-    ) -> Result<(), Fatal> {
-        self.comparison.due_ms = self.now_ms + self.config.tuning.compare_interval_ms.unwrap_or(0);
-        let (own, voters) = (self.applied.digests(), &self.applied.conf_state().voters);
-        members.insert(self.member_id, own.clone());
-        members.retain(|id, _| voters.contains(id));
-        let agreement = compare(&own, &members, voters.len() / 2 + 1);
-        match &agreement {
-            Agreement::Unknown => return Ok(()),
-            Agreement::Diverged(index) if !failpoint::mutant!("divergenceIgnored") => {
-                return Err(Fatal::Diverged(format!(
-                    "the data of member {:x} differs from the majority's at raft index {index}",
-                    self.member_id
-                )));
-            }
-            Agreement::Disputed(peers) if agreement != self.comparison.agreement => {
-                tracing::error!(
-                    local_member_id = hex(self.member_id),
-                    peer_ids = ?Vec::from_iter(peers.iter().map(hex)),
-                    "data differs from that of peers, and no majority shows which is correct; start \
-                     any stopped members, or compare the data and replace the member that is wrong"
-                )
-            }
-            _ => {}
+    pub(super) fn tick_comparison(&mut self) {
+        let mut pause_ms = self.config.tuning.compare_interval_ms;
+        if self.raft.leader() == MemberId::NONE {
+            pause_ms = pause_ms.min(LEADERLESS_FETCH_TICKS * self.config.tick_ms);
         }
-        self.comparison.agreement = agreement;
+
+        let is_due = self.comparison.fetched_ms.is_none_or(|ms| self.now_ms >= ms + pause_ms);
+        if is_due && !self.comparison.is_fetching && self.has_peers() {
+            self.comparison.is_fetching = true;
+            self.out.push(Output::FetchStatuses);
+        }
+    }
+
+    /// Handles the `responses` from the peers' URLs.
+    pub(super) fn on_statuses(
+        &mut self,
+        responses: BTreeMap<MemberId, PeerStatus>,
+    ) -> Result<(), Fatal> {
+        self.comparison.is_fetching = false;
+        self.comparison.fetched_ms = Some(self.now_ms);
+
+        let own = self.peer_status();
+        let mut peers = Vec::new();
+        for (id, response) in &responses {
+            if let PeerStatus::Running(peer) = response
+                && self.shares_history(&own, *id, peer)
+            {
+                peers.push(&**peer);
+            }
+        }
+
+        self.learn_commits(&own, &peers);
+        if own.lineage() == Lineage::UNKNOWN {
+            self.find_lineage(&own, &peers);
+        }
+        if self.config.tuning.compares_digests {
+            self.compare_digests(&own, &peers)?;
+        }
+
+        self.comparison.responses = responses;
         Ok(())
     }
 
-    /// Handles the request of a damaged `peer` for a copy of the database. A linearizable read
-    /// comes first, so that the copy contains everything that the peer has ever applied.
-    pub(super) fn serve_resync(&mut self, responder: T, peer: MemberId) {
-        let is_peer = peer != self.member_id && self.raft.progress().any(|(id, _)| id == peer);
-        let refusal = if self.leader_term.is_none() {
-            Some("this member is not the leader")
-        } else if self.config.tuning.autopilot.is_none() {
-            Some("the leader runs without --autopilot")
-        } else if !is_peer || self.is_connected(peer, self.now_ms) {
-            Some("the requester is not a stopped member of this cluster")
-        } else if !matches!(self.comparison.agreement, Agreement::Confirmed(_)) {
-            // Copying a divergent database would give it a majority.
-            Some("no majority of oxetcd members has confirmed the leader's data")
-        } else {
-            None
+    /// Returns whether `peer` is the member `id` of this cluster, and may have the same history.
+    fn shares_history(&mut self, own: &MemberStatus, id: MemberId, peer: &MemberStatus) -> bool {
+        let expected = Identity { member_id: id, cluster_id: self.cluster_id };
+        if peer.provenance.identity != expected || !own.provenance.members.contains_key(&id) {
+            return false;
+        }
+
+        if peer.lineage().conflicts_with(own.lineage()) && !failpoint::mutant!("lineageIgnored") {
+            self.note_foreign(id, Difference::Lineage(peer.lineage()));
+            return false;
+        }
+        if own.provenance.has_forked_from(own.applied, &peer.provenance, peer.applied) {
+            self.note_foreign(id, Difference::Fork);
+            return false;
+        }
+        true
+    }
+
+    /// Stops voting for logs that lack what a peer has applied. Raft guarantees that anyway, unless
+    /// a majority has restarted from old copies of its disks.
+    fn learn_commits(&mut self, own: &MemberStatus, peers: &[&MemberStatus]) {
+        if !own.lineage().is_complete() || failpoint::mutant!("knownCommitIgnored") {
+            return;
+        }
+        let related = peers.iter().filter(|peer| peer.lineage() == own.lineage());
+        let Some(newest) = related.max_by_key(|peer| peer.applied) else { return };
+        if newest.applied <= self.comparison.known_commit {
+            return;
+        }
+
+        self.comparison.known_commit = newest.applied;
+        self.raft.raise_vote_floor(newest.applied);
+        if newest.applied > own.last && self.is_leaderless() {
+            tracing::info!(
+                remote_peer_id = hex(newest.id()),
+                committed = %newest.applied,
+                "a peer has newer data; until a restart, this member votes only for members that \
+                 have it"
+            );
+        }
+    }
+
+    /// Takes the lineage of a peer that has the same state. In a cluster that Go etcd has created,
+    /// no member has one, and the member with the lowest ID chooses it.
+    fn find_lineage(&mut self, own: &MemberStatus, peers: &[&MemberStatus]) {
+        // The digests do not cover membership, so two clusters without any data have equal ones.
+        let agrees = |peer: &&&MemberStatus| {
+            peer.provenance.members == own.provenance.members
+                && compare(own, peer).is_some_and(|(_, is_equal)| is_equal)
         };
-        let admitted = match refusal {
-            Some(reason) => Err((responder, api::Error::Other(reason.into()))),
-            None => {
-                tracing::info!(
-                    remote_peer_id = hex(peer),
-                    "sending the database to a damaged member"
-                );
-                self.read(responder, &Principal::Member, Request::Snapshot(pb::SnapshotRequest {}))
+        let agreeing: Vec<_> = peers.iter().filter(agrees).collect();
+        if let Some(peer) = agreeing.iter().find(|peer| peer.lineage().is_complete()) {
+            return self.adopt_lineage(peer.lineage());
+        }
+
+        // A member that does not respond may have a lineage already.
+        let members = &own.provenance.members;
+        let has_none = |peer: &&MemberStatus| {
+            peer.lineage() == Lineage::UNKNOWN && peer.provenance.members == *members
+        };
+        let all_have_none = peers.len() + 1 == members.len() && peers.iter().all(has_none);
+        let is_lowest = members.keys().next() == Some(&self.member_id);
+        let has_majority = agreeing.len() + 1 > members.len() / 2;
+        if all_have_none && is_lowest && has_majority && own.leader != MemberId::NONE {
+            self.adopt_lineage(Lineage::from_random(self.config.seed));
+        }
+    }
+
+    fn compare_digests(
+        &mut self,
+        own: &MemberStatus,
+        peers: &[&MemberStatus],
+    ) -> Result<(), Fatal> {
+        let voter_ids = &self.applied.conf_state().voters;
+        let quorum = voter_ids.len() / 2 + 1;
+        let members = peers.iter().copied().chain([own]);
+        let voters: Vec<_> = members.filter(|member| voter_ids.contains(&member.id())).collect();
+
+        if let Some(divergence) = find_divergence(own, &voters, quorum)
+            && !failpoint::mutant!("divergenceIgnored")
+        {
+            let reason = format!(
+                "the data of member {:x} differs from the majority's at raft index {}",
+                self.member_id, divergence.index
+            );
+            return Err(Fatal::Diverged(reason, Box::new(divergence)));
+        }
+
+        for peer in peers {
+            match compare(own, peer) {
+                None => {}
+                Some((index, true)) => self.on_agreement(peer, index),
+                // The peer finds the same evidence, and stops.
+                Some((_, false)) if find_divergence(peer, &voters, quorum).is_some() => {
+                    self.ancestry.provenance.disputed.remove(&peer.id());
+                }
+                Some((index, false)) => self.on_difference(peer, index),
             }
-        };
-        admitted.unwrap_or_else(|(responder, e)| self.reply(responder, Err(e)));
+        }
+        if self.ancestry.provenance != own.provenance {
+            self.save_provenance();
+        }
+
+        if self.provenance().disputed.is_empty()
+            && let Some(index) = find_confirmation(own, &voters, quorum)
+        {
+            self.comparison.confirmed = index;
+        }
+        Ok(())
+    }
+
+    /// Records that `peer` had this member's state at `index`.
+    fn on_agreement(&mut self, peer: &MemberStatus, index: LogIndex) {
+        // While a member installs a copy, it still reports the digests of its old backend.
+        let provenance = &mut self.ancestry.provenance;
+        let copied_at = peer.provenance.copied_at;
+        if copied_at > LogIndex(0) && index >= copied_at {
+            provenance.vetted.insert(peer.id(), copied_at);
+        }
+
+        // Agreement from before two states diverged says nothing about them.
+        if provenance.disputed.get(&peer.id()).is_some_and(|since| index >= *since) {
+            provenance.disputed.remove(&peer.id());
+            tracing::info!(remote_peer_id = hex(peer.id()), "data matches that of the peer again");
+        }
+    }
+
+    /// Records that `peer` had another state at `index`, and that no majority decides.
+    fn on_difference(&mut self, peer: &MemberStatus, index: LogIndex) {
+        let disputed = &mut self.ancestry.provenance.disputed;
+        if disputed.contains_key(&peer.id()) {
+            return;
+        }
+
+        disputed.insert(peer.id(), index);
+        tracing::error!(
+            local_member_id = hex(self.member_id),
+            peer_ids = ?Vec::from_iter(disputed.keys().map(hex)),
+            "data differs from that of peers, and no majority shows which is correct; start any \
+             stopped members, or compare the data and replace the member that is wrong"
+        );
+    }
+
+    /// Handles the request of a damaged peer for a copy of the database.
+    pub(super) fn serve_database(&mut self, responder: T, request: &DatabaseRequest) {
+        let peer = request.requester.member_id;
+        let has_same_lineage =
+            request.lineage == self.provenance().lineage || failpoint::mutant!("lineageIgnored");
+        let is_authentic = self.config.tuning.autopilot.is_some()
+            && request.requester.cluster_id == self.cluster_id
+            && has_same_lineage
+            && self.comparison.response(peer) == Some(&status::repairing(&request.secret));
+
+        if !is_authentic {
+            let reason = "the peer has not seen this repair at the member's peer URL yet";
+            return self.reply(responder, Err(api::Error::Other(reason.into())));
+        }
+        tracing::info!(remote_peer_id = hex(peer), "sending the database to a damaged member");
+        self.flush.snapshots.push(responder);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Provenance;
 
-    /// Compares the first of three voters with the others. Each has `(index, digest)` pairs.
-    fn first_of(voters: [&[(u64, u64)]; 3]) -> Agreement {
-        let digests =
-            voters.map(|all| Digests::from_iter(all.iter().map(|(i, d)| (LogIndex(*i), *d))));
-        compare(&digests[0], &(1..).map(MemberId).zip(digests.clone()).collect(), 2)
+    /// Returns the status of member `id` with these `(index, digest)` pairs.
+    fn member(id: u64, digests: &[(u64, u64)]) -> MemberStatus {
+        let identity = Identity { member_id: MemberId(id), ..Identity::default() };
+        MemberStatus {
+            provenance: Provenance::new(identity, Lineage::EMPTY),
+            digests: digests.iter().map(|(index, digest)| (LogIndex(*index), *digest)).collect(),
+            ..MemberStatus::default()
+        }
+    }
+
+    /// Returns the index at which the first of three voters is outvoted.
+    fn outvoted_at(voters: [&MemberStatus; 3]) -> Option<u64> {
+        find_divergence(voters[0], &voters, 2).map(|divergence| divergence.index.0)
     }
 
     #[test]
     fn only_the_minority_has_diverged() {
-        assert_eq!(first_of([&[(8, 1)], &[(8, 2)], &[(8, 1)]]), Agreement::Confirmed(LogIndex(8)));
-        assert_eq!(
-            first_of([&[(8, 1), (9, 3)], &[(8, 2), (9, 4)], &[(8, 2)]]),
-            Agreement::Diverged(LogIndex(8))
-        );
+        let wrong = member(1, &[(8, 1), (9, 3)]);
+        let right = member(2, &[(8, 2), (9, 4)]);
+        let lagging = member(3, &[(8, 2)]);
+
+        assert_eq!(outvoted_at([&wrong, &right, &lagging]), Some(8));
+        assert_eq!(outvoted_at([&right, &wrong, &lagging]), None);
     }
 
     #[test]
     fn different_indexes_are_not_compared() {
-        assert_eq!(first_of([&[(7, 1)], &[(8, 2)], &[(8, 2)]]), Agreement::Unknown);
+        let others = [member(2, &[(8, 2)]), member(3, &[(8, 2)])];
+
+        assert_eq!(outvoted_at([&member(1, &[(7, 1)]), &others[0], &others[1]]), None);
     }
 
     #[test]
-    fn earlier_agreement_does_not_resolve_a_dispute() {
-        let disputed = Agreement::Disputed([MemberId(2)].into());
-        assert_eq!(first_of([&[(8, 1), (9, 2)], &[(8, 1), (9, 3)], &[]]), disputed);
+    fn difference_that_has_been_compacted_away_does_not_count() {
+        let healed = member(1, &[(8, 1), (9, 4)]);
+        let others = [member(2, &[(8, 2), (9, 4)]), member(3, &[(8, 2)])];
+
+        assert_eq!(outvoted_at([&healed, &others[0], &others[1]]), None);
+    }
+
+    #[test]
+    fn copy_does_not_help_its_source_to_outvote_a_member() {
+        let right = member(1, &[(8, 1)]);
+        let source = member(2, &[(8, 2)]);
+        let mut copy = member(3, &[(8, 2)]);
+        copy.provenance.record_copy(&source.provenance, LogIndex(8));
+
+        assert_eq!(outvoted_at([&right, &source, &copy]), None);
     }
 }

@@ -7,6 +7,7 @@
 use super::lifecycle::Phase;
 use super::peers::PeerMessage;
 use super::{ApplyDone, ApplyJob, FlushDone, FlushJob, ForwardAttempt, Member, Outcome};
+use crate::status::{DatabaseRequest, PeerStatus};
 use crate::{Call, Fatal, Principal, Request, Responder, TokenChange, WalSynced, WalTask};
 use api::MemberId;
 use api::raft::Message;
@@ -38,10 +39,10 @@ pub enum Input<T> {
     Forwarded { id: u64, result: Option<Outcome> },
     /// The server version of each peer, or `None` for one that did not respond.
     Versions(BTreeMap<MemberId, Option<String>>),
-    /// The state digests of the peers that responded to an [`Output::FetchDigests`].
-    Digests(BTreeMap<MemberId, store::Digests>),
+    /// The status at the URL of each peer that responded to an [`Output::FetchStatuses`].
+    Statuses(BTreeMap<MemberId, PeerStatus>),
     /// A damaged peer requests a copy of the database. Yields [`Output::Snapshot`] or an error.
-    Resync { responder: T, peer: MemberId },
+    DatabaseRequest { responder: T, request: DatabaseRequest },
     /// A corruption check failed for this member ID, which is 0 if the member is unknown.
     Corrupt(MemberId),
     /// Whether any watcher needs previous values in its events.
@@ -106,9 +107,9 @@ pub enum Output<T> {
     Replaced { applied: Arc<Applied> },
     /// Fetch the versions of all peers and pass them back as [`Input::Versions`].
     FetchVersions,
-    /// Fetch the state digests of all peers, and pass them back as [`Input::Digests`] even if none
-    /// responds.
-    FetchDigests,
+    /// Fetch the status from each peer's URLs, and pass them back as [`Input::Statuses`] even if
+    /// none responds.
+    FetchStatuses,
     /// Send a request to the leader, because only the leader can serve it.
     Forward(ForwardAttempt),
     /// Run the job on the apply thread and pass the result back as [`Input::ApplyDone`].
@@ -157,8 +158,10 @@ impl<T: Responder> Member<T> {
                 self.out.outputs.extend(reply);
             }
             Input::Versions(versions) => self.peer_versions(&versions),
-            Input::Digests(digests) => self.compare_digests(digests)?,
-            Input::Resync { responder, peer } => self.serve_resync(responder, peer),
+            Input::Statuses(statuses) => self.on_statuses(statuses)?,
+            Input::DatabaseRequest { responder, request } => {
+                self.serve_database(responder, &request)
+            }
             Input::Corrupt(member_id) => self.raise_corrupt(member_id),
             Input::CapturePrev(on) => self.apply.set_capture_prev(on),
             Input::Shutdown => self.begin_shutdown(),

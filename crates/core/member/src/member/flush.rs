@@ -254,7 +254,7 @@ impl FlushJob {
 }
 
 /// Builds the contents of a `.snap` file: the membership as of the last applied entry.
-pub(super) fn raft_snapshot(applied: &store::Applied) -> Snapshot {
+pub(crate) fn raft_snapshot(applied: &store::Applied) -> Snapshot {
     Snapshot {
         data: store::v2_snapshot_json(applied).into(),
         metadata: SnapshotMetadata {
@@ -589,6 +589,7 @@ impl<T> Member<T> {
         );
         self.flush.snapshot_index = index;
         let record = WalSnapshot { index, term, conf_state: Some(snapshot.conf_state) };
+        self.save_provenance_for_snapshot();
         self.out.wal_tasks.push(WalTask::Snapshot(record));
     }
 

@@ -34,6 +34,7 @@ pub(super) struct LocalState<'a> {
 }
 
 /// Makes this member the only member of its cluster, both durably in the WAL and in `replay`.
+/// Returns whether that has changed the membership.
 ///
 /// # Errors
 /// This member was removed, a conf change cannot be decoded, or the disk failed.
@@ -41,11 +42,13 @@ pub(super) fn new_cluster(
     wal: &mut Wal,
     replay: &mut Replay,
     local: &LocalState<'_>,
-) -> Result<(), Fatal> {
+) -> Result<bool, Fatal> {
     let (state, added) = plan(replay, local)?;
-    if added.is_empty() && state == replay.hard_state {
-        return Ok(());
+    let changes_membership = !added.is_empty();
+    if !changes_membership && state == replay.hard_state {
+        return Ok(false);
     }
+
     let first_added = added.first().map_or(LogIndex::MAX, |entry| entry.index);
     let kept = replay
         .entries
@@ -65,7 +68,7 @@ pub(super) fn new_cluster(
     replay.entries.truncate(kept);
     replay.entries.extend(added);
     replay.hard_state = state;
-    Ok(())
+    Ok(changes_membership)
 }
 
 /// Returns the new hard state and the conf change entries to append after the committed entries.
@@ -100,7 +103,15 @@ fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry
     }
     let changes =
         voter_change(&member_set, local).into_iter().chain(removals(&member_set, local.member_id));
-    let term = replay.hard_state.term;
+
+    // A torn write can keep the entries of a new term, but lose the hard state that follows them.
+    let mut state = replay.hard_state;
+    let last_term = replay.entries.last().map_or(state.term, |entry| entry.term);
+    if last_term > state.term && !failpoint::mutant!("forcedEntriesKeepOldTerm") {
+        state = HardState { term: last_term, vote: MemberId::NONE, ..state };
+    }
+
+    let term = state.term;
     let entry = |(n, change): (u64, ConfChange)| Entry {
         term,
         index: commit + n,
@@ -109,7 +120,7 @@ fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry
     };
     let added: Vec<Entry> = (1..).zip(changes).map(entry).collect();
     let commit = added.last().map_or(commit, |entry| entry.index);
-    Ok((HardState { commit, ..replay.hard_state }, added))
+    Ok((HardState { commit, ..state }, added))
 }
 
 fn change(kind: ConfChangeKind, node_id: MemberId, context: String) -> ConfChange {
@@ -192,6 +203,25 @@ mod tests {
         );
         // The backend's consistent index may be ahead of the hard state's commit index.
         assert_eq!(planned(&log, &conf(&[1, 2], &[]), 3), (5, vec!["5 RemoveNode 2".into()]));
+    }
+
+    #[test]
+    fn forced_entries_have_at_least_the_term_of_the_log() {
+        let mut log = replay(1, &[None; 3]);
+        log.entries[2].term = Term(5);
+        let local = LocalState {
+            member_id: MemberId(1),
+            cluster_id: ClusterId(1),
+            peer_urls: &[],
+            conf: &conf(&[1, 2], &[]),
+            index: LogIndex(0),
+            removed: false,
+        };
+
+        let (state, added) = plan(&log, &local).unwrap();
+
+        assert_eq!(added[0].term, Term(5));
+        assert_eq!(state, HardState { term: Term(5), vote: MemberId::NONE, commit: LogIndex(4) });
     }
 
     #[test]

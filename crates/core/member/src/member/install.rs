@@ -265,7 +265,11 @@ impl<T> Member<T> {
 
     /// Sends database snapshots to the peers that waited for the flush that just finished.
     pub(super) fn send_snapshots(&mut self) {
-        for message in std::mem::take(&mut self.snapshots.flushing) {
+        for mut message in std::mem::take(&mut self.snapshots.flushing) {
+            // Go etcd ignores the context of a `MsgSnap`.
+            message.context = self.provenance().encode().into();
+            self.ancestry.stamp(&mut message);
+
             let index =
                 message.snapshot.as_ref().map_or(LogIndex(0), |snapshot| snapshot.metadata.index);
             self.snapshots.sent.insert(message.to, SentSnapshot { index, until_ms: None });

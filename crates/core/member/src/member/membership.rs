@@ -303,6 +303,11 @@ impl<T> Member<T> {
     }
 
     fn plan_promote(&self, id: MemberId) -> Result<(ChangeKind, ConfChange), api::Error> {
+        self.check_promote(id)?;
+        Ok((ChangeKind::Promote, change(ConfChangeKind::AddNode, id, store::promotion_json(id))))
+    }
+
+    pub(super) fn check_promote(&self, id: MemberId) -> Result<(), api::Error> {
         self.check_learner_ready(id)?;
         let voters = self.voters();
         let started = voters.iter().filter(|m| !m.name.is_empty()).count();
@@ -310,7 +315,7 @@ impl<T> Member<T> {
         if self.config.strict_reconfig_check && started + 1 < quorum(voters.len() + 1) {
             return Err(api::Error::MemberNotEnoughStarted);
         }
-        Ok((ChangeKind::Promote, change(ConfChangeKind::AddNode, id, store::promotion_json(id))))
+        Ok(())
     }
 
     pub(super) fn voters(&self) -> Vec<pb::Member> {
@@ -355,7 +360,7 @@ impl<T> Member<T> {
         }
     }
 
-    fn check_remove(&self, id: MemberId) -> Result<(), api::Error> {
+    pub(super) fn check_remove(&self, id: MemberId) -> Result<(), api::Error> {
         let voters = self.voters();
         if !self.config.strict_reconfig_check || !voters.iter().any(|m| MemberId(m.id) == id) {
             return Ok(());

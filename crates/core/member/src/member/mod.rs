@@ -33,6 +33,7 @@ mod install;
 mod leadership;
 mod leases;
 mod lifecycle;
+mod lineage;
 mod member_set;
 mod membership;
 mod peers;
@@ -41,7 +42,6 @@ mod quota;
 mod read_index;
 mod ready;
 mod replies;
-mod resync;
 mod stats;
 mod upkeep;
 mod verify;
@@ -51,16 +51,16 @@ pub use actions::{Action, ActionCounts};
 pub use admit::APPLY_GAP_MAX;
 pub use apply::{ApplyDone, ApplyJob};
 pub use autopilot::Autopilot;
-pub use boot::{BootConfig, InitialCluster, InitialMember};
-pub use comparison::Agreement;
+pub use boot::{BootConfig, InitialCluster, InitialMember, Joined};
+pub(crate) use boot::{identity, is_sole_voter};
 pub use event_loop::{Effects, Input, Output};
+pub(crate) use flush::raft_snapshot;
 pub use flush::{FlushDone, FlushJob, JobKind, PURGE_INTERVAL_MS};
 pub use forward::ForwardAttempt;
 pub use install::{RELEASE_DELAY_MS, RELEASE_ENTRIES, db_snapshot_name};
 pub(crate) use membership::change as conf_change;
 pub use peers::PeerMessage;
 pub use proposals::Outcome;
-pub use resync::{Resync, quarantine};
 pub use stats::{Counters, MemberStats};
 pub use verify::Verify;
 
@@ -169,10 +169,15 @@ pub struct Tuning {
     /// Unused bytes in the backend file that are never worth reclaiming. It has no flag;
     /// simulations lower it.
     pub reclaim_min_bytes: u64,
-    /// Pause between two scrubs of the backend (`--scrub-interval`); `None` disables them.
+    /// Pause between two scrubs of the backend and the WAL (`--scrub-interval`); `None` disables them.
     pub scrub_interval_ms: Option<u64>,
-    /// Pause between two comparisons of this member's state with its peers'; `None` disables them.
-    pub compare_interval_ms: Option<u64>,
+    /// Pause between two fetches of the peers' statuses.
+    pub compare_interval_ms: u64,
+    /// Whether the member compares its state with its peers', and stops if it has diverged.
+    pub compares_digests: bool,
+    /// Whether the peer port admits only members. If not, a machine may not add itself while
+    /// authentication is enabled, because it would get all data without any permission.
+    pub is_peer_port_restricted: bool,
     /// Shortens the first election once two peers are connected
     /// (`--initial-election-tick-advance`).
     pub initial_election_tick_advance: bool,
@@ -189,7 +194,9 @@ impl Default for Tuning {
             nospace_clear_ms: 10_000,
             reclaim_min_bytes: 1 << 20,
             scrub_interval_ms: Some(3_600_000),
-            compare_interval_ms: Some(2000),
+            compare_interval_ms: 2000,
+            compares_digests: true,
+            is_peer_port_restricted: false,
             fast_lease_keep_alive: true,
             downgrade_check_ms: 5000,
             flush_entries: None,
@@ -229,9 +236,10 @@ pub struct Member<T> {
     /// The term in which this member is the leader, as of the last `update_leadership` call; `None`
     /// if it is not the leader.
     leader_term: Option<Term>,
-    /// A commit index from the leader that is beyond the local log, which means that acknowledged
-    /// entries were lost.
-    lost_commit: Option<LogIndex>,
+    /// The term and commit index of a heartbeat that is beyond the local log, which means that
+    /// acknowledged entries were lost.
+    lost_commit: Option<(Term, LogIndex)>,
+    ancestry: lineage::Ancestry,
     leadership: leadership::Leadership,
     membership: membership::Membership<T>,
     versions: versions::Versions,
@@ -320,7 +328,9 @@ impl<T> Member<T> {
             self.tick_log_compaction();
             self.tick_autocompaction();
             self.tick_reclaim();
+            self.tick_wal_repair();
             self.tick_comparison();
+            self.tick_foreign_peers();
             if self.space.is_wal_full() {
                 self.out.wal_tasks.push(WalTask::CheckSpace);
             }

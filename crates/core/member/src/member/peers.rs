@@ -8,9 +8,9 @@
 use super::lifecycle::Phase;
 use super::{Member, Output};
 use crate::wal_writer;
-use api::raft::{Entry, EntryKind, Message, MessageType};
+use api::raft::{Entry, EntryKind, Message, MessageType, Snapshot};
 use api::wire;
-use api::{LogIndex, MemberId};
+use api::{LogIndex, LogPosition, MemberId};
 use store::validate;
 
 /// State for detecting and reacting to a stalled or full disk.
@@ -80,7 +80,12 @@ impl<T> Member<T> {
         if !self.out.messages.is_empty() && self.leader_term.is_none() {
             failpoint::point!("raftBeforeFollowerSend");
         }
-        std::mem::take(&mut self.out.messages)
+
+        let mut messages = std::mem::take(&mut self.out.messages);
+        for message in &mut messages {
+            self.ancestry.stamp(message);
+        }
+        messages
     }
 
     /// Queues a message for a peer, or steps it into raft if it is addressed to this node.
@@ -111,20 +116,37 @@ impl<T> Member<T> {
         if let Some(e) = invalid {
             return self.log_invalid_entry(&message, &e);
         }
-        let snapshot_index = message.snapshot.as_ref().map(|snapshot| snapshot.metadata.index);
-        let Some(index) = snapshot_index.filter(|_| message.kind == MessageType::MsgSnap) else {
-            return self.step_message(message);
-        };
-        if self.has_db_snapshot(index) {
-            let drop_v2_data = self.config.tuning.drop_v2_data;
-            if message
-                .snapshot
-                .as_ref()
-                .is_some_and(|snapshot| crate::v2::admits(snapshot, drop_v2_data))
-            {
-                self.step_message(message);
+
+        match message.snapshot.as_ref().filter(|_| message.kind == MessageType::MsgSnap) {
+            Some(Snapshot { metadata, .. }) => {
+                let position = LogPosition { term: metadata.term, index: metadata.index };
+                if self.has_db_snapshot(position.index) {
+                    self.step_snapshot(message, position);
+                    self.remove_unused_db_snapshot(position.index);
+                }
             }
-            self.remove_unused_db_snapshot(index);
+            None => self.step_message(message),
+        }
+    }
+
+    /// Handles a `MsgSnap` whose database, which ends at `position`, has been saved.
+    fn step_snapshot(&mut self, message: Message, position: LogPosition) {
+        let drop_v2_data = self.config.tuning.drop_v2_data;
+        if !message.snapshot.as_ref().is_some_and(|s| crate::v2::admits(s, drop_v2_data)) {
+            return;
+        }
+
+        // Raft keeps a log that already covers the snapshot.
+        let commit = self.raft.basic_status().hard_state.commit;
+        if position.index <= commit || self.raft.term(position.index) == Some(position.term) {
+            return self.step_message(message);
+        }
+
+        let Some(source) = self.admit_snapshot_source(&message, position) else { return };
+        self.step_message(message);
+        if self.raft.last_position() == position {
+            self.ancestry.provenance.record_copy(&source, position.index);
+            self.save_provenance();
         }
     }
 
@@ -146,7 +168,13 @@ impl<T> Member<T> {
         if invalid || self.phase == Phase::Stopping || self.applied.is_removed(message.from) {
             return;
         }
+
+        // A foreign peer is alive too, and only an operator may remove it.
         self.membership.auto.on_message(message.from);
+        if !self.admit_history(&message) {
+            return;
+        }
+
         let Some(message) =
             self.hold_peer_proposal(message).filter(|message| self.admit_entries(message))
         else {
@@ -156,9 +184,10 @@ impl<T> Member<T> {
         // the local log means that entries were lost.
         let heartbeat = message.kind == MessageType::MsgHeartbeat
             && message.term >= self.raft.basic_status().hard_state.term;
-        self.lost_commit = Some(message.commit)
-            .filter(|commit| heartbeat && *commit > self.raft.last_index())
-            .or(self.lost_commit);
+        if heartbeat && message.commit > self.raft.last_index() {
+            self.lost_commit = Some((message.term, message.commit));
+        }
+
         // Ignore errors such as stale terms or proposals without a leader, because raft tolerates
         // message loss.
         let _refused = self.raft.step(message);
@@ -179,8 +208,12 @@ impl<T> Member<T> {
     }
 
     /// Returns whether the entries of a peer's message fit in the WAL and, during a snapshot
-    /// installation, in memory. A dropped append is resent; a dropped proposal times out.
+    /// installation, in memory, and whether it may propose them. A dropped append is resent; a dropped proposal times out.
     pub(super) fn admit_entries(&mut self, message: &Message) -> bool {
+        if message.kind == MessageType::MsgProp && !self.admit_automatic_changes(message) {
+            return false;
+        }
+
         let appends = message.kind == MessageType::MsgApp
             || message.kind == MessageType::MsgProp && self.leader_term.is_some();
         if !appends || message.entries.is_empty() {
@@ -379,6 +412,7 @@ impl<T> Member<T> {
     /// member if it was removed.
     pub(super) fn members_changed(&mut self) {
         self.drop_snapshots_for_removed();
+        self.record_members();
         self.out.push(match self.applied.is_removed(self.member_id) {
             true => Output::Removed,
             false => Output::MembersChanged,

@@ -10,7 +10,7 @@ use super::read_index::PendingRead;
 use super::{Member, Output};
 use crate::{Fatal, Request, TokenChange, WalSynced, WalTask, WalWriter, wal_writer};
 use api::raft::{Entry, EntryKind, MessageType};
-use api::{LeaseId, MemberId};
+use api::{LeaseId, LogIndex, LogPosition, MemberId};
 use bytes::Bytes;
 use raft::{LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Role};
 use std::sync::Arc;
@@ -37,15 +37,18 @@ impl<T> Member<T> {
     /// Fails if this member has lost entries that it acknowledged, because its vote could elect a
     /// leader without them. Go etcd panics in this case.
     fn check_log(&self) -> Result<(), Fatal> {
-        let Some(commit) = self.lost_commit else { return Ok(()) };
-        Err(Fatal::Corrupt(format!(
+        let Some((term, commit)) = self.lost_commit else { return Ok(()) };
+        let reason = format!(
             "tocommit({commit}) is out of range [lastIndex({})]: the raft log is missing entries \
              that this member acknowledged. Its data directory may be corrupted or restored from \
              an older copy. Remove the member from the cluster (etcdctl member remove {:x}), \
              clear its data directory, and add it again",
             self.raft.last_index(),
             self.member_id
-        )))
+        );
+
+        // The member may have acknowledged any entry of that leader.
+        Err(Fatal::Stale(reason, LogPosition { term, index: LogIndex::MAX }))
     }
 
     /// Processes queued work, including one apply job, on the calling thread.
@@ -125,7 +128,10 @@ impl<T> Member<T> {
                         wal_bytes += wal_writer::max_encoded_size(&message.entries);
                         self.out.wal_tasks.push(WalTask::Append(message));
                     }
-                    (MessageType::MsgStorageApply, LOCAL_APPLY_THREAD) => self.apply.push(message),
+                    (MessageType::MsgStorageApply, LOCAL_APPLY_THREAD) => {
+                        self.record_committed(&message.entries);
+                        self.apply.push(message);
+                    }
                     _ => self.send(message),
                 }
             }
@@ -152,6 +158,9 @@ impl<T> Member<T> {
         if done.appended_bytes > 0 {
             self.backpressure.on_synced(done.duration_ms);
             self.flush.appended_bytes += done.appended_bytes;
+        }
+        if done.has_retired_segment {
+            self.on_segment_retired();
         }
         self.advance_flush_after_sync(done.all_synced, done.recorded_snapshot);
         self.install.push(done, self.member_id).into_iter().for_each(|message| self.send(message));

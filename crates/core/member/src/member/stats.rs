@@ -21,7 +21,7 @@ pub struct Counters {
     pub proposals_retried: u64,
     /// Number of learners promoted while this member was the leader.
     pub promoted: u64,
-    /// Number of completed scrubs of the whole backend.
+    /// Number of completed scrubs of the whole backend and WAL.
     pub scrubs: u64,
     /// Number of automatic actions by kind.
     pub actions: ActionCounts,
@@ -39,8 +39,14 @@ pub struct MemberStats<'a> {
     pub db_size: i64,
     /// Size of the backend pages in use, in bytes.
     pub db_in_use: i64,
-    /// The last conclusive result of comparing this member's state with its peers'.
-    pub agreement: &'a super::Agreement,
+    /// The last index at which a quorum was seen to have this member's state, or 0.
+    pub confirmed_index: api::LogIndex,
+    /// Whether a peer has other data, and no majority shows which is correct.
+    pub is_disputed: bool,
+    /// Number of peers that have this cluster's IDs but another history.
+    pub foreign_peers: usize,
+    /// Whether authentication is enabled although the peer port is open to others than members.
+    pub is_peer_port_exposed: bool,
     /// Whether the disk lacks the space for a write of the maximum size.
     pub is_disk_full: bool,
     /// Number of pending proposals.
@@ -60,7 +66,10 @@ impl<T> Member<T> {
             promote_failures: &self.membership.promote_failures,
             db_size: self.apply.status().size,
             db_in_use: self.apply.status().size_in_use,
-            agreement: &self.comparison.agreement,
+            confirmed_index: self.comparison.confirmed,
+            is_disputed: !self.provenance().disputed.is_empty(),
+            foreign_peers: self.ancestry.foreign_peers(),
+            is_peer_port_exposed: self.joinable_urls().is_some(),
             is_disk_full: !self.space.has_space()
                 || !self.backend_fits(self.config.max_request_bytes.min(1 << 30) as u64),
             pending: self.proposals.len(),

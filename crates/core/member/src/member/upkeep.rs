@@ -1,15 +1,21 @@
-//! Schedules the upkeep of the backend file: online reclaim, which shrinks it, and scrubbing, which
-//! verifies pages that no request reads.
+//! Schedules the upkeep of the member's files: online reclaim, which shrinks the backend, and
+//! scrubbing, which verifies the backend pages and WAL records that no request reads.
 //!
 //! Both advance in steps of [`super::Config::flush_bytes`]. A step runs at the end of a flush job,
 //! or as a job of its own while no flush is due, so neither can starve the other.
+//!
+//! A running member needs its WAL only for the next start. It therefore repairs a damaged segment
+//! by itself: it starts a new segment, takes a raft snapshot beyond it, and retires the old one.
 
 use super::events::size_text;
+use super::install::Files;
 use super::{Action, Member};
+use crate::WalTask;
 use std::ops::Range;
 use std::sync::Arc;
 use store::{Applied, Reclaim, ReclaimCursor, YieldHook};
 use tracing::info;
+use wal::{ScrubCursor, ScrubOutcome};
 
 /// The file is shrunk if it is more than 1/N larger than it needs to be. Preallocation adds up to
 /// an eighth.
@@ -38,9 +44,42 @@ pub struct Upkeep {
     pass: Option<Pass>,
     next_pass_ms: u64,
     pause_ms: u64,
-    /// Byte offset at which the next scrub step starts.
-    scrub_offset: u64,
+    scrub_position: ScrubPosition,
     next_scrub_ms: u64,
+    /// The sequence number of a damaged WAL segment, until it has been retired.
+    damaged_segment: Option<u64>,
+    next_retire_ms: u64,
+}
+
+/// The point at which the next scrub step starts. A scrub reads the backend and then the WAL.
+#[derive(Clone, Copy, Debug)]
+enum ScrubPosition {
+    /// A byte offset in the backend.
+    Backend(u64),
+    Wal(ScrubCursor),
+}
+
+/// One step of a scrub.
+#[derive(Debug)]
+enum ScrubStep {
+    Backend { applied: Arc<Applied>, bytes: Range<u64> },
+    Wal { files: Box<Files>, cursor: ScrubCursor, bytes: u64, outcome: ScrubOutcome },
+}
+
+impl ScrubStep {
+    fn run(&mut self, yield_hook: YieldHook<'_>) -> Result<(), store::Error> {
+        match self {
+            ScrubStep::Backend { applied, bytes } => applied.scrub(bytes.clone(), yield_hook)?,
+            ScrubStep::Wal { files, cursor, bytes, outcome } => {
+                match wal::scrub(&files.disk, &files.layout.wal, *cursor, *bytes) {
+                    Ok(found) => *outcome = found,
+                    Err(error) => tracing::warn!(%error, "failed to scrub the WAL"),
+                }
+                yield_hook(*bytes as usize);
+            }
+        }
+        Ok(())
+    }
 }
 
 /// A running reclaim pass.
@@ -60,7 +99,9 @@ impl Upkeep {
             // The growth rate is unknown before the first window has ended.
             next_pass_ms: now_ms + tuning.space_window_ms,
             pause_ms: PAUSE_MS.start,
-            scrub_offset: 0,
+            scrub_position: ScrubPosition::Backend(0),
+            damaged_segment: None,
+            next_retire_ms: 0,
             next_scrub_ms: tuning
                 .scrub_interval_ms
                 .map_or(u64::MAX, |ms| now_ms + ms.min(FIRST_SCRUB_MS)),
@@ -78,7 +119,7 @@ impl Upkeep {
 pub struct UpkeepStep {
     /// The reclaim job, and whether it has made progress.
     reclaim: Option<(Reclaim, bool)>,
-    scrub: Option<(Arc<Applied>, Range<u64>)>,
+    scrub: Option<ScrubStep>,
 }
 
 impl UpkeepStep {
@@ -87,10 +128,10 @@ impl UpkeepStep {
     }
 
     pub fn run(&mut self, yield_hook: YieldHook<'_>) -> Result<(), store::Error> {
-        if let Some((applied, bytes)) = &self.scrub
+        if let Some(scrub) = &mut self.scrub
             && !failpoint::mutant!("scrubSkipped")
         {
-            applied.scrub(bytes.clone(), yield_hook)?;
+            scrub.run(yield_hook)?;
         }
         if let Some((reclaim, progressed)) = &mut self.reclaim {
             *progressed = reclaim.run(yield_hook)?;
@@ -135,26 +176,92 @@ impl<T> Member<T> {
 
     /// Returns the upkeep for a job that starts now.
     pub(super) fn upkeep_step(&self) -> UpkeepStep {
-        let (bytes, offset) =
-            (self.config.flush_bytes.max(STEP_BYTES_MIN), self.upkeep.scrub_offset);
+        let bytes = self.config.flush_bytes.max(STEP_BYTES_MIN);
         let reclaim = |pass: &Pass| (self.apply.store().reclaim(pass.cursor.clone(), bytes), false);
+
         UpkeepStep {
             reclaim: self.upkeep.pass.as_ref().map(reclaim),
             scrub: (self.now_ms >= self.upkeep.next_scrub_ms)
-                .then(|| (self.applied.clone(), offset..offset.saturating_add(bytes as u64))),
+                .then(|| self.scrub_step(bytes as u64)),
+        }
+    }
+
+    fn scrub_step(&self, bytes: u64) -> ScrubStep {
+        match self.upkeep.scrub_position {
+            ScrubPosition::Backend(offset) => ScrubStep::Backend {
+                applied: self.applied.clone(),
+                bytes: offset..offset.saturating_add(bytes),
+            },
+            ScrubPosition::Wal(cursor) => ScrubStep::Wal {
+                files: Box::new(self.files.clone()),
+                cursor,
+                bytes,
+                outcome: ScrubOutcome::Done,
+            },
+        }
+    }
+
+    fn finish_scrub_step(&mut self, step: ScrubStep) {
+        let upkeep = &mut self.upkeep;
+        upkeep.next_scrub_ms = self.now_ms + SCRUB_PAUSE_MS;
+
+        upkeep.scrub_position = match step {
+            ScrubStep::Backend { bytes, .. } if bytes.end < self.apply.status().size as u64 => {
+                ScrubPosition::Backend(bytes.end)
+            }
+            ScrubStep::Backend { .. } => ScrubPosition::Wal(ScrubCursor::default()),
+            ScrubStep::Wal { outcome: ScrubOutcome::Continue(cursor), .. } => {
+                ScrubPosition::Wal(cursor)
+            }
+            ScrubStep::Wal { outcome, .. } => {
+                if let ScrubOutcome::Damaged { seq, error } = outcome {
+                    tracing::error!(%error, "found damage in the WAL; replacing the segment");
+                    upkeep.damaged_segment = Some(seq);
+                }
+                let pause_ms = self.config.tuning.scrub_interval_ms.unwrap_or(u64::MAX);
+                upkeep.next_scrub_ms = self.now_ms.saturating_add(pause_ms);
+                self.counters.scrubs += 1;
+                ScrubPosition::Backend(0)
+            }
+        };
+    }
+
+    /// Takes the next step toward retiring a damaged WAL segment, once per election timeout.
+    pub(super) fn tick_wal_repair(&mut self) {
+        let Some(seq) = self.upkeep.damaged_segment else { return };
+        if self.now_ms < self.upkeep.next_retire_ms {
+            return;
+        }
+        self.upkeep.next_retire_ms = self.now_ms + self.config.tick_ms * self.config.election_ticks;
+
+        // A segment is released by a raft snapshot in a later one. An idle cluster needs new
+        // entries for that, and publishing the attributes again changes nothing else.
+        self.out.wal_tasks.push(WalTask::Retire(seq));
+        self.flush.force_snapshot = true;
+        if self.raft.leader() != api::MemberId::NONE {
+            self.publish_attributes();
+        }
+    }
+
+    /// Ends the repair of a damaged WAL segment, and scrubs the segments after it.
+    pub(super) fn on_segment_retired(&mut self) {
+        let Some(seq) = self.upkeep.damaged_segment.take() else { return };
+        tracing::warn!(sequence = seq, "took the damaged WAL segment out of use; check the disk");
+        self.record_action(Action::RepairWal);
+
+        if matches!(self.upkeep.scrub_position, ScrubPosition::Backend(0)) {
+            self.upkeep.scrub_position = ScrubPosition::Wal(ScrubCursor::default());
+            self.upkeep.next_scrub_ms = self.now_ms;
         }
     }
 
     /// Records a finished step. The job's flush, if any, must have been completed.
     pub(super) fn finish_upkeep(&mut self, step: UpkeepStep) {
-        let upkeep = &mut self.upkeep;
-        if let Some((_, bytes)) = step.scrub {
-            let is_done = bytes.end >= self.apply.status().size as u64;
-            let pause_ms = self.config.tuning.scrub_interval_ms.filter(|_| is_done);
-            upkeep.next_scrub_ms = self.now_ms.saturating_add(pause_ms.unwrap_or(SCRUB_PAUSE_MS));
-            upkeep.scrub_offset = if is_done { 0 } else { bytes.end };
-            self.counters.scrubs += u64::from(is_done);
+        if let Some(scrub) = step.scrub {
+            self.finish_scrub_step(scrub);
         }
+
+        let upkeep = &mut self.upkeep;
         let Some(((reclaim, progressed), pass)) = step.reclaim.zip(upkeep.pass.as_mut()) else {
             return;
         };

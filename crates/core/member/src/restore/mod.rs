@@ -55,11 +55,12 @@ pub fn write_wal(
     disk: SharedDisk,
     layout: &Layout,
     cluster: &InitialCluster,
+    options: WalOptions,
 ) -> Result<(), WalError> {
     let members = &cluster.members;
     let metadata = Metadata { node_id: Some(cluster.id.0), cluster_id: Some(cluster.cluster_id.0) };
     let metadata = metadata.encode_to_vec().into();
-    let mut log = Wal::create(disk.clone(), &layout.wal, metadata, WalOptions::default())?;
+    let mut log = Wal::create(disk.clone(), &layout.wal, metadata, options)?;
     let (index, term) = (LogIndex(members.len() as u64), Term(1));
     let add = |(index, member): (u64, &InitialMember)| {
         let data = conf_change(ConfChangeKind::AddNode, member.id, json(member)).encode().into();

@@ -64,6 +64,7 @@ fn boot_config(disk: &SimDisk, initial: InitialCluster, force: bool) -> BootConf
         store: store::Options::default(),
         member: config(),
         initial: Ok(initial),
+        joined: Default::default(),
         force_new_cluster: force.then(|| vec!["http://10.0.0.1:2380".into()]),
         now_ms: 0,
         wall_ms: 1_700_000_000_000,

@@ -67,6 +67,7 @@ fn boot(disk: SharedDisk) -> BootConfig {
                 peer_urls: vec!["http://127.0.0.1:2380".into()],
             }],
         }),
+        joined: Default::default(),
         force_new_cluster: None,
         now_ms: 0,
         wall_ms: 1_700_000_000_000,

@@ -80,6 +80,7 @@ fn boot(disk: SharedDisk, tuning: Tuning) -> BootConfig {
             id: MemberId(1),
             members: initial_members,
         }),
+        joined: Default::default(),
         force_new_cluster: None,
         now_ms: 0,
         wall_ms: 1_700_000_000_000,

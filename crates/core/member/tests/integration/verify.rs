@@ -55,6 +55,7 @@ fn boot(disk: &SimDisk) -> (Member<u32>, WalWriter) {
             id: MemberId(1),
             members: vec![initial_member],
         }),
+        joined: Default::default(),
         force_new_cluster: None,
         now_ms: 0,
         wall_ms: 1_700_000_000_000,

@@ -146,7 +146,7 @@ fn term_zero_or_index_gap_forces_full_message() {
     let mut buffer = BytesMut::new();
     AppEncoder::default().put(&mut buffer, &app(0, 0, 0, vec![], 0));
     assert_eq!(buffer[0], 2);
-    let mut encoder = AppEncoder { term: Term(3), index: LogIndex(10) };
+    let mut encoder = AppEncoder { term: Term(3), index: LogIndex(10), ..AppEncoder::default() };
     buffer.clear();
     encoder.put(&mut buffer, &app(3, 3, 10, vec![entry(3, 13, b"")], 0));
     assert_eq!(buffer[0], 2);

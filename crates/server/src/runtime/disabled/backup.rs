@@ -32,6 +32,10 @@ pub fn start(
     Ok(None)
 }
 
-pub fn restore(_config: &Config, _initial: &InitialCluster) -> Result<InitialCluster, String> {
+pub fn restore(
+    _config: &Config,
+    _initial: &InitialCluster,
+    _must_wait: impl FnOnce(Vec<Vec<String>>) -> bool,
+) -> Result<Option<InitialCluster>, String> {
     Err("oxetcd-server was built without the 'backup' feature".into())
 }

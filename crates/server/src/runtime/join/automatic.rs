@@ -1,5 +1,5 @@
-//! Runs a [`Joiner`] against the peers' ports, for `--join` and `--autopilot`. All requests are
-//! ones that Go etcd serves too.
+//! Runs a [`Joiner`] against the peers' ports, for `--join` and `--autopilot`. Except for the
+//! status, all requests are ones that Go etcd serves too.
 
 use super::remote_cluster::RemoteCluster;
 use super::remote_peers::RemotePeers;
@@ -8,11 +8,13 @@ use crate::config::table::DEFAULT_NAME;
 use crate::config::{self, Config, UrlsMap};
 use crate::runtime::threads::lifecycle;
 use crate::runtime::{forward, peers};
-use api::MemberId;
-use api::raft::{ConfChange, ConfChangeKind};
-use member::join::{ClusterView, Joiner, PeerState, PeerStates, Step};
+use api::raft::ConfChange;
+use api::{LogIndex, MemberId};
+use disk::RealDisk;
+use member::join::{ClusterView, Joiner, Obstacle, PeerState, PeerStates, Step};
+use member::status::PeerStatus;
 use member::{InitialCluster, Layout};
-use rafthttp::{Connector, JoiningServer, PeerClient, PeerError, Url};
+use rafthttp::{Connector, PeerClient, PeerError, StartupServer, Url};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,91 +25,150 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which an unchanged reason for waiting is logged again.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Blocks until this machine can bootstrap its cluster or has been added to it.
-///
-/// # Errors
-/// The flags contradict each other, or the cluster's version is incompatible.
-pub fn join(
-    config: &Config,
-    connector: &Arc<dyn Connector>,
-    server: &JoiningServer,
-) -> Result<Bootstrap, String> {
-    let urls_map =
-        if config.join.is_empty() { configured_members(config)? } else { UrlsMap::new() };
-    let joiner = new_joiner(config, &urls_map)?;
-    let configured = urls_map.values().chain([&config.join]).flat_map(|urls| url_strings(urls));
-    let configured: BTreeSet<String> = configured.collect();
-    let remote = RemotePeers::new(config, &urls_map, connector.clone())?;
-    // This is the dial timeout of the peer transport.
-    let timeout = Duration::from_secs(1) + Duration::from_millis(config.election_timeout);
-    let client = remote.client(timeout, timeout);
-    if joiner.initial.as_ref().is_some_and(|initial| initial.members.len() == 1) {
-        // The flags name no peer. If the cluster has grown since, its members now dial this port.
-        if !lifecycle().sleep(timeout) {
-            return Err(api::Error::Stopped.to_string());
+/// A machine without a WAL that finds or creates its cluster by itself.
+pub struct AutomaticJoin {
+    joiner: Joiner,
+    urls_map: UrlsMap,
+    /// Must serve the peer port during [`AutomaticJoin::run`].
+    pub server: Arc<StartupServer>,
+}
+
+impl AutomaticJoin {
+    /// Reads the flags and the data directory.
+    ///
+    /// # Errors
+    /// The flags contradict each other, or the directory cannot be read.
+    pub fn new(config: &Config) -> Result<AutomaticJoin, String> {
+        let urls_map =
+            if config.join.is_empty() { configured_members(config)? } else { UrlsMap::new() };
+        let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
+        let has_data = may_have_data(&layout);
+
+        let mut joiner = new_joiner(config, &urls_map)?;
+        // A backend without a WAL suggests a wrong `--wal-dir`, not a lost disk.
+        joiner.may_replace = config.autopilot && !has_data;
+        joiner.former_members = member::join::former_members(&RealDisk::shared(), &layout)
+            .map_err(|e| e.to_string())?;
+
+        let server = Arc::new(StartupServer::new(joiner.status().encode().into(), has_data));
+        Ok(AutomaticJoin { joiner, urls_map, server })
+    }
+
+    /// Blocks until this machine can bootstrap its cluster or has been added to it.
+    ///
+    /// # Errors
+    /// The cluster's version is incompatible, or the backup cannot be restored.
+    pub fn run(self, config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, String> {
+        let AutomaticJoin { mut joiner, urls_map, server } = self;
+        let configured = urls_map.values().chain([&config.join]).flat_map(|urls| url_strings(urls));
+        let configured: BTreeSet<String> = configured.collect();
+
+        // This is the dial timeout of the peer transport.
+        let timeout = Duration::from_secs(1) + Duration::from_millis(config.election_timeout);
+        let remote = RemotePeers::new(config, &urls_map, connector.clone())?;
+        let client = remote.client(timeout, timeout);
+        if joiner.initial.as_ref().is_some_and(|initial| initial.members.len() == 1) {
+            // The flags name no peer. If the cluster has grown since, its members now dial this
+            // port.
+            sleep(timeout)?;
+        }
+
+        let mut awaited_removal = false;
+        let mut is_compatible = false;
+        let mut log = StatusLog::default();
+        loop {
+            let mut urls = configured.clone();
+            urls.extend(joiner.former_members.iter().flatten().cloned());
+            if let Some(initial) = &joiner.initial {
+                // The ID of a restored cluster does not follow from the flags.
+                urls.extend(server.callers((!joiner.restores).then_some(initial.cluster_id)));
+            }
+            let states = remote.block_on(query_all(&client, urls));
+            let step = joiner.next_step(&states);
+
+            if !is_compatible && let Some(view) = cluster_to_check(&joiner, &step) {
+                let mut members = peers::infos(view.members.clone());
+                members.retain(|m| m.peer_urls != joiner.peer_urls);
+                let cluster = RemoteCluster { id: view.cluster_id, members };
+                remote.check_versions(&cluster, joiner.new_id)?;
+                is_compatible = true;
+            }
+
+            match step {
+                Step::Bootstrap(_) if joiner.restores && !config.restore_allow_empty => {
+                    return Err("a peer without --restore-url has started an empty cluster; stop \
+                                all members, clear their data directories, and give all of them \
+                                the flag"
+                        .into());
+                }
+                Step::Bootstrap(initial) => {
+                    return Ok(Bootstrap { initial: initial.clone(), ..Bootstrap::default() });
+                }
+                Step::Restore(initial) => {
+                    let initial = initial.clone();
+                    let must_wait = |members| joiner.learn_former_members(members, &states);
+                    let restored = crate::runtime::backup::restore(config, &initial, must_wait)
+                        .map_err(|e| format!("failed to restore the backup: {e}"))?;
+                    if let Some(initial) = restored {
+                        return Ok(Bootstrap { initial, ..Bootstrap::default() });
+                    }
+                    tracing::warn!(
+                        "not restoring the backup yet, because it lists other members, which may \
+                         have newer data. If they are permanently lost, use etcdutl backup restore"
+                    );
+                }
+                Step::Start(id, view, joined) => {
+                    let cluster_id = view.cluster_id;
+                    let added = id == joiner.new_id;
+                    return Ok(Bootstrap {
+                        initial: InitialCluster { cluster_id, id, members: Vec::new() },
+                        remotes: peers::infos(view.members.clone()),
+                        joined,
+                        changes: OwnChanges { added, removed: added && awaited_removal },
+                    });
+                }
+                Step::Propose(change, view) => {
+                    log.update(format!("adding this member as learner {:x}", change.node_id));
+                    remote.block_on(propose(&client, &joiner, &change, view, &states));
+                }
+                Step::Wait(obstacle) => {
+                    awaited_removal |= matches!(obstacle, Obstacle::AwaitingRemoval(_));
+                    log.update(obstacle.to_string());
+                }
+            }
+            sleep(RETRY_INTERVAL)?;
         }
     }
-    let (mut removed, mut is_compatible, mut log) = (false, false, StatusLog::default());
-    loop {
-        let mut urls = configured.clone();
-        if let Some(initial) = &joiner.initial {
-            // The ID of a restored cluster does not follow from the flags.
-            urls.extend(server.callers((!joiner.restores).then_some(initial.cluster_id)));
+}
+
+/// Waits for `duration`. Fails if the process is asked to stop.
+fn sleep(duration: Duration) -> Result<(), String> {
+    if lifecycle().sleep(duration) { Ok(()) } else { Err(api::Error::Stopped.to_string()) }
+}
+
+/// Returns whether a machine on which no WAL was found may have data anyway.
+fn may_have_data(layout: &Layout) -> bool {
+    let disk = RealDisk::shared();
+    match (wal::exists(&disk, &layout.wal), disk.metadata(&layout.db)) {
+        (Ok(false), Err(e)) => e.kind() != std::io::ErrorKind::NotFound,
+        // A crash during the first start leaves a backend without entries.
+        (Ok(false), Ok(backend)) if backend.len == 0 => false,
+        (Ok(false), Ok(_)) => {
+            !matches!(store::read_consistent_index(disk, &layout.db), Ok(LogIndex(0)))
         }
-        let states = remote.block_on(query_all(&client, urls));
-        let step = joiner.next_step(&states);
-        // A restored database may lack the cluster version, which cannot be decided before the
-        // other initial members run.
-        is_compatible |= joiner.restores && matches!(step, Step::Start(..));
-        if let (Step::Start(_, view) | Step::Propose(_, view), false) = (&step, is_compatible) {
-            let mut members = peers::infos(view.members.clone());
-            members.retain(|m| m.peer_urls != joiner.peer_urls);
-            remote
-                .check_versions(&RemoteCluster { id: view.cluster_id, members }, joiner.new_id)?;
-            is_compatible = true;
-        }
-        match step {
-            Step::Bootstrap(_) if joiner.restores && !config.restore_allow_empty => {
-                return Err(
-                    "a peer without --restore-url has started an empty cluster; stop all members, \
-                            clear their data directories, and give all of them the flag"
-                        .into(),
-                );
-            }
-            Step::Bootstrap(initial) => {
-                return Ok(Bootstrap { initial: initial.clone(), ..Bootstrap::default() });
-            }
-            Step::Restore(initial) => {
-                let initial = crate::runtime::backup::restore(config, initial)
-                    .map_err(|e| format!("failed to restore the backup: {e}"))?;
-                return Ok(Bootstrap { initial, ..Bootstrap::default() });
-            }
-            Step::Start(id, view) => {
-                return Ok(Bootstrap {
-                    initial: InitialCluster {
-                        cluster_id: view.cluster_id,
-                        id,
-                        members: Vec::new(),
-                    },
-                    remotes: peers::infos(view.members.clone()),
-                    changes: OwnChanges { added: id == joiner.new_id, removed },
-                });
-            }
-            Step::Propose(change, view) => {
-                let id = change.node_id;
-                if change.kind == ConfChangeKind::RemoveNode {
-                    removed = true;
-                    log.update(format!("removing member {id:x} because its data is lost"));
-                } else {
-                    log.update(format!("adding this member as learner {id:x}"));
-                }
-                remote.block_on(propose(&client, &joiner, &change, view, &states));
-            }
-            Step::Wait(obstacle) => log.update(obstacle.to_string()),
-        }
-        if !lifecycle().sleep(RETRY_INTERVAL) {
-            return Err(api::Error::Stopped.to_string());
-        }
+        (Ok(true) | Err(_), _) => true,
+    }
+}
+
+/// Returns the cluster whose version must be checked before `step`, if any.
+///
+/// The version of a new or restored cluster may be undecided until its initial members run.
+fn cluster_to_check<'a>(joiner: &Joiner, step: &Step<'a>) -> Option<&'a ClusterView> {
+    let is_initial = |id| joiner.initial.as_ref().is_some_and(|initial| initial.id == id);
+    match step {
+        Step::Start(id, ..) if joiner.restores || is_initial(*id) => None,
+        Step::Start(_, view, _) | Step::Propose(_, view) => Some(view),
+        Step::Bootstrap(_) | Step::Restore(_) | Step::Wait(_) => None,
     }
 }
 
@@ -144,8 +205,8 @@ fn new_joiner(config: &Config, urls_map: &UrlsMap) -> Result<Joiner, String> {
         peer_urls,
         initial,
         restores: !config.restore_url.is_empty(),
-        // A backend without a WAL suggests a wrong `--wal-dir`, not a lost disk.
-        may_replace: config.autopilot && !Layout::new(&config.data_path(), None).db.exists(),
+        former_members: Vec::new(),
+        may_replace: false,
         max_learners: usize::try_from(config.max_learners).unwrap_or(0),
     })
 }
@@ -183,7 +244,13 @@ async fn query(client: &PeerClient, url: &str) -> Result<PeerState, PeerError> {
         return Ok(PeerState::Empty);
     };
     let members = members.into_iter().map(forward::member).collect();
-    Ok(PeerState::Running(ClusterView { cluster_id, members, has_quorum }))
+
+    let status = match forward::status(client, &url).await? {
+        None => None,
+        Some(PeerStatus::Running(status)) => Some(status),
+        Some(_) => return Err(format!("{url} has just restarted").into()),
+    };
+    Ok(PeerState::Running(ClusterView { cluster_id, members, has_quorum, status }))
 }
 
 /// Sends `change` to the first member that has a quorum and accepts it. The next round of queries

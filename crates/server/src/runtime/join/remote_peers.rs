@@ -6,6 +6,7 @@ use crate::config::{Config, Url, UrlsMap};
 use api::MemberId;
 use api::version::{self, Version};
 use member::InitialCluster;
+use member::status::MemberStatus;
 use rafthttp::{Connector, MemberInfo, PeerClient};
 use std::future::Future;
 use std::sync::Arc;
@@ -64,28 +65,33 @@ impl<'a> RemotePeers<'a> {
     }
 
     /// Asks all other initial members which cluster they belong to, and logs a warning for each
-    /// that names a different one.
+    /// that names a different one. Returns the statuses of those that run oxetcd.
     ///
     /// # Errors
     /// A peer knows the local member as one that has already served.
-    pub fn check_bootstrap(&self, initial: &InitialCluster) -> Result<(), String> {
+    pub fn check_bootstrap(&self, initial: &InitialCluster) -> Result<Vec<MemberStatus>, String> {
         let client = self.client(BOOTSTRAP_DIAL_TIMEOUT, MEMBERS_TIMEOUT);
         let mut tasks = JoinSet::new();
         for (n, url) in self.urls.iter().enumerate() {
             let (client, url) = (client.clone(), url.to_string());
-            let query = async move { (n, fetch_cluster(&client, &url).await.ok()) };
+            let query = async move {
+                let cluster = fetch_cluster(&client, &url).await.ok()?;
+                Some((n, cluster, fetch_status(&client, &url).await))
+            };
             tasks.spawn_on(query, self.runtime.handle());
         }
-        let mut responses = self.runtime.block_on(tasks.join_all());
-        responses.sort_by_key(|(n, _)| *n);
-        let responses =
-            responses.into_iter().filter_map(|(n, cluster)| Some((self.urls[n], cluster?)));
-        for (url, cluster) in responses {
-            if let Some(hint) = cluster.check_bootstrap(self.config, url, initial)? {
+        let responses = self.runtime.block_on(tasks.join_all());
+        let mut responses: Vec<_> = responses.into_iter().flatten().collect();
+        responses.sort_by_key(|(n, ..)| *n);
+
+        let mut statuses = Vec::new();
+        for (n, cluster, status) in responses {
+            if let Some(hint) = cluster.check_bootstrap(self.config, self.urls[n], initial)? {
                 tracing::warn!(hint, "an initial member belongs to a different cluster");
             }
+            statuses.extend(status);
         }
-        Ok(())
+        Ok(statuses)
     }
 
     /// Returns the cluster reported by the first peer that responds.
@@ -141,6 +147,11 @@ async fn fetch_cluster(client: &PeerClient, url: &str) -> Result<RemoteCluster, 
     let (id, mut members) = rafthttp::members(client, &url).await.map_err(|e| e.to_string())?;
     members.sort_by_key(|m| m.id);
     Ok(RemoteCluster { id, members })
+}
+
+async fn fetch_status(client: &PeerClient, url: &str) -> Option<MemberStatus> {
+    let url = rafthttp::Url::parse(url).ok()?;
+    crate::runtime::forward::status(client, &url).await.ok()??.into_running()
 }
 
 /// Tries `query` on each of the member's peer URLs until it succeeds.

@@ -135,6 +135,7 @@ pub fn boot_with(
             id: MemberId(id),
             members: initial_members,
         }),
+        joined: Default::default(),
         force_new_cluster: None,
         now_ms,
         wall_ms: 1_700_000_000_000 + now_ms,

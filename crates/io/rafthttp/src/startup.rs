@@ -1,13 +1,16 @@
-//! The peer port of a process that has no WAL and is still looking for its cluster.
+//! The peer port of a process that is still looking for its cluster, or is repairing its files.
 //!
-//! It responds to every request with status 503 and [`NO_DATA`]. Other joining processes can thus
-//! tell it from a member that is down, which they must do before they bootstrap a cluster.
+//! It serves the process's status, and responds to all other requests with status 503. Without
+//! data, the text is [`NO_DATA`]. Other joining processes can thus tell it from a member that is
+//! down, which they must do before they bootstrap a cluster.
 
 use crate::check::{CLUSTER_ID, PEER_URLS, parse_hex};
+use crate::integrity::{STATUS, status_response};
 use crate::io::{Acceptor, BoxedIo};
 use crate::serve::error;
 use crate::url::Url;
 use api::ClusterId;
+use bytes::Bytes;
 use http::{HeaderMap, Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -23,6 +26,8 @@ use tokio::sync::Semaphore;
 
 /// The response body of a process that has no WAL.
 pub(crate) const NO_DATA: &str = "this member has no data and has not joined a cluster yet";
+/// The response body of a process that has data, but cannot start with it.
+const NOT_RUNNING: &str = "this member has data but is not running yet";
 /// Maximum number of open connections. Further ones are closed, and peers retry.
 const CONNECTIONS_MAX: usize = 256;
 /// Time allowed for a connection's handshake and its only request.
@@ -30,20 +35,22 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of callers' URLs to remember. One is enough to find the cluster.
 const CALLERS_MAX: usize = 16;
 
-/// Serves the peer port until the member's identity is known.
+/// Serves the peer port until the member runs.
 #[derive(Debug)]
-pub struct JoiningServer {
+pub struct StartupServer {
+    status: Bytes,
+    has_data: bool,
     slots: Semaphore,
     callers: Mutex<BTreeSet<(ClusterId, String)>>,
 }
 
-impl Default for JoiningServer {
-    fn default() -> JoiningServer {
-        JoiningServer { slots: Semaphore::new(CONNECTIONS_MAX), callers: Mutex::default() }
+impl StartupServer {
+    /// Creates a server whose status response has the body `status`.
+    pub fn new(status: Bytes, has_data: bool) -> StartupServer {
+        let slots = Semaphore::new(CONNECTIONS_MAX);
+        StartupServer { status, has_data, slots, callers: Mutex::default() }
     }
-}
 
-impl JoiningServer {
     /// Returns the peer URLs of the members of `cluster` that have sent raft requests to this port.
     /// `None` selects all clusters.
     pub fn callers(&self, cluster: Option<ClusterId>) -> Vec<String> {
@@ -66,7 +73,12 @@ impl JoiningServer {
         let server = self.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             server.record_caller(request.headers());
-            std::future::ready(Ok::<_, Infallible>(error(StatusCode::SERVICE_UNAVAILABLE, NO_DATA)))
+            let response = match request.uri().path() {
+                STATUS => status_response(&request, server.status.clone()),
+                _ if server.has_data => error(StatusCode::SERVICE_UNAVAILABLE, NOT_RUNNING),
+                _ => error(StatusCode::SERVICE_UNAVAILABLE, NO_DATA),
+            };
+            std::future::ready(Ok::<_, Infallible>(response))
         });
         let exchange = async {
             let io = TokioIo::new(acceptor.accept(raw, remote).await.ok()?);

@@ -1,0 +1,271 @@
+//! Replaces a member's files with others, keeps the old ones, and can put them back.
+//!
+//! ```text
+//! member/repair/member/…      the new files, while they are prepared
+//! member/repair.plan          exists from when they are complete until they are in place
+//! member/damaged/N/member/…   the files that the Nth replacement took out of use
+//! member/damaged/N/plan.json  the reason for it
+//! ```
+//!
+//! The plan is the commit point. Before it is written, the member's files are untouched. After
+//! that, every start finishes the replacement before it looks at any other file. Nothing here
+//! deletes or overwrites an earlier `damaged/N`.
+
+use super::quarantine::{Doubt, Quarantine};
+use crate::{Fatal, Layout};
+use disk::{OpenOptions, SharedDisk};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// Maximum size of a plan that is read, in bytes.
+const PLAN_BYTES_MAX: u64 = 1 << 20;
+/// Number of bytes that are copied at a time if the WAL is on another file system.
+const COPY_BYTES: u64 = 1 << 20;
+/// Name of the finished plan in `damaged/N`.
+const FINISHED_PLAN: &str = "plan.json";
+
+/// Which of a member's files are replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Scope {
+    /// The WAL, the `.snap` files and the provenance. The backend stays.
+    Wal,
+    /// All of them. The old files then form a complete data directory.
+    All,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Plan {
+    reason: String,
+    scope: Scope,
+    /// The number of the directory that receives the old files.
+    number: u64,
+    /// The number of the directory that has the new files, or `None` for the staging directory.
+    restores: Option<u64>,
+    /// Whether the old files have been moved, so that any files in their place are new ones.
+    is_vacated: bool,
+}
+
+/// The files that one repair has taken out of use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeptFiles {
+    pub number: u64,
+    /// The directory, which has the layout of a data directory.
+    pub dir: PathBuf,
+    /// Why the files were replaced, or an empty string if that is not recorded.
+    pub reason: String,
+    /// Whether they include a backend. If not, the repair replaced only the WAL.
+    pub has_backend: bool,
+    /// Whether they were taken out of use by an undo, and not because they were bad.
+    pub is_from_undo: bool,
+}
+
+/// Returns the files that earlier repairs have kept, oldest first.
+///
+/// # Errors
+/// The disk failed.
+pub fn kept_files(disk: &SharedDisk, layout: &Layout) -> Result<Vec<KeptFiles>, Fatal> {
+    let parent = layout.damaged();
+    let failed = |e: io::Error| Fatal::reading(&parent, &e);
+
+    let mut all = Vec::new();
+    for name in list(disk, &parent).map_err(failed)? {
+        let Ok(number) = name.parse() else { continue };
+        let kept = layout.kept(number);
+        let plan = read_plan(disk, &kept.data.join(FINISHED_PLAN)).ok().flatten();
+        all.push(KeptFiles {
+            number,
+            has_backend: disk.exists(&kept.db).map_err(failed)?,
+            is_from_undo: plan.as_ref().is_some_and(|plan| plan.restores.is_some()),
+            reason: plan.map(|plan| plan.reason).unwrap_or_default(),
+            dir: kept.data,
+        });
+    }
+
+    all.sort_by_key(|kept| kept.number);
+    Ok(all)
+}
+
+/// Puts the files that a repair has `kept` back in use, and keeps the current ones in their turn.
+/// Returns the directory of those. The member must be stopped.
+///
+/// # Errors
+/// The repair replaced only the WAL, or the disk failed.
+pub fn undo(disk: &SharedDisk, layout: &Layout, kept: &KeptFiles) -> Result<PathBuf, Fatal> {
+    if !kept.has_backend {
+        return Err(Fatal::Config(format!(
+            "{} has no database, because that repair replaced only the WAL and changed no data",
+            kept.dir.display()
+        )));
+    }
+
+    if !kept.is_from_undo {
+        let reason = format!("an operator has undone repair {}", kept.number);
+        Quarantine { reason, doubt: Doubt::Undone }.save(disk, &layout.kept(kept.number))?;
+    }
+
+    let reason = format!("an operator has restored the files in {}", kept.dir.display());
+    run(disk, layout, reason, Scope::All, Some(kept.number))
+}
+
+/// Creates an empty staging directory, and returns its layout.
+pub(super) fn begin(disk: &SharedDisk, layout: &Layout) -> Result<Layout, Fatal> {
+    discard_staging(disk, layout)?;
+
+    let staging = layout.staging();
+    disk.create_dir_all(&staging.snap, 0o700).map_err(|e| Fatal::writing(&staging.snap, &e))?;
+    Ok(staging)
+}
+
+/// Removes what an unfinished repair has left in the staging directory. There must be no plan.
+pub(crate) fn discard_staging(disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
+    let dir = layout.staging().data;
+    remove_dir(disk, &dir).map_err(|e| Fatal::writing(&dir, &e))
+}
+
+/// Replaces the files in `scope` with those in the staging directory, which must be durable.
+/// Returns the directory that has the old ones.
+pub(super) fn commit(
+    disk: &SharedDisk,
+    layout: &Layout,
+    reason: String,
+    scope: Scope,
+) -> Result<PathBuf, Fatal> {
+    run(disk, layout, reason, scope, None)
+}
+
+/// Finishes a replacement that a crash has interrupted. Call it before reading the data directory.
+///
+/// # Errors
+/// The plan is damaged, or the disk failed.
+pub fn resume(disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
+    let path = layout.repair_plan();
+    // An unusable data directory is reported when the member prepares it.
+    if !disk.exists(&path).unwrap_or(false) {
+        return Ok(());
+    }
+
+    let Some(plan) = read_plan(disk, &path).map_err(|e| Fatal::reading(&path, &e))? else {
+        return Err(Fatal::Corrupt(format!(
+            "a repair was interrupted, and its plan {} is damaged; move the data directory away, \
+             and replace this member",
+            path.display()
+        )));
+    };
+    tracing::warn!(reason = plan.reason, "finishing an interrupted repair");
+    execute(disk, layout, plan).map_err(|e| Fatal::writing(&layout.member, &e))
+}
+
+fn run(
+    disk: &SharedDisk,
+    layout: &Layout,
+    reason: String,
+    scope: Scope,
+    restores: Option<u64>,
+) -> Result<PathBuf, Fatal> {
+    let number = kept_files(disk, layout)?.last().map_or(1, |kept| kept.number.saturating_add(1));
+    let plan = Plan { reason, scope, number, restores, is_vacated: false };
+
+    write_plan(disk, layout, &plan)
+        .and_then(|()| execute(disk, layout, plan))
+        .map_err(|e| Fatal::writing(&layout.member, &e))?;
+    Ok(layout.kept(number).data)
+}
+
+/// Carries out the rest of `plan`. Each step can be repeated.
+fn execute(disk: &SharedDisk, layout: &Layout, mut plan: Plan) -> io::Result<()> {
+    let kept = layout.kept(plan.number);
+    if !plan.is_vacated {
+        move_files(disk, layout, &kept, plan.scope)?;
+        if failpoint::mutant!("repairDiscardsOldFiles") {
+            remove_dir(disk, &kept.member)?;
+        }
+        plan.is_vacated = true;
+        write_plan(disk, layout, &plan)?;
+    }
+
+    let source = plan.restores.map_or_else(|| layout.staging(), |number| layout.kept(number));
+    move_files(disk, &source, layout, plan.scope)?;
+    remove_dir(disk, &source.data)?;
+
+    disk.create_dir_all(&kept.data, 0o700)?;
+    disk.rename(&layout.repair_plan(), &kept.data.join(FINISHED_PLAN))?;
+    disk.sync_dir(&kept.data)?;
+    disk.sync_dir(&layout.member)
+}
+
+/// Durably moves the files in `scope` that exist in `from` to the same place in `to`.
+fn move_files(disk: &SharedDisk, from: &Layout, to: &Layout, scope: Scope) -> io::Result<()> {
+    let mut moves = vec![(from.provenance(), to.provenance())];
+    if scope == Scope::All {
+        moves.push((from.quarantine(), to.quarantine()));
+        moves.push((from.checksums(), to.checksums()));
+        moves.push((from.checkpoint(), to.checkpoint()));
+    }
+    for (source, target) in [(&from.snap, &to.snap), (&from.wal, &to.wal)] {
+        disk.create_dir_all(target, 0o700)?;
+        for name in list(disk, source)? {
+            moves.push((source.join(&name), target.join(&name)));
+        }
+    }
+
+    for (source, target) in moves {
+        let is_file = disk.exists(&source)? && !disk.metadata(&source)?.is_dir;
+        if is_file && (scope == Scope::All || source != from.db) {
+            move_file(disk, &source, &target)?;
+        }
+    }
+
+    for dir in [&to.wal, &to.snap, &to.member, &from.wal, &from.snap, &from.member] {
+        if disk.exists(dir)? {
+            disk.sync_dir(dir)?;
+        }
+    }
+    Ok(())
+}
+
+fn move_file(disk: &SharedDisk, from: &Path, to: &Path) -> io::Result<()> {
+    match disk.rename(from, to) {
+        Err(e) if e.kind() == io::ErrorKind::CrossesDevices => {}
+        renamed => return renamed,
+    }
+
+    let source = disk.open(from, OpenOptions::read())?;
+    let target = disk.open(to, OpenOptions::create())?;
+    let len = source.len()?;
+    for offset in (0..len).step_by(COPY_BYTES as usize) {
+        let mut chunk = vec![0; COPY_BYTES.min(len - offset) as usize];
+        disk::read_around_errors(source.as_ref(), &mut chunk, offset)?;
+        target.write_at(&chunk, offset)?;
+    }
+    target.sync_all()?;
+    disk.sync_dir(disk::parent_dir(to))?;
+
+    disk.remove_file(from)
+}
+
+/// Returns the names in `dir`, which need not exist.
+fn list(disk: &SharedDisk, dir: &Path) -> io::Result<Vec<String>> {
+    if disk.exists(dir)? { disk.read_dir(dir) } else { Ok(Vec::new()) }
+}
+
+/// Durably removes `dir` with its contents, if it exists.
+fn remove_dir(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
+    if disk.exists(dir)? {
+        disk.remove_dir_all(dir)?;
+        disk.sync_dir(disk::parent_dir(dir))?;
+    }
+    Ok(())
+}
+
+/// Reads a plan. Returns `None` if it is invalid.
+fn read_plan(disk: &SharedDisk, path: &Path) -> io::Result<Option<Plan>> {
+    let json = disk.read(path, PLAN_BYTES_MAX)?;
+    Ok(serde_json::from_slice(&json).ok())
+}
+
+fn write_plan(disk: &SharedDisk, layout: &Layout, plan: &Plan) -> io::Result<()> {
+    let json = serde_json::to_vec_pretty(plan).expect("a plan has no maps");
+    disk.write_atomically(&layout.repair_plan(), &json)
+}

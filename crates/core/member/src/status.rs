@@ -1,0 +1,110 @@
+//! What oxetcd processes tell each other outside of raft, through the peer port.
+//!
+//! Every automatic action rests on a [`PeerStatus`] that the deciding member has fetched itself,
+//! from the peer URL in its own member list. The messages are JSON, and unknown fields are ignored.
+
+use crate::Provenance;
+use api::{Identity, Lineage, LogPosition, MemberId};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use std::collections::BTreeSet;
+
+/// The state of the process that listens at a peer URL.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PeerStatus {
+    /// It has no WAL and is looking for its cluster.
+    Joining {
+        /// The peer URLs under which it asks to replace a member that has lost its data. The list
+        /// is empty without `--autopilot`.
+        replaces: Vec<String>,
+    },
+    /// It has data that it cannot start with.
+    Repairing {
+        /// The hash of the secret in its [`DatabaseRequest`].
+        secret_hash: [u8; 32],
+    },
+    Running(Box<MemberStatus>),
+}
+
+/// The state of a running member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberStatus {
+    pub provenance: Provenance,
+    /// The last applied entry.
+    pub applied: LogPosition,
+    /// The last entry in the log, which may be uncommitted.
+    pub last: LogPosition,
+    /// The leader that the member follows, or 0 if there is none.
+    pub leader: MemberId,
+    pub digests: store::Digests,
+    /// Whether the member runs with `--autopilot`.
+    pub autopilot: bool,
+    /// The only peer URLs with which a machine may add itself, or `None` if any machine may.
+    pub joinable_urls: Option<BTreeSet<String>>,
+}
+
+impl PeerStatus {
+    /// Returns the body of a status response.
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("all map keys are integers")
+    }
+
+    /// Parses the body of a status response. Returns `None` if it is invalid.
+    pub fn decode(body: &[u8]) -> Option<PeerStatus> {
+        match serde_json::from_slice(body).ok()? {
+            PeerStatus::Running(member) if !member.provenance.is_within_limits() => None,
+            status => Some(status),
+        }
+    }
+
+    /// Returns the member's status if the process is a running member.
+    pub fn into_running(self) -> Option<MemberStatus> {
+        match self {
+            PeerStatus::Running(member) => Some(*member),
+            PeerStatus::Joining { .. } | PeerStatus::Repairing { .. } => None,
+        }
+    }
+}
+
+impl MemberStatus {
+    /// Returns the member's ID.
+    pub fn id(&self) -> MemberId {
+        self.provenance.identity.member_id
+    }
+
+    /// Returns the member's lineage.
+    pub fn lineage(&self) -> Lineage {
+        self.provenance.lineage
+    }
+}
+
+/// The request of a damaged member for a copy of a peer's database.
+///
+/// The peer port may be open to anyone. The peer therefore sends its database only if the process
+/// at the requester's registered peer URL has published the hash of `secret`. Whoever controls that
+/// URL would get the database from a Go etcd leader too.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatabaseRequest {
+    pub requester: Identity,
+    pub lineage: Lineage,
+    /// Random bytes that the requester has chosen.
+    pub secret: [u8; 16],
+}
+
+impl DatabaseRequest {
+    /// Returns the body of the request.
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("the request has no maps")
+    }
+
+    /// Parses the body of a request. Returns `None` if it is invalid.
+    pub fn decode(body: &[u8]) -> Option<DatabaseRequest> {
+        serde_json::from_slice(body).ok()
+    }
+}
+
+/// Returns the status of a process that requests a database with `secret`.
+pub(crate) fn repairing(secret: &[u8; 16]) -> PeerStatus {
+    PeerStatus::Repairing { secret_hash: Sha256::digest(secret).into() }
+}
