@@ -37,6 +37,7 @@ mod restore;
 mod split;
 mod status;
 mod steps;
+mod undo_repair;
 mod verify;
 
 pub use restore::{FLAGS as RESTORE_FLAGS, run as snapshot_restore};
@@ -99,6 +100,19 @@ const COMMANDS: &[Command] = &[
         flags: recover::FLAGS,
         is_extension: true,
         run: Some(recover::run),
+        ..Command::EMPTY
+    },
+    Command {
+        usage: "undo-repair [number] --data-dir {data dir}",
+        short: "Puts back the files that an automatic repair has replaced",
+        long: "Puts back the files that an automatic repair has replaced.\n\nWithout a number, \
+               lists the repairs whose files are kept in the data directory. With one, puts those \
+               files back, and keeps the current ones under a new number. The member must be \
+               stopped. It then starts only as a new cluster, because its data is older than that \
+               of its peers.",
+        flags: undo_repair::FLAGS,
+        is_extension: true,
+        run: Some(undo_repair::run),
         ..Command::EMPTY
     },
     Command {

@@ -3,11 +3,12 @@
 use crate::{file, status};
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState};
-use api::{ClusterId, LogIndex, MemberId, Revision, Term};
+use api::{ClusterId, Identity, LogIndex, LogPosition, MemberId, Revision, Term};
 use bolt::{Db, View};
 use cli::Exit;
 use disk::RealDisk;
-use member::Layout;
+use member::repair::{Doubt, Quarantine};
+use member::{Layout, Provenance};
 use prost::Message as _;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -25,6 +26,10 @@ pub struct MemberState {
     pub dir: PathBuf,
     pub member_id: MemberId,
     pub cluster_id: ClusterId,
+    /// What the member knew about the origin of its data. It is empty for one from Go etcd.
+    pub provenance: Provenance,
+    /// Whether the member is known to have lost entries that it may have acknowledged.
+    pub has_lost_entries: bool,
     pub hard_state: HardState,
     /// Term and index of the newest raft snapshot recorded in the WAL.
     pub snapshot: (Term, LogIndex),
@@ -53,27 +58,32 @@ impl MemberState {
     ) -> Result<MemberState, Exit> {
         let layout = Layout::new(dir, wal_dir);
         file::must_exist(&layout.db)?;
-        if layout.quarantine().exists() {
+        let disk = RealDisk::shared();
+        let quarantine =
+            Quarantine::load(&disk, &layout).map_err(|e| Exit::error(e.to_string()))?;
+        // The checks below settle any other doubt about the files.
+        if let Some(Quarantine { doubt: Doubt::Diverged(_), .. }) = quarantine {
             return Err(Exit::error(format!(
                 "{} marks this member's data as wrong; use another member's directory, or delete \
                  that file to use the data anyway",
                 layout.quarantine().display()
             )));
         }
+
         let db = file::open(&layout.db, true, lock_timeout)?;
         db.check().map_err(file::db_error_at(&layout.db))?;
-        let disk = RealDisk::shared();
         let failed = |e| Exit::error(file::wal_error_text(e, MISSING_WAL_HINT));
         let snapshots = wal::valid_snapshots(&disk, &layout.wal).map_err(failed)?;
         let snapshot =
             snapshots.into_iter().max_by_key(|snapshot| snapshot.index).unwrap_or_default();
         let (log, torn) = Wal::inspect(&disk, &layout.wal, &snapshot).map_err(failed)?;
+        let last_position = log.last_position(&snapshot);
         let metadata = Metadata::decode(log.metadata).map_err(|e| {
             Exit::error(format!("{}: failed to decode the WAL metadata: {e}", layout.wal.display()))
         })?;
         let view = db.view();
         let applied = LogIndex(read_meta_u64(&view, b"consistent_index")?);
-        let last = log.entries.last().map_or(snapshot.index, |entry| entry.index);
+        let last = last_position.index;
         let revision =
             status::records(&view)?.try_fold(0, |_, record| record.map(|record| record.main))?;
         let mut members = members(&view)?;
@@ -81,10 +91,26 @@ impl MemberState {
             .iter()
             .filter(|entry| entry.index > applied)
             .try_for_each(|entry| apply_conf_change(&mut members, entry))?;
-        let state = MemberState {
-            dir: dir.to_path_buf(),
+
+        let identity = Identity {
             member_id: MemberId(metadata.node_id()),
             cluster_id: ClusterId(metadata.cluster_id()),
+        };
+        let provenance =
+            Provenance::load(&disk, &layout).map_err(|e| Exit::error(e.to_string()))?;
+        let provenance =
+            provenance.filter(|stored| stored.identity == identity).unwrap_or_default();
+        let has_lost_entries = Wal::has_lost_records(&disk, &layout.wal, &snapshot)
+            .map_err(failed)?
+            || last_position < provenance.vote_floor
+            || quarantine.is_some_and(|marker| marker.doubt != Doubt::Damaged);
+
+        let state = MemberState {
+            dir: dir.to_path_buf(),
+            member_id: identity.member_id,
+            cluster_id: identity.cluster_id,
+            provenance,
+            has_lost_entries,
             hard_state: log.hard_state,
             snapshot: (snapshot.term, snapshot.index),
             entries: log.entries,
@@ -145,6 +171,17 @@ impl MemberState {
             .rev()
             .filter(|entry| entry.index <= self.applied && !entry.data.is_empty());
         changes.next().map_or(self.snapshot, |entry| (entry.term, entry.index))
+    }
+
+    /// Returns whether this member and `other` are known to have different histories.
+    pub fn is_foreign_to(&self, other: &MemberState) -> bool {
+        let committed = |state: &MemberState| LogPosition {
+            term: state.term_at(state.applied).unwrap_or_default(),
+            index: state.applied,
+        };
+
+        self.provenance.lineage.conflicts_with(other.provenance.lineage)
+            || self.provenance.has_forked_from(committed(self), &other.provenance, committed(other))
     }
 
     /// Returns the term of the entry at `index`, if the WAL still has it.

@@ -160,16 +160,30 @@ fn assess(call: &Call) -> Result<Assessment, Exit> {
     let usable: Vec<&MemberState> =
         candidates.iter().filter_map(|candidate| candidate.state.as_ref().ok()).collect();
     let voters = usable.first().map(|best| best.voters()).unwrap_or_default();
+    let is_complete = |state: &MemberState| state.damage.is_none() && !state.has_lost_entries;
     let is_intact =
-        |id: MemberId| usable.iter().any(|state| state.member_id == id && state.damage.is_none());
+        |id: MemberId| usable.iter().any(|state| state.member_id == id && is_complete(state));
     let present = voters.iter().filter(|id| is_intact(**id)).count();
     Ok(Assessment { voters: voters.len(), present, candidates })
 }
 
-/// Fails if the directories belong to different clusters, because their logs cannot be compared.
+/// Fails if the directories belong to different clusters or histories, because their logs cannot be
+/// compared.
 fn ensure_same_cluster(candidates: &[Candidate]) -> Result<(), Exit> {
     let mut usable = candidates.iter().filter_map(|candidate| candidate.state.as_ref().ok());
     let Some(first) = usable.next() else { return Ok(()) };
+
+    let is_foreign =
+        |other: &&MemberState| other.cluster_id == first.cluster_id && other.is_foreign_to(first);
+    if let Some(other) = usable.clone().find(is_foreign) {
+        return Err(Exit::error(format!(
+            "{} and {} have the same cluster ID but different histories: pass directories of the \
+             history that you want to keep",
+            first.dir.display(),
+            other.dir.display()
+        )));
+    }
+
     match usable.find(|other| other.cluster_id != first.cluster_id) {
         None => Ok(()),
         Some(other) => Err(Exit::error(format!(

@@ -57,6 +57,9 @@ fn remark(assessment: &Assessment, at: usize) -> String {
             damage.commit
         ));
     }
+    if state.has_lost_entries && state.damage.is_none() {
+        remarks.push("has lost entries, and does not count toward the quorum".to_owned());
+    }
     match best.members.get(&state.member_id) {
         None => remarks.push("was removed from the cluster".to_owned()),
         Some(member) if member.is_learner => remarks.push("is a learner".to_owned()),
@@ -260,6 +263,8 @@ mod tests {
             .collect();
         let dir = format!("m{member}");
         let state = MemberState {
+            provenance: Default::default(),
+            has_lost_entries: false,
             dir: Path::new(&dir).to_owned(),
             member_id: MemberId(member),
             cluster_id: ClusterId(9),

@@ -1,0 +1,90 @@
+//! The `undo-repair` command, which puts back the files that an automatic repair has replaced.
+
+use cli::{Call, Exit, Flag, Kind, eprint_line};
+use disk::{LockKind, OpenOptions, RealDisk, SharedDisk};
+use member::Layout;
+use member::repair::{self, KeptFiles};
+use std::path::Path;
+
+/// Flags of `undo-repair`.
+pub static FLAGS: &[Flag] = &[
+    Flag::new("data-dir", Kind::Text, "", "Required. Path to the stopped member's data directory"),
+    Flag::new("wal-dir", Kind::Text, "", "Path to its WAL directory, if it uses --wal-dir"),
+];
+
+/// Runs `undo-repair [NUMBER]`.
+pub fn run(call: &mut Call) -> Result<(), Exit> {
+    let data_dir = call.parsed.text("data-dir");
+    if data_dir.is_empty() || call.args().len() > 1 {
+        return Err(Exit::arguments("undo-repair takes --data-dir, and at most one repair number"));
+    }
+    let wal_dir = Some(call.parsed.text("wal-dir")).filter(|dir| !dir.is_empty());
+    let layout = Layout::new(Path::new(&data_dir), wal_dir.as_ref().map(Path::new));
+    let disk = RealDisk::shared();
+    let failed = |e: member::Fatal| Exit::error(e.to_string());
+
+    let _lock = lock_backend(&disk, &layout)?;
+    repair::resume(&disk, &layout).map_err(failed)?;
+    if layout.db.exists() && !layout.wal.exists() {
+        return Err(Exit::error(format!(
+            "{} does not exist; if this member uses --wal-dir, pass that directory too",
+            layout.wal.display()
+        )));
+    }
+
+    let all = repair::kept_files(&disk, &layout).map_err(failed)?;
+    if all.is_empty() {
+        return Err(Exit::error(format!(
+            "{} holds no files of a repair",
+            layout.damaged().display()
+        )));
+    }
+    if call.args().is_empty() {
+        all.iter().try_for_each(print)?;
+        eprint_line("Pass one of these numbers to put its files back. Nothing has been changed.");
+        return Ok(());
+    }
+
+    let number = call.arg(0);
+    let Some(kept) = all.iter().find(|kept| kept.number.to_string() == number) else {
+        return Err(Exit::arguments(format!(
+            "there is no repair {number}; run undo-repair without a number to list them"
+        )));
+    };
+    let replaced = repair::undo(&disk, &layout, kept).map_err(failed)?;
+
+    eprint_line(format!(
+        "Put back the files of repair {number}. The files that were in use are now in {}.",
+        replaced.display()
+    ));
+    if !kept.is_from_undo {
+        eprint_line(
+            "The restored data is older than the cluster's, so this member does not rejoin with \
+             it. To make it the cluster's data, stop all members and run etcdutl recover \
+             --in-place here.",
+        );
+    }
+    Ok(())
+}
+
+fn print(kept: &KeptFiles) -> Result<(), Exit> {
+    let contents = if kept.has_backend { "database and WAL" } else { "WAL only" };
+    cli::print_line(format!("{}: {contents}: {}", kept.number, kept.reason))
+}
+
+/// Locks the backend, if there is one, so that no member runs on these files.
+fn lock_backend(disk: &SharedDisk, layout: &Layout) -> Result<Option<Box<dyn disk::File>>, Exit> {
+    if !layout.db.exists() {
+        return Ok(None);
+    }
+
+    let failed = |e: std::io::Error| Exit::error(format!("{}: {e}", layout.db.display()));
+    let file = disk.open(&layout.db, OpenOptions::write()).map_err(failed)?;
+    if !file.try_lock(LockKind::FlockExclusive).map_err(failed)? {
+        return Err(Exit::error(format!(
+            "{} is in use; stop the member first",
+            layout.db.display()
+        )));
+    }
+    Ok(Some(file))
+}
