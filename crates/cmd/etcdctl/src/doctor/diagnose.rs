@@ -570,6 +570,19 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
         let remedy = "start any stopped members, or compare the data and replace the wrong member";
         findings.push(member.finding(Critical, "state", problem.to_owned(), remedy));
     }
+    if scrape.metrics.sum("oxetcd_foreign_peers").is_some_and(|peers| peers > 0.0) {
+        let problem = "a peer has a different history, so the two do not replicate to each other";
+        let remedy = "find the peer in this member's log, decide which history to keep, and \
+                      replace the members that have the other one";
+        findings.push(member.finding(Critical, "history", problem.to_owned(), remedy));
+    }
+    if scrape.metrics.sum("oxetcd_peer_port_exposed") == Some(1.0) {
+        let problem = "authentication is enabled, but its peer port admits clients too, and gives \
+                       them all data";
+        let remedy = "use peer TLS with a CA that signs no client certificates, or set \
+                      --peer-cert-allowed-cn";
+        findings.push(member.finding(Warning, "peer-access", problem.to_owned(), remedy));
+    }
     if let Some(offset) = scrape.clock_offset.filter(|offset| offset.abs() > CLOCK_SKEW_MAX_S) {
         let direction = if offset > 0.0 { "ahead of" } else { "behind" };
         let problem =
@@ -936,6 +949,20 @@ mod tests {
         diagnostics.members[1].scrape.as_mut().unwrap().metrics =
             crate::metrics::Metrics::parse("oxetcd_scrubs_total 0\noxetcd_state_disputed 1\n");
         assert_eq!(finding_keys(&diagnostics), one(Critical, "state", "m2"));
+    }
+
+    #[test]
+    fn foreign_peers_and_an_exposed_peer_port_are_reported() {
+        let findings = |metrics: &str| {
+            let mut diagnostics = cluster(3);
+            let scrape = diagnostics.members[1].scrape.as_mut().unwrap();
+            scrape.metrics = crate::metrics::Metrics::parse(metrics);
+            finding_keys(&diagnostics)
+        };
+
+        assert_eq!(findings("oxetcd_foreign_peers 0\noxetcd_peer_port_exposed 0\n"), []);
+        assert_eq!(findings("oxetcd_foreign_peers 2\n"), one(Critical, "history", "m2"));
+        assert_eq!(findings("oxetcd_peer_port_exposed 1\n"), one(Warning, "peer-access", "m2"));
     }
 
     #[test]
