@@ -25,7 +25,7 @@ use protox::prost_reflect::prost_types;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-const PROTOS: [&str; 14] = [
+const PROTOS: [&str; 15] = [
     "auth.proto",
     "etcdserver.proto",
     "health.proto",
@@ -35,6 +35,7 @@ const PROTOS: [&str; 14] = [
     "raft.proto",
     "raft_internal.proto",
     "record.proto",
+    "recovery.proto",
     "rpc.proto",
     "snap.proto",
     "usage.proto",

@@ -95,6 +95,8 @@ rpcs! { etcdserverpb:
 rpcs! { oxetcdpb:
     ActivityRequest -> ActivityResponse = "Usage/Activity", true;
     SizeRequest -> SizeResponse = "Usage/Size", true;
+    AssessRequest -> Assessment = "Recovery/Assess", true;
+    RecoverRequest -> Assessment = "Recovery/Recover", false;
 }
 
 impl Rpc for pb::AlarmRequest {

@@ -1,6 +1,6 @@
 //! The errors that stop a member, or keep it from starting.
 
-use crate::repair::Divergence;
+use crate::repair::{Divergence, Order};
 use api::LogPosition;
 use std::io;
 use std::path::Path;
@@ -22,6 +22,8 @@ pub enum Fatal {
     WalDamaged(String),
     /// The leader knows of acknowledged entries that the WAL lacks, up to this position at most.
     Stale(String, LogPosition),
+    /// An operator has ordered a recovery, which needs a restart. The log ends at this position.
+    Recovering(Order, LogPosition),
     /// The operating system refused a file, socket, thread or memory.
     Io(String),
     /// Reading or writing the WAL or a `.snap` file failed.
@@ -88,6 +90,7 @@ impl std::fmt::Display for Fatal {
                 "{text}. If a majority of the cluster is healthy, run `etcdctl member replace` for \
                  this member, or let --autopilot repair it"
             ),
+            Fatal::Recovering(..) => f.write_str("an operator has run etcdctl cluster recover"),
             Fatal::Wal(e) => e.fmt(f),
             Fatal::Store(e) => e.fmt(f),
         }

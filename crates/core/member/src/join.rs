@@ -241,7 +241,9 @@ impl Joiner {
     /// `former_members`, and those of all members that the responses list.
     pub fn next_step<'a>(&'a self, peers: &'a PeerStates) -> Step<'a> {
         let current = || views(peers).filter(|view| view.has_quorum);
-        let Some(view) = current().max_by_key(|view| view.lineage()) else {
+        let is_leader =
+            |view: &ClusterView| view.status.as_ref().is_some_and(|s| s.leader == s.id());
+        let Some(view) = current().max_by_key(|view| (view.lineage(), is_leader(view))) else {
             return self.step_without_quorum(peers);
         };
         if !current().all(|other| other.is_related_to(view)) {
@@ -256,8 +258,6 @@ impl Joiner {
 
         let mut at_own_urls = own.peer_ur_ls.iter().filter_map(|url| peers.get(url));
         let has_autopilot = |view: &ClusterView| view.status.as_ref().is_some_and(|s| s.autopilot);
-        let is_leader =
-            |view: &ClusterView| view.status.as_ref().is_some_and(|s| s.leader == s.id());
         let can_leader_replace = match current().find(|view| is_leader(view)) {
             Some(leader) => has_autopilot(leader),
             None => current().all(has_autopilot),

@@ -55,6 +55,11 @@ impl Layout {
         self.member.join("quarantine")
     }
 
+    /// Returns the path of the file that carries an operator's recovery order across a restart.
+    pub fn recovery_order(&self) -> PathBuf {
+        self.member.join("recovery")
+    }
+
     /// Returns the path of the file that names the timeline of continuous backup.
     pub fn backup_timeline(&self) -> PathBuf {
         self.member.join("backup.timeline")

@@ -88,6 +88,8 @@ pub enum Response {
         response: pb::AuthenticateResponse,
         auth_revision: u64,
     },
+    /// The response to [`Input::Recovery`](crate::Input::Recovery).
+    Recovery(Box<api::pb::oxetcdpb::Assessment>),
     AuthEnable(pb::AuthEnableResponse),
     AuthDisable(pb::AuthDisableResponse),
     AuthStatus(pb::AuthStatusResponse),

@@ -1,6 +1,6 @@
 //! What oxetcd processes tell each other outside of raft, through the peer port.
 //!
-//! Every automatic action rests on a [`PeerStatus`] that the deciding member has fetched itself,
+//! Every automatic action depends on a [`PeerStatus`] that the deciding member has fetched itself,
 //! from the peer URL in its own member list. The messages are JSON, and unknown fields are ignored.
 
 use crate::Provenance;
@@ -82,7 +82,7 @@ impl MemberStatus {
 /// The request of a damaged member for a copy of a peer's database.
 ///
 /// The peer port may be open to anyone. The peer therefore sends its database only if the process
-/// at the requester's registered peer URL has published the hash of `secret`. Whoever controls that
+/// at the requester's registered peer URL has published the hash of `secret`. A process at that
 /// URL would get the database from a Go etcd leader too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseRequest {

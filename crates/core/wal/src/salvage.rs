@@ -160,6 +160,7 @@ impl Scan {
 
     fn visit(&mut self, location: &Location<'_>, kind: Kind, data: Bytes) -> Result<(), WalError> {
         let corrupt = |reason: String| WalError::corrupt(location.path, location.offset, reason);
+
         match kind {
             Kind::Crc => {}
             Kind::Metadata => {

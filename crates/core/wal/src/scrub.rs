@@ -1,5 +1,5 @@
-//! Verifies the records of a WAL that is in use. Otherwise only the next start would read them, when
-//! the member no longer has a copy in memory.
+//! Verifies the records of a WAL that is in use. Otherwise only the next start would read them,
+//! when the member no longer has a copy in memory.
 
 use crate::WalError;
 use crate::durability::Watermark;

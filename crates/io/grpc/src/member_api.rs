@@ -130,4 +130,8 @@ pub trait MemberApi: Send + Sync + 'static {
     fn usage(&self) -> Option<&dyn crate::UsageApi> {
         None
     }
+    /// Returns the source of the Recovery service, if the member has one.
+    fn recovery(&self) -> Option<&dyn crate::RecoveryApi> {
+        None
+    }
 }

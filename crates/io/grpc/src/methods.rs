@@ -149,6 +149,7 @@ impl<M: MemberApi> Service<M> {
         Service { name: "v3electionpb.Election", methods: Service::<M>::ELECTION },
         Service { name: "grpc.health.v1.Health", methods: Service::<M>::HEALTH },
         Service { name: "oxetcdpb.Usage", methods: Service::<M>::USAGE },
+        Service { name: "oxetcdpb.Recovery", methods: Service::<M>::RECOVERY },
     ];
 
     const KV: &'static [Method<M>] = &[
@@ -257,6 +258,13 @@ impl<M: MemberApi> Service<M> {
         Method::new("Activity", Access::Admin, unary_service!(oxetcdpb::ActivityRequest, activity))
             .allow_on_learner(),
         Method::new("Size", Access::Admin, unary_service!(oxetcdpb::SizeRequest, size))
+            .allow_on_learner(),
+    ];
+
+    const RECOVERY: &'static [Method<M>] = &[
+        Method::new("Assess", Access::Admin, unary_service!(oxetcdpb::AssessRequest, assess))
+            .allow_on_learner(),
+        Method::new("Recover", Access::Admin, unary_service!(oxetcdpb::RecoverRequest, recover))
             .allow_on_learner(),
     ];
 

@@ -168,6 +168,7 @@ meters! {
         "Campaign" "unary", "Proclaim" "unary", "Leader" "unary", "Observe" "server_stream", "Resign" "unary",
     in "grpc.health.v1.Health": "Check" "unary", "List" "unary", "Watch" "server_stream",
     in "oxetcdpb.Usage": "Activity" "unary", "Size" "unary",
+    in "oxetcdpb.Recovery": "Assess" "unary", "Recover" "unary",
 }
 
 /// Records the metrics of one call. The call counts as started on creation, as handled when it

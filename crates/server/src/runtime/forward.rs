@@ -66,7 +66,7 @@ impl Forwarder {
 
     /// Starts to fetch the peers' statuses.
     pub fn fetch_statuses(&self) {
-        drop(self.jobs.send(Job::Statuses));
+        let _ = self.jobs.send(Job::Statuses);
     }
 
     /// Starts to fetch the members' versions.

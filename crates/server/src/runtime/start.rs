@@ -23,7 +23,7 @@ use crate::config::gates::Gate;
 use crate::config::{Config, Url};
 use crate::logging::{Level, LogRecord};
 use crossbeam_channel::bounded;
-use member::repair::Repair;
+use member::repair::{AcceptedOrder, Repair};
 use member::{BootConfig, Fatal, InitialCluster, Joined, Layout, Member, Tuning, Verify};
 use parking_lot::Mutex;
 use rafthttp::{MemberInfo, PeerIdentity, StartupServer};
@@ -104,10 +104,14 @@ pub fn run(
         ExitReason::Failed(e) => e,
         exit => return Ok(exit),
     };
-    LogRecord::new(Level::Fatal, "stopping member after a fatal error")
-        .with_str("error", &e.to_string())
-        .with_str("backend-path", &layout.db.display().to_string())
-        .log();
+    if matches!(e, Fatal::Recovering(..)) {
+        warn!(reason = %e, "stopping member to recover the cluster");
+    } else {
+        LogRecord::new(Level::Fatal, "stopping member after a fatal error")
+            .with_str("error", &e.to_string())
+            .with_str("backend-path", &layout.db.display().to_string())
+            .log();
+    }
     if let Some(shared) = running.lock().take() {
         let applied = shared.applied.load_full();
         match member::repair::quarantine(
@@ -143,6 +147,9 @@ fn serve(
     let connector = &credentials.connector;
     let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
     member::repair::resume(&disk::RealDisk::shared(), &layout)?;
+    if let Some(order) = AcceptedOrder::take(&disk::RealDisk::shared(), &layout)? {
+        order.carry_out(&boot_config(config, Ok(InitialCluster::default()), clock)?)?;
+    }
     let had_wal = crate::config::has_wal(config);
     events::starting(config, had_wal);
     let listeners = net::bind_all(config, &credentials)?;
@@ -510,6 +517,7 @@ fn tuning(config: &Config) -> Tuning {
     Tuning {
         compares_digests: config.autopilot || !has_go_checks,
         is_peer_port_restricted: security::peer_port_exposure(config).is_none(),
+        joins_by_itself: join::is_automatic(config),
         scrub_interval_ms: Some(millis(config.scrub_interval)).filter(|ms| *ms > 0),
         idle_flushes: if default_batching { IDLE_FLUSHES } else { 0 },
         fast_lease_keep_alive: config.enabled(Gate::FastLeaseKeepAlive),

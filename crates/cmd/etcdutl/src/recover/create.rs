@@ -4,7 +4,6 @@
 use crate::log;
 use crate::member_state::MemberState;
 use crate::restore::RestorePlan;
-use api::raft::EntryKind;
 use cli::Exit;
 use disk::RealDisk;
 use gocompat::log_string;
@@ -12,8 +11,6 @@ use std::fs::File;
 use std::path::Path;
 use store::{Options, Store};
 
-/// Bytes of changes that WAL replay accumulates in memory before it flushes them to the database.
-const FLUSH_BYTES: usize = 16 << 20;
 /// Size of the page cache, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
 /// etcd's default `--max-learners`. The old cluster's actual limit does not matter, because the
@@ -45,23 +42,10 @@ fn apply(best: &MemberState, path: &Path) -> Result<(), Exit> {
         ..Options::default()
     };
     let mut store = Store::open(RealDisk::shared(), path, options).map_err(Exit::error)?;
-    let missing: Vec<_> = best.entries.iter().filter(|entry| entry.index > best.applied).collect();
-    for entry in &missing {
-        match entry.kind {
-            EntryKind::Normal => drop(store.apply(entry).map_err(Exit::error)?),
-            EntryKind::ConfChange => drop(store.apply_conf_change(entry).map_err(Exit::error)?),
-            EntryKind::ConfChangeV2 => {
-                return Err(Exit::error(format!(
-                    "WAL entry {} has type ConfChangeV2, which etcd never writes",
-                    entry.index
-                )));
-            }
-        }
-        if store.overlay_bytes() > FLUSH_BYTES {
-            flush(&mut store)?;
-        }
-    }
-    flush(&mut store)?;
+    let applied = best.entries.partition_point(|entry| entry.index <= best.applied);
+    let missing = &best.entries[applied..];
+    member::restore::apply_entries(&mut store, missing).map_err(|e| Exit::error(e.cause()))?;
+
     let (first, last) = (best.applied + 1, best.last().1);
     if !missing.is_empty() {
         let path = log_string(&path.display().to_string());
@@ -70,13 +54,4 @@ fn apply(best: &MemberState, path: &Path) -> Result<(), Exit> {
         log::info("recover/create.rs", "applied remaining WAL entries", &fields);
     }
     Ok(())
-}
-
-/// Flushes the applied changes to the database file.
-fn flush(store: &mut Store) -> Result<(), Exit> {
-    // Discard the watch events, because there are no watchers.
-    drop(store.publish());
-    let Some(mut pending) = store.freeze() else { return Ok(()) };
-    pending.run(&|_| ()).map_err(Exit::error)?;
-    store.finish_flush(pending).map_err(Exit::error)
 }

@@ -30,8 +30,13 @@ impl Timeline {
     /// Returns an ID for a cluster that is restored from this timeline. It differs from the old ID,
     /// so that the new members reject surviving old ones.
     pub fn successor_id(&self, random: u64) -> ClusterId {
-        ClusterId(self.cluster_id.0 ^ (random & !FAMILY_MASK).max(1))
+        related_cluster_id(self.cluster_id, random)
     }
+}
+
+/// Returns an ID that differs from that of `cluster`, and whose backup continues that cluster's.
+pub(crate) fn related_cluster_id(cluster: ClusterId, random: u64) -> ClusterId {
+    ClusterId(cluster.0 ^ (random & !FAMILY_MASK).max(1))
 }
 
 /// A database snapshot or a change file. Objects sort by the position at which they end.

@@ -19,5 +19,6 @@ mod catalog;
 mod uploader;
 
 pub use buffer::TimedDelta;
+pub(crate) use catalog::related_cluster_id;
 pub use catalog::{Catalog, Object, Plan, Target, Timeline, Window, revision_after_restore};
 pub use uploader::{Config, ListRequest, Listing, Now, Outcome, Task, Uploader};

@@ -34,8 +34,9 @@ pub struct AutoMembership {
     own_promotion: Option<OwnPromotion>,
     /// The latest automatic conf change, until it is applied.
     proposed: Option<Proposed>,
-    /// The peer URLs of the wiped members that a leader has removed, until they have rejoined.
-    vacated_urls: BTreeSet<String>,
+    /// The peer URLs of the wiped members that a leader has removed, and of those that a recovery
+    /// has left out, until they have rejoined.
+    pub(super) vacated_urls: BTreeSet<String>,
 }
 
 #[derive(Debug)]
@@ -155,7 +156,8 @@ impl<T> Member<T> {
         self.check_promote(id).is_ok() || failpoint::mutant!("joinerPromotedAtOnce")
     }
 
-    /// Returns the members that have been silent for `silent_ms`, and that an operator could remove.
+    /// Returns the members that have been silent for `silent_ms`, and that an operator could
+    /// remove.
     fn removable(&self, silent_ms: u64) -> Vec<(MemberId, &PeerHealth)> {
         let peers = &self.membership.auto.monitor.peers;
         let voters = &self.applied.conf_state().voters;

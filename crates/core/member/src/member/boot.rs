@@ -171,7 +171,26 @@ impl<T> Member<T> {
         if has_rebuilt_wal {
             member.record_action(Action::RepairWal);
         }
+        member.admit_former_members()?;
         Ok((member, wal_writer, warnings))
+    }
+
+    /// Lets the machines of the old cluster join a member that has just been recovered, even if its
+    /// peer port cannot tell them from clients.
+    fn admit_former_members(&mut self) -> Result<(), Fatal> {
+        if self.has_peers() {
+            return Ok(());
+        }
+        let install::Files { disk, layout, .. } = &self.files;
+        let Some(kept) = repair::kept_files(disk, layout)?.pop() else { return Ok(()) };
+        let Some(former) = Provenance::load(disk, &layout.kept(kept.number))? else {
+            return Ok(());
+        };
+
+        if repair::successor_id(former.identity) == self.cluster_id {
+            self.membership.auto.vacated_urls.extend(former.members.into_values().flatten());
+        }
+        Ok(())
     }
 
     /// Removes the quarantine of a member that has replayed its WAL, unless it still differs from
@@ -794,6 +813,7 @@ fn assemble<T>(
         usage: Default::default(),
         upkeep: super::upkeep::Upkeep::new(&config.tuning, boot.now_ms),
         comparison: Default::default(),
+        recovery_order: None,
         stall: Default::default(),
         install: Default::default(),
         snapshots: Default::default(),

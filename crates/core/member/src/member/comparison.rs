@@ -34,10 +34,17 @@ pub struct Comparison {
     /// The highest index at which a quorum had this member's state while nothing was disputed.
     pub confirmed: LogIndex,
     /// The highest position that a peer is known to have committed.
-    known_commit: LogPosition,
+    pub known_commit: LogPosition,
+    /// Whether the member has logged that it waits for newer data, since it last had a leader.
+    has_logged_wait: bool,
 }
 
 impl Comparison {
+    /// Returns whether a fetch has ended since the member started.
+    pub fn has_fetched(&self) -> bool {
+        self.fetched_ms.is_some()
+    }
+
     /// Returns what the process at the URL of `peer` reported in the last fetch.
     pub fn response(&self, peer: MemberId) -> Option<&PeerStatus> {
         self.responses.get(&peer)
@@ -139,6 +146,7 @@ impl<T> Member<T> {
         }
 
         self.learn_commits(&own, &peers);
+        self.log_wait_for_newer_data(&own);
         if own.lineage() == Lineage::UNKNOWN {
             self.find_lineage(&own, &peers);
         }
@@ -147,7 +155,7 @@ impl<T> Member<T> {
         }
 
         self.comparison.responses = responses;
-        Ok(())
+        self.act_on_recovery_order()
     }
 
     /// Returns whether `peer` is the member `id` of this cluster, and may have the same history.
@@ -176,20 +184,26 @@ impl<T> Member<T> {
         }
         let related = peers.iter().filter(|peer| peer.lineage() == own.lineage());
         let Some(newest) = related.max_by_key(|peer| peer.applied) else { return };
-        if newest.applied <= self.comparison.known_commit {
-            return;
-        }
 
-        self.comparison.known_commit = newest.applied;
+        self.comparison.known_commit = self.comparison.known_commit.max(newest.applied);
         self.raft.raise_vote_floor(newest.applied);
-        if newest.applied > own.last && self.is_leaderless() {
-            tracing::info!(
-                remote_peer_id = hex(newest.id()),
-                committed = %newest.applied,
-                "a peer has newer data; until a restart, this member votes only for members that \
-                 have it"
+    }
+
+    /// Explains why a member that lacks entries has no leader.
+    fn log_wait_for_newer_data(&mut self, own: &MemberStatus) {
+        let floor = self.comparison.known_commit.max(own.provenance.vote_floor);
+        let is_waiting = own.last < floor && self.is_leaderless();
+
+        if is_waiting && !self.comparison.has_logged_wait {
+            tracing::warn!(
+                log_ends_at = %own.last,
+                needed = %floor,
+                "this member lacks entries that may have been acknowledged, and votes only for \
+                 members that have them; start those members. If they are lost, run etcdctl \
+                 cluster recover"
             );
         }
+        self.comparison.has_logged_wait = is_waiting;
     }
 
     /// Takes the lineage of a peer that has the same state. In a cluster that Go etcd has created,

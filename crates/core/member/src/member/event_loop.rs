@@ -7,6 +7,7 @@
 use super::lifecycle::Phase;
 use super::peers::PeerMessage;
 use super::{ApplyDone, ApplyJob, FlushDone, FlushJob, ForwardAttempt, Member, Outcome};
+use crate::repair::Order;
 use crate::status::{DatabaseRequest, PeerStatus};
 use crate::{Call, Fatal, Principal, Request, Responder, TokenChange, WalSynced, WalTask};
 use api::MemberId;
@@ -43,6 +44,8 @@ pub enum Input<T> {
     Statuses(BTreeMap<MemberId, PeerStatus>),
     /// A damaged peer requests a copy of the database. Yields [`Output::Snapshot`] or an error.
     DatabaseRequest { responder: T, request: DatabaseRequest },
+    /// An operator asks how the cluster could be recovered, or gives an order to do it.
+    Recovery { responder: T, order: Option<Order> },
     /// A corruption check failed for this member ID, which is 0 if the member is unknown.
     Corrupt(MemberId),
     /// Whether any watcher needs previous values in its events.
@@ -162,6 +165,7 @@ impl<T: Responder> Member<T> {
             Input::DatabaseRequest { responder, request } => {
                 self.serve_database(responder, &request)
             }
+            Input::Recovery { responder, order } => self.serve_recovery(responder, order),
             Input::Corrupt(member_id) => self.raise_corrupt(member_id),
             Input::CapturePrev(on) => self.apply.set_capture_prev(on),
             Input::Shutdown => self.begin_shutdown(),

@@ -41,6 +41,7 @@ mod proposals;
 mod quota;
 mod read_index;
 mod ready;
+mod recovery;
 mod replies;
 mod stats;
 mod upkeep;
@@ -169,7 +170,8 @@ pub struct Tuning {
     /// Unused bytes in the backend file that are never worth reclaiming. It has no flag;
     /// simulations lower it.
     pub reclaim_min_bytes: u64,
-    /// Pause between two scrubs of the backend and the WAL (`--scrub-interval`); `None` disables them.
+    /// Pause between two scrubs of the backend and the WAL (`--scrub-interval`); `None` disables
+    /// them.
     pub scrub_interval_ms: Option<u64>,
     /// Pause between two fetches of the peers' statuses.
     pub compare_interval_ms: u64,
@@ -178,6 +180,8 @@ pub struct Tuning {
     /// Whether the peer port admits only members. If not, a machine may not add itself while
     /// authentication is enabled, because it would get all data without any permission.
     pub is_peer_port_restricted: bool,
+    /// Whether the flags let this machine join a cluster by itself once it has no data.
+    pub joins_by_itself: bool,
     /// Shortens the first election once two peers are connected
     /// (`--initial-election-tick-advance`).
     pub initial_election_tick_advance: bool,
@@ -197,6 +201,7 @@ impl Default for Tuning {
             compare_interval_ms: 2000,
             compares_digests: true,
             is_peer_port_restricted: false,
+            joins_by_itself: false,
             fast_lease_keep_alive: true,
             downgrade_check_ms: 5000,
             flush_entries: None,
@@ -263,6 +268,8 @@ pub struct Member<T> {
     usage: quota::Usage,
     upkeep: upkeep::Upkeep,
     comparison: comparison::Comparison,
+    /// An operator's order that waits for the next statuses of the peers.
+    recovery_order: Option<crate::repair::Order>,
     stall: peers::DiskMonitor,
     install: install::SnapshotInstall,
     snapshots: install::OutgoingSnapshots,

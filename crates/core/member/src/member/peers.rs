@@ -117,15 +117,15 @@ impl<T> Member<T> {
             return self.log_invalid_entry(&message, &e);
         }
 
-        match message.snapshot.as_ref().filter(|_| message.kind == MessageType::MsgSnap) {
-            Some(Snapshot { metadata, .. }) => {
+        match &message.snapshot {
+            Some(Snapshot { metadata, .. }) if message.kind == MessageType::MsgSnap => {
                 let position = LogPosition { term: metadata.term, index: metadata.index };
                 if self.has_db_snapshot(position.index) {
                     self.step_snapshot(message, position);
                     self.remove_unused_db_snapshot(position.index);
                 }
             }
-            None => self.step_message(message),
+            _ => self.step_message(message),
         }
     }
 
@@ -208,7 +208,8 @@ impl<T> Member<T> {
     }
 
     /// Returns whether the entries of a peer's message fit in the WAL and, during a snapshot
-    /// installation, in memory, and whether it may propose them. A dropped append is resent; a dropped proposal times out.
+    /// installation, in memory, and whether it may propose them. A dropped append is resent; a
+    /// dropped proposal times out.
     pub(super) fn admit_entries(&mut self, message: &Message) -> bool {
         if message.kind == MessageType::MsgProp && !self.admit_automatic_changes(message) {
             return false;

@@ -18,10 +18,12 @@
 //!
 //! A peer counts only if it is known to have the same history. The replaced files are always kept.
 
+mod order;
 mod quarantine;
 mod rebuild;
 mod swap;
 
+pub use order::{AcceptedOrder, Order, OrderKind, successor_id};
 pub use quarantine::{Divergence, Doubt, Quarantine, quarantine};
 pub(crate) use rebuild::Rebuild;
 pub(crate) use swap::discard_staging;

@@ -1,5 +1,6 @@
 //! The marker file `member/quarantine`, which carries a doubt about the data across a restart.
 
+use super::AcceptedOrder;
 use crate::{Fatal, Layout};
 use api::{LogIndex, LogPosition, MemberId};
 use disk::SharedDisk;
@@ -105,7 +106,7 @@ impl Quarantine {
 
 /// Records why `error` has stopped a running member, if the next start needs to know. `applied` is
 /// its last state. Returns whether the member should restart at once, so that `autopilot` can check
-/// and repair its data.
+/// and repair its data, or to carry out an operator's order.
 ///
 /// Without a way to repair it, a damaged member is not quarantined. It never serves a damaged page,
 /// and its other data may be the only copy.
@@ -125,6 +126,10 @@ pub fn quarantine(
         Fatal::Stale(reason, floor) => (reason, Doubt::Stale(*floor)),
         Fatal::Damaged(reason) | Fatal::Unreadable(reason) if can_repair => {
             (reason, Doubt::Damaged)
+        }
+        Fatal::Recovering(order, last) => {
+            AcceptedOrder { order: *order, last: *last }.save(disk, layout)?;
+            return Ok(true);
         }
         _ => return Ok(false),
     };

@@ -9,7 +9,7 @@
 mod v2_store;
 
 use crate::member::conf_change;
-use crate::{InitialCluster, InitialMember, Layout};
+use crate::{Fatal, InitialCluster, InitialMember, Layout};
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{
     ConfChangeKind, ConfState, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata,
@@ -18,8 +18,45 @@ use api::{LogIndex, MemberId, Term};
 use bolt::{Fill, WriteTx};
 use disk::SharedDisk;
 use prost::Message as _;
+use store::Store;
 use wal::snap::Snapshotter;
 use wal::{Wal, WalError, WalOptions, WalSnapshot};
+
+/// Bytes of changes that [`apply_entries`] accumulates in memory before it flushes them.
+const FLUSH_BYTES: usize = 16 << 20;
+
+/// Applies `entries`, which must follow the consistent index of `store`, and flushes the result.
+///
+/// # Errors
+/// An entry is invalid, or the disk failed.
+pub fn apply_entries(store: &mut Store, entries: &[Entry]) -> Result<(), Fatal> {
+    for entry in entries {
+        match entry.kind {
+            EntryKind::Normal => drop(store.apply(entry)?),
+            EntryKind::ConfChange => drop(store.apply_conf_change(entry)?),
+            EntryKind::ConfChangeV2 => {
+                return Err(Fatal::Corrupt(format!(
+                    "WAL entry {} has type ConfChangeV2, which etcd never writes",
+                    entry.index
+                )));
+            }
+        }
+
+        if store.overlay_bytes() > FLUSH_BYTES {
+            flush(store)?;
+        }
+    }
+    Ok(flush(store)?)
+}
+
+fn flush(store: &mut Store) -> Result<(), store::Error> {
+    // Discard the watch events, because there are no watchers.
+    let _ = store.publish();
+
+    let Some(mut pending) = store.freeze() else { return Ok(()) };
+    pending.run(&|_| ())?;
+    store.finish_flush(pending)
+}
 
 fn json(member: &InitialMember) -> String {
     store::member_json(member.id, &member.peer_urls, &member.name)

@@ -540,7 +540,7 @@ fn every_method_except_health_requires_authorization() {
             let expected = match service.name {
                 "grpc.health.v1.Health" => Access::Open,
                 "v3lockpb.Lock" | "v3electionpb.Election" => Access::Delegated,
-                "oxetcdpb.Usage" => Access::Admin,
+                "oxetcdpb.Usage" | "oxetcdpb.Recovery" => Access::Admin,
                 "etcdserverpb.Watch" => Access::PerWatcher,
                 _ => Access::Table,
             };

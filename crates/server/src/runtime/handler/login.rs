@@ -5,8 +5,11 @@
 use super::Handler;
 use api::Error;
 use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::Login;
 use bytes::Bytes;
+use member::access::{Client, User};
 use member::{Principal, Request, Response};
+use std::sync::Arc;
 use store::Applied;
 
 /// Verifies a name and password and returns a token. Starts over if the auth revision changed
@@ -42,6 +45,28 @@ pub async fn login(handler: &Handler, r: pb::AuthenticateRequest) -> Result<Resp
             return Ok(Response::Authenticate(response));
         }
     }
+}
+
+/// Verifies a name and password against this member's state, which needs no quorum but may be out
+/// of date. The result is valid for one call.
+///
+/// # Errors
+/// Auth is enabled, and the name or the password is wrong.
+pub async fn verify_locally(handler: &Handler, login: Login) -> Result<Principal, Error> {
+    let applied = handler.shared.applied.load_full();
+    if !applied.auth().is_enabled() {
+        return Ok(Principal::Anonymous);
+    }
+
+    let stored = stored_password(&applied, &login.name)?;
+    if !handler.shared.auth.passwords.verify(login.password, stored).await? {
+        tracing::warn!(user = login.name, error = %Error::AuthFailed, "invalid authentication was requested");
+        return Err(Error::AuthFailed);
+    }
+
+    let login_revision = Some(applied.auth().revision());
+    let user = User { name: login.name, revision: None, login_revision };
+    Ok(Principal::Client(Arc::new(Client { user: Ok(user), token: None })))
 }
 
 /// Performs a linearizable read, so that this member has applied everything committed before the

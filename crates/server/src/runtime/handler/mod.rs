@@ -2,6 +2,7 @@
 //! member.
 
 mod login;
+mod recovery;
 mod usage;
 
 use super::auth::{self, AuthOutcome};
@@ -304,6 +305,10 @@ impl grpc::MemberApi for Handler {
                 }
             }
         })
+    }
+
+    fn recovery(&self) -> Option<&dyn grpc::RecoveryApi> {
+        Some(self)
     }
 
     fn usage(&self) -> Option<&dyn grpc::UsageApi> {
