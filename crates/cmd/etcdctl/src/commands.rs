@@ -163,6 +163,7 @@ const COMMANDS: &[Command] = &[
     },
     LEASE,
     MEMBER,
+    CLUSTER_COMMANDS,
     SNAPSHOT,
     Command {
         usage: "make-mirror [options] <destination>",
@@ -470,6 +471,29 @@ const MEMBER: Command = Command {
             ..Command::EMPTY
         },
     ],
+    ..Command::EMPTY
+};
+
+const CLUSTER_COMMANDS: Command = Command {
+    usage: "cluster",
+    short: "Commands for the whole cluster. Use `etcdctl cluster --help` to see subcommands",
+    group: CLUSTER,
+    is_extension: true,
+    commands: &[Command {
+        usage: "recover [options]",
+        short: "Recovers a cluster whose majority is permanently lost",
+        long: "Recovers a cluster whose majority is permanently lost.\n\nThe surviving members must \
+               be running. The command finds the most complete one, says what may be lost, and \
+               asks for confirmation. That member then restarts as a new cluster with a bumped \
+               revision, and the others rejoin it. All keep their old files, which etcdutl \
+               undo-repair puts back.\n\nThe command waits indefinitely unless --command-timeout \
+               is set. If it is interrupted, run it again to resume. Its output is always plain \
+               text.",
+        flags: crate::recover::FLAGS,
+        is_extension: true,
+        run: Some(crate::recover::run),
+        ..Command::EMPTY
+    }],
     ..Command::EMPTY
 };
 

@@ -187,6 +187,18 @@ impl Ctl {
         Ctl::set_up_lenient(call, None)
     }
 
+    /// Like `open_quiet`, but never logs in. For commands that send the password themselves.
+    ///
+    /// # Errors
+    /// Fails on invalid flags.
+    pub fn open_without_login(call: &mut Call) -> Result<Ctl, Exit> {
+        Ctl::set_up(
+            call,
+            None,
+            |config| async move { Client::new(&Config { user: None, ..config }) },
+        )
+    }
+
     fn set_up_lenient(call: &mut Call, logger: Option<&'static str>) -> Result<Ctl, Exit> {
         Ctl::set_up(call, logger, |config| async move {
             match Client::connect(config.clone()).await {

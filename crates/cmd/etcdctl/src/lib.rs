@@ -34,7 +34,7 @@ mod log;
 mod metrics;
 mod mirror;
 mod output;
-
+mod recover;
 mod replace;
 mod snapshot;
 mod top;

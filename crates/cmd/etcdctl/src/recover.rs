@@ -1,0 +1,405 @@
+//! `cluster recover`: turns the survivors of a cluster that has lost its quorum into a new cluster.
+//!
+//! ```text
+//! assess all members ─► report ─► confirm ─► recover the chosen one ─► let the others rejoin
+//! ```
+//! The members decide, and check each order again. This command adds what only a client can see:
+//! a member that is running although its peers cannot reach it. Running it again resumes it.
+
+use crate::globals::Ctl;
+use crate::kv::rpc_error;
+use crate::web;
+use api::pb::etcdserverpb::Member;
+use api::pb::oxetcdpb::{AssessRequest, Assessment, Login, MemberReport, RecoverRequest};
+use cli::{Call, Exit, Flag, eprint_line, print_line};
+use client::Error;
+use futures_util::future::join_all;
+use std::time::{Duration, Instant};
+
+/// Flags of `cluster recover`.
+pub static FLAGS: &[Flag] = &[
+    Flag::switch("dry-run", "only report the survivors and what may be lost"),
+    Flag::switch("yes", "do not ask for confirmation"),
+];
+
+/// Pause between two checks of a member that is restarting.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum time for one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A member that has responded at `endpoint`.
+struct Respondent {
+    endpoint: String,
+    assessment: Assessment,
+}
+
+impl Respondent {
+    fn cluster_id(&self) -> u64 {
+        cluster_id(&self.assessment)
+    }
+
+    fn member_id(&self) -> u64 {
+        self.assessment.header.unwrap_or_default().member_id
+    }
+}
+
+fn cluster_id(assessment: &Assessment) -> u64 {
+    assessment.header.unwrap_or_default().cluster_id
+}
+
+/// Returns each member of `assessment` with its report.
+fn members(assessment: &Assessment) -> impl Iterator<Item = (&Member, &MemberReport)> {
+    assessment.members.iter().filter_map(|report| Some((report.member.as_ref()?, report)))
+}
+
+/// Returns the name of the member `id`, or its ID if it has none.
+fn name(assessment: &Assessment, id: u64) -> String {
+    let named = members(assessment).find(|(member, _)| member.id == id && !member.name.is_empty());
+    named.map_or_else(|| format!("{id:x}"), |(member, _)| member.name.clone())
+}
+
+/// Runs `cluster recover`.
+pub fn run(call: &mut Call) -> Result<(), Exit> {
+    if !call.args().is_empty() {
+        return Err(Exit::arguments("cluster recover takes no arguments; use --endpoints"));
+    }
+    let ctl = Ctl::open_without_login(call)?;
+    let user = ctl.context.config.user.clone();
+    let recovery = Recovery {
+        ctl: &ctl,
+        login: user.map(|(name, password)| Login { name, password }),
+        started: Instant::now(),
+    };
+
+    let survivors = find_survivors(recovery.assess_all()?).map_err(Exit::error)?;
+    let view = &survivors[0].assessment;
+    print_line(describe_members(view))?;
+    if let Some(blocked) = survivors.iter().find(|other| !other.assessment.obstacle.is_empty()) {
+        return Err(Exit::error(format!("cannot recover: {}", blocked.assessment.obstacle)));
+    }
+
+    let chosen = survivors.iter().find(|survivor| survivor.member_id() == view.chosen);
+    let chosen = match (view.successor, chosen) {
+        (0, Some(chosen)) => Some(chosen),
+        (0, None) => {
+            return Err(Exit::error(format!(
+                "{} is the most complete survivor, but does not respond at its client URLs; add \
+                 it to --endpoints",
+                name(view, view.chosen)
+            )));
+        }
+        _ => None,
+    };
+    print_line(chosen.map_or_else(|| describe_rejoin(view), |c| describe_loss(&c.assessment)))?;
+
+    if call.parsed.is_true("dry-run") {
+        return Ok(());
+    }
+    if !call.parsed.is_true("yes") {
+        confirm()?;
+    }
+
+    if let Some(chosen) = chosen {
+        recovery.start_new_cluster(chosen)?;
+    }
+    for survivor in &survivors {
+        if chosen.is_none_or(|chosen| chosen.member_id() != survivor.member_id()) {
+            recovery.rejoin(survivor)?;
+        }
+    }
+    print_line(
+        "Start each other member with an empty data directory, and with --autopilot or --join. \
+         Follow the progress with etcdctl member list.",
+    )
+}
+
+/// Returns the `respondents` that have no leader, of which there is at least one. Fails if they are
+/// not the connected remains of one cluster.
+fn find_survivors(respondents: Vec<Respondent>) -> Result<Vec<Respondent>, String> {
+    let Some(first) = respondents.iter().find(|r| r.assessment.leader == 0) else {
+        return Err("the cluster has a leader, so there is nothing to recover".into());
+    };
+    let view = first.assessment.clone();
+
+    for other in &respondents {
+        let is_same_cluster = other.cluster_id() == first.cluster_id();
+        let is_seen = members(&view)
+            .any(|(m, report)| m.id == other.member_id() && report.problem.is_empty());
+
+        if !is_same_cluster && other.cluster_id() != view.successor {
+            return Err(format!(
+                "{} and {} belong to different clusters; stop the member that does not belong \
+                 here, or correct --endpoints",
+                first.endpoint, other.endpoint
+            ));
+        }
+        if is_same_cluster && other.assessment.leader != 0 {
+            return Err(format!(
+                "{} has a leader, so the cluster has a quorum; check the network of {}",
+                other.endpoint, first.endpoint
+            ));
+        }
+        if is_same_cluster && !is_seen && view.obstacle.is_empty() {
+            return Err(format!(
+                "{} is running, but {} cannot reach its peer URL; repair the network between them",
+                other.endpoint, first.endpoint
+            ));
+        }
+    }
+
+    Ok(respondents.into_iter().filter(|r| r.cluster_id() == cluster_id(&view)).collect())
+}
+
+fn describe_members(view: &Assessment) -> String {
+    let mut rows = Vec::new();
+    for (member, report) in members(view) {
+        let state = match report.problem.as_str() {
+            "" => format!("log ends at term {}, index {}", report.last_term, report.last_index),
+            problem => problem.to_owned(),
+        };
+        rows.push(vec![format!("{:x}", member.id), member.name.clone(), state]);
+    }
+
+    cli::table::draw(&["id", "name", "state"], &rows)
+}
+
+/// Describes the recovery from the member that has made the assessment `chosen`.
+fn describe_loss(chosen: &Assessment) -> String {
+    let header = chosen.header.unwrap_or_default();
+    let source = name(chosen, header.member_id);
+    let missing = members(chosen).filter(|(_, report)| !report.problem.is_empty());
+    let missing: Vec<String> = missing.map(|(member, _)| name(chosen, member.id)).collect();
+
+    let mut text = format!(
+        "{source} is the most complete survivor. It becomes the only member of a new cluster, and \
+         keeps its old files.\nIt has applied revision {}. Later writes that never reached it are \
+         LOST, even if they were acknowledged.",
+        header.revision
+    );
+    if chosen.lost_index != 0 {
+        text += &format!(" Entries up to index {} are known to have existed.", chosen.lost_index);
+    }
+    text += "\nThe revision rises by one billion, so that all watchers must start over.";
+    if !missing.is_empty() {
+        text += &format!(
+            "\nIf you can start {} with their data, do that instead. Afterward they must never run \
+             with it, because they could continue the old cluster.",
+            missing.join(", ")
+        );
+    }
+    text
+}
+
+fn describe_rejoin(view: &Assessment) -> String {
+    format!(
+        "The cluster has already been recovered as {:x}. The remaining members of the old one set \
+         their files aside and join it.\nWrites that only they have remain only in those files.",
+        view.successor
+    )
+}
+
+fn confirm() -> Result<(), Exit> {
+    eprint_line("Type \"recover\" to continue:");
+    let mut answer = String::new();
+    let _ = std::io::stdin().read_line(&mut answer);
+
+    if answer.trim() != "recover" {
+        return Err(Exit::error("not confirmed, so nothing has changed; in a script, pass --yes"));
+    }
+    Ok(())
+}
+
+/// The connection to the members.
+struct Recovery<'a> {
+    ctl: &'a Ctl,
+    login: Option<Login>,
+    started: Instant,
+}
+
+impl Recovery<'_> {
+    fn client(&self, endpoint: &str) -> client::Client {
+        let timeout = self.ctl.timeout().min(REQUEST_TIMEOUT);
+        self.ctl.client.with_endpoint(endpoint).with_timeout(timeout)
+    }
+
+    async fn assess(&self, endpoint: &str) -> Result<Assessment, Error> {
+        self.client(endpoint).send(AssessRequest { login: self.login.clone() }).await
+    }
+
+    /// Assesses the members at the given endpoints, and then the others at their client URLs.
+    fn assess_all(&self) -> Result<Vec<Respondent>, Exit> {
+        let endpoints = self.ctl.client.endpoints();
+        let mut respondents = Vec::new();
+        let error = self.assess_each(endpoints, &mut respondents);
+        let Some(first) = respondents.first() else {
+            return Err(rpc_error(error.unwrap_or(Error::DeadlineExceeded)));
+        };
+
+        // The password must not travel in clear text if the user has chosen TLS.
+        let has_tls = |url: &String| web::tls_for_endpoint(&self.ctl.context.config, url).is_some();
+        let needs_tls = endpoints.iter().any(has_tls);
+        let is_new = |member: &Member| respondents.iter().all(|r| r.member_id() != member.id);
+        let others = members(&first.assessment).filter(|(member, _)| is_new(member));
+        let mut urls: Vec<String> = others.flat_map(|(m, _)| m.client_ur_ls.clone()).collect();
+        urls.retain(|url| !endpoints.contains(url) && (has_tls(url) || !needs_tls));
+
+        self.assess_each(&urls, &mut respondents);
+        Ok(respondents)
+    }
+
+    /// Adds the members at `endpoints` to `respondents`. Returns the most telling error, if any.
+    fn assess_each(
+        &self,
+        endpoints: &[String],
+        respondents: &mut Vec<Respondent>,
+    ) -> Option<Error> {
+        let calls = endpoints.iter().map(|endpoint| self.assess(endpoint));
+        let results = self.ctl.block_on_quietly(async { join_all(calls).await });
+
+        let mut errors = Vec::new();
+        for (endpoint, result) in endpoints.iter().zip(results) {
+            match result {
+                Ok(assessment) => {
+                    let new = Respondent { endpoint: endpoint.clone(), assessment };
+                    let ids = |r: &Respondent| (r.cluster_id(), r.member_id());
+                    if respondents.iter().all(|known| ids(known) != ids(&new)) {
+                        respondents.push(new);
+                    }
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        errors.into_iter().min_by_key(|error| *error == Error::DeadlineExceeded)
+    }
+
+    fn start_new_cluster(&self, chosen: &Respondent) -> Result<(), Exit> {
+        let name = name(&chosen.assessment, chosen.member_id());
+        self.order(chosen, false)?;
+        eprint_line(format!("Waiting for {name} to copy its database and restart"));
+
+        let outcome =
+            self.wait_for(chosen, |now| match cluster_id(now) == chosen.cluster_id() {
+                true => !now.is_pending,
+                false => now.leader != 0,
+            })?;
+        if cluster_id(&outcome) == chosen.cluster_id() {
+            return Err(Exit::error(format!(
+                "{name} has not been recovered, and still has its old files; see its log"
+            )));
+        }
+
+        let header = outcome.header.unwrap_or_default();
+        print_line(format!(
+            "{name} now serves cluster {:x} at revision {}.",
+            header.cluster_id, header.revision
+        ))
+    }
+
+    fn rejoin(&self, survivor: &Respondent) -> Result<(), Exit> {
+        let name = name(&survivor.assessment, survivor.member_id());
+        if !survivor.assessment.can_rejoin {
+            return print_line(format!(
+                "{name} has neither --autopilot nor --join. Stop it, and move its data directory \
+                 away."
+            ));
+        }
+
+        self.wait_for(survivor, |now| now.successor != 0)?;
+        self.order(survivor, true)?;
+        print_line(format!("{name} sets its files aside and rejoins."))
+    }
+
+    fn order(&self, to: &Respondent, rejoin: bool) -> Result<(), Exit> {
+        let request = RecoverRequest {
+            login: self.login.clone(),
+            cluster_id: to.cluster_id(),
+            member_id: to.member_id(),
+            rejoin,
+        };
+
+        let call = async { self.client(&to.endpoint).send(request).await };
+        match self.ctl.block_on_quietly(call) {
+            Ok(_) => Ok(()),
+            Err(error) if error.message().starts_with("cannot recover") => {
+                Err(Exit::error(error.message()))
+            }
+            Err(error) => Err(Exit::error(format!(
+                "{} may or may not have accepted the order ({error}); run the command again",
+                to.endpoint
+            ))),
+        }
+    }
+
+    /// Polls `member` until its assessment `is_final`.
+    fn wait_for(
+        &self,
+        member: &Respondent,
+        is_final: impl Fn(&Assessment) -> bool,
+    ) -> Result<Assessment, Exit> {
+        loop {
+            let result = self.ctl.block_on_quietly(self.assess(&member.endpoint));
+            if let Some(assessment) = result.ok().filter(&is_final) {
+                return Ok(assessment);
+            }
+
+            if self.ctl.is_timeout_given() && self.started.elapsed() >= self.ctl.timeout() {
+                return Err(Exit::error(format!(
+                    "timed out waiting for {}; run the same command again to resume",
+                    member.endpoint
+                )));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::pb::etcdserverpb::ResponseHeader;
+
+    /// Returns member `id` of a cluster of three, which reaches the members in `reached`.
+    fn respondent(cluster_id: u64, id: u64, reached: &[u64]) -> Respondent {
+        let report = |id| MemberReport {
+            member: Some(Member { id, ..Member::default() }),
+            problem: if reached.contains(&id) { String::new() } else { "does not respond".into() },
+            ..MemberReport::default()
+        };
+        let assessment = Assessment {
+            header: Some(ResponseHeader { cluster_id, member_id: id, ..Default::default() }),
+            members: (1..=3).map(report).collect(),
+            ..Assessment::default()
+        };
+        Respondent { endpoint: format!("m{id}"), assessment }
+    }
+
+    fn outcome(respondents: Vec<Respondent>) -> String {
+        find_survivors(respondents).map_or_else(|e| e, |found| format!("{} found", found.len()))
+    }
+
+    #[test]
+    fn partition_is_not_taken_for_a_lost_quorum() {
+        let isolated = || respondent(7, 1, &[1]);
+        let mut follower = respondent(7, 2, &[2, 3]);
+        follower.assessment.leader = 3;
+
+        assert_eq!(outcome(vec![isolated()]), "1 found");
+        assert!(outcome(vec![isolated(), follower]).starts_with("m2 has a leader"));
+        assert!(outcome(vec![isolated(), respondent(7, 2, &[2])]).starts_with("m2 is running"));
+    }
+
+    #[test]
+    fn only_the_successor_may_have_another_cluster_id() {
+        let recovered = || {
+            let mut recovered = respondent(8, 1, &[1]);
+            recovered.assessment.leader = 1;
+            recovered
+        };
+        let mut left_behind = respondent(7, 2, &[2]);
+        left_behind.assessment.successor = 8;
+
+        assert_eq!(outcome(vec![recovered(), left_behind]), "1 found");
+        assert!(outcome(vec![recovered(), respondent(7, 2, &[2])]).contains("different clusters"));
+        assert!(outcome(vec![recovered()]).contains("nothing to recover"));
+    }
+}
