@@ -16,10 +16,12 @@
 //! | `streams`, `watchers` | the production watch hub, simulated clients, and expected events |
 //! | `world` | single-member simulation |
 //! | `cluster` | multi-member simulation, including the network |
+//! | `disaster` | operator mistakes and correlated faults, in a cluster with autopilot |
 //! | `parallel` | running seeds on several threads |
 
 pub mod cluster;
 mod db_snapshot;
+pub mod disaster;
 mod files;
 mod lease_clocks;
 pub mod model;
@@ -31,3 +33,10 @@ pub mod sweep;
 mod verify;
 mod watchers;
 pub mod world;
+
+/// Returns the error for a run that has panicked with this payload.
+fn describe_panic(payload: &(dyn std::any::Any + Send)) -> String {
+    let formatted = payload.downcast_ref::<String>().map(String::as_str);
+    let text = formatted.or_else(|| payload.downcast_ref::<&str>().copied());
+    format!("panicked: {}", text.unwrap_or_default())
+}

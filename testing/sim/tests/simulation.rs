@@ -33,6 +33,15 @@ fn clusters_survive_random_faults() {
 }
 
 #[test]
+fn clusters_survive_operator_mistakes() {
+    for seed in 0..8 {
+        if let Err(error) = sim::disaster::run(seed, false) {
+            panic!("seed {seed} failed: {error}\nreplay: sim --disasters --seeds {seed} --verbose");
+        }
+    }
+}
+
+#[test]
 fn repro_without_overrides_matches_seed_run() {
     assert_eq!(Repro::from_seed(7).run(false), cluster::run(7, false));
 

@@ -11,6 +11,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
        sim --cluster --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going] \
                      [--shrink S]
                      [--users]
+       sim --disasters --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --repro 'PLAN_SEED RUN_SEED OVERRIDE...' [--verbose]
        sim --scenarios [--seeds FROM..TO] [--only NAME] [--verbose]
        sim --mutants [--seeds FROM..TO] [--only NAME] [--shrink S]      (requires the cargo \
@@ -21,8 +22,9 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
   --seeds FROM..TO   run these seeds with random faults, each twice to check that the traces are \
                      identical
   --cluster          simulate clusters instead of a single member; one seed in 20 is run twice
+  --disasters        simulate operator mistakes and correlated faults; one seed in 20 is run twice
   --users            run only the seeds whose clusters have users and roles
-  --mutants          enable each deliberate bug in turn; fail if no cluster seed detects it
+  --mutants          enable each deliberate bug in turn; fail if no seed detects it
   --scenarios        run clusters set up to trigger known etcd bugs; fail if a check fails or a \
                      trigger never occurs
   --shrink S         spend up to S seconds shrinking a failure, then print the reproducer and its \
@@ -54,6 +56,7 @@ struct Args {
     seeds: std::ops::Range<u64>,
     sweep: bool,
     cluster: bool,
+    disasters: bool,
     mutants: bool,
     scenarios: bool,
     only: Option<String>,
@@ -92,6 +95,7 @@ fn main() -> ExitCode {
         Args { scenarios: true, .. } => run_scenarios(&args),
         Args { repro: Some(ref repro), .. } => run_repro(repro, args.verbose),
         Args { cluster: true, .. } => run_clusters(&args),
+        Args { disasters: true, .. } => run_disasters(&args),
         _ => run_seeds(&args),
     };
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -152,6 +156,14 @@ fn run_seeds(args: &Args) -> u64 {
 fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
     // The active mutant is thread-local, so each worker must enable it.
     let on = || failpoint::mutant::switch_to(Some(name)).expect("the name comes from MUTANTS");
+    if sim::disaster::MUTANTS.contains(&name) {
+        let (seed, error) = parallel::find_map(args.jobs, args.seeds.clone(), |seed| {
+            on();
+            sim::disaster::run(seed, args.verbose).err()
+        })?;
+        return Some((format!("disaster seed {seed}"), error.replace('\n', " ")));
+    }
+
     let (seed, error) = parallel::find_map(args.jobs, args.seeds.clone(), |seed| {
         on();
         sim::cluster::run(seed, args.verbose).err()
@@ -267,6 +279,38 @@ fn run_clusters(args: &Args) -> u64 {
     println!("{totals}");
     println!("{} passed, {failed} failed", totals.seeds);
     failed + too_few(totals.seeds, args)
+}
+
+fn run_disasters(args: &Args) -> u64 {
+    let run = |seed| {
+        let first = sim::disaster::run(seed, args.verbose);
+        if seed % RERUN_EVERY == 0 && sim::disaster::run(seed, false) != first {
+            return Err("two runs differ".into());
+        }
+        first
+    };
+
+    let mut totals = sim::disaster::Report::new();
+    let mut passed = 0;
+    let failed = for_each_seed(args, run, |seed, result| match result {
+        Ok(report) => {
+            passed += 1;
+            for (event, count) in report {
+                *totals.entry(event).or_default() += count;
+            }
+            true
+        }
+        Err(error) => {
+            report_failure(&format!("seed {seed}"), &error, &format!("--disasters --seeds {seed}"));
+            false
+        }
+    });
+
+    for (event, count) in totals {
+        println!("{event:<64} {count:>8}");
+    }
+    println!("{passed} passed, {failed} failed");
+    failed + too_few(passed, args)
 }
 
 /// Prints a failure, the command that replays it, and the git commit.
@@ -387,6 +431,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
         seeds: 0..100,
         sweep: false,
         cluster: false,
+        disasters: false,
         mutants: false,
         scenarios: false,
         only: None,
@@ -410,6 +455,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
             "--scenarios" => parsed.scenarios = true,
             "--only" => parsed.only = Some(value()?),
             "--cluster" => parsed.cluster = true,
+            "--disasters" => parsed.disasters = true,
             "--sweep" => (parsed.sweep, parsed.seeds) = (true, range(&value()?)?),
             "--crash-at" => parsed.crash_at = Some(crash(&value()?)?),
             "--steps" => parsed.steps = Some(number(&value()?)?),

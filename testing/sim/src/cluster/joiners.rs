@@ -39,7 +39,8 @@ impl Joiners {
         self.waiting.iter().any(|joiner| joiner.peer_urls == member.peer_ur_ls)
     }
 
-    /// Returns the status of the machine without a WAL at the peer URL of `member`, if there is one.
+    /// Returns the status of the machine without a WAL at the peer URL of `member`, if there is
+    /// one.
     pub fn status_at(&self, member: &pb::Member) -> Option<PeerStatus> {
         let joiner = self.waiting.iter().find(|joiner| joiner.peer_urls == member.peer_ur_ls)?;
         Some(joiner.status())

@@ -555,9 +555,5 @@ fn run_traced(
     configure: impl FnOnce(&mut plan::Plan),
 ) -> Result<Report, String> {
     let run = AssertUnwindSafe(|| World::new(seed, trace, configure).run());
-    std::panic::catch_unwind(run).unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().cloned();
-        let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-        Err(format!("panicked: {}", text.unwrap_or_default()))
-    })
+    std::panic::catch_unwind(run).unwrap_or_else(|panic| Err(crate::describe_panic(&*panic)))
 }

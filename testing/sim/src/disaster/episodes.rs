@@ -1,0 +1,652 @@
+//! Combinations of faults, and what each must lead to.
+
+use super::Report;
+use super::ledger::{self, Contents};
+use super::machine::{self, MACHINES, Machine, State, layout};
+use super::world::{World, read_database};
+use disk::{Crash, Fault, SimDisk};
+use member::Input;
+use member::repair::{Order, OrderKind};
+use std::collections::BTreeSet;
+
+/// Number of episodes in a run.
+const EPISODES: usize = 2;
+/// Time within which a cluster must have recovered.
+const RECOVERY_MS: u64 = 90_000;
+/// How long a cluster that need not recover is watched.
+const OBSERVATION_MS: u64 = 25_000;
+/// The time at which a machine starts that only an operator will start.
+const NEVER: u64 = u64::MAX;
+
+/// What must happen after the faults of an episode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Expectation {
+    /// The cluster recovers by itself, with all acknowledged writes.
+    Recovery,
+    /// The cluster may need an operator, but serves no state that lacks an acknowledged write.
+    Safety,
+    /// No running member can know of some acknowledged writes. Their copies must survive.
+    Preservation,
+}
+
+/// What happens to one machine while it is down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mishap {
+    Wipe,
+    Unmount,
+    Rollback,
+    DamageWal,
+    DamageDatabase,
+    DamageBoth,
+    /// A value changes, and the checksums are lost.
+    Tamper,
+}
+
+const MISHAPS: [Mishap; 7] = [
+    Mishap::Wipe,
+    Mishap::Unmount,
+    Mishap::Rollback,
+    Mishap::DamageWal,
+    Mishap::DamageDatabase,
+    Mishap::DamageBoth,
+    Mishap::Tamper,
+];
+
+/// Injects faults. `order` has the machines in a random order.
+type Episode = fn(&mut World, order: [usize; 3]) -> Result<Expectation, String>;
+
+const EPISODE_KINDS: &[(&str, Episode)] = &[
+    ("random mishaps", World::random_mishaps),
+    ("random mishaps", World::random_mishaps),
+    ("random mishaps", World::random_mishaps),
+    ("a member loses entries while another is down", World::lose_entries),
+    ("two members are rolled back", World::roll_back_majority),
+    ("reads fail for a while", World::fail_reads),
+    ("a machine is cloned", World::clone_machine),
+    ("a wrong value spreads", World::spread_wrong_value),
+    ("some members are restored", World::restore_some),
+    ("the first member loses its disk and starts alone", World::start_first_alone),
+    ("the quorum is lost", World::lose_quorum),
+];
+
+impl World {
+    pub fn run(mut self) -> Result<Report, String> {
+        self.recover("the bootstrap")?;
+
+        for _ in 0..EPISODES {
+            self.run_for(6000)?;
+            self.take_backup();
+            self.run_episode()?;
+        }
+
+        self.report.insert("simulated seconds".into(), self.now_ms / 1000);
+        Ok(self.report)
+    }
+
+    fn run_episode(&mut self) -> Result<(), String> {
+        let (name, episode) = EPISODE_KINDS[self.rng.below(EPISODE_KINDS.len() as u64) as usize];
+        let first = self.rng.below(3) as usize;
+        let step = 1 + self.rng.below(2) as usize;
+        let order = [0, 1, 2].map(|n| (first + n * step) % MACHINES);
+
+        self.count(format!("episodes: {name}"));
+        let expectation = episode(self, order)?;
+        self.count(format!("expected: {expectation:?}"));
+        self.ledger.is_loss_excused |= expectation == Expectation::Preservation;
+        let copies = self.intact_copies();
+
+        // A power failure may also interrupt whatever the machines do about the faults.
+        if expectation == Expectation::Recovery && self.rng.one_in(3) {
+            self.machines[order[0]].disk.crash_after(self.rng.below(150));
+        }
+        match expectation {
+            Expectation::Recovery => self.recover(name)?,
+            Expectation::Safety | Expectation::Preservation => self.run_for(OBSERVATION_MS)?,
+        }
+
+        self.check_states()?;
+        let destroyed = copies.difference(&self.intact_copies()).count();
+        if destroyed > 0 {
+            return Err(format!("the last copies of {destroyed} writes were destroyed: {name}"));
+        }
+
+        self.protected.clear();
+        if expectation != Expectation::Recovery && !self.is_healthy() {
+            self.follow_advice()?;
+        }
+        self.reset_ledger();
+        self.unmounted.clear();
+        Ok(())
+    }
+
+    // ---- Checks ----
+
+    /// Runs until the cluster is healthy and has acknowledged a new write.
+    fn recover(&mut self, after: &str) -> Result<(), String> {
+        let deadline_ms = self.now_ms + RECOVERY_MS;
+        let required = self.ledger.required.len();
+
+        loop {
+            self.run_for(1000)?;
+            if self.ledger.required.len() > required && self.is_healthy() {
+                break;
+            }
+            if self.now_ms > deadline_ms {
+                return Err(format!("no recovery from {after}: {:#?}", self.describe_machines()));
+            }
+        }
+
+        for machine in &self.machines {
+            machine.disk.inject(Fault::Heal);
+        }
+        Ok(())
+    }
+
+    fn describe_machines(&self) -> Vec<String> {
+        let describe = |machine: &Machine| match machine.process() {
+            Some(process) => format!("{:?}", process.member.peer_status()),
+            None => machine.advice.clone(),
+        };
+        self.machines.iter().map(describe).collect()
+    }
+
+    /// Returns whether the machines are the three voters of one cluster, and have intact files, no
+    /// dispute, and the right values.
+    fn is_healthy(&self) -> bool {
+        let Some(first) = self.machines[0].process() else { return false };
+
+        self.machines.iter().all(|machine| {
+            let Some(process) = machine.process().filter(|process| process.is_serving) else {
+                return false;
+            };
+            let member = &process.member;
+            member.applied().conf_state().voters.len() == MACHINES
+                && member.leader() != api::MemberId::NONE
+                && member.leader() == first.member.leader()
+                && member.provenance().disputed.is_empty()
+                && member.stats().counters.scrubs > 0
+                && member.applied().index() + 10 > first.member.applied().index()
+                && Contents::of(member.applied()).is_ok_and(|contents| contents.wrong.is_empty())
+        })
+    }
+
+    fn check_states(&self) -> Result<(), String> {
+        for (m, machine) in self.machines.iter().enumerate() {
+            let Some(process) = machine.process() else { continue };
+            let Ok(contents) = Contents::of(process.member.applied()) else { continue };
+            self.ledger.check_state(&contents).map_err(|e| format!("m{m}: {e}"))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the acknowledged writes that have an intact copy on any disk.
+    fn intact_copies(&self) -> BTreeSet<u64> {
+        let mounted = self.machines.iter().map(|machine| (machine, &machine.disk));
+        let unmounted = self.unmounted.iter().map(|(m, disk)| (&self.machines[*m], disk));
+
+        let disks = mounted.chain(unmounted);
+        disks.flat_map(|(machine, disk)| self.ledger.copies_on(machine, disk)).collect()
+    }
+
+    // ---- The operator ----
+
+    fn stop_all(&mut self) {
+        for m in 0..MACHINES {
+            self.stop(m, Crash::Keep, NEVER);
+        }
+        self.cancel_calls();
+    }
+
+    /// Lets machine `m` start after a random delay of up to `max_delay_ms`.
+    fn start_within(&mut self, m: usize, max_delay_ms: u64) {
+        let until_ms = self.now_ms + self.rng.below(max_delay_ms);
+        self.machines[m].state = State::Down { until_ms };
+    }
+
+    /// Runs the cluster without machine `m`, so that it falls behind.
+    fn let_lag(&mut self, m: usize) -> Result<(), String> {
+        self.stop(m, Crash::Keep, NEVER);
+        let duration_ms = 4000 + self.rng.below(6000);
+        self.run_for(duration_ms)
+    }
+
+    fn take_backup(&mut self) {
+        let mut processes = self.machines.iter().filter_map(Machine::process);
+        self.backup = processes.find_map(|process| read_database(process.member.applied()).ok());
+    }
+
+    /// Makes the writes of the cluster that now runs the required ones.
+    fn reset_ledger(&mut self) {
+        if self.ledger.is_loss_excused {
+            let process = self.machines[0].process().expect("the cluster is healthy");
+            let contents = Contents::of(process.member.applied()).expect("the cluster is healthy");
+            self.ledger.required.retain(|serial| contents.revisions.contains_key(serial));
+            self.cancel_calls();
+        }
+        self.ledger.is_loss_excused = false;
+        self.ledger.tampered = None;
+    }
+
+    /// Recovers as the error messages advise: from the most complete member that has the right
+    /// data, or else from the backup.
+    fn follow_advice(&mut self) -> Result<(), String> {
+        self.count("recoveries by the operator");
+        if self.rng.one_in(2) && self.recover_in_one_command()? {
+            return self.recover("etcdctl cluster recover");
+        }
+        self.stop_all();
+
+        let mut survivors = Vec::new();
+        for (m, machine) in self.machines.iter().enumerate() {
+            let Some(member) = ledger::open_copy(machine, &machine.disk, &layout()) else {
+                continue;
+            };
+            let is_right = Contents::of(member.applied()).is_ok_and(|c| c.wrong.is_empty());
+            let is_member =
+                member.applied().conf_state().voters.contains(&member.identity().member_id);
+            if is_right && is_member {
+                survivors.push((member.raft().last_position(), m));
+            }
+        }
+
+        match survivors.into_iter().max() {
+            Some((_, m)) => self.force_new_cluster(m),
+            None => {
+                self.restore_backup_on(0);
+                (0..MACHINES).for_each(|m| self.start_within(m, 3000));
+            }
+        }
+        self.recover("the operator's recovery")
+    }
+
+    /// Runs `etcdctl cluster recover`, and wipes the machines that it leaves out. Returns `false`
+    /// if the members refuse, or a survivor has a wrong value that only the operator knows of.
+    fn recover_in_one_command(&mut self) -> Result<bool, String> {
+        let mut survivors = Vec::new();
+        for (m, machine) in self.machines.iter().enumerate() {
+            let Some(process) = machine.process() else { continue };
+            let assessment = process.member.assess_recovery();
+            let is_right = Contents::of(process.member.applied()).is_ok_and(|c| c.wrong.is_empty());
+            if !assessment.obstacle.is_empty() || !is_right || self.ledger.tampered.is_some() {
+                return Ok(false);
+            }
+            survivors.push((m, process.member.identity(), assessment));
+        }
+
+        // The command refuses members that do not see each other as survivors of one cluster.
+        let Some((_, _, view)) = survivors.first() else { return Ok(false) };
+        let seen = view.members.iter().filter(|report| report.problem.is_empty()).count();
+        let chosen = survivors.iter().find(|(_, identity, _)| identity.member_id.0 == view.chosen);
+        let Some(&(chosen, identity, _)) = chosen.filter(|_| seen == survivors.len()) else {
+            return Ok(false);
+        };
+
+        let writes = |m: usize| {
+            let machine = &self.machines[m];
+            let mut writes = ledger::recoverable_writes(machine, &machine.disk, &layout());
+            writes.retain(|serial| self.ledger.required.contains(serial));
+            writes
+        };
+        let kept = writes(chosen);
+        // A member with a damaged WAL runs, but cannot be recovered.
+        if kept.is_empty() {
+            return Ok(false);
+        }
+        if survivors.iter().any(|(m, ..)| !writes(*m).is_subset(&kept)) {
+            return Err(format!("m{chosen} was chosen, but is not the most complete survivor"));
+        }
+
+        self.count("recoveries in one command");
+        self.cancel_calls();
+        self.ledger.required.retain(|serial| kept.contains(serial));
+        self.ledger.is_loss_excused = false;
+        for m in (0..MACHINES).filter(|m| survivors.iter().all(|(survivor, ..)| survivor != m)) {
+            self.stop(m, Crash::Keep, self.now_ms);
+            self.wipe(m);
+            self.machines[m].flags.initial = None;
+            self.machines[m].flags.force_new_cluster = false;
+        }
+
+        self.give_order(chosen, Order { member: identity, kind: OrderKind::NewCluster })?;
+        for (m, member, _) in survivors.into_iter().filter(|(m, ..)| *m != chosen) {
+            self.give_order(m, Order { member, kind: OrderKind::Rejoin })?;
+        }
+        Ok(true)
+    }
+
+    fn give_order(&mut self, m: usize, order: Order) -> Result<(), String> {
+        let process = self.machines[m].process_mut().ok_or("a survivor has stopped")?;
+        process.inbox.push(Input::Recovery { responder: 0, order: Some(order) });
+        self.run_for(2000)
+    }
+
+    /// Makes machine `m` a new cluster, which the others join with empty disks. The operator leaves
+    /// the flag in place.
+    fn force_new_cluster(&mut self, m: usize) {
+        let machine = &self.machines[m];
+        let kept = ledger::recoverable_writes(machine, &machine.disk, &layout());
+        self.ledger.required.retain(|serial| kept.contains(serial));
+        self.ledger.is_loss_excused = false;
+
+        // The flag acts again only after a start without it.
+        let disk = machine.disk.shared();
+        let _ = member::repair::Quarantine::remove(&disk, &layout());
+        let mut boot = machine.boot_config(self.now_ms, &mut self.rng);
+        boot.force_new_cluster = None;
+        drop(member::Member::<u64>::boot(boot));
+
+        for other in 0..MACHINES {
+            let flags = &mut self.machines[other].flags;
+            flags.force_new_cluster = other == m;
+            flags.autopilot = true;
+            if other != m {
+                flags.initial = None;
+                self.wipe(other);
+            }
+            self.start_within(other, 3000);
+        }
+    }
+
+    /// Wipes all machines, and restores the backup on `m` with the usual flags for three members.
+    fn restore_backup_on(&mut self, m: usize) {
+        let backup = self.backup.clone().expect("a healthy cluster was backed up");
+        for number in 0..MACHINES {
+            self.wipe(number);
+            let flags = &mut self.machines[number].flags;
+            flags.initial = Some(machine::initial_cluster(number, MACHINES));
+            flags.restores = false;
+            flags.force_new_cluster = false;
+        }
+        self.restore(m, &backup, &machine::initial_cluster(m, MACHINES));
+
+        let restored =
+            ledger::recoverable_writes(&self.machines[m], &self.machines[m].disk, &layout());
+        self.ledger.required.retain(|serial| restored.contains(serial));
+        self.ledger.is_loss_excused = false;
+    }
+
+    /// Marks the member on machine `m` as one that must not be removed.
+    fn protect(&mut self, m: usize) {
+        let process = self.machines[m].process();
+        self.protected.extend(process.map(|process| process.member.identity().member_id));
+    }
+
+    // ---- Episodes ----
+
+    /// Stops some machines, possibly by a power failure, and lets each suffer a random mishap.
+    fn random_mishaps(&mut self, order: [usize; 3]) -> Result<Expectation, String> {
+        let old_disks: Vec<SimDisk> = self.machines.iter().map(|m| m.disk.fork()).collect();
+        let victims = &order[..[1, 1, 2, 2, 3][self.rng.below(5) as usize]];
+        let is_one_lagging = self.rng.one_in(3);
+        match is_one_lagging {
+            true => self.let_lag(order[2])?,
+            false => self.run_for(3000)?,
+        }
+
+        let crash =
+            [Crash::Keep, Crash::Keep, Crash::Random, Crash::Lose][self.rng.below(4) as usize];
+        let stops_all = self.rng.one_in(2);
+        for m in order {
+            if !victims.contains(&m) {
+                self.protect(m);
+            }
+            if stops_all || victims.contains(&m) {
+                self.stop(m, crash, NEVER);
+            }
+        }
+
+        let mut mishaps = Vec::new();
+        for &m in victims {
+            let mishap = MISHAPS[self.rng.below(MISHAPS.len() as u64) as usize];
+            mishaps.push(self.inflict(m, mishap, crash, &old_disks[m]));
+        }
+        for m in order {
+            if self.machines[m].process().is_none() {
+                self.start_within(m, 8000);
+            }
+        }
+
+        let expectation = self.expect(&mishaps, is_one_lagging);
+        self.ledger.is_loss_excused = expectation == Expectation::Preservation;
+        if mishaps.contains(&Mishap::Unmount) && self.rng.one_in(2) {
+            let delay_ms = self.rng.below(15_000);
+            self.run_for(delay_ms)?;
+            for (&m, _) in victims.iter().zip(&mishaps).filter(|(_, m)| **m == Mishap::Unmount) {
+                self.count("volumes mounted again");
+                self.stop(m, Crash::Keep, self.now_ms);
+                self.mount(m);
+            }
+        }
+        Ok(expectation)
+    }
+
+    /// Inflicts `mishap` on machine `m`, or a similar one if it cannot apply. Returns the one that
+    /// has happened.
+    fn inflict(&mut self, m: usize, mishap: Mishap, crash: Crash, old_disk: &SimDisk) -> Mishap {
+        let mishap = match mishap {
+            Mishap::Tamper if self.ledger.tampered.is_some() => Mishap::DamageWal,
+            Mishap::DamageDatabase | Mishap::DamageBoth if !self.has_checksums(m) => {
+                Mishap::DamageWal
+            }
+            other => other,
+        };
+        self.log(|| format!("m{m}: {mishap:?} after {crash:?}"));
+        self.count(format!("mishaps: {mishap:?}"));
+
+        match mishap {
+            Mishap::Wipe => self.wipe(m),
+            Mishap::Unmount => self.unmount(m),
+            Mishap::Rollback => self.machines[m].disk = old_disk.fork(),
+            Mishap::Tamper => self.tamper(m),
+            Mishap::DamageWal | Mishap::DamageDatabase | Mishap::DamageBoth => {}
+        }
+        if matches!(mishap, Mishap::DamageWal | Mishap::DamageBoth) {
+            self.damage_wal(m, crash != Crash::Keep);
+        }
+        if matches!(mishap, Mishap::DamageDatabase | Mishap::DamageBoth) {
+            self.flip_value(m);
+        }
+        mishap
+    }
+
+    /// Returns what `mishaps`, each on another machine, must lead to.
+    fn expect(&self, mishaps: &[Mishap], is_one_lagging: bool) -> Expectation {
+        let count = |kinds: &[Mishap]| mishaps.iter().filter(|m| kinds.contains(m)).count();
+        let emptied = count(&[Mishap::Wipe, Mishap::Unmount]);
+        let rolled_back = count(&[Mishap::Rollback]);
+
+        // A rolled-back member looks like one that was down. Together with a second such member,
+        // it is a quorum that knows nothing of the newest writes.
+        let is_unaware_quorum = rolled_back > 0 && rolled_back + usize::from(is_one_lagging) > 1;
+        // A machine whose flags name no peer cannot know that it had any.
+        let starts_alone = self.machines.iter().any(|machine| machine.flags.restores);
+        if is_unaware_quorum || emptied == MACHINES || emptied > 1 && starts_alone {
+            return Expectation::Preservation;
+        }
+
+        // A lagging member may need a copy of the wrong value before it can witness against it.
+        let may_stay_disputed = count(&[Mishap::Tamper]) > 0;
+        let is_one_database_intact =
+            count(&[Mishap::DamageDatabase]) == mishaps.len() && mishaps.len() < MACHINES;
+        if mishaps.len() == 1 && !(may_stay_disputed && is_one_lagging)
+            || is_one_database_intact && !is_one_lagging
+        {
+            return Expectation::Recovery;
+        }
+        Expectation::Safety
+    }
+
+    /// Two members acknowledge writes without the third. One of them loses a sector of its WAL, and
+    /// starts together with the third.
+    fn lose_entries(
+        &mut self,
+        [damaged, intact, lagging]: [usize; 3],
+    ) -> Result<Expectation, String> {
+        self.let_lag(lagging)?;
+        self.stop(damaged, Crash::Keep, self.now_ms);
+        self.stop(intact, Crash::Keep, self.now_ms + 10_000);
+        self.damage_wal(damaged, false);
+
+        // Without autopilot, the member starts where Go etcd does.
+        self.machines[damaged].flags.autopilot = self.rng.one_in(2);
+        self.start_within(lagging, 1000);
+        self.run_for(8000)?;
+        self.machines[damaged].flags.autopilot = true;
+        self.stop(damaged, Crash::Keep, self.now_ms);
+        Ok(Expectation::Recovery)
+    }
+
+    /// Two members restart from old copies of their disks, while the third runs or before it does.
+    fn roll_back_majority(&mut self, [intact, a, b]: [usize; 3]) -> Result<Expectation, String> {
+        let old_disks = [a, b].map(|m| self.machines[m].disk.fork());
+        if self.rng.one_in(2) {
+            // The old copies then reuse a term that the intact member has seen.
+            self.stop_all();
+            (0..MACHINES).for_each(|m| self.start_within(m, 500));
+        }
+        self.run_for(8000)?;
+
+        for (m, old_disk) in [a, b].into_iter().zip(old_disks) {
+            self.stop(m, Crash::Keep, self.now_ms + 4000);
+            self.machines[m].disk = old_disk;
+        }
+        if self.rng.one_in(2) {
+            return Ok(Expectation::Recovery);
+        }
+        self.stop(intact, Crash::Keep, self.now_ms + 18_000);
+        Ok(Expectation::Preservation)
+    }
+
+    /// Reads fail on some or all machines, although no byte is damaged.
+    fn fail_reads(&mut self, order: [usize; 3]) -> Result<Expectation, String> {
+        let victims = &order[..1 + self.rng.below(3) as usize];
+        for &m in victims {
+            self.protect(m);
+            self.make_unreadable(m);
+        }
+
+        let duration_ms = 2000 + self.rng.below(25_000);
+        self.run_for(duration_ms)?;
+        for &m in victims {
+            self.machines[m].disk.inject(Fault::Heal);
+        }
+        Ok(Expectation::Recovery)
+    }
+
+    /// A copy of a machine starts with an empty data directory, and finds itself at its peer URL.
+    fn clone_machine(&mut self, [original, ..]: [usize; 3]) -> Result<Expectation, String> {
+        (0..MACHINES).for_each(|m| self.protect(m));
+        let mut flags = self.machines[original].flags.clone();
+        // With a single initial member, the copy would become a cluster that no client can reach.
+        flags.initial = flags.initial.filter(|initial| initial.members.len() > 1);
+
+        let disk = machine::empty_disk(&mut self.rng);
+        let state = State::Down { until_ms: self.now_ms };
+        self.machines.push(Machine { number: original, disk, flags, state, advice: String::new() });
+        self.run_for(8000)?;
+        if self.rng.one_in(2) {
+            self.let_lag(original)?;
+            self.start_within(original, 1000);
+        }
+        self.run_for(5000)?;
+
+        let clone = self.machines.pop().expect("the clone is the last machine");
+        if clone.process().is_some() {
+            return Err("a clone has joined the cluster".into());
+        }
+        Ok(Expectation::Recovery)
+    }
+
+    /// One member has a wrong value, and the only member that could settle the dispute has lost its
+    /// disk. It rejoins with a copy of one of the two databases.
+    fn spread_wrong_value(
+        &mut self,
+        [wrong, right, wiped]: [usize; 3],
+    ) -> Result<Expectation, String> {
+        self.protect(right);
+        self.stop(wiped, Crash::Keep, NEVER);
+        self.wipe(wiped);
+        self.stop(wrong, Crash::Keep, self.now_ms);
+        self.tamper(wrong);
+        self.run_for(8000)?;
+
+        self.start_within(wiped, 1000);
+        self.run_for(15_000)?;
+        // The member with the right data then needs a database snapshot itself.
+        self.let_lag(right)?;
+        self.start_within(right, 1000);
+        Ok(Expectation::Safety)
+    }
+
+    /// All disks are lost. The operator restores a snapshot on only some machines, and starts all.
+    fn restore_some(&mut self, [restored, second, _]: [usize; 3]) -> Result<Expectation, String> {
+        self.stop_all();
+        self.restore_backup_on(restored);
+        if self.rng.one_in(3) {
+            let backup = self.backup.clone().expect("a healthy cluster was backed up");
+            self.restore(second, &backup, &machine::initial_cluster(second, MACHINES));
+        }
+
+        if self.rng.one_in(2) {
+            (0..MACHINES).for_each(|m| self.start_within(m, 6000));
+            return Ok(Expectation::Recovery);
+        }
+
+        // Without autopilot, empty members do not wait for one that is down.
+        let is_restored_first = self.rng.one_in(2);
+        self.ledger.is_loss_excused = !is_restored_first;
+        for m in 0..MACHINES {
+            self.machines[m].flags.autopilot = false;
+            let is_first = (m == restored) == is_restored_first;
+            let until_ms = self.now_ms + if is_first { 0 } else { 8000 };
+            self.machines[m].state = State::Down { until_ms };
+        }
+        let copies = self.intact_copies();
+        self.run_for(15_000)?;
+        if !copies.is_subset(&self.intact_copies()) {
+            return Err("an empty cluster has overwritten the restored member".into());
+        }
+
+        for m in 0..MACHINES {
+            self.machines[m].flags.autopilot = true;
+            self.stop(m, Crash::Keep, self.now_ms);
+        }
+        Ok(if is_restored_first { Expectation::Recovery } else { Expectation::Preservation })
+    }
+
+    /// All machines stop. The first loses its disk, and starts long before the others.
+    fn start_first_alone(&mut self, _: [usize; 3]) -> Result<Expectation, String> {
+        self.run_for(3000)?;
+        self.stop_all();
+        self.wipe(0);
+
+        self.start_within(0, 1000);
+        self.run_for(10_000)?;
+        (1..MACHINES).for_each(|m| self.start_within(m, 3000));
+        Ok(Expectation::Recovery)
+    }
+
+    /// Two machines lose their disks, and the operator makes the third a new cluster.
+    fn lose_quorum(&mut self, [survivor, a, b]: [usize; 3]) -> Result<Expectation, String> {
+        if self.rng.one_in(2) {
+            for m in [a, b] {
+                self.stop(m, Crash::Keep, NEVER);
+                self.wipe(m);
+            }
+            self.run_for(5000)?;
+
+            return match self.recover_in_one_command()? {
+                true => Ok(Expectation::Recovery),
+                false => Err(format!("cannot recover: {:#?}", self.describe_machines())),
+            };
+        }
+
+        self.stop_all();
+        if self.rng.one_in(2) {
+            self.tear_new_term(survivor);
+        }
+
+        self.force_new_cluster(survivor);
+        Ok(Expectation::Recovery)
+    }
+}

@@ -1,0 +1,61 @@
+//! Simulates operator mistakes and correlated faults in a cluster of three machines with autopilot.
+//!
+//! The `cluster` simulation assumes that a member's disk holds what the member wrote. This one does
+//! not: disks are wiped, unmounted, rolled back, cloned, restored and damaged, on several machines
+//! at once. In exchange, its network and threads are simple. It runs the production code for
+//! joining, repairing and running a member.
+//!
+//! A run is a series of *episodes*. Each injects some faults, lets the cluster run, and checks:
+//!
+//! * A linearizable read returns every acknowledged write, unless the faults have left no running
+//!   member with any evidence of it.
+//! * No member mixes two histories, and no healthy member is removed or outvoted.
+//! * Every acknowledged write that had an intact copy after the faults still has one.
+//! * The cluster recovers by itself where the documentation says so. Elsewhere it may refuse to
+//!   serve, and must then recover once the operator follows the advice.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `machine` | a disk, flags, and a process that joins, repairs or runs |
+//! | `world` | time, the network and the clients |
+//! | `faults` | what can happen to one machine's disk |
+//! | `episodes` | combinations of faults, and what each must lead to |
+//! | `ledger` | the acknowledged writes, and the checks against them |
+
+mod episodes;
+mod faults;
+mod ledger;
+mod machine;
+mod world;
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+
+/// The mutants that this simulation detects, instead of the `cluster` simulation.
+pub const MUTANTS: &[&str] = &[
+    "lineageIgnored",
+    "forkIgnored",
+    "knownCommitIgnored",
+    "bootstrapBesideData",
+    "restoreWithoutFormerPeers",
+    "copyCountsAsWitness",
+    "disputedSnapshotAccepted",
+    "lostEntriesForgotten",
+    "readErrorIsPermanent",
+    "joinerRemovesMember",
+    "checkpointVouchesForPages",
+    "forcedEntriesKeepOldTerm",
+    "repairDiscardsOldFiles",
+];
+
+/// How often each kind of event has occurred in a run.
+pub type Report = BTreeMap<String, u64>;
+
+/// Runs the simulation for `seed`. With `verbose`, prints every event.
+///
+/// # Errors
+/// Returns a description of the failed check, or the panic message if a member panicked.
+pub fn run(seed: u64, verbose: bool) -> Result<Report, String> {
+    let run = AssertUnwindSafe(|| world::World::new(seed, verbose).run());
+    std::panic::catch_unwind(run).unwrap_or_else(|panic| Err(crate::describe_panic(&*panic)))
+}

@@ -1,0 +1,754 @@
+//! Time, the network and the clients. Each step lasts one raft tick. In it, every process handles
+//! its inputs and finishes all its disk work, and its messages arrive for the next step.
+
+use super::Report;
+use super::ledger::{self, Contents, Ledger};
+use super::machine::{
+    self, Flags, MACHINES, Machine, Process, Repairing, Responder, State, TICK_MS, layout, url,
+};
+use crate::rng::Rng;
+use api::pb::etcdserverpb as pb;
+use api::raft::Message;
+use api::{Identity, MemberId, Revision};
+use disk::{Crash, SimDisk};
+use member::incoming::SnapshotReceiver;
+use member::join::{ClusterView, Joiner, PeerState, PeerStates, Step};
+use member::repair::{self, AcceptedOrder, Peers, Repair, RepairStep};
+use member::status::{DatabaseRequest, MemberStatus, PeerStatus};
+use member::{
+    BootConfig, Call, Fatal, InitialCluster, Input, Joined, Member, Output, Principal, Request,
+    Response,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use store::Applied;
+
+/// Mixed into the seeds, so that they yield other random numbers than in the other simulations.
+const SALT: u64 = 0x6469_7361_7374_6572;
+/// How long the supervisor waits before it restarts a process that has exited.
+const RESTART_DELAY_MS: u64 = 1000;
+/// Pause between two rounds of a repair.
+const REPAIR_ROUND_MS: u64 = 1000;
+
+/// A request that has been sent to a member.
+enum Pending {
+    Put(u64),
+    /// A linearizable read, with the number of writes that were acknowledged before it.
+    Read {
+        required: usize,
+    },
+    /// The request of this machine for the database of a member with this status.
+    Database(usize, Box<MemberStatus>),
+}
+
+pub struct World {
+    pub rng: Rng,
+    pub now_ms: u64,
+    /// The machines of the cluster, followed by a clone if there is one.
+    pub machines: Vec<Machine>,
+    /// Volumes that are not mounted, with the number of their machine.
+    pub unmounted: Vec<(usize, SimDisk)>,
+    /// The database in the latest backup.
+    pub backup: Option<Vec<u8>>,
+    pub ledger: Ledger,
+    /// Whether the clients write.
+    pub is_writing: bool,
+    /// The members that have done nothing to deserve their removal.
+    pub protected: BTreeSet<MemberId>,
+    calls: BTreeMap<Responder, Pending>,
+    next_serial: u64,
+    pub report: Report,
+    verbose: bool,
+}
+
+impl World {
+    pub fn new(seed: u64, verbose: bool) -> World {
+        let mut rng = Rng::new(seed ^ SALT);
+        let is_grown = rng.one_in(4);
+        let has_checkpoint = rng.one_in(2);
+        let catchup_entries = if rng.one_in(3) { 5000 } else { 10 };
+
+        let mut machines = Vec::new();
+        for number in 0..MACHINES {
+            let initial = match is_grown {
+                true => (number == 0).then(|| machine::initial_cluster(0, 1)),
+                false => Some(machine::initial_cluster(number, MACHINES)),
+            };
+            let flags = Flags {
+                initial,
+                restores: is_grown && number == 0,
+                autopilot: true,
+                force_new_cluster: false,
+                has_checkpoint,
+                catchup_entries,
+            };
+            let disk = machine::empty_disk(&mut rng);
+            let state = State::Down { until_ms: rng.below(1000) };
+            machines.push(Machine { number, disk, flags, state, advice: String::new() });
+        }
+
+        World {
+            rng,
+            now_ms: 0,
+            machines,
+            unmounted: Vec::new(),
+            backup: None,
+            ledger: Ledger::default(),
+            is_writing: true,
+            protected: BTreeSet::new(),
+            calls: BTreeMap::new(),
+            next_serial: 0,
+            report: Report::new(),
+            verbose,
+        }
+    }
+
+    pub fn log(&self, text: impl FnOnce() -> String) {
+        if self.verbose {
+            println!("{:7.1} {}", self.now_ms as f64 / 1000.0, text());
+        }
+    }
+
+    /// Counts an event for the report, and logs it.
+    pub fn count(&mut self, event: impl Into<String>) {
+        let event = event.into();
+        self.log(|| event.clone());
+        *self.report.entry(event).or_default() += 1;
+    }
+
+    pub fn run_for(&mut self, duration_ms: u64) -> Result<(), String> {
+        (0..duration_ms / TICK_MS).try_for_each(|_| self.step())
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        self.now_ms += TICK_MS;
+        self.send_request();
+
+        for m in 0..self.machines.len() {
+            let result = match &self.machines[m].state {
+                State::Down { until_ms } if *until_ms <= self.now_ms => self.start(m),
+                State::Down { .. } => Ok(()),
+                State::Joining(_) => self.step_joiner(m),
+                State::Repairing(_) => self.step_repair(m),
+                State::Running(_) => self.step_member(m),
+            };
+            self.handle_failure(m, result)?;
+        }
+        Ok(())
+    }
+
+    // ---- Starting and stopping ----
+
+    /// Ends the process of machine `m`. It stays down until `until_ms`.
+    pub fn stop(&mut self, m: usize, crash: Crash, until_ms: u64) {
+        self.machines[m].state = State::Down { until_ms };
+        self.machines[m].disk.reboot(crash);
+    }
+
+    /// Handles the outcome of a step of machine `m`, as the server and its supervisor do.
+    fn handle_failure(&mut self, m: usize, result: Result<(), Failure>) -> Result<(), String> {
+        let error = match result {
+            Ok(()) => return Ok(()),
+            Err(Failure::Check(text)) => return Err(format!("m{m}: {text}")),
+            Err(Failure::Fatal(error)) => error,
+        };
+        self.log(|| format!("m{m}: stopped: {error}"));
+
+        let machine = &self.machines[m];
+        if machine.disk.crashed() {
+            self.stop(m, Crash::Random, self.now_ms + RESTART_DELAY_MS);
+            return Ok(());
+        }
+        if matches!(error, Fatal::Internal(_)) {
+            return Err(format!("m{m}: {error}"));
+        }
+
+        let mut delay_ms = RESTART_DELAY_MS;
+        if let Some(process) = machine.process() {
+            let applied = process.member.applied();
+            if matches!(error, Fatal::Diverged(..))
+                && Contents::of(applied).is_ok_and(|contents| contents.wrong.is_empty())
+            {
+                return Err(format!("m{m} has the right data, but was outvoted"));
+            }
+
+            let disk = machine.disk.shared();
+            if let Ok(true) =
+                repair::quarantine(&disk, &layout(), &error, applied, machine.flags.autopilot)
+            {
+                delay_ms = 0;
+            }
+        }
+
+        // A scheduled power failure must still strike the next process.
+        self.machines[m].advice = error.to_string();
+        self.machines[m].state = State::Down { until_ms: self.now_ms + delay_ms };
+        Ok(())
+    }
+
+    fn start(&mut self, m: usize) -> Result<(), Failure> {
+        let machine = &self.machines[m];
+        let disk = machine.disk.shared();
+        repair::resume(&disk, &layout())?;
+        if let Some(order) = AcceptedOrder::take(&disk, &layout())? {
+            let before = machine.disk.fork();
+            order.carry_out(&machine.boot_config(self.now_ms, &mut self.rng))?;
+            if !machine.disk.crashed() {
+                self.check_undo(m, &before)?;
+            }
+        }
+
+        if wal::exists(&disk, &layout().wal).map_err(Fatal::from)? {
+            let boot = machine.boot_config(self.now_ms, &mut self.rng);
+            return self.boot(m, boot, Vec::new());
+        }
+
+        if let Some(initial) = machine.flags.initial.clone().filter(|_| !machine.flags.autopilot) {
+            let urls = (0..MACHINES).map(url).collect();
+            let statuses = Vec::from_iter(self.running_at(m, urls).into_values());
+            return match member::join::join_restored_peers(&initial, &statuses) {
+                Some(joined) => {
+                    self.join(m, InitialCluster { members: Vec::new(), ..initial }, joined)
+                }
+                None => self.join(m, initial, Joined::default()),
+            };
+        }
+
+        self.machines[m].state = State::Joining(Box::new(Joiner {
+            new_id: MemberId(self.rng.next_u64() >> 1 | 1 << 16),
+            name: Some(format!("m{}", machine.number)),
+            peer_urls: vec![url(machine.number)],
+            initial: machine.flags.initial.clone(),
+            restores: machine.flags.restores,
+            former_members: member::join::former_members(&disk, &layout())?,
+            may_replace: true,
+            max_learners: 1,
+        }));
+        Ok(())
+    }
+
+    /// Creates the WAL of machine `m`, and starts its member.
+    fn join(&mut self, m: usize, initial: InitialCluster, joined: Joined) -> Result<(), Failure> {
+        let others = self.machines.iter().filter_map(Machine::process);
+        let related =
+            others.filter(|other| other.member.identity().cluster_id == initial.cluster_id);
+        let remotes = related.map(members_of).max_by_key(Vec::len).unwrap_or_default();
+
+        let boot = self.machines[m].boot_config(self.now_ms, &mut self.rng);
+        self.boot(m, BootConfig { initial: Ok(initial), joined, ..boot }, remotes)
+    }
+
+    fn boot(
+        &mut self,
+        m: usize,
+        boot: BootConfig,
+        remotes: Vec<pb::Member>,
+    ) -> Result<(), Failure> {
+        let (mut member, wal, _) = match Member::boot(boot.clone()) {
+            Ok(booted) => booted,
+            Err(error) if self.machines[m].flags.autopilot && Repair::applies_to(&error) => {
+                self.begin_repair(m, boot, error);
+                return Ok(());
+            }
+            Err(error) => return Err(error.into()),
+        };
+
+        member.promote_when_caught_up();
+        let id = member.identity().member_id;
+        self.log(|| format!("m{m}: started as {id:x} of lineage {}", member.provenance().lineage));
+        self.machines[m].state = State::Running(Box::new(Process {
+            member,
+            wal,
+            inbox: Vec::new(),
+            remotes,
+            is_serving: false,
+            started_ms: self.now_ms,
+        }));
+        Ok(())
+    }
+
+    // ---- Joining ----
+
+    fn step_joiner(&mut self, m: usize) -> Result<(), Failure> {
+        let State::Joining(joiner) = &self.machines[m].state else { return Ok(()) };
+        let mut joiner = joiner.clone();
+        let states = self.query_peers(m, &joiner);
+
+        match joiner.next_step(&states) {
+            Step::Bootstrap(initial) => self.join(m, initial.clone(), Joined::default()),
+            Step::Restore(initial) => {
+                let initial = initial.clone();
+                self.restore_backup(m, &mut joiner, initial, &states)
+            }
+            Step::Start(id, view, joined) => {
+                let cluster_id = view.cluster_id;
+                self.join(m, InitialCluster { cluster_id, id, members: Vec::new() }, joined)
+            }
+            Step::Propose(change, view) => {
+                let to = view.members[self.rng.below(view.members.len() as u64) as usize].id;
+                let identity = Identity { cluster_id: view.cluster_id, member_id: MemberId(to) };
+                self.send(identity, joiner.proposal(&change, MemberId(to)));
+                Ok(())
+            }
+            Step::Wait(obstacle) => {
+                self.advise(m, obstacle.to_string());
+                Ok(())
+            }
+        }
+    }
+
+    fn advise(&mut self, m: usize, advice: String) {
+        if self.machines[m].advice != advice {
+            self.log(|| format!("m{m}: waits: {advice}"));
+            self.machines[m].advice = advice;
+        }
+    }
+
+    /// Restores the backup on machine `m` as `--restore-url` does, unless it must wait for peers.
+    fn restore_backup(
+        &mut self,
+        m: usize,
+        joiner: &mut Joiner,
+        initial: InitialCluster,
+        states: &PeerStates,
+    ) -> Result<(), Failure> {
+        let Some(backup) = self.backup.clone() else {
+            return self.join(m, initial, Joined::default());
+        };
+
+        let stored = crate::db_snapshot::open(&backup, store::Options::default())?.members();
+        if joiner.learn_former_members(stored.into_iter().map(|m| m.peer_ur_ls).collect(), states) {
+            self.machines[m].state = State::Joining(Box::new(joiner.clone()));
+            return Ok(());
+        }
+
+        let cluster_id = api::ClusterId(self.rng.next_u64());
+        self.count("backups restored automatically");
+        self.restore(m, &backup, &InitialCluster { cluster_id, ..initial });
+        self.start(m)
+    }
+
+    /// Returns the responses to the joiner on machine `m`, from all URLs that it can learn of.
+    fn query_peers(&self, m: usize, joiner: &Joiner) -> PeerStates {
+        let mut urls: Vec<String> = match &joiner.initial {
+            Some(initial) => initial.members.iter().flat_map(|m| m.peer_urls.clone()).collect(),
+            None => (0..MACHINES).map(url).collect(),
+        };
+        urls.extend(joiner.former_members.iter().flatten().cloned());
+
+        // Running members dial the URLs of their peers, and thereby reveal their own.
+        for caller in self.machines.iter().take(MACHINES).filter(|_| m < MACHINES) {
+            let members = caller.process().map(members_of).unwrap_or_default();
+            if members.iter().any(|member| member.peer_ur_ls == joiner.peer_urls) {
+                urls.push(url(caller.number));
+            }
+        }
+
+        let mut states = PeerStates::new();
+        while let Some(url) = urls.pop() {
+            let state = self.peer_state(self.resolve(m, &url));
+            if let PeerState::Running(view) = &state {
+                let listed = view.members.iter().flat_map(|member| &member.peer_ur_ls);
+                urls.extend(listed.filter(|u| **u != url && !states.contains_key(*u)).cloned());
+            }
+            states.insert(url, state);
+        }
+        states
+    }
+
+    fn peer_state(&self, machine: &Machine) -> PeerState {
+        match &machine.state {
+            State::Joining(_) => PeerState::Empty,
+            State::Running(process) => PeerState::Running(ClusterView {
+                cluster_id: process.member.identity().cluster_id,
+                members: members_of(process),
+                has_quorum: self.has_quorum(process),
+                status: Some(Box::new(process.member.peer_status())),
+            }),
+            State::Down { .. } | State::Repairing(_) => PeerState::Unreachable("no member".into()),
+        }
+    }
+
+    /// Returns whether a linearizable read on `process` would see the current member list.
+    fn has_quorum(&self, process: &Process) -> bool {
+        let own = &process.member;
+        let leader_id = Identity { member_id: own.leader(), ..own.identity() };
+        let Some(leader) = self.find(leader_id).and_then(|m| self.machines[m].process()) else {
+            return false;
+        };
+
+        let voters = &leader.member.applied().conf_state().voters;
+        let follows = |id: &&MemberId| {
+            let found = self.find(Identity { member_id: **id, ..leader_id });
+            let voter = found.and_then(|m| self.machines[m].process());
+            voter.is_some_and(|voter| voter.member.leader() == leader_id.member_id)
+        };
+        voters.iter().filter(follows).count() > voters.len() / 2
+            && own.applied().members() == leader.member.applied().members()
+    }
+
+    // ---- Repairing ----
+
+    fn begin_repair(&mut self, m: usize, boot: BootConfig, error: Fatal) {
+        self.log(|| format!("m{m}: cannot start: {}", error.cause()));
+        if let State::Repairing(repairing) = &mut self.machines[m].state {
+            repairing.error = error;
+            return;
+        }
+
+        let secret = u128::from(self.rng.next_u64()).to_le_bytes();
+        let repair = Repair::new(boot, self.now_ms, secret, true);
+        let repairing =
+            Repairing { repair, error, peers: Peers::new(), next_round_ms: self.now_ms };
+        self.machines[m].state = State::Repairing(Box::new(repairing));
+    }
+
+    fn step_repair(&mut self, m: usize) -> Result<(), Failure> {
+        let State::Repairing(state) = &self.machines[m].state else { return Ok(()) };
+        if self.now_ms < state.next_round_ms {
+            return Ok(());
+        }
+
+        let before = self.machines[m].disk.fork();
+        let peers = self.running_at(m, state.repair.peer_urls(&state.peers));
+        let obstacle = match state.repair.next_step(self.now_ms, &state.error, &peers)? {
+            RepairStep::Rejoin => {
+                self.check_undo(m, &before)?;
+                self.count("repairs by rejoining");
+                return self.start(m);
+            }
+            RepairStep::Restart => {
+                self.count("repairs of the WAL");
+                return self.start(m);
+            }
+            RepairStep::Download(request, sources) => {
+                let (url, source) = sources[self.rng.below(sources.len() as u64) as usize];
+                self.request_database(m, url, source, request);
+                "the download has not finished".into()
+            }
+            RepairStep::Wait(obstacle) => obstacle,
+        };
+
+        let State::Repairing(state) = &mut self.machines[m].state else { return Ok(()) };
+        if state.repair.is_overdue(self.now_ms) {
+            return Err(state.repair.give_up(&state.error, &obstacle).into());
+        }
+        state.peers = peers;
+        state.next_round_ms = self.now_ms + REPAIR_ROUND_MS;
+        self.advise(m, obstacle);
+        self.start(m)
+    }
+
+    fn request_database(
+        &mut self,
+        m: usize,
+        url: &str,
+        source: &MemberStatus,
+        request: DatabaseRequest,
+    ) {
+        let responder = self.register(Pending::Database(m, Box::new(source.clone())));
+        let number = self.resolve(m, url).number;
+        if let Some(process) = self.machines[number].process_mut() {
+            process.inbox.push(Input::DatabaseRequest { responder, request });
+        }
+    }
+
+    /// Installs the `database` of `source` on machine `m`, if that still waits for it.
+    fn finish_repair(
+        &mut self,
+        m: usize,
+        source: &MemberStatus,
+        database: &[u8],
+    ) -> Result<(), Failure> {
+        let Some(State::Repairing(state)) = self.machines.get(m).map(|machine| &machine.state)
+        else {
+            return Ok(());
+        };
+        let before = self.machines[m].disk.fork();
+        let failed = |e: std::io::Error| Fatal::Io(e.to_string());
+
+        let mut file = state.repair.download()?;
+        file.write(database).map_err(failed)?;
+        state.repair.finish(file.sync().map_err(failed)?, source, &state.error)?;
+
+        self.check_undo(m, &before)?;
+        self.count("repairs of the backend");
+        self.start(m)
+    }
+
+    /// Checks that undoing the repair that machine `m` has just made brings back the database and
+    /// the WAL that it had `before`.
+    fn check_undo(&self, m: usize, before: &SimDisk) -> Result<(), String> {
+        let undone = self.machines[m].disk.fork();
+        let kept = repair::kept_files(&undone.shared(), &layout()).map_err(|e| e.to_string())?;
+        let latest = kept.last().ok_or("a repair has kept no files")?;
+        repair::undo(&undone.shared(), &layout(), latest).map_err(|e| e.to_string())?;
+
+        let is_data =
+            |path: &std::path::Path| *path == layout().db || path.starts_with(layout().wal);
+        let mut files = before.list().into_iter().filter(|path| is_data(path));
+        match files.find(|path| before.read_whole(path) != undone.read_whole(path)) {
+            Some(path) => Err(format!("undoing a repair does not bring back {}", path.display())),
+            None => Ok(()),
+        }
+    }
+
+    // ---- The network ----
+
+    /// Returns the machine that `url` leads to from machine `m`. A clone resolves its own name to
+    /// itself, and no other machine can reach it.
+    fn resolve(&self, m: usize, url: &str) -> &Machine {
+        let mut candidates = [&self.machines[m]].into_iter().chain(&self.machines);
+        candidates.find(|machine| machine::url(machine.number) == url).expect("the URL exists")
+    }
+
+    /// Returns the members that machine `m` finds at `urls`.
+    fn running_at(&self, m: usize, urls: BTreeSet<String>) -> Peers {
+        let status = |url: String| {
+            let status = self.resolve(m, &url).status()?.into_running()?;
+            Some((url, status))
+        };
+        urls.into_iter().filter_map(status).collect()
+    }
+
+    /// Returns the machine on which the member `identity` runs.
+    fn find(&self, identity: Identity) -> Option<usize> {
+        let runs = |m: &usize| {
+            self.machines[*m].process().is_some_and(|process| process.member.identity() == identity)
+        };
+        (0..MACHINES).find(runs)
+    }
+
+    fn send(&mut self, to: Identity, message: Message) {
+        if let Some(process) = self.find(to).and_then(|m| self.machines[m].process_mut()) {
+            // Encoding drops the fields that the wire does not carry.
+            let message = Message::decode(message.encode().into()).expect("the message is valid");
+            process.inbox.push(Input::raft(message));
+        }
+    }
+
+    /// Transfers a database snapshot. Returns whether it has arrived.
+    fn send_snapshot(&mut self, to: Identity, message: Message, database: &[u8]) -> bool {
+        let Some(m) = self.find(to) else { return false };
+        let index = message.snapshot.as_ref().expect("a MsgSnap has a snapshot").metadata.index;
+
+        let receiver =
+            SnapshotReceiver::new(self.machines[m].disk.shared(), layout().snap, u64::MAX);
+        let saved = receiver.begin(index).and_then(|mut file| {
+            file.write(database)?;
+            file.sync()?.commit()
+        });
+        if saved.is_ok() {
+            self.send(to, message);
+        }
+        saved.is_ok()
+    }
+
+    // ---- Running members ----
+
+    fn step_member(&mut self, m: usize) -> Result<(), Failure> {
+        let now_ms = self.now_ms;
+        let own = self.process(m).member.identity();
+        let mut active = BTreeMap::new();
+        for peer in self.machines.iter().filter_map(Machine::process) {
+            let Identity { member_id, cluster_id } = peer.member.identity();
+            if cluster_id == own.cluster_id && peer.member.applied().is_removed(own.member_id) {
+                return self.on_removed(m);
+            }
+            if cluster_id == own.cluster_id && member_id != own.member_id {
+                active.insert(member_id, peer.started_ms);
+            }
+        }
+        self.process(m).inbox.push(Input::ActivePeers(active));
+
+        while !self.process(m).inbox.is_empty() {
+            let process = self.process(m);
+            let before = process.member.applied().clone();
+            let was_disputed = !process.member.provenance().disputed.is_empty();
+            for input in std::mem::take(&mut process.inbox) {
+                process.member.handle(now_ms, input)?;
+            }
+            let effects = process.member.step(now_ms)?;
+
+            if !effects.wal_tasks.is_empty() {
+                effects.wal_tasks.into_iter().try_for_each(|task| process.wal.execute(task))?;
+                process.inbox.push(Input::WalSynced(Box::new(process.wal.sync()?)));
+            }
+            for message in effects.messages {
+                self.send(Identity { member_id: message.to, ..own }, message);
+            }
+            for output in effects.outputs {
+                if let Output::Replaced { applied } = &output
+                    && was_disputed
+                {
+                    check_dispute_survives(&before, applied)?;
+                }
+                self.carry_out(m, output)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn process(&mut self, m: usize) -> &mut Process {
+        self.machines[m].process_mut().expect("the member is running")
+    }
+
+    /// Stops a member that its cluster has removed. The operator then moves its data away.
+    fn on_removed(&mut self, m: usize) -> Result<(), Failure> {
+        let id = self.process(m).member.identity().member_id;
+        if self.protected.contains(&id) {
+            return Err(format!("healthy member {id:x} was removed").into());
+        }
+
+        self.stop(m, Crash::Keep, self.now_ms + RESTART_DELAY_MS);
+        self.unmount(m);
+        Ok(())
+    }
+
+    fn carry_out(&mut self, m: usize, output: Output<Responder>) -> Result<(), Failure> {
+        let input = match output {
+            Output::Apply(job) => Input::ApplyDone(Box::new(job.run()?)),
+            Output::Flush(job) => Input::FlushDone(Box::new(job.run(&|_| ())?)),
+            Output::FetchStatuses => Input::Statuses(self.statuses_for(m)),
+            Output::FetchVersions => {
+                let members = self.process(m).member.applied().members().into_iter();
+                Input::Versions(members.map(|m| (MemberId(m.id), Some("3.7.0".into()))).collect())
+            }
+            Output::SendSnapshot { message, applied } => {
+                let to = Identity { member_id: message.to, ..self.process(m).member.identity() };
+                let arrived = self.send_snapshot(to, message, &read_database(&applied)?);
+                Input::SnapshotStatus { to: to.member_id, arrived }
+            }
+            other => return self.deliver(m, other),
+        };
+        self.process(m).inbox.push(input);
+        Ok(())
+    }
+
+    fn statuses_for(&self, m: usize) -> BTreeMap<MemberId, PeerStatus> {
+        let own = &self.machines[m].process().expect("the member is running").member;
+        let peers = own.applied().members().into_iter();
+        let peers = peers.filter(|peer| peer.id != own.identity().member_id.0);
+
+        let status = |peer: pb::Member| {
+            Some((MemberId(peer.id), self.resolve(m, &peer.peer_ur_ls[0]).status()?))
+        };
+        peers.filter_map(status).collect()
+    }
+
+    // ---- Clients ----
+
+    fn register(&mut self, pending: Pending) -> Responder {
+        self.next_serial += 1;
+        self.calls.insert(self.next_serial, pending);
+        self.next_serial
+    }
+
+    /// Sends a put or a linearizable read to a random member that serves clients.
+    fn send_request(&mut self) {
+        let m = self.rng.below(MACHINES as u64) as usize;
+        if !self.machines[m].process().is_some_and(|process| process.is_serving) {
+            return;
+        }
+
+        let serial = self.next_serial;
+        let (pending, request) = if self.rng.one_in(5) {
+            let range = pb::RangeRequest { key: ledger::key(0), ..Default::default() };
+            (Pending::Read { required: self.ledger.required.len() }, Request::Range(range))
+        } else if self.is_writing {
+            let (key, value) = (ledger::key(serial), ledger::value(serial));
+            (
+                Pending::Put(serial),
+                Request::Put(pb::PutRequest { key, value, ..Default::default() }),
+            )
+        } else {
+            return;
+        };
+
+        let call = Call::new(self.register(pending), Principal::Member, request, 1);
+        self.process(m).inbox.push(Input::Call(call));
+    }
+
+    /// Forgets the requests in progress, because the required writes are about to change.
+    pub fn cancel_calls(&mut self) {
+        self.calls.clear();
+    }
+
+    /// Handles an output of machine `m` that yields no input for it.
+    fn deliver(&mut self, m: usize, output: Output<Responder>) -> Result<(), Failure> {
+        let applied = self.process(m).member.applied().clone();
+        match output {
+            Output::Serving => self.process(m).is_serving = true,
+            Output::Reply { responder, result } => {
+                if let (Some(Pending::Put(serial)), Ok(Response::Put(response))) =
+                    (self.calls.remove(&responder), result)
+                {
+                    let header = response.header.expect("a response has a header");
+                    self.ledger.acknowledge(serial, Revision(header.revision));
+                }
+            }
+            Output::Read { responder, .. } => {
+                if let Some(Pending::Read { required }) = self.calls.remove(&responder) {
+                    let contents = Contents::of(&applied).map_err(Fatal::from)?;
+                    self.ledger.check_read(&contents, required)?;
+                }
+            }
+            Output::Snapshot { responder } => {
+                if let Some(Pending::Database(to, source)) = self.calls.remove(&responder) {
+                    let result = self.finish_repair(to, &source, &read_database(&applied)?);
+                    self.handle_failure(to, result)?;
+                }
+            }
+            Output::RaftLog(line) => self.log(|| format!("m{m}: {}", line.text)),
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Why a step of a machine has ended early.
+enum Failure {
+    /// The process exits.
+    Fatal(Fatal),
+    /// A check has failed, which ends the run.
+    Check(String),
+}
+
+impl From<Fatal> for Failure {
+    fn from(error: Fatal) -> Failure {
+        Failure::Fatal(error)
+    }
+}
+
+impl From<String> for Failure {
+    fn from(text: String) -> Failure {
+        Failure::Check(text)
+    }
+}
+
+/// Returns the member list that `process` reports to its peers.
+fn members_of(process: &Process) -> Vec<pb::Member> {
+    let members = process.member.applied().members();
+    if members.is_empty() { process.remotes.clone() } else { members }
+}
+
+/// Returns the flushed database of `applied`.
+pub fn read_database(applied: &Applied) -> Result<Vec<u8>, Fatal> {
+    let snapshot = applied.db_snapshot();
+    let mut bytes = vec![0; snapshot.len() as usize];
+    snapshot.read_at(&mut bytes, 0).map_err(store::Error::from)?;
+    Ok(bytes)
+}
+
+/// Checks that a member that knew of a dispute has not lost its right data to a database snapshot.
+fn check_dispute_survives(before: &Applied, after: &Applied) -> Result<(), String> {
+    let (Ok(before), Ok(after)) = (Contents::of(before), Contents::of(after)) else {
+        return Ok(());
+    };
+
+    let was_right =
+        |serial| before.revisions.contains_key(serial) && !before.wrong.contains(serial);
+    if after.wrong.iter().any(was_right) {
+        return Err("disputed data has replaced the right data".into());
+    }
+    Ok(())
+}
