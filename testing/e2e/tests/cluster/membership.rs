@@ -77,29 +77,53 @@ fn put_and_enable_auth(server: &Server) {
     }
 }
 
-/// Joins two members at once to a single member that runs `binary` with auth enabled. One of them
-/// then restarts, and the other loses its disk.
+/// Joins two members at once to a single member that runs `binary`. One of them then restarts, and
+/// the other loses its disk.
 fn check_join(binary: &Path) {
     let dir = TempDir::for_cluster("join");
     // With such a short log, the new members need a database snapshot.
     let flags = ["--snapshot-count=2", "--snapshot-catchup-entries=1"];
     let first = named(&dir, "m1").with_binary(binary).with_flags(&flags).start();
-    put_and_enable_auth(&first);
+    etcdctl(&first, "put k v");
     let mut launches = ["m2", "m3"].map(|name| joining(&dir, name, &first));
     let mut joined = start_all(&launches);
-    let before = voters(&first, ROOT);
+    let before = voters(&first, "");
     assert_eq!(before.len(), 3);
 
     joined.remove(0).kill();
     let restarted = launches[0].start();
-    assert_eq!(voters(&restarted, ROOT), before);
+    assert_eq!(voters(&restarted, ""), before);
 
+    // Only a leader with autopilot replaces a member, whatever flags the empty machine has.
     let wiped = lose_disk(joined.remove(0));
-    expect_log(&wiped.spawn(), &format!("etcdctl member replace {}", before["m3"]));
-    assert_eq!(voters(&first, ROOT), before);
-    let rejoined = wiped.with_flags(&["--autopilot"]).start();
-    assert_ne!(voters(&first, ROOT)["m3"], before["m3"]);
-    assert_eq!(etcdctl(&rejoined, &format!("{ROOT} get k")), "k\nv\n");
+    let advice = format!("etcdctl member replace {}", before["m3"]);
+    expect_log(&wiped.spawn(), &advice);
+    let rejoining = wiped.clone().with_flags(&["--autopilot"]).spawn();
+    expect_log(&rejoining, "runs Go etcd or has no --autopilot");
+    assert_eq!(voters(&first, ""), before);
+
+    etcdctl(&first, &format!("member remove {}", before["m3"]));
+    expect_log(&rejoining, READY);
+    assert_eq!(etcdctl(&rejoining, "get k"), "k\nv\n");
+}
+
+#[test]
+fn with_auth_and_an_open_peer_port_a_machine_joins_only_in_place_of_a_wiped_member() {
+    let dir = TempDir::for_cluster("exposed");
+    let mut cluster =
+        TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &["--autopilot"]);
+    put_and_enable_auth(cluster.server(0));
+
+    let stranger = joining(&dir, "stranger", cluster.server(0)).spawn();
+    expect_log(&stranger, "cannot tell members from clients");
+    let doctor = try_etcdctl(cluster.server(0), &format!("{ROOT} check doctor"));
+    assert!(doctor.out.contains("its peer port admits clients too"), "{doctor:?}");
+
+    let rejoined = lose_disk(cluster.take_server(2)).start();
+    assert_eq!(voters(&rejoined, ROOT).len(), 3);
+    cluster.stop(1);
+    cluster.start(1);
+    expect_log(cluster.server(1), "the peer port gives all data to others than members");
 }
 
 #[test]
@@ -168,7 +192,8 @@ fn first_member_rejoins_although_its_flags_name_no_peer() {
     let dir = TempDir::for_cluster("first-member");
     let first = named(&dir, "m1").start();
     etcdctl(&first, "put k v");
-    let _others = start_all(&["m2", "m3"].map(|name| joining(&dir, name, &first)));
+    let others = ["m2", "m3"].map(|name| joining(&dir, name, &first).with_flags(&["--autopilot"]));
+    let _others = start_all(&others);
     // The longer election timeout gives the peers more time to dial the empty member.
     let first = lose_disk(first).with_flags(&["--autopilot", "--election-timeout=3000"]).start();
     assert_eq!(etcdctl(&first, "get k"), "k\nv\n");

@@ -4,6 +4,7 @@ mod bootstrap;
 mod bootstrap_dns;
 mod catch_up;
 mod corruption;
+mod disasters;
 mod failover;
 mod learners;
 mod leases;

@@ -10,10 +10,10 @@ use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 
 const VALUE: &str = "balance=100";
-const REPAIRED: &str = "replaced the database with the leader's";
+pub const REPAIRED: &str = "replaced the database with a peer's";
 
 /// Starts three members, and waits until each has [`VALUE`] in its backend file.
-async fn start(dir: &TempDir, flags: &[&str]) -> TestCluster {
+pub async fn start(dir: &TempDir, flags: &[&str]) -> TestCluster {
     let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), flags);
     // The padding gives the keys a page of their own, which later commits do not rewrite.
     for put in [request::put("padding", &"x".repeat(2000)), request::put("account", VALUE)] {
@@ -32,7 +32,7 @@ async fn start(dir: &TempDir, flags: &[&str]) -> TestCluster {
 }
 
 /// Changes the balance to 900 in the backend file of member `n`.
-fn flip(cluster: &TestCluster, n: usize) {
+pub fn flip(cluster: &TestCluster, n: usize) {
     let path = cluster.member_file(n, "snap/db");
     let (bytes, file) =
         (std::fs::read(&path).unwrap(), std::fs::File::options().write(true).open(path).unwrap());
@@ -41,7 +41,7 @@ fn flip(cluster: &TestCluster, n: usize) {
     }
 }
 
-async fn assert_serves_value(cluster: &TestCluster, n: usize) {
+pub async fn assert_serves_value(cluster: &TestCluster, n: usize) {
     let found: pb::RangeResponse = cluster
         .retrying(n)
         .unary(request::RANGE, &request::get("account"))
@@ -51,7 +51,7 @@ async fn assert_serves_value(cluster: &TestCluster, n: usize) {
 }
 
 /// Runs the stopped member `n` until it fails, and asserts that it logs `reason`.
-fn assert_fails_with(cluster: &mut TestCluster, n: usize, reason: &str) {
+pub fn assert_fails_with(cluster: &mut TestCluster, n: usize, reason: &str) {
     let mut server = cluster.launch(n).spawn();
     assert!(server.wait_for_log(reason, CLUSTER_TIMEOUT), "{}", server.log());
     assert_eq!(server.wait_for_exit().code(), Some(1));
@@ -69,7 +69,8 @@ async fn scrub_finds_damage_and_autopilot_repairs_it() {
     assert_serves_value(&cluster, n).await;
     assert_eq!((cluster.id(n).await, cluster.actions(n, "resync")), (id, 1.0));
     assert!(
-        text(&std::fs::read(cluster.member_file(n, "damaged/db")).unwrap()).contains("balance=900")
+        text(&std::fs::read(cluster.member_file(n, "damaged/1/member/snap/db")).unwrap())
+            .contains("balance=900")
     );
 
     // A member that has lost only its backend is repaired too, and the others write in the
@@ -113,7 +114,7 @@ async fn member_with_bad_data_stops_while_the_majority_writes() {
         "--election-timeout=50",
     ]);
     let usual = std::mem::replace(cluster.launch(0), hasty);
-    assert_fails_with(&mut cluster, 0, "no healthy leader provided its database");
+    assert_fails_with(&mut cluster, 0, "it runs without --autopilot");
     *cluster.launch(0) = usual;
     (1..3).for_each(|n| cluster.kill(n));
     for n in 0..3 {

@@ -370,6 +370,23 @@ fn quorum_is_restored_by_restarting_a_member() {
 }
 
 #[test]
+fn cluster_is_recovered_in_one_command() {
+    oxetcd_e2e::long_test!();
+    on_machines(|| {
+        let mut env = RunbookEnv::new(3, false, "ETCD_AUTOPILOT=true\n");
+        env.check(3, "", "/registry/later", Some("that"));
+        env.lose_disk(1);
+        env.lose_disk(2);
+        env.shell_ok(0, "until etcdctl cluster recover --dry-run --command-timeout=1s; do :; done");
+
+        env.run_section("Permanently lost quorum");
+
+        env.check(3, "", KEPT.0, Some(KEPT.1));
+        env.check(3, "", "/registry/later", Some("that"));
+    });
+}
+
+#[test]
 fn cluster_is_rebuilt_after_permanent_quorum_loss() {
     oxetcd_e2e::long_test!();
     on_machines(|| {
@@ -377,7 +394,7 @@ fn cluster_is_rebuilt_after_permanent_quorum_loss() {
         env.check(3, "", "/registry/later", Some("that"));
         env.server(1).kill();
         env.server(2).kill();
-        env.run_section("Permanently lost quorum");
+        env.run_section("Recover stopped members");
         env.check(3, "", KEPT.0, Some(KEPT.1));
         env.check(3, "", "/registry/later", Some("that"));
     });
@@ -402,7 +419,7 @@ fn autopilot_regrows_a_recovered_cluster_without_join() {
         env.check(3, "", "/registry/later", Some("that"));
         env.server(1).kill();
         env.server(2).kill();
-        let mut commands = lines("Permanently lost quorum");
+        let mut commands = lines("Recover stopped members");
         commands.retain(|(_, line)| !line.contains("ETCD_JOIN"));
         env.run_lines(commands);
         env.check(3, "", "/registry/later", Some("that"));
@@ -503,12 +520,13 @@ fn binaries_are_upgraded() {
 }
 
 /// The heading of each runbook, with the test that runs it.
-const TESTS: [(&str, fn()); 11] = [
+const TESTS: [(&str, fn()); 12] = [
     ("Back up", backup_runbook_saves_snapshot),
     ("Restore a cluster of one member", one_member_is_restored),
     ("Restore a cluster of three members", three_members_are_restored),
     ("Lost quorum", quorum_is_restored_by_restarting_a_member),
-    ("Permanently lost quorum", cluster_is_rebuilt_after_permanent_quorum_loss),
+    ("Permanently lost quorum", cluster_is_recovered_in_one_command),
+    ("Recover stopped members", cluster_is_rebuilt_after_permanent_quorum_loss),
     ("Replace a member with autopilot", autopilot_replaces_a_member),
     ("Replace a member", a_member_is_replaced),
     ("The quota is full", cluster_recovers_from_exceeded_quota),
