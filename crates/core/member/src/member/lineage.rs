@@ -211,7 +211,12 @@ impl<T> Member<T> {
             self.note_foreign(message.from, Difference::Fork);
             return None;
         }
-        if !self.provenance().may_copy_from(&source)
+
+        // A member that was too far behind to be compared may side with the source's opponent.
+        let own = self.provenance();
+        let may_lose_evidence = self.applied.index() > LogIndex(0)
+            && source.disputed.keys().any(|opponent| !own.disputed.contains_key(opponent));
+        if (may_lose_evidence || !own.may_copy_from(&source))
             && !failpoint::mutant!("disputedSnapshotAccepted")
         {
             tracing::error!(
