@@ -589,7 +589,7 @@ impl<T> Member<T> {
         );
         self.flush.snapshot_index = index;
         let record = WalSnapshot { index, term, conf_state: Some(snapshot.conf_state) };
-        self.save_provenance_for_snapshot();
+        self.save_term_starts();
         self.out.wal_tasks.push(WalTask::Snapshot(record));
     }
 

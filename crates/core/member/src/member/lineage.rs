@@ -36,8 +36,8 @@ pub(super) enum Difference {
 #[derive(Debug)]
 pub struct Ancestry {
     pub(super) provenance: Provenance,
-    /// Whether `provenance` has changes that can wait for the next raft snapshot, because a restart
-    /// would derive them from the WAL again.
+    /// Whether `provenance` has new term starts. They wait for the next tick, so that saving them
+    /// does not delay the first write after an election.
     is_unsaved: bool,
     /// Each foreign peer, with the time until which it counts as one.
     foreign: BTreeMap<MemberId, (Difference, u64)>,
@@ -106,8 +106,9 @@ impl<T> Member<T> {
         self.out.wal_tasks.push(WalTask::Provenance(Box::new(self.ancestry.provenance.clone())));
     }
 
-    /// Saves the changes that were derived from entries, before a raft snapshot drops those.
-    pub(super) fn save_provenance_for_snapshot(&mut self) {
+    /// Saves new term starts. A restart can derive them again only until a raft snapshot or a
+    /// repair of the WAL drops their entries.
+    pub(super) fn save_term_starts(&mut self) {
         if self.ancestry.is_unsaved {
             self.save_provenance();
         }

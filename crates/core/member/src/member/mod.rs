@@ -338,6 +338,7 @@ impl<T> Member<T> {
             self.tick_wal_repair();
             self.tick_comparison();
             self.tick_foreign_peers();
+            self.save_term_starts();
             if self.space.is_wal_full() {
                 self.out.wal_tasks.push(WalTask::CheckSpace);
             }
