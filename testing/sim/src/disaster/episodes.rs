@@ -15,6 +15,8 @@ const EPISODES: usize = 2;
 const RECOVERY_MS: u64 = 90_000;
 /// How long a cluster that need not recover is watched.
 const OBSERVATION_MS: u64 = 25_000;
+/// Read errors that end within this time must not lead to a repair.
+const PASSING_ERROR_MS: u64 = 9000;
 /// The time at which a machine starts that only an operator will start.
 const NEVER: u64 = u64::MAX;
 
@@ -111,6 +113,7 @@ impl World {
         }
 
         self.protected.clear();
+        self.forbids_repairs = false;
         if expectation != Expectation::Recovery && !self.is_healthy() {
             self.follow_advice()?;
         }
@@ -526,6 +529,7 @@ impl World {
         }
 
         let duration_ms = 2000 + self.rng.below(25_000);
+        self.forbids_repairs = duration_ms < PASSING_ERROR_MS;
         self.run_for(duration_ms)?;
         for &m in victims {
             self.machines[m].disk.inject(Fault::Heal);

@@ -9,7 +9,7 @@ use super::machine::{
 use crate::rng::Rng;
 use api::pb::etcdserverpb as pb;
 use api::raft::Message;
-use api::{Identity, MemberId, Revision};
+use api::{Identity, LogIndex, MemberId, Revision};
 use disk::{Crash, SimDisk};
 use member::incoming::SnapshotReceiver;
 use member::join::{ClusterView, Joiner, PeerState, PeerStates, Step};
@@ -54,6 +54,8 @@ pub struct World {
     pub is_writing: bool,
     /// The members that have done nothing to deserve their removal.
     pub protected: BTreeSet<MemberId>,
+    /// Whether no file is damaged, and no fault lasts long enough to justify a repair.
+    pub forbids_repairs: bool,
     calls: BTreeMap<Responder, Pending>,
     next_serial: u64,
     pub report: Report,
@@ -95,6 +97,7 @@ impl World {
             ledger: Ledger::default(),
             is_writing: true,
             protected: BTreeSet::new(),
+            forbids_repairs: false,
             calls: BTreeMap::new(),
             next_serial: 0,
             report: Report::new(),
@@ -193,7 +196,7 @@ impl World {
             let before = machine.disk.fork();
             order.carry_out(&machine.boot_config(self.now_ms, &mut self.rng))?;
             if !machine.disk.crashed() {
-                self.check_undo(m, &before)?;
+                self.check_repair(m, &before)?;
             }
         }
 
@@ -252,6 +255,7 @@ impl World {
             Err(error) => return Err(error.into()),
         };
 
+        check_terms(&member)?;
         member.promote_when_caught_up();
         let id = member.identity().member_id;
         self.log(|| format!("m{m}: started as {id:x} of lineage {}", member.provenance().lineage));
@@ -412,7 +416,7 @@ impl World {
         let peers = self.running_at(m, state.repair.peer_urls(&state.peers));
         let obstacle = match state.repair.next_step(self.now_ms, &state.error, &peers)? {
             RepairStep::Rejoin => {
-                self.check_undo(m, &before)?;
+                self.check_repair(m, &before)?;
                 self.count("repairs by rejoining");
                 return self.start(m);
             }
@@ -470,14 +474,18 @@ impl World {
         file.write(database).map_err(failed)?;
         state.repair.finish(file.sync().map_err(failed)?, source, &state.error)?;
 
-        self.check_undo(m, &before)?;
+        self.check_repair(m, &before)?;
         self.count("repairs of the backend");
         self.start(m)
     }
 
-    /// Checks that undoing the repair that machine `m` has just made brings back the database and
-    /// the WAL that it had `before`.
-    fn check_undo(&self, m: usize, before: &SimDisk) -> Result<(), String> {
+    /// Checks that the repair that machine `m` has just made was allowed, and that undoing it
+    /// brings back the database and the WAL that it had `before`.
+    fn check_repair(&self, m: usize, before: &SimDisk) -> Result<(), String> {
+        if self.forbids_repairs {
+            return Err("intact files were replaced after a passing read error".into());
+        }
+
         let undone = self.machines[m].disk.fork();
         let kept = repair::kept_files(&undone.shared(), &layout()).map_err(|e| e.to_string())?;
         let latest = kept.last().ok_or("a repair has kept no files")?;
@@ -723,6 +731,17 @@ impl From<String> for Failure {
     fn from(text: String) -> Failure {
         Failure::Check(text)
     }
+}
+
+/// Checks that the terms in the log of `member` never decrease.
+fn check_terms(member: &Member<Responder>) -> Result<(), String> {
+    let indexes = (1..=member.raft().last_index().0).map(LogIndex);
+    let terms = indexes.filter_map(|index| member.raft().term(index));
+
+    if !terms.is_sorted() {
+        return Err("the terms in the log decrease".into());
+    }
+    Ok(())
 }
 
 /// Returns the member list that `process` reports to its peers.
