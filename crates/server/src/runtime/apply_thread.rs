@@ -2,9 +2,9 @@
 
 use super::inbox::{Inbox, Message};
 use super::lifecycle::Lifecycle;
-use super::queue::{Sender, queue};
 use super::threads::spawn;
 use member::{ApplyJob, Fatal};
+use queue::{Sender, queue};
 use std::time::Instant;
 
 /// Starts the thread and returns its queue. The member runs at most one job at a time.

@@ -7,7 +7,6 @@ use super::forward::Forwarder;
 use super::inbox::{Inbox, Message};
 use super::lifecycle::{Host, Phase};
 use super::peers::{PeerEvent, Peers};
-use super::queue;
 use super::readers::{Job, Readers};
 use super::reply_batcher::ReplyBatcher;
 use super::responder::Responder;

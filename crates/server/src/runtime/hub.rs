@@ -6,13 +6,13 @@
 //! [`member::watch`] depends.
 
 use super::clock::Clock;
-use super::queue::{Receiver, Sender, queue};
 use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::LaggingWatcher;
 use grpc::{Caller, WatchOutput};
 use member::Principal;
 use member::watch::{self, Effects, StreamRequest, Update, WatchService};
+use queue::{Receiver, Sender, queue};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -30,7 +30,6 @@ mod lifecycle;
 mod memory;
 pub mod net;
 mod peers;
-mod queue;
 pub mod readers;
 mod reclaim;
 mod repair;

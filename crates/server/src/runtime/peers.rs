@@ -3,7 +3,7 @@
 
 use super::db_snapshot::ReadError;
 use super::heartbeats::HeartbeatMonitor;
-use super::inbox::{Inbox, PeerReceiver, PeerSender, peer_queue};
+use super::inbox::{self, Inbox};
 use super::incoming;
 use super::readers::{Job, Readers};
 use super::responder::Responder;
@@ -17,6 +17,7 @@ use grpc::Caller;
 use member::incoming::SnapshotReceiver;
 use member::status::{DatabaseRequest, PeerStatus};
 use member::{Call, Input, Outcome, Principal, Request, Response, db_snapshot_name};
+use queue::{BypassReceiver, BypassSender};
 use rafthttp::{
     DbSnapshotSink, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember, MemberInfo, PeerIdentity,
     ReplyReceiver, Transport,
@@ -65,7 +66,7 @@ pub enum PeerEvent {
 /// load cannot delay heartbeats.
 #[derive(Clone)]
 pub struct PeerHandler {
-    inputs: Arc<PeerSender<PeerEvent>>,
+    inputs: Arc<BypassSender<PeerEvent, inbox::Message>>,
     /// Number of raft messages queued for the core thread, limited to `MESSAGES_MAX`. Other events,
     /// such as reports of unreachable peers, are rare and not counted.
     waiting: Arc<AtomicUsize>,
@@ -88,7 +89,7 @@ pub struct PeerHandler {
 
 /// The core thread's interface to the peer transport.
 pub struct Peers {
-    inputs: PeerReceiver<PeerEvent>,
+    inputs: BypassReceiver<PeerEvent>,
     waiting: Arc<AtomicUsize>,
 
     transport: Option<Transport>,
@@ -110,7 +111,8 @@ pub fn channel(
     remotes: &[MemberInfo],
 ) -> Result<(PeerHandler, Peers), member::Fatal> {
     let (to_validate, unvalidated) = unbounded();
-    let (sender, inputs) = peer_queue(inbox.clone());
+    let (sender, inputs) = queue::bypass(inbox.clone(), || inbox::Message::Peers);
+    let sender = Arc::new(sender);
     let waiting = Arc::<AtomicUsize>::default();
     let local_id = identity.member;
     let handler = PeerHandler {
@@ -164,7 +166,7 @@ impl Peers {
         self.sync_members(applied);
     }
 
-    /// See [`PeerReceiver::prepare_to_wait`].
+    /// See [`BypassReceiver::prepare_to_wait`].
     pub fn prepare_to_wait(&self) -> bool {
         self.inputs.prepare_to_wait()
     }

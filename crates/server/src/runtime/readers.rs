@@ -8,7 +8,6 @@
 //! A reader never waits for a client. Streams submit one bounded step at a time (see
 //! `super::streams`).
 
-use super::queue::{Sender, queue};
 use super::responder::Responder;
 use super::shared::Shared;
 use super::slow;
@@ -19,6 +18,7 @@ use member::coalesce::{self, RangeCoalescer};
 use member::fair::{FairQueue, Flow};
 use member::{Outcome, Principal, Request, Response, read};
 use parking_lot::Mutex;
+use queue::{Sender, queue};
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

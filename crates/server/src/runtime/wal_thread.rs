@@ -4,9 +4,9 @@
 
 use super::inbox::Inbox;
 use super::lifecycle::Lifecycle;
-use super::queue::{Receiver, Sender, queue};
 use super::threads::spawn;
 use member::{Fatal, Input, WalSynced, WalTask, WalWriter};
+use queue::{Receiver, Sender, queue};
 use std::thread::JoinHandle;
 
 /// A handle to the WAL writer, which runs either inline or on its own thread.

@@ -9,10 +9,16 @@
 //! which cost 8% of a single put's CPU time, and they notify while holding a lock that the woken
 //! thread needs (docs/decisions/0011-blocking-queue.md).
 
+mod bypass;
+mod sync;
+
+pub use bypass::{BypassReceiver, BypassSender, bypass};
+
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::mpsc::{RecvError, RecvTimeoutError, SendError, TrySendError};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+use sync::{Condvar, Mutex, MutexGuard};
 
 /// Capacity, in messages, that an empty queue keeps allocated.
 const RETAINED_CAPACITY: usize = 1024;
@@ -182,6 +188,11 @@ impl<T> Receiver<T> {
         self.0.pop(Instant::now().checked_add(timeout))
     }
 
+    /// Returns whether no message is queued.
+    pub fn is_empty(&self) -> bool {
+        self.0.state().messages.is_empty()
+    }
+
     /// Returns an iterator over the queued messages that never blocks.
     pub fn try_iter(&self) -> impl Iterator<Item = T> + use<T> {
         let queue = self.0.clone();
@@ -216,7 +227,7 @@ impl<T> Drop for Receiver<T> {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, not(feature = "interleavings")))]
 mod tests {
     use super::*;
 
