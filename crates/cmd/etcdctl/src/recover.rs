@@ -12,7 +12,7 @@ use crate::web;
 use api::pb::etcdserverpb::Member;
 use api::pb::oxetcdpb::{AssessRequest, Assessment, Login, MemberReport, RecoverRequest};
 use cli::{Call, Exit, Flag, eprint_line, print_line};
-use client::Error;
+use client::{Code, Error};
 use futures_util::future::join_all;
 use std::time::{Duration, Instant};
 
@@ -230,7 +230,7 @@ impl Recovery<'_> {
     fn assess_all(&self) -> Result<Vec<Respondent>, Exit> {
         let endpoints = self.ctl.client.endpoints();
         let mut respondents = Vec::new();
-        let error = self.assess_each(endpoints, &mut respondents);
+        let error = self.assess_each(endpoints, &mut respondents)?;
         let Some(first) = respondents.first() else {
             return Err(rpc_error(error.unwrap_or(Error::DeadlineExceeded)));
         };
@@ -241,22 +241,26 @@ impl Recovery<'_> {
         let is_new = |member: &Member| respondents.iter().all(|r| r.member_id() != member.id);
         let others = members(&first.assessment).filter(|(member, _)| is_new(member));
         let mut urls: Vec<String> = others.flat_map(|(m, _)| m.client_ur_ls.clone()).collect();
-        urls.retain(|url| !endpoints.contains(url) && (has_tls(url) || !needs_tls));
+        urls.retain(|url| !endpoints.contains(url));
+        for url in urls.extract_if(.., |url| needs_tls && !has_tls(url)) {
+            eprint_line(format!("Not checking {url}, because it does not use TLS"));
+        }
 
-        self.assess_each(&urls, &mut respondents);
+        self.assess_each(&urls, &mut respondents)?;
         Ok(respondents)
     }
 
-    /// Adds the members at `endpoints` to `respondents`. Returns the most telling error, if any.
+    /// Adds the members at `endpoints` to `respondents`. Returns the last connection error, if any.
+    /// Fails if a member rejects the request, because it must not be taken for a lost one.
     fn assess_each(
         &self,
         endpoints: &[String],
         respondents: &mut Vec<Respondent>,
-    ) -> Option<Error> {
+    ) -> Result<Option<Error>, Exit> {
         let calls = endpoints.iter().map(|endpoint| self.assess(endpoint));
         let results = self.ctl.block_on_quietly(async { join_all(calls).await });
 
-        let mut errors = Vec::new();
+        let mut last_error = None;
         for (endpoint, result) in endpoints.iter().zip(results) {
             match result {
                 Ok(assessment) => {
@@ -266,10 +270,19 @@ impl Recovery<'_> {
                         respondents.push(new);
                     }
                 }
-                Err(error) => errors.push(error),
+                Err(error) if error.code() == Some(Code::Unimplemented) => {
+                    return Err(Exit::error(format!(
+                        "{endpoint} is running, but is not an oxetcd member; if it runs Go etcd, \
+                         stop the survivors and run etcdutl recover"
+                    )));
+                }
+                Err(error) if error.code().is_some_and(|code| code != Code::Unavailable) => {
+                    return Err(Exit::error(format!("{endpoint}: {}", error.message())));
+                }
+                Err(error) => last_error = Some(error),
             }
         }
-        errors.into_iter().min_by_key(|error| *error == Error::DeadlineExceeded)
+        Ok(last_error)
     }
 
     fn start_new_cluster(&self, chosen: &Respondent) -> Result<(), Exit> {

@@ -104,14 +104,20 @@ pub fn run(
         ExitReason::Failed(e) => e,
         exit => return Ok(exit),
     };
-    if matches!(e, Fatal::Recovering(..)) {
+    if let Fatal::Recovering(order, last) = e {
         warn!(reason = %e, "stopping member to recover the cluster");
-    } else {
-        LogRecord::new(Level::Fatal, "stopping member after a fatal error")
-            .with_str("error", &e.to_string())
-            .with_str("backend-path", &layout.db.display().to_string())
-            .log();
+        let accepted = AcceptedOrder { order, last, wall_ms: wall_ms()? };
+        // The member restarts either way, and the operator sees that it was not recovered.
+        if let Err(error) = accepted.save(&disk::RealDisk::shared(), &layout) {
+            warn!(%error, "failed to save the order to recover");
+        }
+        return Ok(ExitReason::NeedsRepair(e));
     }
+
+    LogRecord::new(Level::Fatal, "stopping member after a fatal error")
+        .with_str("error", &e.to_string())
+        .with_str("backend-path", &layout.db.display().to_string())
+        .log();
     if let Some(shared) = running.lock().take() {
         let applied = shared.applied.load_full();
         match member::repair::quarantine(
@@ -418,6 +424,12 @@ fn log_socket_options(config: &Config) {
     }
 }
 
+/// Returns the time in milliseconds since the Unix epoch.
+fn wall_ms() -> Result<u64, Fatal> {
+    let elapsed = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    elapsed.map(millis).map_err(|e| Fatal::Io(format!("the system clock is set before 1970: {e}")))
+}
+
 fn boot_config(
     config: &Config,
     initial: Result<InitialCluster, String>,
@@ -425,9 +437,7 @@ fn boot_config(
 ) -> Result<BootConfig, Fatal> {
     let data_dir = config.data_path();
     let layout = Layout::new(&data_dir, None);
-    let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    let wall_ms =
-        millis(wall.map_err(|e| Fatal::Io(format!("the system clock is set before 1970: {e}")))?);
+    let wall_ms = wall_ms()?;
     let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
     // As in Go etcd, 0 selects the default for `--snapshot-count` and `--snapshot-catchup-entries`.
     let defaults = Config::default();

@@ -32,6 +32,11 @@ pub fn url(number: usize) -> String {
     format!("http://m{number}:2380")
 }
 
+/// Returns the wall-clock time at `now_ms`.
+pub fn wall_ms(now_ms: u64) -> u64 {
+    1_700_000_000_000 + now_ms
+}
+
 pub fn empty_disk(rng: &mut Rng) -> SimDisk {
     SimDisk::new(SimOptions { seed: rng.next_u64(), capacity: u64::MAX })
 }
@@ -145,7 +150,7 @@ impl Machine {
             joined: Joined::default(),
             force_new_cluster: self.flags.force_new_cluster.then(|| vec![url(self.number)]),
             now_ms,
-            wall_ms: 1_700_000_000_000 + now_ms,
+            wall_ms: wall_ms(now_ms),
         }
     }
 

@@ -175,7 +175,11 @@ impl World {
             }
 
             let disk = machine.disk.shared();
-            if let Ok(true) =
+            if let Fatal::Recovering(order, last) = error {
+                let wall_ms = machine::wall_ms(self.now_ms);
+                let _ = AcceptedOrder { order, last, wall_ms }.save(&disk, &layout());
+                delay_ms = 0;
+            } else if let Ok(true) =
                 repair::quarantine(&disk, &layout(), &error, applied, machine.flags.autopilot)
             {
                 delay_ms = 0;

@@ -97,7 +97,12 @@ impl<T> Member<T> {
         let peer = match self.comparison.response(id) {
             Some(PeerStatus::Running(peer)) => peer,
             Some(PeerStatus::Joining { .. }) => return Sighting::Absent("has no data"),
-            Some(PeerStatus::Repairing { .. }) => return Sighting::Absent("has damaged files"),
+            Some(PeerStatus::Repairing { .. }) => {
+                return Sighting::Incomparable(
+                    "is being repaired, and may have the newest entries; wait for the repair, or \
+                     stop that member",
+                );
+            }
             None if self.is_connected(id, self.now_ms) => {
                 return Sighting::Incomparable(
                     "is connected but reports no status; if it runs Go etcd, stop the survivors \

@@ -1,8 +1,8 @@
 //! Carries out an operator's order to recover from a lost quorum, between two runs of the member.
 //!
 //! The order crosses the restart in the file `member/recovery`. The start removes that file before
-//! it changes anything. After a crash or an error, the member therefore has its old files and no
-//! order, and the operator decides again with current evidence.
+//! it changes anything, and ignores an order that is not recent. After a crash or an error, the
+//! member therefore has its old files, and the operator decides again with current evidence.
 
 use super::swap::{self, Scope};
 use crate::{BootConfig, Fatal, InitialCluster, InitialMember, Layout, Provenance, restore};
@@ -17,6 +17,8 @@ use store::{Applied, Store, offline};
 /// What a recovery adds to the revision, as etcd's documentation recommends for a restore. Clients
 /// that saw lost revisions then get a compaction error, and never see them reused.
 const REVISION_BUMP: i64 = 1_000_000_000;
+/// How long an order is valid, in milliseconds. After a longer outage, the peers may be back.
+const VALID_MS: u64 = 60_000;
 /// Maximum size of the order file that is read, in bytes.
 const FILE_BYTES_MAX: u64 = 4 << 10;
 /// Number of bytes of the database that are copied at a time.
@@ -42,8 +44,10 @@ pub enum OrderKind {
 /// An order that a member has accepted, with the end of its log at that time.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct AcceptedOrder {
-    pub(super) order: Order,
-    pub(super) last: LogPosition,
+    pub order: Order,
+    pub last: LogPosition,
+    /// When the member stopped for it, in milliseconds since the Unix epoch.
+    pub wall_ms: u64,
 }
 
 /// Returns the ID of the cluster that results if `member` is recovered. Its old peers recognize it
@@ -56,7 +60,10 @@ pub fn successor_id(member: Identity) -> ClusterId {
 
 impl AcceptedOrder {
     /// Durably creates the order file.
-    pub(super) fn save(&self, disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn save(&self, disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
         let path = layout.recovery_order();
         let json = serde_json::to_vec_pretty(self).expect("the order has no maps");
         disk.write_atomically(&path, &json).map_err(|e| Fatal::writing(&path, &e))
@@ -104,6 +111,10 @@ impl AcceptedOrder {
 
     /// Fills the staging directory.
     fn prepare(&self, boot: &BootConfig) -> Result<(), Fatal> {
+        if boot.wall_ms.abs_diff(self.wall_ms) > VALID_MS {
+            return Err(Fatal::Config("the order has expired; give it again".into()));
+        }
+
         let stored = Provenance::load(&boot.disk, &boot.layout())?;
         let stored = stored.filter(|stored| stored.identity == self.order.member);
         let own = stored.and_then(|mut stored| stored.members.remove(&stored.identity.member_id));

@@ -1,6 +1,5 @@
 //! The marker file `member/quarantine`, which carries a doubt about the data across a restart.
 
-use super::AcceptedOrder;
 use crate::{Fatal, Layout};
 use api::{LogIndex, LogPosition, MemberId};
 use disk::SharedDisk;
@@ -59,7 +58,7 @@ impl Quarantine {
             Err(e) => return Err(Fatal::reading(&path, &e)),
         };
 
-        // The other doubts are raised again by peers if they still apply.
+        // Peers find a divergent or outdated member again, so it is enough to check the files.
         let invalid = || Quarantine { reason: "unknown reason".into(), doubt: Doubt::Damaged };
         Ok(Some(serde_json::from_slice(&bytes).unwrap_or_else(|_| invalid())))
     }
@@ -106,7 +105,7 @@ impl Quarantine {
 
 /// Records why `error` has stopped a running member, if the next start needs to know. `applied` is
 /// its last state. Returns whether the member should restart at once, so that `autopilot` can check
-/// and repair its data, or to carry out an operator's order.
+/// and repair its data.
 ///
 /// Without a way to repair it, a damaged member is not quarantined. It never serves a damaged page,
 /// and its other data may be the only copy.
@@ -126,10 +125,6 @@ pub fn quarantine(
         Fatal::Stale(reason, floor) => (reason, Doubt::Stale(*floor)),
         Fatal::Damaged(reason) | Fatal::Unreadable(reason) if can_repair => {
             (reason, Doubt::Damaged)
-        }
-        Fatal::Recovering(order, last) => {
-            AcceptedOrder { order: *order, last: *last }.save(disk, layout)?;
-            return Ok(true);
         }
         _ => return Ok(false),
     };
