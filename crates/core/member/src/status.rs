@@ -37,6 +37,8 @@ pub struct MemberStatus {
     pub last: LogPosition,
     /// The leader that the member follows, or 0 if there is none.
     pub leader: MemberId,
+    /// The voters in the applied membership.
+    pub voters: BTreeSet<MemberId>,
     pub digests: store::Digests,
     /// Whether the member runs with `--autopilot`.
     pub autopilot: bool,

@@ -108,6 +108,7 @@ impl<T> Member<T> {
             applied: self.applied_position(),
             last: self.raft.last_position(),
             leader: self.raft.leader(),
+            voters: self.applied.conf_state().voters.iter().copied().collect(),
             digests: self.applied.digests(),
             autopilot: self.config.tuning.autopilot.is_some(),
             joinable_urls: self.joinable_urls().cloned(),
@@ -321,6 +322,11 @@ impl<T> Member<T> {
             let reason = "the peer has not seen this repair at the member's peer URL yet";
             return self.reply(responder, Err(api::Error::Other(reason.into())));
         }
+        // The dispute may have begun after the requester fetched this member's status.
+        if self.provenance().disputed.keys().any(|id| *id != peer) {
+            return self.reply(responder, Err(api::Error::Other("its data is disputed".into())));
+        }
+
         tracing::info!(remote_peer_id = hex(peer), "sending the database to a damaged member");
         self.flush.snapshots.push(responder);
     }

@@ -80,6 +80,12 @@ pub(super) fn load(
     let origin = is_newly_restored.then(|| store.origin());
     let mut provenance = match (stored.clone(), origin) {
         (Some(stored), origin) if origin.is_none_or(|origin| origin == stored.lineage) => stored,
+        // A restored member looks the same after a repair of its WAL has lost all later entries.
+        (Some(stored), Some(origin))
+            if stored.vote_floor.term > Term(1) && !origin.conflicts_with(stored.lineage) =>
+        {
+            stored
+        }
         (_, Some(origin)) => Provenance::new(identity, origin),
         (_, None) => Provenance::unknown(identity, store.consistent_index()),
     };
@@ -204,8 +210,8 @@ impl<T> Member<T> {
         let source = Provenance::decode(&message.context).filter(|own| own.identity == sender);
         let source = source.unwrap_or_else(|| Provenance::unknown(sender, LogIndex::MAX));
         if source.lineage.conflicts_with(self.provenance().lineage) {
-            // `admit_history` reports it.
-            return Some(source);
+            self.note_foreign(message.from, Difference::Lineage(source.lineage));
+            return failpoint::mutant!("lineageIgnored").then_some(source);
         }
 
         if self.provenance().has_forked_from(self.applied_position(), &source, snapshot) {

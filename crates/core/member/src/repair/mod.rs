@@ -330,20 +330,21 @@ impl Repair {
         };
         let committed = self.read_log_bounds()?.map(|log| log.committed).unwrap_or_default();
 
-        let mut healthy = BTreeSet::new();
-        let mut member_count = own.members.len();
+        let mut healthy = BTreeMap::new();
         for peer in peers.values() {
             let has_leader = ![MemberId::NONE, own.identity.member_id].contains(&peer.leader);
             if has_leader && check_history(&own, committed, peer).is_ok() {
-                if !own.may_copy_from(&peer.provenance) {
+                if disputes_others(&own, peer) || !own.may_copy_from(&peer.provenance) {
                     return Ok(Err(DISPUTED.into()));
                 }
-                healthy.insert(peer.id());
-                member_count = peer.provenance.members.len();
+                healthy.insert(peer.id(), peer);
             }
         }
 
-        match healthy.len() > member_count / 2 {
+        let newest = healthy.values().max_by_key(|peer| peer.applied);
+        let voters = newest.map(|peer| peer.voters.clone()).unwrap_or_default();
+        let healthy_voters = voters.iter().filter(|id| healthy.contains_key(id)).count();
+        match healthy_voters > voters.len() / 2 {
             true => Ok(Ok(())),
             false => Ok(Err("no quorum of oxetcd peers with the same history is running".into())),
         }
@@ -384,6 +385,11 @@ fn check_history(
     }
 }
 
+/// Returns whether `peer` has a dispute with another member than `own`.
+fn disputes_others(own: &Provenance, peer: &MemberStatus) -> bool {
+    peer.provenance.disputed.keys().any(|id| *id != own.identity.member_id)
+}
+
 /// Checks that the member `own` may copy the backend of `peer`. `witnesses` are the voters that
 /// have proved its own data wrong, if any.
 fn check_source(
@@ -397,10 +403,14 @@ fn check_source(
         return Err("it runs without --autopilot");
     }
 
+    // Another peer may have the same wrong data, so it serves only once the witnesses have left.
     let theirs = &peer.provenance;
-    let disputes_others = theirs.disputed.keys().any(|id| *id != own.identity.member_id);
-    let is_trusted = witnesses.contains(&peer.id()) || own.may_copy_from(theirs);
-    if disputes_others || !is_trusted {
+    let is_witness = witnesses.contains(&peer.id());
+    if !is_witness && witnesses.iter().any(|id| theirs.members.contains_key(id)) {
+        return Err("it is not one of the members that are known to have the correct data");
+    }
+
+    if disputes_others(own, peer) || !(is_witness || own.may_copy_from(theirs)) {
         return Err(DISPUTED);
     }
     Ok(())

@@ -141,9 +141,11 @@ pub(super) fn commit(
 /// The plan is damaged, or the disk failed.
 pub fn resume(disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
     let path = layout.repair_plan();
-    // An unusable data directory is reported when the member prepares it.
-    if !disk.exists(&path).unwrap_or(false) {
-        return Ok(());
+    match disk.exists(&path) {
+        Ok(true) => {}
+        Err(e) if disk::is_device_error(&e) => return Err(Fatal::reading(&path, &e)),
+        // An unusable data directory is reported when the member prepares it.
+        Ok(false) | Err(_) => return Ok(()),
     }
 
     let Some(plan) = read_plan(disk, &path).map_err(|e| Fatal::reading(&path, &e))? else {
