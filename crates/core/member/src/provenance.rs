@@ -37,7 +37,7 @@ pub struct Provenance {
     pub members: BTreeMap<MemberId, Vec<String>>,
 
     /// The index at which the backend was last copied from another member, or 0 if this member has
-    /// applied every entry itself. It increases with each copy.
+    /// applied every entry itself. It also identifies the copy, so a second copy at the same index adds one. It is `LogIndex::MAX` for a Go etcd peer, which may be a copy.
     pub copied_at: LogIndex,
     /// For each peer whose copied backend has since matched this member's, its `copied_at`.
     pub vetted: BTreeMap<MemberId, LogIndex>,
@@ -47,7 +47,7 @@ pub struct Provenance {
 
     /// Where this member's log ended before it lost entries. See `RawNode::raise_vote_floor`.
     pub vote_floor: LogPosition,
-    /// Whether every start since the lineage began had `--force-new-cluster`.
+    /// Whether every start since the lineage began had `--force-new-cluster`. If so, the flag was left in place by mistake.
     pub is_forced: bool,
 }
 
@@ -96,8 +96,8 @@ impl Provenance {
         if provenance.is_none() {
             tracing::warn!(
                 path = %path.display(),
-                "ignoring a damaged file; this member cannot be repaired automatically until its \
-                 data has matched that of its peers"
+                "ignoring a damaged file; this member forgets any disputes and lost entries, and \
+                 cannot be repaired automatically until its data has matched that of its peers"
             );
         }
         Ok(provenance)
@@ -220,8 +220,8 @@ impl Provenance {
             || failpoint::mutant!("copyCountsAsWitness")
     }
 
-    /// Returns whether replacing this member's backend with that of `source` leaves every dispute
-    /// open. Otherwise the copy could erase the only correct data.
+    /// Returns whether replacing this member's backend with that of `source` cannot erase one side
+    /// of a dispute, which may be the only correct data.
     pub fn may_copy_from(&self, source: &Provenance) -> bool {
         let are_opponents = self.disputed.contains_key(&source.identity.member_id)
             || source.disputed.contains_key(&self.identity.member_id);

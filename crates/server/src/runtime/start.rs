@@ -154,7 +154,7 @@ fn serve(
     let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
     member::repair::resume(&disk::RealDisk::shared(), &layout)?;
     if let Some(order) = AcceptedOrder::take(&disk::RealDisk::shared(), &layout)? {
-        order.carry_out(&boot_config(config, Ok(InitialCluster::default()), clock)?)?;
+        order.execute(&boot_config(config, Ok(InitialCluster::default()), clock)?)?;
     }
     let had_wal = crate::config::has_wal(config);
     events::starting(config, had_wal);

@@ -198,7 +198,7 @@ impl World {
         repair::resume(&disk, &layout())?;
         if let Some(order) = AcceptedOrder::take(&disk, &layout())? {
             let before = machine.disk.fork();
-            order.carry_out(&machine.boot_config(self.now_ms, &mut self.rng))?;
+            order.execute(&machine.boot_config(self.now_ms, &mut self.rng))?;
             if !machine.disk.crashed() {
                 self.check_repair(m, &before)?;
             }

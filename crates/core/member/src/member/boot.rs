@@ -15,7 +15,7 @@ use super::events::{self, BackendSize, hex, size_text};
 use super::flush::FlushState;
 use super::forward::Forwarder;
 use super::lifecycle::Phase;
-use super::lineage::{self, Ancestry};
+use super::lineage::{self, ProvenanceState};
 use super::read_index::ReadIndexQueue;
 use super::{Action, Config, Member, compaction, force, install, leases, member_set};
 use crate::repair::{self, Doubt, Quarantine, Rebuild};
@@ -795,7 +795,7 @@ fn assemble<T>(
         raft,
         leader_term: None,
         lost_commit: None,
-        ancestry: Ancestry::new(provenance),
+        ancestry: ProvenanceState::new(provenance),
         leadership: Default::default(),
         membership: Default::default(),
         versions: Default::default(),

@@ -1,7 +1,7 @@
 //! Fetches the peers' [statuses](crate::status), and compares their
 //! [state digests](store::Digests) with this member's.
 //!
-//! Each member judges only itself, and stops if a quorum of voters independently has another state.
+//! Each member checks only itself, and stops if a quorum of voters independently has another state.
 //! No CORRUPT alarm is raised, because that would make the healthy majority reject writes. A
 //! difference without such a quorum is a *dispute*. It is remembered across restarts, and ends only
 //! when the two members agree again, one is outvoted, or one is removed.

@@ -34,7 +34,7 @@ pub(super) enum Difference {
 
 /// The member's provenance, and the peers that are known to have another history.
 #[derive(Debug)]
-pub struct Ancestry {
+pub struct ProvenanceState {
     pub(super) provenance: Provenance,
     /// Whether `provenance` has new term starts. They wait for the next tick, so that saving them
     /// does not delay the first write after an election.
@@ -43,9 +43,9 @@ pub struct Ancestry {
     foreign: BTreeMap<MemberId, (Difference, u64)>,
 }
 
-impl Ancestry {
-    pub fn new(provenance: Provenance) -> Ancestry {
-        Ancestry { provenance, is_unsaved: false, foreign: BTreeMap::new() }
+impl ProvenanceState {
+    pub fn new(provenance: Provenance) -> ProvenanceState {
+        ProvenanceState { provenance, is_unsaved: false, foreign: BTreeMap::new() }
     }
 
     /// Returns the number of peers that have recently shown another history.

@@ -14,7 +14,7 @@ use api::{ClusterId, Identity, MemberId};
 use std::cmp::Reverse;
 
 /// What runs at a member's peer URL.
-enum Sighting<'a> {
+enum PeerCondition<'a> {
     /// The member, with this history.
     Survivor(&'a MemberStatus),
     /// The member, after it has been recovered as this cluster.
@@ -54,18 +54,18 @@ impl<T> Member<T> {
         let mut incomparable = None;
         for member in self.applied.members() {
             let mut report = MemberReport::default();
-            match self.sight(&own, &member) {
-                Sighting::Survivor(status) => {
+            match self.classify_peer(&own, &member) {
+                PeerCondition::Survivor(status) => {
                     report.last_term = status.last.term.0;
                     report.last_index = status.last.index.0;
                     survivors.push(status);
                 }
-                Sighting::Successor(cluster_id) => {
+                PeerCondition::Successor(cluster_id) => {
                     report.problem = "has been recovered".into();
                     assessment.successor = cluster_id.0;
                 }
-                Sighting::Absent(problem) => report.problem = problem.into(),
-                Sighting::Incomparable(problem) => {
+                PeerCondition::Absent(problem) => report.problem = problem.into(),
+                PeerCondition::Incomparable(problem) => {
                     report.problem = "cannot be compared".into();
                     incomparable = Some(format!("member {:x} {problem}", member.id));
                 }
@@ -88,28 +88,32 @@ impl<T> Member<T> {
         assessment
     }
 
-    fn sight<'a>(&'a self, own: &'a MemberStatus, member: &MemberInfo) -> Sighting<'a> {
+    fn classify_peer<'a>(
+        &'a self,
+        own: &'a MemberStatus,
+        member: &MemberInfo,
+    ) -> PeerCondition<'a> {
         let id = MemberId(member.id);
         if id == self.member_id {
-            return Sighting::Survivor(own);
+            return PeerCondition::Survivor(own);
         }
 
         let peer = match self.comparison.response(id) {
             Some(PeerStatus::Running(peer)) => peer,
-            Some(PeerStatus::Joining { .. }) => return Sighting::Absent("has no data"),
+            Some(PeerStatus::Joining { .. }) => return PeerCondition::Absent("has no data"),
             Some(PeerStatus::Repairing { .. }) => {
-                return Sighting::Incomparable(
+                return PeerCondition::Incomparable(
                     "is being repaired, and may have the newest entries; wait for the repair, or \
                      stop that member",
                 );
             }
             None if self.is_connected(id, self.now_ms) => {
-                return Sighting::Incomparable(
+                return PeerCondition::Incomparable(
                     "is connected but reports no status; if it runs Go etcd, stop the survivors \
                      and run etcdutl recover",
                 );
             }
-            None => return Sighting::Absent("does not respond"),
+            None => return PeerCondition::Absent("does not respond"),
         };
 
         let expected = Identity { member_id: id, ..self.identity() };
@@ -118,15 +122,15 @@ impl<T> Member<T> {
             || own.provenance.has_forked_from(own.applied, &peer.provenance, peer.applied);
 
         if peer.provenance.identity == successor {
-            Sighting::Successor(successor.cluster_id)
+            PeerCondition::Successor(successor.cluster_id)
         } else if peer.provenance.identity != expected {
-            Sighting::Absent("has been replaced at its peer URL")
+            PeerCondition::Absent("has been replaced at its peer URL")
         } else if has_other_history {
-            Sighting::Incomparable(
+            PeerCondition::Incomparable(
                 "has a different history; stop the members whose history you do not want to keep",
             )
         } else {
-            Sighting::Survivor(peer)
+            PeerCondition::Survivor(peer)
         }
     }
 

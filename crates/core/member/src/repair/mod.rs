@@ -7,12 +7,12 @@
 //! ```
 //!
 //! A repair runs before the member starts, so it is the same wherever the damage was found. Each
-//! round begins with another attempt to start, so a verdict is never final, and a crash at any
+//! round begins with another attempt to start, so no finding is final, and a crash at any
 //! point only repeats work.
 //!
 //! | What is wrong | Repair | Needs |
 //! |---|---|---|
-//! | The WAL | Rebuild it on the member's own backend. | nothing |
+//! | The WAL | Rebuild it on the member's own backend. | another voter, if entries are lost |
 //! | The backend | Copy a peer's, and rebuild the WAL on that. | one undisputed peer |
 //! | It is unknown what is lost. | Set all files aside, and join under a new ID. | a quorum |
 //!
@@ -188,7 +188,7 @@ impl Repair {
         }
 
         Fatal::Corrupt(format!(
-            "cannot repair this member ({obstacle}). Its files are unchanged. Start the other \
+            "cannot repair this member ({obstacle}). No file was deleted. Start the other \
              members and then this one. If the majority is lost, run etcdctl cluster recover, or \
              restore a backup if no member is intact. The repair is needed because: {}",
             error.cause()
@@ -278,7 +278,7 @@ impl Repair {
         Ok(RepairStep::Download(request, sources))
     }
 
-    /// Returns whether a copy from `peer` would cost entries up to `last` that the peer lacks too.
+    /// Returns whether a copy from `peer` would lose entries up to `last` that the peer lacks.
     fn is_too_far_behind(&self, peer: &MemberStatus, last: LogPosition) -> Result<bool, Fatal> {
         if peer.last >= last {
             return Ok(false);

@@ -92,7 +92,7 @@ impl AcceptedOrder {
     ///
     /// # Errors
     /// The disk failed while the files were exchanged. The next start finishes the exchange.
-    pub fn carry_out(self, boot: &BootConfig) -> Result<(), Fatal> {
+    pub fn execute(self, boot: &BootConfig) -> Result<(), Fatal> {
         let layout = boot.layout();
         if let Err(error) = self.prepare(boot) {
             tracing::error!(%error, "failed to recover; starting with the old files");

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! The plan is the commit point. Before it is written, the member's files are untouched. After
-//! that, every start finishes the replacement before it looks at any other file. Nothing here
-//! deletes or overwrites an earlier `damaged/N`.
+//! that, every start finishes the replacement before it looks at any other file. No replacement
+//! overwrites an earlier `damaged/N`. Only an undo empties one, by putting its files back in use.
 
 use super::quarantine::{Doubt, Quarantine};
 use crate::{Fatal, Layout};
