@@ -379,7 +379,9 @@ fn cluster_is_recovered_in_one_command() {
         env.lose_disk(2);
         env.shell_ok(0, "until etcdctl cluster recover --dry-run --command-timeout=1s; do :; done");
 
-        env.run_section("Permanently lost quorum");
+        let mut commands = lines("Permanently lost quorum");
+        commands[0].1 += " <<<recover";
+        env.run_lines(commands);
 
         env.check(3, "", KEPT.0, Some(KEPT.1));
         env.check(3, "", "/registry/later", Some("that"));
