@@ -37,7 +37,8 @@ pub struct Provenance {
     pub members: BTreeMap<MemberId, Vec<String>>,
 
     /// The index at which the backend was last copied from another member, or 0 if this member has
-    /// applied every entry itself. It also identifies the copy, so a second copy at the same index adds one. It is `LogIndex::MAX` for a Go etcd peer, which may be a copy.
+    /// applied every entry itself. It also identifies the copy, so a second copy at the same index
+    /// adds one. It is `LogIndex::MAX` for a Go etcd peer, which may be a copy.
     pub copied_at: LogIndex,
     /// For each peer whose copied backend has since matched this member's, its `copied_at`.
     pub vetted: BTreeMap<MemberId, LogIndex>,
@@ -47,7 +48,8 @@ pub struct Provenance {
 
     /// Where this member's log ended before it lost entries. See `RawNode::raise_vote_floor`.
     pub vote_floor: LogPosition,
-    /// Whether every start since the lineage began had `--force-new-cluster`. If so, the flag was left in place by mistake.
+    /// Whether every start since the lineage began had `--force-new-cluster`. If so, the flag was
+    /// left in place by mistake.
     pub is_forced: bool,
 }
 

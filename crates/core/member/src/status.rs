@@ -1,7 +1,8 @@
 //! What oxetcd processes tell each other outside of raft, through the peer port.
 //!
-//! Each action that needs a peer depends on a [`PeerStatus`] that the deciding member has fetched itself,
-//! from the peer URL in its own member list. The messages are JSON, and unknown fields are ignored.
+//! Each action that needs a peer depends on a [`PeerStatus`] that the deciding member has fetched
+//! itself, from the peer URL in its own member list. The messages are JSON, and unknown fields are
+//! ignored.
 
 use crate::Provenance;
 use api::{Identity, Lineage, LogPosition, MemberId};

@@ -1,8 +1,8 @@
 //! Writes a new WAL that starts at a backend's last entry, from what is readable in the old one.
 //!
 //! Every repair that keeps the member's ID ends this way, whether the backend is the member's own
-//! or a peer's. The member keeps its term and its vote if nothing is lost. Otherwise it moves to the next term and gets a vote
-//! floor, and the leader replicates them again.
+//! or a peer's. The member keeps its term and its vote if nothing is lost. Otherwise it moves to
+//! the next term and gets a vote floor, and the leader replicates them again.
 
 use super::swap::{self, Scope};
 use crate::member::{identity, raft_snapshot};
