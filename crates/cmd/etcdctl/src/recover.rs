@@ -209,6 +209,10 @@ fn confirm() -> Result<(), Exit> {
     Ok(())
 }
 
+fn is_connection_error(error: &Error) -> bool {
+    matches!(error.code(), None | Some(Code::Unavailable | Code::DeadlineExceeded))
+}
+
 /// The connection to the members.
 struct Recovery<'a> {
     ctl: &'a Ctl,
@@ -276,7 +280,7 @@ impl Recovery<'_> {
                          stop the survivors and run etcdutl recover"
                     )));
                 }
-                Err(error) if error.code().is_some_and(|code| code != Code::Unavailable) => {
+                Err(error) if !is_connection_error(&error) => {
                     return Err(Exit::error(format!("{endpoint}: {}", error.message())));
                 }
                 Err(error) => last_error = Some(error),
