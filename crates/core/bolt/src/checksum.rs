@@ -133,28 +133,44 @@ pub(crate) struct PageChecksums {
 
 impl PageChecksums {
     /// Loads the checksums of the commit `meta`. Returns `None` if they are turned off.
+    ///
+    /// # Errors
+    /// The device failed to read the file. New checksums would vouch for any damaged page, although
+    /// the old ones may be intact.
     pub fn open(
         disk: &SharedDisk,
         options: &crate::Options,
         meta: &Meta,
         stamp: u64,
-    ) -> Option<PageChecksums> {
+    ) -> Result<Option<PageChecksums>, Error> {
         let path = match &options.checksums {
-            Checksums::Off => return None,
+            Checksums::Off => return Ok(None),
             Checksums::Memory => None,
             Checksums::File(path) => Some(path.clone()),
         };
+
         let mode = if options.read_only { OpenOptions::read() } else { OpenOptions::write() };
-        let load = |path: &PathBuf| {
-            let file = disk.open(path, mode).ok()?;
-            let table = Table::read(&*file, meta, stamp).inspect_err(|reason| {
-                tracing::info!(path = %path.display(), %reason, "recomputing page checksums");
-            });
-            Some((table.ok()?, file))
+        let load = |path: &PathBuf| -> io::Result<_> {
+            let file = disk.open(path, mode)?;
+            Ok((Table::read(&*file, meta, stamp)?, file))
         };
-        let (table, file) = path.as_ref().and_then(load).unzip();
+        let loaded = match path.as_ref().map(|path| (path, load(path))) {
+            None => None,
+            Some((_, Ok(loaded))) => Some(loaded),
+            Some((_, Err(e))) if e.kind() == io::ErrorKind::NotFound => None,
+            Some((_, Err(e))) if disk::is_device_error(&e) => {
+                return Err(Error::io("read the page checksums")(e));
+            }
+            Some((path, Err(reason))) => {
+                tracing::info!(path = %path.display(), %reason, "recomputing page checksums");
+                None
+            }
+        };
+
+        let (table, file) = loaded.unzip();
+        let table = Mutex::new(table.unwrap_or_default());
         let side = SideFile { disk: disk.clone(), path, file, stamp, retry_in: 0 };
-        Some(PageChecksums { table: Mutex::new(table.unwrap_or_default()), side: Mutex::new(side) })
+        Ok(Some(PageChecksums { table, side: Mutex::new(side) }))
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {

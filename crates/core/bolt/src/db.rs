@@ -154,7 +154,7 @@ impl Db {
         file.read_exact_at(&mut stamp, meta.slot() * page_size as u64 + STAMP_OFFSET as u64)
             .map_err(Error::io("read a meta page"))?;
         let inner = Inner {
-            checksums: PageChecksums::open(&disk, &options, &meta, u64::from_le_bytes(stamp)),
+            checksums: PageChecksums::open(&disk, &options, &meta, u64::from_le_bytes(stamp))?,
             file,
             path: path.to_path_buf(),
             page_size,

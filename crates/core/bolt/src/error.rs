@@ -50,9 +50,10 @@ impl Error {
     /// Returns whether the device failed to read a part of the file.
     pub fn is_unreadable(&self) -> bool {
         match self {
-            Error::Io { op: "read a page" | "read a meta page", source } => {
-                disk::is_device_error(source)
-            }
+            Error::Io {
+                op: "read a page" | "read a meta page" | "read the page checksums",
+                source,
+            } => disk::is_device_error(source),
             _ => false,
         }
     }

@@ -202,3 +202,24 @@ fn scrub_reads_only_pages_in_use() {
     (0..db.size()).step_by(5000).for_each(|at| db.view().scrub(at..at + 5000, &|_| ()).unwrap());
     assert_eq!(disk.bytes_read() - before, db.in_use_bytes() - 2 * 1024);
 }
+
+#[test]
+fn unreadable_checksums_are_not_replaced() {
+    let disk = disk::SimDisk::new(disk::SimOptions { seed: 1, capacity: u64::MAX });
+    let open = || {
+        let checksums = bolt::Checksums::File("/sums".into());
+        let options = bolt::Options { checksums, ..bolt::Options::default() };
+        bolt::Db::open(disk.shared(), std::path::Path::new("/db"), options)
+    };
+    let db = open().unwrap();
+    let mut tx = db.begin().unwrap();
+    tx.create_bucket(b"b").unwrap();
+    tx.commit().unwrap();
+    drop(db);
+
+    disk.inject(disk::Fault::Unreadable("/sums".into()));
+    assert!(open().is_err_and(|e| e.is_unreadable()));
+
+    disk.inject(disk::Fault::Heal);
+    assert!(open().is_ok());
+}
