@@ -98,7 +98,7 @@ impl Provenance {
         if provenance.is_none() {
             tracing::warn!(
                 path = %path.display(),
-                "ignoring a damaged file; this member forgets any disputes and lost entries, and \
+                "ignoring a damaged file; this member forgets any disputes, and \
                  cannot be repaired automatically until its data has matched that of its peers"
             );
         }

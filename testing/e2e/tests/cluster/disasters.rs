@@ -162,6 +162,13 @@ async fn member_that_lost_entries_does_not_elect_one_that_lacks_them() {
     expect_log(&damaged, "votes only for members that have them; start those members");
     assert!(!(damaged.log() + &lagging.log()).contains("became leader"));
 
+    // The member remembers its loss even without the file that records it.
+    damaged.kill();
+    std::fs::remove_file(cluster.member_file(1, "provenance")).unwrap();
+    let damaged = cluster.launch(1).spawn();
+    expect_log(&damaged, "rejected MsgPreVote");
+    assert!(!(damaged.log() + &lagging.log()).contains("became leader"));
+
     cluster.start(0);
     assert_eq!(count_keys(&cluster, 0, "acknowledged-").await, 60);
 }

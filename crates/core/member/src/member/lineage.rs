@@ -9,7 +9,7 @@
 
 use super::Member;
 use super::events::hex;
-use crate::{Fatal, Layout, Provenance, WalTask};
+use crate::{Fatal, Layout, Provenance, WalTask, repair};
 use api::raft::{Entry, Message, MessageType};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
 use disk::SharedDisk;
@@ -89,6 +89,13 @@ pub(super) fn load(
         (_, Some(origin)) => Provenance::new(identity, origin),
         (_, None) => Provenance::unknown(identity, store.consistent_index()),
     };
+
+    if stored.is_none() && !is_newly_restored {
+        let latest = repair::kept_files(disk, layout)?.pop().and_then(|kept| kept.vote_floor);
+        if let Some((_, floor)) = latest.filter(|(member, _)| *member == identity) {
+            provenance.vote_floor = floor;
+        }
+    }
 
     // The request that completes the lineage can no longer be replayed.
     if !provenance.lineage.is_complete() && snapshot.term > Term(1) {

@@ -12,7 +12,8 @@
 //! overwrites an earlier `damaged/N`. Only an undo empties one, by putting its files back in use.
 
 use super::quarantine::{Doubt, Quarantine};
-use crate::{Fatal, Layout};
+use crate::{Fatal, Layout, Provenance};
+use api::{Identity, LogPosition};
 use disk::{OpenOptions, SharedDisk};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -45,6 +46,8 @@ struct Plan {
     restores: Option<u64>,
     /// Whether the old files have been moved, so that any files in their place are new ones.
     is_vacated: bool,
+    /// The member's vote floor after the replacement. See [`KeptFiles::vote_floor`].
+    vote_floor: Option<(Identity, LogPosition)>,
 }
 
 /// The files that one repair has taken out of use.
@@ -59,6 +62,9 @@ pub struct KeptFiles {
     pub has_backend: bool,
     /// Whether they were taken out of use by an undo, and not because they were bad.
     pub is_from_undo: bool,
+    /// The member that the repair has kept in the cluster, and its vote floor. This second copy
+    /// keeps the floor in force if the provenance is lost.
+    pub vote_floor: Option<(Identity, LogPosition)>,
 }
 
 /// Returns the files that earlier repairs have kept, oldest first.
@@ -78,6 +84,7 @@ pub fn kept_files(disk: &SharedDisk, layout: &Layout) -> Result<Vec<KeptFiles>, 
             number,
             has_backend: disk.exists(&kept.db).map_err(failed)?,
             is_from_undo: plan.as_ref().is_some_and(|plan| plan.restores.is_some()),
+            vote_floor: plan.as_ref().and_then(|plan| plan.vote_floor),
             reason: plan.map(|plan| plan.reason).unwrap_or_default(),
             dir: kept.data,
         });
@@ -167,7 +174,9 @@ fn run(
     restores: Option<u64>,
 ) -> Result<PathBuf, Fatal> {
     let number = kept_files(disk, layout)?.last().map_or(1, |kept| kept.number.saturating_add(1));
-    let plan = Plan { reason, scope, number, restores, is_vacated: false };
+    let staged = if restores.is_none() { Provenance::load(disk, &layout.staging())? } else { None };
+    let vote_floor = staged.map(|staged| (staged.identity, staged.vote_floor));
+    let plan = Plan { reason, scope, number, restores, is_vacated: false, vote_floor };
 
     write_plan(disk, layout, &plan)
         .and_then(|()| execute(disk, layout, plan))
