@@ -106,7 +106,8 @@ pub fn run(
     };
     if let Fatal::Recovering(order, last) = e {
         warn!(reason = %e, "stopping member to recover the cluster");
-        let accepted = AcceptedOrder { order, last, wall_ms: wall_ms()? };
+        let accepted =
+            AcceptedOrder { order, last, wall_ms: wall_ms()?, process_id: std::process::id() };
         // The member restarts either way, and the operator sees that it was not recovered.
         if let Err(error) = accepted.save(&disk::RealDisk::shared(), &layout) {
             warn!(%error, "failed to save the order to recover");
@@ -153,7 +154,9 @@ fn serve(
     let connector = &credentials.connector;
     let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
     member::repair::resume(&disk::RealDisk::shared(), &layout)?;
-    if let Some(order) = AcceptedOrder::take(&disk::RealDisk::shared(), &layout)? {
+    if let Some(order) =
+        AcceptedOrder::take(&disk::RealDisk::shared(), &layout, std::process::id())?
+    {
         order.execute(&boot_config(config, Ok(InitialCluster::default()), clock)?)?;
     }
     let had_wal = crate::config::has_wal(config);

@@ -397,3 +397,27 @@ async fn recovery_needs_the_root_password_although_nobody_can_log_in() {
     assert_eq!(etcdctl(&format!("{ROOT} member list")).matches(", started,").count(), 3);
     assert!(etcdctl(&format!("{ROOT} get account")).contains("balance=100"));
 }
+
+#[tokio::test]
+async fn order_to_recover_does_not_outlive_its_process() {
+    let dir = TempDir::for_cluster("stale-order");
+    let mut cluster = start(&dir, AUTOPILOT).await;
+    let header = cluster.status(0).await.unwrap().header.unwrap();
+    let server = cluster.take_server(0);
+    let order = serde_json::json!({
+        "order": {
+            "member": { "cluster_id": header.cluster_id, "member_id": header.member_id },
+            "kind": "rejoin",
+        },
+        "last": { "term": 0, "index": 0 },
+        "wall_ms": std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64,
+        "process_id": server.pid(),
+    });
+    server.kill();
+    std::fs::write(cluster.member_file(0, "recovery"), order.to_string()).unwrap();
+
+    cluster.start(0);
+
+    assert_eq!(cluster.id(0).await, header.member_id);
+    assert!(!cluster.member_file(0, "recovery").exists());
+}

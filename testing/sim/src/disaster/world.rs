@@ -26,6 +26,8 @@ use store::Applied;
 const SALT: u64 = 0x6469_7361_7374_6572;
 /// How long the supervisor waits before it restarts a process that has exited.
 const RESTART_DELAY_MS: u64 = 1000;
+/// The ID of every process, as in a container.
+const PROCESS_ID: u32 = 1;
 /// Pause between two rounds of a repair.
 const REPAIR_ROUND_MS: u64 = 1000;
 
@@ -177,7 +179,8 @@ impl World {
             let disk = machine.disk.shared();
             if let Fatal::Recovering(order, last) = error {
                 let wall_ms = machine::wall_ms(self.now_ms);
-                let _ = AcceptedOrder { order, last, wall_ms }.save(&disk, &layout());
+                let _ = AcceptedOrder { order, last, wall_ms, process_id: PROCESS_ID }
+                    .save(&disk, &layout());
                 delay_ms = 0;
             } else if let Ok(true) =
                 repair::quarantine(&disk, &layout(), &error, applied, machine.flags.autopilot)
@@ -196,7 +199,7 @@ impl World {
         let machine = &self.machines[m];
         let disk = machine.disk.shared();
         repair::resume(&disk, &layout())?;
-        if let Some(order) = AcceptedOrder::take(&disk, &layout())? {
+        if let Some(order) = AcceptedOrder::take(&disk, &layout(), PROCESS_ID)? {
             let before = machine.disk.fork();
             order.execute(&machine.boot_config(self.now_ms, &mut self.rng))?;
             if !machine.disk.crashed() {

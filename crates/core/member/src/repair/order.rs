@@ -48,6 +48,8 @@ pub struct AcceptedOrder {
     pub last: LogPosition,
     /// When the member stopped for it, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
+    /// The process that accepted it. A restart in place keeps the ID, but one after a crash does not.
+    pub process_id: u32,
 }
 
 /// Returns the ID of the cluster that results if `member` is recovered. Its old peers recognize it
@@ -69,11 +71,15 @@ impl AcceptedOrder {
         disk.write_atomically(&path, &json).map_err(|e| Fatal::writing(&path, &e))
     }
 
-    /// Reads and durably removes the order file. Returns `None` if it is missing or invalid.
+    /// Reads and durably removes the order file. Returns `None` if it is missing or invalid, or if another process than `process_id` has accepted it.
     ///
     /// # Errors
     /// The file cannot be removed.
-    pub fn take(disk: &SharedDisk, layout: &Layout) -> Result<Option<AcceptedOrder>, Fatal> {
+    pub fn take(
+        disk: &SharedDisk,
+        layout: &Layout,
+        process_id: u32,
+    ) -> Result<Option<AcceptedOrder>, Fatal> {
         let path = layout.recovery_order();
         // An unusable data directory is reported when the member prepares it.
         if !disk.exists(&path).unwrap_or(false) {
@@ -84,7 +90,13 @@ impl AcceptedOrder {
         disk.remove_file(&path)
             .and_then(|()| disk.sync_dir(&layout.member))
             .map_err(|e| Fatal::writing(&path, &e))?;
-        Ok(serde_json::from_slice(&json).ok())
+
+        let order = serde_json::from_slice::<AcceptedOrder>(&json).ok();
+        let order = order.filter(|order| order.process_id == process_id);
+        if order.is_none() {
+            tracing::warn!("discarded an order to recover, because a crash has interrupted it");
+        }
+        Ok(order)
     }
 
     /// Replaces the member's files as ordered, and keeps the old ones. If the new files cannot be
