@@ -567,7 +567,8 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
     }
     if scrape.metrics.sum("oxetcd_state_disputed") == Some(1.0) {
         let problem = "its data differs from a peer's, and no majority shows which is correct";
-        let remedy = "start any stopped members, or compare the data and replace the wrong member";
+        let remedy = "start any stopped members, or compare the data and replace the wrong member; \
+                      two members that agree may be copies of each other";
         findings.push(member.finding(Critical, "state", problem.to_owned(), remedy));
     }
     if scrape.metrics.sum("oxetcd_foreign_peers").is_some_and(|peers| peers > 0.0) {
@@ -693,9 +694,15 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         .max(groups.values().flat_map(BTreeMap::values).map(Vec::len).sum())
         / 2
         + 1;
+
+    // The members know whose database is only a copy. If they dispute, a majority proves nothing.
+    let mut scrapes = diagnostics.members.iter().filter_map(|member| member.scrape.as_ref().ok());
+    let is_disputed =
+        scrapes.any(|scrape| scrape.metrics.sum("oxetcd_state_disputed") == Some(1.0));
+
     for by_hash in groups.values().filter(|by_hash| by_hash.len() > 1) {
-        let Some((good, majority)) = by_hash.iter().find(|(_, members)| members.len() >= quorum)
-        else {
+        let agreed = by_hash.iter().find(|(_, members)| members.len() >= quorum && !is_disputed);
+        let Some((good, majority)) = agreed else {
             let sides: Vec<String> =
                 by_hash.iter().map(|(hash, m)| format!("{hash} on {}", names(m.clone()))).collect();
             let problem = format!(
@@ -1046,6 +1053,14 @@ mod tests {
             one(Critical, "hash", "m2"),
             "only the minority is blamed"
         );
+
+        let scrape = diagnostics.members[1].scrape.as_mut().unwrap();
+        let disputed = crate::metrics::Metrics::parse("oxetcd_state_disputed 1\n");
+        let undisputed = std::mem::replace(&mut scrape.metrics, disputed);
+        let keys = finding_keys(&diagnostics);
+        assert!(keys.contains(&one(Critical, "hash", "")[0]), "a dispute blames no member");
+        diagnostics.members[1].scrape.as_mut().unwrap().metrics = undisputed;
+
         diagnostics.members[2].hash = Some(Hash { hash: 7, revision: 500, compacted: 1 });
         assert_eq!(
             finding_keys(&diagnostics),
