@@ -114,7 +114,7 @@ impl AutomaticJoin {
                     }
                     tracing::warn!(
                         "not restoring the backup yet, because it lists other members, which may \
-                         have newer data. If they are permanently lost, use etcdutl backup restore"
+                         have newer data. If they are permanently lost, use etcdctl backup restore"
                     );
                 }
                 Step::Start(id, view, joined) => {
