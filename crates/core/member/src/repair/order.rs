@@ -48,7 +48,8 @@ pub struct AcceptedOrder {
     pub last: LogPosition,
     /// When the member stopped for it, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// The process that accepted it. A restart in place keeps the ID, but one after a crash does not.
+    /// The process that accepted it. A restart in place keeps the ID, but one after a crash does
+    /// not.
     pub process_id: u32,
 }
 
@@ -71,7 +72,8 @@ impl AcceptedOrder {
         disk.write_atomically(&path, &json).map_err(|e| Fatal::writing(&path, &e))
     }
 
-    /// Reads and durably removes the order file. Returns `None` if it is missing or invalid, or if another process than `process_id` has accepted it.
+    /// Reads and durably removes the order file. Returns `None` if it is missing or invalid, or if
+    /// another process than `process_id` has accepted it.
     ///
     /// # Errors
     /// The file cannot be removed.
