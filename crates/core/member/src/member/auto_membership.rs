@@ -270,17 +270,21 @@ impl<T> Member<T> {
     pub(super) fn admit_automatic_changes(&self, proposal: &Message) -> bool {
         let entries = proposal.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
         let changes = entries.filter_map(|entry| ConfChange::decode(entry.data.clone()).ok());
+        // `leader_term` lags behind an election that an earlier message of this batch has won.
+        let is_leader = self.raft.leader() == self.member_id;
 
         changes.filter(|change| change.id == 0).all(|change| {
             let context = change_context(&change);
             match change.kind {
+                // A follower forwards the proposal, because only the leader may know of the URL.
+                ConfChangeKind::AddLearnerNode if !is_leader => true,
                 ConfChangeKind::AddLearnerNode => self.joinable_urls().is_none_or(|joinable| {
                     let urls = context.member.peer_urls.unwrap_or_default();
                     !urls.is_empty() && urls.iter().all(|url| joinable.contains(url))
                 }),
                 // A follower forwards the promotion, and the leader decides.
                 ConfChangeKind::AddNode if context.is_promote => {
-                    self.leader_term.is_none() || self.may_promote(change.node_id)
+                    !is_leader || self.may_promote(change.node_id)
                 }
                 _ => failpoint::mutant!("joinerRemovesMember"),
             }
