@@ -212,7 +212,9 @@ impl World {
             return self.boot(m, boot, Vec::new());
         }
 
-        if let Some(initial) = machine.flags.initial.clone().filter(|_| !machine.flags.autopilot) {
+        if !machine.flags.autopilot
+            && let Some(initial) = machine.flags.initial.clone()
+        {
             let urls = (0..MACHINES).map(url).collect();
             let statuses = Vec::from_iter(self.running_at(m, urls).into_values());
             return match member::join::join_restored_peers(&initial, &statuses) {
@@ -347,7 +349,8 @@ impl World {
         urls.extend(joiner.former_members.iter().flatten().cloned());
 
         // Running members dial the URLs of their peers, and thereby reveal their own.
-        for caller in self.machines.iter().take(MACHINES).filter(|_| m < MACHINES) {
+        let callers = if m < MACHINES { &self.machines[..MACHINES] } else { &[] };
+        for caller in callers {
             let members = caller.process().map(members_of).unwrap_or_default();
             if members.iter().any(|member| member.peer_ur_ls == joiner.peer_urls) {
                 urls.push(url(caller.number));
@@ -670,7 +673,8 @@ impl World {
             let range = pb::RangeRequest { key: ledger::key(0), ..Default::default() };
             (Pending::Read { required: self.ledger.required.len() }, Request::Range(range))
         } else if self.is_writing {
-            let (key, value) = (ledger::key(serial), ledger::value(serial));
+            let key = ledger::key(serial);
+            let value = ledger::value(serial);
             (
                 Pending::Put(serial),
                 Request::Put(pb::PutRequest { key, value, ..Default::default() }),
@@ -691,6 +695,7 @@ impl World {
     /// Handles an output of machine `m` that yields no input for it.
     fn deliver(&mut self, m: usize, output: Output<Responder>) -> Result<(), Failure> {
         let applied = self.process(m).member.applied().clone();
+
         match output {
             Output::Serving => self.process(m).is_serving = true,
             Output::Reply { responder, result } => {
