@@ -279,8 +279,12 @@ impl World {
         // The command refuses members that do not see each other as survivors of one cluster.
         let Some((_, _, view)) = survivors.first() else { return Ok(false) };
         let seen = view.members.iter().filter(|report| report.problem.is_empty()).count();
+        if seen != survivors.len() {
+            return Ok(false);
+        }
+
         let chosen = survivors.iter().find(|(_, identity, _)| identity.member_id.0 == view.chosen);
-        let Some(&(chosen, identity, _)) = chosen.filter(|_| seen == survivors.len()) else {
+        let Some(&(chosen, identity, _)) = chosen else {
             return Ok(false);
         };
 

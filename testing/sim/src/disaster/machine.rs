@@ -155,6 +155,13 @@ impl Machine {
     }
 
     fn member_config(&self, rng: &mut Rng) -> Config {
+        let tuning = Tuning {
+            scrub_interval_ms: Some(5000),
+            autopilot: self.flags.autopilot.then(Autopilot::default),
+            joins_by_itself: self.flags.autopilot,
+            ..Tuning::default()
+        };
+
         Config {
             name: format!("m{}", self.number),
             client_urls: vec![format!("http://m{}:2379", self.number)],
@@ -176,12 +183,7 @@ impl Machine {
             compaction_sleep_ms: 0,
             strict_reconfig_check: true,
             lease_checkpoint_ms: None,
-            tuning: Tuning {
-                scrub_interval_ms: Some(5000),
-                autopilot: self.flags.autopilot.then(Autopilot::default),
-                joins_by_itself: self.flags.autopilot,
-                ..Tuning::default()
-            },
+            tuning,
             flush_bytes: 2 << 20,
             flush_interval_ms: 5000,
             max_unwritten_bytes: 64 << 20,
