@@ -12,6 +12,9 @@
 //! file is used only if it has a copy of the current meta page with its stamp, so a commit by
 //! another program makes the side file stale instead of making the database look corrupted.
 //!
+//! The low 16 bits of a stamp are the *writer tag*, which tells the owner of a database whether the
+//! last commit was its own.
+//!
 //! Invariants:
 //! * A commit's checksums are durable before its meta page is written. An interrupted commit
 //!   changes only the checksums of free pages, so a crash cannot cause a false mismatch.
@@ -121,6 +124,8 @@ struct SideFile {
     file: Option<Box<dyn File>>,
     /// The stamp of the last commit.
     stamp: u64,
+    /// The writer tag of the next commit.
+    writer_tag: u16,
     retry_in: u32,
 }
 
@@ -169,7 +174,14 @@ impl PageChecksums {
 
         let (table, file) = loaded.unzip();
         let table = Mutex::new(table.unwrap_or_default());
-        let side = SideFile { disk: disk.clone(), path, file, stamp, retry_in: 0 };
+        let side = SideFile {
+            disk: disk.clone(),
+            path,
+            file,
+            stamp,
+            writer_tag: stamp as u16,
+            retry_in: 0,
+        };
         Ok(Some(PageChecksums { table, side: Mutex::new(side) }))
     }
 
@@ -212,7 +224,8 @@ impl PageChecksums {
             self.table().set(id, checksum);
             hasher.write(&checksum.to_le_bytes());
         }
-        side.stamp = hasher.finish().max(1);
+        side.stamp =
+            hasher.finish().max(1 << u16::BITS) & !u64::from(u16::MAX) | u64::from(side.writer_tag);
         side.retry_in = side.retry_in.saturating_sub(1);
         if side.retry_in == 0 {
             self.save(&mut side, meta);
@@ -230,7 +243,8 @@ impl PageChecksums {
                  recomputes them"
             );
             // Use another stamp, because the file may have this one without all of its checksums.
-            (side.stamp, side.retry_in) = (0, RETRY_COMMITS);
+            side.stamp = side.writer_tag.into();
+            side.retry_in = RETRY_COMMITS;
         }
     }
 
@@ -323,6 +337,19 @@ impl Inner {
 }
 
 impl Db {
+    /// Returns the writer tag, which is that of the last commit until [`Db::set_writer_tag`] is
+    /// called. It is 0 after a commit by bbolt, and `None` if checksums are turned off.
+    pub fn writer_tag(&self) -> Option<u16> {
+        Some(self.0.checksums.as_ref()?.side().writer_tag)
+    }
+
+    /// Sets the writer tag of all later commits.
+    pub fn set_writer_tag(&self, tag: u16) {
+        if let Some(checksums) = &self.0.checksums {
+            checksums.side().writer_tag = tag;
+        }
+    }
+
     /// Writes the checksums to a side file at `path`, which later commits keep up to date. A
     /// failure is only logged. Must not be called during a commit.
     pub fn save_checksums(&self, path: &Path) {

@@ -243,11 +243,17 @@ impl Provenance {
             self.term_starts = source.term_starts.clone();
         }
 
-        self.copied_at = index.max(self.copied_at.saturating_add(1));
+        self.mark_as_copy(index);
         self.vetted = source.vetted.clone();
         self.vetted.insert(source.identity.member_id, source.copied_at);
         self.disputed = source.disputed.clone();
         self.disputed.remove(&self.identity.member_id);
+    }
+
+    /// Records that the backend at `index` is a copy, so that no peer counts it as a witness until
+    /// their data has matched.
+    pub(crate) fn mark_as_copy(&mut self, index: LogIndex) {
+        self.copied_at = index.max(self.copied_at.saturating_add(1));
     }
 
     /// Replaces the member list, and forgets the evidence about members that have left.

@@ -446,6 +446,13 @@ impl Store {
 
     pub fn set_identity(&mut self, identity: Identity) {
         self.state.identity = identity;
+        self.db.set_writer_tag(writer_tag(identity.member_id));
+    }
+
+    /// Returns whether the last commit was made by another member than `member_id`, or by another
+    /// program. Call it before [`Store::set_identity`].
+    pub fn has_foreign_writer(&self, member_id: MemberId) -> bool {
+        self.db.writer_tag().is_some_and(|tag| tag != writer_tag(member_id))
     }
 
     /// Returns whether previous values are captured for watch events at apply time.
@@ -749,6 +756,11 @@ impl Store {
     }
 }
 
+/// Returns the tag that marks the commits of a member. It is never 0, which is Go etcd's.
+fn writer_tag(member_id: MemberId) -> u16 {
+    (member_id.0 % u64::from(u16::MAX)) as u16 + 1
+}
+
 /// Creates missing buckets. Writes nothing if all exist, so that a database that is later rejected
 /// stays unmodified.
 fn create_buckets(db: &Db) -> Result<(), Error> {
@@ -960,6 +972,7 @@ impl Defragment {
         };
         failpoint::point!("defragOpenFileError", |v| return Err(Error::Fatal(v.to_string())));
         let db = Db::open(self.disk.clone(), &self.tmp, options)?;
+        db.set_writer_tag(self.from.writer_tag().unwrap_or(0));
         failpoint::point!("defragBeforeCopy");
         failpoint::point!("defragdbFail", |v| return Err(Error::Fatal(v.to_string())));
         self.from.copy_to(&db, yield_hook)?;

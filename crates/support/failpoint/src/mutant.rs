@@ -170,6 +170,11 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("bootstrapBesideData", "an empty member bootstraps although a peer has restored data"),
     ("restoreWithoutFormerPeers", "a member restores a backup while the backup's members are down"),
     ("copyCountsAsWitness", "a copy of a database confirms its source"),
+    ("snapshotNotCompared", "a lagging member is overwritten by a leader with a wrong value"),
+    (
+        "copiedFileCountsAsWitness",
+        "a database that an operator has copied helps to outvote a member",
+    ),
     ("disputedSnapshotAccepted", "a member is overwritten by a leader whose data it disputes"),
     ("lostEntriesForgotten", "a member that lost synced WAL records votes as if it had not"),
     ("readErrorIsPermanent", "a quarantine continues although the data is intact"),

@@ -66,6 +66,7 @@ const EPISODE_KINDS: &[(&str, Episode)] = &[
     ("reads fail for a while", World::fail_reads),
     ("a machine is cloned", World::clone_machine),
     ("a wrong value spreads", World::spread_wrong_value),
+    ("a wrong value spreads unnoticed", World::spread_wrong_value_unnoticed),
     ("some members are restored", World::restore_some),
     ("the first member loses its disk and starts alone", World::start_first_alone),
     ("the quorum is lost", World::lose_quorum),
@@ -582,6 +583,29 @@ impl World {
         self.run_for(15_000)?;
         // The member with the right data then needs a database snapshot itself.
         self.let_lag(right)?;
+        self.start_within(right, 1000);
+        Ok(Expectation::Safety)
+    }
+
+    /// The member with the right data is down while another gets a wrong value. The third one gets
+    /// a copy of that, from a repair or from the operator.
+    fn spread_wrong_value_unnoticed(
+        &mut self,
+        [wrong, right, copy]: [usize; 3],
+    ) -> Result<Expectation, String> {
+        self.protect(right);
+        self.stop_all();
+        self.tamper(wrong);
+        match self.rng.one_in(2) {
+            true => self.copy_database(wrong, copy),
+            false => self.remove_database(copy),
+        }
+
+        self.start_within(wrong, 1000);
+        self.start_within(copy, 1000);
+        if self.rng.one_in(2) {
+            self.run_for(15_000)?;
+        }
         self.start_within(right, 1000);
         Ok(Expectation::Safety)
     }

@@ -124,6 +124,20 @@ impl World {
         let _ = self.machines[m].disk.shared().remove_file(&layout().checksums());
     }
 
+    /// Copies the database file of machine `from` over that of machine `to`.
+    pub fn copy_database(&mut self, from: usize, to: usize) {
+        let database =
+            self.machines[from].disk.read_whole(&layout().db).expect("it has a database");
+        let disk = self.machines[to].disk.shared();
+        disk.write_atomically(&layout().db, &database).expect("the disk is healthy");
+    }
+
+    /// Deletes the database file of machine `m`.
+    pub fn remove_database(&mut self, m: usize) {
+        let disk = self.machines[m].disk.shared();
+        disk.remove_file(&layout().db).expect("it has a database");
+    }
+
     /// Leaves the WAL of machine `m` as a torn write can: with the first entry of a new term, but
     /// without the hard state that has this term.
     pub fn tear_new_term(&mut self, m: usize) {

@@ -111,10 +111,6 @@ impl Ledger {
             copies.extend(recoverable_writes(machine, disk, &dir));
         }
         copies.retain(|serial| self.acknowledged.contains_key(serial));
-
-        // A member that falls behind replaces its database with the leader's, as in Go etcd. It
-        // cannot know that a value in it has changed unless the two were compared.
-        copies.retain(|serial| Some(*serial) != self.tampered);
         copies
     }
 }

@@ -40,6 +40,8 @@ pub const MUTANTS: &[&str] = &[
     "restoreWithoutFormerPeers",
     "copyCountsAsWitness",
     "disputedSnapshotAccepted",
+    "snapshotNotCompared",
+    "copiedFileCountsAsWitness",
     "lostEntriesForgotten",
     "readErrorIsPermanent",
     "joinerRemovesMember",

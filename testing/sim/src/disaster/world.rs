@@ -496,6 +496,10 @@ impl World {
             return Err("intact files were replaced after a passing read error".into());
         }
 
+        if before.read_whole(&layout().db).is_none() {
+            return Ok(());
+        }
+
         let undone = self.machines[m].disk.fork();
         let kept = repair::kept_files(&undone.shared(), &layout()).map_err(|e| e.to_string())?;
         let latest = kept.last().ok_or("a repair has kept no files")?;
@@ -581,7 +585,6 @@ impl World {
         while !self.process(m).inbox.is_empty() {
             let process = self.process(m);
             let before = process.member.applied().clone();
-            let was_disputed = !process.member.provenance().disputed.is_empty();
             for input in std::mem::take(&mut process.inbox) {
                 process.member.handle(now_ms, input)?;
             }
@@ -595,10 +598,8 @@ impl World {
                 self.send(Identity { member_id: message.to, ..own }, message);
             }
             for output in effects.outputs {
-                if let Output::Replaced { applied } = &output
-                    && was_disputed
-                {
-                    check_dispute_survives(&before, applied)?;
+                if let Output::Replaced { applied } = &output {
+                    check_right_data_survives(&before, applied)?;
                 }
                 self.carry_out(m, output)?;
             }
@@ -770,8 +771,8 @@ pub fn read_database(applied: &Applied) -> Result<Vec<u8>, Fatal> {
     Ok(bytes)
 }
 
-/// Checks that a member that knew of a dispute has not lost its right data to a database snapshot.
-fn check_dispute_survives(before: &Applied, after: &Applied) -> Result<(), String> {
+/// Checks that a member has not lost a right value to a database snapshot.
+fn check_right_data_survives(before: &Applied, after: &Applied) -> Result<(), String> {
     let (Ok(before), Ok(after)) = (Contents::of(before), Contents::of(after)) else {
         return Ok(());
     };
@@ -779,7 +780,7 @@ fn check_dispute_survives(before: &Applied, after: &Applied) -> Result<(), Strin
     let was_right =
         |serial| before.revisions.contains_key(serial) && !before.wrong.contains(serial);
     if after.wrong.iter().any(was_right) {
-        return Err("disputed data has replaced the right data".into());
+        return Err("a wrong value has replaced the right one".into());
     }
     Ok(())
 }

@@ -815,6 +815,7 @@ fn assemble<T>(
         comparison: Default::default(),
         recovery_order: None,
         stall: Default::default(),
+        held_snapshot: None,
         install: Default::default(),
         snapshots: Default::default(),
         counters: Default::default(),

@@ -31,6 +31,8 @@ pub struct Comparison {
     fetched_ms: Option<u64>,
     /// The response from each peer's URL in the last fetch.
     responses: BTreeMap<MemberId, PeerStatus>,
+    /// The peers that have been logged as wrong, until they agree again.
+    outvoted: BTreeSet<MemberId>,
     /// The highest index at which a quorum had this member's state while nothing was disputed.
     pub confirmed: LogIndex,
     /// The highest position that a peer is known to have committed.
@@ -83,6 +85,34 @@ fn find_divergence(
 
         if let Some((digest, witnesses)) = by_digest.into_iter().find(|(_, w)| w.len() >= needed) {
             return Some(Divergence { index: *index, digest, witnesses });
+        }
+    }
+    None
+}
+
+/// Returns the evidence that `subject` is wrong in a dispute, although it lags too far behind to be
+/// compared again: a `quorum` of `voters`, including its opponent, independently agrees later on.
+fn find_lost_dispute(
+    subject: &MemberStatus,
+    voters: &[&MemberStatus],
+    quorum: usize,
+) -> Option<Divergence> {
+    let own = &subject.provenance;
+    let mut witnesses = voters.to_vec();
+    witnesses
+        .retain(|voter| voter.id() != subject.id() && own.accepts_as_witness(&voter.provenance));
+
+    for opponent in witnesses.iter().filter(|voter| own.disputed.contains_key(&voter.id())) {
+        if compare(subject, opponent).is_some() {
+            continue;
+        }
+        for (index, digest) in opponent.digests.range(subject.applied.index + 1..).rev() {
+            let agreeing =
+                witnesses.iter().filter(|voter| voter.digests.get(index) == Some(digest));
+            let witnesses: BTreeSet<_> = agreeing.map(|voter| voter.id()).collect();
+            if witnesses.len() >= quorum.max(WITNESSES_MIN) {
+                return Some(Divergence { index: *index, digest: *digest, witnesses });
+            }
         }
     }
     None
@@ -243,7 +273,9 @@ impl<T> Member<T> {
         let members = peers.iter().copied().chain([own]);
         let voters: Vec<_> = members.filter(|member| voter_ids.contains(&member.id())).collect();
 
-        if let Some(divergence) = find_divergence(own, &voters, quorum)
+        let divergence = find_divergence(own, &voters, quorum)
+            .or_else(|| find_lost_dispute(own, &voters, quorum));
+        if let Some(divergence) = divergence
             && !failpoint::mutant!("divergenceIgnored")
         {
             let reason = format!(
@@ -257,11 +289,10 @@ impl<T> Member<T> {
             match compare(own, peer) {
                 None => {}
                 Some((index, true)) => self.on_agreement(peer, index),
-                // The peer finds the same evidence, and stops.
-                Some((_, false)) if find_divergence(peer, &voters, quorum).is_some() => {
-                    self.ancestry.provenance.disputed.remove(&peer.id());
+                Some((index, false)) if find_divergence(peer, &voters, quorum).is_some() => {
+                    self.on_peer_outvoted(peer.id(), index);
                 }
-                Some((index, false)) => self.on_difference(peer, index),
+                Some((index, false)) => self.on_difference(peer.id(), index),
             }
         }
         if self.ancestry.provenance != own.provenance {
@@ -285,6 +316,8 @@ impl<T> Member<T> {
             provenance.vetted.insert(peer.id(), copied_at);
         }
 
+        self.comparison.outvoted.remove(&peer.id());
+
         // Agreement from before two states diverged says nothing about them.
         if provenance.disputed.get(&peer.id()).is_some_and(|since| index >= *since) {
             provenance.disputed.remove(&peer.id());
@@ -292,14 +325,28 @@ impl<T> Member<T> {
         }
     }
 
+    /// Records that a majority has proved `peer` wrong at `index`. The peer finds the same evidence
+    /// and stops, unless its comparison is turned off.
+    fn on_peer_outvoted(&mut self, peer: MemberId, index: LogIndex) {
+        self.ancestry.provenance.disputed.remove(&peer);
+
+        if self.comparison.outvoted.insert(peer) {
+            tracing::error!(
+                remote_peer_id = hex(peer),
+                index = index.0,
+                "the data of a peer differs from the majority's; if it keeps running, replace it"
+            );
+        }
+    }
+
     /// Records that `peer` had another state at `index`, and that no majority decides.
-    fn on_difference(&mut self, peer: &MemberStatus, index: LogIndex) {
+    pub(super) fn on_difference(&mut self, peer: MemberId, index: LogIndex) {
         let disputed = &mut self.ancestry.provenance.disputed;
-        if disputed.contains_key(&peer.id()) {
+        if disputed.contains_key(&peer) {
             return;
         }
 
-        disputed.insert(peer.id(), index);
+        disputed.insert(peer, index);
         tracing::error!(
             local_member_id = hex(self.member_id),
             peer_ids = ?Vec::from_iter(disputed.keys().map(hex)),
@@ -375,6 +422,22 @@ mod tests {
         let others = [member(2, &[(8, 2), (9, 4)]), member(3, &[(8, 2)])];
 
         assert_eq!(outvoted_at([&healed, &others[0], &others[1]]), None);
+    }
+
+    #[test]
+    fn lagging_member_loses_a_dispute_only_to_independent_witnesses() {
+        let mut lagging = member(1, &[(8, 1)]);
+        lagging.applied.index = LogIndex(8);
+        let opponent = member(2, &[(90, 5)]);
+        let mut third = member(3, &[(90, 5)]);
+        assert_eq!(find_lost_dispute(&lagging, &[&lagging, &opponent, &third], 2), None);
+
+        lagging.provenance.disputed.insert(MemberId(2), LogIndex(8));
+        let lost = find_lost_dispute(&lagging, &[&lagging, &opponent, &third], 2).unwrap();
+        assert_eq!(lost.witnesses, BTreeSet::from([MemberId(2), MemberId(3)]));
+
+        third.provenance.record_copy(&opponent.provenance, LogIndex(80));
+        assert_eq!(find_lost_dispute(&lagging, &[&lagging, &opponent, &third], 2), None);
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! at a time.
 
 use super::install::{Install, Installed};
+use super::snapshot_check::{SnapshotCheck, SnapshotChecked};
 use super::upkeep::UpkeepStep;
 use super::{Member, Output};
 use crate::{Fatal, Response, WalTask};
@@ -105,8 +106,8 @@ impl<T> FlushState<T> {
     }
 }
 
-/// A job for the flush thread: a backend flush, a defragmentation or a database snapshot
-/// installation.
+/// A job for the flush thread: a backend flush, a defragmentation, or the check or installation of
+/// a database snapshot.
 #[derive(Debug)]
 pub struct FlushJob {
     /// Index of the last entry in the backend once the job finishes.
@@ -115,6 +116,7 @@ pub struct FlushJob {
     snapshot: Option<Snapshot>,
     snapshotter: Snapshotter,
     defragment: Option<store::Defragment>,
+    check: Option<SnapshotCheck>,
     install: Option<Install>,
     purge: Option<Purge>,
     upkeep: UpkeepStep,
@@ -150,6 +152,7 @@ pub struct FlushDone {
     defragment: Option<store::Defragment>,
     /// The result to return to the clients that requested defragmentation.
     defragmented: Result<(), api::Error>,
+    checked: Option<SnapshotChecked>,
     installed: Option<Installed>,
     upkeep: UpkeepStep,
 }
@@ -174,6 +177,7 @@ impl FlushJob {
             snapshot: None,
             snapshotter,
             defragment: None,
+            check: None,
             install: None,
             purge: None,
             upkeep: UpkeepStep::default(),
@@ -210,6 +214,7 @@ impl FlushJob {
             snapshot,
             snapshotter,
             mut defragment,
+            check,
             install,
             purge,
             mut upkeep,
@@ -232,6 +237,7 @@ impl FlushJob {
             outcome => Ok(outcome?),
         };
         upkeep.run(yield_hook)?;
+        let checked = check.map(SnapshotCheck::run).transpose()?;
         let installed = install.map(Install::run).transpose()?;
         if let Some(Purge { max, applied, recorded }) = purge
             && let Err(e) = snapshotter.purge(max, applied, recorded)
@@ -247,6 +253,7 @@ impl FlushJob {
             snapshotter,
             defragment,
             defragmented,
+            checked,
             installed,
             upkeep,
         })
@@ -287,6 +294,12 @@ impl<T> Member<T> {
         if self.flush.running || apply_imminent {
             return;
         }
+        if let Some(check) = self.begin_snapshot_check() {
+            let check = Some(check);
+            return self
+                .start_job(|snapshotter| FlushJob { check, ..FlushJob::empty(snapshotter) });
+        }
+
         if !(self.is_flush_due() || self.take_idle_flush()) {
             return self.start_upkeep();
         }
@@ -345,6 +358,7 @@ impl<T> Member<T> {
             snapshot,
             snapshotter,
             defragment,
+            check: None,
             install: None,
             purge,
             upkeep,
@@ -514,6 +528,9 @@ impl<T> Member<T> {
                 responder,
                 outcome.map(|()| Response::Defragment(pb::DefragmentResponse::default())),
             );
+        }
+        if let Some(result) = done.checked {
+            self.finish_snapshot_check(result);
         }
         match done.installed {
             Some(installed) => self.finish_install(installed),

@@ -55,7 +55,7 @@ pub struct Files {
 
 impl Files {
     /// Returns the path at which the transport saves the database snapshot with this index.
-    fn db_snapshot_path(&self, index: LogIndex) -> PathBuf {
+    pub(super) fn db_snapshot_path(&self, index: LogIndex) -> PathBuf {
         self.layout.snap.join(db_snapshot_name(index))
     }
 }
@@ -258,8 +258,12 @@ impl Install {
 }
 
 impl<T> Member<T> {
-    /// Queues raft's request to send a snapshot to a peer.
+    /// Queues raft's request to send a snapshot to a peer, unless the peer would reject it. Raft then
+    /// asks again after the next heartbeat.
     pub(super) fn queue_snapshot(&mut self, message: Message) {
+        if self.is_disputed_by(message.to) {
+            return self.raft.report_snapshot(message.to, false);
+        }
         self.snapshots.requested.insert(message.to, message);
     }
 

@@ -97,6 +97,15 @@ pub(super) fn load(
         }
     }
 
+    // An operator may have copied a peer's database here, or Go etcd may have received one.
+    let index = store.consistent_index();
+    let may_be_copy = store.has_foreign_writer(identity.member_id)
+        && !is_newly_restored
+        && ![LogIndex(0), provenance.copied_at].contains(&index);
+    if may_be_copy && !failpoint::mutant!("copiedFileCountsAsWitness") {
+        provenance.mark_as_copy(index);
+    }
+
     // The request that completes the lineage can no longer be replayed.
     if !provenance.lineage.is_complete() && snapshot.term > Term(1) {
         provenance.lineage = Lineage::UNKNOWN;
@@ -204,44 +213,6 @@ impl<T> Member<T> {
         positions
             .take_while(|position| position.index <= state.commit)
             .any(|position| self.raft.term(position.index).is_some_and(|own| own != position.term))
-    }
-
-    /// Returns the provenance of the database snapshot that comes with `message`, or `None` if the
-    /// snapshot must not replace this member's data.
-    pub(super) fn admit_snapshot_source(
-        &mut self,
-        message: &Message,
-        snapshot: LogPosition,
-    ) -> Option<Provenance> {
-        let sender = Identity { member_id: message.from, ..self.identity() };
-        let source = Provenance::decode(&message.context).filter(|own| own.identity == sender);
-        let source = source.unwrap_or_else(|| Provenance::unknown(sender, LogIndex::MAX));
-        if source.lineage.conflicts_with(self.provenance().lineage) {
-            self.note_foreign(message.from, Difference::Lineage(source.lineage));
-            return failpoint::mutant!("lineageIgnored").then_some(source);
-        }
-
-        if self.provenance().has_forked_from(self.applied_position(), &source, snapshot) {
-            self.note_foreign(message.from, Difference::Fork);
-            return None;
-        }
-
-        // A member that was too far behind to be compared may side with the source's opponent.
-        let own = self.provenance();
-        let may_lose_evidence = self.applied.index() > LogIndex(0)
-            && source.disputed.keys().any(|opponent| !own.disputed.contains_key(opponent));
-        if (may_lose_evidence || !own.may_copy_from(&source))
-            && !failpoint::mutant!("disputedSnapshotAccepted")
-        {
-            tracing::error!(
-                remote_peer_id = hex(message.from),
-                "rejected the leader's database snapshot, because members have different data and \
-                 this member's may be the correct one; compare the data and replace the members \
-                 that are wrong"
-            );
-            return None;
-        }
-        Some(source)
     }
 
     /// Returns the position of the last applied entry.

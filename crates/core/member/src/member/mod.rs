@@ -43,6 +43,7 @@ mod read_index;
 mod ready;
 mod recovery;
 mod replies;
+mod snapshot_check;
 mod stats;
 mod upkeep;
 mod verify;
@@ -271,6 +272,7 @@ pub struct Member<T> {
     /// An operator's order that waits for the next statuses of the peers.
     recovery_order: Option<crate::repair::Order>,
     stall: peers::DiskMonitor,
+    held_snapshot: Option<snapshot_check::HeldSnapshot>,
     install: install::SnapshotInstall,
     snapshots: install::OutgoingSnapshots,
 

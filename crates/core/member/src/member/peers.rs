@@ -121,36 +121,15 @@ impl<T> Member<T> {
             Some(Snapshot { metadata, .. }) if message.kind == MessageType::MsgSnap => {
                 let position = LogPosition { term: metadata.term, index: metadata.index };
                 if self.has_db_snapshot(position.index) {
-                    self.step_snapshot(message, position);
-                    self.remove_unused_db_snapshot(position.index);
+                    self.receive_snapshot(message, position);
                 }
             }
             _ => self.step_message(message),
         }
     }
 
-    /// Handles a `MsgSnap` whose database, which ends at `position`, has been saved.
-    fn step_snapshot(&mut self, message: Message, position: LogPosition) {
-        let drop_v2_data = self.config.tuning.drop_v2_data;
-        if !message.snapshot.as_ref().is_some_and(|s| crate::v2::admits(s, drop_v2_data)) {
-            return;
-        }
-
-        // Raft keeps a log that already covers the snapshot.
-        let commit = self.raft.basic_status().hard_state.commit;
-        if position.index <= commit || self.raft.term(position.index) == Some(position.term) {
-            return self.step_message(message);
-        }
-
-        let Some(source) = self.admit_snapshot_source(&message, position) else { return };
-        self.step_message(message);
-        if self.raft.last_position() == position {
-            self.ancestry.provenance.record_copy(&source, position.index);
-            self.save_provenance();
-        }
-    }
-
-    fn step_message(&mut self, message: Message) {
+    /// Returns whether `message` is meant for this member, and has a possible sender.
+    pub(super) fn is_well_addressed(&self, message: &Message) -> bool {
         // Only proposals and ReadIndex requests may name this member as their sender: the old
         // leader forwards them back if this member has since become the leader.
         let forwarded = matches!(message.kind, MessageType::MsgProp | MessageType::MsgReadIndex);
@@ -164,14 +143,17 @@ impl<T> Member<T> {
         if failpoint::mutant!("strayMessageTaken") {
             misaddressed = false;
         }
-        let invalid = misaddressed || from_self || from_reserved_id;
-        if invalid || self.phase == Phase::Stopping || self.applied.is_removed(message.from) {
+        !(misaddressed || from_self || from_reserved_id || self.applied.is_removed(message.from))
+    }
+
+    pub(super) fn step_message(&mut self, message: Message) {
+        if !self.is_well_addressed(&message) || self.phase == Phase::Stopping {
             return;
         }
 
         // A foreign peer is alive too, and only an operator may remove it.
         self.membership.auto.on_message(message.from);
-        if !self.admit_history(&message) {
+        if !self.admit_history(&message) || self.awaits_snapshot_check(&message) {
             return;
         }
 

@@ -102,7 +102,8 @@ pub fn kept_files(disk: &SharedDisk, layout: &Layout) -> Result<Vec<KeptFiles>, 
 pub fn undo(disk: &SharedDisk, layout: &Layout, kept: &KeptFiles) -> Result<PathBuf, Fatal> {
     if !kept.has_backend {
         return Err(Fatal::Config(format!(
-            "{} has no database, because that repair replaced only the WAL and changed no data",
+            "{} has no database to put back, because that repair replaced only the WAL or a \
+             missing database",
             kept.dir.display()
         )));
     }

@@ -1,0 +1,204 @@
+//! Decides whether a database snapshot from the leader may replace this member's data.
+//!
+//! The lagging member may have the only correct copy of a value, and is too far behind for the
+//! digests to show that. It therefore holds the `MsgSnap` back until a background job has compared
+//! the two databases. A difference becomes a dispute, and the member keeps its data.
+//!
+//! ```text
+//! MsgSnap ─► history and disputes ─► SnapshotCheck ─equal─► raft ─► install
+//!                                          └─different─► dispute
+//! ```
+
+use super::Member;
+use super::events::hex;
+use super::install::Files;
+use super::lineage::Difference;
+use crate::status::PeerStatus;
+use crate::{Fatal, Provenance};
+use api::raft::{Message, MessageType};
+use api::{Identity, LogIndex, LogPosition, MemberId, Revision};
+use std::sync::Arc;
+use store::{Applied, ConflictError};
+
+/// A `MsgSnap` that waits for the comparison of its database with this member's.
+#[derive(Debug)]
+pub struct HeldSnapshot {
+    message: Message,
+    position: LogPosition,
+    /// Whether the running job compares this snapshot, and not one that it has superseded.
+    is_checking: bool,
+}
+
+/// A job that compares the member's state with a received database snapshot.
+#[derive(Debug)]
+pub struct SnapshotCheck {
+    files: Files,
+    applied: Arc<Applied>,
+    index: LogIndex,
+}
+
+/// The result of a [`SnapshotCheck`].
+#[derive(Debug)]
+pub enum SnapshotChecked {
+    Consistent,
+    /// The two databases differ at this revision.
+    Conflict(Revision),
+    /// The snapshot cannot be read.
+    Unusable(store::Error),
+}
+
+impl SnapshotCheck {
+    /// Reads both databases.
+    ///
+    /// # Errors
+    /// The member's own backend is damaged or unreadable.
+    pub fn run(self) -> Result<SnapshotChecked, Fatal> {
+        let path = self.files.db_snapshot_path(self.index);
+
+        match self.applied.find_conflict(self.files.disk, &path) {
+            Ok(None) => Ok(SnapshotChecked::Consistent),
+            Ok(Some(revision)) => Ok(SnapshotChecked::Conflict(revision)),
+            Err(ConflictError::Remote(e)) => Ok(SnapshotChecked::Unusable(e)),
+            Err(ConflictError::Local(e)) => Err(e.into()),
+        }
+    }
+}
+
+impl<T> Member<T> {
+    /// Handles a `MsgSnap` whose database, which ends at `position`, has been saved.
+    pub(super) fn receive_snapshot(&mut self, message: Message, position: LogPosition) {
+        if let Some(superseded) = self.held_snapshot.take()
+            && superseded.position.index != position.index
+        {
+            self.remove_unused_db_snapshot(superseded.position.index);
+        }
+
+        let needs_check = self.config.tuning.compares_digests
+            && self.applied.revision() > Revision(1)
+            && self.is_well_addressed(&message)
+            && !self.log_covers(position)
+            && !failpoint::mutant!("snapshotNotCompared");
+        if needs_check && self.admit_snapshot_source(&message, position).is_some() {
+            self.held_snapshot = Some(HeldSnapshot { message, position, is_checking: false });
+            return;
+        }
+
+        if !needs_check {
+            self.step_snapshot(message, position);
+        }
+        self.remove_unused_db_snapshot(position.index);
+    }
+
+    /// Returns whether `message` must be dropped while a snapshot is held. Rejecting the append
+    /// that follows a snapshot would make the leader send another one.
+    pub(super) fn awaits_snapshot_check(&self, message: &Message) -> bool {
+        let Some(held) = &self.held_snapshot else { return false };
+        message.kind == MessageType::MsgApp && message.from == held.message.from
+    }
+
+    /// Returns the job for the held snapshot, if there is one. No other job may be running.
+    pub(super) fn begin_snapshot_check(&mut self) -> Option<SnapshotCheck> {
+        let held = self.held_snapshot.as_mut()?;
+        held.is_checking = true;
+
+        let files = self.files.clone();
+        Some(SnapshotCheck { files, applied: self.applied.clone(), index: held.position.index })
+    }
+
+    /// Passes the held snapshot to raft, or rejects it, according to the `result` of its check.
+    pub(super) fn finish_snapshot_check(&mut self, result: SnapshotChecked) {
+        let Some(held) = self.held_snapshot.take_if(|held| held.is_checking) else { return };
+        let HeldSnapshot { message, position, .. } = held;
+        let remote_peer_id = hex(message.from);
+
+        match result {
+            SnapshotChecked::Consistent => self.step_snapshot(message, position),
+            SnapshotChecked::Conflict(revision) => {
+                tracing::error!(
+                    remote_peer_id,
+                    revision = revision.0,
+                    "rejected the leader's database snapshot, because it differs from this \
+                     member's data at a revision that both have"
+                );
+                self.on_difference(message.from, self.applied.index());
+                self.save_provenance();
+            }
+            SnapshotChecked::Unusable(error) => tracing::warn!(
+                remote_peer_id,
+                %error,
+                "discarded an unreadable database snapshot; the leader will send another"
+            ),
+        }
+        self.remove_unused_db_snapshot(position.index);
+    }
+
+    /// Returns whether raft would keep its log, and not install a snapshot at `position`.
+    fn log_covers(&self, position: LogPosition) -> bool {
+        let commit = self.raft.basic_status().hard_state.commit;
+        position.index <= commit || self.raft.term(position.index) == Some(position.term)
+    }
+
+    fn step_snapshot(&mut self, message: Message, position: LogPosition) {
+        let drop_v2_data = self.config.tuning.drop_v2_data;
+        if !message.snapshot.as_ref().is_some_and(|s| crate::v2::admits(s, drop_v2_data)) {
+            return;
+        }
+        if self.log_covers(position) {
+            return self.step_message(message);
+        }
+
+        let Some(source) = self.admit_snapshot_source(&message, position) else { return };
+        self.step_message(message);
+        if self.raft.last_position() == position {
+            self.ancestry.provenance.record_copy(&source, position.index);
+            self.save_provenance();
+        }
+    }
+
+    /// Returns the provenance of the database snapshot that comes with `message`, or `None` if the
+    /// snapshot must not replace this member's data.
+    fn admit_snapshot_source(
+        &mut self,
+        message: &Message,
+        snapshot: LogPosition,
+    ) -> Option<Provenance> {
+        let sender = Identity { member_id: message.from, ..self.identity() };
+        let source = Provenance::decode(&message.context).filter(|own| own.identity == sender);
+        let source = source.unwrap_or_else(|| Provenance::unknown(sender, LogIndex::MAX));
+        if source.lineage.conflicts_with(self.provenance().lineage) {
+            self.note_foreign(message.from, Difference::Lineage(source.lineage));
+            return failpoint::mutant!("lineageIgnored").then_some(source);
+        }
+
+        if self.provenance().has_forked_from(self.applied_position(), &source, snapshot) {
+            self.note_foreign(message.from, Difference::Fork);
+            return None;
+        }
+
+        // A member that was too far behind to be compared may side with the source's opponent.
+        let own = self.provenance();
+        let may_lose_evidence = self.applied.index() > LogIndex(0)
+            && source.disputed.keys().any(|opponent| !own.disputed.contains_key(opponent));
+        if (may_lose_evidence || !own.may_copy_from(&source))
+            && !failpoint::mutant!("disputedSnapshotAccepted")
+        {
+            tracing::error!(
+                remote_peer_id = hex(message.from),
+                "rejected the leader's database snapshot, because members have different data and \
+                 this member's may be the correct one; compare the data and replace the members \
+                 that are wrong"
+            );
+            return None;
+        }
+        Some(source)
+    }
+
+    /// Returns whether `peer` reports a dispute with this member, and would therefore reject its
+    /// database snapshot.
+    pub(super) fn is_disputed_by(&self, peer: MemberId) -> bool {
+        let Some(PeerStatus::Running(status)) = self.comparison.response(peer) else {
+            return false;
+        };
+        status.provenance.disputed.contains_key(&self.member_id)
+    }
+}

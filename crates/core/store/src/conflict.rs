@@ -1,0 +1,105 @@
+//! Compares a member's state with a later one from a peer, before that replaces it.
+//!
+//! A member that lags far behind shares no [digest](crate::Digests) with its peers. But a record of
+//! the `key` bucket never changes until a compaction deletes it, so the two states must agree on
+//! every record that both should have.
+
+use crate::backend::{Backend, Revisions};
+use crate::index::Rev;
+use crate::{Applied, Error, offline};
+use api::Revision;
+use bytes::Bytes;
+use disk::SharedDisk;
+use std::cmp::Ordering;
+use std::path::Path;
+
+/// Why [`Applied::find_conflict`] could not compare two states.
+#[derive(Debug)]
+pub enum ConflictError {
+    /// This member's own backend failed.
+    Local(Error),
+    /// The other database is damaged or unreadable.
+    Remote(Error),
+}
+
+impl Applied {
+    /// Returns the first revision at which the database file at `path`, which must hold a later
+    /// state of the same history, contradicts this state.
+    ///
+    /// It reads the records of both up to this state's revision. Tombstones are skipped, because
+    /// etcd versions differ in which ones a compaction keeps.
+    ///
+    /// # Errors
+    /// One of the databases cannot be read.
+    pub fn find_conflict(
+        &self,
+        disk: SharedDisk,
+        path: &Path,
+    ) -> Result<Option<Revision>, ConflictError> {
+        let options = bolt::Options { read_only: true, unlocked: true, ..bolt::Options::default() };
+        let remote_error = |e: bolt::Error| ConflictError::Remote(e.into());
+        let db = bolt::Db::open(disk, path, options).map_err(remote_error)?;
+        let remote_compacted = offline::compact_revision(&db.view()).map_err(remote_error)?;
+        let backend = Backend::new(db.view());
+
+        let mut local = Puts::new(&self.backend, self.revision).map_err(ConflictError::Local)?;
+        let mut remote = Puts::new(&backend, self.revision).map_err(ConflictError::Remote)?;
+        loop {
+            let (order, rev) = match (&local.current, &remote.current) {
+                (None, None) => return Ok(None),
+                (Some((rev, _)), None) => (Ordering::Less, *rev),
+                (None, Some((rev, _))) => (Ordering::Greater, *rev),
+                (Some((ours, _)), Some((theirs, _))) => (ours.cmp(theirs), *ours.min(theirs)),
+            };
+
+            // A record that one side lacks must be old enough for its compaction to have deleted it.
+            let is_conflict = match order {
+                Ordering::Less => rev.main > remote_compacted,
+                Ordering::Greater => rev.main > self.compact_revision,
+                Ordering::Equal => local.current != remote.current,
+            };
+            if is_conflict {
+                return Ok(Some(rev.main));
+            }
+
+            if order.is_le() {
+                local.advance().map_err(ConflictError::Local)?;
+            }
+            if order.is_ge() {
+                remote.advance().map_err(ConflictError::Remote)?;
+            }
+        }
+    }
+}
+
+/// A cursor over the records that store a value, up to the revision `last`.
+struct Puts<'a> {
+    records: Revisions<'a>,
+    last: Revision,
+    /// The record at the cursor, or `None` at the end.
+    current: Option<(Rev, Bytes)>,
+}
+
+impl<'a> Puts<'a> {
+    fn new(backend: &'a Backend, last: Revision) -> Result<Puts<'a>, Error> {
+        let mut puts = Puts { records: backend.revisions(Rev::default())?, last, current: None };
+        puts.advance()?;
+        Ok(puts)
+    }
+
+    fn advance(&mut self) -> Result<(), Error> {
+        self.current = None;
+
+        while let Some((rev, is_tombstone, value)) = self.records.advance()? {
+            if rev.main > self.last {
+                break;
+            }
+            // `snapshot restore --bump-revision` writes an empty record.
+            if !is_tombstone && !value.is_empty() {
+                self.current = Some((rev, value));
+                break;
+            }
+        }
+        Ok(())
+    }
+}
