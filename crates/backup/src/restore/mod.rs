@@ -74,13 +74,13 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// Returns the peer URLs of each member of the old cluster.
+    /// Returns the members of the old cluster.
     ///
     /// # Errors
     /// The database is invalid.
-    pub fn peer_urls(&self) -> Result<Vec<Vec<String>>, Error> {
+    pub fn members(&self) -> Result<Vec<api::pb::etcdserverpb::Member>, Error> {
         let db = open_db(&self.path, true).map_err(Error::at(&self.path))?;
-        store::offline::peer_urls(&db.view()).map_err(Error::at(&self.path))
+        store::offline::members(&db.view()).map_err(Error::at(&self.path))
     }
 
     /// Loads the database as a member would, which reads every record.

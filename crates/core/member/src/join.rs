@@ -221,18 +221,27 @@ impl Joiner {
         PeerStatus::Joining { replaces }
     }
 
-    /// Takes the peer URLs of each member in the backup that is about to be restored. Returns
-    /// whether the restore must wait, because this machine was a member and `peers` does not cover
-    /// the others. They may be down, with newer data than the backup.
-    pub fn learn_former_members(&mut self, members: Vec<Vec<String>>, peers: &PeerStates) -> bool {
-        let is_own = |urls: &Vec<String>| urls.iter().any(|url| self.peer_urls.contains(url));
-        let is_covered = |urls: &Vec<String>| urls.iter().all(|url| peers.contains_key(url));
+    /// Takes the newest `members` that the backup lists, before it is restored. Returns whether the
+    /// restore must wait, because this machine was one of them and `peers` does not cover the
+    /// others. They may be down, with newer data than the backup.
+    pub fn learn_former_members(&mut self, members: &[pb::Member], peers: &PeerStates) -> bool {
+        let has_own_url = |m: &pb::Member| m.peer_ur_ls.iter().any(|u| self.peer_urls.contains(u));
+        let has_own_name = |m: &pb::Member| Some(&m.name) == self.name.as_ref();
+        let was_queried = |m: &pb::Member| m.peer_ur_ls.iter().all(|url| peers.contains_key(url));
+        let initial = self.initial.iter().flat_map(|initial| &initial.members);
+        let initial_names = Vec::from_iter(initial.map(|member| &member.name));
 
-        let must_wait = members.iter().any(is_own)
-            && !members.iter().all(|urls| is_own(urls) || is_covered(urls))
+        // Flags that give all old names new URLs describe a restore at another site.
+        let has_moved = !members.iter().any(has_own_url);
+        let is_replaced = |m: &pb::Member| has_moved && initial_names.contains(&&m.name);
+
+        let mut others = members.to_vec();
+        others.retain(|m| !(has_own_url(m) || has_own_name(m) || is_replaced(m)));
+        let must_wait = members.iter().any(|m| has_own_url(m) || has_own_name(m))
+            && !others.iter().all(was_queried)
             && !failpoint::mutant!("restoreWithoutFormerPeers");
         if must_wait {
-            self.former_members.extend(members);
+            self.former_members.extend(others.into_iter().map(|member| member.peer_ur_ls));
         }
         must_wait
     }
@@ -509,16 +518,36 @@ mod tests {
         check(&joiner(), [Empty, restored(), running(false, false)], "SeveralClusters");
     }
 
+    /// Returns members with these names, which are also their peer URLs.
+    fn listed(names: &[&str]) -> Vec<pb::Member> {
+        let member = |name: &&str| pb::Member {
+            name: name.to_string(),
+            peer_ur_ls: vec![name.to_string()],
+            ..pb::Member::default()
+        };
+        names.iter().map(member).collect()
+    }
+
     #[test]
     fn restore_waits_for_the_members_that_the_backup_lists() {
-        let urls = |ids: &[&str]| Vec::from_iter(ids.iter().map(|id| vec![id.to_string()]));
         let alone = PeerStates::from([("1".into(), Empty)]);
         let mut joiner = joiner();
 
-        assert!(!joiner.learn_former_members(urls(&["1"]), &alone));
-        assert!(!joiner.learn_former_members(urls(&["2", "3"]), &alone), "another cluster");
-        assert!(joiner.learn_former_members(urls(&["1", "2", "3"]), &alone));
-        assert_eq!(joiner.former_members, urls(&["1", "2", "3"]));
+        assert!(!joiner.learn_former_members(&listed(&["1"]), &alone));
+        assert!(!joiner.learn_former_members(&listed(&["2", "3"]), &alone), "another cluster");
+        assert!(joiner.learn_former_members(&listed(&["1", "2", "3"]), &alone));
+        assert_eq!(joiner.former_members, [["2"], ["3"]]);
+    }
+
+    #[test]
+    fn former_member_at_a_new_url_waits_unless_its_peers_have_moved_too() {
+        let old = listed(&["1", "2"]);
+        let mut moved = Joiner { peer_urls: vec!["new".into()], ..joiner() };
+        assert!(moved.clone().learn_former_members(&old, &PeerStates::new()));
+
+        let peer = crate::InitialMember { id: MemberId(2), name: "2".into(), peer_urls: vec![] };
+        moved.initial.as_mut().unwrap().members.push(peer);
+        assert!(!moved.learn_former_members(&old, &PeerStates::new()));
     }
 
     #[test]

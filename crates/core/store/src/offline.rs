@@ -5,6 +5,7 @@ use crate::capture::Write;
 use crate::index::Rev;
 use crate::{Error, schema};
 use api::Revision;
+use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use bolt::{Db, Fill, View, WriteTx, YieldHook};
 use bytes::Bytes;
@@ -46,17 +47,22 @@ pub fn revision(view: &View) -> Result<Revision, bolt::Error> {
     Ok(written.unwrap_or(Revision(1)).max(compact_revision(view)?))
 }
 
-/// Returns the peer URLs of each member. Skips invalid records.
+/// Returns the ID, name and peer URLs of each member. Skips invalid records.
 ///
 /// # Errors
 /// The database cannot be read.
-pub fn peer_urls(view: &View) -> Result<Vec<Vec<String>>, bolt::Error> {
+pub fn members(view: &View) -> Result<Vec<pb::Member>, bolt::Error> {
     let mut all = Vec::new();
     for pair in view.range(schema::MEMBERS.as_bytes(), Unbounded, Unbounded)? {
         let (_, json) = pair?;
-        if let Ok(member) = serde_json::from_slice::<crate::Member>(&json) {
-            all.extend(member.peer_urls);
-        }
+        let Ok(member) = serde_json::from_slice::<crate::Member>(&json) else { continue };
+
+        all.push(pb::Member {
+            id: member.id.0,
+            name: member.name,
+            peer_ur_ls: member.peer_urls.unwrap_or_default(),
+            ..pb::Member::default()
+        });
     }
     Ok(all)
 }

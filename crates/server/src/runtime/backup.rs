@@ -12,7 +12,7 @@ use backup::format::Identities;
 use backup::output::DataDir;
 use backup::restore::{self, Backup, Observer};
 use backup::upload::{Database, Notice, Origin, Source, Status};
-use backup::{Error, Repository, names};
+use backup::{Error, Repository, Target, names};
 use member::{Call, InitialCluster, Input, Layout, Principal, Request};
 use std::io;
 use std::path::PathBuf;
@@ -168,7 +168,7 @@ impl Observer for StepLog {
 /// Creates the data directory from `--restore-url`. This member must be the first of `initial`.
 /// Returns the restored cluster, or `initial` if there is no backup and that is allowed.
 ///
-/// `must_wait` gets the peer URLs of each member in the backup. If it returns `true`, the directory
+/// `must_wait` gets the newest members in the backup. If it returns `true`, the directory
 /// stays empty, and the result is `None`.
 ///
 /// # Errors
@@ -176,7 +176,7 @@ impl Observer for StepLog {
 pub fn restore(
     config: &Config,
     initial: &InitialCluster,
-    must_wait: impl FnOnce(Vec<Vec<String>>) -> bool,
+    must_wait: impl FnOnce(&[api::pb::etcdserverpb::Member]) -> bool,
 ) -> Result<Option<InitialCluster>, Error> {
     let log = StepLog(super::threads::lifecycle().flag(Phase::Draining));
     let backup = Backup::open(&config.restore_url, &log)?;
@@ -185,17 +185,31 @@ pub fn restore(
         return Ok(Some(initial.clone()));
     }
 
-    let request = restore::Request {
-        target: names::parse_target(&config.restore_to)?,
+    let target = names::parse_target(&config.restore_to)?;
+    let mut request = restore::Request {
+        target: Target::Latest,
         timeline: config.restore_timeline.clone(),
         identities: Identities::load(&config.restore_identity_file)?,
     };
     let output = DataDir::prepare(&config.data_path(), config.wal_path().as_deref())?;
+
+    // The cluster may have grown after the target. Its latest state may also be the damaged one.
+    let mut latest_members = None;
+    if target != Target::Latest {
+        match backup.restore(&request, output.staging(), &log) {
+            Ok(latest) => latest_members = Some(latest.members()?),
+            Err(Error::Unrestorable(_)) => {}
+            Err(e) => return Err(e),
+        }
+    }
+
+    request.target = target;
     let restored = backup.restore(&request, output.staging(), &log)?;
     for error in &restored.warnings {
         warn!(error, "used other backup objects in place of a damaged one");
     }
-    if must_wait(restored.peer_urls()?) {
+    let members = latest_members.map_or_else(|| restored.members(), Ok)?;
+    if must_wait(&members) {
         return Ok(None);
     }
 

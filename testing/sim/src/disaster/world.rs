@@ -329,7 +329,7 @@ impl World {
         };
 
         let stored = crate::db_snapshot::open(&backup, store::Options::default())?.members();
-        if joiner.learn_former_members(stored.into_iter().map(|m| m.peer_ur_ls).collect(), states) {
+        if joiner.learn_former_members(&stored, states) {
             self.machines[m].state = State::Joining(Box::new(joiner.clone()));
             return Ok(());
         }

@@ -106,7 +106,7 @@ impl AutomaticJoin {
                 }
                 Step::Restore(initial) => {
                     let initial = initial.clone();
-                    let must_wait = |members| joiner.learn_former_members(members, &states);
+                    let must_wait = |members: &[_]| joiner.learn_former_members(members, &states);
                     let restored = crate::runtime::backup::restore(config, &initial, must_wait)
                         .map_err(|e| format!("failed to restore the backup: {e}"))?;
                     if let Some(initial) = restored {
@@ -114,7 +114,8 @@ impl AutomaticJoin {
                     }
                     tracing::warn!(
                         "not restoring the backup yet, because it lists other members, which may \
-                         have newer data. If they are permanently lost, use etcdctl backup restore"
+                         have newer data. If they are permanently lost, use etcdctl backup restore, \
+                         or give this machine a new name and peer URL"
                     );
                 }
                 Step::Start(id, view, joined) => {
