@@ -138,8 +138,8 @@ fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
 /// Remedy for a lost quorum. It does not say which surviving member to recover from, because only
 /// the members' WALs show which has the most data.
 const QUORUM_REMEDY: &str = "start the members that are down; only if they are permanently lost, \
-                             stop all remaining members and pass all their data directories to \
-                             etcdutl recover, which picks the newest";
+                             run etcdctl cluster recover, or stop all remaining members and pass \
+                             all their data directories to etcdutl recover, which picks the newest";
 
 /// Finds two groups with the same cluster ID and different leaders, where one group does not list
 /// the other group's leader.
@@ -640,9 +640,9 @@ fn check_versions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     };
     let clusters = clusters(diagnostics);
     if clusters.len() > 1 {
-        let remedy = "pass the endpoints of one cluster; if a member bootstrapped its own cluster \
-                      by mistake, restart it with an empty data directory and \
-                      --initial-cluster-state=existing";
+        let remedy = "pass the endpoints of one cluster; if they should be one, each may have \
+                      writes that the other lacks, so compare their data, move away the data \
+                      directories of the one that you give up, and let those machines --join";
         findings.push(cluster_finding(
             Critical,
             "cluster",

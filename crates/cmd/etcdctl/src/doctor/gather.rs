@@ -26,6 +26,11 @@ const WRONG_MEMBER_HINT: &str = "this member's advertised client URL leads to an
                                  a distinct --advertise-client-urls on each member, and until then \
                                  pass all addresses: --endpoints=HOST1:2379,HOST2:2379";
 
+/// Message for a client URL that reaches a server whose cluster does not have the expected member.
+const OTHER_CLUSTER_HINT: &str = "the server at this member's client URL belongs to another \
+                                  cluster, or has just replaced the member; run the check again, \
+                                  and compare the data of both before you empty any data directory";
+
 /// Collects the status, metrics, alarms and hashes of all members.
 pub async fn examine(ctl: &Ctl) -> Diagnostics {
     let started = Instant::now();
@@ -264,6 +269,9 @@ fn with_status(
     scrape: Result<Scrape, String>,
 ) -> Member {
     if member.id != 0 && member.id != id {
+        if state.members.iter().all(|listed| listed.id != member.id) && !state.members.is_empty() {
+            return Member { state: Err(OTHER_CLUSTER_HINT.into()), ..member };
+        }
         return Member { state: Err(WRONG_MEMBER_HINT.into()), ..member };
     }
     Member { id, is_learner, state: Ok(state), scrape, ..member }
