@@ -53,6 +53,7 @@ pub mod forwarder;
 pub mod frames;
 pub mod history;
 pub mod http;
+pub mod inject;
 pub mod latency;
 pub mod linear;
 pub mod mount;

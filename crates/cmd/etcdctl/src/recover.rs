@@ -71,6 +71,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         started: Instant::now(),
     };
 
+    eprint_line("Checking which members are running");
     let survivors = find_survivors(recovery.assess_all()?).map_err(Exit::error)?;
     let view = &survivors[0].assessment;
     print_line(describe_members(view))?;

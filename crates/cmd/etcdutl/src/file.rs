@@ -5,7 +5,9 @@ use cli::{Call, Exit};
 
 use bolt::{Checksums, Db, Error, Options};
 use disk::RealDisk;
+use std::fs::Metadata;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use wal::WalError;
@@ -126,4 +128,29 @@ pub fn db_error_at(path: &Path) -> impl Fn(Error) -> Exit + Copy + '_ {
         Error::NotADatabase { .. } | Error::Locked { .. } => db_error(e),
         other => Exit::error(format!("{}: {other}", path.display())),
     }
+}
+
+/// Gives all files of a member the owner of its `member` directory. Otherwise the server could not
+/// open those that root has created.
+pub fn restore_owner(layout: &member::Layout) -> Result<(), Exit> {
+    let restore = || {
+        let owner = layout.member.metadata()?;
+        set_owner(&layout.member.canonicalize()?, &owner)?;
+        set_owner(&layout.wal.canonicalize()?, &owner)
+    };
+    restore().map_err(|e| {
+        Exit::error(format!("cannot set the owner of the files in {}: {e}", layout.data.display()))
+    })
+}
+
+fn set_owner(path: &Path, owner: &Metadata) -> std::io::Result<()> {
+    let current = path.symlink_metadata()?;
+    if current.is_dir() {
+        path.read_dir()?.try_for_each(|entry| set_owner(&entry?.path(), owner))?;
+    }
+
+    if current.uid() != owner.uid() {
+        std::os::unix::fs::lchown(path, Some(owner.uid()), Some(owner.gid()))?;
+    }
+    Ok(())
 }

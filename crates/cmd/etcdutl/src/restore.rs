@@ -154,8 +154,13 @@ impl RestorePlan {
         plan_from_flags(call, source)
     }
 
-    /// Builds a plan for the only member of `cluster`, with the revision bump that etcd recommends.
-    pub fn sole_member(source: &Path, data_dir: PathBuf, cluster: Cluster) -> RestorePlan {
+    /// Builds a plan for the only member of `cluster`, whose revision rises by `bump`.
+    pub fn sole_member(
+        source: &Path,
+        data_dir: PathBuf,
+        cluster: Cluster,
+        bump: u64,
+    ) -> RestorePlan {
         RestorePlan {
             source: source.to_path_buf(),
             wal_dir: data_dir.join("member/wal"),
@@ -163,7 +168,7 @@ impl RestorePlan {
             name: cluster.members[0].name.clone(),
             cluster,
             skip_hash_check: true,
-            bump: 1_000_000_000,
+            bump,
             map_bytes: 0,
         }
     }

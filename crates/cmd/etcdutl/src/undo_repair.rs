@@ -52,6 +52,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         )));
     };
     let replaced = repair::undo(&disk, &layout, kept).map_err(failed)?;
+    crate::file::restore_owner(&layout)?;
 
     eprint_line(format!(
         "Put back the files of repair {number}. The files that were in use are now in {}.",

@@ -45,6 +45,9 @@ pub struct MemberStatus {
     pub autopilot: bool,
     /// The only peer URLs with which a machine may add itself, or `None` if any machine may.
     pub joinable_urls: Option<BTreeSet<String>>,
+    /// If an operator has started this cluster from this member: the last entry of the old cluster
+    /// that it had.
+    pub recovered_from: Option<LogPosition>,
 }
 
 impl PeerStatus {

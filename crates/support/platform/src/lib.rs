@@ -20,7 +20,6 @@ use rustix::fs::FlockOperation;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::File;
 use std::io;
-use std::path::Path;
 
 /// The name of the operating system, as Go's `GOOS` spells it.
 pub const GOOS: &str = if cfg!(target_os = "macos") { "darwin" } else { std::env::consts::OS };
@@ -59,24 +58,6 @@ pub fn flock(file: &File, operation: FlockOperation) -> io::Result<bool> {
         Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
         Err(e) => Err(e.into()),
     }
-}
-
-/// Swaps two files or directories atomically.
-///
-/// # Errors
-/// A path is missing, or the system cannot do this atomically. Only Linux and macOS can.
-pub fn exchange(a: &Path, b: &Path) -> io::Result<()> {
-    #[cfg(any(target_os = "linux", target_os = "macos"))]
-    {
-        use rustix::fs::{CWD, RenameFlags, renameat_with};
-        Ok(renameat_with(CWD, a, CWD, b, RenameFlags::EXCHANGE)?)
-    }
-    #[cfg(not(any(target_os = "linux", target_os = "macos")))]
-    Err(io::Error::other(format!(
-        "{GOOS} cannot swap {} and {} atomically",
-        a.display(),
-        b.display()
-    )))
 }
 
 #[cfg(test)]

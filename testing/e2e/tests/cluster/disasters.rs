@@ -4,6 +4,7 @@
 use super::repair::{REPAIRED, assert_fails_with, assert_serves_value, flip, start};
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster};
+use oxetcd_e2e::inject::ReadErrors;
 use oxetcd_e2e::paths::{oxetcd_binary, programs_dir};
 use oxetcd_e2e::process::{Launch, Server, free_ports, run, run_with_input, stdout_of, text};
 use oxetcd_e2e::temp::TempDir;
@@ -134,6 +135,52 @@ async fn copy_of_a_wrong_database_does_not_outvote_a_healthy_member() {
     cluster.wait_until("the healthy member disputes the copy too", disputes_copy).await;
     assert_serves_value(&cluster, 1).await;
     assert!(!cluster.member_file(1, "damaged").exists());
+}
+
+#[tokio::test]
+async fn lagging_member_keeps_a_value_that_the_leader_has_wrong() {
+    let dir = TempDir::for_cluster("lagging-witness");
+    let flags = ["--autopilot", "--snapshot-count=2", "--snapshot-catchup-entries=1"];
+    let mut cluster = start(&dir, &flags).await;
+    for n in [1, 0, 2] {
+        cluster.stop(n);
+    }
+    flip(&cluster, 0);
+    std::fs::remove_file(cluster.member_file(0, "db.checksums")).unwrap();
+    std::fs::remove_file(cluster.member_file(2, "snap/db")).unwrap();
+    cluster.start_members(&[0, 2]);
+    for n in 0..300 {
+        cluster.put_with_retry(0, &format!("later-{n}")).await;
+    }
+
+    let lagging = cluster.launch(1).spawn();
+
+    expect_log(&lagging, "it differs from this member's data at a revision that both have");
+    lagging.kill();
+    let database = std::fs::read(cluster.member_file(1, "snap/db")).unwrap();
+    assert!(text(&database).contains("balance=100"));
+}
+
+#[tokio::test]
+async fn passing_read_errors_on_all_members_change_nothing() {
+    let dir = TempDir::for_cluster("eio");
+    let mut cluster = start(&dir, &["--autopilot", "--scrub-interval=100ms"]).await;
+    let inject = |n| ReadErrors::inject(cluster.server(n), &cluster.member_file(n, "snap/db"));
+    let Some(errors) = (0..3).map(inject).collect::<Option<Vec<_>>>() else { return };
+    for n in 0..3 {
+        expect_log(cluster.server(n), "the read errors may pass");
+    }
+
+    drop(errors);
+
+    for n in 0..3 {
+        expect_log(cluster.server(n), "ended the quarantine");
+    }
+    cluster.assert_consistent().await;
+    for n in 0..3 {
+        cluster.stop(n);
+        assert!(!cluster.member_file(n, "damaged").exists());
+    }
 }
 
 #[tokio::test]
@@ -366,6 +413,52 @@ async fn lost_quorum_is_recovered_from_the_most_complete_survivor() {
     for n in 0..2 {
         assert!(cluster.member_file(n, "damaged/1/member/snap/db").exists());
     }
+}
+
+#[tokio::test]
+async fn member_with_later_writes_is_not_told_to_join_a_recovered_cluster() {
+    let dir = TempDir::for_cluster("recover-ahead");
+    let mut cluster = start(&dir, AUTOPILOT).await;
+    cluster.kill(0);
+    cluster.put_with_retry(1, "late").await;
+    cluster.kill(2);
+    stdout_of(tool("etcdutl").args(["recover", "--in-place"]).arg(&cluster.launch(0).data_dir));
+    cluster.start(0);
+
+    let is_refused = async || {
+        let refused = recover(&cluster, 1, &["--dry-run", "--command-timeout=1s"], "");
+        text(&refused.stderr).contains("may have acknowledged writes that the new cluster lacks")
+    };
+
+    cluster.wait_until("the recovery is refused", is_refused).await;
+}
+
+#[tokio::test]
+async fn second_recovery_after_an_undo_reuses_no_revision() {
+    let dir = TempDir::new("recover-twice");
+    let wal_dir = dir.join("wal");
+    let wal_flag = format!("--wal-dir={}", wal_dir.display());
+    let mut cluster = TestCluster::bootstrap(&[oxetcd_binary()], dir.path(), &[&wal_flag]);
+    let data_dir = cluster.launch(0).data_dir.clone();
+    let both_dirs = format!("{}={}", data_dir.display(), wal_dir.display());
+    cluster.put_with_retry(0, "original").await;
+    let recover_in_place =
+        || stdout_of(tool("etcdutl").args(["recover", "--in-place", &both_dirs]));
+    cluster.kill(0);
+    recover_in_place();
+    cluster.start(0);
+    let first = cluster.put_with_retry(0, "first").await;
+    cluster.kill(0);
+
+    stdout_of(tool("etcdutl").args(["undo-repair", "1", &wal_flag, "--data-dir"]).arg(&data_dir));
+    recover_in_place();
+    cluster.start(0);
+
+    let second = cluster.put_with_retry(0, "second").await;
+    assert!(second > first + 900_000_000, "{first} {second}");
+    assert_eq!(count_keys(&cluster, 0, "original").await, 1);
+    assert_eq!(count_keys(&cluster, 0, "first").await, 0);
+    assert!(cluster.member_file(0, "damaged/2/member/snap/db").exists());
 }
 
 #[tokio::test]

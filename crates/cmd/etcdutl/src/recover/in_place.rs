@@ -1,74 +1,69 @@
 //! `recover --in-place`: turns a data directory into a new cluster of one member.
 //!
-//! The new files are built in a subdirectory and then atomically exchanged with the old ones, so a
-//! crash leaves either the old or the new member.
+//! The result is that of `etcdctl cluster recover`. The old files go to `member/damaged`, and
+//! `undo-repair` can put them back.
 
 use super::{FLAGS, create, parse_dir_arg};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Member};
+use crate::file;
 use crate::member_state::MemberState;
 use crate::restore::RestorePlan;
+use api::{Identity, LogPosition};
 use cli::{Call, Exit, eprint_line};
-
-use std::fs::{File, Metadata};
-use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use disk::RealDisk;
+use member::Layout;
+use member::repair::{self, RecoveryPoint};
 use std::path::Path;
 
-/// Rejects the arguments that only apply to a recovery into another directory.
-pub fn check_arguments(call: &Call) -> Result<(), Exit> {
+/// Rejects the arguments that only apply to a recovery into another directory, and finishes an
+/// interrupted replacement of the files. Returns their layout.
+pub fn prepare(call: &Call) -> Result<Layout, Exit> {
     let has_flags =
         FLAGS.iter().any(|flag| flag.name != "in-place" && call.parsed.is_set(flag.name));
-    if has_flags || call.args().len() > 1 || parse_dir_arg(&call.arg(0)).1.is_some() {
+    if has_flags || call.args().len() > 1 {
         return Err(Exit::arguments(
-            "--in-place takes one data directory that contains its WAL, and no flags for the new \
-             cluster; otherwise use --data-dir",
+            "--in-place takes one data directory, and no flags for the new cluster; otherwise use \
+             --data-dir",
         ));
     }
-    Ok(())
+
+    let (dir, wal_dir) = parse_dir_arg(&call.arg(0));
+    let layout = Layout::new(Path::new(&dir), wal_dir.as_deref().map(Path::new));
+    repair::resume(&RealDisk::shared(), &layout).map_err(Exit::error)?;
+    Ok(layout)
 }
 
-/// Replaces the files of `old`. The member keeps its name and peer URLs, and gets new IDs.
-pub fn run(old: &MemberState) -> Result<(), Exit> {
-    let Some(member) = old.members.get(&old.member_id) else {
+/// Replaces the files of `old`. The member keeps its ID, name and peer URLs.
+pub fn run(old: &MemberState, layout: &Layout) -> Result<(), Exit> {
+    let Some(own) = old.members.get(&old.member_id) else {
         return Err(Exit::error(
             "this member is not in its own member list; use --data-dir instead of --in-place",
         ));
     };
-    let urls = [(member.name.clone(), member.peer_urls.clone().unwrap_or_default())].into();
-    // Deriving the token from the old cluster ID keeps the old members out of the new cluster.
-    let token = format!("before-recovery-{:x}", old.cluster_id);
-    let cluster = Cluster::new(&urls, &token).map_err(Exit::error)?;
-    let plan =
-        RestorePlan::sole_member(&old.dir.join("member/snap/db"), old.dir.join(token), cluster);
-    plan.ensure_target_empty()?;
-    create::create_member(old, &plan)?;
-    exchange(&old.dir, &plan.data_dir).map_err(|e| {
-        Exit::error(format!(
-            "cannot exchange the member directories in {} and {}: {e}",
-            old.dir.display(),
-            plan.data_dir.display()
-        ))
-    })?;
+    let peer_urls = own.peer_urls.clone().unwrap_or_default();
+    let member = Member { id: old.member_id, name: own.name.clone(), peer_urls };
+    let identity = Identity { cluster_id: old.cluster_id, member_id: old.member_id };
+    let cluster_id = repair::successor_id(identity);
+    let cluster = Cluster { id: cluster_id, members: vec![member] };
+
+    let disk = RealDisk::shared();
+    let revision =
+        repair::revision_after_recovery(&disk, layout, old.revision).map_err(Exit::error)?;
+    let staging = repair::begin(&disk, layout).map_err(Exit::error)?;
+    let bump = revision.0.abs_diff(old.revision.0);
+    create::create_member(old, &RestorePlan::sole_member(&layout.db, staging.data, cluster, bump))?;
+
+    let (term, index) = old.last();
+    let point = RecoveryPoint { cluster_id, last: LogPosition { term, index } };
+    let reason = "an operator has run etcdutl recover --in-place".to_owned();
+    let kept = repair::commit_recovery(&disk, layout, reason, point);
+    file::restore_owner(layout)?;
+
     eprint_line(format!(
         "{} now holds the only member of a new cluster, and its old files are in {}. Start it, and \
          then start the other members with empty data directories and --join or --autopilot.",
-        old.dir.display(),
-        plan.data_dir.display()
+        layout.data.display(),
+        kept.map_err(Exit::error)?.display()
     ));
     Ok(())
-}
-
-fn exchange(old: &Path, new: &Path) -> io::Result<()> {
-    set_owner(new, &old.join("member").metadata()?)?;
-    platform::exchange(&old.join("member"), &new.join("member"))?;
-    [old, new].into_iter().try_for_each(|dir| File::open(dir)?.sync_all())
-}
-
-/// Gives `path` and everything in it the owner of `like`, and makes all of it durable.
-fn set_owner(path: &Path, like: &Metadata) -> io::Result<()> {
-    if path.symlink_metadata()?.is_dir() {
-        path.read_dir()?.try_for_each(|entry| set_owner(&entry?.path(), like))?;
-    }
-    std::os::unix::fs::lchown(path, Some(like.uid()), Some(like.gid()))?;
-    File::open(path)?.sync_all()
 }

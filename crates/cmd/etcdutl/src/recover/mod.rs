@@ -43,7 +43,7 @@ pub static FLAGS: &[Flag] = &[
     Flag::switch(
         "in-place",
         "Turn the given data directory into a new cluster of one member, with its revision bumped \
-         by one billion and marked compacted. The old files are kept in a subdirectory",
+         by one billion and marked compacted. The old files are kept in member/damaged",
     ),
     RESTORE[2],
     RESTORE[3],
@@ -110,10 +110,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
             "recover requires the data directories of the surviving members as arguments",
         ));
     }
-    let is_in_place = call.parsed.is_true("in-place");
-    if is_in_place {
-        in_place::check_arguments(call)?;
-    }
+    let in_place = call.parsed.is_true("in-place").then(|| in_place::prepare(call)).transpose()?;
     let assessment = assess(call)?;
     report::print(&assessment, format)?;
     let Some(best) = assessment.best() else {
@@ -127,8 +124,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
             best.dir.display()
         ));
     }
-    if is_in_place {
-        return in_place::run(best);
+    if let Some(layout) = in_place {
+        return in_place::run(best, &layout);
     }
     if call.parsed.text("data-dir").is_empty() {
         report::print_next_steps(&assessment);

@@ -171,23 +171,26 @@ impl<T> Member<T> {
         if has_rebuilt_wal {
             member.record_action(Action::RepairWal);
         }
-        member.admit_former_members()?;
+        member.load_recovery()?;
         Ok((member, wal_writer, warnings))
     }
 
-    /// Lets the machines of the old cluster join a member that has just been recovered, even if its
-    /// peer port cannot tell them from clients.
-    fn admit_former_members(&mut self) -> Result<(), Fatal> {
-        if self.has_peers() {
-            return Ok(());
-        }
+    /// Reads the record of the recovery that has started this cluster, if it was made here.
+    fn load_recovery(&mut self) -> Result<(), Fatal> {
         let install::Files { disk, layout, .. } = &self.files;
-        let Some(kept) = repair::kept_files(disk, layout)?.pop() else { return Ok(()) };
-        let Some(former) = Provenance::load(disk, &layout.kept(kept.number))? else {
+        let is_own = |kept: &repair::KeptFiles| {
+            kept.recovery.is_some_and(|point| point.cluster_id == self.cluster_id)
+        };
+        let Some(kept) = repair::kept_files(disk, layout)?.into_iter().rfind(is_own) else {
             return Ok(());
         };
+        self.recovered_from = kept.recovery.map(|point| point.last);
 
-        if repair::successor_id(former.identity) == self.cluster_id {
+        // The machines of the old cluster may join even if the peer port cannot tell them from
+        // clients.
+        if !self.has_peers()
+            && let Some(former) = Provenance::load(disk, &layout.kept(kept.number))?
+        {
             self.membership.auto.vacated_urls.extend(former.members.into_values().flatten());
         }
         Ok(())
@@ -814,6 +817,7 @@ fn assemble<T>(
         upkeep: super::upkeep::Upkeep::new(&config.tuning, boot.now_ms),
         comparison: Default::default(),
         recovery_order: None,
+        recovered_from: None,
         stall: Default::default(),
         held_snapshot: None,
         install: Default::default(),

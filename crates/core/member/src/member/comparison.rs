@@ -142,6 +142,7 @@ impl<T> Member<T> {
             digests: self.applied.digests(),
             autopilot: self.config.tuning.autopilot.is_some(),
             joinable_urls: self.joinable_urls().cloned(),
+            recovered_from: self.recovered_from,
         }
     }
 
@@ -177,7 +178,10 @@ impl<T> Member<T> {
         }
 
         self.learn_commits(&own, &peers);
-        self.log_wait_for_newer_data(&own);
+        // A member that its peers have removed stops as soon as the transport hears of it.
+        if peers.iter().all(|peer| peer.provenance.members.contains_key(&self.member_id)) {
+            self.log_wait_for_newer_data(&own);
+        }
         if own.lineage() == Lineage::UNKNOWN {
             self.find_lineage(&own, &peers);
         }

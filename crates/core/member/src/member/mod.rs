@@ -271,6 +271,8 @@ pub struct Member<T> {
     comparison: comparison::Comparison,
     /// An operator's order that waits for the next statuses of the peers.
     recovery_order: Option<crate::repair::Order>,
+    /// See [`MemberStatus::recovered_from`](crate::status::MemberStatus::recovered_from).
+    recovered_from: Option<api::LogPosition>,
     stall: peers::DiskMonitor,
     held_snapshot: Option<snapshot_check::HeldSnapshot>,
     install: install::SnapshotInstall,

@@ -10,15 +10,15 @@ use crate::status::{MemberStatus, PeerStatus};
 use crate::{Fatal, Response};
 use api::pb::etcdserverpb::Member as MemberInfo;
 use api::pb::oxetcdpb::{Assessment, MemberReport};
-use api::{ClusterId, Identity, MemberId};
+use api::{Identity, LogPosition, MemberId};
 use std::cmp::Reverse;
 
 /// What runs at a member's peer URL.
 enum PeerCondition<'a> {
     /// The member, with this history.
     Survivor(&'a MemberStatus),
-    /// The member, after it has been recovered as this cluster.
-    Successor(ClusterId),
+    /// The member, after it has been recovered as a new cluster.
+    Successor(&'a MemberStatus),
     /// Nothing that has data to offer. The text describes it.
     Absent(&'static str),
     /// Something whose data cannot be ranked. The text describes it, and gives the remedy.
@@ -39,6 +39,22 @@ fn find_dispute(survivors: &[&MemberStatus]) -> Option<(MemberId, MemberId)> {
     })
 }
 
+/// Returns why `survivor` must not rejoin a cluster that was recovered with the entries up to
+/// `recovered_from`, if it has later ones.
+fn describe_newer_entries(survivor: &MemberStatus, recovered_from: LogPosition) -> Option<String> {
+    if survivor.last <= recovered_from {
+        return None;
+    }
+
+    Some(format!(
+        "the log of member {:x} ends at {}, but the cluster was recovered at {recovered_from}, so it \
+         may have acknowledged writes that the new cluster lacks. Copy what you need from it, with \
+         etcdctl get --consistency=s. Then stop it, and move its data directory away",
+        survivor.id(),
+        survivor.last
+    ))
+}
+
 impl<T> Member<T> {
     /// Reports which members survive, and whether the cluster can be recovered from them.
     pub fn assess_recovery(&self) -> Assessment {
@@ -52,6 +68,7 @@ impl<T> Member<T> {
 
         let mut survivors = Vec::new();
         let mut incomparable = None;
+        let mut recovered_from = None;
         for member in self.applied.members() {
             let mut report = MemberReport::default();
             match self.classify_peer(&own, &member) {
@@ -60,9 +77,10 @@ impl<T> Member<T> {
                     report.last_index = status.last.index.0;
                     survivors.push(status);
                 }
-                PeerCondition::Successor(cluster_id) => {
+                PeerCondition::Successor(status) => {
                     report.problem = "has been recovered".into();
-                    assessment.successor = cluster_id.0;
+                    assessment.successor = status.provenance.identity.cluster_id.0;
+                    recovered_from = status.recovered_from;
                 }
                 PeerCondition::Absent(problem) => report.problem = problem.into(),
                 PeerCondition::Incomparable(problem) => {
@@ -84,6 +102,7 @@ impl<T> Member<T> {
         let leaders = survivors.iter().map(|survivor| survivor.leader);
         assessment.leader = leaders.fold(own.leader, MemberId::max).0;
         let obstacle = self.find_recovery_obstacle(&assessment, &survivors, incomparable);
+        let obstacle = obstacle.or_else(|| describe_newer_entries(&own, recovered_from?));
         assessment.obstacle = obstacle.unwrap_or_default();
         assessment
     }
@@ -122,7 +141,7 @@ impl<T> Member<T> {
             || own.provenance.has_forked_from(own.applied, &peer.provenance, peer.applied);
 
         if peer.provenance.identity == successor {
-            PeerCondition::Successor(successor.cluster_id)
+            PeerCondition::Successor(peer)
         } else if peer.provenance.identity != expected {
             PeerCondition::Absent("has been replaced at its peer URL")
         } else if has_other_history {
@@ -230,7 +249,7 @@ impl<T> Member<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::{LogIndex, LogPosition, Term};
+    use api::{LogIndex, Term};
 
     fn survivor(id: u64, term: u64, index: u64) -> MemberStatus {
         let last = LogPosition { term: Term(term), index: LogIndex(index) };

@@ -23,11 +23,11 @@ mod quarantine;
 mod rebuild;
 mod swap;
 
-pub use order::{AcceptedOrder, Order, OrderKind, successor_id};
+pub use order::{AcceptedOrder, Order, OrderKind, revision_after_recovery, successor_id};
 pub use quarantine::{Divergence, Doubt, Quarantine, quarantine};
 pub(crate) use rebuild::Rebuild;
 pub(crate) use swap::discard_staging;
-pub use swap::{KeptFiles, kept_files, resume, undo};
+pub use swap::{KeptFiles, RecoveryPoint, begin, commit_recovery, kept_files, resume, undo};
 
 use crate::incoming::{IncomingSnapshot, SnapshotReceiver, SyncedSnapshot};
 use crate::member::is_sole_voter;
@@ -351,8 +351,8 @@ impl Repair {
     }
 }
 
-const UNKNOWN_LINEAGE: &str =
-    "its lineage is unknown, so no peer can be shown to have the same history";
+const UNKNOWN_LINEAGE: &str = "its lineage is unknown, so no peer can be shown to have the same history; if the other \
+     members are healthy, move its data directory and its --wal-dir away";
 const DISPUTED: &str = "members have different data, and no majority shows which is correct";
 
 /// How far a member's log went.

@@ -4,7 +4,7 @@
 //! it changes anything, and ignores an order that is not recent. After a crash or an error, the
 //! member therefore has its old files, and the operator decides again with current evidence.
 
-use super::swap::{self, Scope};
+use super::swap::{self, RecoveryPoint, Scope};
 use crate::{BootConfig, Fatal, InitialCluster, InitialMember, Layout, Provenance, restore};
 use api::raft::Entry;
 use api::{ClusterId, Identity, LogPosition, Revision};
@@ -61,6 +61,32 @@ pub fn successor_id(member: Identity) -> ClusterId {
     crate::backup::related_cluster_id(member.cluster_id, hash.into())
 }
 
+/// Returns the first revision of a cluster that is recovered from the member in `layout`, whose data
+/// has `revision`. It also exceeds the revisions of the kept files, which belong to a later history
+/// if an operator has undone an earlier recovery.
+///
+/// # Errors
+/// The disk failed.
+pub fn revision_after_recovery(
+    disk: &SharedDisk,
+    layout: &Layout,
+    revision: Revision,
+) -> Result<Revision, Fatal> {
+    let mut highest = revision;
+    for kept in swap::kept_files(disk, layout)? {
+        let options = bolt::Options { read_only: true, unlocked: true, ..Default::default() };
+        let db = bolt::Db::open(disk.clone(), &layout.kept(kept.number).db, options);
+
+        // Most kept databases are damaged, and older than the current one.
+        if let Ok(kept_revision) = db.and_then(|db| offline::revision(&db.view()))
+            && kept_revision.0 < store::REVISION_MAX.0 - REVISION_BUMP
+        {
+            highest = highest.max(kept_revision);
+        }
+    }
+    Ok(Revision(highest.0.saturating_add(REVISION_BUMP)))
+}
+
 impl AcceptedOrder {
     /// Durably creates the order file.
     ///
@@ -114,12 +140,26 @@ impl AcceptedOrder {
         }
 
         let reason = "an operator has run etcdctl cluster recover".to_owned();
-        let kept = swap::commit(&boot.disk, &layout, reason, Scope::All)?;
-        let message = match self.order.kind {
-            OrderKind::NewCluster => "recovered this member as the only one of a new cluster",
-            OrderKind::Rejoin => "set this member's files aside; joining the recovered cluster",
-        };
-        tracing::warn!(old_files = %kept.display(), last_entry = %self.last, "{message}");
+        match self.order.kind {
+            OrderKind::NewCluster => {
+                let cluster_id = successor_id(self.order.member);
+                let point = RecoveryPoint { cluster_id, last: self.last };
+                let kept = swap::commit_recovery(&boot.disk, &layout, reason, point)?;
+                tracing::warn!(
+                    old_files = %kept.display(),
+                    last_entry = %self.last,
+                    "recovered this member as the only one of a new cluster"
+                );
+            }
+            OrderKind::Rejoin => {
+                let kept = swap::commit(&boot.disk, &layout, reason, Scope::All)?;
+                tracing::warn!(
+                    old_files = %kept.display(),
+                    last_entry = %self.last,
+                    "set this member's files aside; joining the recovered cluster"
+                );
+            }
+        }
         Ok(())
     }
 
@@ -177,7 +217,7 @@ impl AcceptedOrder {
         let id = self.order.member.member_id;
         let members = vec![InitialMember { id, name: boot.member.name.clone(), peer_urls }];
         let cluster = InitialCluster { cluster_id: successor_id(self.order.member), id, members };
-        let bumped = Revision(revision.0.saturating_add(REVISION_BUMP));
+        let bumped = revision_after_recovery(&boot.disk, &boot.layout(), revision)?;
         rewrite_database(&boot.disk, &staging.db, &cluster, bumped).map_err(store::Error::from)?;
         Ok(restore::write_wal(boot.disk.clone(), staging, &cluster, boot.wal)?)
     }

@@ -13,7 +13,7 @@
 
 use super::quarantine::{Doubt, Quarantine};
 use crate::{Fatal, Layout, Provenance};
-use api::{Identity, LogPosition};
+use api::{ClusterId, Identity, LogPosition};
 use disk::{OpenOptions, SharedDisk};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -48,6 +48,30 @@ struct Plan {
     is_vacated: bool,
     /// The member's vote floor after the replacement. See [`KeptFiles::vote_floor`].
     vote_floor: Option<(Identity, LogPosition)>,
+    recovery: Option<RecoveryPoint>,
+}
+
+impl Plan {
+    fn new(reason: String, scope: Scope) -> Plan {
+        Plan {
+            reason,
+            scope,
+            number: 0,
+            restores: None,
+            is_vacated: false,
+            vote_floor: None,
+            recovery: None,
+        }
+    }
+}
+
+/// The state from which an operator has started a new cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryPoint {
+    /// The ID of the new cluster.
+    pub cluster_id: ClusterId,
+    /// The last entry of the old cluster that the new one has.
+    pub last: LogPosition,
 }
 
 /// The files that one repair has taken out of use.
@@ -65,6 +89,8 @@ pub struct KeptFiles {
     /// The member that the repair has kept in the cluster, and its vote floor. This second copy
     /// keeps the floor in force if the provenance is lost.
     pub vote_floor: Option<(Identity, LogPosition)>,
+    /// Set if a new cluster was started from these files.
+    pub recovery: Option<RecoveryPoint>,
 }
 
 /// Returns the files that earlier repairs have kept, oldest first.
@@ -85,6 +111,7 @@ pub fn kept_files(disk: &SharedDisk, layout: &Layout) -> Result<Vec<KeptFiles>, 
             has_backend: disk.exists(&kept.db).map_err(failed)?,
             is_from_undo: plan.as_ref().is_some_and(|plan| plan.restores.is_some()),
             vote_floor: plan.as_ref().and_then(|plan| plan.vote_floor),
+            recovery: plan.as_ref().and_then(|plan| plan.recovery),
             reason: plan.map(|plan| plan.reason).unwrap_or_default(),
             dir: kept.data,
         });
@@ -114,11 +141,14 @@ pub fn undo(disk: &SharedDisk, layout: &Layout, kept: &KeptFiles) -> Result<Path
     }
 
     let reason = format!("an operator has restored the files in {}", kept.dir.display());
-    run(disk, layout, reason, Scope::All, Some(kept.number))
+    run(disk, layout, Plan { restores: Some(kept.number), ..Plan::new(reason, Scope::All) })
 }
 
-/// Creates an empty staging directory, and returns its layout.
-pub(super) fn begin(disk: &SharedDisk, layout: &Layout) -> Result<Layout, Fatal> {
+/// Creates an empty staging directory, and returns its layout. There must be no plan.
+///
+/// # Errors
+/// The disk failed.
+pub fn begin(disk: &SharedDisk, layout: &Layout) -> Result<Layout, Fatal> {
     discard_staging(disk, layout)?;
 
     let staging = layout.staging();
@@ -140,7 +170,23 @@ pub(super) fn commit(
     reason: String,
     scope: Scope,
 ) -> Result<PathBuf, Fatal> {
-    run(disk, layout, reason, scope, None)
+    let staged = Provenance::load(disk, &layout.staging())?;
+    let vote_floor = staged.map(|staged| (staged.identity, staged.vote_floor));
+    run(disk, layout, Plan { vote_floor, ..Plan::new(reason, scope) })
+}
+
+/// Replaces all files with those in the staging directory, which must be durable and hold the new
+/// cluster of `point`. Returns the directory that has the old ones.
+///
+/// # Errors
+/// The disk failed. The next start finishes the replacement.
+pub fn commit_recovery(
+    disk: &SharedDisk,
+    layout: &Layout,
+    reason: String,
+    point: RecoveryPoint,
+) -> Result<PathBuf, Fatal> {
+    run(disk, layout, Plan { recovery: Some(point), ..Plan::new(reason, Scope::All) })
 }
 
 /// Finishes a replacement that a crash has interrupted. Call it before reading the data directory.
@@ -167,17 +213,10 @@ pub fn resume(disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
     execute(disk, layout, plan).map_err(|e| Fatal::writing(&layout.member, &e))
 }
 
-fn run(
-    disk: &SharedDisk,
-    layout: &Layout,
-    reason: String,
-    scope: Scope,
-    restores: Option<u64>,
-) -> Result<PathBuf, Fatal> {
+/// Gives `plan` the next free number, and carries it out.
+fn run(disk: &SharedDisk, layout: &Layout, mut plan: Plan) -> Result<PathBuf, Fatal> {
     let number = kept_files(disk, layout)?.last().map_or(1, |kept| kept.number.saturating_add(1));
-    let staged = if restores.is_none() { Provenance::load(disk, &layout.staging())? } else { None };
-    let vote_floor = staged.map(|staged| (staged.identity, staged.vote_floor));
-    let plan = Plan { reason, scope, number, restores, is_vacated: false, vote_floor };
+    plan.number = number;
 
     write_plan(disk, layout, &plan)
         .and_then(|()| execute(disk, layout, plan))
