@@ -110,6 +110,7 @@ pub enum Obstacle {
     UrlNotLocal(MemberId),
     AwaitingRemoval(MemberId),
     LeaderCannotReplace(MemberId),
+    Disputed(MemberId),
     NotAuthorized,
 }
 
@@ -166,6 +167,12 @@ impl std::fmt::Display for Obstacle {
                 "member {id:x} has run at this peer URL, but its data is missing, and the leader \
                  runs Go etcd or has no --autopilot; check --data-dir. If the data is lost, run \
                  etcdctl member replace {id:x} --peer-urls=URLS"
+            ),
+            Obstacle::Disputed(id) => write!(
+                f,
+                "member {id:x} has run at this peer URL, but its data is missing. It is not replaced \
+                 automatically, because its data differed from another member's and may be the \
+                 correct one; check --data-dir. To give that data up, run etcdctl member remove {id:x}"
             ),
             Obstacle::NotAuthorized => f.write_str(
                 "authentication is enabled, and the cluster's peer port cannot tell members from \
@@ -266,6 +273,7 @@ impl Joiner {
         }
 
         let mut at_own_urls = own.peer_ur_ls.iter().filter_map(|url| peers.get(url));
+        let mut statuses = current().filter_map(|view| view.status.as_ref());
         let has_autopilot = |view: &ClusterView| view.status.as_ref().is_some_and(|s| s.autopilot);
         let can_leader_replace = match current().find(|view| is_leader(view)) {
             Some(leader) => has_autopilot(leader),
@@ -278,6 +286,8 @@ impl Joiner {
             Step::Wait(Obstacle::UrlTaken(id))
         } else if failpoint::mutant!("joinerRemovesMember") {
             Step::Propose(conf_change(ConfChangeKind::RemoveNode, id, String::new()), view)
+        } else if statuses.any(|status| status.provenance.disputed.contains_key(&id)) {
+            Step::Wait(Obstacle::Disputed(id))
         } else if can_leader_replace {
             Step::Wait(Obstacle::AwaitingRemoval(id))
         } else {
@@ -568,6 +578,10 @@ mod tests {
         check(&joiner(), [Empty, up(), up()], "AwaitingRemoval");
         check(&joiner(), [down(), up(), up()], "AwaitingRemoval");
         check(&joiner(), [Empty, go(), go()], "LeaderCannotReplace");
+        let disputes_1 = |status: &mut MemberStatus| {
+            status.provenance.disputed.insert(MemberId(1), api::LogIndex(5));
+        };
+        check(&joiner(), [Empty, up(), with_status(up(), Some(disputes_1))], "Disputed");
         check(&joiner(), [up(), up(), up()], "UrlNotLocal");
         check(&joiner(), [Empty, Empty, running(false, true)], "NoQuorum");
         check(&Joiner { may_replace: false, ..joiner() }, [Empty, up(), up()], "UrlTaken");
