@@ -7,7 +7,7 @@ use api::{ClusterId, Identity, LogIndex, LogPosition, MemberId, Revision, Term};
 use bolt::{Db, View};
 use cli::Exit;
 use disk::RealDisk;
-use member::repair::{Doubt, Quarantine};
+use member::repair::{Quarantine, QuarantineCause};
 use member::{Layout, Provenance};
 use prost::Message as _;
 use std::collections::BTreeMap;
@@ -62,7 +62,7 @@ impl MemberState {
         let quarantine =
             Quarantine::load(&disk, &layout).map_err(|e| Exit::error(e.to_string()))?;
         // The checks below settle any other doubt about the files.
-        if let Some(Quarantine { doubt: Doubt::Diverged(_), .. }) = quarantine {
+        if let Some(Quarantine { cause: QuarantineCause::Diverged(_), .. }) = quarantine {
             return Err(Exit::error(format!(
                 "{} marks this member's data as wrong; use another member's directory, or delete \
                  that file to use the data anyway",
@@ -103,7 +103,7 @@ impl MemberState {
         let has_lost_entries = Wal::has_lost_records(&disk, &layout.wal, &snapshot)
             .map_err(failed)?
             || last_position < provenance.vote_floor
-            || quarantine.is_some_and(|marker| marker.doubt != Doubt::Damaged);
+            || quarantine.is_some_and(|marker| marker.cause != QuarantineCause::Damaged);
 
         let state = MemberState {
             dir: dir.to_path_buf(),

@@ -52,7 +52,8 @@ impl Applied {
                 (Some((ours, _)), Some((theirs, _))) => (ours.cmp(theirs), *ours.min(theirs)),
             };
 
-            // A record that one side lacks must be old enough for its compaction to have deleted it.
+            // A record that one side lacks must be old enough for its compaction to have deleted
+            // it.
             let is_conflict = match order {
                 Ordering::Less => rev.main > remote_compacted,
                 Ordering::Greater => rev.main > self.compact_revision,

@@ -18,7 +18,7 @@ use super::lifecycle::Phase;
 use super::lineage::{self, ProvenanceState};
 use super::read_index::ReadIndexQueue;
 use super::{Action, Config, Member, compaction, force, install, leases, member_set};
-use crate::repair::{self, Doubt, Quarantine, Rebuild};
+use crate::repair::{self, Quarantine, QuarantineCause, Rebuild};
 use crate::{Fatal, IdGenerator, Layout, Provenance, WalTask, WalWriter, v2};
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{
@@ -200,13 +200,13 @@ impl<T> Member<T> {
     /// the majority.
     fn end_quarantine(&self, quarantine: Quarantine) -> Result<(), Fatal> {
         let install::Files { disk, layout, .. } = &self.files;
-        let is_cleared = match &quarantine.doubt {
-            Doubt::Diverged(majority) => {
+        let is_cleared = match &quarantine.cause {
+            QuarantineCause::Diverged(majority) => {
                 self.applied.digests().get(&majority.index) == Some(&majority.digest)
                     || failpoint::mutant!("quarantineIgnored")
             }
-            Doubt::Damaged => !failpoint::mutant!("readErrorIsPermanent"),
-            Doubt::Stale(_) | Doubt::Undone => true,
+            QuarantineCause::Damaged => !failpoint::mutant!("readErrorIsPermanent"),
+            QuarantineCause::Stale(_) | QuarantineCause::Undone => true,
         };
         if !is_cleared {
             return Err(quarantine.into_error(layout));
@@ -222,19 +222,21 @@ fn check_quarantine(boot: &BootConfig, layout: &Layout) -> Result<Option<Quarant
     let Some(quarantine) = Quarantine::load(&boot.disk, layout)? else { return Ok(None) };
     let is_forced = boot.force_new_cluster.is_some();
 
-    let may_start = match quarantine.doubt {
-        Doubt::Damaged => true,
-        Doubt::Diverged(_) => !is_forced,
+    let may_start = match quarantine.cause {
+        QuarantineCause::Damaged => true,
+        QuarantineCause::Diverged(_) => !is_forced,
         // Without autopilot the member starts, as Go etcd does, but with a vote floor.
-        Doubt::Stale(_) => boot.member.tuning.autopilot.is_none(),
-        Doubt::Undone => is_forced,
+        QuarantineCause::Stale(_) => boot.member.tuning.autopilot.is_none(),
+        QuarantineCause::Undone => is_forced,
     };
     if !may_start {
         return Err(quarantine.into_error(layout));
     }
 
     // The digests must come from the records themselves.
-    if let (Doubt::Diverged(_), Some(checkpoint)) = (&quarantine.doubt, &boot.store.checkpoint) {
+    if let (QuarantineCause::Diverged(_), Some(checkpoint)) =
+        (&quarantine.cause, &boot.store.checkpoint)
+    {
         let _ = boot.disk.remove_file(&checkpoint.path);
     }
     Ok(Some(quarantine))
@@ -451,10 +453,10 @@ fn open_existing(
     }
 
     let stored = provenance.clone();
-    if let Some(Quarantine { doubt: Doubt::Stale(floor), .. }) = quarantine {
+    if let Some(Quarantine { cause: QuarantineCause::Stale(floor), .. }) = quarantine {
         provenance.vote_floor = provenance.vote_floor.max(*floor);
     }
-    if quarantine.is_some_and(|quarantine| quarantine.doubt == Doubt::Undone) {
+    if quarantine.is_some_and(|quarantine| quarantine.cause == QuarantineCause::Undone) {
         provenance.is_forced = false;
     }
     apply_force_flag(boot, &store, &mut wal, &mut replay, &mut provenance)?;
@@ -798,7 +800,7 @@ fn assemble<T>(
         raft,
         leader_term: None,
         lost_commit: None,
-        ancestry: ProvenanceState::new(provenance),
+        history: ProvenanceState::new(provenance),
         leadership: Default::default(),
         membership: Default::default(),
         versions: Default::default(),

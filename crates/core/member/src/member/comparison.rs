@@ -299,7 +299,7 @@ impl<T> Member<T> {
                 Some((index, false)) => self.on_difference(peer.id(), index),
             }
         }
-        if self.ancestry.provenance != own.provenance {
+        if self.history.provenance != own.provenance {
             self.save_provenance();
         }
 
@@ -314,7 +314,7 @@ impl<T> Member<T> {
     /// Records that `peer` had this member's state at `index`.
     fn on_agreement(&mut self, peer: &MemberStatus, index: LogIndex) {
         // While a member installs a copy, it still reports the digests of its old backend.
-        let provenance = &mut self.ancestry.provenance;
+        let provenance = &mut self.history.provenance;
         let copied_at = peer.provenance.copied_at;
         if copied_at > LogIndex(0) && index >= copied_at {
             provenance.vetted.insert(peer.id(), copied_at);
@@ -332,7 +332,7 @@ impl<T> Member<T> {
     /// Records that a majority has proved `peer` wrong at `index`. The peer finds the same evidence
     /// and stops, unless its comparison is turned off.
     fn on_peer_outvoted(&mut self, peer: MemberId, index: LogIndex) {
-        self.ancestry.provenance.disputed.remove(&peer);
+        self.history.provenance.disputed.remove(&peer);
 
         if self.comparison.outvoted.insert(peer) {
             tracing::error!(
@@ -345,7 +345,7 @@ impl<T> Member<T> {
 
     /// Records that `peer` had another state at `index`, and that no majority decides.
     pub(super) fn on_difference(&mut self, peer: MemberId, index: LogIndex) {
-        let disputed = &mut self.ancestry.provenance.disputed;
+        let disputed = &mut self.history.provenance.disputed;
         if disputed.contains_key(&peer) {
             return;
         }

@@ -258,8 +258,8 @@ impl Install {
 }
 
 impl<T> Member<T> {
-    /// Queues raft's request to send a snapshot to a peer, unless the peer would reject it. Raft then
-    /// asks again after the next heartbeat.
+    /// Queues raft's request to send a snapshot to a peer, unless the peer would reject it. Raft
+    /// then asks again after the next heartbeat.
     pub(super) fn queue_snapshot(&mut self, message: Message) {
         if self.is_disputed_by(message.to) {
             return self.raft.report_snapshot(message.to, false);
@@ -272,7 +272,7 @@ impl<T> Member<T> {
         for mut message in std::mem::take(&mut self.snapshots.flushing) {
             // Go etcd ignores the context of a `MsgSnap`.
             message.context = self.provenance().encode().into();
-            self.ancestry.stamp(&mut message);
+            self.history.stamp(&mut message);
 
             let index =
                 message.snapshot.as_ref().map_or(LogIndex(0), |snapshot| snapshot.metadata.index);

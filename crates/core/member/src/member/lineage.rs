@@ -119,19 +119,19 @@ pub(super) fn load(
 impl<T> Member<T> {
     /// Returns what this member knows about the origin of its data.
     pub fn provenance(&self) -> &Provenance {
-        &self.ancestry.provenance
+        &self.history.provenance
     }
 
     /// Makes the provenance durable before any later WAL task.
     pub(super) fn save_provenance(&mut self) {
-        self.ancestry.is_unsaved = false;
-        self.out.wal_tasks.push(WalTask::Provenance(Box::new(self.ancestry.provenance.clone())));
+        self.history.is_unsaved = false;
+        self.out.wal_tasks.push(WalTask::Provenance(Box::new(self.history.provenance.clone())));
     }
 
     /// Saves new term starts. A restart can derive them again only until a raft snapshot or a
     /// repair of the WAL drops their entries.
     pub(super) fn save_term_starts(&mut self) {
-        if self.ancestry.is_unsaved {
+        if self.history.is_unsaved {
             self.save_provenance();
         }
     }
@@ -141,9 +141,9 @@ impl<T> Member<T> {
         let Some(first) = entries.first() else { return };
         let previous_term = self.raft.term(first.index - 1).unwrap_or(first.term);
 
-        let provenance = &mut self.ancestry.provenance;
+        let provenance = &mut self.history.provenance;
         let lineage = provenance.lineage;
-        self.ancestry.is_unsaved |= provenance.record_committed(previous_term, entries);
+        self.history.is_unsaved |= provenance.record_committed(previous_term, entries);
         if provenance.lineage != lineage {
             self.save_provenance();
         }
@@ -154,8 +154,8 @@ impl<T> Member<T> {
         let members = self.applied.members().into_iter();
         let members: BTreeMap<_, _> = members.map(|m| (MemberId(m.id), m.peer_ur_ls)).collect();
 
-        if members != self.ancestry.provenance.members {
-            self.ancestry.provenance.set_members(members);
+        if members != self.history.provenance.members {
+            self.history.provenance.set_members(members);
             self.save_provenance();
         }
     }
@@ -163,13 +163,13 @@ impl<T> Member<T> {
     /// Gives a member whose lineage is unknown the `lineage` of its cluster.
     pub(super) fn adopt_lineage(&mut self, lineage: Lineage) {
         tracing::info!(%lineage, "learned the lineage of the cluster");
-        self.ancestry.provenance.lineage = lineage;
+        self.history.provenance.lineage = lineage;
         self.save_provenance();
     }
 
     /// Returns whether `message` may belong to this member's history. If not, it must be dropped.
     pub(super) fn admit_history(&mut self, message: &Message) -> bool {
-        let lineage = self.ancestry.provenance.lineage;
+        let lineage = self.history.provenance.lineage;
         if message.lineage.conflicts_with(lineage) && !failpoint::mutant!("lineageIgnored") {
             self.note_foreign(message.from, Difference::Lineage(message.lineage));
             return false;
@@ -179,7 +179,7 @@ impl<T> Member<T> {
         if self.reveals_fork(message) && !failpoint::mutant!("forkIgnored") {
             self.note_foreign(message.from, Difference::Fork);
         }
-        if let Some((Difference::Fork, _)) = self.ancestry.foreign.get(&message.from) {
+        if let Some((Difference::Fork, _)) = self.history.foreign.get(&message.from) {
             return false;
         }
 
@@ -222,7 +222,7 @@ impl<T> Member<T> {
 
     /// Records that `peer` has another history, and logs it unless that is already known.
     pub(super) fn note_foreign(&mut self, peer: MemberId, difference: Difference) {
-        let foreign = &mut self.ancestry.foreign;
+        let foreign = &mut self.history.foreign;
         if foreign.len() >= FOREIGN_PEERS_MAX && !foreign.contains_key(&peer) {
             return;
         }
@@ -249,6 +249,6 @@ impl<T> Member<T> {
     }
 
     pub(super) fn tick_foreign_peers(&mut self) {
-        self.ancestry.foreign.retain(|_, (_, until_ms)| *until_ms > self.now_ms);
+        self.history.foreign.retain(|_, (_, until_ms)| *until_ms > self.now_ms);
     }
 }

@@ -245,7 +245,7 @@ pub struct Member<T> {
     /// The term and commit index of a heartbeat that is beyond the local log, which means that
     /// acknowledged entries were lost.
     lost_commit: Option<(Term, LogIndex)>,
-    ancestry: lineage::ProvenanceState,
+    history: lineage::ProvenanceState,
     leadership: leadership::Leadership,
     membership: membership::Membership<T>,
     versions: versions::Versions,

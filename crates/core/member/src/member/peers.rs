@@ -83,7 +83,7 @@ impl<T> Member<T> {
 
         let mut messages = std::mem::take(&mut self.out.messages);
         for message in &mut messages {
-            self.ancestry.stamp(message);
+            self.history.stamp(message);
         }
         messages
     }

@@ -150,7 +150,7 @@ impl<T> Member<T> {
         let Some(source) = self.admit_snapshot_source(&message, position) else { return };
         self.step_message(message);
         if self.raft.last_position() == position {
-            self.ancestry.provenance.record_copy(&source, position.index);
+            self.history.provenance.record_copy(&source, position.index);
             self.save_provenance();
         }
     }

@@ -24,7 +24,7 @@ mod rebuild;
 mod swap;
 
 pub use order::{AcceptedOrder, Order, OrderKind, revision_after_recovery, successor_id};
-pub use quarantine::{Divergence, Doubt, Quarantine, quarantine};
+pub use quarantine::{Divergence, Quarantine, QuarantineCause, quarantine};
 pub(crate) use rebuild::Rebuild;
 pub(crate) use swap::discard_staging;
 pub use swap::{KeptFiles, RecoveryPoint, begin, commit_recovery, kept_files, resume, undo};
@@ -183,7 +183,7 @@ impl Repair {
         // The next start may serve the pages that are intact, as it would without autopilot.
         let layout = self.boot.layout();
         let marker = Quarantine::load(&self.boot.disk, &layout).ok().flatten();
-        if marker.is_some_and(|marker| marker.doubt == Doubt::Damaged) {
+        if marker.is_some_and(|marker| marker.cause == QuarantineCause::Damaged) {
             let _ = Quarantine::remove(&self.boot.disk, &layout);
         }
 

@@ -61,9 +61,9 @@ pub fn successor_id(member: Identity) -> ClusterId {
     crate::backup::related_cluster_id(member.cluster_id, hash.into())
 }
 
-/// Returns the first revision of a cluster that is recovered from the member in `layout`, whose data
-/// has `revision`. It also exceeds the revisions of the kept files, which belong to a later history
-/// if an operator has undone an earlier recovery.
+/// Returns the first revision of a cluster that is recovered from the member in `layout`, whose
+/// data has `revision`. It also exceeds the revisions of the kept files, which belong to a later
+/// history if an operator has undone an earlier recovery.
 ///
 /// # Errors
 /// The disk failed.

@@ -15,13 +15,13 @@ const MARKER_BYTES_MAX: u64 = 64 << 10;
 pub struct Quarantine {
     /// The error that stopped the member.
     pub reason: String,
-    pub doubt: Doubt,
+    pub cause: QuarantineCause,
 }
 
 /// What may be wrong with a quarantined member's data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Doubt {
+pub enum QuarantineCause {
     /// A read of the backend failed. The quarantine ends when all pages prove to be intact.
     Damaged,
     /// The state differs from the majority's. The quarantine ends when a start from the files
@@ -59,7 +59,8 @@ impl Quarantine {
         };
 
         // Peers find a divergent or outdated member again, so it is enough to check the files.
-        let invalid = || Quarantine { reason: "unknown reason".into(), doubt: Doubt::Damaged };
+        let invalid =
+            || Quarantine { reason: "unknown reason".into(), cause: QuarantineCause::Damaged };
         Ok(Some(serde_json::from_slice(&bytes).unwrap_or_else(|_| invalid())))
     }
 
@@ -91,11 +92,11 @@ impl Quarantine {
             self.reason
         );
 
-        match self.doubt {
-            Doubt::Damaged => Fatal::Damaged(text),
-            Doubt::Diverged(divergence) => Fatal::Diverged(text, Box::new(divergence)),
-            Doubt::Stale(floor) => Fatal::Stale(text, floor),
-            Doubt::Undone => Fatal::Config(format!(
+        match self.cause {
+            QuarantineCause::Damaged => Fatal::Damaged(text),
+            QuarantineCause::Diverged(divergence) => Fatal::Diverged(text, Box::new(divergence)),
+            QuarantineCause::Stale(floor) => Fatal::Stale(text, floor),
+            QuarantineCause::Undone => Fatal::Config(format!(
                 "{text}. To make this data the cluster's, run etcdutl recover or start with \
                  --force-new-cluster. To return to the repaired data, run etcdutl undo-repair again"
             )),
@@ -120,15 +121,17 @@ pub fn quarantine(
     autopilot: bool,
 ) -> Result<bool, Fatal> {
     let can_repair = autopilot && applied.members().len() > 1;
-    let (reason, doubt) = match error {
-        Fatal::Diverged(reason, divergence) => (reason, Doubt::Diverged(*divergence.clone())),
-        Fatal::Stale(reason, floor) => (reason, Doubt::Stale(*floor)),
+    let (reason, cause) = match error {
+        Fatal::Diverged(reason, divergence) => {
+            (reason, QuarantineCause::Diverged(*divergence.clone()))
+        }
+        Fatal::Stale(reason, floor) => (reason, QuarantineCause::Stale(*floor)),
         Fatal::Damaged(reason) | Fatal::Unreadable(reason) if can_repair => {
-            (reason, Doubt::Damaged)
+            (reason, QuarantineCause::Damaged)
         }
         _ => return Ok(false),
     };
 
-    Quarantine { reason: reason.clone(), doubt }.save(disk, layout)?;
+    Quarantine { reason: reason.clone(), cause }.save(disk, layout)?;
     Ok(can_repair)
 }

@@ -11,7 +11,7 @@
 //! that, every start finishes the replacement before it looks at any other file. No replacement
 //! overwrites an earlier `damaged/N`. Only an undo empties one, by putting its files back in use.
 
-use super::quarantine::{Doubt, Quarantine};
+use super::quarantine::{Quarantine, QuarantineCause};
 use crate::{Fatal, Layout, Provenance};
 use api::{ClusterId, Identity, LogPosition};
 use disk::{OpenOptions, SharedDisk};
@@ -137,7 +137,8 @@ pub fn undo(disk: &SharedDisk, layout: &Layout, kept: &KeptFiles) -> Result<Path
 
     if !kept.is_from_undo {
         let reason = format!("an operator has undone repair {}", kept.number);
-        Quarantine { reason, doubt: Doubt::Undone }.save(disk, &layout.kept(kept.number))?;
+        Quarantine { reason, cause: QuarantineCause::Undone }
+            .save(disk, &layout.kept(kept.number))?;
     }
 
     let reason = format!("an operator has restored the files in {}", kept.dir.display());
