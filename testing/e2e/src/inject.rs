@@ -1,4 +1,4 @@
-//! I/O errors in a running process, which `strace` injects.
+//! I/O faults in a running process, which `strace` injects.
 
 use crate::process::Server;
 use rustix::process::{Pid, Signal, kill_process};
@@ -6,42 +6,52 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// Makes a process's reads of one file fail with EIO, until this value is dropped.
+/// A fault that lasts until this value is dropped, even if the server restarts in place.
+///
+/// The constructors return `None`, and report the test as skipped, if `strace` is missing or may
+/// not attach.
 #[derive(Debug)]
-pub struct ReadErrors(Child);
+pub struct Injection(Child);
 
-impl ReadErrors {
-    /// Attaches to `server`. The errors also continue after it restarts in place. Returns `None`,
-    /// and reports the test as skipped, if `strace` is missing or may not attach.
-    pub fn inject(server: &Server, path: &Path) -> Option<ReadErrors> {
+impl Injection {
+    /// Makes the reads of the file at `path` fail with EIO.
+    pub fn read_errors(server: &Server, path: &Path) -> Option<Injection> {
         let mut strace = Command::new("strace");
-        strace.args(["--follow-forks", "--output=/dev/null", "--trace=pread64,preadv2"]);
-        strace.args(["--inject=pread64,preadv2:error=EIO", "--trace-path"]).arg(path);
-        strace.args(["--attach", &server.pid().to_string()]).stderr(Stdio::piped());
-
-        let mut errors = strace.spawn().ok().map(ReadErrors);
-        let is_attached = errors.as_mut().is_some_and(ReadErrors::wait_until_attached);
-        if !is_attached {
-            crate::skipped!("needs strace, and the permission to trace");
-            return None;
-        }
-        errors
+        strace.args(["-e", "trace=pread64,preadv2", "-e", "inject=pread64,preadv2:error=EIO"]);
+        Injection::attach(server, strace.arg("-P").arg(path))
     }
 
-    fn wait_until_attached(&mut self) -> bool {
-        let stderr = self.0.stderr.take().expect("stderr is a pipe");
+    /// Delays each sync by two seconds.
+    pub fn slow_syncs(server: &Server) -> Option<Injection> {
+        let mut strace = Command::new("strace");
+        strace.args(["-e", "trace=fdatasync,fsync"]);
+        Injection::attach(server, strace.args(["-e", "inject=fdatasync,fsync:delay_exit=2000000"]))
+    }
+
+    fn attach(server: &Server, strace: &mut Command) -> Option<Injection> {
+        strace.args(["-f", "-o", "/dev/null", "-p", &server.pid().to_string()]);
+        let Ok(mut child) = strace.stderr(Stdio::piped()).spawn() else {
+            crate::skipped!("needs strace");
+            return None;
+        };
+        let stderr = child.stderr.take().expect("stderr is a pipe");
+        let injection = Injection(child);
+
         let mut lines = BufReader::new(stderr).lines().map_while(Result::ok);
-        let is_attached = lines.any(|line| line.ends_with("attached") || line.ends_with("threads"));
+        if !lines.any(|line| line.contains(" attached")) {
+            crate::skipped!("strace may not attach to a process");
+            return None;
+        }
 
         // It reports each new thread, and must not block on a full pipe.
         std::thread::spawn(move || lines.count());
-        is_attached
+        Some(injection)
     }
 }
 
-impl Drop for ReadErrors {
+impl Drop for Injection {
     fn drop(&mut self) {
-        // After SIGKILL, a call that has been tampered with would return a wrong error.
+        // After SIGKILL, a call that is being tampered with would return a wrong error.
         let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
         let _ = self.0.wait();
     }

@@ -257,6 +257,11 @@ impl Server {
             .unwrap_or_else(|| panic!("the server did not exit; log:\n{}", self.log.text()))
     }
 
+    /// Returns whether the process has exited.
+    pub fn has_exited(&mut self) -> bool {
+        !matches!(self.child.try_wait(), Ok(None))
+    }
+
     /// Sends SIGKILL and waits for the server to exit.
     pub fn kill(mut self) {
         self.signal(Signal::KILL);

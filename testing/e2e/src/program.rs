@@ -105,6 +105,21 @@ impl Program {
         drop(self.child.stdin.as_mut().expect("child stdin should be piped").write_all(b"\n"));
     }
 
+    /// Writes `line` to the process's stdin, and returns the next line that it prints.
+    ///
+    /// # Panics
+    /// Panics on timeout or if the process exits first.
+    pub fn request(&mut self, line: &str) -> String {
+        let printed = self.lines().len();
+        let stdin = self.child.stdin.as_mut().expect("child stdin should be piped");
+        // If the process has exited, the wait below reports that.
+        let _ = writeln!(stdin, "{line}");
+
+        let has_responded = self.out.wait_until(PROCESS_TIMEOUT, |lines| lines.len() > printed);
+        assert!(has_responded, "no response to {line:?}: {}", self.output());
+        self.lines().swap_remove(printed)
+    }
+
     /// Waits for the process to exit.
     ///
     /// # Panics

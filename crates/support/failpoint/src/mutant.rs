@@ -196,7 +196,13 @@ pub const INTERLEAVED: &[(&str, &str)] = &[
 ];
 
 thread_local! {
-    static ON: Cell<Option<&'static str>> = const { Cell::new(None) };
+    static ON: Cell<Option<&'static str>> = Cell::new(from_environment());
+}
+
+/// Returns the mutant that `OXETCD_MUTANT` names. It is enabled on all threads of the process.
+fn from_environment() -> Option<&'static str> {
+    let name = std::env::var("OXETCD_MUTANT").ok()?;
+    MUTANTS.iter().map(|(known, _)| *known).find(|known| *known == name)
 }
 
 /// Enables the named mutant (a deliberately injected bug) on this thread and disables all others.

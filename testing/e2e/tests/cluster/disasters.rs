@@ -4,7 +4,7 @@
 use super::repair::{REPAIRED, assert_fails_with, assert_serves_value, flip, start};
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster};
-use oxetcd_e2e::inject::ReadErrors;
+use oxetcd_e2e::inject::Injection;
 use oxetcd_e2e::paths::{oxetcd_binary, programs_dir};
 use oxetcd_e2e::process::{Launch, Server, free_ports, run, run_with_input, stdout_of, text};
 use oxetcd_e2e::temp::TempDir;
@@ -165,7 +165,7 @@ async fn lagging_member_keeps_a_value_that_the_leader_has_wrong() {
 async fn passing_read_errors_on_all_members_change_nothing() {
     let dir = TempDir::for_cluster("eio");
     let mut cluster = start(&dir, &["--autopilot", "--scrub-interval=100ms"]).await;
-    let inject = |n| ReadErrors::inject(cluster.server(n), &cluster.member_file(n, "snap/db"));
+    let inject = |n| Injection::read_errors(cluster.server(n), &cluster.member_file(n, "snap/db"));
     let Some(errors) = (0..3).map(inject).collect::<Option<Vec<_>>>() else { return };
     for n in 0..3 {
         expect_log(cluster.server(n), "the read errors may pass");

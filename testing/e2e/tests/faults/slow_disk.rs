@@ -7,50 +7,17 @@
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::TestCluster;
+use oxetcd_e2e::inject::Injection;
 use oxetcd_e2e::paths::{env_count, oxetcd_binary};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use oxetcd_e2e::{request, skipped};
-use std::io::{BufRead as _, BufReader};
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Delay between a response and the client's next put.
 const PAUSE: Duration = Duration::from_millis(2);
 /// Client timeout, which is longer than the server's request timeout.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// An attached strace that delays a process's fsyncs until it is dropped.
-struct Delay(Child);
-
-impl Delay {
-    fn attach(pid: u32) -> Result<Delay, String> {
-        let mut strace = Command::new("strace");
-        strace.args([
-            "-f",
-            "-o",
-            "/dev/null",
-            "-e",
-            "trace=fdatasync,fsync",
-            "-p",
-            &pid.to_string(),
-        ]);
-        strace.args(["-e", "inject=fdatasync,fsync:delay_exit=2000000"]);
-        let mut delay =
-            Delay(strace.stderr(Stdio::piped()).spawn().map_err(|e| format!("strace: {e}"))?);
-        let mut output = String::new();
-        BufReader::new(delay.0.stderr.as_mut().expect("stdio should be piped"))
-            .read_line(&mut output)
-            .expect("read failed");
-        if output.contains(" attached") { Ok(delay) } else { Err(output) }
-    }
-}
-
-impl Drop for Delay {
-    fn drop(&mut self) {
-        self.0.kill().and_then(|()| self.0.wait()).expect("failed to kill the process");
-    }
-}
 
 /// Put statistics of one client.
 #[derive(Debug, Default)]
@@ -96,9 +63,7 @@ async fn with_slow_disk(slow: usize) -> Option<(usize, u64)> {
     cluster.ensure_leader(0).await;
     cluster.assert_consistent().await;
     let term = cluster.term().await;
-    let delay = Delay::attach(cluster.server(slow).pid())
-        .inspect_err(|reason| skipped!("slow disks: {reason}"))
-        .ok()?;
+    let delay = Injection::slow_syncs(cluster.server(slow))?;
     let deadline = Instant::now() + Duration::from_secs(env_count("OXETCD_SLOW_SECONDS", 6));
     let clients = [0, 1, 2]
         .map(|n| tokio::spawn(puts(Wire::lazy(&cluster.url(n), CLIENT_TIMEOUT), deadline)));

@@ -1,0 +1,535 @@
+//! Operator mistakes and combined faults on three real members, with TLS, autopilot and backup.
+//!
+//! Clients in `testing/e2e/soak-client/main.go` run throughout, and Porcupine checks their history
+//! after each fault. The test restarts processes as a supervisor would, and otherwise does only
+//! what the members advise. No fault destroys the last copy of a write, so none may be lost.
+
+use oxetcd_e2e::certs::{CertSpec, TestCa};
+use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, initial_cluster, plan_with};
+use oxetcd_e2e::inject::Injection;
+use oxetcd_e2e::paths::{Reference, env_count, go_etcd, oxetcd_binary, programs_dir};
+use oxetcd_e2e::process::{Launch, Server, free_ports, run, stdout_of, text};
+use oxetcd_e2e::program::Program;
+use oxetcd_e2e::rng::Rng;
+use oxetcd_e2e::temp::TempDir;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::time::{Duration, Instant};
+
+/// A key that is written once, so that only its stored copies have its value.
+const COLD_KEY: &str = "cold";
+const COLD_VALUE: &str = "balance=100";
+const WRONG_VALUE: &str = "balance=900";
+
+/// Delay between two checks of a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a member gets to do something wrong: several elections, and two comparisons.
+const OBSERVATION: Duration = Duration::from_secs(5);
+
+/// Injects a fault. `order` has the members in a random order. The error is a broken guarantee.
+type Fault = fn(&mut Soak, order: [usize; 3]) -> Result<(), String>;
+
+const FAULTS: &[(&str, Fault)] = &[
+    ("only one member is restored", Soak::restore_one),
+    ("a wrong value is copied", Soak::spread_wrong_value),
+    ("a member loses entries while another is down", Soak::lose_entries),
+    ("all reads fail for a while", Soak::fail_reads),
+    ("a machine is cloned", Soak::clone_machine),
+    ("two databases are damaged", Soak::damage_two_databases),
+    ("two disks are rolled back", Soak::roll_back_two_disks),
+    ("a volume is not mounted", Soak::lose_volume),
+    ("the quorum is lost", Soak::lose_quorum),
+    ("a new cluster is forced", Soak::force_new_cluster),
+];
+
+struct Soak {
+    clients: Program,
+    /// The process of each member, or `None` while its machine is down.
+    servers: [Option<Server>; 3],
+    launches: Vec<Launch>,
+    /// The TLS flags of a client.
+    tls_flags: Vec<String>,
+    backup_url: String,
+    rng: Rng,
+    dir: TempDir,
+}
+
+impl Soak {
+    /// Starts the members, with `mutant` if one is given, and the clients.
+    fn start(mutant: Option<&str>) -> Option<Soak> {
+        // The client is installed together with the older versions.
+        go_etcd("3.6")?;
+        let client_program = Reference::find()?.tool("soak-client");
+        let dir = TempDir::for_cluster("disaster-soak");
+        let backup_url = format!("file://{}", dir.join("backup").display());
+        std::fs::create_dir(dir.join("backup")).unwrap();
+
+        let (server_flags, tls_flags) = issue_certificates(dir.path());
+        let launches = plan_with(&vec![oxetcd_binary(); 3], dir.path(), |_, launch| {
+            let mut launch = launch.with_tls(true, true).with_flags(&[
+                "--autopilot",
+                "--scrub-interval=1s",
+                "--snapshot-count=200",
+                "--snapshot-catchup-entries=50",
+                "--backup-interval=500ms",
+                &format!("--backup-url={backup_url}"),
+            ]);
+            launch.flags.extend(server_flags.clone());
+            launch.env.extend(mutant.map(|name| ("OXETCD_MUTANT".into(), name.into())));
+            launch
+        });
+
+        let mut command = Command::new(client_program);
+        command.args(&tls_flags).args(launches.iter().map(Launch::client_url));
+        let mut soak = Soak {
+            clients: Program::start("soak-client", command),
+            servers: [0, 1, 2].map(|n| Some(launches[n].spawn())),
+            launches,
+            tls_flags,
+            backup_url,
+            rng: Rng::new(env_count("OXETCD_SEED", 1)),
+            dir,
+        };
+        let put = ["put", COLD_KEY, COLD_VALUE];
+        soak.wait_until("the first write", |soak| soak.etcdctl(0, &put).status.success());
+        Some(soak)
+    }
+
+    /// Injects one fault, waits until the cluster is healthy, and checks it.
+    fn survive(&mut self, fault: Fault) -> Result<(), String> {
+        self.wait_until_healthy();
+        let first = self.rng.below(3) as usize;
+        let step = 1 + self.rng.below(2) as usize;
+
+        fault(self, [0, 1, 2].map(|n| (first + n * step) % 3))?;
+        self.check_history()?;
+        self.wait_until_healthy();
+
+        (0..3).try_for_each(|n| self.check_cold_value(n))?;
+        self.check_history().map(|verdict| println!("    {verdict}"))
+    }
+
+    // ---- Machines ----
+
+    fn boot(&mut self, n: usize) {
+        self.servers[n] = Some(self.launches[n].spawn());
+    }
+
+    fn kill(&mut self, n: usize) {
+        self.servers[n].take().expect("the machine is up").kill();
+    }
+
+    fn wipe(&mut self, n: usize) {
+        self.kill(n);
+        std::fs::remove_dir_all(&self.launches[n].data_dir).unwrap();
+    }
+
+    fn member_file(&self, n: usize, name: &str) -> PathBuf {
+        self.launches[n].data_dir.join("member").join(name)
+    }
+
+    /// Stops member `n` gracefully, which flushes its database, and changes the cold value in it.
+    fn stop_and_flip(&mut self, n: usize) {
+        self.servers[n].take().expect("the machine is up").stop();
+
+        let path = self.member_file(n, "snap/db");
+        let bytes = std::fs::read(&path).unwrap();
+        let file = std::fs::File::options().write(true).open(path).unwrap();
+        for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(COLD_VALUE.as_bytes())) {
+            file.write_all_at(WRONG_VALUE.as_bytes(), at as u64).unwrap();
+        }
+    }
+
+    fn logs(&self) -> String {
+        let tail = |server: &Server| {
+            let log = server.log();
+            let is_routine =
+                |line: &str| line.contains(r#""level":"info""#) || line.contains("prober");
+            let problems = Vec::from_iter(log.lines().filter(|line| !is_routine(line)));
+            problems[problems.len().saturating_sub(15)..].join("\n")
+        };
+        Vec::from_iter(self.servers.iter().flatten().map(tail)).join("\n====\n")
+    }
+
+    // ---- Waiting ----
+
+    /// Polls until `condition` holds, and meanwhile restarts the processes that exit.
+    fn wait_until(&mut self, what: &str, mut condition: impl FnMut(&mut Soak) -> bool) {
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+
+        while !condition(self) {
+            assert!(Instant::now() < deadline, "timed out waiting for {what}\n{}", self.logs());
+            std::thread::park_timeout(POLL_INTERVAL);
+            for n in 0..3 {
+                if self.servers[n].as_mut().is_some_and(Server::has_exited) {
+                    self.boot(n);
+                }
+            }
+        }
+    }
+
+    fn observe(&mut self) {
+        let end = Instant::now() + OBSERVATION;
+        self.wait_until("the time to pass", |_| Instant::now() >= end);
+    }
+
+    fn wait_for_writes(&mut self, count: u64) {
+        let acknowledged = |soak: &mut Soak| soak.clients.request("count").parse::<u64>().unwrap();
+        let target = acknowledged(self) + count;
+        self.wait_until("writes", |soak| acknowledged(soak) >= target);
+    }
+
+    fn wait_until_serving(&mut self, n: usize) {
+        self.wait_until("a member to serve", |soak| soak.cold_value(n).is_some());
+    }
+
+    /// Waits until all members are voters that serve, and have had the time to compare their data.
+    fn wait_until_healthy(&mut self) {
+        (0..3).for_each(|n| self.wait_until_serving(n));
+        self.wait_for_writes(300);
+    }
+
+    // ---- Clients ----
+
+    fn etcdctl(&self, n: usize, args: &[&str]) -> Output {
+        let mut command = Command::new(programs_dir().join("etcdctl"));
+        command.args(&self.tls_flags).args(["--endpoints", &self.launches[n].client_url()]);
+        run(command.args(args))
+    }
+
+    /// Returns the result of a linearizable read of the cold key, which a learner rejects.
+    fn cold_value(&self, n: usize) -> Option<String> {
+        let get = ["get", COLD_KEY, "--print-value-only", "--command-timeout=1s"];
+        let output = self.etcdctl(n, &get);
+        output.status.success().then(|| text(&output.stdout).trim().to_owned())
+    }
+
+    /// Returns the member ID of member `n`, and that of its leader.
+    fn ids(&self, n: usize) -> Option<(u64, u64)> {
+        let output = self.etcdctl(n, &["endpoint", "status", "-w", "json"]);
+        let statuses: serde_json::Value = serde_json::from_slice(&output.stdout).ok()?;
+        let status = &statuses[0]["Status"];
+        Some((status["header"]["member_id"].as_u64()?, status["leader"].as_u64()?))
+    }
+
+    fn make_leader(&mut self, n: usize) {
+        self.wait_until("a leadership transfer", |soak| {
+            let Some((id, leader)) = soak.ids(n) else { return false };
+            let mut members = (0..3).filter(|other| soak.servers[*other].is_some());
+            let current = members.find(|other| soak.ids(*other) == Some((leader, leader)));
+
+            if let Some(current) = current
+                && id != leader
+            {
+                soak.etcdctl(current, &["move-leader", &format!("{id:x}")]);
+            }
+            id == leader
+        });
+    }
+
+    // ---- Checks ----
+
+    fn check_history(&mut self) -> Result<String, String> {
+        let verdict = self.clients.request("check");
+        if verdict.starts_with("linearizable") { Ok(verdict) } else { Err(verdict) }
+    }
+
+    fn check_cold_value(&mut self, n: usize) -> Result<(), String> {
+        let mut value = None;
+        self.wait_until("a read", |soak| {
+            value = soak.cold_value(n);
+            value.is_some()
+        });
+
+        match value.as_deref() {
+            Some(COLD_VALUE) => Ok(()),
+            other => Err(format!("member {n} has the wrong cold value {other:?}")),
+        }
+    }
+
+    /// Replaces the cluster with one that is restored from the backup, and adds reads of all its
+    /// keys to the history.
+    fn check_backup(&mut self) -> Result<String, String> {
+        self.clients.request("pause");
+        self.observe();
+        (0..3).for_each(|n| self.wipe(n));
+
+        for n in 0..3 {
+            self.launches[n].flags.push(format!("--restore-url={}", self.backup_url));
+            self.boot(n);
+        }
+        self.check_cold_value(0)?;
+        self.clients.request(&format!("read {}", self.launches[0].client_url()));
+        self.check_history()
+    }
+
+    // ---- Faults ----
+
+    /// All disks are lost. The operator restores a snapshot on one machine, and starts it last.
+    fn restore_one(&mut self, [restored, a, b]: [usize; 3]) -> Result<(), String> {
+        let snapshot = self.dir.join("snapshot.db");
+        let save = ["snapshot", "save", snapshot.to_str().unwrap()];
+        self.clients.request("pause");
+        // The read makes the member apply all acknowledged writes.
+        self.wait_until_serving(restored);
+        self.wait_until("a snapshot", |soak| soak.etcdctl(restored, &save).status.success());
+        (0..3).for_each(|n| self.wipe(n));
+        self.clients.request("resume");
+
+        let launch = &self.launches[restored];
+        let mut restore = Command::new(programs_dir().join("etcdutl"));
+        restore.args(["snapshot", "restore", &format!("--name=m{}", restored + 1)]);
+        restore.args(["--initial-cluster", &initial_cluster(&self.launches)]);
+        restore.args(["--initial-advertise-peer-urls", &launch.peer_url()]);
+        stdout_of(restore.arg("--data-dir").args([&launch.data_dir, &snapshot]));
+
+        self.boot(a);
+        self.boot(b);
+        self.observe();
+        self.boot(restored);
+        self.wait_for_writes(50);
+        Ok(())
+    }
+
+    /// The leader has a wrong value without a checksum, and a member that lost its disk copies it.
+    fn spread_wrong_value(&mut self, [wrong, right, copy]: [usize; 3]) -> Result<(), String> {
+        self.wipe(copy);
+        self.stop_and_flip(wrong);
+        std::fs::remove_file(self.member_file(wrong, "db.checksums")).unwrap();
+        self.boot(wrong);
+        self.make_leader(wrong);
+        self.wait_for_writes(300);
+
+        self.boot(copy);
+        self.wait_until_serving(copy);
+        self.observe();
+        self.check_cold_value(right)?;
+
+        // The operator compares the data, and replaces the members that are wrong.
+        for n in [copy, wrong] {
+            self.make_leader(right);
+            let (id, _) = self.ids(n).expect("the member has a leader");
+            let remove = ["member", "remove", &format!("{id:x}")];
+            self.wipe(n);
+            self.wait_until("the removal", |soak| soak.etcdctl(right, &remove).status.success());
+            self.boot(n);
+            self.wait_until_serving(n);
+        }
+        Ok(())
+    }
+
+    /// Two members acknowledge writes without the third. One of them loses a sector of its WAL, and
+    /// starts together with the third.
+    fn lose_entries(&mut self, [damaged, intact, lagging]: [usize; 3]) -> Result<(), String> {
+        const SECTOR_BYTES: usize = 512;
+        // The entries must not reach the database, which would reveal their loss even to Go etcd.
+        let unflushed = ["--backend-batch-interval=1h", "--snapshot-count=1000000"];
+        self.kill(damaged);
+        self.servers[damaged] = Some(self.launches[damaged].clone().with_flags(&unflushed).spawn());
+        self.wait_until_serving(damaged);
+
+        self.kill(lagging);
+        let segment = newest_segment(&self.member_file(damaged, "wal"));
+        let written = |path: &Path| std::fs::read(path).unwrap().iter().rposition(|b| *b != 0);
+        let lost_sector = written(&segment).unwrap() / SECTOR_BYTES + 2;
+        self.wait_for_writes(60);
+        self.kill(damaged);
+        self.kill(intact);
+
+        let file = std::fs::File::options().write(true).open(segment).unwrap();
+        file.write_all_at(&[0; SECTOR_BYTES], (lost_sector * SECTOR_BYTES) as u64).unwrap();
+        self.boot(damaged);
+        self.boot(lagging);
+        self.observe();
+        self.boot(intact);
+        Ok(())
+    }
+
+    fn fail_reads(&mut self, order: [usize; 3]) -> Result<(), String> {
+        let ids = |soak: &Soak| order.map(|n| soak.ids(n).map(|(id, _)| id));
+        let before = ids(self);
+        let inject = |n: usize| {
+            Injection::read_errors(self.servers[n].as_ref()?, &self.member_file(n, "snap/db"))
+        };
+
+        let errors = order.map(inject);
+        self.observe();
+        drop(errors);
+
+        (0..3).for_each(|n| self.wait_until_serving(n));
+        if ids(self) == before { Ok(()) } else { Err("a member was replaced".into()) }
+    }
+
+    /// A copy of a machine starts with an empty data directory, while the original is down.
+    fn clone_machine(&mut self, [original, ..]: [usize; 3]) -> Result<(), String> {
+        let id = |soak: &Soak| soak.ids(original).map(|(id, _)| id);
+        let before = id(self);
+        let (client_port, peer_port) = free_ports();
+        let copy = Launch { data_dir: self.dir.join("clone"), ..self.launches[original].clone() };
+        let copy = copy.with_flags(&[
+            &format!("--listen-client-urls=https://127.0.0.1:{client_port}"),
+            &format!("--listen-peer-urls=https://127.0.0.1:{peer_port}"),
+        ]);
+
+        let copy = copy.spawn();
+        self.kill(original);
+        self.observe();
+        self.boot(original);
+        self.wait_until_serving(original);
+        copy.kill();
+
+        if id(self) == before { Ok(()) } else { Err("a healthy member was replaced".into()) }
+    }
+
+    fn damage_two_databases(&mut self, [a, b, _]: [usize; 3]) -> Result<(), String> {
+        self.stop_and_flip(a);
+        self.stop_and_flip(b);
+
+        self.boot(a);
+        self.boot(b);
+        Ok(())
+    }
+
+    /// Two members restart from old copies of their disks, while the third runs.
+    fn roll_back_two_disks(&mut self, [a, b, _]: [usize; 3]) -> Result<(), String> {
+        let old_copy = |soak: &Soak, n: usize| soak.dir.join(&format!("old-copy-{n}"));
+        for n in [a, b] {
+            self.kill(n);
+            let mut cp = Command::new("cp");
+            stdout_of(cp.arg("-a").arg(&self.launches[n].data_dir).arg(old_copy(self, n)));
+            self.boot(n);
+            self.wait_until_serving(n);
+        }
+        self.wait_for_writes(100);
+
+        for n in [a, b] {
+            self.wipe(n);
+            std::fs::rename(old_copy(self, n), &self.launches[n].data_dir).unwrap();
+        }
+        self.observe();
+        self.boot(a);
+        self.boot(b);
+        Ok(())
+    }
+
+    /// A machine starts without its volume while another one is down.
+    fn lose_volume(&mut self, [empty, down, _]: [usize; 3]) -> Result<(), String> {
+        self.kill(down);
+        self.wait_for_writes(50);
+        self.wipe(empty);
+
+        self.boot(empty);
+        self.observe();
+        self.boot(down);
+        Ok(())
+    }
+
+    /// Both followers lose their disks, and the operator recovers the cluster from the leader.
+    fn lose_quorum(&mut self, [survivor, a, b]: [usize; 3]) -> Result<(), String> {
+        self.clients.request("pause");
+        self.make_leader(survivor);
+        self.wait_until_serving(survivor);
+        for n in [a, b] {
+            self.wipe(n);
+        }
+        self.clients.request("resume");
+        self.boot(a);
+
+        let recover = ["cluster", "recover", "--yes"];
+        self.wait_until("the recovery", |soak| soak.etcdctl(survivor, &recover).status.success());
+        self.boot(b);
+        Ok(())
+    }
+
+    /// Both followers lose their disks, and the operator restarts the leader as a new cluster.
+    fn force_new_cluster(&mut self, [survivor, a, b]: [usize; 3]) -> Result<(), String> {
+        self.make_leader(survivor);
+        self.wipe(a);
+        self.wipe(b);
+        self.kill(survivor);
+
+        let forced = self.launches[survivor].clone().with_flags(&["--force-new-cluster"]);
+        self.servers[survivor] = Some(forced.spawn());
+        self.boot(a);
+        self.boot(b);
+        Ok(())
+    }
+}
+
+/// Creates one CA for clients and one for peers. Returns the TLS flags of a member and of a client.
+fn issue_certificates(dir: &Path) -> (Vec<String>, Vec<String>) {
+    let client_ca = TestCa::new(dir, "client-ca");
+    let peer_ca = TestCa::new(dir, "peer-ca");
+    let server = client_ca.issue(&CertSpec::both("server", "server", &["127.0.0.1"]));
+    let peer = peer_ca.issue(&CertSpec::both("peer", "peer", &["127.0.0.1"]));
+    let client = client_ca.issue(&CertSpec::client("client", "client"));
+
+    let mut member_flags = vec![
+        format!("--trusted-ca-file={}", client_ca.file()),
+        format!("--peer-trusted-ca-file={}", peer_ca.file()),
+        "--client-cert-auth".into(),
+        "--peer-client-cert-auth".into(),
+    ];
+    member_flags.extend(server.flags("cert-file", "key-file"));
+    member_flags.extend(peer.flags("peer-cert-file", "peer-key-file"));
+
+    let mut client_flags = vec![format!("--cacert={}", client_ca.file())];
+    client_flags.extend(client.flags("cert", "key"));
+    (member_flags, client_flags)
+}
+
+fn newest_segment(wal_dir: &Path) -> PathBuf {
+    let paths = wal_dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let segments = paths.filter(|path| path.extension().is_some_and(|ending| ending == "wal"));
+    segments.max().expect("the member has a WAL")
+}
+
+#[test]
+fn history_stays_linearizable() {
+    oxetcd_e2e::long_test!();
+    let duration = Duration::from_secs(env_count("OXETCD_SOAK_SECONDS", 0));
+    let Some(mut soak) = Soak::start(None) else { return };
+    let started = Instant::now();
+
+    let mut remaining = FAULTS.to_vec();
+    while let Some((name, fault)) = remaining.pop() {
+        println!("{:.0?}: {name}", started.elapsed());
+        if let Err(problem) = soak.survive(fault) {
+            panic!("{name}: {problem}\n{}", soak.logs());
+        }
+        if remaining.is_empty() && started.elapsed() < duration {
+            remaining.push(FAULTS[soak.rng.below(FAULTS.len() as u64) as usize]);
+        }
+    }
+
+    let verdict = soak.check_backup().unwrap_or_else(|e| panic!("backup: {e}\n{}", soak.logs()));
+    println!("{:.0?}: with the restored backup, {verdict}", started.elapsed());
+}
+
+/// Asserts that `fault` breaks a guarantee if the server has the bug `mutant`.
+fn assert_detects(mutant: &str, fault: Fault, expected: &str) {
+    let Some(mut soak) = Soak::start(Some(mutant)) else { return };
+
+    let problem = soak.survive(fault).expect_err("the soak has missed the planted bug");
+
+    assert!(problem.contains(expected), "{problem}");
+}
+
+#[test]
+fn detects_empty_members_that_outvote_a_restored_one() {
+    oxetcd_e2e::long_test!();
+    assert_detects("bootstrapWithoutAllPeers", Soak::restore_one, "NOT linearizable");
+}
+
+#[test]
+fn detects_a_copy_that_confirms_its_source() {
+    oxetcd_e2e::long_test!();
+    assert_detects("copyCountsAsWitness", Soak::spread_wrong_value, "wrong cold value");
+}
+
+#[test]
+fn detects_a_vote_after_lost_entries() {
+    oxetcd_e2e::long_test!();
+    assert_detects("lostEntriesForgotten", Soak::lose_entries, "NOT linearizable");
+}
