@@ -13,6 +13,7 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"flag"
 	"fmt"
@@ -20,6 +21,8 @@ import (
 	"math"
 	"math/rand/v2"
 	"os"
+	"slices"
+	"sort"
 	"strings"
 	"sync"
 	"time"
@@ -40,6 +43,8 @@ const (
 	requestTimeout     = 2 * time.Second
 	requestInterval    = 25 * time.Millisecond
 	checkTimeout       = 10 * time.Minute
+	// shownOperations is the number of operations to print on each side of a violation.
+	shownOperations = 8
 )
 
 type kind int
@@ -173,17 +178,52 @@ func (h *history) byKey() map[string][]porcupine.Operation {
 	return operations
 }
 
+func isLinearizable(operations []porcupine.Operation) bool {
+	return porcupine.CheckOperationsTimeout(model, operations, checkTimeout) == porcupine.Ok
+}
+
 // check returns the verdict on the history so far.
 func (h *history) check() string {
 	total := 0
-	for key, operations := range h.byKey() {
-		result := porcupine.CheckOperationsTimeout(model, operations, checkTimeout)
-		if result != porcupine.Ok {
-			return fmt.Sprintf("NOT linearizable: the result for %s is %s", key, result)
-		}
+	var violations []string
+	for _, operations := range h.byKey() {
 		total += len(operations)
+		if !isLinearizable(operations) {
+			violations = append(violations, h.describeViolation(operations))
+		}
+	}
+
+	if len(violations) > 0 {
+		return fmt.Sprintf("NOT linearizable: %d keys, such as %s", len(violations), violations[0])
 	}
 	return fmt.Sprintf("linearizable: %d operations, %d failed writes", total, len(h.failed))
+}
+
+// describeViolation lists the operations on one key around the first that cannot be explained.
+func (h *history) describeViolation(operations []porcupine.Operation) string {
+	slices.SortFunc(operations, func(a, b porcupine.Operation) int {
+		return cmp.Compare(a.Call, b.Call)
+	})
+
+	// A read may have seen a write that began after it, so the later writes stay in the history.
+	end := 1 + sort.Search(len(operations), func(last int) bool {
+		prefix := slices.Clone(operations[:last+1])
+		for _, op := range operations[last+1 : min(last+1+shownOperations, len(operations))] {
+			if op.Output.(output).wrote {
+				prefix = append(prefix, op)
+			}
+		}
+		return !isLinearizable(prefix)
+	})
+
+	clock := func(ns int64) string {
+		return h.start.Add(time.Duration(ns)).UTC().Format("15:04:05.000")
+	}
+	var lines []string
+	for _, op := range operations[max(end-shownOperations, 0):min(end+shownOperations, len(operations))] {
+		lines = append(lines, fmt.Sprintf("%s..%s %+v %+v", clock(op.Call), clock(op.Return), op.Input, op.Output))
+	}
+	return strings.Join(lines, "; ")
 }
 
 func keyName(n int) string {

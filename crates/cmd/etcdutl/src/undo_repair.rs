@@ -3,7 +3,7 @@
 use cli::{Call, Exit, Flag, Kind, eprint_line};
 use disk::{LockKind, OpenOptions, RealDisk, SharedDisk};
 use member::Layout;
-use member::repair::{self, KeptFiles};
+use member::repair::{self, KeptFiles, Resumed};
 use std::path::Path;
 
 /// Flags of `undo-repair`.
@@ -24,7 +24,10 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let failed = |e: member::Fatal| Exit::error(e.to_string());
 
     let _lock = lock_backend(&disk, &layout)?;
-    repair::resume(&disk, &layout).map_err(failed)?;
+    if repair::resume(&disk, &layout).map_err(failed)? != Resumed::Nothing {
+        eprint_line("Finished an interrupted replacement of the files, and changed nothing else.");
+        return crate::file::restore_owner(&layout);
+    }
     if layout.db.exists() && !layout.wal.exists() {
         return Err(Exit::error(format!(
             "{} does not exist; if this member uses --wal-dir, pass that directory too",
@@ -69,7 +72,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 }
 
 fn print(kept: &KeptFiles) -> Result<(), Exit> {
-    let contents = if kept.has_backend { "database and WAL" } else { "WAL only" };
+    let contents = if kept.has_backend { "database and WAL" } else { "no database" };
     cli::print_line(format!("{}: {contents}: {}", kept.number, kept.reason))
 }
 

@@ -238,7 +238,8 @@ impl Joiner {
         let initial = self.initial.iter().flat_map(|initial| &initial.members);
         let initial_names = Vec::from_iter(initial.map(|member| &member.name));
 
-        // Flags that give all old names new URLs describe a restore at another site.
+        // A machine at a new URL may be restoring at another site. The members that its flags name
+        // again have moved too, and `next_step` has already waited for them at their new URLs.
         let has_moved = !members.iter().any(has_own_url);
         let is_replaced = |m: &pb::Member| has_moved && initial_names.contains(&&m.name);
 

@@ -10,6 +10,7 @@
 //! DATA/member/backup.timeline   the name of this cluster's timeline under --backup-url
 //! DATA/member/repair/           the files that a repair is preparing
 //! DATA/member/repair.plan       exists while a repair moves files
+//! DATA/member/repair.lock       empty; locked while a repair moves files
 //! DATA/member/damaged/N/        the files that the Nth repair replaced
 //! DATA/member/snap/db           backend
 //! DATA/member/snap/*.snap       raft snapshots
@@ -88,6 +89,11 @@ impl Layout {
     /// Returns the path of the file that exists while a repair moves files.
     pub(crate) fn repair_plan(&self) -> PathBuf {
         self.member.join("repair.plan")
+    }
+
+    /// Returns the path of the file that is locked while a repair moves files.
+    pub(crate) fn repair_lock(&self) -> PathBuf {
+        self.member.join("repair.lock")
     }
 
     /// Creates the directories and checks that they are writable. Returns warnings to log.

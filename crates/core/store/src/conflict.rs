@@ -2,8 +2,11 @@
 //!
 //! A member that lags far behind shares no [digest](crate::Digests) with its peers. But a record of
 //! the `key` bucket never changes until a compaction deletes it, so the two states must agree on
-//! every record that both should have.
+//! every record that both should have. Users and roles can be compared only if they have not
+//! changed in between.
 
+use crate::applied::decode_kv;
+use crate::auth::Auth;
 use crate::backend::{Backend, Revisions};
 use crate::index::Rev;
 use crate::{Applied, Error, offline};
@@ -12,6 +15,26 @@ use bytes::Bytes;
 use disk::SharedDisk;
 use std::cmp::Ordering;
 use std::path::Path;
+
+/// The first difference between two states.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Conflict {
+    /// They differ in the record of this revision. The key is that of this member if it has one.
+    Record { revision: Revision, key: Bytes },
+    /// They have the same auth revision, but different users or roles.
+    Auth,
+}
+
+impl std::fmt::Display for Conflict {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Conflict::Record { revision, key } => {
+                write!(f, "the key {} at revision {revision}", key.escape_ascii())
+            }
+            Conflict::Auth => f.write_str("the users or roles"),
+        }
+    }
+}
 
 /// Why [`Applied::find_conflict`] could not compare two states.
 #[derive(Debug)]
@@ -23,7 +46,7 @@ pub enum ConflictError {
 }
 
 impl Applied {
-    /// Returns the first revision at which the database file at `path`, which must hold a later
+    /// Returns where the database file at `path`, which must hold a later
     /// state of the same history, contradicts this state.
     ///
     /// It reads the records of both up to this state's revision. Tombstones are skipped, because
@@ -35,21 +58,29 @@ impl Applied {
         &self,
         disk: SharedDisk,
         path: &Path,
-    ) -> Result<Option<Revision>, ConflictError> {
+    ) -> Result<Option<Conflict>, ConflictError> {
         let options = bolt::Options { read_only: true, unlocked: true, ..bolt::Options::default() };
         let remote_error = |e: bolt::Error| ConflictError::Remote(e.into());
         let db = bolt::Db::open(disk, path, options).map_err(remote_error)?;
         let remote_compacted = offline::compact_revision(&db.view()).map_err(remote_error)?;
         let backend = Backend::new(db.view());
 
+        let auth = Auth::load(&backend).map_err(ConflictError::Remote)?;
+        if auth.revision() == self.auth.revision()
+            && auth.contents_hash() != self.auth.contents_hash()
+        {
+            return Ok(Some(Conflict::Auth));
+        }
+
         let mut local = Puts::new(&self.backend, self.revision).map_err(ConflictError::Local)?;
         let mut remote = Puts::new(&backend, self.revision).map_err(ConflictError::Remote)?;
         loop {
-            let (order, rev) = match (&local.current, &remote.current) {
+            let (order, (rev, value)) = match (&local.current, &remote.current) {
                 (None, None) => return Ok(None),
-                (Some((rev, _)), None) => (Ordering::Less, *rev),
-                (None, Some((rev, _))) => (Ordering::Greater, *rev),
-                (Some((ours, _)), Some((theirs, _))) => (ours.cmp(theirs), *ours.min(theirs)),
+                (Some(ours), None) => (Ordering::Less, ours),
+                (None, Some(theirs)) => (Ordering::Greater, theirs),
+                (Some(ours), Some(theirs)) if theirs.0 < ours.0 => (Ordering::Greater, theirs),
+                (Some(ours), Some(theirs)) => (ours.0.cmp(&theirs.0), ours),
             };
 
             // A record that one side lacks must be old enough for its compaction to have deleted
@@ -60,7 +91,8 @@ impl Applied {
                 Ordering::Equal => local.current != remote.current,
             };
             if is_conflict {
-                return Ok(Some(rev.main));
+                let key = decode_kv(value).map(|kv| kv.key).unwrap_or_default();
+                return Ok(Some(Conflict::Record { revision: rev.main, key }));
             }
 
             if order.is_le() {

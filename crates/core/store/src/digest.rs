@@ -1,10 +1,11 @@
 //! State digests, which let members compare their replicated state without reading it.
 //!
 //! A digest covers every stored version of every key, the number of live keys, the revision, the
-//! compact revision, the lease IDs and the auth revision. It is built from sums that each change
-//! updates in O(1), and depends only on the state, not on how the member reached it. Tombstones are
-//! left out, because etcd versions differ in which ones a compaction keeps. There is no digest
-//! while a compaction runs, because members delete records at different times.
+//! compact revision, the lease IDs, and the users and roles without their passwords. It is built
+//! from sums that each change of a key updates in O(1), and depends only on the state, not on how
+//! the member reached it. Tombstones are left out, because etcd versions differ in which ones a
+//! compaction keeps. There is no digest while a compaction runs, because members delete records at
+//! different times.
 //!
 //! Members are rarely at the same index, so each keeps digests at exponentially growing distances:
 //! for each k, that of the latest index with exactly k trailing zero bits. Members that are `n`
@@ -111,6 +112,7 @@ impl Store {
             state.compact_revision.0 as u64,
             state.auth.revision(),
             state.auth.is_enabled().into(),
+            state.auth.contents_hash().into(),
         ];
         let digest = parts.into_iter().fold(self.contents.0, |digest, part| mix(digest) ^ part);
         let slot = (state.index.0.trailing_zeros() as usize).min(KEPT - 1);

@@ -58,7 +58,7 @@ pub use bolt::{DbSnapshot, ReclaimCursor, YieldHook};
 pub use change::{Change, Event, EventVisitor, History, Prev};
 pub use checkpoint::CheckpointOptions;
 pub use compaction::{CompactionPhase, SweepLimit, SweepResult};
-pub use conflict::ConflictError;
+pub use conflict::{Conflict, ConflictError};
 pub use counts::{Counts, Kind, TTL_BOUNDS};
 pub use digest::Digests;
 pub use encoded::{EncodedRange, RangeCursor, RangeOutput};

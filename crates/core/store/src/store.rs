@@ -450,7 +450,7 @@ impl Store {
     }
 
     /// Returns whether the last commit was made by another member than `member_id`, or by another
-    /// program. Call it before [`Store::set_identity`].
+    /// program. That is unknown without page checksums. Call it before [`Store::set_identity`].
     pub fn has_foreign_writer(&self, member_id: MemberId) -> bool {
         self.db.writer_tag().is_some_and(|tag| tag != writer_tag(member_id))
     }

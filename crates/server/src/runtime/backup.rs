@@ -198,7 +198,9 @@ pub fn restore(
     if target != Target::Latest {
         match backup.restore(&request, output.staging(), &log) {
             Ok(latest) => latest_members = Some(latest.members()?),
-            Err(Error::Unrestorable(_)) => {}
+            Err(error @ Error::Unrestorable(_)) => {
+                warn!(%error, "cannot tell whether members were added after the restore point");
+            }
             Err(e) => return Err(e),
         }
     }

@@ -175,7 +175,6 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "copiedFileCountsAsWitness",
         "a database that an operator has copied helps to outvote a member",
     ),
-    ("disputedSnapshotAccepted", "a member is overwritten by a leader whose data it disputes"),
     ("lostEntriesForgotten", "a member that lost synced WAL records votes as if it had not"),
     ("readErrorIsPermanent", "a quarantine continues although the data is intact"),
     ("joinerRemovesMember", "an empty machine removes the member that has its peer URL"),

@@ -155,10 +155,31 @@ async fn lagging_member_keeps_a_value_that_the_leader_has_wrong() {
 
     let lagging = cluster.launch(1).spawn();
 
-    expect_log(&lagging, "it differs from this member's data at a revision that both have");
+    expect_log(&lagging, "because it contradicts this member's data");
+    expect_log(&lagging, "the key account at revision 3");
+    let is_disputed = async || cluster.metric(0, "oxetcd_state_disputed") == 1.0;
+    cluster.wait_until("the leader reports the dispute", is_disputed).await;
     lagging.kill();
     let database = std::fs::read(cluster.member_file(1, "snap/db")).unwrap();
     assert!(text(&database).contains("balance=100"));
+}
+
+#[tokio::test]
+async fn member_with_a_wrong_role_is_outvoted() {
+    let dir = TempDir::for_cluster("wrong-role");
+    let mut cluster = start(&dir, AUTOPILOT).await;
+    let url = cluster.url(0);
+    stdout_of(tool("etcdctl").args(["--endpoints", &url, "role", "add", "balance=100"]));
+    stdout_of(tool("etcdctl").args(["--endpoints", &url, "del", "account"]));
+    let revision = cluster.put_with_retry(0, "later").await.to_string();
+    stdout_of(tool("etcdctl").args(["--endpoints", &url, "compact", "--physical", &revision]));
+    cluster.stop(0);
+    flip(&cluster, 0);
+    std::fs::remove_file(cluster.member_file(0, "db.checksums")).unwrap();
+
+    cluster.start(0);
+
+    expect_log(cluster.server(0), REPAIRED);
 }
 
 #[tokio::test]

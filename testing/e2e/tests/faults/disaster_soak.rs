@@ -141,13 +141,14 @@ impl Soak {
         }
     }
 
+    /// Returns the end of each running member's log, without the routine messages.
     fn logs(&self) -> String {
+        const ROUTINE: [&str; 4] = ["prober", "request stats", "find remote peer", "streaming"];
         let tail = |server: &Server| {
             let log = server.log();
-            let is_routine =
-                |line: &str| line.contains(r#""level":"info""#) || line.contains("prober");
-            let problems = Vec::from_iter(log.lines().filter(|line| !is_routine(line)));
-            problems[problems.len().saturating_sub(15)..].join("\n")
+            let mut lines = Vec::from_iter(log.lines());
+            lines.retain(|line| !ROUTINE.iter().any(|text| line.contains(text)));
+            lines[lines.len().saturating_sub(80)..].join("\n")
         };
         Vec::from_iter(self.servers.iter().flatten().map(tail)).join("\n====\n")
     }
@@ -492,14 +493,18 @@ fn history_stays_linearizable() {
     let Some(mut soak) = Soak::start(None) else { return };
     let started = Instant::now();
 
-    let mut remaining = FAULTS.to_vec();
+    let selection = std::env::var("OXETCD_SOAK_FAULTS").unwrap_or_default();
+    let mut faults = FAULTS.to_vec();
+    faults.retain(|(name, _)| selection.split(',').any(|word| name.contains(word)));
+
+    let mut remaining = faults.clone();
     while let Some((name, fault)) = remaining.pop() {
         println!("{:.0?}: {name}", started.elapsed());
         if let Err(problem) = soak.survive(fault) {
             panic!("{name}: {problem}\n{}", soak.logs());
         }
         if remaining.is_empty() && started.elapsed() < duration {
-            remaining.push(FAULTS[soak.rng.below(FAULTS.len() as u64) as usize]);
+            remaining.push(*soak.rng.pick(&faults));
         }
     }
 

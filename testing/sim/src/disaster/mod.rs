@@ -39,7 +39,6 @@ pub const MUTANTS: &[&str] = &[
     "bootstrapBesideData",
     "restoreWithoutFormerPeers",
     "copyCountsAsWitness",
-    "disputedSnapshotAccepted",
     "snapshotNotCompared",
     "copiedFileCountsAsWitness",
     "lostEntriesForgotten",

@@ -12,12 +12,13 @@ use api::{Identity, LogPosition};
 use cli::{Call, Exit, eprint_line};
 use disk::RealDisk;
 use member::Layout;
-use member::repair::{self, RecoveryPoint};
+use member::repair::{self, RecoveryPoint, Resumed};
 use std::path::Path;
 
 /// Rejects the arguments that only apply to a recovery into another directory, and finishes an
-/// interrupted replacement of the files. Returns their layout.
-pub fn prepare(call: &Call) -> Result<Layout, Exit> {
+/// interrupted replacement of the files. Returns their layout, or `None` if that has completed an
+/// earlier run of this command.
+pub fn prepare(call: &Call) -> Result<Option<Layout>, Exit> {
     let has_flags =
         FLAGS.iter().any(|flag| flag.name != "in-place" && call.parsed.is_set(flag.name));
     if has_flags || call.args().len() > 1 {
@@ -29,8 +30,13 @@ pub fn prepare(call: &Call) -> Result<Layout, Exit> {
 
     let (dir, wal_dir) = parse_dir_arg(&call.arg(0));
     let layout = Layout::new(Path::new(&dir), wal_dir.as_deref().map(Path::new));
-    repair::resume(&RealDisk::shared(), &layout).map_err(Exit::error)?;
-    Ok(layout)
+    if repair::resume(&RealDisk::shared(), &layout).map_err(Exit::error)? != Resumed::Recovery {
+        return Ok(Some(layout));
+    }
+
+    file::restore_owner(&layout)?;
+    eprint_line(format!("Finished the interrupted recovery of {dir}."));
+    Ok(None)
 }
 
 /// Replaces the files of `old`. The member keeps its ID, name and peer URLs.
@@ -51,7 +57,11 @@ pub fn run(old: &MemberState, layout: &Layout) -> Result<(), Exit> {
         repair::revision_after_recovery(&disk, layout, old.revision).map_err(Exit::error)?;
     let staging = repair::begin(&disk, layout).map_err(Exit::error)?;
     let bump = revision.0.abs_diff(old.revision.0);
-    create::create_member(old, &RestorePlan::sole_member(&layout.db, staging.data, cluster, bump))?;
+    let plan = RestorePlan::sole_member(&layout.db, staging.data, cluster, bump);
+    if let Err(error) = create::create_member(old, &plan) {
+        let _ = repair::discard_staging(&disk, layout);
+        return Err(error);
+    }
 
     let (term, index) = old.last();
     let point = RecoveryPoint { cluster_id, last: LogPosition { term, index } };

@@ -110,12 +110,18 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
             "recover requires the data directories of the surviving members as arguments",
         ));
     }
-    let in_place = call.parsed.is_true("in-place").then(|| in_place::prepare(call)).transpose()?;
+    let mut in_place = None;
+    if call.parsed.is_true("in-place") {
+        let Some(layout) = in_place::prepare(call)? else { return Ok(()) };
+        in_place = Some(layout);
+    }
     let assessment = assess(call)?;
     report::print(&assessment, format)?;
     let Some(best) = assessment.best() else {
         return Err(Exit::error(
-            "none of the directories can be used: restore a snapshot (etcdutl snapshot restore)",
+            "none of the directories can be used; see the remarks. If only a WAL is damaged, start \
+             that member with --autopilot and --force-new-cluster, which rebuilds it. Otherwise \
+             restore a snapshot (etcdutl snapshot restore)",
         ));
     };
     if let Some(data) = best.v2_data().ok().filter(|data| !data.is_empty()) {

@@ -60,6 +60,9 @@ fn remark(assessment: &Assessment, at: usize) -> String {
     if state.has_lost_entries && state.damage.is_none() {
         remarks.push("has lost entries, and does not count toward the quorum".to_owned());
     }
+    for opponent in state.provenance.disputed.keys() {
+        remarks.push(format!("DISPUTES the data of member {opponent:x}; one of the two is wrong"));
+    }
     match best.members.get(&state.member_id) {
         None => remarks.push("was removed from the cluster".to_owned()),
         Some(member) if member.is_learner => remarks.push("is a learner".to_owned()),

@@ -821,7 +821,7 @@ fn assemble<T>(
         recovery_order: None,
         recovered_from: None,
         stall: Default::default(),
-        held_snapshot: None,
+        snapshot_check: Default::default(),
         install: Default::default(),
         snapshots: Default::default(),
         counters: Default::default(),

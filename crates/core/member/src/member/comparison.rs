@@ -90,6 +90,15 @@ fn find_divergence(
     None
 }
 
+/// Returns the index at which `subject` has found that its data differs from that of `opponent`, if
+/// the two have no digest in common from there on.
+fn unresolved_dispute(subject: &MemberStatus, opponent: &MemberStatus) -> Option<LogIndex> {
+    let since = *subject.provenance.disputed.get(&opponent.id())?;
+    let is_comparable = compare(subject, opponent).is_some_and(|(index, _)| index >= since);
+
+    (!is_comparable).then_some(since)
+}
+
 /// Returns the evidence that `subject` is wrong in a dispute, although it lags too far behind to be
 /// compared again: a `quorum` of `voters`, including its opponent, independently agrees later on.
 fn find_lost_dispute(
@@ -102,8 +111,8 @@ fn find_lost_dispute(
     witnesses
         .retain(|voter| voter.id() != subject.id() && own.accepts_as_witness(&voter.provenance));
 
-    for opponent in witnesses.iter().filter(|voter| own.disputed.contains_key(&voter.id())) {
-        if compare(subject, opponent).is_some() {
+    for opponent in &witnesses {
+        if unresolved_dispute(subject, opponent).is_none() {
             continue;
         }
         for (index, digest) in opponent.digests.range(subject.applied.index + 1..).rev() {
@@ -178,7 +187,7 @@ impl<T> Member<T> {
         }
 
         self.learn_commits(&own, &peers);
-        // A member that its peers have removed stops as soon as the transport hears of it.
+        // Give no advice if the peers have removed this member, because it is about to stop.
         if peers.iter().all(|peer| peer.provenance.members.contains_key(&self.member_id)) {
             self.log_wait_for_newer_data(&own);
         }
@@ -284,12 +293,22 @@ impl<T> Member<T> {
         {
             let reason = format!(
                 "the data of member {:x} differs from the majority's at raft index {}",
-                self.member_id, divergence.index
+                self.member_id,
+                divergence.index.min(own.applied.index)
             );
             return Err(Fatal::Diverged(reason, Box::new(divergence)));
         }
 
         for peer in peers {
+            // Only a lagging peer can have found a difference in this member's database snapshot.
+            if let Some(since) = unresolved_dispute(peer, own) {
+                match find_lost_dispute(peer, &voters, quorum) {
+                    Some(_) => self.on_peer_outvoted(peer.id(), since),
+                    None => self.on_difference(peer.id(), since),
+                }
+                continue;
+            }
+
             match compare(own, peer) {
                 None => {}
                 Some((index, true)) => self.on_agreement(peer, index),
@@ -430,9 +449,9 @@ mod tests {
 
     #[test]
     fn lagging_member_loses_a_dispute_only_to_independent_witnesses() {
-        let mut lagging = member(1, &[(8, 1)]);
+        let mut lagging = member(1, &[(4, 7), (8, 1)]);
         lagging.applied.index = LogIndex(8);
-        let opponent = member(2, &[(90, 5)]);
+        let opponent = member(2, &[(4, 7), (90, 5)]);
         let mut third = member(3, &[(90, 5)]);
         assert_eq!(find_lost_dispute(&lagging, &[&lagging, &opponent, &third], 2), None);
 

@@ -203,8 +203,8 @@ impl FlushJob {
     }
 
     /// Flushes the frozen changes, then writes a `.snap` file and defragments if requested. An
-    /// install job installs the leader's database snapshot instead. `yield_hook` is called
-    /// periodically so that the caller can throttle the work.
+    /// install job installs the leader's database snapshot instead, and a check job compares it.
+    /// `yield_hook` is called periodically so that the caller can throttle the work.
     ///
     /// # Errors
     /// The disk failed, or the database snapshot does not match its raft snapshot.

@@ -6,9 +6,10 @@
 //! the subsequent entries.
 //!
 //! On the follower, the transport saves the database as `INDEX.snap.db` before raft sees the
-//! message. Once the WAL records the snapshot, a background job replaces the backend with that file
-//! and reads all its keys. After a crash in between, the next start finds the WAL snapshot record
-//! ahead of the backend and finishes the installation.
+//! message, and `snapshot_check.rs` compares it with the member's own. Once the WAL records the
+//! snapshot, a background job replaces the backend with that file and reads all its keys. After a
+//! crash in between, the next start finds the WAL snapshot record ahead of the backend and finishes
+//! the installation.
 //!
 //! Votes and append acknowledgments can therefore go to peers during the installation, so a cluster
 //! that needs this member for quorum stays available. Only acknowledgments to the local raft node,

@@ -274,7 +274,7 @@ pub struct Member<T> {
     /// See [`MemberStatus::recovered_from`](crate::status::MemberStatus::recovered_from).
     recovered_from: Option<api::LogPosition>,
     stall: peers::DiskMonitor,
-    held_snapshot: Option<snapshot_check::HeldSnapshot>,
+    snapshot_check: snapshot_check::SnapshotCheckState,
     install: install::SnapshotInstall,
     snapshots: install::OutgoingSnapshots,
 

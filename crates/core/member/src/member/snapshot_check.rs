@@ -18,11 +18,20 @@ use crate::{Fatal, Provenance};
 use api::raft::{Message, MessageType};
 use api::{Identity, LogIndex, LogPosition, MemberId, Revision};
 use std::sync::Arc;
-use store::{Applied, ConflictError};
+use store::{Applied, Conflict, ConflictError};
+
+/// The progress of checking the leader's database snapshots.
+#[derive(Debug, Default)]
+pub struct SnapshotCheckState {
+    held: Option<HeldSnapshot>,
+    /// Where the previous snapshot differed. A received file has no checksums, so
+    /// only the same difference in a second one shows that the transfer did not cause it.
+    last_conflict: Option<Conflict>,
+}
 
 /// A `MsgSnap` that waits for the comparison of its database with this member's.
 #[derive(Debug)]
-pub struct HeldSnapshot {
+struct HeldSnapshot {
     message: Message,
     position: LogPosition,
     /// Whether the running job compares this snapshot, and not one that it has superseded.
@@ -40,9 +49,9 @@ pub struct SnapshotCheck {
 /// The result of a [`SnapshotCheck`].
 #[derive(Debug)]
 pub enum SnapshotChecked {
+    /// No intact record of this member contradicts the snapshot.
     Consistent,
-    /// The two databases differ at this revision.
-    Conflict(Revision),
+    Conflict(Conflict),
     /// The snapshot cannot be read.
     Unusable(store::Error),
 }
@@ -51,14 +60,19 @@ impl SnapshotCheck {
     /// Reads both databases.
     ///
     /// # Errors
-    /// The member's own backend is damaged or unreadable.
+    /// The member's own backend is unreadable.
     pub fn run(self) -> Result<SnapshotChecked, Fatal> {
         let path = self.files.db_snapshot_path(self.index);
 
         match self.applied.find_conflict(self.files.disk, &path) {
             Ok(None) => Ok(SnapshotChecked::Consistent),
-            Ok(Some(revision)) => Ok(SnapshotChecked::Conflict(revision)),
+            Ok(Some(conflict)) => Ok(SnapshotChecked::Conflict(conflict)),
             Err(ConflictError::Remote(e)) => Ok(SnapshotChecked::Unusable(e)),
+            // As in Go etcd, the snapshot repairs a lagging member.
+            Err(ConflictError::Local(store::Error::Damaged(error))) => {
+                tracing::warn!(error, "replacing a damaged database with the leader's");
+                Ok(SnapshotChecked::Consistent)
+            }
             Err(ConflictError::Local(e)) => Err(e.into()),
         }
     }
@@ -67,38 +81,38 @@ impl SnapshotCheck {
 impl<T> Member<T> {
     /// Handles a `MsgSnap` whose database, which ends at `position`, has been saved.
     pub(super) fn receive_snapshot(&mut self, message: Message, position: LogPosition) {
-        if let Some(superseded) = self.held_snapshot.take()
-            && superseded.position.index != position.index
-        {
-            self.remove_unused_db_snapshot(superseded.position.index);
-        }
+        // The new file has replaced that of a held snapshot with the same index.
+        self.snapshot_check.held.take_if(|held| held.position.index == position.index);
 
         let needs_check = self.config.tuning.compares_digests
             && self.applied.revision() > Revision(1)
             && self.is_well_addressed(&message)
             && !self.log_covers(position)
             && !failpoint::mutant!("snapshotNotCompared");
-        if needs_check && self.admit_snapshot_source(&message, position).is_some() {
-            self.held_snapshot = Some(HeldSnapshot { message, position, is_checking: false });
-            return;
-        }
-
         if !needs_check {
             self.step_snapshot(message, position);
+            return self.remove_unused_db_snapshot(position.index);
         }
-        self.remove_unused_db_snapshot(position.index);
+        if self.admit_snapshot_source(&message, position).is_none() {
+            return self.remove_unused_db_snapshot(position.index);
+        }
+
+        let held = HeldSnapshot { message, position, is_checking: false };
+        if let Some(superseded) = self.snapshot_check.held.replace(held) {
+            self.remove_unused_db_snapshot(superseded.position.index);
+        }
     }
 
     /// Returns whether `message` must be dropped while a snapshot is held. Rejecting the append
     /// that follows a snapshot would make the leader send another one.
     pub(super) fn awaits_snapshot_check(&self, message: &Message) -> bool {
-        let Some(held) = &self.held_snapshot else { return false };
+        let Some(held) = &self.snapshot_check.held else { return false };
         message.kind == MessageType::MsgApp && message.from == held.message.from
     }
 
     /// Returns the job for the held snapshot, if there is one. No other job may be running.
     pub(super) fn begin_snapshot_check(&mut self) -> Option<SnapshotCheck> {
-        let held = self.held_snapshot.as_mut()?;
+        let held = self.snapshot_check.held.as_mut()?;
         held.is_checking = true;
 
         let files = self.files.clone();
@@ -107,18 +121,29 @@ impl<T> Member<T> {
 
     /// Passes the held snapshot to raft, or rejects it, according to the `result` of its check.
     pub(super) fn finish_snapshot_check(&mut self, result: SnapshotChecked) {
-        let Some(held) = self.held_snapshot.take_if(|held| held.is_checking) else { return };
+        let Some(held) = self.snapshot_check.held.take_if(|held| held.is_checking) else { return };
         let HeldSnapshot { message, position, .. } = held;
         let remote_peer_id = hex(message.from);
+        let last_conflict = self.snapshot_check.last_conflict.take();
 
         match result {
             SnapshotChecked::Consistent => self.step_snapshot(message, position),
-            SnapshotChecked::Conflict(revision) => {
+            SnapshotChecked::Conflict(conflict) if last_conflict.as_ref() != Some(&conflict) => {
+                tracing::warn!(
+                    remote_peer_id,
+                    difference = %conflict,
+                    "discarded a database snapshot that differs from this member's data; checking \
+                     another copy"
+                );
+                self.snapshot_check.last_conflict = Some(conflict);
+            }
+            SnapshotChecked::Conflict(conflict) => {
                 tracing::error!(
                     remote_peer_id,
-                    revision = revision.0,
-                    "rejected the leader's database snapshot, because it differs from this \
-                     member's data at a revision that both have"
+                    difference = %conflict,
+                    "rejected the leader's database snapshot, because it contradicts this member's \
+                     data; keep the other members running, and see \"Settle a dispute\" in the \
+                     documentation"
                 );
                 self.on_difference(message.from, self.applied.index());
                 self.save_provenance();
@@ -175,13 +200,7 @@ impl<T> Member<T> {
             return None;
         }
 
-        // A member that was too far behind to be compared may side with the source's opponent.
-        let own = self.provenance();
-        let may_lose_evidence = self.applied.index() > LogIndex(0)
-            && source.disputed.keys().any(|opponent| !own.disputed.contains_key(opponent));
-        if (may_lose_evidence || !own.may_copy_from(&source))
-            && !failpoint::mutant!("disputedSnapshotAccepted")
-        {
+        if !self.provenance().may_copy_from(&source) {
             tracing::error!(
                 remote_peer_id = hex(message.from),
                 "rejected the leader's database snapshot, because members have different data and \

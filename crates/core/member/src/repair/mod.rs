@@ -26,8 +26,10 @@ mod swap;
 pub use order::{AcceptedOrder, Order, OrderKind, revision_after_recovery, successor_id};
 pub use quarantine::{Divergence, Quarantine, QuarantineCause, quarantine};
 pub(crate) use rebuild::Rebuild;
-pub(crate) use swap::discard_staging;
-pub use swap::{KeptFiles, RecoveryPoint, begin, commit_recovery, kept_files, resume, undo};
+pub use swap::{
+    KeptFiles, RecoveryPoint, Resumed, begin, commit_recovery, discard_staging, kept_files, resume,
+    undo,
+};
 
 use crate::incoming::{IncomingSnapshot, SnapshotReceiver, SyncedSnapshot};
 use crate::member::is_sole_voter;

@@ -77,7 +77,8 @@ pub fn revision_after_recovery(
         let options = bolt::Options { read_only: true, unlocked: true, ..Default::default() };
         let db = bolt::Db::open(disk.clone(), &layout.kept(kept.number).db, options);
 
-        // Most kept databases are damaged, and older than the current one.
+        // A damaged database may be unreadable or show an absurd revision. It can be skipped,
+        // because the copy that has replaced it is at least as new.
         if let Ok(kept_revision) = db.and_then(|db| offline::revision(&db.view()))
             && kept_revision.0 < store::REVISION_MAX.0 - REVISION_BUMP
         {

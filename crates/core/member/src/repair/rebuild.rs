@@ -101,11 +101,17 @@ impl Rebuild {
     ) -> Result<(), Fatal> {
         if self.loses_entries() {
             self.provenance.vote_floor = self.provenance.vote_floor.max(self.former_last);
+            let consequence = match boot.force_new_cluster {
+                Some(_) => "the new cluster lacks them, even if they were acknowledged",
+                None => {
+                    "until the leader has sent them again, this member votes only for members that \
+                     have them"
+                }
+            };
             tracing::error!(
                 readable_until = %self.last(),
                 written_until = %self.former_last,
-                "the WAL has lost entries; until the leader has sent them again, this member votes \
-                 only for members that have them"
+                "the WAL has lost entries; {consequence}"
             );
         }
 

@@ -14,7 +14,7 @@
 use super::quarantine::{Quarantine, QuarantineCause};
 use crate::{Fatal, Layout, Provenance};
 use api::{ClusterId, Identity, LogPosition};
-use disk::{OpenOptions, SharedDisk};
+use disk::{File, LockKind, OpenOptions, SharedDisk};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -49,6 +49,8 @@ struct Plan {
     /// The member's vote floor after the replacement. See [`KeptFiles::vote_floor`].
     vote_floor: Option<(Identity, LogPosition)>,
     recovery: Option<RecoveryPoint>,
+    /// Whether the member uses `--wal-dir`.
+    has_wal_dir: bool,
 }
 
 impl Plan {
@@ -61,6 +63,7 @@ impl Plan {
             is_vacated: false,
             vote_floor: None,
             recovery: None,
+            has_wal_dir: false,
         }
     }
 }
@@ -82,7 +85,7 @@ pub struct KeptFiles {
     pub dir: PathBuf,
     /// Why the files were replaced, or an empty string if that is not recorded.
     pub reason: String,
-    /// Whether they include a backend. If not, the repair replaced only the WAL.
+    /// Whether they include a backend. If not, it was missing, or the repair replaced only the WAL.
     pub has_backend: bool,
     /// Whether they were taken out of use by an undo, and not because they were bad.
     pub is_from_undo: bool,
@@ -158,7 +161,10 @@ pub fn begin(disk: &SharedDisk, layout: &Layout) -> Result<Layout, Fatal> {
 }
 
 /// Removes what an unfinished repair has left in the staging directory. There must be no plan.
-pub(crate) fn discard_staging(disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
+///
+/// # Errors
+/// The disk failed.
+pub fn discard_staging(disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
     let dir = layout.staging().data;
     remove_dir(disk, &dir).map_err(|e| Fatal::writing(&dir, &e))
 }
@@ -190,19 +196,30 @@ pub fn commit_recovery(
     run(disk, layout, Plan { recovery: Some(point), ..Plan::new(reason, Scope::All) })
 }
 
+/// What [`resume`] has finished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resumed {
+    Nothing,
+    /// A repair, or the undoing of one.
+    Repair,
+    Recovery,
+}
+
 /// Finishes a replacement that a crash has interrupted. Call it before reading the data directory.
 ///
 /// # Errors
-/// The plan is damaged, or the disk failed.
-pub fn resume(disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
+/// The plan is damaged or does not fit `layout`, another process is carrying it out, or the disk
+/// failed.
+pub fn resume(disk: &SharedDisk, layout: &Layout) -> Result<Resumed, Fatal> {
     let path = layout.repair_plan();
     match disk.exists(&path) {
         Ok(true) => {}
         Err(e) if disk::is_device_error(&e) => return Err(Fatal::reading(&path, &e)),
         // An unusable data directory is reported when the member prepares it.
-        Ok(false) | Err(_) => return Ok(()),
+        Ok(false) | Err(_) => return Ok(Resumed::Nothing),
     }
 
+    let _lock = lock(disk, layout)?;
     let Some(plan) = read_plan(disk, &path).map_err(|e| Fatal::reading(&path, &e))? else {
         return Err(Fatal::Corrupt(format!(
             "a repair was interrupted, and its plan {} is damaged; move the data directory away, \
@@ -210,12 +227,43 @@ pub fn resume(disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
             path.display()
         )));
     };
+    if plan.has_wal_dir != has_wal_dir(layout) {
+        return Err(Fatal::Config(format!(
+            "a repair of {} was interrupted; to finish it, give the same WAL directory as then",
+            layout.data.display()
+        )));
+    }
+
     tracing::warn!(reason = plan.reason, "finishing an interrupted repair");
-    execute(disk, layout, plan).map_err(|e| Fatal::writing(&layout.member, &e))
+    let resumed = if plan.recovery.is_some() { Resumed::Recovery } else { Resumed::Repair };
+    execute(disk, layout, plan).map_err(|e| Fatal::writing(&layout.member, &e))?;
+    Ok(resumed)
+}
+
+fn has_wal_dir(layout: &Layout) -> bool {
+    layout.wal != layout.member.join("wal")
+}
+
+/// Keeps other processes from moving the files. The locks of the backend and the WAL move with
+/// them.
+fn lock(disk: &SharedDisk, layout: &Layout) -> Result<Box<dyn File>, Fatal> {
+    let path = layout.repair_lock();
+    let failed = |e: io::Error| Fatal::writing(&path, &e);
+    let file = disk.open(&path, OpenOptions::create()).map_err(failed)?;
+
+    if !file.try_lock(LockKind::FlockExclusive).map_err(failed)? {
+        return Err(Fatal::Config(format!(
+            "another process is replacing the files in {}; wait for it, and try again",
+            layout.data.display()
+        )));
+    }
+    Ok(file)
 }
 
 /// Gives `plan` the next free number, and carries it out.
 fn run(disk: &SharedDisk, layout: &Layout, mut plan: Plan) -> Result<PathBuf, Fatal> {
+    let _lock = lock(disk, layout)?;
+    plan.has_wal_dir = has_wal_dir(layout);
     let number = kept_files(disk, layout)?.last().map_or(1, |kept| kept.number.saturating_add(1));
     plan.number = number;
 

@@ -441,6 +441,7 @@ impl Store {
 
     fn save_auth_revision(&mut self, revision: u64) {
         self.state.auth.revision = revision;
+        self.state.auth.contents_hash = self.state.auth.hash_contents();
         self.set(schema::AUTH, REVISION, Some(revision.to_be_bytes().to_vec().into()));
     }
 }

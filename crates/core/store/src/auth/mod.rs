@@ -27,6 +27,7 @@ use crate::backend::Backend;
 use crate::{Error, schema};
 use api::pb::authpb;
 use bytes::Bytes;
+use prost::Message as _;
 use range_perms::RangePermissions;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,6 +70,8 @@ pub struct Auth {
     /// It is kept in memory only and differs between members, so applying an entry must not depend
     /// on it.
     password_revisions: Arc<BTreeMap<String, u64>>,
+    /// The result of [`Auth::hash_contents`] at `revision`.
+    contents_hash: u32,
 }
 
 impl Auth {
@@ -176,7 +179,31 @@ impl Auth {
         auth.range_perms = Arc::new(range_perms.collect());
         auth.password_revisions =
             Arc::new(auth.users.keys().map(|name| (name.clone(), auth.revision)).collect());
+        auth.contents_hash = auth.hash_contents();
         Ok(auth)
+    }
+
+    /// Returns a hash of the roles with their permissions, and of the users with their roles.
+    pub(crate) fn contents_hash(&self) -> u32 {
+        self.contents_hash
+    }
+
+    /// Passwords are left out, because each member of etcd 3.4 and earlier chose its own salt.
+    fn hash_contents(&self) -> u32 {
+        let add = |hash, field: &[u8]| {
+            let hash = crc32c::crc32c_append(hash, &(field.len() as u64).to_le_bytes());
+            crc32c::crc32c_append(hash, field)
+        };
+
+        let mut hash = 0;
+        for role in self.roles() {
+            hash = add(hash, &role.encode_to_vec());
+        }
+        for user in self.users() {
+            hash = add(hash, &user.name);
+            hash = user.roles.iter().fold(hash, |hash, role| add(hash, role.as_bytes()));
+        }
+        hash
     }
 
     fn merged_perms(&self, user: &authpb::User) -> Arc<RangePermissions> {
