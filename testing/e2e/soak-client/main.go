@@ -304,6 +304,7 @@ func main() {
 		}
 	}
 
+	isPaused := false
 	for commands := bufio.NewScanner(os.Stdin); commands.Scan(); {
 		switch command, argument, _ := strings.Cut(commands.Text(), " "); command {
 		case "count":
@@ -312,9 +313,11 @@ func main() {
 			h.mu.Unlock()
 		case "pause":
 			gate.Lock()
+			isPaused = true
 			fmt.Println("paused")
 		case "resume":
 			gate.Unlock()
+			isPaused = false
 			fmt.Println("resumed")
 		case "read":
 			client := connect(argument, files)
@@ -322,7 +325,15 @@ func main() {
 			client.Close()
 			fmt.Println("read")
 		case "check":
-			fmt.Println(h.check())
+			// A read may have seen a write that is still in progress, and so not in the history.
+			if !isPaused {
+				gate.Lock()
+			}
+			verdict := h.check()
+			if !isPaused {
+				gate.Unlock()
+			}
+			fmt.Println(verdict)
 		default:
 			log.Fatalf("unknown command %q", command)
 		}
