@@ -495,8 +495,10 @@ impl World {
         self.stop(intact, Crash::Keep, self.now_ms + 10_000);
         self.damage_wal(damaged, false);
 
-        // Without autopilot, the member starts where Go etcd does.
-        self.machines[damaged].flags.autopilot = self.rng.one_in(2);
+        // Without autopilot, the member starts where Go etcd does. It would then also obey a
+        // `--force-new-cluster` that was left in place.
+        let flags = &mut self.machines[damaged].flags;
+        flags.autopilot = self.rng.one_in(2) || flags.force_new_cluster;
         self.start_within(lagging, 1000);
         self.run_for(8000)?;
         self.machines[damaged].flags.autopilot = true;
