@@ -181,8 +181,11 @@ impl Soak {
         self.wait_until("writes", |soak| acknowledged(soak) >= target);
     }
 
+    /// Waits until member `n` is a voter. A machine that has just joined learns from the first read
+    /// that it is only a learner, and rejects the second.
     fn wait_until_serving(&mut self, n: usize) {
-        self.wait_until("a member to serve", |soak| soak.cold_value(n).is_some());
+        let is_serving = |soak: &mut Soak| (0..2).all(|_| soak.cold_value(n).is_some());
+        self.wait_until("a member to serve", is_serving);
     }
 
     /// Waits until all members are voters that serve, and have had the time to compare their data.
