@@ -706,7 +706,7 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
             let sides: Vec<String> =
                 by_hash.iter().map(|(hash, m)| format!("{hash} on {}", names(m.clone()))).collect();
             let problem = format!(
-                "members hold different data, and no quorum agrees: hash {}",
+                "members hold different data, and no quorum agrees independently: hash {}",
                 sides.join("; hash ")
             );
             let remedy = "save a snapshot of each member and compare their keys before you \

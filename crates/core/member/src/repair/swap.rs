@@ -219,6 +219,15 @@ pub fn resume(disk: &SharedDisk, layout: &Layout) -> Result<Resumed, Fatal> {
         Ok(false) | Err(_) => return Ok(Resumed::Nothing),
     }
 
+    let is_denied = |e: io::Error| e.kind() == io::ErrorKind::PermissionDenied;
+    if disk.open(&path, OpenOptions::read()).is_err_and(is_denied) {
+        return Err(Fatal::Config(format!(
+            "a repair was interrupted, and its plan {} belongs to another user; run that user's \
+             etcdutl command again",
+            path.display()
+        )));
+    }
+
     let _lock = lock(disk, layout)?;
     let Some(plan) = read_plan(disk, &path).map_err(|e| Fatal::reading(&path, &e))? else {
         return Err(Fatal::Corrupt(format!(
