@@ -457,6 +457,11 @@ impl Soak {
         self.servers[survivor] = Some(forced.spawn());
         self.boot(a);
         self.boot(b);
+
+        // With autopilot, the flag works again only after a start without it.
+        self.wait_until_healthy();
+        self.kill(survivor);
+        self.boot(survivor);
         Ok(())
     }
 }
