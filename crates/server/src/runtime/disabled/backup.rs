@@ -35,7 +35,7 @@ pub fn start(
 pub fn restore(
     _config: &Config,
     _initial: &InitialCluster,
-    _must_wait: impl FnOnce(Vec<Vec<String>>) -> bool,
+    _must_wait: impl FnOnce(&[api::pb::etcdserverpb::Member]) -> bool,
 ) -> Result<Option<InitialCluster>, String> {
     Err("oxetcd-server was built without the 'backup' feature".into())
 }
