@@ -26,6 +26,9 @@ fn lagging_follower_receives_db_snapshot() {
         cluster.run_jobs();
         cluster.advance(500);
         assert!(cluster.snapshots > 0, "no database snapshot was sent");
+        // The first job compares the snapshot with the follower's own data.
+        cluster.run_jobs();
+        cluster.advance(500);
         assert!(
             !cluster.node(lagging).jobs.is_empty(),
             "the snapshot should be installed by a background job"
@@ -64,6 +67,9 @@ fn member_counts_toward_quorum_during_snapshot_install() {
         cluster.run_jobs();
         cluster.isolated.clear();
         cluster.advance(2000);
+        cluster.run_jobs();
+        cluster.advance(500);
+        // The first job compares the snapshot with the follower's own data.
         cluster.run_jobs();
         cluster.advance(500);
         assert!(
@@ -199,7 +205,7 @@ fn deliver_db_snapshot(cluster: &mut Cluster, lagging: u64) {
 /// deadlock when one WAL batch contains both. Found by simulation seed 77.
 #[test]
 fn snapshot_install_and_pending_flush_do_not_deadlock() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let mut cluster = without_snapshot_check();
     let leader = cluster.leader();
     let lagging = if leader == 1 { 2 } else { 1 };
     for n in 0..2100 {
@@ -225,7 +231,7 @@ fn snapshot_install_and_pending_flush_do_not_deadlock() {
 /// start from the local one, because the entries after it have a gap. Found by simulation seed 7.
 #[test]
 fn replay_ignores_local_snapshot_superseded_by_leader() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let mut cluster = without_snapshot_check();
     let leader = cluster.leader();
     let lagging = if leader == 1 { 2 } else { 1 };
     fall_behind(&mut cluster, leader, lagging);
@@ -327,6 +333,8 @@ fn db_snapshot_ignored_by_raft_is_deleted() {
     let old = api::raft::Message { term: Term(1), ..message.clone() };
     assert!(file_exists(&mut cluster) && old.term < message.term);
     cluster.send(old);
+    cluster.stabilize();
+    cluster.run_jobs();
     assert!(!file_exists(&mut cluster), "the stale snapshot file should be deleted");
     // A repeated `MsgSnap` is ignored, because its file is gone.
     cluster.send(message.clone());
@@ -335,7 +343,16 @@ fn db_snapshot_ignored_by_raft_is_deleted() {
     save_db_snapshot(&cluster.node(lagging).disk, &message, &applied);
     cluster.send(message);
     cluster.stabilize();
-    cluster.run_jobs();
-    cluster.advance(1500);
+    for _ in ["check", "install"] {
+        cluster.run_jobs();
+        cluster.advance(1500);
+    }
     assert_eq!(cluster.hashes().len(), 1);
+}
+
+/// Returns three members that pass a database snapshot to raft at once, so that it can arrive while
+/// a flush is pending. The check would otherwise wait for that flush.
+fn without_snapshot_check() -> Cluster {
+    let tuning = member::Tuning { compares_digests: false, ..member::Tuning::default() };
+    Cluster::with_tuning(tuning, 1000, &[1, 2, 3])
 }
