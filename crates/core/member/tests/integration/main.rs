@@ -4,5 +4,6 @@ mod backup;
 mod boot;
 mod cluster;
 mod physical_compactions;
+mod repair_plans;
 mod tuning;
 mod verify;
