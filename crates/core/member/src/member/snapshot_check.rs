@@ -14,9 +14,10 @@ use super::events::hex;
 use super::install::Files;
 use super::lineage::Difference;
 use crate::status::PeerStatus;
-use crate::{Fatal, Provenance};
+use crate::{Fatal, Provenance, repair};
 use api::raft::{Message, MessageType};
 use api::{Identity, LogIndex, LogPosition, MemberId, Revision};
+use std::io;
 use std::sync::Arc;
 use store::{Applied, Conflict, ConflictError};
 
@@ -54,6 +55,8 @@ pub enum SnapshotChecked {
     Conflict(Conflict),
     /// The snapshot cannot be read.
     Unusable(store::Error),
+    /// This member's backend is damaged, and no copy of it could be kept.
+    NotKept(io::Error),
 }
 
 impl SnapshotCheck {
@@ -64,16 +67,29 @@ impl SnapshotCheck {
     pub fn run(self) -> Result<SnapshotChecked, Fatal> {
         let path = self.files.db_snapshot_path(self.index);
 
-        match self.applied.find_conflict(self.files.disk, &path) {
+        match self.applied.find_conflict(self.files.disk.clone(), &path) {
             Ok(None) => Ok(SnapshotChecked::Consistent),
             Ok(Some(conflict)) => Ok(SnapshotChecked::Conflict(conflict)),
             Err(ConflictError::Remote(e)) => Ok(SnapshotChecked::Unusable(e)),
-            // As in Go etcd, the snapshot repairs a lagging member.
             Err(ConflictError::Local(store::Error::Damaged(error))) => {
-                tracing::warn!(error, "replacing a damaged database with the leader's");
-                Ok(SnapshotChecked::Consistent)
+                Ok(self.keep_damaged(&error))
             }
             Err(ConflictError::Local(e)) => Err(e.into()),
+        }
+    }
+
+    /// Lets the snapshot repair a damaged backend, as it does in Go etcd. The backend is copied
+    /// first, because the records that could not be compared may be the only correct ones.
+    fn keep_damaged(&self, error: &str) -> SnapshotChecked {
+        let Files { disk, layout, .. } = &self.files;
+
+        match repair::keep_backend(disk, layout, self.applied.index()) {
+            Ok(copy) => {
+                let copy = copy.display();
+                tracing::warn!(error, %copy, "replacing a damaged database with the leader's");
+                SnapshotChecked::Consistent
+            }
+            Err(e) => SnapshotChecked::NotKept(e),
         }
     }
 }
@@ -152,6 +168,12 @@ impl<T> Member<T> {
                 remote_peer_id,
                 %error,
                 "discarded an unreadable database snapshot; the leader will send another"
+            ),
+            SnapshotChecked::NotKept(error) => tracing::error!(
+                remote_peer_id,
+                %error,
+                "discarded the leader's database snapshot, because this member's damaged database \
+                 could not be copied first; free some disk space, or replace this member"
             ),
         }
         self.remove_unused_db_snapshot(position.index);

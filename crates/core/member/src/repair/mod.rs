@@ -26,6 +26,7 @@ mod swap;
 pub use order::{AcceptedOrder, Order, OrderKind, revision_after_recovery, successor_id};
 pub use quarantine::{Divergence, Quarantine, QuarantineCause, quarantine};
 pub(crate) use rebuild::Rebuild;
+pub(crate) use swap::keep_backend;
 pub use swap::{
     KeptFiles, RecoveryPoint, Resumed, begin, commit_recovery, discard_staging, kept_files, resume,
     undo,

@@ -5,6 +5,7 @@
 //! member/repair.plan          exists from when they are complete until they are in place
 //! member/damaged/N/member/…   the files that the Nth replacement took out of use
 //! member/damaged/N/plan.json  the reason for it
+//! member/damaged/INDEX.db     a damaged backend that the leader's database snapshot has replaced
 //! ```
 //!
 //! The plan is the commit point. Before it is written, the member's files are untouched. After
@@ -13,7 +14,7 @@
 
 use super::quarantine::{Quarantine, QuarantineCause};
 use crate::{Fatal, Layout, Provenance};
-use api::{ClusterId, Identity, LogPosition};
+use api::{ClusterId, Identity, LogIndex, LogPosition};
 use disk::{File, LockKind, OpenOptions, SharedDisk};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -21,7 +22,7 @@ use std::path::{Path, PathBuf};
 
 /// Maximum size of a plan that is read, in bytes.
 const PLAN_BYTES_MAX: u64 = 1 << 20;
-/// Number of bytes that are copied at a time if the WAL is on another file system.
+/// Number of bytes that are copied at a time.
 const COPY_BYTES: u64 = 1 << 20;
 /// Name of the finished plan in `damaged/N`.
 const FINISHED_PLAN: &str = "plan.json";
@@ -146,6 +147,35 @@ pub fn undo(disk: &SharedDisk, layout: &Layout, kept: &KeptFiles) -> Result<Path
 
     let reason = format!("an operator has restored the files in {}", kept.dir.display());
     run(disk, layout, Plan { restores: Some(kept.number), ..Plan::new(reason, Scope::All) })
+}
+
+/// Keeps a copy of the backend, which has applied the entries up to `index`, and returns its path.
+/// An earlier copy at the same index is kept instead. Nothing may be writing to the backend.
+///
+/// # Errors
+/// The disk failed or is full. No part of the copy remains.
+pub(crate) fn keep_backend(
+    disk: &SharedDisk,
+    layout: &Layout,
+    index: LogIndex,
+) -> io::Result<PathBuf> {
+    let dir = layout.damaged();
+    let path = dir.join(format!("{index:016x}.db"));
+    if disk.exists(&path)? {
+        return Ok(path);
+    }
+
+    disk.create_dir_all(&dir, 0o700)?;
+    let partial = dir.join("db.partial");
+    if let Err(e) = copy_file(disk, &layout.db, &partial) {
+        let _ = disk.remove_file(&partial);
+        return Err(e);
+    }
+
+    disk.rename(&partial, &path)?;
+    disk.sync_dir(&dir)?;
+    disk.sync_dir(&layout.member)?;
+    Ok(path)
 }
 
 /// Creates an empty staging directory, and returns its layout. There must be no plan.
@@ -340,6 +370,13 @@ fn move_file(disk: &SharedDisk, from: &Path, to: &Path) -> io::Result<()> {
         renamed => return renamed,
     }
 
+    copy_file(disk, from, to)?;
+    disk.sync_dir(disk::parent_dir(to))?;
+    disk.remove_file(from)
+}
+
+/// Copies a file and syncs the copy, with zeros in place of unreadable sectors.
+fn copy_file(disk: &SharedDisk, from: &Path, to: &Path) -> io::Result<()> {
     let source = disk.open(from, OpenOptions::read())?;
     let target = disk.open(to, OpenOptions::create())?;
     let len = source.len()?;
@@ -348,10 +385,7 @@ fn move_file(disk: &SharedDisk, from: &Path, to: &Path) -> io::Result<()> {
         disk::read_around_errors(source.as_ref(), &mut chunk, offset)?;
         target.write_at(&chunk, offset)?;
     }
-    target.sync_all()?;
-    disk.sync_dir(disk::parent_dir(to))?;
-
-    disk.remove_file(from)
+    target.sync_all()
 }
 
 /// Returns the names in `dir`, which need not exist.

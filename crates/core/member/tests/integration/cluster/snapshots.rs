@@ -5,6 +5,7 @@ use api::pb::etcdserverpb as pb;
 use api::{Revision, Term};
 use member::RELEASE_DELAY_MS;
 use member::Request;
+use std::path::Path;
 
 #[test]
 fn lagging_follower_receives_db_snapshot() {
@@ -355,4 +356,39 @@ fn db_snapshot_ignored_by_raft_is_deleted() {
 fn without_snapshot_check() -> Cluster {
     let tuning = member::Tuning { compares_digests: false, ..member::Tuning::default() };
     Cluster::with_tuning(tuning, 1000, &[1, 2, 3])
+}
+
+#[test]
+fn damaged_database_is_kept_before_a_snapshot_replaces_it() {
+    const ONLY_COPY: &str = "key-on-the-damaged-page";
+    let db_path = Path::new("/data/member/snap/db");
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    let lagging = if leader == 1 { 2 } else { 1 };
+    cluster.put(leader, ONLY_COPY);
+    fall_behind(&mut cluster, leader, lagging);
+    cluster.run_jobs();
+    cluster.restart(lagging);
+
+    // The first byte of a page is part of its ID.
+    let disk = cluster.node(lagging).disk.clone();
+    let intact = disk.read_whole(db_path).unwrap();
+    for (number, page) in intact.chunks(4096).enumerate() {
+        if page.windows(ONLY_COPY.len()).any(|bytes| bytes == ONLY_COPY.as_bytes()) {
+            disk.corrupt(db_path, number as u64 * 4096, 0xff);
+        }
+    }
+
+    cluster.isolated.clear();
+    for _ in 0..4 {
+        cluster.advance(2000);
+        cluster.run_jobs();
+    }
+
+    assert_eq!(cluster.hashes().len(), 1);
+    let kept = disk.list().into_iter().find(|path| path.extension() == Some("db".as_ref()));
+    let kept = kept.expect("a copy of the damaged database");
+    assert!(kept.starts_with("/data/member/damaged"), "{kept:?}");
+    let kept = disk.read_whole(&kept).unwrap();
+    assert!(kept.windows(ONLY_COPY.len()).any(|bytes| bytes == ONLY_COPY.as_bytes()));
 }
