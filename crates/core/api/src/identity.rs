@@ -36,6 +36,22 @@ pub fn cluster_id(members: &[MemberId]) -> ClusterId {
     ClusterId(truncate_to_u64(&hash.finalize()))
 }
 
+impl ClusterId {
+    /// The bits that a cluster inherits when it is restored from a backup or recovered.
+    const INHERITED_BITS: u64 = !0 << 32;
+
+    /// Returns the ID for a cluster that continues this one's data. It differs from this ID, so
+    /// that the new members reject surviving old ones.
+    pub fn related(self, random: u64) -> ClusterId {
+        ClusterId(self.0 ^ (random & !Self::INHERITED_BITS).max(1))
+    }
+
+    /// Returns whether the IDs are equal, or can be linked by [`ClusterId::related`].
+    pub fn is_related_to(self, other: ClusterId) -> bool {
+        (self.0 ^ other.0) & Self::INHERITED_BITS == 0
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
