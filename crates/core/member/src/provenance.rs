@@ -140,7 +140,7 @@ impl Provenance {
 
     /// Notes how terms begin in the committed `entries`, which follow an entry of `previous_term`.
     /// Completes the lineage with the first request. Returns whether anything has changed.
-    pub(crate) fn record_committed(&mut self, mut previous_term: Term, entries: &[Entry]) -> bool {
+    pub fn record_committed(&mut self, mut previous_term: Term, entries: &[Entry]) -> bool {
         let mut has_changed = false;
 
         for entry in entries {
@@ -173,7 +173,7 @@ impl Provenance {
     }
 
     /// Returns the hash that identifies `term` in this history, or 0 if it is unknown.
-    pub(crate) fn term_hash(&self, term: Term) -> u32 {
+    pub fn term_hash(&self, term: Term) -> u32 {
         let start = self.term_starts.iter().rfind(|start| start.first.term == term);
         start.map_or(0, |start| start.hash)
     }
@@ -182,6 +182,36 @@ impl Provenance {
     /// unknown.
     pub(crate) fn contradicts_term_hash(&self, term: Term, hash: u32) -> bool {
         hash != 0 && ![0, hash].contains(&self.term_hash(term))
+    }
+
+    /// Returns whether this history, which is committed up to `committed`, has the entry at
+    /// `position`, whose term has `term_hash`. Returns `None` if that is unknown.
+    pub fn has_committed(
+        &self,
+        committed: LogPosition,
+        position: LogPosition,
+        term_hash: u32,
+    ) -> Option<bool> {
+        if position.index > committed.index {
+            return Some(false);
+        }
+        // A database from before etcd 3.5 does not record its term.
+        if position.term == Term(0) || committed.term == Term(0) {
+            return None;
+        }
+
+        let terms = self.term_starts.iter().map(|start| start.first.term);
+        let is_skipped_term = terms.clone().any(|term| term < position.term)
+            && terms.clone().find(|term| *term >= position.term) > Some(position.term);
+        if position.term > committed.term
+            || is_skipped_term
+            || self.contradicts_term_hash(position.term, term_hash)
+            || self.term_starts.iter().any(|start| !start.is_consistent_with(position))
+        {
+            return Some(false);
+        }
+
+        (term_hash != 0 && term_hash == self.term_hash(position.term)).then_some(true)
     }
 
     /// Returns whether this member and `other` have committed different entries at some index.
@@ -331,6 +361,25 @@ mod tests {
         assert!(have_forked(&longer_term, &new_term));
         assert!(have_forked(&same_new_term, &new_term));
         assert!(have_forked(&later_new_term, &new_term));
+    }
+
+    #[test]
+    fn entry_is_recognized_by_its_position_and_its_terms_hash() {
+        let (own, committed) = with_log(&[(2, ""), (2, "a"), (4, ""), (4, "b"), (4, "c")]);
+        let has_last_entry_of = |log| {
+            let (other, last) = with_log(log);
+            own.has_committed(committed, last, other.term_hash(last.term))
+        };
+
+        assert_eq!(has_last_entry_of(&[(2, ""), (2, "a")]), Some(true));
+        assert_eq!(has_last_entry_of(&[(2, ""), (2, "a"), (4, "")]), None);
+        assert_eq!(has_last_entry_of(&[(2, ""), (2, "a"), (2, "x")]), Some(false));
+        assert_eq!(has_last_entry_of(&[(2, ""), (3, "")]), Some(false));
+        assert_eq!(has_last_entry_of(&[(2, ""), (2, "a"), (4, ""), (4, "x")]), Some(false));
+        assert_eq!(
+            has_last_entry_of(&[(2, ""), (2, "a"), (4, ""), (4, "b"), (5, "")]),
+            Some(false)
+        );
     }
 
     #[test]
