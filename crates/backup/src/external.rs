@@ -1,133 +1,207 @@
 //! Backs up any etcd, including Go's, through its client API.
 //!
-//! A watch on all keys provides the changes, so positions are revisions. The API has no watch for
-//! the rest. A lease is therefore recorded when a key is first attached to it, and a change of
-//! users or roles causes a new snapshot.
+//! This module sends the requests: one watch on all keys, and a poll for leases and users. The
+//! [`Follower`] turns their responses into deltas.
 
-use crate::upload::{Database, Notice, Origin, Service, Settings, Source, Status};
-use crate::{Error, Repository, restore};
+use crate::Repository;
+use crate::upload::{Clock, Host, Origin, Service, Settings};
 use api::pb::etcdserverpb as pb;
-use api::pb::mvccpb::Event;
-use api::{ClusterId, Revision, Term};
+use api::{ClusterId, Revision};
+use archive::external::{
+    AuthVersion, Discontinuity, Follower, MAX_POLL_INTERVAL_MS, Poll, REPLACED,
+};
+use archive::format::SNAPSHOT_CHECKSUM_BYTES;
+use archive::restore::open_db;
+use archive::upload::{Confirmation, Database, Notice, Source, Standing, Status};
+use archive::{Error, Inventory, Now, Period, Role};
 use client::Client;
-use sha2::{Digest as _, Sha256};
-use std::collections::BTreeSet;
+use disk::RealDisk;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use member::Provenance;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::io::Read as _;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use store::capture::{Delta, Point, Write};
-use store::offline;
+use store::capture::Point;
+use tempfile::NamedTempFile;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Timeout of a request, and for the first events of a watch in the past.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval at which the auth revision is checked.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before a failed request or watch is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a lease's TTL is remembered. It bounds memory, and covers the reuse of lease IDs.
-const LEASE_MEMORY: Duration = Duration::from_secs(60);
+/// How long a poll waits for the watch to reach its revision.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the watch may deliver nothing, although the cluster has newer revisions.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval at which a waiting loop checks the follower.
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// Time that each lease adds to the interval between two listings of all leases.
+const LIST_DELAY_PER_LEASE: Duration = Duration::from_micros(100);
+/// Number of leases that are looked up at once.
+const LOOKUP_CONCURRENCY: usize = 16;
 
 /// A cluster to back up.
 #[derive(Clone)]
 pub struct Cluster {
     /// A client with the root role, if authentication is enabled.
     pub client: Client,
+    /// The backup URL.
+    pub url: String,
+    pub settings: Settings,
     /// The directory for a temporary copy of each snapshot.
     pub temp_dir: PathBuf,
     pub notify: Arc<dyn Fn(Notice) + Send + Sync>,
     pub set_status: Arc<dyn Fn(Status) + Send + Sync>,
 }
 
-/// Returns the point at `revision`, given the last write of that revision if it is known.
-fn point(revision: i64, last: Option<&Write>) -> Point {
-    let fingerprint = last.map_or(0, |Write { key, value, .. }| {
-        let hash = Sha256::new_with_prefix(key).chain_update(value.clone().unwrap_or_default());
-        let hash = hash.finalize();
-        u64::from_be_bytes(std::array::from_fn(|i| hash[i]))
-    });
-    Point { position: revision.unsigned_abs(), revision: Revision(revision), fingerprint }
+/// Why one watch has ended.
+enum Interruption {
+    /// A request failed. A new watch can continue the timeline.
+    Failed(Error),
+    Discontinuity(Discontinuity),
 }
 
-/// Converts the events of a watch response, which contains only whole revisions.
-fn deltas(events: &[Event]) -> Vec<Delta> {
-    let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-    let delta = |events: &[Event]| {
-        let writes: Vec<_> =
-            (0..).zip(events).map(|(n, e)| Write::of_event(e.clone(), n)).collect();
-        Delta { point: point(revision(&events[0]), writes.last()), writes }
-    };
-    events.chunk_by(|a, b| revision(a) == revision(b)).map(delta).collect()
+impl From<client::Error> for Interruption {
+    fn from(e: client::Error) -> Interruption {
+        Interruption::Failed(cluster_error(e))
+    }
+}
+
+impl From<Discontinuity> for Interruption {
+    fn from(reason: Discontinuity) -> Interruption {
+        Interruption::Discontinuity(reason)
+    }
+}
+
+fn cluster_error(e: client::Error) -> Error {
+    Error::Cluster(e.to_string())
+}
+
+/// Why the uploads to one timeline have ended.
+enum End {
+    Stopped,
+    Silenced,
+    Discontinuity(Discontinuity),
 }
 
 impl Cluster {
-    /// Uploads until `stop` completes. Continues the newest timeline of an earlier run if the
-    /// cluster still has the history since then.
+    /// Uploads until `stop` completes. Starts a new timeline whenever changes have been missed.
     ///
     /// # Errors
-    /// The store or the cluster is unusable at the start. Later failures are reported and retried.
-    pub async fn upload(
-        &self,
-        repository: &Arc<Repository>,
-        settings: Settings,
-        stop: impl Future<Output = ()>,
-    ) -> Result<(), Error> {
-        let (mut stop, mut has_started) = (std::pin::pin!(stop), false);
+    /// The store or the cluster is unusable at the start, or another uploader is using the URL.
+    /// Other failures are reported and retried.
+    pub async fn upload(&self, stop: impl Future<Output = ()>) -> Result<(), Error> {
+        let mut stop = std::pin::pin!(stop);
+        let mut has_started = false;
+
         loop {
-            let error = match self.upload_timeline(repository, settings.clone(), &mut stop).await {
-                Ok(None) => return Ok(()),
-                Ok(Some(reason)) => Error::Cluster(format!("{reason}; starting a new timeline")),
+            let error = match self.upload_timeline(&mut stop).await {
+                Ok(End::Stopped) => return Ok(()),
+                Ok(End::Silenced) => {
+                    return Err(Error::Config(format!(
+                        "another cluster or uploader backs up to {}; stop it, or use another URL",
+                        self.url
+                    )));
+                }
+                Ok(End::Discontinuity(Discontinuity(reason))) => {
+                    Error::Cluster(format!("{reason}; starting a new timeline"))
+                }
                 Err(e) if has_started => e,
                 Err(e) => return Err(e),
             };
+
             has_started = true;
             (self.notify)(Notice::Failed(error));
             sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Uploads until `stop` completes, or returns why the history cannot be continued.
     async fn upload_timeline(
         &self,
-        repository: &Arc<Repository>,
-        settings: Settings,
         stop: &mut (impl Future<Output = ()> + Unpin),
-    ) -> Result<Option<&'static str>, Error> {
-        let prepare = async {
-            let (header, auth) = (self.header().await?, self.auth_revision().await?);
-            Ok::<_, Error>((header.cluster_id, auth, self.base(repository.clone(), &header).await?))
+    ) -> Result<End, Error> {
+        let session = tokio::select! {
+            () = &mut *stop => return Ok(End::Stopped),
+            session = self.begin_session() => Arc::new(session?),
         };
-        let (cluster_id, auth, base) = tokio::select! {
-            () = &mut *stop => return Ok(None),
-            prepared = prepare => prepared?,
-        };
+
+        let base = session.follower().confirmation().point;
         let origin =
-            Origin { cluster_id: ClusterId(cluster_id), is_external: true, base, timeline: None };
-        let source = Blocking(self.clone(), Handle::current());
-        let service = Service::start(repository.clone(), settings, origin, source)?;
-        // Users may have changed since the last run.
-        service.request_snapshot();
-        let (last, mut followed) = watch::channel(base);
-        let is_stopping = std::cell::Cell::new(false);
+            Origin { cluster_id: session.cluster_id, is_external: true, base, proven: None };
+        let host = Blocking { session: session.clone(), runtime: Handle::current() };
+        let repository = Repository::open(&self.url)?;
+        let service = Service::start(repository, self.settings.clone(), origin, host)?;
+
         let stopped = async {
             stop.await;
-            is_stopping.set(true);
-            let caught_up = async {
-                let revision = self.header().await.map_or(0, |header| header.revision);
-                drop(followed.wait_for(|last| last.revision.0 >= revision).await);
-            };
-            timeout(RETRY_DELAY, caught_up).await.ok();
+            let _ = timeout(RETRY_DELAY + CATCH_UP_TIMEOUT, session.poll(&service)).await;
         };
-        let reason = tokio::select! {
-            () = stopped => None,
-            reason = self.follow(&service, cluster_id, &last) => Some(reason),
-            () = self.monitor_auth(&service, auth) => None,
+        let end = tokio::select! {
+            () = stopped => End::Stopped,
+            () = session.silenced.notified() => End::Silenced,
+            reason = session.follow(&service) => End::Discontinuity(reason),
         };
-        drop(tokio::task::spawn_blocking(|| service.stop()).await);
-        Ok(reason.filter(|_| !is_stopping.get()))
+
+        let _ = tokio::task::spawn_blocking(|| service.close()).await;
+        Ok(end)
+    }
+
+    /// Finds the point to start from: where an earlier run stopped if the cluster still has the
+    /// changes since then, or else the current one.
+    async fn begin_session(&self) -> Result<Session, Error> {
+        let clock = Clock::start();
+        let started = clock.now();
+        let header = self.header().await.map_err(cluster_error)?;
+        let auth = self.auth_version().await.map_err(cluster_error)?;
+        let cluster_id = ClusterId(header.cluster_id);
+
+        let mut resumed = None;
+        if let Some(end) = self.end_of_backup(cluster_id).await?
+            && end.revision.0 <= header.revision
+            && let Ok(Some(events)) = timeout(REQUEST_TIMEOUT, self.first_events(end)).await
+        {
+            resumed = Follower::resume(end, &events, auth);
+        }
+
+        let current = || Follower::new(started, Revision(header.revision), auth);
+        Ok(Session {
+            cluster: self.clone(),
+            cluster_id,
+            clock,
+            follower: Mutex::new(resumed.unwrap_or_else(current)),
+            polled: Mutex::new(Instant::now()),
+            next_listing: tokio::sync::Mutex::new(Instant::now()),
+            silenced: Notify::new(),
+        })
+    }
+
+    /// Returns the end of the current timeline, if an earlier run has written it for this cluster.
+    async fn end_of_backup(&self, cluster_id: ClusterId) -> Result<Option<Point>, Error> {
+        let url = self.url.clone();
+        let listed = tokio::task::spawn_blocking(move || Inventory::load(&Repository::open(&url)?));
+        let inventory = listed.await.map_err(|_| Error::Canceled)??;
+
+        let current = inventory.roles().into_iter().find(|(timeline, role)| {
+            *role == Role::Current && timeline.is_external && timeline.cluster_id == cluster_id
+        });
+        let tip = current.and_then(|(timeline, _)| inventory.catalogs.get(&timeline)?.tip());
+        Ok(tip.map(|tip| tip.end).filter(|end| end.fingerprint != 0))
+    }
+
+    /// Returns the first events from the revision of `point` on, unless they are compacted.
+    async fn first_events(&self, point: Point) -> Option<Vec<api::pb::mvccpb::Event>> {
+        let mut watch = self.watch(point.revision);
+        loop {
+            let response = watch.next().await.ok()??;
+            if !response.events.is_empty() {
+                return Some(response.events);
+            }
+        }
     }
 
     fn timed(&self) -> Client {
@@ -135,196 +209,249 @@ impl Cluster {
     }
 
     /// Performs a linearizable read.
-    async fn header(&self) -> Result<pb::ResponseHeader, Error> {
+    async fn header(&self) -> Result<pb::ResponseHeader, client::Error> {
         let request = pb::RangeRequest { key: "\0".into(), count_only: true, ..Default::default() };
         Ok(self.timed().send(request).await?.header.unwrap_or_default())
     }
 
-    async fn auth_revision(&self) -> Result<(bool, u64), Error> {
+    async fn auth_version(&self) -> Result<AuthVersion, client::Error> {
         match self.timed().send(pb::AuthStatusRequest {}).await {
+            Ok(status) => {
+                Ok(AuthVersion { revision: status.auth_revision, is_enabled: status.enabled })
+            }
             // etcd 3.4 lacks this RPC.
-            Err(e) if e.code() == Some(client::Code::Unimplemented) => Ok((false, 0)),
-            status => Ok(status.map(|status| (status.enabled, status.auth_revision))?),
+            Err(e) if e.code() == Some(client::Code::Unimplemented) => Ok(AuthVersion::default()),
+            Err(e) => Err(e),
         }
     }
 
-    fn watch(&self, start_revision: i64) -> client::Watch {
+    /// Returns the granted TTL of each lease in seconds, or `None` for one that does not exist.
+    async fn ttls(&self, ids: BTreeSet<i64>) -> Result<BTreeMap<i64, Option<i64>>, client::Error> {
+        let look_up = async |id| {
+            let lease = self.timed().send(pb::LeaseTimeToLiveRequest { id, keys: false }).await?;
+            Ok((id, (lease.granted_ttl > 0).then_some(lease.granted_ttl)))
+        };
+        stream::iter(ids).map(look_up).buffer_unordered(LOOKUP_CONCURRENCY).try_collect().await
+    }
+
+    /// Watches all keys. It does not ask for fragments, because the time that Go etcd takes to
+    /// split a response grows with the square of its events.
+    fn watch(&self, start: Revision) -> client::Watch {
         // Without a leader, a partitioned member would keep the watch open and send nothing.
         self.client.with_leader_required().watch_with(pb::WatchCreateRequest {
             key: "\0".into(),
             range_end: "\0".into(),
-            start_revision,
-            fragment: true,
+            start_revision: start.0,
             ..Default::default()
         })
     }
+}
 
-    /// Returns the point at which an earlier run stopped, or else the current one.
-    async fn base(
-        &self,
-        repository: Arc<Repository>,
-        header: &pb::ResponseHeader,
-    ) -> Result<Point, Error> {
-        let cluster_id = ClusterId(header.cluster_id);
-        let listed = tokio::task::spawn_blocking(move || {
-            let timelines = repository.timelines()?.into_iter().rev();
-            let own = timelines.filter(|t| t.is_external && t.cluster_id == cluster_id);
-            own.map(|t| Ok(repository.catalog(t, |_| 0)?.objects.pop_last())).collect()
-        });
-        let newest: Result<Vec<_>, Error> = listed.await.map_err(|_| Error::Canceled)?;
-        for stored in newest?.into_iter().flatten().map(|object| object.end) {
-            let first_point = async {
-                let mut watch = self.watch(stored.revision.0);
-                loop {
-                    if let Some(delta) = deltas(&watch.next().await.ok()??.events).first() {
-                        return Some(delta.point);
-                    }
-                }
-            };
-            if stored.fingerprint != 0
-                && stored.revision.0 <= header.revision
-                && timeout(REQUEST_TIMEOUT, first_point).await == Ok(Some(stored))
-            {
-                return Ok(stored);
-            }
-        }
-        Ok(point(header.revision, None))
+/// The reading of one unbroken history.
+struct Session {
+    cluster: Cluster,
+    cluster_id: ClusterId,
+    clock: Clock,
+    follower: Mutex<Follower>,
+    /// When the cluster last responded to a poll.
+    polled: Mutex<Instant>,
+    /// When to list the leases again. Its lock is held during a poll, because polls must not overlap.
+    next_listing: tokio::sync::Mutex<Instant>,
+    silenced: Notify,
+}
+
+impl Session {
+    fn follower(&self) -> MutexGuard<'_, Follower> {
+        self.follower.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Passes all changes after `last` to the service. Returns why that has become impossible.
-    async fn follow(
-        &self,
-        service: &Service,
-        cluster_id: u64,
-        last: &watch::Sender<Point>,
-    ) -> &'static str {
+    /// Passes all changes to `service`. Returns why that has become impossible.
+    async fn follow(&self, service: &Service) -> Discontinuity {
         loop {
-            match self.follow_once(service, cluster_id, last).await {
-                Ok(reason) => return reason,
-                Err(_) if last.borrow().fingerprint == 0 => return "the watch was interrupted",
-                Err(e) => (self.notify)(Notice::Failed(e)),
+            let start = match self.follower().begin_watch() {
+                Ok(start) => start,
+                Err(reason) => return reason,
+            };
+
+            let Err(interruption) = tokio::select! {
+                result = self.receive_events(start) => result,
+                result = self.keep_polling(service) => result,
+            };
+            match interruption {
+                Interruption::Discontinuity(reason) => return reason,
+                Interruption::Failed(error) => (self.cluster.notify)(Notice::Failed(error)),
             }
             sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Like [`Cluster::follow`], for one connection. A new connection may lead to a cluster that
-    /// was restored under the same ID, so the watch must first repeat the last known revision.
-    async fn follow_once(
-        &self,
-        service: &Service,
-        cluster_id: u64,
-        last: &watch::Sender<Point>,
-    ) -> Result<&'static str, Error> {
-        const REPLACED: &str = "the cluster has been restored or replaced";
-        let (start, header) = (*last.borrow(), self.header().await?);
-        if header.cluster_id != cluster_id || header.revision < start.revision.0 {
-            return Ok(REPLACED);
-        }
-        let mut watch = self.watch(start.revision.0);
-        let (mut is_created, mut is_verified) = (false, start.fingerprint == 0);
-        let (mut leases, mut leases_since) = (BTreeSet::new(), Instant::now());
+    /// Passes the events of one watch to the follower.
+    async fn receive_events(&self, start: Revision) -> Result<Infallible, Interruption> {
+        let failed = |reason| Err(Interruption::Failed(Error::Cluster(reason)));
+        let mut watch = self.cluster.watch(start);
+        let mut is_created = false;
+
         while let Some(response) = watch.next().await? {
             if response.compact_revision > 0 {
-                return Ok("changes were compacted before they were read");
-            }
-            if response.created && std::mem::replace(&mut is_created, true) {
-                break;
+                return Err(Discontinuity("changes were compacted before they were read").into());
             }
             if response.canceled {
-                return Err(Error::Cluster(format!("watch canceled: {}", response.cancel_reason)));
+                return failed(format!("watch canceled: {}", response.cancel_reason));
             }
-            if leases_since.elapsed() > LEASE_MEMORY {
-                (leases, leases_since) = (BTreeSet::new(), Instant::now());
+            // The client has reconnected by itself, perhaps to another history.
+            if response.created && is_created {
+                break;
             }
-            let mut deltas = deltas(&response.events);
-            let Some((first, newest)) = deltas.first().zip(deltas.last()) else { continue };
-            if !std::mem::replace(&mut is_verified, true) && first.point != start {
-                return Ok(REPLACED);
+            is_created |= response.created;
+
+            self.follower().on_events(self.clock.now(), &response.events)?;
+            while self.follower().pending_bytes() as u64 > self.cluster.settings.buffer_bytes {
+                sleep(CHECK_INTERVAL).await;
             }
-            let newest = newest.point;
-            deltas.retain(|delta| delta.point.position > start.position);
-            let attached = response.events.iter().filter_map(|event| event.kv.as_ref());
-            let attached = attached.filter(|kv| kv.mod_revision > start.revision.0);
-            for kv in attached.filter(|kv| kv.lease != 0 && leases.insert(kv.lease)) {
-                let request = pb::LeaseTimeToLiveRequest { id: kv.lease, keys: false };
-                // A lease that is gone by now gets the shortest TTL, so that its keys still expire.
-                let ttl = self.timed().send(request).await?.granted_ttl.max(1);
-                if let Some(delta) =
-                    deltas.iter_mut().find(|d| d.point.revision.0 == kv.mod_revision)
-                {
-                    delta.writes.push(Write::lease(kv.lease, ttl));
-                }
-            }
-            service.record(Term(0), deltas);
-            last.send_replace(newest);
         }
-        Err(Error::Cluster("the watch was interrupted; reconnecting".into()))
+        failed("the watch was interrupted; reconnecting".to_owned())
     }
 
-    /// Requests a snapshot whenever users or roles change. Never returns.
-    async fn monitor_auth(&self, service: &Service, mut last: (bool, u64)) {
+    /// Polls at the upload interval, and gives up if the watch stalls.
+    async fn keep_polling(&self, service: &Service) -> Result<Infallible, Interruption> {
+        let interval =
+            self.cluster.settings.interval.min(Duration::from_millis(MAX_POLL_INTERVAL_MS));
+        let mut received = None;
+        let mut progressed = Instant::now();
+
         loop {
-            sleep(CHECK_INTERVAL).await;
-            match self.auth_revision().await {
-                Ok(now) if std::mem::replace(&mut last, now) != now => service.request_snapshot(),
-                Ok(_) => {}
-                Err(e) => (self.notify)(Notice::Failed(e)),
+            let next = Instant::now() + interval;
+            let is_complete = match self.poll(service).await {
+                Ok(is_complete) => is_complete,
+                // The watch ends by itself if the cluster is gone.
+                Err(Interruption::Failed(error)) => {
+                    (self.cluster.notify)(Notice::Failed(error));
+                    sleep(RETRY_DELAY).await;
+                    continue;
+                }
+                Err(discontinuity) => return Err(discontinuity),
+            };
+
+            let newest = self.follower().received();
+            if is_complete || newest != received {
+                received = newest;
+                progressed = Instant::now();
             }
+            if progressed.elapsed() > STALL_TIMEOUT {
+                return Err(Discontinuity("the watch has stalled for 30 seconds").into());
+            }
+            sleep_until(next).await;
         }
+    }
+
+    /// Reads the leases and the users, and passes the changes until now to `service`. Returns
+    /// whether the watch has delivered all of them.
+    async fn poll(&self, service: &Service) -> Result<bool, Interruption> {
+        let mut next_listing = self.next_listing.lock().await;
+        let started = self.clock.now();
+        let known = self.follower().confirmation().point.revision;
+
+        if Instant::now() >= *next_listing {
+            let leases = self.cluster.timed().send(pb::LeaseLeasesRequest {}).await?.leases;
+            *next_listing = Instant::now() + LIST_DELAY_PER_LEASE * leases.len() as u32;
+            self.follower().on_leases_listed(&leases.iter().map(|lease| lease.id).collect());
+        }
+
+        let header = self.cluster.header().await?;
+        let revision = Revision(header.revision);
+        if ClusterId(header.cluster_id) != self.cluster_id || revision < known {
+            return Err(REPLACED.into());
+        }
+        *self.polled.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        while self.follower().received() < Some(revision) && Instant::now() < deadline {
+            sleep(CHECK_INTERVAL).await;
+        }
+        let Some(received) = self.follower().received() else { return Ok(false) };
+
+        let leases = self.follower().leases_to_look_up(received);
+        let ttls = self.cluster.ttls(leases).await?;
+        let auth = self.cluster.auth_version().await?;
+
+        let mut follower = self.follower();
+        let deltas = follower.on_poll(Poll { started, revision, received, ttls, auth });
+        service.record_poll(deltas, follower.confirmation());
+        Ok(received >= revision)
+    }
+
+    /// Saves a snapshot in a temporary file. Returns it with the size of its database.
+    async fn download(&self) -> Result<(NamedTempFile, u64), Error> {
+        let Cluster { client, temp_dir, .. } = &self.cluster;
+        let mut file = NamedTempFile::new_in(temp_dir).map_err(Error::at(temp_dir))?;
+
+        let stream = client.snapshot().await.map_err(cluster_error)?;
+        let saved = client::snapshot::receive(stream, &mut file, |_, _| ()).await;
+        let saved = saved.map_err(|e| Error::Cluster(format!("cannot save a snapshot: {e}")))?;
+        Ok((file, saved.size - SNAPSHOT_CHECKSUM_BYTES))
     }
 }
 
 /// Lets the uploader's threads call the cluster.
-struct Blocking(Cluster, Handle);
-
-impl Blocking {
-    /// Runs a request as a task, so that it is canceled when the runtime shuts down.
-    fn call<T: Send + 'static, F>(&self, request: impl FnOnce(Cluster) -> F) -> Result<T, Error>
-    where
-        F: Future<Output = Result<T, Error>> + Send + 'static,
-    {
-        self.1.block_on(self.1.spawn(request(self.0.clone()))).map_err(|_| Error::Canceled)?
-    }
+struct Blocking {
+    session: Arc<Session>,
+    runtime: Handle,
 }
 
 impl Source for Blocking {
-    fn is_leader(&self) -> bool {
-        true
+    fn now(&self) -> Now {
+        self.session.clock.now()
     }
 
-    fn position(&self) -> Result<u64, Error> {
-        self.call(|cluster| async move { Ok(cluster.header().await?.revision.unsigned_abs()) })
+    fn confirm(&self) -> Result<Confirmation, Error> {
+        let polled = *self.session.polled.lock().unwrap_or_else(PoisonError::into_inner);
+        if polled.elapsed() > CATCH_UP_TIMEOUT + 2 * RETRY_DELAY {
+            return Err(Error::Cluster("the cluster does not respond".to_owned()));
+        }
+        Ok(self.session.follower().confirmation())
+    }
+
+    fn provenance(&self) -> Option<Provenance> {
+        None
     }
 
     /// Downloads the snapshot first, because only its contents tell its revision.
     fn database(&self) -> Result<Database, Error> {
-        let (file, saved) = self.call(|Cluster { client, temp_dir, .. }| async move {
-            let mut file =
-                tempfile::NamedTempFile::new_in(&temp_dir).map_err(Error::at(&temp_dir))?;
-            let saved =
-                client::snapshot::receive(client.snapshot().await?, &mut file, |_, _| ()).await;
-            Ok((file, saved.map_err(|e| Error::Cluster(format!("cannot save a snapshot: {e}")))?))
-        })?;
-        let read_point = || {
-            let view = restore::open_db(file.path(), true)?.view();
-            let revision = offline::revision(&view)?;
-            // A compaction may have removed the last write.
-            let is_complete = revision > offline::compact_revision(&view)?;
-            let last = offline::last_record(&view)?.filter(|_| is_complete);
-            Ok::<_, bolt::Error>(point(revision.0, last.as_ref()))
-        };
-        let point = read_point().map_err(Error::at(file.path()))?;
-        let size = saved.size - Sha256::output_size() as u64;
+        let download = self.session.follower().begin_download();
+
+        // As a task, the request is canceled when the runtime shuts down.
+        let session = self.session.clone();
+        let task = self.runtime.spawn(async move { session.download().await });
+        let downloaded = self.runtime.block_on(task).unwrap_or(Err(Error::Canceled));
+        let end = self.now();
+
+        let view = downloaded.as_ref().map_err(Clone::clone).and_then(|(file, _)| {
+            let db = open_db(&RealDisk::shared(), file.path(), true);
+            Ok(db.map_err(Error::at(file.path()))?.view())
+        });
+        let view = view.as_ref().map_err(Clone::clone);
+        let Confirmation { point, at } = self.session.follower().finish_download(download, view)?;
+
+        let (file, size) = downloaded?;
         let contents = file.reopen().map_err(Error::at(file.path()))?.take(size);
-        Ok(Database { point, size, contents: Box::new(contents) })
+        let period = Period { start: at, end };
+        Ok(Database { point, period, size, contents: Box::new(contents) })
+    }
+}
+
+impl Host for Blocking {
+    fn is_leader(&self) -> bool {
+        true
     }
 
     fn notify(&self, notice: Notice) {
-        (self.0.notify)(notice);
+        match notice {
+            Notice::Standing(_, Standing::Silenced) => self.session.silenced.notify_one(),
+            notice => (self.session.cluster.notify)(notice),
+        }
     }
 
     fn set_status(&self, status: Status) {
-        (self.0.set_status)(status);
+        (self.session.cluster.set_status)(status);
     }
 }

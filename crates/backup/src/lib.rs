@@ -1,32 +1,30 @@
-//! Continuous backup to an object store, and point-in-time restore.
+//! The I/O of continuous backup: object stores, encryption and threads.
 //!
-//! [`member::backup`] decides what to upload and what can be restored. This crate does the I/O:
+//! The [`archive`] crate has the formats, and decides what to upload and what to restore.
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`names`], [`format`](mod@format) | Object names and contents (`docs/formats/backup.md`) |
 //! | [`repository`] | Lists, reads and writes objects in S3, GCS, Azure or a directory |
-//! | [`upload`] | Runs the tasks of an uploader |
+//! | [`keys`] | Loads age and authentication keys |
+//! | [`upload`] | Runs an uploader and its tasks on threads |
 //! | [`external`] | Feeds an uploader from the client API of any etcd |
-//! | [`restore`] | Rebuilds the database at a revision or time |
-//! | [`output`] | Creates a snapshot file or a data directory from that database |
 //!
 //! All functions block, except for those in [`external`].
 
-mod error;
 pub mod external;
-pub mod format;
-pub mod names;
-pub mod output;
+pub mod keys;
 mod provider;
 pub mod repository;
-pub mod restore;
 pub mod upload;
 
-pub use error::Error;
-pub use member::backup::{Catalog, Object, Target, Timeline, Window};
 pub use provider::parse_url;
 pub use repository::Repository;
+
+use archive::Error;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use tempfile::TempDir;
 
 /// Returns the current Unix time in milliseconds.
 pub fn unix_ms() -> u64 {
@@ -34,6 +32,19 @@ pub fn unix_ms() -> u64 {
 }
 
 /// Returns a random number from the OS.
-fn random() -> Result<u64, Error> {
+///
+/// # Errors
+/// The OS has none.
+pub fn random() -> Result<u64, Error> {
     getrandom::u64().map_err(|e| Error::Local(format!("failed to get a random number: {e}")))
+}
+
+/// Creates a directory in `parent` that only its owner can read, and that is removed on drop.
+///
+/// # Errors
+/// `parent` is missing or not writable.
+pub fn temp_dir(parent: &Path) -> Result<TempDir, Error> {
+    let mut builder = tempfile::Builder::new();
+    builder.prefix("oxetcd-restore.").permissions(Permissions::from_mode(0o700));
+    builder.tempdir_in(parent).map_err(Error::at(parent))
 }

@@ -1,7 +1,7 @@
 //! Connects to an object store, and keeps credentials out of its error messages.
 
-use crate::Error;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use archive::{Error, names};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::client::{HttpClient, HttpConnector, ReqwestConnector};
 use object_store::gcp::GoogleCloudStorageBuilder;
@@ -32,9 +32,7 @@ pub fn parse_url(text: &str) -> Result<Url, Error> {
         Some(url) if object_store::path::Path::from_url_path(url.path()).is_err() => {
             "its path has an empty or invalid segment"
         }
-        Some(url)
-            if url.path().split('/').any(|name| crate::names::parse_timeline(name).is_some()) =>
-        {
+        Some(url) if url.path().split('/').any(|name| names::parse_timeline(name).is_some()) => {
             "it points into a timeline; use the directory above the timeline"
         }
         Some(url) => return Ok(url),
@@ -55,9 +53,8 @@ pub fn connect(url: &Url) -> object_store::Result<Arc<dyn ObjectStore>> {
     // Plain HTTP is used only if the operator has configured an `http://` endpoint.
     Ok(match url.scheme() {
         "s3" => {
-            let builder =
-                with_aws_profile(AmazonS3Builder::from_env().with_http_connector(Connector))
-                    .with_allow_http(true);
+            let builder = AmazonS3Builder::from_env().with_http_connector(Connector);
+            let builder = with_checksums(with_aws_profile(builder)).with_allow_http(true);
             Arc::new(builder.with_bucket_name(bucket).with_retry(retry).build()?)
         }
         "gs" => {
@@ -88,6 +85,18 @@ impl HttpConnector for Connector {
             ReqwestConnector::default().connect(&options)
         })
     }
+}
+
+/// Sends a checksum with each upload, which a bucket with Object Lock requires. As in AWS's SDKs, an
+/// environment variable turns that off for servers that reject the header.
+fn with_checksums(builder: AmazonS3Builder) -> AmazonS3Builder {
+    let setting = var("AWS_REQUEST_CHECKSUM_CALCULATION").unwrap_or_default();
+    let is_configured = builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_some();
+
+    if is_configured || setting.eq_ignore_ascii_case("when_required") {
+        return builder;
+    }
+    builder.with_checksum_algorithm(Checksum::SHA256)
 }
 
 /// Adds the static keys from AWS's shared credentials file, which `object_store` does not read. As

@@ -1,16 +1,18 @@
 //! Blocking access to the objects under a backup URL.
 
-use crate::{Catalog, Error, Object, Timeline, names, provider};
+use crate::provider;
+use archive::{Contents, Error, ObjectStore, names};
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt as _};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::DirBuilderExt as _;
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio::task::{JoinHandle, JoinSet};
 use url::Url;
@@ -31,15 +33,33 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a waiting request checks for cancellation.
 const CANCELLATION_POLL: Duration = Duration::from_millis(100);
+/// Minimum time between two clients. Each new one loads the system's CAs and may request a token.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The timelines under one backup URL.
+/// The client of one provider.
+type Client = Arc<dyn object_store::ObjectStore>;
+
+/// A client, and whether to replace it.
+struct Connection {
+    client: Client,
+    created: Instant,
+    has_failed: bool,
+}
+
+impl Connection {
+    fn new(client: Client) -> Connection {
+        Connection { client, created: Instant::now(), has_failed: false }
+    }
+}
+
+/// The objects under one backup URL.
 pub struct Repository {
     url: Url,
     root: Path,
-    store: Arc<dyn ObjectStore>,
+    connection: Mutex<Connection>,
     runtime: Runtime,
-    /// Makes all requests fail once it is set.
-    pub(crate) cancellation: Arc<AtomicBool>,
+    /// Each makes all requests fail once it is set. The first belongs to [`Repository::cancel`].
+    cancellations: Vec<Arc<AtomicBool>>,
 }
 
 impl Repository {
@@ -52,34 +72,52 @@ impl Repository {
         let failed = |e: &(dyn std::error::Error + 'static)| {
             Error::Config(format!("cannot open {url}: {}", provider::describe(e)))
         };
+
+        let client = provider::connect(&url).map_err(|e| failed(&e))?;
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         runtime.worker_threads(1).thread_name("backup-io").enable_all();
+
         Ok(Repository {
-            cancellation: Arc::default(),
             root: Path::from_url_path(url.path()).map_err(|e| failed(&e))?,
-            store: provider::connect(&url).map_err(|e| failed(&e))?,
+            connection: Mutex::new(Connection::new(client)),
             runtime: runtime.build().map_err(|e| failed(&e))?,
+            cancellations: vec![Arc::default()],
             url,
         })
     }
 
     /// Makes all requests fail once `flag` is set.
-    pub fn with_cancellation(self, flag: Arc<AtomicBool>) -> Repository {
-        Repository { cancellation: flag, ..self }
+    pub fn with_cancellation(mut self, flag: Arc<AtomicBool>) -> Repository {
+        self.cancellations.push(flag);
+        self
+    }
+
+    /// Makes all requests fail.
+    pub(crate) fn cancel(&self) {
+        self.cancellations[0].store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_canceled(&self) -> bool {
-        self.cancellation.load(Ordering::Relaxed)
+        self.cancellations.iter().any(|flag| flag.load(Ordering::Relaxed))
     }
 
-    /// Returns the URL without a trailing slash.
-    pub fn url(&self) -> &str {
-        self.url.as_str().trim_end_matches('/')
+    /// Returns the client. After a failure it creates a new one, which reads the files with the
+    /// credentials and the CAs again, because they may have been rotated.
+    fn client(&self) -> Client {
+        let mut connection = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
+
+        if connection.has_failed && connection.created.elapsed() >= RECONNECT_INTERVAL {
+            // A file may be unreadable while it is being replaced.
+            let client = provider::connect(&self.url).unwrap_or_else(|_| connection.client.clone());
+            *connection = Connection::new(client);
+        }
+        connection.client.clone()
     }
 
     /// Waits for a request, or until the caller cancels.
     fn wait<T>(&self, request: impl Future<Output = T>) -> Result<T, Error> {
         let mut request = std::pin::pin!(request);
+
         self.runtime.block_on(async {
             while !self.is_canceled() {
                 if let Ok(result) = tokio::time::timeout(CANCELLATION_POLL, &mut request).await {
@@ -94,80 +132,101 @@ impl Repository {
         self.root.parts().chain(relative.split('/').map(Into::into)).collect()
     }
 
-    fn error(&self, action: &str, e: &(dyn std::error::Error + 'static)) -> Error {
+    /// Notes that a request has failed, and returns the error for it.
+    fn failed(&self, action: &str, e: &(dyn std::error::Error + 'static)) -> Error {
+        self.connection.lock().unwrap_or_else(PoisonError::into_inner).has_failed = true;
+
+        let cause = provider::describe(e);
         let remedy = match self.url.scheme() {
             "file" => "check the directory's permissions and free space",
+            _ if cause.contains("UnknownIssuer") => {
+                "if the endpoint uses a private CA, set SSL_CERT_FILE to the CA's certificate"
+            }
             _ => "check the endpoint, the bucket and the credentials",
         };
-        Error::Store(format!("cannot {action} {}: {}; {remedy}", self.url(), provider::describe(e)))
+        Error::Store(format!("cannot {action} {}: {cause}; {remedy}", self.url()))
     }
 
-    /// Returns the timelines, oldest first. Other directories are ignored.
-    ///
-    /// # Errors
-    /// The store cannot be listed.
-    pub fn timelines(&self) -> Result<Vec<Timeline>, Error> {
-        let listed = self.wait(self.store.list_with_delimiter(Some(&self.root)))?;
-        let directories = listed.map_err(|e| self.error("list", &e))?.common_prefixes;
-        let mut timelines: Vec<_> =
-            directories.iter().filter_map(|dir| names::parse_timeline(dir.filename()?)).collect();
-        timelines.sort();
-        Ok(timelines)
+    /// Returns the top-level directory of the object at `path`, if this is a `file://` store.
+    fn local_directory(&self, path: &str) -> Option<PathBuf> {
+        if self.url.scheme() != "file" {
+            return None;
+        }
+        Some(self.url.to_file_path().ok()?.join(path.split('/').next()?))
     }
 
-    /// Lists all snapshots of a timeline, and the change files that end at or after the position
-    /// that `first_position` derives from them. Objects with other names are ignored.
-    ///
-    /// # Errors
-    /// The store cannot be listed.
-    pub fn catalog(
-        &self,
-        timeline: Timeline,
-        first_position: impl FnOnce(&Catalog) -> u64,
-    ) -> Result<Catalog, Error> {
-        let list = |catalog: &mut Catalog, kind: &str, position: u64| {
-            let directory = format!("{}/{kind}", names::timeline(timeline));
-            let offset = self.path(&format!("{directory}/{position:020}"));
-            let listed: object_store::Result<()> = self.wait(async {
-                let mut all = self.store.list_with_offset(Some(&self.path(&directory)), &offset);
-                while let Some(meta) = all.try_next().await? {
-                    let name = meta.location.filename().unwrap_or_default();
-                    catalog.objects.extend(names::parse_object(name, meta.size));
+    /// Removes from a timeline's `directory` the partial files that a killed uploader has left, and
+    /// then the directories that are empty.
+    fn tidy(directory: &std::path::Path) {
+        for kind in [names::SNAPSHOTS, names::CHANGES, names::MARKS] {
+            for file in directory.join(kind).read_dir().into_iter().flatten().flatten() {
+                let age = || file.metadata().ok()?.modified().ok()?.elapsed().ok();
+                let is_partial = file.file_name().to_string_lossy().contains('#');
+                if is_partial && age() > Some(ABANDONED_AFTER) {
+                    let _ = std::fs::remove_file(file.path());
                 }
-                Ok(())
-            })?;
-            listed.map_err(|e| self.error("list", &e))
-        };
-        let mut catalog = Catalog::default();
-        list(&mut catalog, names::SNAPSHOTS, 0)?;
-        let position = first_position(&catalog);
-        list(&mut catalog, names::CHANGES, position)?;
-        Ok(catalog)
+            }
+        }
+
+        // A timeline that still has a snapshot may be receiving uploads.
+        if std::fs::remove_dir(directory.join(names::SNAPSHOTS)).is_ok()
+            || !directory.join(names::SNAPSHOTS).exists()
+        {
+            for empty in [directory.join(names::CHANGES), directory.join(names::MARKS)] {
+                let _ = std::fs::remove_dir(empty);
+            }
+            let _ = std::fs::remove_dir(directory);
+        }
+    }
+}
+
+impl ObjectStore for Repository {
+    fn url(&self) -> &str {
+        self.url.as_str().trim_end_matches('/')
     }
 
-    /// Returns the directory of a timeline in a `file://` store.
-    fn local_directory(&self, timeline: Timeline) -> Option<std::path::PathBuf> {
-        let root = self.url.to_file_path().ok().filter(|_| self.url.scheme() == "file")?;
-        Some(root.join(names::timeline(timeline)))
+    fn directories(&self) -> Result<Vec<String>, Error> {
+        let listed = self.wait(self.client().list_with_delimiter(Some(&self.root)))?;
+        let directories = listed.map_err(|e| self.failed("list", &e))?.common_prefixes;
+
+        Ok(directories.iter().filter_map(|dir| Some(dir.filename()?.to_owned())).collect())
     }
 
-    /// Stores what `contents` writes as `object`, whose `size` is an estimate. The object appears
-    /// complete or not at all. Returns it with its actual size.
-    pub(crate) fn upload(
-        &self,
-        timeline: Timeline,
-        object: Object,
-        contents: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-    ) -> Result<Object, Error> {
-        if let Some(directory) = self.local_directory(timeline) {
+    fn list(&self, directory: &str, after: &str) -> Result<Vec<(String, u64)>, Error> {
+        let prefix = self.path(directory);
+        let client = self.client();
+
+        let listed: object_store::Result<Vec<_>> = self.wait(async {
+            let objects = match after {
+                "" => client.list(Some(&prefix)),
+                _ => client.list_with_offset(Some(&prefix), &prefix.clone().join(after)),
+            };
+            objects.try_collect().await
+        })?;
+
+        let mut objects = Vec::new();
+        for meta in listed.map_err(|e| self.failed("list", &e))? {
+            // The listing includes subdirectories.
+            let name = meta.location.filename().unwrap_or_default();
+            if meta.location == prefix.clone().join(name) {
+                objects.push((name.to_owned(), meta.size));
+            }
+        }
+        Ok(objects)
+    }
+
+    fn put(&self, path: &str, size_hint: u64, contents: Contents<'_>) -> Result<u64, Error> {
+        if let Some(directory) = self.local_directory(path) {
             // A backup holds all secrets, so protect it like a data directory.
             let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
-            created.map_err(|e| self.error("upload to", &e))?;
+            created.map_err(|e| self.failed("upload to", &e))?;
         }
+
         let mut upload = Upload {
             repository: self,
-            path: self.path(&names::object(timeline, &object)),
-            part_bytes: PART_BYTES.max(object.size / MAX_PARTS) as usize,
+            client: self.client(),
+            path: self.path(path),
+            part_bytes: PART_BYTES.max(size_hint / MAX_PARTS) as usize,
             buffer: Vec::new(),
             size: 0,
             multipart: None,
@@ -175,58 +234,57 @@ impl Repository {
         };
         let result = contents(&mut upload)
             .and_then(|()| self.wait(upload.finish()).map_err(io::Error::other)?);
-        if let Some(mut multipart) = upload.multipart.filter(|_| result.is_err()) {
-            upload.parts.abort_all();
-            // If this fails too, the bucket's lifecycle rules must remove the parts.
-            let limit = if self.is_canceled() { CLEANUP_TIMEOUT } else { Duration::MAX };
-            drop(
-                self.runtime
-                    .block_on(async { tokio::time::timeout(limit, multipart.abort()).await }),
-            );
+
+        if let Err(e) = result {
+            upload.abort();
+            return Err(self.failed("upload to", &e));
         }
-        result.map_err(|e| self.error("upload to", &e))?;
-        Ok(Object { size: upload.size, ..object })
+        Ok(upload.size)
     }
 
-    /// Deletes objects, and the partial files that a killed uploader left in a `file://` store.
-    pub(crate) fn delete(&self, timeline: Timeline, objects: &[Object]) -> Result<(), Error> {
-        for same_kind in objects.chunk_by(|a, b| a.is_snapshot() == b.is_snapshot()) {
-            let path = |object| Ok(self.path(&names::object(timeline, object)));
-            let paths = stream::iter(same_kind.iter().map(path).collect::<Vec<_>>()).boxed();
-            let results = async { self.store.delete_stream(paths).collect::<Vec<_>>().await };
-            let mut errors = self.wait(results)?.into_iter().filter_map(Result::err);
-            if let Some(e) = errors.find(|e| !matches!(e, object_store::Error::NotFound { .. })) {
-                return Err(self.error("delete from", &e));
-            }
-        }
-        let Some(directory) = self.local_directory(timeline) else { return Ok(()) };
-        let kinds = [names::SNAPSHOTS, names::CHANGES].map(|kind| directory.join(kind).read_dir());
-        for file in kinds.into_iter().flatten().flatten().flatten() {
-            let age = || file.metadata().ok()?.modified().ok()?.elapsed().ok();
-            if file.file_name().to_string_lossy().contains('#') && age() > Some(ABANDONED_AFTER) {
-                std::fs::remove_file(file.path()).map_err(|e| self.error("delete from", &e))?;
-            }
-        }
-        Ok(())
+    fn modified_ms(&self, path: &str) -> Result<u64, Error> {
+        let meta = self.wait(self.client().head(&self.path(path)))?;
+        let meta = meta.map_err(|e| self.failed("read from", &e))?;
+
+        Ok(u64::try_from(meta.last_modified.timestamp_millis()).unwrap_or(0))
     }
 
-    /// Returns a reader of the concatenated contents of `objects`, which downloads ahead.
-    pub(crate) fn download(&self, timeline: Timeline, objects: Vec<Object>) -> Download<'_> {
-        Download {
+    fn get(&self, objects: Vec<(String, u64)>) -> Box<dyn Read + '_> {
+        Box::new(Download {
             repository: self,
-            timeline,
             objects: objects.into(),
             offset: 0,
             requests: VecDeque::new(),
             chunk: Bytes::new(),
-            failure: None,
+        })
+    }
+
+    fn delete(&self, paths: Vec<String>) -> Result<(), Error> {
+        let locations: Vec<_> = paths.iter().map(|path| Ok(self.path(path))).collect();
+        let client = self.client();
+
+        let results =
+            async { client.delete_stream(stream::iter(locations).boxed()).collect().await };
+        let results: Vec<_> = self.wait(results)?;
+        let mut errors = results.into_iter().filter_map(Result::err);
+        if let Some(e) = errors.find(|e| !matches!(e, object_store::Error::NotFound { .. })) {
+            return Err(self.failed("delete from", &e));
         }
+
+        // Marks and probes are deleted too often for this.
+        let pruned = paths.iter().filter(|path| path.contains(".zst"));
+        let directories: BTreeSet<_> = pruned.filter_map(|p| self.local_directory(p)).collect();
+        for directory in directories {
+            Repository::tidy(&directory);
+        }
+        Ok(())
     }
 }
 
 /// Writes an object with one request if it is small, and in parts of equal size otherwise.
 struct Upload<'a> {
     repository: &'a Repository,
+    client: Client,
     path: Path,
     part_bytes: usize,
     buffer: Vec<u8>,
@@ -240,7 +298,7 @@ impl Upload<'_> {
     async fn send_part(&mut self, in_flight: usize) -> io::Result<()> {
         let multipart = match &mut self.multipart {
             Some(multipart) => multipart,
-            none => none.insert(self.repository.store.put_multipart(&self.path).await?),
+            none => none.insert(self.client.put_multipart(&self.path).await?),
         };
         self.parts.spawn(multipart.put_part(std::mem::take(&mut self.buffer).into()));
         while self.parts.len() > in_flight {
@@ -256,9 +314,19 @@ impl Upload<'_> {
         let rest = std::mem::take(&mut self.buffer).into();
         match &mut self.multipart {
             Some(multipart) => multipart.complete().await?,
-            None => self.repository.store.put(&self.path, rest).await?,
+            None => self.client.put(&self.path, rest).await?,
         };
         Ok(())
+    }
+
+    /// Removes the parts of a failed upload. If that fails too, the bucket's lifecycle rules must.
+    fn abort(&mut self) {
+        let Some(multipart) = &mut self.multipart else { return };
+        self.parts.abort_all();
+
+        let limit = if self.repository.is_canceled() { CLEANUP_TIMEOUT } else { Duration::MAX };
+        let aborted = async { tokio::time::timeout(limit, multipart.abort()).await };
+        let _ = self.repository.runtime.block_on(aborted);
     }
 }
 
@@ -280,35 +348,36 @@ impl Write for Upload<'_> {
     }
 }
 
-/// See [`Repository::download`].
-pub(crate) struct Download<'a> {
+/// Reads objects one after the other, and requests the next parts ahead of time.
+struct Download<'a> {
     repository: &'a Repository,
-    timeline: Timeline,
-    /// The objects that are not fully requested, and the next offset in the first of them.
-    objects: VecDeque<Object>,
+    /// The paths and sizes of the objects that are not fully requested.
+    objects: VecDeque<(String, u64)>,
+    /// The next offset in the first of those.
     offset: u64,
     /// The requests in flight, each with its length.
     requests: VecDeque<(u64, JoinHandle<object_store::Result<Bytes>>)>,
     chunk: Bytes,
-    /// The error, if a read failed because of the store and not because of the object.
-    pub failure: Option<Error>,
 }
 
 impl Download<'_> {
     fn request_more(&mut self) {
         while self.requests.len() < DOWNLOAD_CONCURRENCY
             && self.requests.iter().map(|(len, _)| len).sum::<u64>() < DOWNLOAD_BYTES
-            && let Some(object) = self.objects.front()
+            && let Some((path, size)) = self.objects.front()
         {
-            let len = PART_BYTES.min(object.size - self.offset);
+            let len = PART_BYTES.min(size - self.offset);
             if len == 0 {
                 self.objects.pop_front();
                 self.offset = 0;
                 continue;
             }
-            let path = self.repository.path(&names::object(self.timeline, object));
-            let (store, range) = (self.repository.store.clone(), self.offset..self.offset + len);
-            let request = async move { store.get_range(&path, range).await };
+
+            let client = self.repository.client();
+            let path = self.repository.path(path);
+            let range = self.offset..self.offset + len;
+            let request = async move { client.get_range(&path, range).await };
+
             self.requests.push_back((len, self.repository.runtime.spawn(request)));
             self.offset += len;
         }
@@ -319,18 +388,21 @@ impl Read for Download<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.chunk.is_empty() {
             self.request_more();
-            let Some((_, request)) = self.requests.pop_front() else { return Ok(0) };
-            let response = self
-                .repository
-                .wait(request)
-                .map_err(|e| io::Error::other(self.failure.insert(e).to_string()))?;
-            self.chunk = response?.map_err(|e| {
-                if !matches!(e, object_store::Error::NotFound { .. }) {
-                    self.failure = Some(self.repository.error("download from", &e));
+            let Some((len, request)) = self.requests.pop_front() else { return Ok(0) };
+
+            let response = self.repository.wait(request).map_err(io::Error::other)?;
+            self.chunk = match response.map_err(|_| io::Error::other(Error::Canceled))? {
+                Ok(chunk) if chunk.len() as u64 == len => chunk,
+                Ok(_) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Err(object_store::Error::NotFound { .. }) => {
+                    return Err(io::ErrorKind::NotFound.into());
                 }
-                crate::format::invalid("it is missing")
-            })?;
+                Err(e) => {
+                    return Err(io::Error::other(self.repository.failed("download from", &e)));
+                }
+            };
         }
+
         (&mut self.chunk).reader().read(buffer)
     }
 }

@@ -13,33 +13,13 @@ use store::{Applied, Store};
 /// # Errors
 /// Fails if the store cannot open the snapshot.
 pub fn open(bytes: &[u8], options: store::Options) -> Result<Arc<Applied>, String> {
-    restore(bytes, Vec::new(), options)
-}
-
-/// Like [`open`], but first applies the `writes` of a continuous backup.
-///
-/// # Errors
-/// Fails if the store cannot open the result.
-pub fn restore(
-    bytes: &[u8],
-    writes: Vec<store::capture::Write>,
-    options: store::Options,
-) -> Result<Arc<Applied>, String> {
     let disk = SimDisk::new(SimOptions { seed: 0, capacity: u64::MAX });
     let path = Path::new("/db");
     let wrap = |e: &dyn std::fmt::Display| format!("failed to open the database snapshot: {e}");
     let file = disk.shared().open(path, OpenOptions::create()).map_err(|e| wrap(&e))?;
     file.write_at(bytes, 0).map_err(|e| wrap(&e))?;
     drop(file);
-    if !writes.is_empty() {
-        let applied =
-            bolt::Db::open(disk.shared(), path, bolt::Options::default()).and_then(|db| {
-                let mut tx = db.begin()?;
-                writes.into_iter().try_for_each(|write| write.apply(&mut tx))?;
-                tx.commit()
-            });
-        applied.map_err(|e| wrap(&e))?;
-    }
+
     let mut store = Store::open(disk.shared(), path, options).map_err(|e| wrap(&e))?;
     Ok(store.publish().0)
 }

@@ -17,8 +17,10 @@
 //! | `world` | single-member simulation |
 //! | `cluster` | multi-member simulation, including the network |
 //! | `disaster` | operator mistakes and correlated faults, in a cluster with autopilot |
+//! | `backup` | copies, rehearsals, wrong clocks and damaged objects, in the life of a backup |
 //! | `parallel` | running seeds on several threads |
 
+pub mod backup;
 pub mod cluster;
 mod db_snapshot;
 pub mod disaster;

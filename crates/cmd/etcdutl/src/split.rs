@@ -2,8 +2,8 @@
 
 use crate::checksum::{self, Checksum};
 use crate::{Format, Steps, file};
-use backup::output::SnapshotFile;
-use backup::restore::{Observer as _, open_db};
+use archive::output;
+use archive::restore::{Observer as _, open_db};
 use cli::{Call, Command, Exit, Flag, Kind, print_line};
 use std::path::Path;
 use store::offline;
@@ -30,17 +30,23 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     }
     let from = file::open(source.as_ref(), true, file::lock_timeout(call))?;
     let steps = Steps::cancelable()?;
-    let output = SnapshotFile::prepare(Path::new(path)).map_err(Exit::error)?;
-    let copy = output.staging().join("db");
-    let to = open_db(&copy, false).map_err(file::db_error_at(&copy))?;
+
+    let disk = disk::RealDisk::shared();
+    output::check_unused(&disk, Path::new(path)).map_err(Exit::error)?;
+    let staging = backup::temp_dir(disk::parent_dir(Path::new(path))).map_err(Exit::error)?;
+    let copy = staging.path().join("db");
+
+    let to = open_db(&disk, &copy, false).map_err(file::db_error_at(&copy))?;
     steps.begin("copying keys", 2 * from.size());
     let (keys, leases) =
         offline::copy_prefixes(&from, &to, &call.args()[1..], &|n| steps.advance(n))
             .map_err(|e| Exit::error(format!("copy {source} to {path}: {e}")))?;
     let revision = offline::revision(&to.view()).map_err(file::db_error_at(&copy))?;
     drop(to);
-    output.finish(&copy, &steps).map_err(Exit::error)?;
+
+    output::write_snapshot_file(&disk, &copy, Path::new(path), &steps).map_err(Exit::error)?;
     steps.clear();
+
     if keys == 0 {
         cli::eprint_line("Warning: the snapshot has no keys under these prefixes");
     }

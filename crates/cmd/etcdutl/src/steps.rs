@@ -1,13 +1,13 @@
 //! Shows the steps of a restore on the terminal.
 
-use backup::restore::Observer;
+use archive::restore::Observer;
 use cli::Exit;
 use cli::progress::Progress;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 use std::cell::RefCell;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// An [`Observer`] with one progress bar at a time.
 #[derive(Debug, Default)]
@@ -32,6 +32,11 @@ impl Steps {
         Ok(steps)
     }
 
+    /// Returns the flag that a signal sets.
+    pub fn cancellation(&self) -> Arc<AtomicBool> {
+        self.is_interrupted.clone()
+    }
+
     /// Erases the current progress bar.
     pub fn clear(&self) {
         self.current.take();
@@ -49,7 +54,7 @@ impl Observer for Steps {
         self.current.borrow().iter().for_each(|bar| bar.advance(bytes));
     }
 
-    fn cancellation(&self) -> Arc<AtomicBool> {
-        self.is_interrupted.clone()
+    fn is_canceled(&self) -> bool {
+        self.is_interrupted.load(Ordering::Relaxed)
     }
 }

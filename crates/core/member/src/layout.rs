@@ -7,7 +7,7 @@
 //! DATA/member/db.checksums      checksums of the backend's pages; recomputed if missing
 //! DATA/member/provenance        the lineage of the data, and what is known about peers' data
 //! DATA/member/quarantine        exists while the data is in doubt, and gives the reason
-//! DATA/member/backup.timeline   the name of this cluster's timeline under --backup-url
+//! DATA/member/backup.timeline   the timeline under --backup-url that this directory has written
 //! DATA/member/repair/           the files that a repair is preparing
 //! DATA/member/repair.plan       exists while a repair moves files
 //! DATA/member/repair.lock       empty; locked while a repair moves files

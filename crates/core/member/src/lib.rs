@@ -18,7 +18,6 @@
 pub mod access;
 pub mod activity;
 mod autocompact;
-pub mod backup;
 pub mod call;
 pub mod coalesce;
 pub mod corruption;

@@ -105,8 +105,8 @@ pub struct Applied {
     pub(crate) hashes: Arc<Vec<KvHash>>,
     pub(crate) digests: crate::digest::RecentDigests,
     pub(crate) identity: Identity,
-    /// ID of the latest request applied since the store was opened, or 0.
-    pub(crate) last_request: u64,
+    /// Identifies the latest request applied since the store was opened, or 0. See [`Point`].
+    pub(crate) fingerprint: u64,
     /// The point of the last durable flush.
     pub(crate) flushed: crate::capture::Point,
 }

@@ -184,6 +184,7 @@ pub(crate) struct PartialApply {
     index: LogIndex,
     term: Term,
     request_id: u64,
+    fingerprint: u64,
     kind: Kind,
 }
 
@@ -260,6 +261,7 @@ impl Store {
             .as_ref()
             .map_or(request.id, |h| if request.id != 0 { request.id } else { h.id });
         self.is_awaited = is_awaited(id);
+        let fingerprint = self.fingerprint(id, &entry.data);
         let mut effects = Vec::new();
         let before = std::mem::replace(&mut self.state.term, entry.term);
         let kind = Kind::of(&request);
@@ -267,7 +269,8 @@ impl Store {
             Ok(Dispatched::Deletion(deletion)) => {
                 let is_long = deletion.keys.len() > deletion.step(keys_max);
                 let (index, term) = (entry.index, entry.term);
-                self.partial = Some(PartialApply { deletion, index, term, request_id: id, kind });
+                self.partial =
+                    Some(PartialApply { deletion, index, term, request_id: id, fingerprint, kind });
                 if is_long {
                     // The deletion needs several steps. Restore the term and return before deleting
                     // anything, so that the caller can first publish the state left by the earlier
@@ -286,7 +289,7 @@ impl Store {
             tracing::warn!(request, %error, "failed to apply request");
         }
         self.counts.record_apply(kind, reply.as_ref().map(drop));
-        self.state.last_request = id;
+        self.state.fingerprint = fingerprint;
         self.advance(entry, old);
         Ok(Some(ApplyResult { deleted: 0, request_id: Some(id), reply, effects }))
     }
@@ -312,11 +315,12 @@ impl Store {
             self.partial = Some(partial);
             return Ok(None);
         }
-        let PartialApply { deletion, index, request_id, kind, .. } = partial;
+        let PartialApply { deletion, index, request_id, fingerprint, kind, .. } = partial;
         let mut effects = Vec::new();
         let reply = Ok(self.finish_deletion(deletion, &mut effects));
         self.counts.record_apply(kind, reply.as_ref().map(drop));
-        (self.state.index, self.state.last_request) = (index, request_id);
+        self.state.index = index;
+        self.state.fingerprint = fingerprint;
         self.record_digest();
         self.end_delta();
         Ok(Some(ApplyResult { deleted: before, request_id: Some(request_id), reply, effects }))

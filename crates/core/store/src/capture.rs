@@ -6,29 +6,33 @@
 
 use crate::index::Rev;
 use crate::{Applied, Store, schema};
-use api::Revision;
 use api::pb::leasepb;
 use api::pb::mvccpb::{self, KeyValue};
+use api::{Revision, Term};
 use bytes::Bytes;
 use prost::Message as _;
 
 /// A point in the history of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Point {
-    /// The raft index, or the revision for a backup that is made through the client API.
+    /// The raft index, or a counter for a backup that is made through the client API.
     pub position: u64,
     pub revision: Revision,
+    /// The term of the entry at `position`, or 0 if unknown.
+    pub term: Term,
     /// Distinguishes this history from others that reach the same position, or 0 if unknown. A
-    /// member uses the ID of the latest applied request, which includes a timestamp.
+    /// member derives it from the latest applied request, whose ID includes a timestamp.
     pub fingerprint: u64,
 }
 
 impl Point {
     /// Returns whether both points can be the same point of the same history.
     pub fn matches(&self, other: &Point) -> bool {
-        let (a, b) = (self.fingerprint, other.fingerprint);
+        let can_be_equal = |a: u64, b: u64| a == b || a == 0 || b == 0;
+
         (self.position, self.revision) == (other.position, other.revision)
-            && (a == b || a == 0 || b == 0)
+            && can_be_equal(self.term.0, other.term.0)
+            && can_be_equal(self.fingerprint, other.fingerprint)
     }
 }
 
@@ -73,10 +77,26 @@ impl Write {
         Write::record(rev, tombstone, kv.encode_to_vec().into())
     }
 
-    /// Returns the write that grants lease `id` for `ttl` seconds.
-    pub fn lease(id: i64, ttl: i64) -> Write {
-        let value = leasepb::Lease { id, ttl, remaining_ttl: 0 }.encode_to_vec().into();
-        Write { bucket: schema::LEASE, key: id.to_be_bytes().to_vec().into(), value: Some(value) }
+    /// Returns the write that grants lease `id` for `ttl` seconds, or revokes it if that is `None`.
+    pub fn lease(id: i64, ttl: Option<i64>) -> Write {
+        let lease = ttl.map(|ttl| leasepb::Lease { id, ttl, remaining_ttl: 0 });
+        let value = lease.map(|lease| lease.encode_to_vec().into());
+        Write { bucket: schema::LEASE, key: id.to_be_bytes().to_vec().into(), value }
+    }
+
+    /// Returns the size of the key and the value, in bytes.
+    pub fn size(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+
+    /// Returns whether this write changes the member list.
+    pub fn is_about_members(&self) -> bool {
+        self.bucket == schema::MEMBERS
+    }
+
+    /// Returns whether this write schedules a compaction.
+    pub fn is_compaction(&self) -> bool {
+        self.bucket == schema::META
     }
 
     /// Returns the revision that a write to the `key` bucket belongs to.
@@ -113,6 +133,17 @@ pub(crate) struct Capture {
 }
 
 impl Store {
+    /// Returns the fingerprint of the state after the request with this `id` and encoding.
+    ///
+    /// A machine that was cloned with its memory repeats the IDs of its original, so the contents
+    /// count too. They are skipped if no backup needs them.
+    pub(crate) fn fingerprint(&self, id: u64, encoded: &[u8]) -> u64 {
+        match self.capture {
+            Some(_) => id ^ u64::from(crc32c::crc32c(encoded)) << 32,
+            None => 0,
+        }
+    }
+
     /// Ends the delta of the entry that has just been applied.
     pub(crate) fn end_delta(&mut self) {
         if let Some(capture) = &mut self.capture {
@@ -140,6 +171,7 @@ impl Applied {
     /// Returns the point of this state. Its fingerprint is unknown until the first request after a
     /// start has been applied.
     pub fn point(&self) -> Point {
-        Point { position: self.index.0, revision: self.revision, fingerprint: self.last_request }
+        let Applied { index, revision, term, fingerprint, .. } = *self;
+        Point { position: index.0, revision, term, fingerprint }
     }
 }

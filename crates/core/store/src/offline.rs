@@ -1,6 +1,8 @@
 //! Reads and rewrites database files that no member has open, for restores and splits.
 
 use crate::applied::decode_kv;
+use crate::auth::Auth;
+use crate::backend::Backend;
 use crate::capture::Write;
 use crate::index::Rev;
 use crate::{Error, schema};
@@ -65,6 +67,28 @@ pub fn members(view: &View) -> Result<Vec<pb::Member>, bolt::Error> {
         });
     }
     Ok(all)
+}
+
+/// Returns the auth revision, and whether authentication is enabled.
+///
+/// # Errors
+/// The database cannot be read, or has an invalid user or role.
+pub fn auth_status(view: &View) -> Result<(u64, bool), Error> {
+    let auth = Auth::load(&Backend::new(view.clone()))?;
+    Ok((auth.revision(), auth.is_enabled()))
+}
+
+/// Returns the IDs of all leases. Skips invalid records.
+///
+/// # Errors
+/// The database cannot be read.
+pub fn lease_ids(view: &View) -> Result<BTreeSet<i64>, bolt::Error> {
+    let mut ids = BTreeSet::new();
+    for pair in view.range(schema::LEASE.as_bytes(), Unbounded, Unbounded)? {
+        let (key, _) = pair?;
+        ids.extend(key[..].try_into().map(i64::from_be_bytes));
+    }
+    Ok(ids)
 }
 
 /// Raises the revision to `to` and marks it compacted, as `etcdutl snapshot restore

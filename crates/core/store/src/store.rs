@@ -231,7 +231,7 @@ impl Store {
             hashes: Arc::default(),
             digests: Default::default(),
             identity: Identity::default(),
-            last_request: 0,
+            fingerprint: 0,
             flushed: Point::default(),
         };
         let file = FileSize::of(&db);

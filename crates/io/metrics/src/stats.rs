@@ -38,23 +38,35 @@ pub struct MemberStats {
 /// The state of continuous backup, as far as one member knows.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BackupStats {
-    /// Age of the oldest change that cannot be restored.
+    /// Time since all changes were last known to be restorable.
     pub age: std::time::Duration,
     /// The newest restorable revision, or 0 if none is known.
     pub revision: i64,
+    /// Whether another cluster uses the same URL, so that an operator must decide.
+    pub has_conflict: bool,
     pub uploaded_bytes: u64,
     pub failures: u64,
+    pub damaged_objects: u64,
 }
 
-fn backup(families: &mut Families, stats: &BackupStats) {
-    let help = "Age of the oldest change that this member does not know to be restorable.";
+pub(crate) fn backup(families: &mut Families, stats: &BackupStats) {
+    let help = "Time since this process last knew all changes to be restorable.";
     families.gauge("oxetcd_backup_age_seconds", help, stats.age.as_secs_f64());
-    let help = "The newest revision that this member knows to be restorable, or 0.";
+
+    let help = "The newest revision that this process knows to be restorable, or 0.";
     families.gauge("oxetcd_backup_restorable_revision", help, stats.revision as f64);
-    let help = "The total number of bytes that this member has uploaded.";
+
+    let help = "Whether another cluster uses the backup URL, so that an operator must choose one.";
+    families.gauge("oxetcd_backup_conflict", help, f64::from(stats.has_conflict));
+
+    let help = "The total number of bytes that this process has uploaded.";
     families.counter("oxetcd_backup_uploaded_bytes_total", help, stats.uploaded_bytes as f64);
+
     let help = "The total number of failed uploads, listings and deletions.";
     families.counter("oxetcd_backup_failures_total", help, stats.failures as f64);
+
+    let help = "The total number of stored objects that were found to be damaged.";
+    families.counter("oxetcd_backup_damaged_objects_total", help, stats.damaged_objects as f64);
 }
 
 /// The expiry and reload status of a set of certificate or key files.

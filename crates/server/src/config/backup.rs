@@ -1,26 +1,28 @@
 //! The settings that need the `backup` feature.
 
 use super::table::Config;
+use archive::Error;
 
 impl Config {
     /// Returns the settings of continuous backup.
     ///
     /// # Errors
     /// A flag is invalid.
-    pub fn backup_settings(&self) -> Result<backup::upload::Settings, backup::Error> {
+    pub fn backup_settings(&self) -> Result<backup::upload::Settings, Error> {
         let settings = backup::upload::Settings {
             interval: self.backup_interval,
             snapshot_interval: self.backup_snapshot_interval,
+            check_interval: self.backup_check_interval,
             retention: self.backup_retention,
             buffer_bytes: self.backup_buffer_bytes,
-            recipients: backup::format::Recipients::parse(&self.backup_recipients)?,
+            keys: backup::keys::for_writing(&self.backup_recipients, &self.backup_auth_key_file)?,
         };
         settings.validated("--backup-")
     }
 }
 
 /// Checks the values of the `--backup-*` and `--restore-*` flags.
-pub(super) fn check(config: &Config) -> Result<(), backup::Error> {
+pub(super) fn check(config: &Config) -> Result<(), Error> {
     if !config.backup_url.is_empty() {
         backup::parse_url(&config.backup_url)?;
         config.backup_settings()?;
@@ -29,10 +31,10 @@ pub(super) fn check(config: &Config) -> Result<(), backup::Error> {
     if !config.restore_url.is_empty() {
         if !config.discovery_endpoints.is_empty() {
             let conflict = "--restore-url cannot be combined with --discovery-endpoints";
-            return Err(backup::Error::Config(conflict.into()));
+            return Err(Error::Config(conflict.into()));
         }
         backup::parse_url(&config.restore_url)?;
-        backup::names::parse_target(&config.restore_to)?;
+        archive::names::parse_target(&config.restore_to)?;
     }
     Ok(())
 }

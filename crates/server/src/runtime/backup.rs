@@ -8,18 +8,21 @@ use super::shared::Shared;
 use crate::config::Config;
 use api::pb::etcdserverpb as pb;
 use api::{Identity, MemberId};
-use backup::format::Identities;
-use backup::output::DataDir;
-use backup::restore::{self, Backup, Observer};
-use backup::upload::{Database, Notice, Origin, Source, Status};
-use backup::{Error, Repository, Target, names};
-use member::{Call, InitialCluster, Input, Layout, Principal, Request};
+use archive::output::DataDir;
+use archive::restore::{self, Backup, Observer, Target};
+use archive::upload::{Confirmation, Database, Notice, Source, Standing, Status};
+use archive::{Error, Now, Period, Timeline, names};
+use backup::Repository;
+use backup::upload::{Clock, Host, Origin};
+use disk::RealDisk;
+use member::{Call, InitialCluster, Input, Layout, Principal, Provenance, Request};
 use std::io;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tokio::sync::oneshot;
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 pub use backup::upload::Service;
 
@@ -36,33 +39,35 @@ pub fn start(
     if config.backup_url.is_empty() {
         return Ok(None);
     }
-    let timeline_file = Layout::new(&config.data_path(), None).backup_timeline();
-    let stored = std::fs::read_to_string(&timeline_file).unwrap_or_default();
+
+    let host = LocalMember {
+        id: identity.member_id,
+        shared: shared.clone(),
+        inbox: inbox.clone(),
+        layout: Layout::new(&config.data_path(), None),
+        clock: Clock::start(),
+    };
+    host.set_status(Status::default());
     let origin = Origin {
         cluster_id: identity.cluster_id,
         is_external: false,
         // The deltas of the entries that the boot has replayed are still to come.
         base: shared.applied.load().db_snapshot_point(),
-        timeline: names::parse_timeline(stored.trim()),
+        proven: host.load_timeline(),
     };
-    let source = LocalMember {
-        id: identity.member_id,
-        shared: shared.clone(),
-        inbox: inbox.clone(),
-        timeline_file,
-    };
-    source.set_status(Status::default());
+
     // A member that has failed must upload nothing more, because its state may be wrong.
     let failed = shared.lifecycle.flag(Phase::Failed);
-    let repository = Arc::new(Repository::open(&config.backup_url)?.with_cancellation(failed));
-    Service::start(repository, config.backup_settings()?, origin, source).map(Some)
+    let repository = Repository::open(&config.backup_url)?.with_cancellation(failed);
+    Service::start(repository, config.backup_settings()?, origin, host).map(Some)
 }
 
 struct LocalMember {
     id: MemberId,
     shared: Arc<Shared>,
     inbox: Inbox,
-    timeline_file: PathBuf,
+    layout: Layout,
+    clock: Clock,
 }
 
 impl LocalMember {
@@ -80,24 +85,69 @@ impl LocalMember {
         let result = result.blocking_recv().unwrap_or(Err(api::Error::Stopped));
         result.map_err(|e| Error::Cluster(format!("cannot read the member's state: {e}")))
     }
+
+    /// Returns a text that no copy of the data directory and no other history has.
+    ///
+    /// A cloned disk has the same inodes, so the text also names this run of the kernel. After a
+    /// reboot, the member cannot know that it is not the clone.
+    fn location(&self) -> Option<String> {
+        let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+        let directory = std::fs::metadata(&self.layout.member).ok()?;
+        let Provenance { identity, lineage, .. } = self.provenance()?;
+
+        let (device, inode) = (directory.dev(), directory.ino());
+        Some(format!("{} {device} {inode} {:x} {lineage}", boot_id.trim(), identity.cluster_id))
+    }
+
+    /// Returns the timeline that this very data directory has written.
+    fn load_timeline(&self) -> Option<Timeline> {
+        let saved = std::fs::read_to_string(self.layout.backup_timeline()).ok()?;
+        let (timeline, location) = saved.trim_end().split_once('\n')?;
+
+        if location != self.location()? {
+            return None;
+        }
+        names::parse_timeline(timeline)
+    }
+
+    fn save_timeline(&self, timeline: &str) {
+        let path = self.layout.backup_timeline();
+        let location = self.location().unwrap_or_default();
+
+        // Without the file, a restart only starts a new timeline.
+        if let Err(error) = std::fs::write(&path, format!("{timeline}\n{location}\n")) {
+            warn!(path = %path.display(), %error, "failed to save the name of the backup timeline");
+        }
+    }
 }
 
 impl Source for LocalMember {
-    fn is_leader(&self) -> bool {
-        self.shared.status.leader() == self.id
+    fn now(&self) -> Now {
+        self.clock.now()
     }
 
-    fn position(&self) -> Result<u64, Error> {
+    fn confirm(&self) -> Result<Confirmation, Error> {
+        let at = Some(self.now());
         let request = Request::MemberList(pb::MemberListRequest { linearizable: true });
         self.call(request, |out| Responder::callback(|result| drop(out.send(result))))?;
-        Ok(self.shared.applied.load().index().0)
+
+        Ok(Confirmation { point: self.shared.applied.load().point(), at })
+    }
+
+    fn provenance(&self) -> Option<Provenance> {
+        Some(self.shared.peer_status.lock().provenance.clone())
     }
 
     fn database(&self) -> Result<Database, Error> {
-        let (snapshot, point) =
-            self.call(Request::Snapshot(pb::SnapshotRequest {}), Responder::Backup)?;
+        let confirmation = self.confirm()?;
+        let request = Request::Snapshot(pb::SnapshotRequest {});
+        let (snapshot, point) = self.call(request, Responder::Backup)?;
+
+        let is_current = point.position >= confirmation.point.position;
+        let start = if is_current { confirmation.at } else { None };
         Ok(Database {
             point,
+            period: Period { start, end: self.now() },
             size: snapshot.size(),
             contents: Box::new(Reader { snapshot, offset: 0 }),
         })
@@ -106,21 +156,42 @@ impl Source for LocalMember {
     fn throttle(&self, bytes: usize) {
         self.shared.scheduler.step(bytes);
     }
+}
+
+impl Host for LocalMember {
+    /// A member that has caught up has published itself. That request is the first entry by which a
+    /// copy's history differs from its original's for certain, so a claim must come after it.
+    fn is_leader(&self) -> bool {
+        self.shared.status.leader() == self.id && self.shared.status.is_caught_up()
+    }
 
     fn notify(&self, notice: Notice) {
         match notice {
             Notice::Timeline(timeline) => {
                 let timeline = names::timeline(timeline);
                 info!(timeline, "using backup timeline");
-                // Without the file, a restart finds the timeline again or starts a new one.
-                if let Err(error) = std::fs::write(&self.timeline_file, timeline + "\n") {
-                    warn!(path = %self.timeline_file.display(), %error, "failed to save the name of the backup timeline");
-                }
+                self.save_timeline(&timeline);
             }
-            Notice::Snapshot(timeline, snapshot) => {
-                let object = names::object(timeline, &snapshot);
+            Notice::Standing(timeline, standing) => log_standing(timeline, &standing),
+            Notice::Objected(claimant) => warn!(
+                timeline = names::timeline(claimant),
+                "another cluster, perhaps a copy or a rehearsal, wants to back up to this \
+                 cluster's --backup-url; objecting"
+            ),
+            Notice::Snapshot(snapshot) => {
+                let object = names::object(&snapshot);
                 info!(object, bytes = snapshot.size, "uploaded backup snapshot");
             }
+            Notice::Damaged(object, reason) => {
+                let object = names::object(&object);
+                error!(object, %reason, "a backup object is damaged; uploading a new snapshot");
+            }
+            Notice::ClocksDiffer(time) => warn!(
+                earlier = names::time(time.earliest_ms),
+                later = names::time(time.latest_ms),
+                "this member's clock differs from the backup store's, so restores by time may be \
+                 refused; synchronize the clocks"
+            ),
             Notice::Pruned(objects) => info!(objects, "deleted expired backup objects"),
             Notice::Failed(error) => warn!(%error, "backup failed; retrying"),
             Notice::Recovered => info!("backup resumed"),
@@ -128,10 +199,36 @@ impl Source for LocalMember {
     }
 
     fn set_status(&self, status: Status) {
-        let Status { restorable, age, uploaded_bytes, failures } = status;
-        let revision = restorable.map_or(0, |object| object.end.revision.0);
-        *self.shared.backup.lock() =
-            Some(metrics::BackupStats { age, revision, uploaded_bytes, failures });
+        *self.shared.backup.lock() = Some(metrics::BackupStats {
+            age: Duration::from_millis(status.age_ms),
+            revision: status.restorable.map_or(0, |object| object.end.revision.0),
+            has_conflict: status.has_conflict,
+            uploaded_bytes: status.uploaded_bytes,
+            failures: status.failures,
+            damaged_objects: status.damaged_objects,
+        });
+    }
+}
+
+fn log_standing(timeline: Timeline, standing: &Standing) {
+    let timeline = names::timeline(timeline);
+
+    match standing {
+        Standing::Waiting => {}
+        Standing::Current => {
+            info!(timeline, "a restore of the backup uses this cluster's timeline")
+        }
+        Standing::Rival(rivals) => error!(
+            timeline,
+            rivals = Vec::from_iter(rivals.iter().copied().map(names::timeline)).join(","),
+            "backup failed: --backup-url also has another cluster's backup, so a restore cannot \
+             choose; compare them with etcdctl backup list, and run etcdctl backup promote"
+        ),
+        Standing::Silenced => error!(
+            timeline,
+            "backup failed: --backup-url belongs to another cluster, so this one is not backed \
+             up; give it its own URL, or stop the other one and run etcdctl backup promote"
+        ),
     }
 }
 
@@ -156,8 +253,8 @@ impl io::Read for Reader {
 struct StepLog(Arc<AtomicBool>);
 
 impl Observer for StepLog {
-    fn cancellation(&self) -> Arc<AtomicBool> {
-        self.0.clone()
+    fn is_canceled(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
     }
 
     fn begin(&self, step: &'static str, bytes: u64) {
@@ -178,35 +275,42 @@ pub fn restore(
     initial: &InitialCluster,
     must_wait: impl FnOnce(&[api::pb::etcdserverpb::Member]) -> bool,
 ) -> Result<Option<InitialCluster>, Error> {
-    let log = StepLog(super::threads::lifecycle().flag(Phase::Draining));
-    let backup = Backup::open(&config.restore_url, &log)?;
-    if backup.timelines.is_empty() && config.restore_allow_empty {
+    let stopping = super::threads::lifecycle().flag(Phase::Draining);
+    let repository = Repository::open(&config.restore_url)?.with_cancellation(stopping.clone());
+    let log = StepLog(stopping);
+
+    let backup = Backup::open(Arc::new(repository), &log)?;
+    if backup.is_empty() && config.restore_allow_empty {
         warn!(url = config.restore_url, "found no backup to restore; starting an empty cluster");
         return Ok(Some(initial.clone()));
     }
 
-    let target = names::parse_target(&config.restore_to)?;
-    let mut request = restore::Request {
-        target: Target::Latest,
+    let request = restore::Request {
+        target: names::parse_target(&config.restore_to)?,
         timeline: config.restore_timeline.clone(),
-        identities: Identities::load(&config.restore_identity_file)?,
+        keys: backup::keys::for_reading(
+            &config.restore_identity_file,
+            &config.backup_auth_key_file,
+        )?,
     };
-    let output = DataDir::prepare(&config.data_path(), config.wal_path().as_deref())?;
+    let choice = backup.choose(&request)?;
+    info!(point = %choice, "chose the state to restore");
 
-    // The cluster may have grown after the target. Its latest state may also be the damaged one.
+    let disk = RealDisk::shared();
+    let output = DataDir::prepare(&disk, &config.data_path(), config.wal_path().as_deref())?;
+
     let mut latest_members = None;
-    if target != Target::Latest {
-        match backup.restore(&request, output.staging(), &log) {
-            Ok(latest) => latest_members = Some(latest.members()?),
-            Err(error @ Error::Unrestorable(_)) => {
-                warn!(%error, "cannot tell whether members were added after the restore point");
-            }
-            Err(e) => return Err(e),
+    if request.target != Target::Latest {
+        latest_members = backup.latest_members(&request, &disk, output.staging(), &log)?;
+        if latest_members.is_none() {
+            warn!(
+                "cannot tell whether members were added after the restore point, because the \
+                 latest state cannot be restored"
+            );
         }
     }
 
-    request.target = target;
-    let restored = backup.restore(&request, output.staging(), &log)?;
+    let restored = backup.restore(&request, choice, &disk, output.staging(), &log)?;
     for error in &restored.warnings {
         warn!(error, "used other backup objects in place of a damaged one");
     }
@@ -215,12 +319,14 @@ pub fn restore(
         return Ok(None);
     }
 
-    let revision = backup.bump_revision(&restored, &log)?;
-    let cluster = output.finish(&restored, initial.members.clone())?;
+    let revision = backup.bump_revision(&restored, backup::unix_ms(), &log)?;
+    let choice = &restored.choice;
+    let members = initial.members.clone();
+    let cluster = output.finish(choice.timeline, members, backup::random()?, Default::default())?;
     info!(
-        timeline = names::timeline(restored.timeline),
-        restored_revision = restored.revision.0,
-        restored_time = names::time(restored.time_ms),
+        timeline = names::timeline(choice.timeline),
+        restored_revision = choice.point.revision.0,
+        restored_time = names::time(choice.time_ms),
         new_revision = revision.0,
         "restored backup"
     );

@@ -296,9 +296,9 @@ impl Core {
                     self.shared.applied.publish(applied.clone());
                     published.push((applied, changes));
                 }
-                Output::Captured { term, deltas } => {
+                Output::Captured { leader_term, deltas } => {
                     if let Some(backup) = &self.backup {
-                        backup.record(term, deltas);
+                        backup.record(leader_term, deltas);
                     }
                 }
                 Output::Flush(job) => {

@@ -403,6 +403,15 @@ fn resolve_cluster(
     has_wal: bool,
 ) -> Result<Result<join::Bootstrap, String>, Fatal> {
     let connector = &credentials.connector;
+    if has_wal && !config.restore_url.is_empty() {
+        warn!(
+            "restore-url" = config.restore_url,
+            "restore-to" = config.restore_to,
+            "not restoring the backup, because this member already has data; to restore it, stop \
+             all members and move their data directories away"
+        );
+    }
+
     if has_wal || !join::is_automatic(config) {
         let resolve = || join::resolve(config, connector);
         return net::reject_peers_during(config, credentials, peer_listeners, None, resolve);

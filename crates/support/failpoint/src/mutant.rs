@@ -181,6 +181,19 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("checkpointVouchesForPages", "the index checkpoint is trusted without page checksums"),
     ("forcedEntriesKeepOldTerm", "--force-new-cluster appends entries with a decreasing term"),
     ("repairDiscardsOldFiles", "a repair deletes the files that it replaces"),
+    ("backupUncoveredTimeAccepted", "a time after the end of a timeline restores its last state"),
+    ("backupCopyContinuesTimeline", "a copy of a data directory writes to its original's timeline"),
+    (
+        "backupCopyDoesNotWait",
+        "a new cluster supersedes an old one without waiting for it to object",
+    ),
+    ("backupNewestTimelineWins", "a restore uses the newest timeline although it has a rival"),
+    ("backupTrustsClock", "a change gets the uploader's time although the store's clock differs"),
+    ("backupTimeOrderAssumed", "a restore by time ignores that the times are out of order"),
+    ("backupRetentionTrustsClock", "a clock that jumps forward makes the backup expire"),
+    ("backupAuthChangeIgnored", "the standalone uploader continues after a change of users"),
+    ("backupAcceptsPlaintext", "a restore with a decryption key uses unencrypted objects"),
+    ("backupKeyChangeIgnored", "no snapshot is uploaded after the keys have changed"),
 ];
 
 /// Deliberately injected bugs that show only under certain thread interleavings, as

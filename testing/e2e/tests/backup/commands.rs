@@ -91,7 +91,7 @@ fn retention_deletes_only_what_kept_points_do_not_need() {
             revision
         );
     }
-    fixture.assert_fails("backup verify $URL --to 2", &["begins only at"]);
+    fixture.assert_fails("backup verify $URL --to 2", &["does not cover revision 2"]);
 }
 
 #[tokio::test]

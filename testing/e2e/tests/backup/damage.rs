@@ -50,7 +50,7 @@ fn damaged_object_is_named_with_the_newest_restorable_point() {
     ] {
         let intact = fs::read(&path).unwrap();
         let mut flipped = intact.clone();
-        flipped[intact.len() - 10] ^= 0xff;
+        flipped[intact.len() - 90] ^= 0xff;
         for (contents, reason) in [
             (&[][..], "truncated"),
             (&intact[..intact.len() - 1], "truncated"),
@@ -66,13 +66,17 @@ fn damaged_object_is_named_with_the_newest_restorable_point() {
     }
     fs::write(changes.with_file_name("notes.txt"), "ignored").unwrap();
     assert_eq!(fixture.json("backup verify $URL")["keys"], 4);
-    assert_unrestorable(&fixture, "--to 6", &["ends at revision 5"]);
-    assert_unrestorable(&fixture, "--to 2020-01-01T00:00:00Z", &["begins only at revision 1"]);
+    assert_unrestorable(&fixture, "--to 6", &["does not cover revision 6", "point is revision 5 "]);
+    assert_unrestorable(
+        &fixture,
+        "--to 2020-01-01T00:00:00Z",
+        &["does not cover", "from revision 1 "],
+    );
 
     fs::write(&changes, "").unwrap();
     assert_eq!(fixture.revision(&fixture.inspect("--to 3")), 3);
     fs::remove_file(&changes).unwrap();
-    assert_unrestorable(&fixture, "", &[&name(&changes)[..20], "is missing", newest]);
+    assert_unrestorable(&fixture, "", &["after revision 3", "is missing", newest]);
     let launch = fixture.plain("new").with_flags(&[&fixture.restore_flag()]);
     assert!(launch.try_start().unwrap_err().log.contains(newest) && !launch.data_dir.exists());
     let server = launch.with_flags(&["--restore-to=3"]).start();

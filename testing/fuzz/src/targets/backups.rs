@@ -2,12 +2,14 @@
 
 use super::{EMPTY, checked_ok, texts};
 use crate::{Shape, Target};
-use api::Revision;
 use api::pb::mvccpb::{Event, KeyValue};
-use backup::format::{self, ChangeReader, Identities, Recipients};
-use backup::{Catalog, names};
-use member::backup::TimedDelta;
-use std::io::{self, Read as _};
+use api::{ClusterId, Revision, Term};
+use archive::format::{self, AuthKeys, ChangeReader, ReadKeys};
+use archive::restore::{self, Backup, Observer, Request};
+use archive::upload::Retention;
+use archive::{Kind, Link, Object, Role, SimStore, TimeRange, Timeline, names};
+use backup::keys::{self, Identities};
+use std::io;
 use std::sync::Arc;
 use store::capture::{Delta, Point, Write};
 
@@ -16,54 +18,66 @@ const PUBLIC_KEY: &str = "age1mfnys79e77lnqwcxr5y203na9ftwfknzq5n6md2e8anyzj0p8d
 const SECRET_KEY: &str =
     "AGE-SECRET-KEY-1ST0VCRRN55KDG0JSK9RDE7LDZ76JGU3S54KS75VKPJMRL4K07U4SFQJGAX";
 
+/// A backup of a cluster that was rebooted and then rehearsed, followed by restore targets.
+const LISTING: &str = "\
+    control/0001-cdf818194e3a8c32-0000beef_claim_00000000000000000004-rev1-term2-0000000a-\
+    694d00000000000a-000000010000000a-20260131T120000.000Z\n\
+    0001-cdf818194e3a8c32-0000beef/snapshots/00000000000000000004-rev1-term2-0000000a-\
+    694d00000000000a-20260131T120001.000Z-20260131T120001.000Z-up9-00000000-full.db.zst\n\
+    0001-cdf818194e3a8c32-0000beef/changes/00000000000000000009-rev5-term2-0000000a-\
+    694d00000000000b-20260131T120001.500Z-20260131T120002.000Z-up9-00000000-\
+    from4.694d00000000000a.pb.zst\n\
+    control/0002-cdf818194e3a8c32-0000cafe_continues_0001-cdf818194e3a8c32-0000beef_9\n\
+    0002-cdf818194e3a8c32-0000cafe/snapshots/00000000000000000011-rev7-term3-0000000b-\
+    0000000000000000-20260131T120004.000Z-20260131T120004.000Z-up9-0000beef-full.db.zst.age\n\
+    0002-cdf818194e3a8c32-0000cafe/marks/00000000000000000011-rev7-term3-0000000b-\
+    694d00000000000c-20260131T120009.000Z-20260131T120009.000Z-up9-00000000-mark\n\
+    control/0002-cdf818194e3a8c32-0000cafe_objects_0003-cdf818194e3a8c33-0000f00d\n\
+    control/0002-cdf818194e3a8c32-0000cafe_promoted_1_3\n\
+    6\n2026-01-31T13:00:02+01:00\nlatest";
+
 pub const NAMES: Target = Target {
     name: "backup-names",
-    shape: Shape::Text(&[
-        "\n",
-        "-",
-        "0",
-        "9",
-        ".age",
-        "from",
-        "full",
-        "09223372036854775807",
-        "latest",
-    ]),
-    corpus: || {
-        texts(&["20260131T120000.000Z-cdf818194e3a8c32-0000beef-external\n\
-            00000000000000000004-rev1-20260131T120001.000Z-694d00000000000a-full.db.zst\n\
-            00000000000000000009-rev5-20260131T120002.000Z-694d00000000000b-from2.pb.zst.age\n\
-            00000000000000000012-rev8-20260131T120003.000Z-694d00000000000c-from9.pb.zst\n\
-            00000000000000000011-rev7-20260131T120004.000Z-0000000000000000-full.db.zst\n\
-            6\n2026-01-31T13:00:02+01:00"])
-    },
-    run: |input| {
-        let text = String::from_utf8_lossy(input);
-        let objects = text.lines().filter_map(|name| names::parse_object(name, 1)).collect();
-        let mut catalog = Catalog { objects };
-        for target in text.lines().filter_map(|line| checked_ok(names::parse_target(line))) {
-            if let Some(plan) = catalog.plan(target) {
-                catalog.reaches(&plan, target);
-                assert!(
-                    catalog
-                        .windows()
-                        .iter()
-                        .any(|w| w.last.end.position >= plan.last().end.position)
-                );
-            }
-        }
-        let bumped =
-            member::backup::revision_after_restore(1 << 41, catalog.objects.iter().copied());
-        assert!(catalog.objects.iter().all(|object| object.end.revision < bumped));
-        let latest = catalog.plan(backup::Target::Latest);
-        for object in catalog.expired(u64::MAX) {
-            catalog.objects.remove(&object);
-        }
-        assert_eq!(catalog.plan(backup::Target::Latest), latest);
-        text.lines().filter_map(names::parse_timeline).count() > 0
-    },
+    shape: Shape::Text(&["\n", "-", "_", "0", "9", ".age", "from", "09223372036854775807"]),
+    corpus: || texts(&[LISTING]),
+    run: |input| use_listing(&String::from_utf8_lossy(input)),
     ..EMPTY
 };
+
+struct Quiet;
+
+impl Observer for Quiet {}
+
+/// Chooses restore points and applies retention in a store that has an object for each line.
+/// Returns whether any name was valid.
+fn use_listing(text: &str) -> bool {
+    let store = Arc::new(SimStore::default());
+    for path in text.lines() {
+        store.write(path, Some(vec![0]));
+    }
+    let backup = Backup::open(store, &Quiet).expect("the store is up");
+    let inventory = &backup.inventory;
+
+    for target in text.lines().filter_map(|line| checked_ok(names::parse_target(line))) {
+        let request = Request { target, timeline: String::new(), keys: ReadKeys::default() };
+        checked_ok(backup.choose(&request));
+    }
+
+    let roles = inventory.roles();
+    assert!(roles.values().filter(|role| **role == Role::Current).count() <= 1);
+    for (timeline, catalog) in &inventory.catalogs {
+        let bumped = restore::revision_after_restore(1 << 41, inventory, *timeline);
+        assert!(catalog.tip().is_some_and(|tip| tip.end.revision < bumped));
+
+        let retention = Retention { cutoff_ms: u64::MAX, cutoff_uptime_ms: u64::MAX };
+        let needed = catalog.newest_plan().map(|plan| plan.objects()).unwrap_or_default();
+        for kept in retention.boundaries(inventory, *timeline) {
+            let expired = retention.expired(inventory, *timeline, &kept).objects;
+            assert!(expired.iter().all(|object| !needed.contains(object)));
+        }
+    }
+    !roles.is_empty()
+}
 
 pub const SETTINGS: Target = Target {
     name: "backup-settings",
@@ -73,8 +87,12 @@ pub const SETTINGS: Target = Target {
         let text = String::from_utf8_lossy(input);
         let url = checked_ok(backup::parse_url(&text));
         assert!(url.iter().all(|url| url.password().is_none() && url.query().is_none()));
-        let recipients = checked_ok(Recipients::parse(&[text.into()]));
-        checked_ok(Identities::parse(input)).is_some() || url.is_some() || recipients.is_some()
+        let recipients = checked_ok(keys::for_writing(&[text.to_string()], ""));
+
+        checked_ok(Identities::parse(input)).is_some()
+            | AuthKeys::parse(&text).is_ok()
+            | url.is_some()
+            | recipients.is_some()
     },
     ..EMPTY
 };
@@ -82,22 +100,50 @@ pub const SETTINGS: Target = Target {
 pub const OBJECTS: Target = Target {
     name: "backup-objects",
     corpus: || {
-        let seal = |(path, key): (&str, &str)| {
-            let (mut object, keys) =
-                (Vec::new(), Recipients::parse(&[key.into()]).expect("valid key"));
-            let sealed = format::seal(&mut object, path, &keys, |out| out.write_all(&changes()));
-            sealed.map(|()| object).expect("writing to memory cannot fail")
+        let seal = |key: &str| {
+            let keys = keys::for_writing(&[key.into()], "").expect("valid key");
+            let path = names::object(&object(!key.is_empty(), 0));
+
+            let mut stored = Vec::new();
+            let sealed =
+                format::seal(&mut stored, &path, &keys, &mut |out| out.write_all(&changes()));
+            sealed.map(|()| stored).expect("writing to memory cannot fail")
         };
-        [("a.zst", ""), ("a.zst.age", PUBLIC_KEY)].map(seal).into()
+        ["", PUBLIC_KEY].map(seal).into()
     },
-    run: |input| {
-        let path = if input.starts_with(b"age") { "a.zst.age" } else { "a.zst" };
-        let keys = Identities::parse(SECRET_KEY.as_bytes()).expect("valid key");
-        let payload = format::unseal(input, path, &keys);
-        checked_ok(payload.and_then(|p| io::copy(&mut p.take(1 << 20), &mut io::sink()))).is_some()
+    run: |mut input| {
+        let object = object(input.starts_with(b"age"), input.len() as u64);
+        let mut keys = ReadKeys::default();
+        if object.is_encrypted {
+            let identities = Identities::parse(SECRET_KEY.as_bytes()).expect("valid key");
+            keys.decryptor = Some(Arc::new(identities));
+        }
+
+        let read = format::unseal(&mut input, &object, &keys, |p| io::copy(p, &mut io::sink()));
+        checked_ok(read).is_some()
     },
     ..EMPTY
 };
+
+/// Describes the change file that [`changes`] is the payload of.
+fn object(is_encrypted: bool, size: u64) -> Object {
+    Object {
+        end: point(4),
+        timeline: Timeline { number: 1, cluster_id: ClusterId(1), is_external: false, nonce: 1 },
+        time: TimeRange::default(),
+        kind: Kind::Changes(Link::to(point(1))),
+        uptime_ms: 0,
+        term_hash: 0,
+        key_id: is_encrypted.into(),
+        is_encrypted,
+        size,
+    }
+}
+
+fn point(revision: i64) -> Point {
+    let position = revision as u64 + 5;
+    Point { position, revision: Revision(revision), term: Term(2), fingerprint: 7 }
+}
 
 pub const CHANGES: Target = Target {
     name: "backup-changes",
@@ -107,7 +153,6 @@ pub const CHANGES: Target = Target {
 };
 
 fn changes() -> Vec<u8> {
-    let point = |n: i64| Point { position: n as u64 + 5, revision: Revision(n), fingerprint: 7 };
     let delta = |n: i64| {
         let kv = KeyValue {
             key: "k".into(),
@@ -118,11 +163,16 @@ fn changes() -> Vec<u8> {
             lease: 1,
         };
         let event = Event { r#type: i32::from(n == 4), kv: Some(kv), prev_kv: None };
-        let writes = vec![Write::lease(1, 60), Write::of_event(event, 0)];
-        Arc::new(TimedDelta { delta: Delta { point: point(n), writes }, time_ms: 1 })
+        Delta {
+            point: point(n),
+            writes: vec![Write::lease(1, Some(60)), Write::of_event(event, 0)],
+        }
     };
+    let deltas = [2, 3, 4].map(delta);
+    let timed = deltas.iter().map(|delta| (delta, TimeRange { earliest_ms: 1, latest_ms: 2 }));
+
     let mut payload = Vec::new();
-    let written = format::write_changes(point(1), &[2, 3, 4].map(delta), &mut payload, &|_| ());
+    let written = format::write_changes(point(1), timed, &mut payload, &|_| ());
     written.map(|()| payload).expect("writing to memory cannot fail")
 }
 

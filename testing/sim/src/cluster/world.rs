@@ -709,8 +709,8 @@ impl World {
                 Ok(())
             }
             Output::Flush(job) => self.begin_flush(id, job),
-            Output::Captured { term, deltas } => {
-                self.record_deltas(id, term, deltas);
+            Output::Captured { leader_term, deltas } => {
+                self.record_deltas(id, leader_term, deltas);
                 Ok(())
             }
             Output::SendSnapshot { message, applied } => self.send_db_snapshot(&message, &applied),

@@ -1,16 +1,21 @@
 //! The `backup` commands (`docs/operations/backup.md`).
 
+mod control;
+mod list;
 mod prefix;
 mod upload;
+mod upload_metrics;
 
-use backup::format::Identities;
-use backup::output::{self, DataDir, SnapshotFile};
-use backup::restore::{Backup, Observer as _, Request, Restored};
-use backup::{Error, Object, Window, names};
-use cli::{Call, Command, Exit, Flag, Kind, eprint_line, print, print_line};
+use archive::output::{self, DataDir};
+use archive::restore::{Backup, Choice, Observer as _, REVISION_LIMIT, Request, Restored, open_db};
+use archive::{Error, names};
+use backup::Repository;
+use cli::{Call, Command, Exit, Flag, Kind, eprint_line, print_line};
+use disk::RealDisk;
 use etcdutl::Steps;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 const TO: Flag = Flag::new(
     "to",
@@ -28,7 +33,13 @@ const IDENTITY: Flag = Flag::new(
     "identity-file",
     Kind::Text,
     "",
-    "File with the age secret keys of an encrypted backup",
+    "File with the age secret keys of an encrypted backup; unencrypted objects are then rejected",
+);
+const AUTH_KEY: Flag = Flag::new(
+    "auth-key-file",
+    Kind::Text,
+    "",
+    "File with the secret that authenticates the backup's objects",
 );
 const TEMP_DIR: Flag = Flag::new(
     "temp-dir",
@@ -45,17 +56,11 @@ pub const COMMAND: Command = Command {
            az://CONTAINER/PATH. Credentials come from the provider's environment variables or \
            instance identity. Only restore-prefix and upload connect to a cluster.",
     commands: &[
-        Command {
-            usage: "list <url>",
-            short: "Lists the ranges of revisions and times that can be restored",
-            exact_args: Some(1),
-            run: Some(list),
-            ..Command::EMPTY
-        },
+        list::COMMAND,
         Command {
             usage: "verify <url> [options]",
             short: "Restores a backup into a temporary directory, checks it and prints its hash",
-            flags: &[TO, TIMELINE, IDENTITY, TEMP_DIR],
+            flags: &[TO, TIMELINE, IDENTITY, AUTH_KEY, TEMP_DIR],
             exact_args: Some(1),
             run: Some(verify),
             ..Command::EMPTY
@@ -70,6 +75,7 @@ pub const COMMAND: Command = Command {
                 TO,
                 TIMELINE,
                 IDENTITY,
+                AUTH_KEY,
                 Flag::new("output", Kind::Text, "", "Snapshot file to create"),
                 Flag::new("data-dir", Kind::Text, "", "Data directory to create"),
                 Flag::new("name", Kind::Text, "default", "Name of the member, with --data-dir"),
@@ -90,6 +96,8 @@ pub const COMMAND: Command = Command {
             ..Command::EMPTY
         },
         prefix::COMMAND,
+        control::SNAPSHOT,
+        control::PROMOTE,
         upload::COMMAND,
     ],
     is_extension: true,
@@ -114,152 +122,194 @@ fn temp_parent(call: &Call) -> PathBuf {
     }
 }
 
-/// Restores the state that the flags select into `dir`.
-fn fetch(call: &Call, dir: &Path, steps: &Steps) -> Result<(Backup, Restored), Error> {
-    let request = Request {
-        target: names::parse_target(call.parsed.text("to"))?,
-        timeline: call.parsed.text("timeline").to_owned(),
-        identities: Identities::load(call.parsed.text("identity-file"))?,
-    };
-    let backup = Backup::open(&call.arg(0), steps)?;
-    let restored = backup.restore(&request, dir, steps)?;
-    steps.clear();
-    for warning in &restored.warnings {
-        eprint_line(format!("Warning: {warning}; used other objects instead"));
-    }
-    Ok((backup, restored))
+/// Lists the backup at the URL in the first argument.
+fn open(call: &Call, steps: &Steps) -> Result<Backup, Error> {
+    let repository = Repository::open(&call.arg(0))?.with_cancellation(steps.cancellation());
+    Backup::open(Arc::new(repository), steps)
 }
 
-/// Describes a restored state as text and as a JSON object.
-fn describe(restored: &Restored) -> (String, Value) {
-    let (timeline, time) = (names::timeline(restored.timeline), names::time(restored.time_ms));
-    let revision = restored.revision.0;
-    (
-        format!("revision {revision} ({time}) of timeline {timeline}"),
-        json!({"timeline": timeline, "revision": revision, "time": time}),
-    )
+/// The state that the flags select.
+struct Selection {
+    backup: Backup,
+    request: Request,
+    choice: Choice,
 }
 
-fn list(call: &mut Call) -> Result<(), Exit> {
-    crate::globals::apply_environment(call);
-    let is_json = is_json(call)?;
-    let backup = Backup::open(&call.arg(0), &Steps::default()).map_err(Exit::error)?;
-    let (mut timelines, mut text) = (Vec::new(), String::new());
-    for (timeline, catalog) in &backup.timelines {
-        let (name, windows) = (names::timeline(*timeline), catalog.windows());
-        let point =
-            |o: Object| json!({"revision": o.end.revision.0, "time": names::time(o.time_ms)});
-        let window = |w: &Window| json!({"from": point(w.first), "to": point(w.last)});
-        let snapshots: Vec<_> = catalog.snapshots().map(|s| names::object(*timeline, &s)).collect();
-        let bytes =
-            catalog.objects.iter().fold(0u64, |sum, object| sum.saturating_add(object.size));
-        let is_encrypted = catalog.objects.iter().any(|object| object.is_encrypted);
-        let change_files = catalog.objects.len() - snapshots.len();
-        text += &format!(
-            "Timeline {name}\n  snapshots: {}, change files: {change_files}, size: {}{}\n",
-            snapshots.len(),
-            gocompat::format_bytes(bytes),
-            if is_encrypted { ", encrypted" } else { "" },
-        );
-        for Window { first, last } in &windows {
-            text +=
-                &format!("  restorable from {} to {}\n", names::point(first), names::point(last));
-        }
-        let reached = windows.last().map(|window| window.last.end.position);
-        let stranded = catalog.objects.last().filter(|last| Some(last.end.position) > reached);
-        if let Some(last) = stranded {
-            text += &format!(
-                "  not restorable: later changes up to {} lack a snapshot or earlier changes\n",
-                names::point(last)
-            );
-        }
-        timelines.push(json!({
-            "unrestorable_until": stranded.copied().map(point),
-            "timeline": name,
-            "restorable": windows.iter().map(window).collect::<Vec<_>>(),
-            "snapshots": snapshots,
-            "change_files": change_files,
-            "bytes": bytes,
-            "encrypted": is_encrypted,
-        }));
+impl Selection {
+    /// Chooses the state and shows it. Writes nothing.
+    fn from_flags(call: &Call, steps: &Steps) -> Result<Selection, Error> {
+        let flags = &call.parsed;
+        let request = Request {
+            target: names::parse_target(flags.text("to"))?,
+            timeline: flags.text("timeline").to_owned(),
+            keys: backup::keys::for_reading(
+                flags.text("identity-file"),
+                flags.text("auth-key-file"),
+            )?,
+        };
+
+        let backup = open(call, steps)?;
+        let choice = backup.choose(&request)?;
+        steps.clear();
+        eprint_line(format!("Using {choice}"));
+        Ok(Selection { backup, request, choice })
     }
-    match is_json {
-        true => print_line(Value::from(timelines)),
-        false if timelines.is_empty() => print_line("No backups found"),
-        false => print(text),
+
+    /// Creates the database in `dir`.
+    fn restore(&self, dir: &Path, steps: &Steps) -> Result<Restored, Error> {
+        let choice = self.choice.clone();
+        let restored =
+            self.backup.restore(&self.request, choice, &RealDisk::shared(), dir, steps)?;
+
+        steps.clear();
+        for warning in &restored.warnings {
+            eprint_line(format!("Warning: {warning}; used other objects instead"));
+        }
+        Ok(restored)
     }
+}
+
+/// Describes a state as text and as a JSON object.
+fn describe(choice: &Choice) -> (String, Value) {
+    let json = json!({
+        "timeline": names::timeline(choice.timeline),
+        "revision": choice.point.revision.0,
+        "time": names::time(choice.time_ms),
+    });
+    (choice.to_string(), json)
 }
 
 fn verify(call: &mut Call) -> Result<(), Exit> {
     crate::globals::apply_environment(call);
-    let (is_json, steps) = (is_json(call)?, Steps::cancelable()?);
-    let dir = output::temp_dir(&temp_parent(call)).map_err(Exit::error)?;
-    let (_, restored) = fetch(call, dir.path(), &steps).map_err(Exit::error)?;
+    let is_json = is_json(call)?;
+    let steps = Steps::cancelable()?;
+
+    let selection = Selection::from_flags(call, &steps).map_err(Exit::error)?;
+    let dir = backup::temp_dir(&temp_parent(call)).map_err(Exit::error)?;
+    let restored = selection.restore(dir.path(), &steps).map_err(Exit::error)?;
+
     steps.begin("checking pages", 0);
-    let checked = backup::restore::open_db(&restored.path, true).and_then(|db| db.check());
+    let checked = open_db(&RealDisk::shared(), &restored.path, true).and_then(|db| db.check());
     checked.map_err(Exit::error)?;
+
     let (state, _) = restored.open(&steps).map_err(Exit::error)?.publish();
     steps.begin("hashing", state.file_len());
     let hash = state.hash_kv(state.revision(), &|n| steps.advance(n)).map_err(Exit::error)?;
     let all = api::pb::etcdserverpb::RangeRequest { count_only: true, ..prefix::range(b"") };
-    let (keys, leases) = (state.range(&all).map_err(Exit::error)?.count, state.leases().count());
+    let keys = state.range(&all).map_err(Exit::error)?.count;
+    let leases = state.leases().count();
     steps.clear();
-    let (text, mut json) = describe(&restored);
+
+    let (text, mut json) = describe(&restored.choice);
     if !restored.warnings.is_empty() {
         return Err(Exit::error(format!(
             "the backup has damaged objects, but {text} is restorable"
         )));
     }
-    let (hash, compacted) = (hash.hash, hash.compact_revision.0);
-    (json["keys"], json["leases"]) = (keys.into(), leases.into());
-    (json["hash"], json["compact_revision"]) = (hash.into(), compacted.into());
-    json["objects"] = restored.objects.into();
-    match is_json {
-        true => print_line(json),
-        false => print_line(format!(
-            "Verified {text}\nkeys: {keys}, leases: {leases}, hash: {hash}, compact revision: {compacted}"
-        )),
+
+    let compacted = hash.compact_revision.0;
+    if !is_json {
+        return print_line(format!(
+            "Verified {text}\nkeys: {keys}, leases: {leases}, hash: {}, compact revision: {compacted}",
+            hash.hash
+        ));
     }
+
+    json["keys"] = keys.into();
+    json["leases"] = leases.into();
+    json["hash"] = hash.hash.into();
+    json["compact_revision"] = compacted.into();
+    json["objects"] = restored.objects.into();
+    print_line(json)
 }
 
 fn restore(call: &mut Call) -> Result<(), Exit> {
     crate::globals::apply_environment(call);
-    let (is_json, steps, flags) = (is_json(call)?, Steps::cancelable()?, &call.parsed);
-    let (file, data_dir) = (flags.text("output"), flags.text("data-dir"));
+    let is_json = is_json(call)?;
+    let flags = &call.parsed;
+    let file = flags.text("output");
+    let data_dir = flags.text("data-dir");
     if file.is_empty() == data_dir.is_empty() {
         return Err(Exit::arguments("backup restore needs either --data-dir or --output"));
     }
+
     let urls = gocompat::MemberUrl::parse_all(flags.text("initial-advertise-peer-urls").split(','));
     let member = member::InitialMember {
         id: api::MemberId::NONE,
         name: flags.text("name").to_owned(),
         peer_urls: urls.map_err(Exit::arguments)?.iter().map(ToString::to_string).collect(),
     };
-    let build = |dir: &Path| {
-        let (backup, restored) = fetch(call, dir, &steps)?;
-        match flags.is_true("keep-revision") {
-            true => Ok::<_, Error>((restored.revision, restored)),
-            false => Ok((backup.bump_revision(&restored, &steps)?, restored)),
-        }
+
+    let steps = Steps::cancelable()?;
+    let selection = Selection::from_flags(call, &steps).map_err(Exit::error)?;
+    let build = Build {
+        selection: &selection,
+        steps: &steps,
+        keeps_revision: flags.is_true("keep-revision"),
     };
     let built = match data_dir {
-        "" => SnapshotFile::prepare(file.as_ref()).and_then(|output| {
-            let built = build(output.staging())?;
-            output.finish(&built.1.path, &steps).map(|()| built)
-        }),
-        _ => DataDir::prepare(data_dir.as_ref(), None).and_then(|output| {
-            let built = build(output.staging())?;
-            output.finish(&built.1, vec![member]).map(|_| built)
-        }),
+        "" => build.snapshot_file(Path::new(file)),
+        _ => build.data_dir(Path::new(data_dir), member),
     };
     steps.clear();
-    let (revision, restored) = built.map_err(Exit::error)?;
-    let ((text, mut json), path) = (describe(&restored), format!("{file}{data_dir}"));
-    (json["new_revision"], json["path"]) = (revision.0.into(), path.as_str().into());
-    match is_json {
-        true => print_line(json),
-        false => print_line(format!(
+
+    let revision = built.map_err(Exit::error)?;
+    if revision >= REVISION_LIMIT {
+        eprint_line("Warning: the revision has 15 or more digits, which Lua clients cannot handle");
+    }
+
+    let (text, mut json) = describe(&selection.choice);
+    let path = format!("{file}{data_dir}");
+    if !is_json {
+        return print_line(format!(
             "Restored {text} to {path}\nThe cluster resumes at revision {revision}"
-        )),
+        ));
+    }
+
+    json["new_revision"] = revision.0.into();
+    json["path"] = path.into();
+    print_line(json)
+}
+
+/// Creates the result of `backup restore`. Each method returns the result's revision.
+struct Build<'a> {
+    selection: &'a Selection,
+    steps: &'a Steps,
+    keeps_revision: bool,
+}
+
+impl Build<'_> {
+    fn snapshot_file(&self, path: &Path) -> Result<api::Revision, Error> {
+        let disk = RealDisk::shared();
+        output::check_unused(&disk, path)?;
+        let staging = backup::temp_dir(disk::parent_dir(path))?;
+
+        let (restored, revision) = self.database(staging.path())?;
+        output::write_snapshot_file(&disk, &restored.path, path, self.steps)?;
+        Ok(revision)
+    }
+
+    fn data_dir(&self, path: &Path, member: member::InitialMember) -> Result<api::Revision, Error> {
+        let output = DataDir::prepare(&RealDisk::shared(), path, None)?;
+
+        let (restored, revision) = self.database(output.staging())?;
+        output.finish(
+            restored.choice.timeline,
+            vec![member],
+            backup::random()?,
+            Default::default(),
+        )?;
+        Ok(revision)
+    }
+
+    fn database(&self, dir: &Path) -> Result<(Restored, api::Revision), Error> {
+        let restored = self.selection.restore(dir, self.steps)?;
+
+        let revision = if self.keeps_revision {
+            restored.choice.point.revision
+        } else {
+            self.selection.backup.bump_revision(&restored, backup::unix_ms(), self.steps)?
+        };
+        Ok((restored, revision))
     }
 }

@@ -1,12 +1,12 @@
 //! The `backup restore-prefix` command, which writes old values back into a running cluster.
 
-use super::{IDENTITY, TEMP_DIR, TIMELINE, TO};
+use super::{AUTH_KEY, IDENTITY, Selection, TEMP_DIR, TIMELINE, TO};
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
 use api::LeaseId;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
-use backup::restore::Observer as _;
+use archive::restore::Observer as _;
 use base64::Engine as _;
 use bytes::Bytes;
 use cli::progress::Progress;
@@ -36,6 +36,7 @@ pub const COMMAND: Command = Command {
         Flag { default: "", ..TO }.required(),
         TIMELINE,
         IDENTITY,
+        AUTH_KEY,
         TEMP_DIR,
         Flag::switch("dry-run", "Print the differences without changing anything"),
         Flag::switch("only-missing", "Only create missing keys; do not update or delete any"),
@@ -91,15 +92,18 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     let cluster_id = api::ClusterId(header.unwrap_or_default().cluster_id);
 
     let steps = Steps::cancelable()?;
-    let dir = backup::output::temp_dir(&super::temp_parent(call)).map_err(Exit::error)?;
-    let (_, restored) = super::fetch(call, dir.path(), &steps).map_err(Exit::error)?;
-    if !restored.timeline.is_related_to(cluster_id) && flags.text("timeline").is_empty() {
+    let selection = Selection::from_flags(call, &steps).map_err(Exit::error)?;
+    let timeline = selection.choice.timeline;
+    if !timeline.is_related_to(cluster_id) && flags.text("timeline").is_empty() {
         return Err(Exit::error(format!(
             "the backup is not from this cluster ({cluster_id:x}); check --endpoints, or confirm \
              with --timeline={}",
-            backup::names::timeline(restored.timeline)
+            archive::names::timeline(timeline)
         )));
     }
+
+    let dir = backup::temp_dir(&super::temp_parent(call)).map_err(Exit::error)?;
+    let restored = selection.restore(dir.path(), &steps).map_err(Exit::error)?;
     let (state, _) = restored.open(&steps).map_err(Exit::error)?.publish();
     let restore = Restore { ctl: &ctl, backup: &state, steps: &steps };
     steps.begin("comparing keys", 0);
@@ -119,7 +123,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
             ))
         })?;
     }
-    report(super::describe(&restored), &differences, is_dry_run, is_json)
+    report(super::describe(&restored.choice), &differences, is_dry_run, is_json)
 }
 
 fn report(
@@ -167,7 +171,7 @@ impl Restore<'_> {
     /// Returns the key's value in the backup. Fails after a signal, which ends every loop.
     fn stored(&self, key: &Bytes) -> Result<Option<KeyValue>, Exit> {
         if self.steps.is_canceled() {
-            return Err(Exit::error(backup::Error::Canceled));
+            return Err(Exit::error(archive::Error::Canceled));
         }
         let request = pb::RangeRequest { key: key.clone(), ..Default::default() };
         Ok(self.backup.range(&request).map_err(Exit::error)?.kvs.pop())

@@ -201,19 +201,30 @@ fn check_backup(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let revision = |member: &Member| metric(member, "oxetcd_backup_restorable_revision");
     let members = || diagnostics.members.iter();
     let Some(newest) = members().filter_map(revision).reduce(f64::max) else { return };
+
     // A member that is cut off, or has just started, knows of an older restore point than the rest.
-    let informed = members().filter(|member| revision(member) == Some(newest));
+    // Only the leader learns of damaged objects.
+    let is_leader = |member: &Member| metric(member, "etcd_server_is_leader") == Some(1.0);
+    let informed = members().filter(|member| revision(member) == Some(newest) || is_leader(member));
     let lag = informed.filter_map(age).fold(0.0, f64::max);
-    if lag > BACKUP_WARNING_S || newest == 0.0 {
+
+    if members().any(|member| metric(member, "oxetcd_backup_conflict") == Some(1.0)) {
+        let problem =
+            "another cluster uses the same backup URL, so a restore would not find this one";
+        let remedy = "compare the timelines with etcdctl backup list; then run etcdctl backup \
+                      promote, or give this cluster its own --backup-url";
+        findings.push(cluster_finding(Critical, "backup", problem.to_owned(), remedy));
+    } else if lag > BACKUP_WARNING_S || newest == 0.0 {
         let problem = match newest > 0.0 {
             true => format!("the backup is {lag:.0} s behind: it ends at revision {newest}"),
-            false => format!("no restore point is known {lag:.0} s after the backup started"),
+            false => format!("no restore point is known, and none was in the last {lag:.0} s"),
         };
         let severity = if lag > BACKUP_CRITICAL_S { Critical } else { Warning };
         let remedy = "look for \"backup failed\" in the leader's log; without it, a snapshot is \
                       still being uploaded";
         findings.push(cluster_finding(severity, "backup", problem, remedy));
     }
+
     for member in members().filter(|member| member.scrape.is_ok() && age(member).is_none()) {
         let problem = "it has no --backup-url, so the backup is incomplete while it leads";
         let remedy =

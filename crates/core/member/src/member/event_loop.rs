@@ -92,9 +92,9 @@ pub enum Output<T> {
     /// A batch of entries was applied. The new state must reach readers before the replies that
     /// follow are sent, and the watch hub before the next batch.
     Published { applied: Arc<Applied>, changes: Vec<Change> },
-    /// Pass the writes of newly applied entries to [`crate::backup::Uploader::record`]. `term` is
-    /// that of the last entry. Needs [`store::Options::capture_writes`].
-    Captured { term: api::Term, deltas: Vec<store::capture::Delta> },
+    /// Pass the writes of newly applied entries to the backup's uploader. `leader_term` is the term
+    /// in which this member leads, if any. Needs [`store::Options::capture_writes`].
+    Captured { leader_term: Option<api::Term>, deltas: Vec<store::capture::Delta> },
     /// Run the job on a background thread and pass the result back as [`Input::FlushDone`].
     Flush(Box<FlushJob>),
     /// The backend has been flushed. Stream a database snapshot of the latest published `Applied`

@@ -296,7 +296,7 @@ impl<T> Member<T> {
         self.applied = applied.clone();
         let deltas = self.apply.store_mut().take_deltas();
         if !deltas.is_empty() {
-            self.out.push(Output::Captured { term: applied.term(), deltas });
+            self.out.push(Output::Captured { leader_term: self.leader_term, deltas });
         }
         self.out.push(Output::Published { applied, changes });
     }

@@ -58,7 +58,7 @@ pub struct AcceptedOrder {
 pub fn successor_id(member: Identity) -> ClusterId {
     let ids = [member.cluster_id.0.to_be_bytes(), member.member_id.0.to_be_bytes()];
     let hash = crc32c::crc32c(ids.as_flattened());
-    crate::backup::related_cluster_id(member.cluster_id, hash.into())
+    member.cluster_id.related(hash.into())
 }
 
 /// Returns the first revision of a cluster that is recovered from the member in `layout`, whose

@@ -1,6 +1,5 @@
 //! Integration tests of a member on a simulated disk.
 
-mod backup;
 mod boot;
 mod cluster;
 mod physical_compactions;

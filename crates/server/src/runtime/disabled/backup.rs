@@ -14,7 +14,7 @@ use store::capture::Delta;
 pub enum Service {}
 
 impl Service {
-    pub fn record(&self, _term: Term, _deltas: Vec<Delta>) {
+    pub fn record(&self, _leader_term: Option<Term>, _deltas: Vec<Delta>) {
         match *self {}
     }
 

@@ -119,6 +119,13 @@ impl AutomaticJoin {
                     );
                 }
                 Step::Start(id, view, joined) => {
+                    if joiner.restores && !is_newly_restored(view) {
+                        tracing::warn!(
+                            "not restoring the backup, because the other members already have \
+                             data; joining them instead"
+                        );
+                    }
+
                     let cluster_id = view.cluster_id;
                     let added = id == joiner.new_id;
                     return Ok(Bootstrap {
@@ -140,6 +147,12 @@ impl AutomaticJoin {
             sleep(RETRY_INTERVAL)?;
         }
     }
+}
+
+/// Returns whether a member of the cluster has yet to start for the first time, as it does after a
+/// restore. A member that is being replaced is a learner.
+fn is_newly_restored(view: &ClusterView) -> bool {
+    view.members.iter().any(|member| !member.is_learner && !member::join::has_started(member))
 }
 
 /// Waits for `duration`. Fails if the process is asked to stop.

@@ -1,26 +1,31 @@
 //! The recent changes that a member keeps in memory until it knows that they are backed up.
 
+use crate::Period;
+use crate::format::MAX_WRITE_BYTES;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use store::capture::{Delta, Point};
+use store::capture::{Delta, Point, Write};
 
 /// Estimated memory use of a delta or a write beyond its keys and values, in bytes.
-const OVERHEAD_BYTES: usize = 128;
+const OVERHEAD_BYTES: usize = 160;
 
-/// A delta, and the Unix time in milliseconds at which this member applied it.
+/// A delta, and when it was committed.
 #[derive(Debug)]
 pub struct TimedDelta {
     pub delta: Delta,
-    pub time_ms: u64,
+    pub period: Period,
 }
 
 impl TimedDelta {
     /// Returns the estimated memory use in bytes.
     pub(super) fn bytes(&self) -> usize {
-        let writes = self.delta.writes.iter();
-        let sizes = writes.map(|w| w.key.len() + w.value.as_ref().map_or(0, |value| value.len()));
-        sizes.fold(OVERHEAD_BYTES, |sum, size| sum + size + OVERHEAD_BYTES)
+        OVERHEAD_BYTES + memory_use(&self.delta.writes)
     }
+}
+
+/// Returns the estimated memory use of `writes`, in bytes.
+pub(crate) fn memory_use(writes: &[Write]) -> usize {
+    writes.iter().map(|write| write.size() + OVERHEAD_BYTES).sum()
 }
 
 /// The deltas of consecutive positions after `base`.
@@ -47,13 +52,22 @@ impl Buffer {
         self.start() + self.deltas.len() as u64
     }
 
-    /// Appends a delta, and drops the oldest ones beyond the size limit. A delta that does not
-    /// follow the last one, as after a database snapshot from the leader, restarts the buffer.
+    pub fn is_half_full(&self) -> bool {
+        self.bytes > self.max_bytes / 2
+    }
+
+    /// Appends a delta, and drops the oldest ones beyond the size limit.
+    ///
+    /// The buffer restarts after a delta that a change file cannot hold: one with a huge write, or
+    /// one that does not follow the last, as after a database snapshot from the leader.
     pub fn push(&mut self, next: TimedDelta) {
-        if next.delta.point.position != self.end() + 1 {
-            *self = Buffer::new(next.delta.point, self.max_bytes);
+        let Delta { point, writes } = &next.delta;
+        let is_too_large = writes.iter().any(|write| write.size() > MAX_WRITE_BYTES);
+        if point.position != self.end() + 1 || is_too_large {
+            *self = Buffer::new(*point, self.max_bytes);
             return;
         }
+
         self.bytes += next.bytes();
         self.deltas.push_back(Arc::new(next));
         while self.bytes > self.max_bytes {
@@ -70,12 +84,15 @@ impl Buffer {
     }
 
     pub fn get(&self, position: u64) -> Option<&Arc<TimedDelta>> {
-        self.deltas.get(usize::try_from(position.checked_sub(self.start() + 1)?).ok()?)
+        let offset = position.checked_sub(self.start() + 1)?;
+        self.deltas.get(usize::try_from(offset).ok()?)
     }
 
     /// Returns the point at `position`, which may be that of the base.
     pub fn point(&self, position: u64) -> Option<Point> {
-        let base = (position == self.start()).then_some(self.base);
-        base.or_else(|| Some(self.get(position)?.delta.point))
+        if position == self.start() {
+            return Some(self.base);
+        }
+        Some(self.get(position)?.delta.point)
     }
 }

@@ -4,15 +4,13 @@ use std::fmt;
 use std::path::Path;
 
 /// Why a backup or restore failed. No message contains a credential.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Error {
     /// An argument is invalid.
     Config(String),
     /// The object store is unreachable, or rejected a request.
     Store(String),
-    /// An object is missing, truncated, corrupt or foreign, or cannot be decrypted.
-    Damaged(String),
-    /// The requested state is not in the backup. The message names the newest one that is.
+    /// The requested state is not in the backup. The message names the states that are.
     Unrestorable(String),
     /// A request to etcd failed.
     Cluster(String),
@@ -24,7 +22,7 @@ pub enum Error {
 
 impl Error {
     /// Returns a function for `map_err` that reports a failure of the local file `path`.
-    pub(crate) fn at<E: fmt::Display>(path: &Path) -> impl Fn(E) -> Error {
+    pub fn at<E: fmt::Display>(path: &Path) -> impl Fn(E) -> Error {
         move |e| Error::Local(format!("{}: {e}", path.display()))
     }
 }
@@ -34,7 +32,6 @@ impl fmt::Display for Error {
         match self {
             Error::Config(text)
             | Error::Store(text)
-            | Error::Damaged(text)
             | Error::Unrestorable(text)
             | Error::Cluster(text)
             | Error::Local(text) => f.write_str(text),
@@ -44,9 +41,3 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
-
-impl From<client::Error> for Error {
-    fn from(e: client::Error) -> Error {
-        Error::Cluster(e.to_string())
-    }
-}

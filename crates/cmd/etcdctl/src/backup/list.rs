@@ -1,0 +1,149 @@
+//! The `backup list` command.
+
+use archive::{Inventory, Object, Role, Timeline, Window, names};
+use cli::{Call, Command, Exit, print, print_line};
+use etcdutl::Steps;
+use serde_json::{Value, json};
+use std::fmt::Write as _;
+
+pub const COMMAND: Command = Command {
+    usage: "list <url>",
+    short: "Lists the ranges of revisions and times that can be restored",
+    exact_args: Some(1),
+    run: Some(run),
+    ..Command::EMPTY
+};
+
+fn run(call: &mut Call) -> Result<(), Exit> {
+    crate::globals::apply_environment(call);
+    let is_json = super::is_json(call)?;
+    let inventory = super::open(call, &Steps::default()).map_err(Exit::error)?.inventory;
+
+    let roles = inventory.roles().into_iter();
+    let summaries: Vec<Summary> = roles.map(|(t, role)| Summary::of(&inventory, t, role)).collect();
+
+    if is_json {
+        print_line(summaries.iter().map(Summary::json).collect::<Value>())
+    } else if summaries.is_empty() {
+        print_line("No backups found")
+    } else {
+        print(summaries.iter().map(Summary::text).collect::<String>())
+    }
+}
+
+/// What the names say about one timeline.
+struct Summary {
+    timeline: Timeline,
+    role: Role,
+    snapshots: Vec<Object>,
+    change_files: usize,
+    bytes: u64,
+    /// The restorable ranges that end in this timeline. They may begin in one that it continues.
+    windows: Vec<Window>,
+    /// The newest object, if it lies beyond all windows.
+    stranded: Option<Object>,
+    /// How many of the objects that the newest state needs are encrypted, and their number.
+    encrypted: (usize, usize),
+    /// Number of different sets of keys among the objects.
+    key_sets: usize,
+}
+
+impl Summary {
+    fn of(inventory: &Inventory, timeline: Timeline, role: Role) -> Summary {
+        let own = inventory.catalogs.get(&timeline).cloned().unwrap_or_default();
+        let (history, _) = inventory.history(timeline);
+
+        let mut windows = history.windows();
+        windows.retain(|window| window.last.timeline == timeline);
+        let reached = windows.last().map(|window| window.last.end.position);
+
+        let needed = history.newest_plan().map(|plan| plan.objects()).unwrap_or_default();
+        let mut key_ids =
+            Vec::from_iter(own.objects.iter().filter(|o| o.size > 0).map(|o| o.key_id));
+        key_ids.sort_unstable();
+        key_ids.dedup();
+
+        Summary {
+            timeline,
+            role,
+            snapshots: own.snapshots().collect(),
+            change_files: own.objects.iter().filter_map(Object::start).count(),
+            bytes: own.objects.iter().fold(0, |sum, object| sum.saturating_add(object.size)),
+            stranded: own.tip().filter(|tip| Some(tip.end.position) > reached),
+            windows,
+            encrypted: (needed.iter().filter(|object| object.is_encrypted).count(), needed.len()),
+            key_sets: key_ids.len(),
+        }
+    }
+
+    /// Returns whether all objects that the newest state needs are encrypted.
+    fn is_encrypted(&self) -> bool {
+        let (encrypted, needed) = self.encrypted;
+        encrypted == needed && needed > 0
+    }
+
+    /// Returns the name of the role, and what it means for a restore.
+    fn role(&self) -> (&'static str, &'static str) {
+        match self.role {
+            Role::Current => ("current", "has the latest state"),
+            Role::Rival => ("rival", "another timeline may have the latest state; promote one"),
+            Role::Superseded => ("superseded", "has earlier states"),
+            Role::Retired => ("retired", "another timeline was promoted"),
+            Role::Refused => {
+                ("refused", "its cluster started while another one was using this URL")
+            }
+            Role::Pending => ("pending", "its cluster has uploaded nothing yet"),
+        }
+    }
+
+    fn text(&self) -> String {
+        let (role, meaning) = self.role();
+        let mut text = format!("Timeline {} ({role}: {meaning})\n", names::timeline(self.timeline));
+
+        let encryption = match self.encrypted {
+            _ if self.is_encrypted() => ", encrypted",
+            (0, _) => "",
+            _ => ", partly encrypted",
+        };
+        let _ = writeln!(
+            text,
+            "  snapshots: {}, change files: {}, size: {}{encryption}",
+            self.snapshots.len(),
+            self.change_files,
+            gocompat::format_bytes(self.bytes),
+        );
+        if self.key_sets > 1 {
+            text +=
+                "  the keys have changed: older objects may need older keys, or be unencrypted\n";
+        }
+
+        for window in &self.windows {
+            let to = names::state(window.last.end.revision, window.until_ms);
+            let _ = writeln!(text, "  restorable from {} to {to}", names::end_of(&window.first));
+        }
+        if let Some(last) = &self.stranded {
+            let last = names::end_of(last);
+            let _ = writeln!(
+                text,
+                "  not restorable: later changes up to {last} lack a snapshot or earlier changes"
+            );
+        }
+        text
+    }
+
+    fn json(&self) -> Value {
+        let state = |object: &Object, unix_ms| json!({"revision": object.end.revision.0, "time": names::time(unix_ms)});
+        let window = |Window { first, last, until_ms }: &Window| json!({"from": state(first, first.time.latest_ms), "to": state(last, *until_ms)});
+
+        json!({
+            "timeline": names::timeline(self.timeline),
+            "role": self.role().0,
+            "restorable": self.windows.iter().map(window).collect::<Value>(),
+            "unrestorable_until": self.stranded.map(|last| state(&last, last.time.latest_ms)),
+            "snapshots": self.snapshots.iter().map(names::object).collect::<Value>(),
+            "change_files": self.change_files,
+            "bytes": self.bytes,
+            "encrypted": self.is_encrypted(),
+        })
+    }
+}

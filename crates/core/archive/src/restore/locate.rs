@@ -1,0 +1,257 @@
+//! Finds the position in one history that a target stands for.
+//!
+//! Most objects lie wholly before or after the target, which their names show. Only the change
+//! files around the target are read.
+
+use super::Target;
+use crate::format::{self, ChangeReader, Failure, Invalid, ObjectReader, ReadKeys};
+use crate::{Catalog, Error, Kind, Object, ObjectStore, TimeRange, names};
+use api::Revision;
+use std::collections::BTreeMap;
+use std::io::{self, BufRead};
+use store::capture::Point;
+
+/// Why a history with two different states at one position cannot be used.
+pub(super) const FORKED: &str = "two clusters have written different changes to this timeline; \
+    choose an earlier point, or another timeline";
+
+/// Where a target is in a history.
+pub(super) enum Located {
+    /// At this point, which has this Unix time in milliseconds.
+    At(Point, u64),
+    /// The history does not cover it.
+    Outside,
+    /// The history may cover it, but no single state is certain, for this reason.
+    Unclear(String),
+}
+
+/// A state that a change file passes through.
+#[derive(Clone, Copy)]
+struct Step {
+    point: Point,
+    /// When the change was made, or `None` for the state that the file starts from.
+    time: Option<TimeRange>,
+    /// Whether the change affects a restored cluster.
+    has_effect: bool,
+}
+
+/// Locates targets, and remembers the objects that it could not read.
+pub(super) struct Locator<'a> {
+    store: &'a dyn ObjectStore,
+    keys: &'a ReadKeys,
+    unusable: Vec<(Object, Invalid)>,
+}
+
+impl<'a> Locator<'a> {
+    pub fn new(store: &'a dyn ObjectStore, keys: &'a ReadKeys) -> Locator<'a> {
+        Locator { store, keys, unusable: Vec::new() }
+    }
+
+    pub fn into_unusable(self) -> Vec<(Object, Invalid)> {
+        self.unusable
+    }
+
+    /// Finds `target` among the objects of one history.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn locate(&mut self, catalog: &Catalog, target: Target) -> Result<Located, Error> {
+        let located = match (target, catalog.tip()) {
+            (_, None) => Located::Outside,
+            (Target::Latest, Some(tip)) => Located::At(tip.end, time_of(catalog, &tip)),
+            (Target::Revision(revision), _) => self.locate_revision(catalog, revision)?,
+            (Target::Time(unix_ms), _) => self.locate_time(catalog, unix_ms)?,
+        };
+
+        if let Located::At(point, _) = located
+            && let Some(plan) = catalog.plan(point.position)
+            && let Some(fork) = catalog.fork_from(plan.snapshot.end.position)
+            && fork <= point.position
+        {
+            return Ok(Located::Unclear(FORKED.to_owned()));
+        }
+        Ok(located)
+    }
+
+    fn locate_revision(&mut self, catalog: &Catalog, revision: Revision) -> Result<Located, Error> {
+        let is_later = |object: &&Object| object.end.revision > revision;
+        let first_later = catalog.objects.iter().find(is_later);
+        let limit = first_later.map_or(u64::MAX, |object| object.end.position);
+
+        let mut states: Vec<(Point, u64)> = Vec::new();
+        let last_named = catalog.objects.iter().rfind(|object| object.end.revision == revision);
+        states.extend(last_named.map(|object| (object.end, time_of(catalog, object))));
+
+        let begins_in_time = |object: &&Object| object.start().is_some_and(|start| start < limit);
+        let files = catalog.objects.iter().filter(is_later).filter(begins_in_time);
+        let steps = self.read_steps(files.copied().collect())?;
+        for step in steps.iter().filter(|step| step.point.revision == revision) {
+            states.extend(step.time.map(|time| (step.point, time.latest_ms)));
+        }
+
+        Ok(match states.into_iter().max_by_key(|(point, _)| point.position) {
+            None => Located::Outside,
+            Some((point, _)) if point.position >= limit || has_conflict(&steps) => {
+                Located::Unclear(FORKED.to_owned())
+            }
+            Some((point, time_ms)) => Located::At(point, time_ms),
+        })
+    }
+
+    fn locate_time(&mut self, catalog: &Catalog, target_ms: u64) -> Result<Located, Error> {
+        let mut bounds = Bounds { target_ms, before: None, after: None };
+        let mut straddling = Vec::new();
+        for object in &catalog.objects {
+            let first_after = object.start().unwrap_or(object.end.position) + 1;
+            let is_decided = bounds.add(object.time, object.end, first_after);
+            if !is_decided && object.start().is_some() {
+                straddling.push(*object);
+            }
+        }
+
+        let steps = self.read_steps(straddling)?;
+        if has_conflict(&steps) {
+            return Ok(Located::Unclear(FORKED.to_owned()));
+        }
+        let mut changes = BTreeMap::new();
+        for step in steps {
+            if let Some(time) = step.time {
+                bounds.add(time, step.point, step.point.position);
+                changes.insert(step.point.position, step);
+            }
+        }
+
+        let Some((point, _)) = bounds.before else { return Ok(Located::Outside) };
+        let time_ms = match changes.get(&point.position) {
+            Some(Step { time: Some(time), .. }) if time.latest_ms <= target_ms => time.latest_ms,
+            _ => bounds.time_of_before(catalog),
+        };
+
+        // The end of the backup, as it is listed, belongs to it.
+        let is_at_end = |window: &crate::Window| {
+            window.last.end.position == point.position && window.until_ms == target_ms
+        };
+        let next = point.position + 1;
+        let after = match bounds.after {
+            Some(after) => after,
+            None if catalog.windows().last().is_some_and(is_at_end) => next,
+            None if failpoint::mutant!("backupUncoveredTimeAccepted") => next,
+            None => return Ok(Located::Outside),
+        };
+
+        let time = names::time(target_ms);
+        if after < next && !failpoint::mutant!("backupTimeOrderAssumed") {
+            return Ok(Located::Unclear(format!(
+                "a clock was set back or forward, so {time} can mean revision {} or an earlier \
+                 one; restore to a revision instead",
+                point.revision
+            )));
+        }
+
+        // The changes between the bounds may have been made before or after the target.
+        for position in next..after {
+            match changes.get(&position) {
+                None => return Ok(Located::Outside),
+                Some(step) if step.has_effect => {
+                    let latest = changes.range(..after).next_back().map_or(step, |(_, last)| last);
+                    return Ok(Located::Unclear(format!(
+                        "at {time}, the revision was between {} and {}, but the times of those \
+                         changes are uncertain, because they were seen late or the uploader's \
+                         clock differed from the store's; restore to a revision instead",
+                        point.revision, latest.point.revision
+                    )));
+                }
+                Some(_) => {}
+            }
+        }
+        Ok(Located::At(point, time_ms))
+    }
+
+    /// Returns the steps of those `files` that are usable.
+    fn read_steps(&mut self, files: Vec<Object>) -> Result<Vec<Step>, Error> {
+        let mut reader = ObjectReader::new(self.store, files.clone(), &|_| ());
+
+        let mut steps = Vec::new();
+        for file in files {
+            let read = |payload: &mut dyn BufRead| Ok(steps_of(payload, &file)?);
+            match reader.next(|stored| format::unseal(stored, &file, self.keys, read)) {
+                Ok(more) => steps.extend(more),
+                Err(Failure::Object(reason)) => self.unusable.push((file, reason)),
+                Err(Failure::Other(error)) => return Err(error),
+            }
+        }
+        Ok(steps)
+    }
+}
+
+/// What is known about the position of a time.
+struct Bounds {
+    target_ms: u64,
+    /// The last state that is known to have been reached by the target, and by when.
+    before: Option<(Point, u64)>,
+    /// The first position that is known to have been reached only after the target.
+    after: Option<u64>,
+}
+
+impl Bounds {
+    /// Adds that `reached` was reached by the end of `time`, and the position `next` after its
+    /// start. Returns whether that says anything about the target.
+    fn add(&mut self, time: TimeRange, reached: Point, next: u64) -> bool {
+        if time.latest_ms <= self.target_ms {
+            if self.before.is_none_or(|(point, _)| point.position < reached.position) {
+                self.before = Some((reached, time.latest_ms));
+            }
+            return true;
+        }
+
+        if time.earliest_ms > self.target_ms {
+            self.after = Some(self.after.map_or(next, |after| after.min(next)));
+            return true;
+        }
+        false
+    }
+
+    /// Returns the time to show for the state before the target.
+    fn time_of_before(&self, catalog: &Catalog) -> u64 {
+        let (point, known_ms) = self.before.unwrap_or_default();
+        let at_point = catalog.objects.iter().filter(|o| o.end.position == point.position);
+        at_point.map(|object| object.time.latest_ms).fold(known_ms, u64::min)
+    }
+}
+
+/// Returns the time to show for the state that `object` leads to. A mark's own time is later than
+/// that of the change.
+fn time_of(catalog: &Catalog, object: &Object) -> u64 {
+    let mut others = catalog.objects.iter().rev();
+    let content = others.find(|o| o.end.position == object.end.position && o.kind != Kind::Mark);
+    content.unwrap_or(object).time.latest_ms
+}
+
+/// Returns whether two steps have different states at the same position.
+fn has_conflict(steps: &[Step]) -> bool {
+    let mut seen: BTreeMap<u64, Point> = BTreeMap::new();
+    steps.iter().any(|step| {
+        let earlier = seen.insert(step.point.position, step.point);
+        earlier.is_some_and(|earlier| !earlier.matches(&step.point))
+    })
+}
+
+/// Reads the whole payload of the change file `file`.
+fn steps_of(payload: &mut dyn BufRead, file: &Object) -> io::Result<Vec<Step>> {
+    let mut reader = ChangeReader::new(payload);
+
+    let mut steps: Vec<Step> = Vec::new();
+    while let Some(delta) = reader.next_delta()? {
+        let time = (!steps.is_empty()).then(|| delta.time());
+        let mut has_effect = false;
+        while let Some(write) = reader.next_write()? {
+            has_effect |= !write.is_about_members();
+        }
+        steps.push(Step { point: delta.point(), time, has_effect });
+    }
+
+    if steps.last().map(|last| last.point) != Some(file.end) {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(steps)
+}

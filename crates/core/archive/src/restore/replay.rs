@@ -1,0 +1,178 @@
+//! Executes one restore plan. Objects are used as they arrive and verified at their end, so the
+//! file is worthless after any failure.
+
+use super::locate::FORKED;
+use super::{Observer, open_db};
+use crate::format::{self, ChangeReader, Failure, Invalid, ObjectReader, ReadKeys};
+use crate::{Error, Object, ObjectStore, Plan, names};
+use bolt::Db;
+use disk::{OpenOptions, SharedDisk};
+use std::io::{self, BufRead, Read as _};
+use std::path::Path;
+use store::capture::{Point, Write};
+
+/// Bytes of a snapshot that are written at a time.
+const CHUNK_BYTES: u64 = 1 << 20;
+/// Bytes of writes per backend commit.
+const COMMIT_BYTES: usize = 32 << 20;
+/// Estimated memory use of a write beyond its key and value, in bytes.
+const WRITE_OVERHEAD_BYTES: usize = 256;
+/// A database may exceed its snapshot by one part in this many before its history is dropped.
+const GROWTH_PARTS: u64 = 8;
+
+/// The work of writing the state `target` to `path`.
+pub(super) struct Job<'a> {
+    pub plan: &'a Plan,
+    pub target: Point,
+    pub disk: &'a SharedDisk,
+    pub path: &'a Path,
+}
+
+impl Job<'_> {
+    /// Writes the database. Returns whether it has grown much by history that the cluster had
+    /// compacted, or else the object at which it failed.
+    pub fn run(
+        &self,
+        store: &dyn ObjectStore,
+        keys: &ReadKeys,
+        observer: &dyn Observer,
+    ) -> Result<bool, (Object, Failure)> {
+        let Plan { snapshot, changes } = self.plan;
+
+        // Download nothing if the names already show that the plan cannot work.
+        for object in self.plan.objects() {
+            keys.admit(&object).map_err(|reason| (object, Failure::Object(reason)))?;
+        }
+
+        let progress = |bytes| observer.advance(bytes);
+        let mut reader = ObjectReader::new(store, self.plan.objects(), &progress);
+
+        observer.begin("downloading the snapshot", snapshot.size);
+        let save = |payload: &mut dyn BufRead| self.save_snapshot(payload);
+        let saved = reader.next(|stored| format::unseal(stored, snapshot, keys, save));
+        let db = saved.and_then(|()| self.open_snapshot()).map_err(|e| (*snapshot, e))?;
+        let snapshot_bytes = db.size();
+
+        observer.begin("replaying changes", changes.iter().map(|file| file.size).sum());
+        let mut replay = Replay::new(db, snapshot.end, self.target.position);
+        for file in changes {
+            let apply = |payload: &mut dyn BufRead| replay.apply(file, payload);
+            let is_linked = reader.next(|stored| format::unseal(stored, file, keys, apply));
+            if !is_linked.map_err(|e| (*file, e))? {
+                return Err((*file, forked(store, file)));
+            }
+        }
+
+        let last = self.plan.last();
+        if !replay.point.matches(&self.target) {
+            return Err((last, forked(store, &last)));
+        }
+        replay.commit().map_err(|e| (last, e.into()))?;
+
+        let has_grown = replay.db.size() > snapshot_bytes + snapshot_bytes / GROWTH_PARTS;
+        Ok(has_grown && replay.has_compaction)
+    }
+
+    /// Writes an etcd snapshot to the path, without its SHA-256. The object's own checksum covers
+    /// the same bytes, and is several times faster to verify.
+    fn save_snapshot(&self, payload: &mut dyn BufRead) -> Result<(), Failure> {
+        let failed = Error::at(self.path);
+        let file = self.disk.open(self.path, OpenOptions::create()).map_err(&failed)?;
+        file.set_len(0).map_err(&failed)?;
+
+        let mut len = 0;
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES as usize);
+        while (&mut *payload).take(CHUNK_BYTES).read_to_end(&mut chunk)? > 0 {
+            file.write_at(&chunk, len).map_err(&failed)?;
+            len += chunk.len() as u64;
+            chunk.clear();
+        }
+
+        // An empty file would open as a new database.
+        if len <= format::SNAPSHOT_CHECKSUM_BYTES {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
+        file.set_len(len - format::SNAPSHOT_CHECKSUM_BYTES).map_err(&failed)?;
+        Ok(file.sync_all().map_err(&failed)?)
+    }
+
+    fn open_snapshot(&self) -> Result<Db, Failure> {
+        open_db(self.disk, self.path, false).map_err(|e| match e {
+            bolt::Error::Io { .. } | bolt::Error::NoSpace { .. } => Error::at(self.path)(e).into(),
+            _ => Failure::Object(Invalid::Contents(format!("it is not a valid database ({e})"))),
+        })
+    }
+}
+
+/// Returns the failure for an intact `object` that contradicts the intact objects before it. It is
+/// final, because nothing says which of them are right.
+fn forked(store: &dyn ObjectStore, object: &Object) -> Failure {
+    Error::Unrestorable(format!("{}/{}: {FORKED}", store.url(), names::object(object))).into()
+}
+
+/// A database that is being brought forward to a position.
+struct Replay {
+    db: Db,
+    /// The position after which changes are skipped.
+    target: u64,
+    /// The state after `pending`.
+    point: Point,
+    pending: Vec<Write>,
+    pending_bytes: usize,
+    /// Whether the cluster has compacted its history since the snapshot.
+    has_compaction: bool,
+}
+
+impl Replay {
+    fn new(db: Db, point: Point, target: u64) -> Replay {
+        Replay { db, target, point, pending: Vec::new(), pending_bytes: 0, has_compaction: false }
+    }
+
+    /// Applies the new changes in `file`. Returns whether it passes through the current state.
+    fn apply(&mut self, file: &Object, payload: &mut dyn BufRead) -> Result<bool, Failure> {
+        let mut reader = ChangeReader::new(payload);
+        let mut is_linked = false;
+        let mut last = None;
+
+        while let Some(delta) = reader.next_delta()? {
+            let point = delta.point();
+            last = Some(point);
+
+            if !is_linked {
+                is_linked = point.matches(&self.point);
+            } else if point.position <= self.target {
+                while let Some(write) = reader.next_write()? {
+                    self.push(write)?;
+                }
+                self.point = point;
+            }
+        }
+
+        if last != Some(file.end) {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
+        Ok(is_linked)
+    }
+
+    fn push(&mut self, write: Write) -> Result<(), Error> {
+        self.has_compaction |= write.is_compaction();
+        self.pending_bytes += write.size() + WRITE_OVERHEAD_BYTES;
+        self.pending.push(write);
+
+        if self.pending_bytes > COMMIT_BYTES {
+            self.commit()?;
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self) -> Result<(), Error> {
+        let failed = Error::at(self.db.path());
+        self.pending_bytes = 0;
+
+        let mut tx = self.db.begin().map_err(&failed)?;
+        for write in self.pending.drain(..) {
+            write.apply(&mut tx).map_err(&failed)?;
+        }
+        tx.commit().map_err(&failed)
+    }
+}

@@ -1,0 +1,44 @@
+//! Chooses the first revision of a restored cluster.
+
+use crate::{Catalog, Inventory, Timeline};
+use api::Revision;
+
+/// The revision that a restored cluster stays below. lua-cjson, which APISIX uses, prints only 14
+/// digits of a number, and its watches miss all changes beyond that.
+pub const REVISION_LIMIT: Revision = Revision(100_000_000_000_000);
+/// The revision bump that etcd's documentation recommends.
+const RECOMMENDED_BUMP: i64 = 1_000_000_000;
+/// The rate at which a cluster without a backup is assumed to have issued revisions. It is above
+/// that of 100,000 Kubernetes nodes, and reaches [`REVISION_LIMIT`] after 158 years.
+const REVISIONS_PER_MS: i64 = 20;
+
+/// Returns the first revision of a cluster that is restored from `timeline` at Unix time `now_ms`.
+///
+/// It is a billion more than any related cluster can have reached by now. The old cluster may have
+/// kept running after its backup stopped, and an earlier restore may have left no trace in the
+/// store, so the time since each timeline's end counts too. A wrong clock can use up only a
+/// sixteenth of the revisions that are left below [`REVISION_LIMIT`], which covers ten years.
+pub fn revision_after_restore(now_ms: u64, inventory: &Inventory, timeline: Timeline) -> Revision {
+    let tips = inventory.catalogs.values().filter_map(Catalog::tip);
+    let tips = tips.map(|tip| (tip.timeline, tip.end.revision, tip.time.latest_ms));
+    let claims = inventory.claims().map(|c| (c.timeline, c.point.revision, c.time_ms));
+
+    let mut highest = 0;
+    for (other, revision, time_ms) in tips.chain(claims) {
+        // Do not let a stray name push this cluster over the limit.
+        let counts = other == timeline
+            || other.is_related_to(timeline.cluster_id) && revision < REVISION_LIMIT;
+        if !counts {
+            continue;
+        }
+
+        let elapsed_ms = i64::try_from(now_ms.saturating_sub(time_ms)).unwrap_or(i64::MAX);
+        let mut unseen = elapsed_ms.saturating_mul(REVISIONS_PER_MS);
+        if revision < REVISION_LIMIT {
+            unseen = unseen.min((REVISION_LIMIT.0 - revision.0) / 16);
+        }
+        highest = highest.max(revision.0.saturating_add(unseen));
+    }
+
+    Revision(highest.saturating_add(RECOMMENDED_BUMP))
+}

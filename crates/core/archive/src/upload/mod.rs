@@ -1,0 +1,725 @@
+//! Decides what one member uploads, checks and deletes, and when.
+//!
+//! Every member buffers its recent changes and runs an [`Uploader`], which hands out [`Task`]s for
+//! a [`Worker`]. Normally only the leader's uploads anything. Only applied entries are uploaded,
+//! and change files may overlap, so the members of one cluster need no lock: a deposed leader can
+//! only duplicate work. The buffer is bounded. If it overflows, a new snapshot ends the gap.
+
+mod buffer;
+mod ownership;
+mod retention;
+mod stored;
+mod tasks;
+
+pub use buffer::TimedDelta;
+pub(crate) use buffer::memory_use;
+pub use ownership::Standing;
+pub use retention::{Expired, Retention};
+pub use tasks::{
+    Confirmation, Database, Destination, ListRequest, Listing, Outcome, Source, Task, TaskKind,
+    Worker,
+};
+
+use crate::clock::StoreClock;
+use crate::format::Invalid;
+use crate::{Error, Kind, Now, Object, Period, Record, TimeRange, Timeline};
+use api::{ClusterId, Term};
+use buffer::Buffer;
+use ownership::{Ownership, POLL_MS};
+use retention::Uptime;
+use std::collections::{BTreeMap, BTreeSet};
+use store::capture::{Delta, Point};
+use stored::Stored;
+
+/// Buffer bytes after which a change file ends. It bounds the work that a failed upload wastes.
+const FILE_BYTES: usize = 16 << 20;
+/// Upload intervals between two listings. Listings tell followers what they can drop, and
+/// providers charge for each.
+const LIST_INTERVALS: u64 = 30;
+/// Upload intervals between two listings of a follower that knows no restore point.
+const SEARCH_INTERVALS: u64 = 5;
+/// Maximum time between two listings while a leader waits for its timeline, in milliseconds.
+const WAITING_LIST_MS: u64 = 1000;
+/// Every Nth listing goes back to the newest snapshot, to notice deleted objects.
+const FULL_LISTING_EVERY: u64 = 20;
+/// Number of objects that providers list with one request. Up to this many, every listing is full.
+const LISTING_PAGE: usize = 1000;
+/// Number of listing intervals after which a listing no longer shows that the backup exists.
+const LISTING_LIFETIME: u64 = 3;
+/// How long a standalone uploader may go without reading its cluster before the backup counts as
+/// behind, in milliseconds.
+const CONFIRMATION_LIFETIME_MS: u64 = 5000;
+/// Time between two readings of the store's clock, in milliseconds.
+const CLOCK_INTERVAL_MS: u64 = 600_000;
+/// Maximum time from becoming the leader to the first check of the objects, in milliseconds.
+const FIRST_CHECK_MS: u64 = 60_000;
+/// Maximum time between two rounds of deletions, in milliseconds.
+const PRUNE_INTERVAL_MS: u64 = 3_600_000;
+/// Maximum number of upload intervals between two attempts to upload a snapshot.
+const MAX_SNAPSHOT_BACKOFF: u64 = 64;
+/// Stored bytes of changes that never cause an early snapshot, because they replay in seconds.
+const MIN_REPLAY_BYTES: u64 = 256 << 20;
+/// Minimum time between two reports of failures, in milliseconds.
+const WARNING_INTERVAL_MS: u64 = 10_000;
+
+/// Configuration of an [`Uploader`].
+#[derive(Clone, Debug)]
+pub struct Config {
+    pub cluster_id: ClusterId,
+    /// See [`Timeline::is_external`].
+    pub is_external: bool,
+    /// A random number for the names of new timelines.
+    pub nonce: u32,
+    /// See [`WriteKeys::id`](crate::format::WriteKeys::id).
+    pub key_id: u32,
+    /// Time between two change files, in milliseconds.
+    pub interval_ms: u64,
+    /// Time between two snapshots, in milliseconds.
+    pub snapshot_interval_ms: u64,
+    /// Time between two checks of the stored objects, in milliseconds. 0 means never.
+    pub check_interval_ms: u64,
+    /// How long states remain restorable, in milliseconds. 0 means forever.
+    pub retention_ms: u64,
+    /// Memory limit for changes that are not known to be backed up, in bytes.
+    pub buffer_bytes: usize,
+}
+
+/// Something that the operator should hear about.
+#[derive(Debug)]
+pub enum Notice {
+    /// The uploader now has proof that this timeline is its cluster's. Pass it to
+    /// [`Uploader::new`] after a restart in the same data directory.
+    Timeline(Timeline),
+    /// The cluster with this timeline has a new standing, other than waiting.
+    Standing(Timeline, Standing),
+    /// This cluster has objected to another one's claim.
+    Objected(Timeline),
+    /// This snapshot was uploaded.
+    Snapshot(Object),
+    /// This object is damaged, so a new snapshot follows.
+    Damaged(Object, Invalid),
+    /// The uploader's clock and the store's show the two ends of this range.
+    ClocksDiffer(TimeRange),
+    /// Retention deleted this many objects.
+    Pruned(usize),
+    /// A task failed and will be retried.
+    Failed(Error),
+    /// A task succeeded after a reported failure of the same kind.
+    Recovered,
+}
+
+/// The state of the backup as far as one uploader knows.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Status {
+    /// The newest object that a restore of the latest state would reach.
+    pub restorable: Option<Object>,
+    /// Milliseconds since all changes were last known to be restorable, or since the start.
+    pub age_ms: u64,
+    /// Whether another cluster's use of the URL needs an operator's decision.
+    pub has_conflict: bool,
+    pub uploaded_bytes: u64,
+    /// Number of failed tasks.
+    pub failures: u64,
+    /// Number of damaged objects that were found.
+    pub damaged_objects: u64,
+}
+
+/// Which tasks run, and when each kind is next due on the monotonic clock.
+#[derive(Debug, Default)]
+struct Schedule {
+    running: BTreeSet<TaskKind>,
+    due_ms: BTreeMap<TaskKind, u64>,
+}
+
+impl Schedule {
+    fn is_due(&self, kind: TaskKind, now: Now) -> bool {
+        let due_ms = self.due_ms.get(&kind).copied().unwrap_or(0);
+        !self.running.contains(&kind) && now.monotonic_ms >= due_ms
+    }
+
+    /// Returns whether a task may start now. If so, the next one is due `interval_ms` later.
+    fn take_due(&mut self, kind: TaskKind, now: Now, interval_ms: u64) -> bool {
+        let is_due = self.is_due(kind, now);
+        if is_due {
+            self.delay(kind, now, interval_ms);
+        }
+        is_due
+    }
+
+    fn delay(&mut self, kind: TaskKind, now: Now, delay_ms: u64) {
+        self.due_ms.insert(kind, now.monotonic_ms.saturating_add(delay_ms));
+    }
+
+    fn hurry(&mut self, kind: TaskKind) {
+        self.due_ms.remove(&kind);
+    }
+}
+
+/// One member's part in continuous backup.
+///
+/// The leader uploads new changes and snapshots. Followers upload missing changes in two cases:
+/// after a leader change, because the new leader may have lost its buffer in a restart, and when
+/// the leader's uploads stall for a listing interval.
+#[derive(Debug)]
+pub struct Uploader {
+    config: Config,
+    buffer: Buffer,
+    ownership: Ownership,
+    stored: Stored,
+    schedule: Schedule,
+    clock: Option<StoreClock>,
+    uptime: Option<Uptime>,
+
+    /// The term of the last recorded delta.
+    term: Term,
+    is_leader: bool,
+    confirmation: Option<Confirmation>,
+
+    /// Whether a listing has completed since the last leader change.
+    is_listed: bool,
+    /// Number of completed listings.
+    listings: u64,
+    /// The end of the buffer at the last listing.
+    listed_end: u64,
+    /// The records at the last listing or poll.
+    records: BTreeSet<Record>,
+    /// The records that this leader must add.
+    new_records: Vec<Record>,
+
+    /// Position up to which this member uploads missing changes even as a follower.
+    fill_until: u64,
+    is_mark_due: bool,
+    is_snapshot_wanted: bool,
+    /// The operator's requests for which a snapshot has been started.
+    served_requests: BTreeSet<Record>,
+    /// Upload intervals to wait after the next failed snapshot.
+    snapshot_backoff: u64,
+
+    /// The monotonic time until which the last listing counts as evidence.
+    listing_expires_ms: u64,
+    /// The monotonic time before which all changes were last known to be restorable.
+    restorable_until_ms: u64,
+    status: Status,
+    notices: Vec<Notice>,
+    /// The time and the task of the last reported failure, until that kind of task succeeds.
+    warned: Option<(u64, TaskKind)>,
+}
+
+impl Uploader {
+    /// Creates the uploader of a member whose state is at `base`. `proven` is the last
+    /// [`Notice::Timeline`] from before a restart. It must be `None` unless the data directory is
+    /// certainly the same, and not a copy.
+    pub fn new(config: Config, base: Point, proven: Option<Timeline>) -> Uploader {
+        Uploader {
+            buffer: Buffer::new(base, config.buffer_bytes),
+            ownership: Ownership::new(proven),
+            stored: Stored::new(config.key_id),
+            schedule: Schedule::default(),
+            config,
+            clock: None,
+            uptime: None,
+            term: Term(0),
+            is_leader: false,
+            confirmation: None,
+            is_listed: false,
+            listings: 0,
+            listed_end: 0,
+            records: BTreeSet::new(),
+            new_records: Vec::new(),
+            fill_until: 0,
+            is_mark_due: false,
+            is_snapshot_wanted: false,
+            served_requests: BTreeSet::new(),
+            snapshot_backoff: 1,
+            listing_expires_ms: 0,
+            restorable_until_ms: 0,
+            status: Status::default(),
+            notices: Vec::new(),
+            warned: None,
+        }
+    }
+
+    // ---- Inputs ----
+
+    /// Buffers deltas that a member has applied at `now`. `leader_term` is the term in which it
+    /// leads, if any.
+    pub fn record_applied(&mut self, now: Now, leader_term: Option<Term>, deltas: Vec<Delta>) {
+        for delta in deltas {
+            // Only the leader applies its own entries promptly. Others may be catching up.
+            let start = match self.confirmation {
+                _ if leader_term == Some(delta.point.term) => Some(now),
+                Some(last) if last.point.position < delta.point.position => last.at,
+                _ => None,
+            };
+            self.record(TimedDelta { delta, period: Period { start, end: now } });
+        }
+    }
+
+    /// Buffers one delta.
+    pub fn record(&mut self, timed: TimedDelta) {
+        let term = timed.delta.point.term;
+        self.buffer.push(timed);
+
+        if term != self.term {
+            self.term = term;
+            self.fill_until = self.buffer.end();
+            self.relist();
+        }
+    }
+
+    /// Notes the result of a linearizable read.
+    pub fn confirm(&mut self, confirmation: Confirmation) {
+        let position = confirmation.point.position;
+        if self.confirmation.is_none_or(|last| last.point.position <= position) {
+            self.confirmation = Some(confirmation);
+        }
+    }
+
+    /// Sets whether this member leads. A member that stops leading still uploads what it has.
+    pub fn set_leader(&mut self, now: Now, is_leader: bool) {
+        if is_leader == self.is_leader {
+            return;
+        }
+        self.is_leader = is_leader;
+
+        if is_leader {
+            self.relist();
+            if self.schedule.is_due(TaskKind::Check, now) {
+                let delay_ms = self.config.check_interval_ms.min(FIRST_CHECK_MS);
+                self.schedule.delay(TaskKind::Check, now, delay_ms);
+            }
+        } else {
+            self.fill_until = self.buffer.end();
+            self.is_mark_due = true;
+            self.schedule.hurry(TaskKind::Changes);
+        }
+    }
+
+    /// Suspends uploads until the next listing, and starts that at once.
+    fn relist(&mut self) {
+        self.is_listed = false;
+        self.schedule.hurry(TaskKind::List);
+    }
+
+    // ---- Outputs ----
+
+    /// Returns whether a member that has stopped leading has anything left that it can upload.
+    pub fn is_draining(&self) -> bool {
+        let has_changes = self.buffer.start() < self.fill_until;
+        let has_mark = self.is_mark_due || self.schedule.running.contains(&TaskKind::Mark);
+        let may_upload = self.is_listed && self.ownership.writable().is_some();
+        may_upload && self.stored.has_base() && (has_changes || has_mark)
+    }
+
+    /// Returns the notices since the last call.
+    pub fn take_notices(&mut self) -> Vec<Notice> {
+        std::mem::take(&mut self.notices)
+    }
+
+    /// Returns the state of the backup at `now`.
+    pub fn status(&mut self, now: Now) -> Status {
+        let standing = self.ownership.standing();
+        let restorable = match standing {
+            Standing::Current => self.stored.restorable(),
+            _ => None,
+        };
+
+        if let Some(restorable) = restorable {
+            let until_ms = self.complete_until_ms(now, restorable.end.position);
+            self.restorable_until_ms = self.restorable_until_ms.max(until_ms);
+        }
+
+        // Never report an age of zero for a backup that is known to be broken.
+        let age_ms = now.monotonic_ms.saturating_sub(self.restorable_until_ms);
+        Status {
+            restorable,
+            age_ms: age_ms.max(u64::from(restorable.is_none())),
+            has_conflict: matches!(standing, Standing::Rival(_) | Standing::Silenced),
+            ..self.status
+        }
+    }
+
+    /// Returns the monotonic time before which the store is known to have all changes, given that
+    /// it has those up to `position`.
+    fn complete_until_ms(&self, now: Now, position: u64) -> u64 {
+        let first_missing_ms = match self.buffer.get(position + 1) {
+            Some(next) => next.period.end.monotonic_ms.saturating_sub(1),
+            None if position >= self.buffer.end() => now.monotonic_ms,
+            None => 0,
+        };
+
+        let mut until_ms = first_missing_ms.min(self.listing_expires_ms);
+        if self.config.is_external {
+            let confirmed = self.confirmation.and_then(|confirmation| confirmation.at);
+            until_ms =
+                until_ms.min(confirmed.map_or(0, |at| at.monotonic_ms + CONFIRMATION_LIFETIME_MS));
+        }
+        until_ms
+    }
+
+    // ---- Tasks ----
+
+    /// Returns a task to start now. Call it until it returns `None`.
+    pub fn poll(&mut self, now: Now) -> Option<Task> {
+        let task = self.next_control_task(now).or_else(|| self.next_data_task(now))?;
+        self.schedule.running.insert(task.kind());
+        Some(task)
+    }
+
+    /// Returns where to upload, if this member may do so now.
+    fn destination(&self, now: Now) -> Option<Destination> {
+        let timeline = self.ownership.writable()?;
+        let uptime_ms = self.uptime?.ms_at(now);
+        self.is_listed.then_some(Destination { timeline, clock: self.clock?, uptime_ms })
+    }
+
+    fn next_control_task(&mut self, now: Now) -> Option<Task> {
+        // A listing must show the records that this member has added before it.
+        let running = &self.schedule.running;
+        if running.contains(&TaskKind::List) || running.contains(&TaskKind::Put) {
+            return None;
+        }
+
+        let new_records = std::mem::take(&mut self.new_records);
+        if self.is_leader && self.is_listed && !new_records.is_empty() {
+            return Some(Task::Put(new_records));
+        }
+        if self.schedule.take_due(TaskKind::List, now, self.config.interval_ms) {
+            return Some(Task::List(self.begin_listing(now)));
+        }
+        if self.is_leader && self.schedule.take_due(TaskKind::Poll, now, POLL_MS) {
+            return Some(Task::Poll);
+        }
+        None
+    }
+
+    fn begin_listing(&mut self, now: Now) -> ListRequest {
+        self.stored.begin_listing();
+
+        // Uploads wait for the listing after a leader change, so keep that one short.
+        let is_full = self.stored.len() < LISTING_PAGE
+            || self.is_listed && self.listings.is_multiple_of(FULL_LISTING_EVERY);
+        let known = if is_full { None } else { self.stored.restorable() };
+        let needs_clock = self.clock.is_none_or(|clock| clock.age_ms(now) >= CLOCK_INTERVAL_MS);
+
+        ListRequest {
+            cluster_id: self.config.cluster_id,
+            current: self.ownership.timeline(),
+            buffer_start: self.buffer.start(),
+            known_until: known.map(|object| object.end.position),
+            probe: needs_clock.then_some(self.config.nonce),
+        }
+    }
+
+    fn next_data_task(&mut self, now: Now) -> Option<Task> {
+        let to = self.destination(now)?;
+        let interval_ms = self.config.interval_ms;
+
+        if self.schedule.take_due(TaskKind::Changes, now, interval_ms)
+            && let Some(task) = self.next_changes(to)
+        {
+            return Some(task);
+        }
+        if let Some(task) = self.next_mark(now, to) {
+            return Some(task);
+        }
+        if !self.is_leader {
+            return None;
+        }
+
+        if self.schedule.take_due(TaskKind::Snapshot, now, interval_ms)
+            && self.needs_snapshot(to.clock.time_at(now))
+        {
+            self.is_snapshot_wanted = false;
+            self.served_requests = self.snapshot_requests().collect();
+            return Some(Task::Snapshot { to, requests: self.snapshot_requests().collect() });
+        }
+        self.next_upkeep(now, to)
+    }
+
+    /// Returns whether the restorable states reach the first buffered change.
+    fn is_connected(&self) -> bool {
+        self.stored.restorable().is_some_and(|last| last.end.position >= self.buffer.start())
+    }
+
+    fn next_changes(&mut self, to: Destination) -> Option<Task> {
+        self.release_covered();
+
+        // Changes after a gap make a restore of the latest state fail until the next snapshot, so
+        // they wait for it if there is room. Followers may be able to close the gap.
+        let may_upload = if self.is_leader {
+            self.is_connected() || self.buffer.is_half_full()
+        } else {
+            self.stored.has_base()
+        };
+        if !may_upload {
+            return None;
+        }
+
+        let start = self.buffer.start();
+        let limit = if self.is_leader { self.buffer.end() } else { self.fill_until };
+        let end = self.stored.next_start(start).map_or(limit, |next| next.min(limit));
+
+        let mut deltas = Vec::new();
+        let mut bytes = 0;
+        for delta in (start + 1..=end).map_while(|position| self.buffer.get(position)) {
+            if bytes >= FILE_BYTES {
+                break;
+            }
+            bytes += delta.bytes();
+            deltas.push(delta.clone());
+        }
+
+        if deltas.last()?.delta.point.position < limit {
+            self.schedule.hurry(TaskKind::Changes);
+        }
+        Some(Task::Changes { to, base: self.buffer.point(start)?, deltas })
+    }
+
+    fn next_mark(&mut self, now: Now, to: Destination) -> Option<Task> {
+        let is_filling = !self.is_leader && self.buffer.start() < self.fill_until;
+        if !self.is_mark_due || is_filling || !self.schedule.is_due(TaskKind::Mark, now) {
+            return None;
+        }
+        self.is_mark_due = false;
+
+        if !self.is_connected() {
+            return None;
+        }
+        let end = self.stored.restorable()?.end;
+        let start = match self.confirmation {
+            Some(last) if last.point.position <= end.position => last.at,
+            _ => None,
+        };
+
+        let outdated = self.stored.take_marks(end.position);
+        Some(Task::Mark { to, end, period: Period { start, end: now }, outdated })
+    }
+
+    fn snapshot_requests(&self) -> impl Iterator<Item = Record> {
+        self.records.iter().copied().filter(|record| matches!(record, Record::SnapshotRequest(_)))
+    }
+
+    fn needs_snapshot(&self, now: TimeRange) -> bool {
+        let Some(plan) = self.stored.plan() else { return true };
+        let snapshot = plan.snapshot;
+
+        let has_gap = !self.is_connected() && !failpoint::mutant!("backupGapIgnored");
+        let is_requested = self.snapshot_requests().any(|r| !self.served_requests.contains(&r));
+
+        // Compare each clock with itself, so that a constant difference between them is harmless.
+        let earliest_age_ms = now.earliest_ms.abs_diff(snapshot.time.earliest_ms);
+        let latest_age_ms = now.latest_ms.abs_diff(snapshot.time.latest_ms);
+        let is_old = earliest_age_ms.min(latest_age_ms) >= self.config.snapshot_interval_ms
+            && snapshot.end.position < self.buffer.end();
+
+        // Limiting the changes to the size of a snapshot bounds the restore time, and at most
+        // doubles the uploaded bytes.
+        let replay_bytes = plan.changes.iter().fold(0u64, |sum, o| sum.saturating_add(o.size));
+        let is_slow_to_restore = replay_bytes > snapshot.size.max(MIN_REPLAY_BYTES);
+
+        has_gap || is_requested || is_old || is_slow_to_restore || self.is_snapshot_wanted
+    }
+
+    /// Returns a check or a round of deletions, if one is due.
+    fn next_upkeep(&mut self, now: Now, to: Destination) -> Option<Task> {
+        let Config { check_interval_ms, retention_ms, .. } = self.config;
+        if !self.is_connected() {
+            return None;
+        }
+
+        if check_interval_ms > 0 && self.schedule.take_due(TaskKind::Check, now, check_interval_ms)
+        {
+            return Some(Task::Check(self.stored.plan()?.objects()));
+        }
+
+        let prune_interval_ms = retention_ms.min(PRUNE_INTERVAL_MS);
+        if retention_ms > 0 && self.schedule.take_due(TaskKind::Prune, now, prune_interval_ms) {
+            let retention = Retention {
+                cutoff_ms: to.clock.time_at(now).earliest_ms.checked_sub(retention_ms)?,
+                cutoff_uptime_ms: to.uptime_ms.checked_sub(retention_ms)?,
+            };
+            return Some(Task::Prune { timeline: to.timeline, retention });
+        }
+        None
+    }
+
+    // ---- Results ----
+
+    /// Handles the result of a task of this `kind`.
+    pub fn complete(&mut self, now: Now, kind: TaskKind, result: Result<Outcome, Error>) {
+        self.schedule.running.remove(&kind);
+        let outcome = match result {
+            Ok(outcome) => outcome,
+            Err(error) => return self.on_failed(now, kind, error),
+        };
+        if self.warned.take_if(|(_, failed)| *failed == kind).is_some() {
+            self.notices.push(Notice::Recovered);
+        }
+
+        match outcome {
+            Outcome::Listed(listing) => self.on_listed(now, *listing),
+            Outcome::Polled(records) => {
+                if records != self.records {
+                    self.schedule.hurry(TaskKind::List);
+                }
+            }
+            Outcome::Put => self.schedule.hurry(TaskKind::List),
+            Outcome::Uploaded(object) => self.on_uploaded(object),
+            Outcome::Checked(damaged) => {
+                for (object, reason) in damaged {
+                    self.on_damaged(object, reason);
+                }
+            }
+            Outcome::Pruned(0) => {}
+            Outcome::Pruned(count) => self.notices.push(Notice::Pruned(count)),
+        }
+    }
+
+    fn on_failed(&mut self, now: Now, kind: TaskKind, error: Error) {
+        self.status.failures += 1;
+        if self.warned.is_none_or(|(at_ms, _)| now.monotonic_ms >= at_ms + WARNING_INTERVAL_MS) {
+            self.warned = Some((now.monotonic_ms, kind));
+            self.notices.push(Notice::Failed(error));
+        }
+
+        let interval_ms = self.config.interval_ms;
+        match kind {
+            TaskKind::List | TaskKind::Poll | TaskKind::Put => {
+                self.ownership.restart_probation();
+                self.listing_expires_ms = self.listing_expires_ms.min(now.monotonic_ms);
+                self.schedule.delay(TaskKind::List, now, interval_ms.min(WAITING_LIST_MS));
+            }
+            TaskKind::Changes => self.schedule.delay(kind, now, interval_ms),
+            TaskKind::Snapshot => {
+                self.schedule.delay(kind, now, interval_ms.saturating_mul(self.snapshot_backoff));
+                self.snapshot_backoff = (self.snapshot_backoff * 2).min(MAX_SNAPSHOT_BACKOFF);
+                self.is_snapshot_wanted = true;
+            }
+            TaskKind::Check => {
+                self.schedule.delay(kind, now, self.config.check_interval_ms.min(FIRST_CHECK_MS));
+            }
+            TaskKind::Mark | TaskKind::Prune => {}
+        }
+    }
+
+    fn on_uploaded(&mut self, object: Object) {
+        self.status.uploaded_bytes += object.size;
+        if object.kind == Kind::Snapshot {
+            self.snapshot_backoff = 1;
+            self.schedule.hurry(TaskKind::Changes);
+            self.schedule.hurry(TaskKind::Prune);
+            self.notices.push(Notice::Snapshot(object));
+        }
+
+        if Some(object.timeline) == self.ownership.timeline() {
+            self.stored.insert(object);
+            self.release_covered();
+        }
+    }
+
+    fn on_damaged(&mut self, object: Object, reason: Invalid) {
+        // Retention may have deleted the object while it was being checked.
+        if !self.stored.remove_damaged(object) {
+            return;
+        }
+
+        self.status.damaged_objects += 1;
+        self.notices.push(Notice::Damaged(object, reason));
+        self.is_snapshot_wanted = true;
+        self.schedule.hurry(TaskKind::Snapshot);
+    }
+
+    fn on_listed(&mut self, now: Now, listing: Listing) {
+        self.confirm(listing.confirmation);
+        self.uptime = Some(Uptime::update(self.uptime, now, &listing.inventory));
+        if let Some(clock) = listing.clock {
+            self.clock = Some(clock);
+            let time = clock.time_at(now);
+            if time.earliest_ms < time.latest_ms {
+                self.notices.push(Notice::ClocksDiffer(time));
+            }
+        }
+
+        let could_upload = self.is_listed && self.is_connected();
+        self.update_ownership(now, &listing);
+        let timeline = self.ownership.timeline();
+        for object in self.stored.replace(timeline, &listing, self.is_leader) {
+            let reason = Invalid::Contents("its size has changed".to_owned());
+            self.on_damaged(object, reason);
+        }
+        self.release_covered();
+
+        if listing.inventory.records != self.records {
+            self.records = listing.inventory.records;
+            self.schedule.hurry(TaskKind::Snapshot);
+        }
+
+        // Step in for a leader that has not uploaded changes within a whole listing interval.
+        let overdue = std::mem::replace(&mut self.listed_end, self.buffer.end());
+        if self.stored.restorable().is_some() {
+            self.fill_until = self.fill_until.max(overdue);
+        }
+
+        if !could_upload {
+            self.schedule.hurry(TaskKind::Changes);
+        }
+        self.is_listed = true;
+        self.listings += 1;
+        self.is_mark_due |= self.is_leader;
+        self.schedule_listing(now, listing.started);
+    }
+
+    fn update_ownership(&mut self, now: Now, listing: &Listing) {
+        let proven = self.ownership.proven();
+        let standing = self.ownership.standing().clone();
+        let records =
+            self.ownership.update(now, &self.config, listing, &self.buffer, self.is_leader);
+
+        if self.is_leader {
+            for record in &records {
+                if let Record::Objection { claimant, .. } = record {
+                    self.notices.push(Notice::Objected(*claimant));
+                }
+            }
+            self.new_records = records;
+        }
+
+        let Some(timeline) = self.ownership.timeline() else { return };
+        let is_new = self.listings == 0 || proven != Some(timeline);
+        if is_new && self.ownership.proven().is_some() {
+            self.notices.push(Notice::Timeline(timeline));
+        }
+
+        let current = self.ownership.standing();
+        let is_observing = *current == Standing::Current && self.ownership.proven().is_none();
+        if *current != standing && *current != Standing::Waiting && !is_observing {
+            self.notices.push(Notice::Standing(timeline, current.clone()));
+            self.schedule.hurry(TaskKind::Snapshot);
+        }
+    }
+
+    /// Schedules the listing after the one that has `started` and is complete `now`.
+    fn schedule_listing(&mut self, now: Now, started: Now) {
+        let interval_ms = self.config.interval_ms;
+        let usual_ms = interval_ms.saturating_mul(LIST_INTERVALS);
+
+        let delay_ms = match self.ownership.standing() {
+            Standing::Silenced => usual_ms,
+            Standing::Waiting if self.is_leader => WAITING_LIST_MS,
+            _ if self.is_connected() => usual_ms,
+            _ if self.is_leader => interval_ms,
+            _ => interval_ms.saturating_mul(SEARCH_INTERVALS),
+        };
+        self.schedule.delay(TaskKind::List, now, delay_ms);
+
+        let lifetime_ms = usual_ms.saturating_mul(LISTING_LIFETIME).max(CONFIRMATION_LIFETIME_MS);
+        self.listing_expires_ms = started.monotonic_ms.saturating_add(lifetime_ms);
+    }
+
+    /// Drops the deltas that the store has, and those that no restore can use.
+    fn release_covered(&mut self) {
+        self.buffer.release(self.stored.covered_from(self.buffer.start()));
+        self.stored.trim(self.buffer.start());
+    }
+}

@@ -1,0 +1,432 @@
+//! Decides which timeline a cluster writes, and whether it may.
+//!
+//! A copy of a data directory has the same IDs and the same history as the original, so history
+//! alone does not entitle a process to a timeline. It also needs *proof* that it is not a copy:
+//!
+//! * It has claimed the timeline itself.
+//! * Its data directory is the very one that wrote the timeline before. The runtime checks that.
+//! * The timeline has received a change that this process saw being made.
+//!
+//! A leader without proof claims a new timeline, and waits for [`PROBATION_MS`]. If the original
+//! still runs, it objects, and the claimant never uploads anything. Otherwise the claimant succeeds
+//! the old timeline, provided that it has that timeline's data.
+
+use super::buffer::Buffer;
+use super::{Config, Listing};
+use crate::{Claim, Inventory, Now, Record, Role, Succession, Timeline};
+use api::{Lineage, LogIndex, LogPosition};
+use std::collections::BTreeMap;
+use store::capture::Point;
+
+/// Interval at which a leader looks for new records, in milliseconds. It is not configurable,
+/// because clusters with different flags rely on each other's.
+pub(super) const POLL_MS: u64 = 2000;
+/// How long a claimant waits for an objection, in milliseconds. A later one still keeps it from
+/// superseding the objector, but an operator must then choose between the two.
+const PROBATION_MS: u64 = 3 * POLL_MS;
+
+/// Whether a restore would find a cluster's backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Standing {
+    /// The cluster has no timeline yet, or waits for objections.
+    #[default]
+    Waiting,
+    /// A restore uses the cluster's timeline.
+    Current,
+    /// The cluster uploads, but a restore cannot choose between its timeline and these.
+    Rival(Vec<Timeline>),
+    /// The cluster must not upload, because the URL belongs to another one.
+    Silenced,
+}
+
+/// How something in the store relates to this cluster's history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Relation {
+    Unknown,
+    /// It is part of the history.
+    Own,
+    /// It is part of the history since this process started.
+    Live,
+    /// It contradicts the history.
+    Foreign,
+}
+
+impl Relation {
+    fn is_own(self) -> bool {
+        matches!(self, Relation::Own | Relation::Live)
+    }
+}
+
+/// What one uploader knows about its right to write.
+#[derive(Debug)]
+pub(super) struct Ownership {
+    /// The newest timeline with this cluster's history.
+    timeline: Option<Timeline>,
+    has_proof: bool,
+    standing: Standing,
+    /// The timeline that this process has last tried to claim.
+    claimed: Option<Timeline>,
+    /// When this process first saw `timeline`, on the monotonic clock.
+    found_ms: Option<u64>,
+    /// The last timeline that this cluster has left, because it contradicts its history. Only a
+    /// later one can take its place.
+    abandoned: Option<Timeline>,
+    /// The result of the first linearizable read. Later changes are live.
+    first_read: Option<Point>,
+}
+
+impl Ownership {
+    /// `proven` is the timeline that the same data directory wrote before a restart.
+    pub fn new(proven: Option<Timeline>) -> Ownership {
+        Ownership {
+            timeline: proven,
+            has_proof: proven.is_some(),
+            standing: Standing::Waiting,
+            claimed: None,
+            found_ms: None,
+            abandoned: None,
+            first_read: None,
+        }
+    }
+
+    /// Returns the timeline that has this cluster's backup, even if this process may not write it.
+    pub fn timeline(&self) -> Option<Timeline> {
+        self.timeline
+    }
+
+    /// Returns that timeline if this process has proof that it is not a copy.
+    pub fn proven(&self) -> Option<Timeline> {
+        if self.has_proof { self.timeline } else { None }
+    }
+
+    /// Returns that timeline if this process may upload to it now.
+    pub fn writable(&self) -> Option<Timeline> {
+        match self.standing {
+            Standing::Current | Standing::Rival(_) => self.proven(),
+            Standing::Waiting | Standing::Silenced => None,
+        }
+    }
+
+    pub fn standing(&self) -> &Standing {
+        &self.standing
+    }
+
+    /// Starts the wait for objections again, because an outage may have kept one from being made.
+    pub fn restart_probation(&mut self) {
+        self.found_ms = None;
+    }
+
+    /// Takes a new listing into account. Returns the records that a leader must add.
+    pub fn update(
+        &mut self,
+        now: Now,
+        config: &Config,
+        listing: &Listing,
+        buffer: &Buffer,
+        is_leader: bool,
+    ) -> Vec<Record> {
+        let first_read = *self.first_read.get_or_insert(listing.confirmation.point);
+        let history = History { config, listing, buffer, first_read };
+        let roles = listing.inventory.roles();
+
+        self.choose_timeline(&history);
+        let Some(timeline) = self.timeline else {
+            self.standing = Standing::Waiting;
+            return vec![self.claim(now, &history)];
+        };
+        let found_ms = *self.found_ms.get_or_insert(now.monotonic_ms);
+
+        if history.is_silenced(timeline, &roles) {
+            self.standing = Standing::Silenced;
+            return Vec::new();
+        }
+        if !self.has_proof {
+            // A follower without proof can still report how far the backup has come.
+            let is_current = roles.get(&timeline) == Some(&Role::Current);
+            self.standing =
+                if is_current && !is_leader { Standing::Current } else { Standing::Waiting };
+            return vec![self.claim(now, &history)];
+        }
+
+        // Only a listing that began after the probation shows all objections that came in time.
+        let is_alone = roles.keys().all(|other| *other == timeline);
+        let has_waited = listing.started.monotonic_ms >= found_ms + PROBATION_MS;
+        if roles.get(&timeline) == Some(&Role::Pending)
+            && !(is_alone || has_waited || failpoint::mutant!("backupCopyDoesNotWait"))
+        {
+            self.standing = Standing::Waiting;
+            return Vec::new();
+        }
+
+        // A succession must precede the first object, or a restore would see two rivals.
+        let mut records = history.successions(timeline, &roles);
+        records.retain(|record| !listing.inventory.records.contains(record));
+        self.standing = if records.is_empty() {
+            standing_of(timeline, &listing.inventory)
+        } else {
+            Standing::Waiting
+        };
+
+        records.extend(history.objections(timeline, &roles));
+        records
+    }
+
+    /// Leaves a timeline that is gone or has another writer, and moves to the newest one that has
+    /// this cluster's history.
+    fn choose_timeline(&mut self, history: &History<'_>) {
+        let before = self.timeline;
+        let timelines = history.listing.inventory.timelines();
+
+        if let Some(current) = self.timeline {
+            let is_foreign = history.relation(current) == Relation::Foreign;
+            if is_foreign {
+                self.abandoned = Some(current);
+            }
+            if is_foreign || !timelines.contains(&current) {
+                self.timeline = None;
+                self.has_proof = false;
+            }
+        }
+
+        for timeline in timelines {
+            if Some(timeline) < self.timeline || Some(timeline) <= self.abandoned {
+                continue;
+            }
+
+            // A standalone uploader cannot tell its cluster from a copy, so it trusts no other.
+            let relation = match timeline {
+                _ if Some(timeline) == self.claimed => Relation::Live,
+                _ if history.config.is_external => Relation::Unknown,
+                _ => history.relation(timeline),
+            };
+            if relation.is_own() {
+                self.timeline = Some(timeline);
+                self.has_proof |= relation == Relation::Live;
+                self.has_proof |= failpoint::mutant!("backupCopyContinuesTimeline");
+            }
+        }
+
+        if self.timeline != before {
+            self.found_ms = None;
+        }
+    }
+
+    /// Returns the claim of a new timeline.
+    fn claim(&mut self, now: Now, history: &History<'_>) -> Record {
+        let Config { cluster_id, is_external, nonce, .. } = *history.config;
+        let number = history.listing.inventory.newest_number().saturating_add(1);
+        let timeline = Timeline { number, cluster_id, is_external, nonce };
+        self.claimed = Some(timeline);
+
+        let point = history.listing.confirmation.point;
+        let provenance = history.listing.provenance.as_ref();
+        Record::Claim(Claim {
+            timeline,
+            point,
+            term_hash: provenance.map_or(0, |provenance| provenance.term_hash(point.term)),
+            lineage: history.lineage(),
+            time_ms: now.unix_ms,
+        })
+    }
+}
+
+/// Returns the standing of a cluster that uploads to `timeline`.
+fn standing_of(timeline: Timeline, inventory: &Inventory) -> Standing {
+    let mut roles = inventory.roles_with_writer(Some(timeline));
+    if roles.remove(&timeline) == Some(Role::Current) {
+        return Standing::Current;
+    }
+
+    roles.retain(|_, role| is_head(*role));
+    Standing::Rival(roles.into_keys().collect())
+}
+
+/// Returns whether a timeline with this role may have the latest state.
+fn is_head(role: Role) -> bool {
+    matches!(role, Role::Current | Role::Rival)
+}
+
+/// Compares a listing with this cluster's history.
+struct History<'a> {
+    config: &'a Config,
+    listing: &'a Listing,
+    buffer: &'a Buffer,
+    first_read: Point,
+}
+
+impl History<'_> {
+    fn inventory(&self) -> &Inventory {
+        &self.listing.inventory
+    }
+
+    fn lineage(&self) -> Lineage {
+        self.listing.provenance.as_ref().map_or(Lineage::UNKNOWN, |provenance| provenance.lineage)
+    }
+
+    fn lineage_of(&self, timeline: Timeline) -> Lineage {
+        self.inventory().claim(timeline).map_or(Lineage::UNKNOWN, |claim| claim.lineage)
+    }
+
+    /// Returns whether `timeline` has this cluster's ID, and the same kind of uploader.
+    fn has_own_id(&self, timeline: Timeline) -> bool {
+        timeline.cluster_id == self.config.cluster_id
+            && timeline.is_external == self.config.is_external
+    }
+
+    /// Returns how one stored point relates to this history.
+    fn relation_of_point(&self, stored: Point, term_hash: u32) -> Relation {
+        if let Some(own) = self.buffer.point(stored.position) {
+            if !own.matches(&stored) {
+                return Relation::Foreign;
+            }
+
+            // An entry without a request repeats the fingerprint of the one before.
+            let is_live = stored.position > self.first_read.position
+                && stored.fingerprint != self.first_read.fingerprint;
+            if stored.fingerprint != 0 && own.fingerprint == stored.fingerprint {
+                return if is_live { Relation::Live } else { Relation::Own };
+            }
+        }
+
+        let Some(provenance) = &self.listing.provenance else { return Relation::Unknown };
+        let in_log = |p: Point| LogPosition { term: p.term, index: LogIndex(p.position) };
+        let committed = in_log(self.listing.confirmation.point);
+        match provenance.has_committed(committed, in_log(stored), term_hash) {
+            Some(true) => Relation::Own,
+            Some(false) => Relation::Foreign,
+            None => Relation::Unknown,
+        }
+    }
+
+    /// Returns the strongest relation that the claim or an object of `timeline` has.
+    fn relation(&self, timeline: Timeline) -> Relation {
+        if !self.has_own_id(timeline) || self.lineage_of(timeline).conflicts_with(self.lineage()) {
+            return Relation::Foreign;
+        }
+
+        let claim = self.inventory().claim(timeline);
+        let mut relation = claim.map_or(Relation::Unknown, |claim| {
+            self.relation_of_point(claim.point, claim.term_hash)
+        });
+
+        // Objects from before the claim may be from the past that a copy shares with its original.
+        let start = claim.map_or(0, |claim| claim.point.position);
+        let objects = self.inventory().catalogs.get(&timeline).into_iter().flat_map(|c| &c.objects);
+        for object in objects.filter(|object| object.end.position >= start) {
+            relation = relation.max(self.relation_of_point(object.end, object.term_hash));
+        }
+        relation
+    }
+
+    /// Returns the newest point of `timeline`, and the hash of its term.
+    fn end_of(&self, timeline: Timeline) -> Option<(Point, u32)> {
+        match self.inventory().catalogs.get(&timeline) {
+            Some(catalog) => catalog.tip().map(|tip| (tip.end, tip.term_hash)),
+            None => self.inventory().claim(timeline).map(|claim| (claim.point, claim.term_hash)),
+        }
+    }
+
+    /// Returns whether this history has all changes of `timeline`.
+    fn contains(&self, timeline: Timeline) -> bool {
+        let Some((end, term_hash)) = self.end_of(timeline) else { return false };
+        self.relation(timeline) != Relation::Foreign
+            && self.relation_of_point(end, term_hash).is_own()
+    }
+
+    /// Returns whether the cluster that has claimed `timeline` must not upload.
+    fn is_silenced(&self, timeline: Timeline, roles: &BTreeMap<Timeline, Role>) -> bool {
+        match roles.get(&timeline) {
+            Some(Role::Retired) => true,
+            Some(Role::Refused) => {
+                self.inventory().objectors(timeline).any(|objector| !self.predates(objector))
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns whether this cluster was backed up here before `objector` appeared. The objector may
+    /// then be the copy, which started while this cluster was down.
+    fn predates(&self, objector: Timeline) -> bool {
+        let claim = self.inventory().claim(objector);
+        let descends_from_it = self.has_own_id(objector)
+            && claim.is_some_and(|c| self.relation_of_point(c.point, c.term_hash).is_own());
+
+        let mut earlier = self.inventory().catalogs.range(..objector);
+        !descends_from_it && earlier.any(|(timeline, _)| self.contains(*timeline))
+    }
+
+    /// Returns the missing objections of the writer of `own` to later claims of other clusters.
+    fn objections(&self, own: Timeline, roles: &BTreeMap<Timeline, Role>) -> Vec<Record> {
+        let mut objections = Vec::new();
+
+        for (&claimant, &role) in roles {
+            if claimant <= own || role == Role::Retired {
+                continue;
+            }
+
+            let objection = Record::Objection { claimant, objector: own };
+            let is_other = self.config.is_external || self.relation(claimant) == Relation::Foreign;
+            if is_other && !self.inventory().records.contains(&objection) {
+                objections.push(objection);
+            }
+        }
+        objections
+    }
+
+    /// Returns the missing successions of `own` to earlier timelines.
+    fn successions(&self, own: Timeline, roles: &BTreeMap<Timeline, Role>) -> Vec<Record> {
+        let roles_once_written = self.inventory().roles_with_writer(Some(own));
+
+        // The cluster's previous timeline is its predecessor even if a copy has superseded it.
+        let mut earlier = self.inventory().catalogs.range(..own).map(|(timeline, _)| *timeline);
+        let previous = earlier.rfind(|timeline| self.contains(*timeline));
+        let is_linked = self.inventory().successions().any(|s| s.successor == own);
+
+        let mut successions = Vec::new();
+        for (&predecessor, &role) in roles.range(..own) {
+            let is_rival =
+                is_head(role) && roles_once_written.get(&predecessor) == Some(&Role::Rival);
+            let is_needed = is_rival || Some(predecessor) == previous && !is_linked;
+            let has_objected = self.inventory().objectors(own).any(|other| other == predecessor);
+            if !is_needed || has_objected {
+                continue;
+            }
+
+            let Some((end, _)) = self.end_of(predecessor) else { continue };
+            let is_same_history = self.contains(predecessor);
+            if is_same_history || self.was_restored_from(own, predecessor, end) {
+                successions.push(Record::Succession(Succession {
+                    successor: own,
+                    predecessor,
+                    position: end.position,
+                    is_same_history,
+                }));
+            }
+        }
+        successions
+    }
+
+    /// Returns whether this cluster, which has claimed `own`, looks like the result of restoring or
+    /// recovering the cluster of `predecessor`, which ends at `end`.
+    ///
+    /// Such a cluster has a related ID and reuses no revision. A cluster that was bootstrapped by
+    /// mistake, or started from an old disk, is no successor, because it lacks the data.
+    fn was_restored_from(&self, own: Timeline, predecessor: Timeline, end: Point) -> bool {
+        let Some(claim) = self.inventory().claim(own) else { return false };
+        let has_same_lineage = self.lineage_of(predecessor) == self.lineage();
+
+        let has_forked = !self.config.is_external
+            && self.has_own_id(predecessor)
+            && has_same_lineage
+            && self.relation(predecessor) == Relation::Foreign;
+        let began_empty = self.lineage().origin() == Lineage::EMPTY && !has_same_lineage;
+
+        // A predecessor that has grown since an earlier succession was still running.
+        let mut successions = self.inventory().successions();
+        let has_grown = successions.any(|s| s.successor == own && s.predecessor == predecessor);
+
+        predecessor.is_related_to(self.config.cluster_id)
+            && claim.point.revision >= end.revision
+            && !(has_forked || began_empty || has_grown)
+    }
+}

@@ -1,0 +1,161 @@
+//! What an uploader knows about the objects in its timeline.
+
+use super::Listing;
+use crate::{Catalog, Kind, Object, Plan, Timeline};
+use std::collections::BTreeSet;
+
+/// The usable snapshots, the marks and the recent change files of one timeline.
+#[derive(Debug, Default)]
+pub(super) struct Stored {
+    timeline: Option<Timeline>,
+    /// The ID of the uploader's keys.
+    key_id: u32,
+    catalog: Catalog,
+    /// The newest object that a restore with the uploader's keys reaches.
+    restorable: Option<Object>,
+    /// The position at which the previous timeline of the same history ends, if there is one.
+    predecessor_end: Option<u64>,
+    /// Objects uploaded since the running listing began, which it may have missed.
+    unlisted: Vec<Object>,
+    /// Listed objects that are known to be damaged.
+    damaged: BTreeSet<Object>,
+}
+
+impl Stored {
+    pub fn new(key_id: u32) -> Stored {
+        Stored { key_id, ..Stored::default() }
+    }
+
+    pub fn len(&self) -> usize {
+        self.catalog.objects.len()
+    }
+
+    pub fn restorable(&self) -> Option<Object> {
+        self.restorable
+    }
+
+    /// Returns the objects that a restore of the latest state reads.
+    pub fn plan(&self) -> Option<Plan> {
+        self.catalog.newest_plan()
+    }
+
+    /// Returns the position of the oldest state that change files can continue.
+    fn base(&self) -> Option<u64> {
+        let oldest_snapshot = self.catalog.snapshots().next().map(|s| s.end.position);
+        self.predecessor_end.into_iter().chain(oldest_snapshot).min()
+    }
+
+    /// Returns whether there is a state that change files can continue.
+    pub fn has_base(&self) -> bool {
+        self.base().is_some()
+    }
+
+    /// Returns the position up to which the changes after `position` need no upload.
+    pub fn covered_from(&self, position: u64) -> u64 {
+        self.catalog.covered_from(position.max(self.base().unwrap_or(0)))
+    }
+
+    /// Returns the first position after `position` at which a change file starts.
+    pub fn next_start(&self, position: u64) -> Option<u64> {
+        self.catalog.next_start(position)
+    }
+
+    /// Forgets the marks up to `position`, and returns them.
+    pub fn take_marks(&mut self, position: u64) -> Vec<Object> {
+        let is_outdated = |o: &Object| o.kind == Kind::Mark && o.end.position <= position;
+        self.catalog.objects.extract_if(.., is_outdated).collect()
+    }
+
+    /// Adds an object that this process has uploaded.
+    pub fn insert(&mut self, object: Object) {
+        self.damaged.remove(&object);
+        self.unlisted.push(object);
+        self.catalog.objects.insert(object);
+        self.update_restorable();
+    }
+
+    /// Stops counting on `object`. Returns whether the latest state depended on it.
+    pub fn remove_damaged(&mut self, object: Object) -> bool {
+        let was_needed = self.plan().is_some_and(|plan| plan.objects().contains(&object));
+
+        self.damaged.insert(object);
+        self.catalog.objects.remove(&object);
+        self.update_restorable();
+        was_needed
+    }
+
+    /// Forgets the change files that neither the newest snapshot nor the buffer needs.
+    pub fn trim(&mut self, buffer_start: u64) {
+        let Some(newest) = self.catalog.snapshots().next_back() else { return };
+
+        let needed = newest.end.position.min(buffer_start);
+        self.catalog.objects.retain(|o| o.start().is_none() || o.end.position > needed);
+    }
+
+    pub fn begin_listing(&mut self) {
+        self.unlisted.clear();
+    }
+
+    /// Replaces what is known with the objects of `timeline` in `listing`. Returns those whose size
+    /// has changed.
+    ///
+    /// A leader ignores objects with other keys, so that it uploads a snapshot after a key change.
+    pub fn replace(
+        &mut self,
+        timeline: Option<Timeline>,
+        listing: &Listing,
+        is_leader: bool,
+    ) -> Vec<Object> {
+        if timeline != self.timeline {
+            *self = Stored { timeline, ..Stored::new(self.key_id) };
+        }
+        let Some(timeline) = timeline else { return Vec::new() };
+
+        let successions = listing.inventory.successions();
+        let continued = successions.filter(|s| s.successor == timeline && s.is_same_history);
+        self.predecessor_end = continued.map(|succession| succession.position).max();
+
+        let mut listed = listing.inventory.catalogs.get(&timeline).cloned().unwrap_or_default();
+        let resized = listed.objects.iter().filter(|object| self.has_other_size(object));
+        let resized = resized.copied().collect();
+
+        // Keep the change files that the listing has skipped.
+        let first = listing.request.first_position(timeline, &listed);
+        let known = self.catalog.objects.iter();
+        listed.objects.extend(known.filter(|o| o.start().is_some() && o.end.position < first));
+        listed.objects.extend(self.unlisted.drain(..));
+
+        // A restore refuses to pass a fork, so only a later snapshot makes the backup usable again.
+        let newest = listed.snapshots().next_back().map_or(0, |snapshot| snapshot.end.position);
+        if let Some(fork) = listed.fork_from(newest) {
+            listed.objects.retain(|object| object.end.position < fork);
+        }
+
+        self.damaged.retain(|object| listed.objects.contains(object));
+        listed.objects.retain(|object| {
+            let has_usable_key = self.has_own_key(object) || !is_leader;
+            has_usable_key && !self.damaged.contains(object)
+        });
+
+        self.catalog = listed;
+        self.update_restorable();
+        resized
+    }
+
+    fn has_own_key(&self, object: &Object) -> bool {
+        object.key_id == self.key_id
+            || object.kind == Kind::Mark
+            || failpoint::mutant!("backupKeyChangeIgnored")
+    }
+
+    /// Returns whether an object with the name of `listed` is known with another size.
+    fn has_other_size(&self, listed: &Object) -> bool {
+        let same_name = Object { size: 0, ..*listed }..=Object { size: u64::MAX, ..*listed };
+        self.catalog.objects.range(same_name).any(|known| known.size != listed.size)
+    }
+
+    fn update_restorable(&mut self) {
+        let plan = self.plan().filter(|plan| self.has_own_key(&plan.snapshot));
+        self.restorable = plan.as_ref().map(Plan::last);
+    }
+}

@@ -1,0 +1,84 @@
+//! What the envelope of an object detects, and what it bounds.
+
+use super::{snapshot, timeline};
+use archive::format::{self, AuthKeys, ChangeReader, ReadKeys, WriteKeys};
+use archive::{Object, names};
+use std::io;
+
+fn auth(secrets: &[char]) -> AuthKeys {
+    let lines = secrets.iter().map(|secret| secret.to_string().repeat(32) + "\n");
+    AuthKeys::parse(&lines.collect::<String>()).unwrap_or_default()
+}
+
+/// Returns an object with `payload` that the first of `secrets` has signed, and its contents.
+fn seal(payload: &[u8], secrets: &[char]) -> (Object, Vec<u8>) {
+    let keys = WriteKeys { encryptor: None, auth: auth(secrets) };
+    let object = Object { key_id: keys.id(), ..snapshot(timeline(1), 5) };
+
+    let mut stored = Vec::new();
+    format::seal(&mut stored, &names::object(&object), &keys, &mut |out| out.write_all(payload))
+        .unwrap();
+    (Object { size: stored.len() as u64, ..object }, stored)
+}
+
+/// Returns the size of the payload.
+fn unseal(object: &Object, mut stored: &[u8], secrets: &[char]) -> io::Result<u64> {
+    let object = Object { size: stored.len() as u64, ..*object };
+    let keys = ReadKeys { decryptor: None, auth: auth(secrets) };
+    format::unseal(&mut stored, &object, &keys, |payload| io::copy(payload, &mut io::sink()))
+}
+
+#[test]
+fn any_changed_or_missing_byte_is_detected() {
+    let (object, stored) = seal(b"payload", &['a']);
+    assert_eq!(unseal(&object, &stored, &['a']).unwrap(), 7);
+
+    for at in 0..stored.len() {
+        let mut damaged = stored.clone();
+        damaged[at] ^= 1;
+
+        assert!(unseal(&object, &damaged, &['a']).is_err(), "byte {at}");
+        assert!(format::verify_checksum(&mut &damaged[..], &object, &auth(&['a'])).is_err());
+        assert!(unseal(&object, &stored[..at], &['a']).is_err(), "length {at}");
+    }
+}
+
+#[test]
+fn object_is_valid_only_under_its_own_name() {
+    let (object, stored) = seal(b"payload", &[]);
+    let other = Object { timeline: timeline(2), ..object };
+
+    assert!(unseal(&other, &stored, &[]).unwrap_err().to_string().contains("foreign object"));
+    assert!(format::verify_checksum(&mut &stored[..], &other, &auth(&[])).is_err());
+}
+
+#[test]
+fn any_listed_secret_verifies_and_no_other_does() {
+    let (signed, stored) = seal(b"payload", &['a', 'b']);
+    assert!(unseal(&signed, &stored, &['c', 'a']).is_ok());
+    assert!(unseal(&signed, &stored, &['b']).unwrap_err().to_string().contains("not authentic"));
+
+    let (unsigned, stored) = seal(b"payload", &[]);
+    assert!(unseal(&unsigned, &stored, &['a']).unwrap_err().to_string().contains("forged"));
+}
+
+#[test]
+fn payload_that_compresses_well_is_padded_and_rejected_without_the_padding() {
+    let payload = vec![0; 32 << 20];
+    let (object, stored) = seal(&payload, &[]);
+    assert_eq!(unseal(&object, &stored, &[]).unwrap(), payload.len() as u64);
+
+    // The compressed payload is in the first kilobytes.
+    let error = unseal(&object, &stored[..25 << 10], &[]).unwrap_err();
+    assert!(error.to_string().contains("expands more than"), "{error}");
+}
+
+#[test]
+fn huge_record_is_rejected_before_it_is_read() {
+    let one_gibibyte = [0x80, 0x80, 0x80, 0x80, 0x04];
+    let payload = io::BufReader::new(io::Read::chain(&one_gibibyte[..], io::repeat(0)));
+
+    let error = ChangeReader::new(payload).next_delta().unwrap_err();
+
+    assert!(error.to_string().contains("too long"), "{error}");
+}

@@ -1,0 +1,3 @@
+//! Helpers for simulated backups.
+
+pub(crate) mod source;
