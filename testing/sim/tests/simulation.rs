@@ -42,6 +42,15 @@ fn clusters_survive_operator_mistakes() {
 }
 
 #[test]
+fn restores_are_right_or_refuse() {
+    for seed in 0..8 {
+        if let Err(error) = sim::backup::run(seed, false) {
+            panic!("seed {seed} failed: {error}\nreplay: sim --backups --seeds {seed} --verbose");
+        }
+    }
+}
+
+#[test]
 fn repro_without_overrides_matches_seed_run() {
     assert_eq!(Repro::from_seed(7).run(false), cluster::run(7, false));
 

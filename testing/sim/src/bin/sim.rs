@@ -12,6 +12,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
                      [--shrink S]
                      [--users]
        sim --disasters --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
+       sim --backups --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --repro 'PLAN_SEED RUN_SEED OVERRIDE...' [--verbose]
        sim --scenarios [--seeds FROM..TO] [--only NAME] [--verbose]
        sim --mutants [--seeds FROM..TO] [--only NAME] [--shrink S]      (requires the cargo \
@@ -23,6 +24,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
                      identical
   --cluster          simulate clusters instead of a single member; one seed in 20 is run twice
   --disasters        simulate operator mistakes and correlated faults; one seed in 20 is run twice
+  --backups          simulate backups and restores; one seed in 20 is run twice
   --users            run only the seeds whose clusters have users and roles
   --mutants          enable each deliberate bug in turn; fail if no seed detects it
   --scenarios        run clusters set up to trigger known etcd bugs; fail if a check fails or a \
@@ -57,6 +59,7 @@ struct Args {
     sweep: bool,
     cluster: bool,
     disasters: bool,
+    backups: bool,
     mutants: bool,
     scenarios: bool,
     only: Option<String>,
@@ -95,7 +98,8 @@ fn main() -> ExitCode {
         Args { scenarios: true, .. } => run_scenarios(&args),
         Args { repro: Some(ref repro), .. } => run_repro(repro, args.verbose),
         Args { cluster: true, .. } => run_clusters(&args),
-        Args { disasters: true, .. } => run_disasters(&args),
+        Args { disasters: true, .. } => run_episodes(&args, "--disasters", sim::disaster::run),
+        Args { backups: true, .. } => run_episodes(&args, "--backups", sim::backup::run),
         _ => run_seeds(&args),
     };
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -156,12 +160,16 @@ fn run_seeds(args: &Args) -> u64 {
 fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
     // The active mutant is thread-local, so each worker must enable it.
     let on = || failpoint::mutant::switch_to(Some(name)).expect("the name comes from MUTANTS");
-    if sim::disaster::MUTANTS.contains(&name) {
+    let special: [(&str, &[&str], RunEpisodes); 2] = [
+        ("disaster", sim::disaster::MUTANTS, sim::disaster::run),
+        ("backup", sim::backup::MUTANTS, sim::backup::run),
+    ];
+    if let Some((mode, _, run)) = special.iter().find(|(_, mutants, _)| mutants.contains(&name)) {
         let (seed, error) = parallel::find_map(args.jobs, args.seeds.clone(), |seed| {
             on();
-            sim::disaster::run(seed, args.verbose).err()
+            run(seed, args.verbose).err()
         })?;
-        return Some((format!("disaster seed {seed}"), error.replace('\n', " ")));
+        return Some((format!("{mode} seed {seed}"), error.replace('\n', " ")));
     }
 
     let (seed, error) = parallel::find_map(args.jobs, args.seeds.clone(), |seed| {
@@ -281,10 +289,14 @@ fn run_clusters(args: &Args) -> u64 {
     failed + too_few(totals.seeds, args)
 }
 
-fn run_disasters(args: &Args) -> u64 {
+/// Runs one seed of a simulation that counts its events.
+type RunEpisodes = fn(u64, bool) -> Result<sim::disaster::Report, String>;
+
+/// Runs the seeds of the simulation that `flag` selects, and returns the number of failures.
+fn run_episodes(args: &Args, flag: &str, run_seed: RunEpisodes) -> u64 {
     let run = |seed| {
-        let first = sim::disaster::run(seed, args.verbose);
-        if seed % RERUN_EVERY == 0 && sim::disaster::run(seed, false) != first {
+        let first = run_seed(seed, args.verbose);
+        if seed % RERUN_EVERY == 0 && run_seed(seed, false) != first {
             return Err("two runs differ".into());
         }
         first
@@ -301,7 +313,7 @@ fn run_disasters(args: &Args) -> u64 {
             true
         }
         Err(error) => {
-            report_failure(&format!("seed {seed}"), &error, &format!("--disasters --seeds {seed}"));
+            report_failure(&format!("seed {seed}"), &error, &format!("{flag} --seeds {seed}"));
             false
         }
     });
@@ -432,6 +444,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
         sweep: false,
         cluster: false,
         disasters: false,
+        backups: false,
         mutants: false,
         scenarios: false,
         only: None,
@@ -456,6 +469,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
             "--only" => parsed.only = Some(value()?),
             "--cluster" => parsed.cluster = true,
             "--disasters" => parsed.disasters = true,
+            "--backups" => parsed.backups = true,
             "--sweep" => (parsed.sweep, parsed.seeds) = (true, range(&value()?)?),
             "--crash-at" => parsed.crash_at = Some(crash(&value()?)?),
             "--steps" => parsed.steps = Some(number(&value()?)?),

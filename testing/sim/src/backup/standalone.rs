@@ -1,0 +1,93 @@
+//! The requests of `etcdctl backup upload`: a watch that may lag, and a poll.
+
+use super::cluster::{Cluster, State, new_disk};
+use super::source;
+use api::Revision;
+use api::pb::mvccpb::{Event, KeyValue};
+use archive::external::{AuthVersion, Follower, Poll};
+use archive::restore::open_db;
+use archive::upload::{Confirmation, Database, TimedDelta};
+use archive::{Now, Period};
+use prost::Message as _;
+use std::path::Path;
+use store::capture::{Delta, Point};
+
+/// A client that feeds a [`Follower`].
+pub struct Standalone {
+    follower: Follower,
+    /// The revision at which the watch continues.
+    next: Revision,
+}
+
+/// Returns the watch events that the key writes of `delta` cause.
+fn events(delta: &Delta) -> impl Iterator<Item = Event> {
+    delta.writes.iter().filter_map(|write| {
+        let revision = write.revision()?;
+        let kv = KeyValue::decode(write.value.clone()?).ok()?;
+
+        let is_deletion = kv.version == 0;
+        let kv = Some(KeyValue { mod_revision: revision.0, ..kv });
+        Some(Event { r#type: is_deletion.into(), kv, prev_kv: None })
+    })
+}
+
+/// Returns the events from `start` on, or `None` if the cluster no longer has all of them.
+fn watch(cluster: &Cluster, start: Revision) -> Option<Vec<Event>> {
+    let deltas = cluster.deltas.iter().filter(|delta| delta.point.revision >= start);
+    (start >= cluster.applied.compact_revision()).then(|| deltas.flat_map(events).collect())
+}
+
+fn auth_version(cluster: &Cluster) -> AuthVersion {
+    AuthVersion { revision: cluster.applied.auth().revision(), is_enabled: false }
+}
+
+impl Standalone {
+    /// Starts at `stored` if the cluster can continue from there, and otherwise at its revision.
+    pub fn start(cluster: &Cluster, now: Now, stored: Option<Point>) -> Standalone {
+        let auth = auth_version(cluster);
+        let resume = |end: Point| Follower::resume(end, &watch(cluster, end.revision)?, auth);
+
+        let resumed = stored.and_then(resume);
+        let mut follower = resumed.unwrap_or_else(|| Follower::new(now, cluster.revision(), auth));
+        let next = follower.begin_watch().expect("this is the first watch");
+        Standalone { follower, next }
+    }
+
+    pub fn confirmation(&self) -> Confirmation {
+        self.follower.confirmation()
+    }
+
+    /// Delivers the events that the watch has not delivered yet.
+    pub fn receive(&mut self, now: Now, deltas: &[Delta]) {
+        let first = deltas.partition_point(|delta| delta.point.revision < self.next);
+        let events: Vec<Event> = deltas[first..].iter().flat_map(events).collect();
+        self.follower.on_events(now, &events).expect("the history is unbroken");
+
+        if let Some(last) = deltas.last() {
+            self.next = self.next.max(Revision(last.point.revision.0 + 1));
+        }
+    }
+
+    /// Reads the leases and the users of a cluster that has `state` at `revision`.
+    pub fn poll(&mut self, now: Now, revision: Revision, state: &State) -> Vec<TimedDelta> {
+        self.follower.on_leases_listed(&state.leases.keys().copied().collect());
+        let Some(received) = self.follower.received() else { return Vec::new() };
+
+        let ids = self.follower.leases_to_look_up(received).into_iter();
+        let ttls = ids.map(|id| (id, state.leases.get(&id).copied())).collect();
+        let auth = AuthVersion { revision: state.auth_revision, is_enabled: false };
+        self.follower.on_poll(Poll { started: now, revision, received, ttls, auth })
+    }
+
+    /// Takes a snapshot that consists of `bytes`.
+    pub fn download(&mut self, now: Now, bytes: Vec<u8>) -> Option<Database> {
+        let disk = new_disk(0).shared();
+        let path = Path::new("/snapshot");
+        disk.write_atomically(path, &bytes).expect("no faults");
+        let view = open_db(&disk, path, true).expect("the snapshot is valid").view();
+
+        let download = self.follower.begin_download();
+        let Confirmation { point, at } = self.follower.finish_download(download, Ok(&view)).ok()?;
+        Some(source::database(bytes, point, Period { start: at, end: now }))
+    }
+}

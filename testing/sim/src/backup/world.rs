@@ -1,0 +1,267 @@
+//! Time, the store, the clusters, and the log of the states that production has had.
+
+use super::Report;
+use super::cluster::{Cluster, Flags, Image, State, new_disk};
+use super::keys::Keys;
+use crate::rng::Rng;
+use api::{ClusterId, Lineage, Revision};
+use archive::upload::{Config, Task, TaskKind, Worker};
+use archive::{Inventory, Role, SimStore};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Time between two steps, in milliseconds.
+pub const STEP_MS: u64 = 100;
+/// The true time at which a run starts: 2027-01-15.
+const START_MS: u64 = 1_800_000_000_000;
+/// The ID that follows from the operator's usual flags.
+pub const CLUSTER_ID: ClusterId = ClusterId(0x1111_1111_0000_0001);
+
+/// A state that production has had since `true_ms`.
+pub struct LogEntry {
+    pub true_ms: u64,
+    pub revision: Revision,
+    pub state: State,
+}
+
+pub struct World {
+    pub rng: Rng,
+    verbose: bool,
+    pub report: Report,
+    /// The names of the episodes so far.
+    pub episodes: Vec<&'static str>,
+
+    pub true_ms: u64,
+    pub store: Arc<SimStore>,
+    /// How far the store's clock is ahead of the true time.
+    pub store_offset_ms: i64,
+    /// The true time until which the store is down.
+    pub outage_until_ms: u64,
+
+    pub flags: Flags,
+    /// Whether `etcdctl backup upload` makes the backup.
+    pub is_standalone: bool,
+    /// The cluster that the operator cares about, unless it is down.
+    pub production: Option<Cluster>,
+    /// Copies and rehearsals that use the same URL.
+    pub others: Vec<Cluster>,
+    /// One step in this many applies a request. 0 means that the clusters are idle.
+    pub write_every: u64,
+    /// Whether the standalone uploader's watch delivers nothing.
+    pub is_watch_stalled: bool,
+
+    pub log: Vec<LogEntry>,
+    /// The true time until which a restore may fail although the leader reports health, because it
+    /// has yet to check the objects.
+    pub unchecked_until_ms: u64,
+    /// True times that nobody can recover, because all clocks were wrong together.
+    pub unknowable: Range<u64>,
+    /// Whether a copy may be the current timeline, because production has not met it yet.
+    pub is_captured: bool,
+}
+
+impl World {
+    pub fn new(seed: u64, verbose: bool) -> World {
+        let mut rng = Rng::new(seed);
+        let is_standalone = rng.one_in(4);
+
+        let config = Config {
+            cluster_id: CLUSTER_ID,
+            is_external: false,
+            nonce: 0,
+            key_id: 0,
+            interval_ms: 300,
+            snapshot_interval_ms: [8000, 20_000, 3_600_000][rng.below(3) as usize],
+            check_interval_ms: 10_000,
+            retention_ms: [0, 20_000, 60_000][rng.below(3) as usize],
+            buffer_bytes: 8 << (10 + rng.below(8)),
+        };
+        let flags = Flags {
+            members: if is_standalone || rng.one_in(2) { 1 } else { 3 },
+            config,
+            keys: Keys { encryption: rng.below(2) as u8, is_authenticated: rng.one_in(3) },
+        };
+
+        let mut world = World {
+            rng,
+            verbose,
+            report: Report::new(),
+            episodes: Vec::new(),
+            true_ms: START_MS,
+            store: Arc::default(),
+            store_offset_ms: 0,
+            outage_until_ms: 0,
+            flags,
+            is_standalone,
+            production: None,
+            others: Vec::new(),
+            write_every: 3,
+            is_watch_stalled: false,
+            log: Vec::new(),
+            unchecked_until_ms: 0,
+            unknowable: 0..0,
+            is_captured: false,
+        };
+        world.production = Some(world.start(&Image::new(new_disk(0), CLUSTER_ID, Lineage::EMPTY)));
+        world.log_state();
+        world
+    }
+
+    /// Counts an event for the report, and prints it.
+    pub fn count(&mut self, event: &str) {
+        *self.report.entry(event.to_owned()).or_default() += 1;
+        self.trace(|| event.to_owned());
+    }
+
+    pub fn trace(&self, text: impl FnOnce() -> String) {
+        if self.verbose {
+            println!("{} {}", archive::names::time(self.true_ms), text());
+        }
+    }
+
+    pub fn production(&mut self) -> &mut Cluster {
+        self.production.as_mut().expect("production is running")
+    }
+
+    /// Returns the names of everything in the store, even during an outage.
+    pub fn inventory(&self) -> Inventory {
+        self.store.set_down(false);
+        Inventory::load(&*self.store).expect("the store is up")
+    }
+
+    /// Starts a cluster on new machines.
+    pub fn start(&mut self, image: &Image) -> Cluster {
+        let mut cluster = Cluster::open(image, self.flags.clone(), self.true_ms);
+        cluster.start(&mut self.rng, &[]);
+
+        if self.is_standalone {
+            self.start_standalone(&mut cluster);
+        }
+        cluster
+    }
+
+    /// Starts a new `etcdctl backup upload` for `cluster`.
+    pub fn start_standalone(&mut self, cluster: &mut Cluster) {
+        let inventory = self.inventory();
+        let current = inventory.roles().into_iter().find(|(_, role)| *role == Role::Current);
+        let tip = current.and_then(|(timeline, _)| inventory.catalogs.get(&timeline)?.tip());
+
+        let own = tip.filter(|tip| tip.timeline.cluster_id == cluster.id());
+        cluster.start_standalone(&mut self.rng, own.map(|tip| tip.end));
+    }
+
+    /// Adds production's state to the log if it is new.
+    pub fn log_state(&mut self) {
+        let Some(production) = &self.production else { return };
+        let revision = production.revision();
+        let state = State::of(&production.applied);
+
+        if self.log.last().is_none_or(|last| (last.revision, &last.state) != (revision, &state)) {
+            self.log.push(LogEntry { true_ms: self.true_ms, revision, state });
+        }
+    }
+
+    /// Runs everything for `duration_ms`, with occasional restores.
+    pub fn run_for(&mut self, duration_ms: u64) -> Result<(), String> {
+        for _ in 0..duration_ms / STEP_MS {
+            self.step()?;
+            if self.rng.one_in(40) {
+                self.check_random_restore()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs until `is_done` holds, for up to two minutes.
+    pub fn run_until(
+        &mut self,
+        goal: &str,
+        is_done: impl Fn(&mut World) -> bool,
+    ) -> Result<(), String> {
+        for _ in 0..120_000 / STEP_MS {
+            self.step()?;
+            if is_done(self) {
+                return Ok(());
+            }
+        }
+
+        let status = self.production.as_mut().map(Cluster::status);
+        Err(format!("timed out waiting for {goal}: {status:?}, {:?}", self.inventory().roles()))
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        self.true_ms += STEP_MS;
+        self.store.set_time(self.true_ms.saturating_add_signed(self.store_offset_ms));
+
+        if let Some(mut production) = self.production.take() {
+            let result = self.step_cluster(&mut production, "production");
+            self.production = Some(production);
+            self.log_state();
+            result?;
+        }
+
+        let mut others = std::mem::take(&mut self.others);
+        let result = others.iter_mut().try_for_each(|other| self.step_cluster(other, "other"));
+        self.others = others;
+        result
+    }
+
+    fn step_cluster(&mut self, cluster: &mut Cluster, name: &str) -> Result<(), String> {
+        cluster.true_ms = self.true_ms;
+        if self.write_every > 0 && self.rng.one_in(self.write_every) {
+            cluster.write(&mut self.rng);
+        }
+        if self.is_standalone {
+            self.poll_cluster(cluster);
+        }
+
+        for member in 0..cluster.processes.len() {
+            for notice in cluster.step(member) {
+                self.trace(|| format!("{name} {member}: {notice:?}"));
+            }
+
+            for task in std::mem::take(&mut cluster.processes[member].running) {
+                if self.rng.one_in(3) {
+                    cluster.processes[member].running.push(task);
+                } else {
+                    self.run_task(cluster, member, task)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the standalone uploader of `cluster` receive events, and poll at its interval.
+    fn poll_cluster(&mut self, cluster: &mut Cluster) {
+        let now = cluster.now(0);
+        let process = &mut cluster.processes[0];
+        let standalone = process.standalone.as_mut().expect("the uploader is standalone");
+
+        if !self.is_watch_stalled {
+            standalone.receive(now, &cluster.deltas);
+        }
+
+        if now.monotonic_ms.is_multiple_of(cluster.flags.config.interval_ms) {
+            let state = State::of(&cluster.applied);
+            for delta in standalone.poll(now, cluster.applied.revision(), &state) {
+                process.uploader.record(delta);
+            }
+            process.uploader.confirm(standalone.confirmation());
+        }
+    }
+
+    fn run_task(&mut self, cluster: &mut Cluster, member: usize, task: Task) -> Result<(), String> {
+        let kind = task.kind();
+        let before = (kind == TaskKind::Prune).then(|| self.inventory());
+
+        self.store.set_down(self.true_ms < self.outage_until_ms);
+        self.store.set_loses_responses(self.rng.one_in(30));
+        let source = cluster.source(member, kind);
+        let keys = cluster.flags.keys.for_writing();
+        let result = Worker { store: &*self.store, source: &source, keys: &keys }.run(task);
+        self.store.set_loses_responses(false);
+
+        cluster.processes[member].finished.push((kind, result));
+        before.map_or(Ok(()), |before| self.check_retention(&before))
+    }
+}
