@@ -68,11 +68,11 @@ need_go() {
     fi
 }
 
-# need_services: installs MinIO, kube-apiserver and others and sets OXETCD_SERVICES, unless it is
-# set already.
+# need_services [--all]: installs MinIO, kube-apiserver and others and sets OXETCD_SERVICES, unless
+# it is set already. --all adds the programs that only long tests need.
 need_services() {
     [ -z "${OXETCD_SERVICES:-}" ] || return 0
-    OXETCD_SERVICES=$(skippable "needs micromamba" .ci/services)
+    OXETCD_SERVICES=$(skippable "needs micromamba" .ci/services "$@")
     export OXETCD_SERVICES
 }
 

@@ -1,15 +1,15 @@
 //! `--restore-url`, store outages, and clusters that share a URL.
 
-use super::{ACCESS_KEY, Fixture, SECRET_KEY, all_keys, entries, expect_log};
+use super::{ACCESS_KEY, Fixture, SECRET_KEY, all_keys, entries, expect_log, metric};
 use crate::tools::{our_etcdctl, wait_until};
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::{self, TestCluster};
 use oxetcd_e2e::paths::oxetcd_binary;
-use oxetcd_e2e::process::{Launch, Server};
+use oxetcd_e2e::process::Launch;
+use oxetcd_e2e::request;
 use oxetcd_e2e::rng::Rng;
 use oxetcd_e2e::temp::copy_dir;
 use oxetcd_e2e::wire::Wire;
-use oxetcd_e2e::{http, request, scrape};
 use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Arc;
@@ -22,10 +22,6 @@ const RESTORABLE: &str = "oxetcd_backup_restorable_revision";
 fn wipe(launch: &Launch) {
     fs::remove_dir_all(&launch.data_dir).unwrap();
     fs::create_dir_all(launch.data_dir.join("lost+found")).unwrap();
-}
-
-fn metric(server: &Server, name: &str) -> f64 {
-    scrape::value(&http::get(&server.client_address(), "/metrics").1, name).unwrap()
 }
 
 /// Puts new keys until `stop` is set. Returns the revision, key and time of each acknowledgment.
@@ -41,7 +37,7 @@ async fn write_until(wire: Wire, id: usize, stop: Arc<AtomicBool>) -> Vec<(i64, 
 }
 
 /// Prints how many seconds of writes were lost. The bound on that is asserted in simulated time, in
-/// the member crate's `backup` tests.
+/// the tests of the `archive` crate.
 #[tokio::test(flavor = "multi_thread")]
 async fn destroyed_cluster_is_restored_with_one_flag() {
     let Some(fixture) = Fixture::s3() else { return };
@@ -193,7 +189,7 @@ async fn long_outage_is_reported_and_ends_with_a_new_snapshot() {
     wait_until("the age to be 0", || {
         (metric(&server, "oxetcd_backup_age_seconds") == 0.0).then_some(())
     });
-    fixture.assert_fails("backup verify $URL --to 20", &["is missing", "point is revision 41"]);
+    fixture.assert_fails("backup verify $URL --to 20", &["does not cover", "point is revision 41"]);
     let live = fixture.json(&format!("--endpoints={} endpoint hashkv", server.client_url()));
     assert_eq!(fixture.json("backup verify $URL")["hash"], live[0]["HashKV"]["hash"]);
 }
@@ -260,21 +256,6 @@ fn doctor_reports_a_member_without_backup() {
     let cluster = TestCluster::from_launches(launches);
     let doctor = fixture.try_etcdctl(&format!("--endpoints={} check doctor", cluster.url(0)));
     assert_eq!(doctor.out.matches("it has no --backup-url").count(), 1, "{doctor:?}");
-}
-
-#[test]
-fn rehearsal_does_not_supersede_a_cluster_that_kept_writing() {
-    let fixture = Fixture::local();
-    let production = fixture.member("production").start();
-    fixture.sync(&production);
-    fixture.sync(&fixture.member("rehearsal").with_flags(&[&fixture.restore_flag()]).start());
-    fixture.on(&production, "put k v");
-    let timeline = wait_until("the put to be uploaded", || {
-        Some(fixture.timelines().remove(0)).filter(|t| t["restorable"][0]["to"]["revision"] == 2)
-    });
-    fixture.assert_fails("backup verify $URL", &["several clusters"]);
-    let name = timeline["timeline"].as_str().unwrap();
-    fixture.assert_fails(&format!("backup list $URL/{name}"), &["points into a timeline"]);
 }
 
 #[test]

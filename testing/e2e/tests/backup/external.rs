@@ -1,9 +1,12 @@
 //! `etcdctl backup upload`.
 
-use super::{Fixture, all_keys};
+use super::{Fixture, all_keys, expect_log};
 use crate::tools::{RunningTool, our_etcdctl, wait_until};
 use oxetcd_e2e::paths::{go_etcd, oxetcd_binary};
-use oxetcd_e2e::process::Launch;
+use oxetcd_e2e::process::{Launch, Server, free_port};
+use oxetcd_e2e::request::{self, Op as _};
+use oxetcd_e2e::wire::Wire;
+use oxetcd_e2e::{http, scrape};
 use rustix::process::Signal;
 use std::path::Path;
 
@@ -47,7 +50,8 @@ async fn back_up_and_restore(etcd: &Path) {
     fixture.on(&server, "put missed 1");
     fixture.on(&server, "put missed 2");
     let uploader = upload();
-    wait_until("a backup without gaps", || (fixture.windows() == [(2, early + 3)]).then_some(()));
+    let continued = [(early + 1, early + 3)];
+    wait_until("the missed changes", || (fixture.windows() == continued).then_some(()));
     for revision in [early - 1, early + 2] {
         let restored = fixture.inspect(&format!("--to {revision}"));
         assert_eq!(all_keys(&restored, 0).await, all_keys(&server, revision).await);
@@ -96,4 +100,75 @@ async fn replaced_cluster_gets_a_new_timeline() {
     assert_eq!(all_keys(&fixture.inspect(""), 0).await, all_keys(&server, 0).await);
     assert_eq!(fixture.timelines().len(), 2);
     assert!(uploader.stop().success());
+}
+
+impl Fixture {
+    /// Starts `etcdctl backup upload` for `server`.
+    pub(super) fn upload(&self, server: &Server, flags: &[&str]) -> Server {
+        let endpoints = format!("--endpoints={}", server.client_url());
+        let command = [&endpoints, "backup", "upload", &self.url, "--interval=50ms"];
+        Launch::bare(&our_etcdctl(), "").with_flags(&command).with_flags(flags).spawn()
+    }
+}
+
+#[test]
+fn user_that_was_deleted_from_an_idle_compacted_cluster_stays_deleted() {
+    let fixture = Fixture::local();
+    let server = fixture.plain("data").start();
+    fixture.on(&server, "user add root --no-password");
+    fixture.on(&server, "put k v");
+    let _uploader = fixture.upload(&server, &[]);
+    fixture.sync(&server);
+
+    fixture.on(&server, "compact 2 --physical");
+    fixture.on(&server, "user delete root");
+
+    wait_until("a new snapshot", || fixture.timelines()[0]["snapshots"].get(1).cloned());
+    assert_eq!(fixture.on(&fixture.inspect(""), "user list"), "");
+}
+
+#[test]
+fn second_uploader_exits() {
+    let fixture = Fixture::local();
+    let server = fixture.plain("data").start();
+    let _first = fixture.upload(&server, &[]);
+    fixture.sync(&server);
+
+    let mut second = fixture.upload(&server, &[]);
+
+    expect_log(&second, "another cluster or uploader backs up to");
+    assert_eq!(second.wait_for_exit().code(), Some(1));
+}
+
+/// Go etcd needs minutes to split such a deletion into fragments.
+#[tokio::test]
+async fn large_deletion_in_go_etcd_is_backed_up_and_shows_in_the_metrics() {
+    const KEYS: usize = 32_000;
+    const BATCH: usize = 125;
+    let Some(etcd) = go_etcd("3.7") else { return };
+    let fixture = Fixture::local();
+    let server = fixture.plain("data").with_binary(&etcd).start();
+
+    let wire = Wire::connect(&server.client_url()).await;
+    for first in (0..KEYS).step_by(BATCH) {
+        let puts = (first..first + BATCH).map(|n| request::put(&format!("big/{n:0100}"), "").op());
+        let txn = request::txn(Vec::new(), puts.collect(), Vec::new());
+        wire.unary::<_, ()>(request::TXN, &txn).await.unwrap();
+    }
+
+    let address = format!("127.0.0.1:{}", free_port());
+    let _uploader = fixture.upload(&server, &["--metrics-address", &address]);
+    let metric = |name| scrape::value(&http::get(&address, "/metrics").1, name).unwrap();
+    fixture.sync(&server);
+    fixture.on(&server, "del big/ --prefix");
+
+    let revision = fixture.sync(&server) as f64;
+    let verified = fixture.json("backup verify $URL");
+    assert!(verified["keys"] == 0 && verified["objects"] == 2, "{verified}");
+    wait_until("the metric", || {
+        (metric("oxetcd_backup_restorable_revision") == revision).then_some(())
+    });
+
+    server.kill();
+    wait_until("the age to grow", || (metric("oxetcd_backup_age_seconds") > 1.0).then_some(()));
 }

@@ -1,11 +1,14 @@
 //! Continuous backup, restore and `snapshot split`.
 
 mod commands;
+mod copies;
 mod damage;
 mod disaster;
 mod external;
+mod health;
 mod kubernetes;
 mod model;
+mod providers;
 
 use crate::tools::{ToolOutput, our_etcdctl, run_tool, split_args, wait_until};
 use api::pb::etcdserverpb as pb;
@@ -17,8 +20,9 @@ use oxetcd_e2e::process::{Launch, Server, free_port, stdout_of};
 use oxetcd_e2e::program::Program;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
-use oxetcd_e2e::{http, request};
+use oxetcd_e2e::{http, request, scrape};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -30,6 +34,8 @@ const SECRET_KEY: &str = "test-secret-key";
 struct Fixture {
     s3: Option<S3>,
     url: String,
+    /// Variables for members and etcdctl. They override those for `s3`.
+    env: BTreeMap<String, String>,
     dir: TempDir,
 }
 
@@ -44,19 +50,15 @@ impl Fixture {
     /// Uses the directory `store`.
     fn local() -> Fixture {
         let dir = TempDir::for_cluster("backup");
-        Fixture { s3: None, url: format!("file://{}", dir.join("store").display()), dir }
+        let url = format!("file://{}", dir.join("store").display());
+        Fixture { s3: None, url, env: BTreeMap::new(), dir }
     }
 
     /// Uses a MinIO server, or reports the test as skipped.
     fn s3() -> Option<Fixture> {
-        let (mut command, dir) = (Command::new(service("minio")?), TempDir::for_cluster("backup"));
+        let dir = TempDir::for_cluster("backup");
         let address = format!("127.0.0.1:{}", free_port());
-        std::fs::create_dir_all(dir.join("minio/bucket")).unwrap();
-        command.args(["server", "--certs-dir=certs", "--address", &address, "minio"]);
-        command.envs([("MINIO_ROOT_USER", ACCESS_KEY), ("MINIO_ROOT_PASSWORD", SECRET_KEY)]);
-        command.envs([("MINIO_BROWSER", "off"), ("MINIO_UPDATE", "off")]).current_dir(dir.path());
-        let server = Program::start("minio", command);
-        server.expect_stderr("API:");
+        let server = start_minio(&dir, &address, SECRET_KEY)?;
         let is_ready = || http::get(&address, "/minio/health/cluster").0.contains("200");
         wait_until("MinIO to be ready", || is_ready().then_some(()));
         let s3 = S3 {
@@ -64,7 +66,12 @@ impl Fixture {
             link: Forwarder::start(&address),
             _server: server,
         };
-        Some(Fixture { s3: Some(s3), url: "s3://bucket/some/path".into(), dir })
+        Some(Fixture {
+            s3: Some(s3),
+            url: "s3://bucket/some/path".into(),
+            env: BTreeMap::new(),
+            dir,
+        })
     }
 
     fn link(&self) -> &Forwarder {
@@ -86,6 +93,7 @@ impl Fixture {
                 .env
                 .extend(Fixture::credentials(&s3.link.url()).map(|(k, v)| (k.into(), v.into())));
         }
+        launch.env.extend(self.env.clone());
         launch.with_flags(&[&format!("--backup-url={}", self.url)])
     }
 
@@ -105,8 +113,9 @@ impl Fixture {
 
     /// Runs etcdctl in the working directory. `$URL` in `line` stands for the store.
     fn try_etcdctl(&self, line: &str) -> ToolOutput {
-        let env: Vec<_> =
+        let mut env: Vec<_> =
             self.s3.iter().flat_map(|s3| Fixture::credentials(&s3.endpoint)).collect();
+        env.extend(self.env.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         let args =
             split_args(&format!("--command-timeout=60s {}", line.replace("$URL", &self.url)));
         run_tool(&our_etcdctl(), self.dir.path(), &env, &args, b"")
@@ -175,8 +184,9 @@ impl Fixture {
 
     /// Returns the `snapshots` or `changes` of the newest timeline in a directory, oldest first.
     fn objects(&self, kind: &str) -> Vec<PathBuf> {
-        let timeline = entries(&self.dir.join("store")).pop().unwrap();
-        entries(&timeline.join(kind))
+        let mut directories = entries(&self.dir.join("store"));
+        directories.retain(|directory| directory.join("snapshots").exists());
+        entries(&directories.pop().unwrap().join(kind))
     }
 
     /// Runs the first shell block under a heading of a document, and returns its output.
@@ -192,10 +202,28 @@ impl Fixture {
     }
 }
 
+/// Starts MinIO with the bucket `bucket`, or reports the test as skipped. It uses HTTPS if `dir`
+/// has `certs/public.crt` and `certs/private.key`.
+fn start_minio(dir: &TempDir, address: &str, secret_key: &str) -> Option<Program> {
+    let mut command = Command::new(service("minio")?);
+    std::fs::create_dir_all(dir.join("minio/bucket")).unwrap();
+    command.args(["server", "--certs-dir=certs", "--address", address, "minio"]);
+    command.envs([("MINIO_ROOT_USER", ACCESS_KEY), ("MINIO_ROOT_PASSWORD", secret_key)]);
+    command.envs([("MINIO_BROWSER", "off"), ("MINIO_UPDATE", "off")]).current_dir(dir.path());
+
+    let server = Program::start("minio", command);
+    server.expect_stderr("API:");
+    Some(server)
+}
+
 fn entries(dir: &Path) -> Vec<PathBuf> {
     let mut paths: Vec<_> = dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     paths
+}
+
+fn metric(server: &Server, name: &str) -> f64 {
+    scrape::value(&http::get(&server.client_address(), "/metrics").1, name).unwrap()
 }
 
 #[track_caller]

@@ -252,11 +252,32 @@ impl Soak {
         }
     }
 
+    /// Returns whether a restore would reach the cluster's revision. If the backup has rivals, it
+    /// follows the members' advice, and promotes the newest timeline.
+    fn is_backed_up(&mut self) -> bool {
+        let json = |args: &[&str]| -> serde_json::Value {
+            let output = self.etcdctl(0, &[args, &["-w", "json"]].concat());
+            serde_json::from_slice(&output.stdout).unwrap_or_default()
+        };
+        let revision = json(&["get", COLD_KEY])["header"]["revision"].clone();
+        let timelines = json(&["backup", "list", &self.backup_url]);
+
+        let Some(newest) = timelines.as_array().and_then(|all| all.last()) else { return false };
+        if newest["role"] == "rival" {
+            println!("    promoting {}", newest["timeline"]);
+            json(&["backup", "promote", &self.backup_url, newest["timeline"].as_str().unwrap()]);
+        }
+
+        let window = newest["restorable"].as_array().and_then(|windows| windows.last());
+        newest["role"] == "current" && window.is_some_and(|w| w["to"]["revision"] == revision)
+    }
+
     /// Replaces the cluster with one that is restored from the backup, and adds reads of all its
     /// keys to the history.
     fn check_backup(&mut self) -> Result<String, String> {
         self.clients.request("pause");
         self.observe();
+        self.wait_until("a complete backup", Soak::is_backed_up);
         (0..3).for_each(|n| self.wipe(n));
 
         for n in 0..3 {
