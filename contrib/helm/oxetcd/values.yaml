@@ -46,6 +46,8 @@ backup:
   snapshotInterval: 6h
   # The age public keys to encrypt to.
   recipients: []
+  # An existing secret whose `key` key holds the secret that authenticates backups and restores.
+  authKeySecret: ""
 
 # Restores a backup if all volumes are empty.
 restore:

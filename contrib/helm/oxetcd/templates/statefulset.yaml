@@ -98,6 +98,9 @@ spec:
             - --backup-recipients={{ join "," .recipients }}
             {{- end }}
             {{- end }}
+            {{- if .Values.backup.authKeySecret }}
+            - --backup-auth-key-file=/run/etcd/backup/key
+            {{- end }}
             {{- with .Values.restore }}
             {{- if .url }}
             - --restore-url={{ .url }}
@@ -153,6 +156,9 @@ spec:
             - {name: server-tls, mountPath: /run/etcd/server, readOnly: true}
             - {name: peer-tls, mountPath: /run/etcd/peer, readOnly: true}
             {{- end }}
+            {{- if .Values.backup.authKeySecret }}
+            - {name: backup-auth-key, mountPath: /run/etcd/backup, readOnly: true}
+            {{- end }}
             {{- if .Values.restore.identitySecret }}
             - {name: restore-identity, mountPath: /run/etcd/restore, readOnly: true}
             {{- end }}
@@ -163,6 +169,10 @@ spec:
         {{- if .Values.tls.enabled }}
         {{- include "oxetcd.tlsVolume" (list . "server") | nindent 8 }}
         {{- include "oxetcd.tlsVolume" (list . "peer") | nindent 8 }}
+        {{- end }}
+        {{- with .Values.backup.authKeySecret }}
+        - name: backup-auth-key
+          secret: {secretName: {{ quote . }}, defaultMode: 0440}
         {{- end }}
         {{- with .Values.restore.identitySecret }}
         - name: restore-identity
