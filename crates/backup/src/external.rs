@@ -1,18 +1,18 @@
 //! Backs up any etcd, including Go's, through its client API.
 //!
 //! This module sends the requests: one watch on all keys, and a poll for leases and users. The
-//! [`Follower`] turns their responses into deltas.
+//! [`ChangeTracker`] turns their responses into deltas.
 
 use crate::Repository;
 use crate::upload::{Clock, Host, Origin, Service, Settings};
 use api::pb::etcdserverpb as pb;
 use api::{ClusterId, Revision};
 use archive::external::{
-    AuthVersion, Discontinuity, Follower, MAX_POLL_INTERVAL_MS, Poll, REPLACED,
+    AuthVersion, ChangeTracker, Discontinuity, MAX_POLL_INTERVAL_MS, Poll, REPLACED,
 };
 use archive::format::SNAPSHOT_CHECKSUM_BYTES;
 use archive::restore::open_db;
-use archive::upload::{Confirmation, Database, Notice, Source, Standing, Status};
+use archive::upload::{Confirmation, Database, Notice, OwnershipStatus, Source, Status};
 use archive::{Error, Inventory, Now, Period, Role};
 use client::Client;
 use disk::RealDisk;
@@ -38,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the watch may deliver nothing, although the cluster has newer revisions.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval at which a waiting loop checks the follower.
+/// Interval at which a waiting loop checks the tracker.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Time that each lease adds to the interval between two listings of all leases.
 const LIST_DELAY_PER_LEASE: Duration = Duration::from_micros(100);
@@ -130,7 +130,7 @@ impl Cluster {
             session = self.begin_session() => Arc::new(session?),
         };
 
-        let base = session.follower().confirmation().point;
+        let base = session.tracker().confirmation().point;
         let origin =
             Origin { cluster_id: session.cluster_id, is_external: true, base, proven: None };
         let host = Blocking { session: session.clone(), runtime: Handle::current() };
@@ -165,15 +165,15 @@ impl Cluster {
             && end.revision.0 <= header.revision
             && let Ok(Some(events)) = timeout(REQUEST_TIMEOUT, self.first_events(end)).await
         {
-            resumed = Follower::resume(end, &events, auth);
+            resumed = ChangeTracker::resume(end, &events, auth);
         }
 
-        let current = || Follower::new(started, Revision(header.revision), auth);
+        let current = || ChangeTracker::new(started, Revision(header.revision), auth);
         Ok(Session {
             cluster: self.clone(),
             cluster_id,
             clock,
-            follower: Mutex::new(resumed.unwrap_or_else(current)),
+            tracker: Mutex::new(resumed.unwrap_or_else(current)),
             polled: Mutex::new(Instant::now()),
             next_listing: tokio::sync::Mutex::new(Instant::now()),
             silenced: Notify::new(),
@@ -252,7 +252,7 @@ struct Session {
     cluster: Cluster,
     cluster_id: ClusterId,
     clock: Clock,
-    follower: Mutex<Follower>,
+    tracker: Mutex<ChangeTracker>,
     /// When the cluster last responded to a poll.
     polled: Mutex<Instant>,
     /// When to list the leases again. Its lock is held during a poll, because polls must not overlap.
@@ -261,14 +261,14 @@ struct Session {
 }
 
 impl Session {
-    fn follower(&self) -> MutexGuard<'_, Follower> {
-        self.follower.lock().unwrap_or_else(PoisonError::into_inner)
+    fn tracker(&self) -> MutexGuard<'_, ChangeTracker> {
+        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Passes all changes to `service`. Returns why that has become impossible.
     async fn follow(&self, service: &Service) -> Discontinuity {
         loop {
-            let start = match self.follower().begin_watch() {
+            let start = match self.tracker().begin_watch() {
                 Ok(start) => start,
                 Err(reason) => return reason,
             };
@@ -285,7 +285,7 @@ impl Session {
         }
     }
 
-    /// Passes the events of one watch to the follower.
+    /// Passes the events of one watch to the tracker.
     async fn receive_events(&self, start: Revision) -> Result<Infallible, Interruption> {
         let failed = |reason| Err(Interruption::Failed(Error::Cluster(reason)));
         let mut watch = self.cluster.watch(start);
@@ -304,8 +304,8 @@ impl Session {
             }
             is_created |= response.created;
 
-            self.follower().on_events(self.clock.now(), &response.events)?;
-            while self.follower().pending_bytes() as u64 > self.cluster.settings.buffer_bytes {
+            self.tracker().on_events(self.clock.now(), &response.events)?;
+            while self.tracker().pending_bytes() as u64 > self.cluster.settings.buffer_bytes {
                 sleep(CHECK_INTERVAL).await;
             }
         }
@@ -332,7 +332,7 @@ impl Session {
                 Err(discontinuity) => return Err(discontinuity),
             };
 
-            let newest = self.follower().received();
+            let newest = self.tracker().received();
             if is_complete || newest != received {
                 received = newest;
                 progressed = Instant::now();
@@ -349,12 +349,12 @@ impl Session {
     async fn poll(&self, service: &Service) -> Result<bool, Interruption> {
         let mut next_listing = self.next_listing.lock().await;
         let started = self.clock.now();
-        let known = self.follower().confirmation().point.revision;
+        let known = self.tracker().confirmation().point.revision;
 
         if Instant::now() >= *next_listing {
             let leases = self.cluster.timed().send(pb::LeaseLeasesRequest {}).await?.leases;
             *next_listing = Instant::now() + LIST_DELAY_PER_LEASE * leases.len() as u32;
-            self.follower().on_leases_listed(&leases.iter().map(|lease| lease.id).collect());
+            self.tracker().on_leases_listed(&leases.iter().map(|lease| lease.id).collect());
         }
 
         let header = self.cluster.header().await?;
@@ -365,18 +365,18 @@ impl Session {
         *self.polled.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
 
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        while self.follower().received() < Some(revision) && Instant::now() < deadline {
+        while self.tracker().received() < Some(revision) && Instant::now() < deadline {
             sleep(CHECK_INTERVAL).await;
         }
-        let Some(received) = self.follower().received() else { return Ok(false) };
+        let Some(received) = self.tracker().received() else { return Ok(false) };
 
-        let leases = self.follower().leases_to_look_up(received);
+        let leases = self.tracker().leases_to_look_up(received);
         let ttls = self.cluster.ttls(leases).await?;
         let auth = self.cluster.auth_version().await?;
 
-        let mut follower = self.follower();
-        let deltas = follower.on_poll(Poll { started, revision, received, ttls, auth });
-        service.record_poll(deltas, follower.confirmation());
+        let mut tracker = self.tracker();
+        let deltas = tracker.on_poll(Poll { started, revision, received, ttls, auth });
+        service.record_poll(deltas, tracker.confirmation());
         Ok(received >= revision)
     }
 
@@ -408,7 +408,7 @@ impl Source for Blocking {
         if polled.elapsed() > CATCH_UP_TIMEOUT + 2 * RETRY_DELAY {
             return Err(Error::Cluster("the cluster does not respond".to_owned()));
         }
-        Ok(self.session.follower().confirmation())
+        Ok(self.session.tracker().confirmation())
     }
 
     fn provenance(&self) -> Option<Provenance> {
@@ -417,7 +417,7 @@ impl Source for Blocking {
 
     /// Downloads the snapshot first, because only its contents tell its revision.
     fn database(&self) -> Result<Database, Error> {
-        let download = self.session.follower().begin_download();
+        let download = self.session.tracker().begin_download();
 
         // As a task, the request is canceled when the runtime shuts down.
         let session = self.session.clone();
@@ -430,7 +430,7 @@ impl Source for Blocking {
             Ok(db.map_err(Error::at(file.path()))?.view())
         });
         let view = view.as_ref().map_err(Clone::clone);
-        let Confirmation { point, at } = self.session.follower().finish_download(download, view)?;
+        let Confirmation { point, at } = self.session.tracker().finish_download(download, view)?;
 
         let (file, size) = downloaded?;
         let contents = file.reopen().map_err(Error::at(file.path()))?.take(size);
@@ -446,7 +446,7 @@ impl Host for Blocking {
 
     fn notify(&self, notice: Notice) {
         match notice {
-            Notice::Standing(_, Standing::Silenced) => self.session.silenced.notify_one(),
+            Notice::Ownership(_, OwnershipStatus::Silenced) => self.session.silenced.notify_one(),
             notice => (self.session.cluster.notify)(notice),
         }
     }

@@ -1,7 +1,7 @@
 //! Turns what a client can see of a cluster into the deltas of a backup.
 //!
 //! A watch provides the changes of keys. The client API has no watch for leases and users, so the
-//! standalone uploader polls for them, and the [`Follower`] holds the events back until a poll has
+//! standalone uploader polls for them, and the [`ChangeTracker`] holds the events back until a poll has
 //! covered them:
 //!
 //! * A lease is recorded with every key that is attached to it. Other grants, and revocations, get
@@ -43,7 +43,7 @@ pub struct Poll {
     pub started: Now,
     /// The result of a linearizable read.
     pub revision: Revision,
-    /// The revision up to which [`Follower::leases_to_look_up`] has considered the events.
+    /// The revision up to which [`ChangeTracker::leases_to_look_up`] has considered the events.
     pub received: Revision,
     /// The granted TTL in seconds of each of those leases, or `None` if it does not exist.
     pub ttls: BTreeMap<i64, Option<i64>>,
@@ -76,7 +76,7 @@ pub struct Download {
 
 /// The state of one standalone uploader's view of its cluster.
 #[derive(Debug)]
-pub struct Follower {
+pub struct ChangeTracker {
     /// The state after the last delta that was returned.
     last: Point,
     /// When that delta was made.
@@ -141,27 +141,27 @@ fn group(events: &[Event], arrived: Now) -> Vec<Received> {
     groups
 }
 
-impl Follower {
+impl ChangeTracker {
     /// Starts at the cluster's current `revision`, which was read after `started`.
-    pub fn new(started: Now, revision: Revision, auth: AuthVersion) -> Follower {
+    pub fn new(started: Now, revision: Revision, auth: AuthVersion) -> ChangeTracker {
         let position = revision.0.unsigned_abs();
         let last = Point { position, revision, term: Term(0), fingerprint: 0 };
-        Follower { confirmed: Some(started), ..Follower::at(last, 0, auth) }
+        ChangeTracker { confirmed: Some(started), ..ChangeTracker::at(last, 0, auth) }
     }
 
     /// Continues at `stored`, where an earlier run stopped. `events` is the first response of a
     /// watch from its revision. Returns `None` if the cluster has another history or other users.
-    pub fn resume(stored: Point, events: &[Event], auth: AuthVersion) -> Option<Follower> {
+    pub fn resume(stored: Point, events: &[Event], auth: AuthVersion) -> Option<ChangeTracker> {
         let first = group(events, Now::default()).into_iter().next()?;
         let hash = hash_of_last(&first.writes);
 
         let is_same =
             first.revision == stored.revision && fingerprint(hash, auth) == stored.fingerprint;
-        is_same.then(|| Follower::at(stored, hash, auth))
+        is_same.then(|| ChangeTracker::at(stored, hash, auth))
     }
 
-    fn at(last: Point, write_hash: u64, auth: AuthVersion) -> Follower {
-        Follower {
+    fn at(last: Point, write_hash: u64, auth: AuthVersion) -> ChangeTracker {
+        ChangeTracker {
             last,
             last_time: None,
             confirmed: None,
@@ -302,6 +302,7 @@ impl Follower {
 
     /// Moves past a gap to the users of `poll`. Returns a delta that only marks the new position.
     fn skip_gap(&mut self, poll: &Poll) -> TimedDelta {
+        // XOR with the old auth version recovers the hash.
         let write_hash = fingerprint(self.last.fingerprint, self.auth);
         self.auth = poll.auth;
 
@@ -352,7 +353,7 @@ impl Follower {
         TimedDelta { delta: Delta { point: self.last, writes }, period: Period::at(time) }
     }
 
-    /// Notes that a snapshot is about to be requested. [`Follower::finish_download`] must follow.
+    /// Notes that a snapshot is about to be requested. [`ChangeTracker::finish_download`] must follow.
     pub fn begin_download(&mut self) -> Download {
         self.frozen_until = Revision(i64::MAX);
         Download { confirmation: self.confirmation(), auth: self.auth }
@@ -384,17 +385,23 @@ impl Follower {
             self.leases.entry(id).or_insert(1);
         }
 
+        // A snapshot with newer users belongs in the gap that the next poll opens.
+        let mut position = base.position + summary.revision.0.abs_diff(base.revision.0);
+        if summary.auth != download.auth {
+            position += GAP_POSITIONS / 2;
+        }
+
         let point = Point {
-            position: base.position + summary.revision.0.abs_diff(base.revision.0),
+            position,
             revision: summary.revision,
             term: Term(0),
-            fingerprint: fingerprint(summary.write_hash, download.auth),
+            fingerprint: fingerprint(summary.write_hash, summary.auth),
         };
         Ok(Confirmation { point, at })
     }
 }
 
-/// What a [`Follower`] needs to know about a database.
+/// What a [`ChangeTracker`] needs to know about a database.
 struct Summary {
     revision: Revision,
     /// The hash of that revision's last write, or 0 if a compaction may have removed it.

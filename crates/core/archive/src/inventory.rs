@@ -270,7 +270,9 @@ impl Inventory {
         let mut limits = BTreeMap::from([(timeline, u64::MAX)]);
         for succession in self.successions().rev() {
             let Succession { successor, predecessor, position, is_same_history } = succession;
-            if is_same_history && predecessor < successor && limits.contains_key(&successor) {
+            let is_plausible =
+                predecessor < successor && predecessor.cluster_id == successor.cluster_id;
+            if is_same_history && is_plausible && limits.contains_key(&successor) {
                 limits.entry(predecessor).or_insert(position);
             }
         }

@@ -171,7 +171,7 @@ pub fn record(record: &Record) -> String {
             format!("{}_{verb}_{}_{position}", timeline(successor), timeline(predecessor))
         }
         Record::Objection { claimant, objector } => {
-            format!("{}_objects_{}", timeline(objector), timeline(claimant))
+            format!("{}_objected-to_{}", timeline(objector), timeline(claimant))
         }
         Record::Promotion(promotion) => {
             let Promotion { sequence, newest, .. } = promotion;
@@ -195,7 +195,7 @@ pub fn parse_record(name: &str) -> Option<Record> {
                 is_same_history: verb == "continues",
             })
         }
-        [subject, "objects", claimant] => Record::Objection {
+        [subject, "objected-to", claimant] => Record::Objection {
             claimant: parse_timeline(claimant)?,
             objector: parse_timeline(subject)?,
         },

@@ -10,7 +10,7 @@ use api::pb::etcdserverpb as pb;
 use api::{Identity, MemberId};
 use archive::output::DataDir;
 use archive::restore::{self, Backup, Observer, Target};
-use archive::upload::{Confirmation, Database, Notice, Source, Standing, Status};
+use archive::upload::{Confirmation, Database, Notice, OwnershipStatus, Source, Status};
 use archive::{Error, Now, Period, Timeline, names};
 use backup::Repository;
 use backup::upload::{Clock, Host, Origin};
@@ -172,7 +172,7 @@ impl Host for LocalMember {
                 info!(timeline, "using backup timeline");
                 self.save_timeline(&timeline);
             }
-            Notice::Standing(timeline, standing) => log_standing(timeline, &standing),
+            Notice::Ownership(timeline, status) => log_ownership(timeline, &status),
             Notice::Objected(claimant) => warn!(
                 timeline = names::timeline(claimant),
                 "another cluster, perhaps a copy or a rehearsal, wants to back up to this \
@@ -210,21 +210,21 @@ impl Host for LocalMember {
     }
 }
 
-fn log_standing(timeline: Timeline, standing: &Standing) {
+fn log_ownership(timeline: Timeline, status: &OwnershipStatus) {
     let timeline = names::timeline(timeline);
 
-    match standing {
-        Standing::Waiting => {}
-        Standing::Current => {
+    match status {
+        OwnershipStatus::Waiting => {}
+        OwnershipStatus::Current => {
             info!(timeline, "a restore of the backup uses this cluster's timeline")
         }
-        Standing::Rival(rivals) => error!(
+        OwnershipStatus::Rival(rivals) => error!(
             timeline,
             rivals = Vec::from_iter(rivals.iter().copied().map(names::timeline)).join(","),
             "backup failed: --backup-url also has another cluster's backup, so a restore cannot \
              choose; compare them with etcdctl backup list, and run etcdctl backup promote"
         ),
-        Standing::Silenced => error!(
+        OwnershipStatus::Silenced => error!(
             timeline,
             "backup failed: --backup-url belongs to another cluster, so this one is not backed \
              up; give it its own URL, or stop the other one and run etcdctl backup promote"
@@ -320,6 +320,10 @@ pub fn restore(
     }
 
     let revision = backup.bump_revision(&restored, backup::unix_ms(), &log)?;
+    if revision >= restore::REVISION_LIMIT {
+        warn!("the restored revision has 15 or more digits, which Lua clients cannot handle");
+    }
+
     let choice = &restored.choice;
     let members = initial.members.clone();
     let cluster = output.finish(choice.timeline, members, backup::random()?, Default::default())?;

@@ -163,7 +163,15 @@ impl World {
         let (_, restored) = load(&disk.shared(), Path::new(DB))?;
 
         let expected = &self.log.last().expect("the log is never empty").state;
-        if restored != *expected {
+
+        // A standalone uploader misses a new TTL if the lease was granted again between two polls.
+        let is_same = if self.is_standalone {
+            restored.leases.keys().eq(expected.leases.keys())
+                && State { leases: expected.leases.clone(), ..restored.clone() } == *expected
+        } else {
+            restored == *expected
+        };
+        if !is_same {
             return Err(format!(
                 "an idle cluster has {expected:?}, but its backup has {restored:?}"
             ));

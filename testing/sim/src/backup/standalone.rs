@@ -4,7 +4,7 @@ use super::cluster::{Cluster, State, new_disk};
 use super::source;
 use api::Revision;
 use api::pb::mvccpb::{Event, KeyValue};
-use archive::external::{AuthVersion, Follower, Poll};
+use archive::external::{AuthVersion, ChangeTracker, Poll};
 use archive::restore::open_db;
 use archive::upload::{Confirmation, Database, TimedDelta};
 use archive::{Now, Period};
@@ -12,9 +12,9 @@ use prost::Message as _;
 use std::path::Path;
 use store::capture::{Delta, Point};
 
-/// A client that feeds a [`Follower`].
+/// A client that feeds a [`ChangeTracker`].
 pub struct Standalone {
-    follower: Follower,
+    tracker: ChangeTracker,
     /// The revision at which the watch continues.
     next: Revision,
 }
@@ -45,23 +45,24 @@ impl Standalone {
     /// Starts at `stored` if the cluster can continue from there, and otherwise at its revision.
     pub fn start(cluster: &Cluster, now: Now, stored: Option<Point>) -> Standalone {
         let auth = auth_version(cluster);
-        let resume = |end: Point| Follower::resume(end, &watch(cluster, end.revision)?, auth);
+        let resume = |end: Point| ChangeTracker::resume(end, &watch(cluster, end.revision)?, auth);
 
         let resumed = stored.and_then(resume);
-        let mut follower = resumed.unwrap_or_else(|| Follower::new(now, cluster.revision(), auth));
-        let next = follower.begin_watch().expect("this is the first watch");
-        Standalone { follower, next }
+        let mut tracker =
+            resumed.unwrap_or_else(|| ChangeTracker::new(now, cluster.revision(), auth));
+        let next = tracker.begin_watch().expect("this is the first watch");
+        Standalone { tracker, next }
     }
 
     pub fn confirmation(&self) -> Confirmation {
-        self.follower.confirmation()
+        self.tracker.confirmation()
     }
 
     /// Delivers the events that the watch has not delivered yet.
     pub fn receive(&mut self, now: Now, deltas: &[Delta]) {
         let first = deltas.partition_point(|delta| delta.point.revision < self.next);
         let events: Vec<Event> = deltas[first..].iter().flat_map(events).collect();
-        self.follower.on_events(now, &events).expect("the history is unbroken");
+        self.tracker.on_events(now, &events).expect("the history is unbroken");
 
         if let Some(last) = deltas.last() {
             self.next = self.next.max(Revision(last.point.revision.0 + 1));
@@ -70,13 +71,13 @@ impl Standalone {
 
     /// Reads the leases and the users of a cluster that has `state` at `revision`.
     pub fn poll(&mut self, now: Now, revision: Revision, state: &State) -> Vec<TimedDelta> {
-        self.follower.on_leases_listed(&state.leases.keys().copied().collect());
-        let Some(received) = self.follower.received() else { return Vec::new() };
+        self.tracker.on_leases_listed(&state.leases.keys().copied().collect());
+        let Some(received) = self.tracker.received() else { return Vec::new() };
 
-        let ids = self.follower.leases_to_look_up(received).into_iter();
+        let ids = self.tracker.leases_to_look_up(received).into_iter();
         let ttls = ids.map(|id| (id, state.leases.get(&id).copied())).collect();
         let auth = AuthVersion { revision: state.auth_revision, is_enabled: false };
-        self.follower.on_poll(Poll { started: now, revision, received, ttls, auth })
+        self.tracker.on_poll(Poll { started: now, revision, received, ttls, auth })
     }
 
     /// Takes a snapshot that consists of `bytes`.
@@ -86,8 +87,8 @@ impl Standalone {
         disk.write_atomically(path, &bytes).expect("no faults");
         let view = open_db(&disk, path, true).expect("the snapshot is valid").view();
 
-        let download = self.follower.begin_download();
-        let Confirmation { point, at } = self.follower.finish_download(download, Ok(&view)).ok()?;
+        let download = self.tracker.begin_download();
+        let Confirmation { point, at } = self.tracker.finish_download(download, Ok(&view)).ok()?;
         Some(source::database(bytes, point, Period { start: at, end: now }))
     }
 }

@@ -13,7 +13,7 @@ use crate::verify;
 use api::{ClusterId, MemberId, Revision, Term};
 use archive::format::{ReadKeys, WriteKeys};
 use archive::restore::{Backup, Observer, Request, Target};
-use archive::upload::{Config, Confirmation, Notice, Outcome, Standing, Task, TaskKind};
+use archive::upload::{Config, Confirmation, Notice, Outcome, OwnershipStatus, Task, TaskKind};
 use archive::upload::{Uploader, Worker};
 use archive::{Error, Now, Period, SimStore, Timeline};
 use disk::{SimDisk, SimOptions};
@@ -149,7 +149,7 @@ impl World {
         for notice in uploader.take_notices() {
             match notice {
                 Notice::Timeline(timeline) => *saved = Some(timeline),
-                Notice::Objected(_) | Notice::Standing(_, Standing::Silenced) => {
+                Notice::Objected(_) | Notice::Ownership(_, OwnershipStatus::Silenced) => {
                     return Err(format!("{id:x} took its own cluster for another: {notice:?}"));
                 }
                 _ => {}

@@ -26,7 +26,7 @@ pub const PROMOTE: Command = Command {
     usage: "promote <url> <timeline>",
     short: "Decides which timeline restores use, if several clusters have used a URL",
     long: "Decides which timeline restores use, if several clusters have used a URL. The clusters \
-           of all other timelines stop uploading.\n\nNothing is deleted. To undo it, promote \
+           of all other timelines stop uploading.\n\nTheir timelines are kept. To undo it, promote \
            another timeline.",
     exact_args: Some(2),
     run: Some(promote),
@@ -48,7 +48,7 @@ fn snapshot(call: &mut Call) -> Result<(), Exit> {
     let request = Record::SnapshotRequest(backup::random().map_err(Exit::error)? as u32);
     request.put(&store).map_err(Exit::error)?;
     steps.begin("waiting for the snapshot", 0);
-    let uploaded = wait_for_snapshot(&store, &before, timeout, &steps);
+    let uploaded = wait_for_snapshot(&store, &before, request, timeout, &steps);
     let _ = store.delete(vec![names::record(&request)]);
     steps.clear();
 
@@ -63,10 +63,12 @@ fn snapshot(call: &mut Call) -> Result<(), Exit> {
     print_line(format!("Uploaded a snapshot of {} as {path}", names::end_of(&snapshot)))
 }
 
-/// Returns the first snapshot that appears in `store` and that `before` lacks.
+/// Waits until an uploader has served `request` and deleted it. Returns the newest snapshot that
+/// `before` lacks.
 fn wait_for_snapshot(
     store: &Repository,
     before: &Inventory,
+    request: Record,
     timeout: Duration,
     steps: &Steps,
 ) -> Result<Object, Error> {
@@ -82,6 +84,9 @@ fn wait_for_snapshot(
             return Err(Error::Canceled);
         }
 
+        if Record::list(store)?.contains(&request) {
+            continue;
+        }
         let listed = snapshots(&Inventory::load_snapshots(store)?);
         if let Some(snapshot) = listed.difference(&known).last() {
             return Ok(*snapshot);
@@ -110,8 +115,15 @@ fn promote(call: &mut Call) -> Result<(), Exit> {
     };
 
     let promotion = inventory.promote(timeline);
-    promotion.put(&store).map_err(Exit::error)?;
     inventory.records.insert(promotion);
+    if inventory.roles().get(&timeline) != Some(&Role::Current) {
+        return Err(Exit::error(format!(
+            "a record in {}/{} overrides every promotion; it was not written by oxetcd, so delete it",
+            store.url(),
+            names::CONTROL
+        )));
+    }
+    promotion.put(&store).map_err(Exit::error)?;
 
     if !inventory.catalogs.contains_key(&timeline) {
         eprint_line("Warning: this timeline is empty, so restores fail until its cluster uploads");

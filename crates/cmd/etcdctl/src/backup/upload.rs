@@ -4,7 +4,7 @@ use super::upload_metrics::{self, Tracker};
 use crate::concurrency::Signals;
 use crate::globals::Ctl;
 use archive::names;
-use archive::upload::{Notice, Standing, Status};
+use archive::upload::{Notice, OwnershipStatus, Status};
 use backup::external::Cluster;
 use backup::upload::Settings;
 use cli::progress::Progress;
@@ -64,7 +64,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     let notify = {
         let (progress, tracker) = (progress.clone(), tracker.clone());
         move |notice| {
-            if let Notice::Failed(_) = notice {
+            if let Notice::Failed(archive::Error::Cluster(_)) = notice {
                 tracker.count_failure();
             }
             let _ = progress.suspend(|| print_notice(notice, is_json));
@@ -122,13 +122,13 @@ fn settings(call: &Call) -> Result<Settings, archive::Error> {
 fn print_notice(notice: Notice, is_json: bool) -> Result<(), Exit> {
     let (event, detail) = match notice {
         Notice::Timeline(timeline) => ("timeline", names::timeline(timeline)),
-        Notice::Standing(_, Standing::Rival(_)) => (
+        Notice::Ownership(_, OwnershipStatus::Rival(_)) => (
             "error",
             "this URL also has another cluster's backup, so a restore cannot choose; compare them \
              with etcdctl backup list, and run etcdctl backup promote"
                 .to_owned(),
         ),
-        Notice::Standing(..) => return Ok(()),
+        Notice::Ownership(..) => return Ok(()),
         Notice::Objected(claimant) => (
             "warning",
             format!("objected to timeline {} of another uploader", names::timeline(claimant)),

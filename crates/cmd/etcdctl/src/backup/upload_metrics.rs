@@ -49,6 +49,7 @@ impl Tracker {
         // A new uploader starts its counters at zero.
         let growth = |new: u64, old: u64| new.checked_sub(old).unwrap_or(new);
         state.totals.uploaded_bytes += growth(status.uploaded_bytes, state.latest.uploaded_bytes);
+        state.totals.failures += growth(status.failures, state.latest.failures);
         state.totals.damaged_objects +=
             growth(status.damaged_objects, state.latest.damaged_objects);
 
@@ -60,7 +61,7 @@ impl Tracker {
         }
     }
 
-    /// Counts a failure that has been printed.
+    /// Counts a failed request to the cluster.
     pub fn count_failure(&self) {
         self.0.lock().totals.failures += 1;
     }

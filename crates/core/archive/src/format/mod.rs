@@ -29,7 +29,7 @@ const BUFFER_BYTES: usize = 128 << 10;
 /// The reason why an object is unusable, worded for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Invalid {
-    /// The given keys do not fit the object, nor any other with the same key ID.
+    /// The given keys do not fit the object.
     Keys(&'static str),
     /// The object is missing, damaged, foreign or forged.
     Contents(String),

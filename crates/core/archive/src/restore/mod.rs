@@ -12,12 +12,15 @@ mod revision;
 pub use revision::{REVISION_LIMIT, revision_after_restore};
 
 use crate::format::{self, Failure, Invalid, ObjectReader, ReadKeys};
-use crate::{Catalog, Error, Inventory, Object, ObjectStore, Role, Timeline, Window, names};
+use crate::{
+    Catalog, Error, Inventory, Kind, Object, ObjectStore, Plan, Role, Timeline, Window, names,
+};
 use api::Revision;
 use api::pb::etcdserverpb as pb;
 use bolt::Db;
 use disk::SharedDisk;
 use locate::{Located, Locator};
+use replay::Replayed;
 use std::collections::BTreeSet;
 use std::io::BufRead;
 use std::path::{Path, PathBuf};
@@ -34,7 +37,8 @@ const MAX_LISTED_WINDOWS: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     Latest,
-    /// The last state with this revision. Leases and users can change without a new revision.
+    /// The last state with this revision that the backup has. Leases and users can change without
+    /// a new revision.
     Revision(Revision),
     /// The state at this Unix time in milliseconds.
     Time(u64),
@@ -82,12 +86,15 @@ struct Candidate {
 /// The state that a request selects.
 #[derive(Clone, Debug)]
 pub struct Choice {
+    /// The timeline whose objects lead to the state.
     pub timeline: Timeline,
     pub point: Point,
     /// Unix time in milliseconds of the change or the snapshot that led to this state.
     pub time_ms: u64,
     /// All timelines that the request could have selected, newest first.
     candidates: Vec<Candidate>,
+    /// The index of the one that it has selected.
+    chosen: usize,
     /// The objects that could not be read while choosing.
     unusable: Vec<(Object, Invalid)>,
 }
@@ -167,16 +174,19 @@ impl Backup {
         let searched = if request.target == Target::Latest { 1 } else { candidates.len() };
         let mut locator = Locator::new(&*self.store, &request.keys);
 
-        let mut found: Vec<(Timeline, Point, u64)> = Vec::new();
+        let mut found: Vec<(usize, Point, u64)> = Vec::new();
         let mut cause = None;
-        for Candidate { timeline, catalog } in &candidates[..searched] {
+        for (index, Candidate { timeline, catalog }) in candidates[..searched].iter().enumerate() {
             match locator.locate(catalog, request.target)? {
-                // A recovered cluster may begin with the revision at which the old one ended.
-                Located::At(point, _)
-                    if matches!(request.target, Target::Revision(_))
+                Located::At(point, time_ms) => {
+                    // A recovered cluster may begin with the revision at which the old one ended.
+                    let is_end_of_predecessor = matches!(request.target, Target::Revision(_))
                         && !found.is_empty()
-                        && catalog.tip().is_some_and(|tip| tip.end == point) => {}
-                Located::At(point, time_ms) => found.push((*timeline, point, time_ms)),
+                        && catalog.tip().is_some_and(|tip| tip.end == point);
+                    if !is_end_of_predecessor {
+                        found.push((index, point, time_ms));
+                    }
+                }
                 Located::Outside => {}
                 Located::Unclear(reason) => {
                     cause.get_or_insert(format!("{}: {reason}", self.directory(*timeline)));
@@ -186,11 +196,14 @@ impl Backup {
 
         let unusable = locator.into_unusable();
         let cause = match (cause, &found[..]) {
-            (None, &[(timeline, point, time_ms)]) => {
-                return Ok(Choice { timeline, point, time_ms, candidates, unusable });
+            (None, &[(chosen, point, time_ms)]) => {
+                let Candidate { timeline, catalog } = &candidates[chosen];
+                let plan = catalog.plan(point.position);
+                let timeline = plan.map_or(*timeline, |plan| plan.last().timeline);
+                return Ok(Choice { timeline, point, time_ms, candidates, chosen, unusable });
             }
             (None, [_, _, ..]) => {
-                let timelines = found.iter().map(|(timeline, ..)| *timeline);
+                let timelines = found.iter().map(|(index, ..)| candidates[*index].timeline);
                 return Err(self.ambiguous("has this point in several timelines", timelines));
             }
             (_, _) if !unusable.is_empty() => self.cannot_use(&unusable[0]),
@@ -261,8 +274,7 @@ impl Backup {
         let path = dir.join("db");
         let position = choice.point.position;
         let mut candidates = choice.candidates.clone();
-        let chosen = candidates.iter().position(|c| c.timeline == choice.timeline);
-        let chosen = chosen.expect("the choice is one of the candidates");
+        let chosen = choice.chosen;
 
         let mut unusable = Vec::new();
         while let Some(plan) = candidates[chosen].catalog.plan(position)
@@ -270,12 +282,12 @@ impl Backup {
         {
             let job = replay::Job { plan: &plan, target: choice.point, disk, path: &path };
             match job.run(&*self.store, &request.keys, observer) {
-                Ok(has_excess_history) => {
+                Ok(Replayed { has_excess_history }) => {
                     return Ok(Restored {
                         disk: disk.clone(),
                         path,
                         objects: plan.objects().len(),
-                        warnings: self.warnings(choice.unusable.iter().chain(&unusable)),
+                        warnings: self.warnings(&plan, choice.unusable.iter().chain(&unusable)),
                         choice,
                         has_excess_history,
                     });
@@ -283,7 +295,7 @@ impl Backup {
                 Err((_, Failure::Other(error))) => return Err(error),
                 Err((object, Failure::Object(reason))) => {
                     unusable.push((object, reason));
-                    remove_unusable(&mut candidates, &unusable[unusable.len() - 1..]);
+                    remove_unusable(&mut candidates, &unusable);
                 }
             }
         }
@@ -361,9 +373,16 @@ impl Backup {
         format!("cannot use {}/{}: {reason}", self.store.url(), names::object(object))
     }
 
-    /// Describes the damaged objects. Those that only need another key are not damaged.
-    fn warnings<'a>(&self, unusable: impl Iterator<Item = &'a (Object, Invalid)>) -> Vec<String> {
-        let damaged = unusable.filter(|(_, reason)| matches!(reason, Invalid::Contents(_)));
+    /// Describes the damaged objects. One that the keys do not fit counts only if they have fit
+    /// another with the same key ID in `used`.
+    fn warnings<'a>(
+        &self,
+        used: &Plan,
+        unusable: impl Iterator<Item = &'a (Object, Invalid)>,
+    ) -> Vec<String> {
+        let damaged = unusable.filter(|(object, reason)| {
+            matches!(reason, Invalid::Contents(_)) || has_same_keys(object, &used.snapshot)
+        });
         let messages: BTreeSet<String> = damaged.map(|entry| self.cannot_use(entry)).collect();
         messages.into_iter().collect()
     }
@@ -414,7 +433,7 @@ impl Backup {
     fn unrestorable(&self, cause: &str, candidates: Vec<Candidate>, request: &Request) -> Error {
         let mut windows: Vec<Window> = Vec::new();
         for Candidate { mut catalog, .. } in candidates {
-            self.remove_unreadable_snapshots(&mut catalog, &request.keys);
+            self.remove_unreadable(&mut catalog, &request.keys);
             windows.extend(catalog.windows().into_iter().rev());
         }
 
@@ -438,23 +457,42 @@ impl Backup {
         ))
     }
 
-    /// Removes the snapshots that `keys` do not fit. Tries one snapshot of each key ID.
-    fn remove_unreadable_snapshots(&self, catalog: &mut Catalog, keys: &ReadKeys) {
-        let mut tried = BTreeSet::new();
+    /// Removes the objects with a key ID for which `keys` open no snapshot.
+    fn remove_unreadable(&self, catalog: &mut Catalog, keys: &ReadKeys) {
+        let mut readable: Vec<Object> = Vec::new();
+        let mut unreadable: Vec<Object> = Vec::new();
 
-        for snapshot in catalog.clone().snapshots().rev() {
-            if !tried.insert(snapshot.key_id) {
+        for snapshot in catalog.snapshots().rev() {
+            if readable.iter().any(|other| has_same_keys(other, &snapshot)) {
                 continue;
             }
-
-            // Stop before the payload, which may be large.
-            let stop = |_: &mut dyn BufRead| Err::<(), _>(Failure::Other(Error::Canceled));
-            let mut reader = ObjectReader::new(&*self.store, vec![snapshot], &|_| ());
-            let result = reader.next(|stored| format::unseal(stored, &snapshot, keys, stop));
-            if let Err(Failure::Object(Invalid::Keys(_))) = result {
-                catalog.objects.retain(|object| !has_same_keys(object, &snapshot));
+            if self.opens(&snapshot, keys) {
+                readable.push(snapshot);
+            } else {
+                unreadable.push(snapshot);
             }
         }
+
+        catalog.objects.retain(|object| {
+            let has_keys_of = |others: &[Object]| others.iter().any(|o| has_same_keys(o, object));
+            let is_readable = has_keys_of(&readable) || !has_keys_of(&unreadable);
+            is_readable
+                && !unreadable.contains(object)
+                && (object.kind == Kind::Mark || keys.admit(object).is_ok())
+        });
+    }
+
+    /// Returns whether `keys` fit `object`. Reads only its beginning.
+    fn opens(&self, object: &Object, keys: &ReadKeys) -> bool {
+        let mut has_payload = false;
+        let stop_at_payload = |_: &mut dyn BufRead| {
+            has_payload = true;
+            Err::<(), _>(Failure::Other(Error::Canceled))
+        };
+
+        let mut reader = ObjectReader::new(&*self.store, vec![*object], &|_| ());
+        let _ = reader.next(|stored| format::unseal(stored, object, keys, stop_at_payload));
+        has_payload
     }
 }
 
@@ -462,16 +500,10 @@ fn has_same_keys(a: &Object, b: &Object) -> bool {
     (a.key_id, a.is_encrypted) == (b.key_id, b.is_encrypted)
 }
 
-/// Removes the `unusable` objects, and all others that have the same problem with the keys.
 fn remove_unusable(candidates: &mut [Candidate], unusable: &[(Object, Invalid)]) {
     for Candidate { catalog, .. } in candidates {
-        for (object, reason) in unusable {
-            match reason {
-                Invalid::Keys(_) => catalog.objects.retain(|other| !has_same_keys(other, object)),
-                Invalid::Contents(_) => {
-                    catalog.objects.remove(object);
-                }
-            }
+        for (object, _) in unusable {
+            catalog.objects.remove(object);
         }
     }
 }

@@ -28,15 +28,20 @@ pub(super) struct Job<'a> {
     pub path: &'a Path,
 }
 
+/// The result of a [`Job`].
+pub(super) struct Replayed {
+    /// Whether the database has grown much by history that the cluster may have compacted.
+    pub has_excess_history: bool,
+}
+
 impl Job<'_> {
-    /// Writes the database. Returns whether it has grown much by history that the cluster had
-    /// compacted, or else the object at which it failed.
+    /// Writes the database. A failure comes with the object at which it occurred.
     pub fn run(
         &self,
         store: &dyn ObjectStore,
         keys: &ReadKeys,
         observer: &dyn Observer,
-    ) -> Result<bool, (Object, Failure)> {
+    ) -> Result<Replayed, (Object, Failure)> {
         let Plan { snapshot, changes } = self.plan;
 
         // Download nothing if the names already show that the plan cannot work.
@@ -53,7 +58,8 @@ impl Job<'_> {
         let db = saved.and_then(|()| self.open_snapshot()).map_err(|e| (*snapshot, e))?;
         let snapshot_bytes = db.size();
 
-        observer.begin("replaying changes", changes.iter().map(|file| file.size).sum());
+        let change_bytes = changes.iter().map(|file| file.size).fold(0, u64::saturating_add);
+        observer.begin("replaying changes", change_bytes);
         let mut replay = Replay::new(db, snapshot.end, self.target.position);
         for file in changes {
             let apply = |payload: &mut dyn BufRead| replay.apply(file, payload);
@@ -70,7 +76,10 @@ impl Job<'_> {
         replay.commit().map_err(|e| (last, e.into()))?;
 
         let has_grown = replay.db.size() > snapshot_bytes + snapshot_bytes / GROWTH_PARTS;
-        Ok(has_grown && replay.has_compaction)
+
+        // A standalone uploader does not see compactions.
+        let may_be_compacted = replay.has_compaction || snapshot.timeline.is_external;
+        Ok(Replayed { has_excess_history: has_grown && may_be_compacted })
     }
 
     /// Writes an etcd snapshot to the path, without its SHA-256. The object's own checksum covers

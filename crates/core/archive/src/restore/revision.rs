@@ -25,7 +25,7 @@ pub fn revision_after_restore(now_ms: u64, inventory: &Inventory, timeline: Time
 
     let mut highest = 0;
     for (other, revision, time_ms) in tips.chain(claims) {
-        // Do not let a stray name push this cluster over the limit.
+        // Another cluster that is already beyond the limit does not take this one with it.
         let counts = other == timeline
             || other.is_related_to(timeline.cluster_id) && revision < REVISION_LIMIT;
         if !counts {

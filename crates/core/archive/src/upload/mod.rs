@@ -13,7 +13,7 @@ mod tasks;
 
 pub use buffer::TimedDelta;
 pub(crate) use buffer::memory_use;
-pub use ownership::Standing;
+pub use ownership::OwnershipStatus;
 pub use retention::{Expired, Retention};
 pub use tasks::{
     Confirmation, Database, Destination, ListRequest, Listing, Outcome, Source, Task, TaskKind,
@@ -90,8 +90,8 @@ pub enum Notice {
     /// The uploader now has proof that this timeline is its cluster's. Pass it to
     /// [`Uploader::new`] after a restart in the same data directory.
     Timeline(Timeline),
-    /// The cluster with this timeline has a new standing, other than waiting.
-    Standing(Timeline, Standing),
+    /// The cluster with this timeline has a new status, other than waiting.
+    Ownership(Timeline, OwnershipStatus),
     /// This cluster has objected to another one's claim.
     Objected(Timeline),
     /// This snapshot was uploaded.
@@ -318,9 +318,11 @@ impl Uploader {
 
     /// Returns the state of the backup at `now`.
     pub fn status(&mut self, now: Now) -> Status {
-        let standing = self.ownership.standing();
-        let restorable = match standing {
-            Standing::Current => self.stored.restorable(),
+        let ownership = self.ownership.status();
+        let restorable = match ownership {
+            OwnershipStatus::Current if !self.stored.has_stranded_objects() => {
+                self.stored.restorable()
+            }
             _ => None,
         };
 
@@ -334,7 +336,10 @@ impl Uploader {
         Status {
             restorable,
             age_ms: age_ms.max(u64::from(restorable.is_none())),
-            has_conflict: matches!(standing, Standing::Rival(_) | Standing::Silenced),
+            has_conflict: matches!(
+                ownership,
+                OwnershipStatus::Rival(_) | OwnershipStatus::Silenced
+            ),
             ..self.status
         }
     }
@@ -438,7 +443,7 @@ impl Uploader {
     }
 
     /// Returns whether the restorable states reach the first buffered change.
-    fn is_connected(&self) -> bool {
+    fn chain_reaches_buffer(&self) -> bool {
         self.stored.restorable().is_some_and(|last| last.end.position >= self.buffer.start())
     }
 
@@ -448,7 +453,7 @@ impl Uploader {
         // Changes after a gap make a restore of the latest state fail until the next snapshot, so
         // they wait for it if there is room. Followers may be able to close the gap.
         let may_upload = if self.is_leader {
-            self.is_connected() || self.buffer.is_half_full()
+            self.chain_reaches_buffer() || self.buffer.is_half_full()
         } else {
             self.stored.has_base()
         };
@@ -483,7 +488,7 @@ impl Uploader {
         }
         self.is_mark_due = false;
 
-        if !self.is_connected() {
+        if !self.chain_reaches_buffer() {
             return None;
         }
         let end = self.stored.restorable()?.end;
@@ -504,7 +509,7 @@ impl Uploader {
         let Some(plan) = self.stored.plan() else { return true };
         let snapshot = plan.snapshot;
 
-        let has_gap = !self.is_connected() && !failpoint::mutant!("backupGapIgnored");
+        let has_gap = !self.chain_reaches_buffer() && !failpoint::mutant!("backupGapIgnored");
         let is_requested = self.snapshot_requests().any(|r| !self.served_requests.contains(&r));
 
         // Compare each clock with itself, so that a constant difference between them is harmless.
@@ -524,7 +529,7 @@ impl Uploader {
     /// Returns a check or a round of deletions, if one is due.
     fn next_upkeep(&mut self, now: Now, to: Destination) -> Option<Task> {
         let Config { check_interval_ms, retention_ms, .. } = self.config;
-        if !self.is_connected() {
+        if !self.chain_reaches_buffer() {
             return None;
         }
 
@@ -641,7 +646,7 @@ impl Uploader {
             }
         }
 
-        let could_upload = self.is_listed && self.is_connected();
+        let could_upload = self.is_listed && self.chain_reaches_buffer();
         self.update_ownership(now, &listing);
         let timeline = self.ownership.timeline();
         for object in self.stored.replace(timeline, &listing, self.is_leader) {
@@ -672,7 +677,7 @@ impl Uploader {
 
     fn update_ownership(&mut self, now: Now, listing: &Listing) {
         let proven = self.ownership.proven();
-        let standing = self.ownership.standing().clone();
+        let ownership = self.ownership.status().clone();
         let records =
             self.ownership.update(now, &self.config, listing, &self.buffer, self.is_leader);
 
@@ -691,10 +696,11 @@ impl Uploader {
             self.notices.push(Notice::Timeline(timeline));
         }
 
-        let current = self.ownership.standing();
-        let is_observing = *current == Standing::Current && self.ownership.proven().is_none();
-        if *current != standing && *current != Standing::Waiting && !is_observing {
-            self.notices.push(Notice::Standing(timeline, current.clone()));
+        let current = self.ownership.status();
+        let is_observing =
+            *current == OwnershipStatus::Current && self.ownership.proven().is_none();
+        if *current != ownership && *current != OwnershipStatus::Waiting && !is_observing {
+            self.notices.push(Notice::Ownership(timeline, current.clone()));
             self.schedule.hurry(TaskKind::Snapshot);
         }
     }
@@ -704,10 +710,10 @@ impl Uploader {
         let interval_ms = self.config.interval_ms;
         let usual_ms = interval_ms.saturating_mul(LIST_INTERVALS);
 
-        let delay_ms = match self.ownership.standing() {
-            Standing::Silenced => usual_ms,
-            Standing::Waiting if self.is_leader => WAITING_LIST_MS,
-            _ if self.is_connected() => usual_ms,
+        let delay_ms = match self.ownership.status() {
+            OwnershipStatus::Silenced => usual_ms,
+            OwnershipStatus::Waiting if self.is_leader => WAITING_LIST_MS,
+            _ if self.chain_reaches_buffer() => usual_ms,
             _ if self.is_leader => interval_ms,
             _ => interval_ms.saturating_mul(SEARCH_INTERVALS),
         };
@@ -717,7 +723,8 @@ impl Uploader {
         self.listing_expires_ms = started.monotonic_ms.saturating_add(lifetime_ms);
     }
 
-    /// Drops the deltas that the store has, and those that no restore can use.
+    /// Drops the deltas that the store has, and those before both its oldest snapshot and the end of
+    /// the previous timeline.
     fn release_covered(&mut self) {
         self.buffer.release(self.stored.covered_from(self.buffer.start()));
         self.stored.trim(self.buffer.start());

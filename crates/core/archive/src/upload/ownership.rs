@@ -27,7 +27,7 @@ const PROBATION_MS: u64 = 3 * POLL_MS;
 
 /// Whether a restore would find a cluster's backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Standing {
+pub enum OwnershipStatus {
     /// The cluster has no timeline yet, or waits for objections.
     #[default]
     Waiting,
@@ -39,7 +39,8 @@ pub enum Standing {
     Silenced,
 }
 
-/// How something in the store relates to this cluster's history.
+/// How something in the store relates to this cluster's history. Later variants override earlier
+/// ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Relation {
     Unknown,
@@ -63,7 +64,7 @@ pub(super) struct Ownership {
     /// The newest timeline with this cluster's history.
     timeline: Option<Timeline>,
     has_proof: bool,
-    standing: Standing,
+    status: OwnershipStatus,
     /// The timeline that this process has last tried to claim.
     claimed: Option<Timeline>,
     /// When this process first saw `timeline`, on the monotonic clock.
@@ -81,7 +82,7 @@ impl Ownership {
         Ownership {
             timeline: proven,
             has_proof: proven.is_some(),
-            standing: Standing::Waiting,
+            status: OwnershipStatus::Waiting,
             claimed: None,
             found_ms: None,
             abandoned: None,
@@ -101,14 +102,14 @@ impl Ownership {
 
     /// Returns that timeline if this process may upload to it now.
     pub fn writable(&self) -> Option<Timeline> {
-        match self.standing {
-            Standing::Current | Standing::Rival(_) => self.proven(),
-            Standing::Waiting | Standing::Silenced => None,
+        match self.status {
+            OwnershipStatus::Current | OwnershipStatus::Rival(_) => self.proven(),
+            OwnershipStatus::Waiting | OwnershipStatus::Silenced => None,
         }
     }
 
-    pub fn standing(&self) -> &Standing {
-        &self.standing
+    pub fn status(&self) -> &OwnershipStatus {
+        &self.status
     }
 
     /// Starts the wait for objections again, because an outage may have kept one from being made.
@@ -131,20 +132,23 @@ impl Ownership {
 
         self.choose_timeline(&history);
         let Some(timeline) = self.timeline else {
-            self.standing = Standing::Waiting;
+            self.status = OwnershipStatus::Waiting;
             return vec![self.claim(now, &history)];
         };
         let found_ms = *self.found_ms.get_or_insert(now.monotonic_ms);
 
         if history.is_silenced(timeline, &roles) {
-            self.standing = Standing::Silenced;
+            self.status = OwnershipStatus::Silenced;
             return Vec::new();
         }
         if !self.has_proof {
             // A follower without proof can still report how far the backup has come.
             let is_current = roles.get(&timeline) == Some(&Role::Current);
-            self.standing =
-                if is_current && !is_leader { Standing::Current } else { Standing::Waiting };
+            self.status = if is_current && !is_leader {
+                OwnershipStatus::Current
+            } else {
+                OwnershipStatus::Waiting
+            };
             return vec![self.claim(now, &history)];
         }
 
@@ -154,17 +158,17 @@ impl Ownership {
         if roles.get(&timeline) == Some(&Role::Pending)
             && !(is_alone || has_waited || failpoint::mutant!("backupCopyDoesNotWait"))
         {
-            self.standing = Standing::Waiting;
+            self.status = OwnershipStatus::Waiting;
             return Vec::new();
         }
 
         // A succession must precede the first object, or a restore would see two rivals.
         let mut records = history.successions(timeline, &roles);
         records.retain(|record| !listing.inventory.records.contains(record));
-        self.standing = if records.is_empty() {
-            standing_of(timeline, &listing.inventory)
+        self.status = if records.is_empty() {
+            status_of(timeline, &listing.inventory)
         } else {
-            Standing::Waiting
+            OwnershipStatus::Waiting
         };
 
         records.extend(history.objections(timeline, &roles));
@@ -189,7 +193,9 @@ impl Ownership {
         }
 
         for timeline in timelines {
-            if Some(timeline) < self.timeline || Some(timeline) <= self.abandoned {
+            let is_earlier = Some(timeline) < self.timeline || Some(timeline) <= self.abandoned;
+            let is_new_claim = Some(timeline) == self.claimed && !self.has_proof;
+            if is_earlier && !is_new_claim || Some(timeline) == self.abandoned {
                 continue;
             }
 
@@ -230,15 +236,15 @@ impl Ownership {
     }
 }
 
-/// Returns the standing of a cluster that uploads to `timeline`.
-fn standing_of(timeline: Timeline, inventory: &Inventory) -> Standing {
+/// Returns the status of a cluster that uploads to `timeline`.
+fn status_of(timeline: Timeline, inventory: &Inventory) -> OwnershipStatus {
     let mut roles = inventory.roles_with_writer(Some(timeline));
     if roles.remove(&timeline) == Some(Role::Current) {
-        return Standing::Current;
+        return OwnershipStatus::Current;
     }
 
     roles.retain(|_, role| is_head(*role));
-    Standing::Rival(roles.into_keys().collect())
+    OwnershipStatus::Rival(roles.into_keys().collect())
 }
 
 /// Returns whether a timeline with this role may have the latest state.
@@ -338,21 +344,25 @@ impl History<'_> {
         match roles.get(&timeline) {
             Some(Role::Retired) => true,
             Some(Role::Refused) => {
-                self.inventory().objectors(timeline).any(|objector| !self.predates(objector))
+                self.inventory().objectors(timeline).any(|objector| self.must_yield_to(objector))
             }
             _ => false,
         }
     }
 
-    /// Returns whether this cluster was backed up here before `objector` appeared. The objector may
-    /// then be the copy, which started while this cluster was down.
-    fn predates(&self, objector: Timeline) -> bool {
+    /// Returns whether the objection of `objector` shows that this cluster is not the URL's owner.
+    fn must_yield_to(&self, objector: Timeline) -> bool {
+        // A cluster that has the objector's claim in its history is a copy of the objector.
         let claim = self.inventory().claim(objector);
-        let descends_from_it = self.has_own_id(objector)
+        let is_copy = self.has_own_id(objector)
             && claim.is_some_and(|c| self.relation_of_point(c.point, c.term_hash).is_own());
 
+        // If this cluster was backed up here before, the objector may be the copy, which started
+        // while this one was down.
         let mut earlier = self.inventory().catalogs.range(..objector);
-        !descends_from_it && earlier.any(|(timeline, _)| self.contains(*timeline))
+        let was_here_first = earlier.any(|(timeline, _)| self.contains(*timeline));
+
+        is_copy || !was_here_first
     }
 
     /// Returns the missing objections of the writer of `own` to later claims of other clusters.
@@ -419,14 +429,16 @@ impl History<'_> {
             && self.has_own_id(predecessor)
             && has_same_lineage
             && self.relation(predecessor) == Relation::Foreign;
-        let began_empty = self.lineage().origin() == Lineage::EMPTY && !has_same_lineage;
+        let began_empty = self.lineage().origin() == Lineage::EMPTY
+            && self.lineage_of(predecessor).conflicts_with(self.lineage());
 
         // A predecessor that has grown since an earlier succession was still running.
         let mut successions = self.inventory().successions();
-        let has_grown = successions.any(|s| s.successor == own && s.predecessor == predecessor);
+        let has_succeeded_before =
+            successions.any(|s| s.successor == own && s.predecessor == predecessor);
 
         predecessor.is_related_to(self.config.cluster_id)
             && claim.point.revision >= end.revision
-            && !(has_forked || began_empty || has_grown)
+            && !(has_forked || began_empty || has_succeeded_before)
     }
 }

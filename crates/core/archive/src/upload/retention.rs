@@ -52,7 +52,8 @@ impl Retention {
     /// Returns the snapshots that can be the oldest one to be kept, oldest first. There are none
     /// unless `timeline` is the current one.
     pub fn boundaries(&self, inventory: &Inventory, timeline: Timeline) -> Vec<Object> {
-        let catalogs = line(inventory, timeline).filter_map(|part| inventory.catalogs.get(&part));
+        let catalogs = prunable_timelines(inventory, timeline)
+            .filter_map(|part| inventory.catalogs.get(&part));
         let mut snapshots: Vec<Object> = catalogs.flat_map(|c| c.snapshots()).collect();
 
         snapshots.retain(|snapshot| self.is_older(snapshot));
@@ -70,7 +71,9 @@ impl Retention {
         let mut expired = Expired::default();
 
         // Delete the oldest first, because a timeline is superseded through the later ones.
-        for earlier in line(inventory, timeline).take_while(|part| *part < kept.timeline) {
+        for earlier in
+            prunable_timelines(inventory, timeline).take_while(|part| *part < kept.timeline)
+        {
             let objects = inventory.catalogs.get(&earlier).into_iter().flat_map(|c| &c.objects);
             let objects: Vec<Object> = objects.copied().collect();
             if objects.last().is_some_and(|tip| tip.uptime_ms > self.cutoff_uptime_ms) {
@@ -102,7 +105,7 @@ impl Retention {
 
 /// Returns the superseded timelines and then `timeline`, or nothing if that is not the current one.
 /// Rivals and retired timelines are never deleted, because no other timeline has their data.
-fn line(inventory: &Inventory, timeline: Timeline) -> impl Iterator<Item = Timeline> {
+fn prunable_timelines(inventory: &Inventory, timeline: Timeline) -> impl Iterator<Item = Timeline> {
     let mut roles = inventory.roles();
     if roles.get(&timeline) != Some(&Role::Current) {
         roles.clear();

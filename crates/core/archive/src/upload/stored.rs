@@ -13,6 +13,8 @@ pub(super) struct Stored {
     catalog: Catalog,
     /// The newest object that a restore with the uploader's keys reaches.
     restorable: Option<Object>,
+    /// The position of the newest listed object, which may be unusable.
+    listed_end: u64,
     /// The position at which the previous timeline of the same history ends, if there is one.
     predecessor_end: Option<u64>,
     /// Objects uploaded since the running listing began, which it may have missed.
@@ -32,6 +34,13 @@ impl Stored {
 
     pub fn restorable(&self) -> Option<Object> {
         self.restorable
+    }
+
+    /// Returns whether the store has later objects than the restorable ones. A restore of the latest
+    /// state then fails.
+    pub fn has_stranded_objects(&self) -> bool {
+        let end = self.catalog.tip().map_or(0, |tip| tip.end.position).max(self.listed_end);
+        self.restorable.is_some_and(|restorable| restorable.end.position < end)
     }
 
     /// Returns the objects that a restore of the latest state reads.
@@ -116,6 +125,7 @@ impl Stored {
         self.predecessor_end = continued.map(|succession| succession.position).max();
 
         let mut listed = listing.inventory.catalogs.get(&timeline).cloned().unwrap_or_default();
+        self.listed_end = listed.tip().map_or(0, |tip| tip.end.position);
         let resized = listed.objects.iter().filter(|object| self.has_other_size(object));
         let resized = resized.copied().collect();
 

@@ -3,7 +3,7 @@
 use super::buffer::TimedDelta;
 use super::retention::Retention;
 use crate::clock::StoreClock;
-use crate::format::{self, AuthKeys, Failure, Invalid, ObjectReader, WriteKeys};
+use crate::format::{self, Failure, Invalid, ObjectReader, WriteKeys};
 use crate::{Catalog, Contents, Error, Inventory, Kind, Link, Now, Object, ObjectStore, Period};
 use crate::{Record, TimeRange, Timeline, names};
 use api::{ClusterId, Term};
@@ -211,7 +211,7 @@ impl Worker<'_> {
             Task::Mark { to, end, period, outdated } => {
                 self.upload_mark(to, end, period, &outdated).map(Outcome::Uploaded)
             }
-            Task::Check(objects) => self.check(objects, &self.keys.auth).map(Outcome::Checked),
+            Task::Check(objects) => self.check(objects).map(Outcome::Checked),
             Task::Prune { timeline, retention } => {
                 self.prune(timeline, retention).map(Outcome::Pruned)
             }
@@ -321,14 +321,11 @@ impl Worker<'_> {
     }
 
     /// Returns those of `objects` that are damaged, with the reason.
-    fn check(
-        &self,
-        objects: Vec<Object>,
-        auth: &AuthKeys,
-    ) -> Result<Vec<(Object, Invalid)>, Error> {
+    fn check(&self, objects: Vec<Object>) -> Result<Vec<(Object, Invalid)>, Error> {
         let throttle = |bytes| self.source.throttle(bytes);
         let mut reader = ObjectReader::new(self.store, objects.clone(), &throttle);
 
+        let auth = &self.keys.auth;
         let mut damaged = Vec::new();
         for object in objects {
             match reader.next(|stored| Ok(format::verify_checksum(stored, &object, auth)?)) {
@@ -349,7 +346,9 @@ impl Worker<'_> {
             if expired.objects.is_empty() {
                 break;
             }
-            if !self.check(vec![kept], &self.keys_that_signed(&kept))?.is_empty() {
+
+            // A snapshot with other keys may be forged, or unreadable by now.
+            if kept.key_id != self.keys.id() || !self.check(vec![kept])?.is_empty() {
                 continue;
             }
 
@@ -360,10 +359,5 @@ impl Worker<'_> {
             return Ok(expired.objects.len());
         }
         Ok(0)
-    }
-
-    /// Returns the keys that must have signed `object`. An older key may be unknown by now.
-    fn keys_that_signed(&self, object: &Object) -> AuthKeys {
-        if object.key_id == self.keys.id() { self.keys.auth.clone() } else { AuthKeys::default() }
     }
 }
