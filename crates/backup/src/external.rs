@@ -8,12 +8,12 @@ use crate::upload::{Clock, Host, Origin, Service, Settings};
 use api::pb::etcdserverpb as pb;
 use api::{ClusterId, Revision};
 use archive::external::{
-    AuthVersion, ChangeTracker, Discontinuity, MAX_POLL_INTERVAL_MS, Poll, REPLACED,
+    self, AuthVersion, ChangeTracker, Discontinuity, MAX_POLL_INTERVAL_MS, Poll, REPLACED,
 };
 use archive::format::SNAPSHOT_CHECKSUM_BYTES;
 use archive::restore::open_db;
 use archive::upload::{Confirmation, Database, Notice, OwnershipStatus, Source, Status};
-use archive::{Error, Inventory, Now, Period, Role};
+use archive::{Error, Inventory, Now, Period, Role, Timeline};
 use client::Client;
 use disk::RealDisk;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -131,8 +131,8 @@ impl Cluster {
         };
 
         let base = session.tracker().confirmation().point;
-        let origin =
-            Origin { cluster_id: session.cluster_id, is_external: true, base, proven: None };
+        let Session { cluster_id, contradicted, .. } = *session;
+        let origin = Origin { cluster_id, is_external: true, base, proven: None, contradicted };
         let host = Blocking { session: session.clone(), runtime: Handle::current() };
         let repository = Repository::open(&self.url)?;
         let service = Service::start(repository, self.settings.clone(), origin, host)?;
@@ -151,46 +151,45 @@ impl Cluster {
         Ok(end)
     }
 
-    /// Finds the point to start from: where an earlier run stopped if the cluster still has the
-    /// changes since then, or else the current one.
+    /// Starts to read the cluster at its current revision.
     async fn begin_session(&self) -> Result<Session, Error> {
+        let url = self.url.clone();
+        let listed = tokio::task::spawn_blocking(move || Inventory::load(&Repository::open(&url)?));
+        let inventory = listed.await.map_err(|_| Error::Canceled)??;
+        let contradicted = self.find_contradicted(&inventory).await.map_err(cluster_error)?;
+
         let clock = Clock::start();
         let started = clock.now();
         let header = self.header().await.map_err(cluster_error)?;
         let auth = self.auth_version().await.map_err(cluster_error)?;
-        let cluster_id = ClusterId(header.cluster_id);
 
-        let mut resumed = None;
-        if let Some(end) = self.end_of_backup(cluster_id).await?
-            && end.revision.0 <= header.revision
-            && let Ok(Some(events)) = timeout(REQUEST_TIMEOUT, self.first_events(end)).await
-        {
-            resumed = ChangeTracker::resume(end, &events, auth);
-        }
-
-        let current = || ChangeTracker::new(started, Revision(header.revision), auth);
         Ok(Session {
             cluster: self.clone(),
-            cluster_id,
+            cluster_id: ClusterId(header.cluster_id),
+            contradicted,
             clock,
-            tracker: Mutex::new(resumed.unwrap_or_else(current)),
+            tracker: Mutex::new(ChangeTracker::new(started, Revision(header.revision), auth)),
             polled: Mutex::new(Instant::now()),
             next_listing: tokio::sync::Mutex::new(Instant::now()),
             silenced: Notify::new(),
         })
     }
 
-    /// Returns the end of the current timeline, if an earlier run has written it for this cluster.
-    async fn end_of_backup(&self, cluster_id: ClusterId) -> Result<Option<Point>, Error> {
-        let url = self.url.clone();
-        let listed = tokio::task::spawn_blocking(move || Inventory::load(&Repository::open(&url)?));
-        let inventory = listed.await.map_err(|_| Error::Canceled)??;
-
-        let current = inventory.roles().into_iter().find(|(timeline, role)| {
-            *role == Role::Current && timeline.is_external && timeline.cluster_id == cluster_id
-        });
+    /// Returns the current timeline if the cluster has other events at the revision of its end.
+    async fn find_contradicted(
+        &self,
+        inventory: &Inventory,
+    ) -> Result<Option<Timeline>, client::Error> {
+        let current = inventory.roles().into_iter().find(|(_, role)| *role == Role::Current);
         let tip = current.and_then(|(timeline, _)| inventory.catalogs.get(&timeline)?.tip());
-        Ok(tip.map(|tip| tip.end).filter(|end| end.fingerprint != 0))
+        let Some(tip) = tip.filter(|tip| tip.timeline.is_external) else { return Ok(None) };
+
+        if tip.end.fingerprint == 0 || tip.end.revision.0 > self.header().await?.revision {
+            return Ok(None);
+        }
+        let events = timeout(REQUEST_TIMEOUT, self.first_events(tip.end)).await;
+        let events = events.ok().flatten().unwrap_or_default();
+        Ok(external::contradicts(tip.end, &events).then_some(tip.timeline))
     }
 
     /// Returns the first events from the revision of `point` on, unless they are compacted.
@@ -251,11 +250,14 @@ impl Cluster {
 struct Session {
     cluster: Cluster,
     cluster_id: ClusterId,
+    /// The timeline whose history the cluster does not have, if that is known.
+    contradicted: Option<Timeline>,
     clock: Clock,
     tracker: Mutex<ChangeTracker>,
     /// When the cluster last responded to a poll.
     polled: Mutex<Instant>,
-    /// When to list the leases again. Its lock is held during a poll, because polls must not overlap.
+    /// When to list the leases again. Its lock is held during a poll, because polls must not
+    /// overlap.
     next_listing: tokio::sync::Mutex<Instant>,
     silenced: Notify,
 }
@@ -267,12 +269,9 @@ impl Session {
 
     /// Passes all changes to `service`. Returns why that has become impossible.
     async fn follow(&self, service: &Service) -> Discontinuity {
-        loop {
-            let start = match self.tracker().begin_watch() {
-                Ok(start) => start,
-                Err(reason) => return reason,
-            };
+        let mut start = Revision(self.tracker().confirmation().point.revision.0 + 1);
 
+        loop {
             let Err(interruption) = tokio::select! {
                 result = self.receive_events(start) => result,
                 result = self.keep_polling(service) => result,
@@ -281,6 +280,11 @@ impl Session {
                 Interruption::Discontinuity(reason) => return reason,
                 Interruption::Failed(error) => (self.cluster.notify)(Notice::Failed(error)),
             }
+
+            start = match self.tracker().resume_watch() {
+                Ok(start) => start,
+                Err(reason) => return reason,
+            };
             sleep(RETRY_DELAY).await;
         }
     }
@@ -293,7 +297,7 @@ impl Session {
 
         while let Some(response) = watch.next().await? {
             if response.compact_revision > 0 {
-                return Err(Discontinuity("changes were compacted before they were read").into());
+                return Err(Discontinuity("the changes to continue from are compacted").into());
             }
             if response.canceled {
                 return failed(format!("watch canceled: {}", response.cancel_reason));

@@ -87,8 +87,8 @@ impl HttpConnector for Connector {
     }
 }
 
-/// Sends a checksum with each upload, which a bucket with Object Lock requires. As in AWS's SDKs, an
-/// environment variable turns that off for servers that reject the header.
+/// Sends a checksum with each upload, which a bucket with Object Lock requires. As in AWS's SDKs,
+/// an environment variable turns that off for servers that reject the header.
 fn with_checksums(builder: AmazonS3Builder) -> AmazonS3Builder {
     let setting = var("AWS_REQUEST_CHECKSUM_CALCULATION").unwrap_or_default();
     let is_configured = builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_some();

@@ -89,6 +89,8 @@ pub struct Origin {
     pub base: Point,
     /// See [`Uploader::new`].
     pub proven: Option<Timeline>,
+    /// See [`Config::contradicted`].
+    pub contradicted: Option<Timeline>,
 }
 
 enum Input {
@@ -124,6 +126,7 @@ impl Service {
         let config = Config {
             cluster_id: origin.cluster_id,
             is_external: origin.is_external,
+            contradicted: origin.contradicted,
             nonce: crate::random()? as u32,
             key_id: settings.keys.id(),
             interval_ms: millis(settings.interval),

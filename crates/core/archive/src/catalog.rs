@@ -119,7 +119,8 @@ impl Plan {
     }
 }
 
-/// The objects of one history: those of a timeline, and possibly of the timelines that it continues.
+/// The objects of one history: those of a timeline, and possibly of the timelines that it
+/// continues.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     pub objects: BTreeSet<Object>,

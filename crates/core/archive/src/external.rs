@@ -1,8 +1,8 @@
 //! Turns what a client can see of a cluster into the deltas of a backup.
 //!
 //! A watch provides the changes of keys. The client API has no watch for leases and users, so the
-//! standalone uploader polls for them, and the [`ChangeTracker`] holds the events back until a poll has
-//! covered them:
+//! standalone uploader polls for them, and the [`ChangeTracker`] holds the events back until a poll
+//! has covered them:
 //!
 //! * A lease is recorded with every key that is attached to it. Other grants, and revocations, get
 //!   a position of their own after the poll that finds them.
@@ -25,6 +25,9 @@ pub const MAX_POLL_INTERVAL_MS: u64 = 1000;
 const PROMPT_MS: u64 = 2 * MAX_POLL_INTERVAL_MS;
 /// Number of positions that a gap skips. A snapshot from before the gap must not reach past it.
 const GAP_POSITIONS: u64 = 1 << 32;
+/// Number of revisions that a new watch must repeat. A cluster that was rolled back can repeat a few
+/// by chance, such as those of a heartbeat.
+const VERIFIED_REVISIONS: usize = 1000;
 /// Maximum number of leases without new keys that one poll looks up.
 const MAX_LOOKUPS: usize = 1000;
 
@@ -88,10 +91,12 @@ pub struct ChangeTracker {
     /// The events after `last`.
     pending: VecDeque<Received>,
     pending_bytes: usize,
-    /// The revision of the newest event, and the hash of its last write or 0.
-    newest: (Revision, u64),
-    /// Whether the current watch is known to continue the same history.
-    is_verified: bool,
+    /// The revision of the newest event.
+    newest: Revision,
+    /// The fingerprints of the latest revisions up to `newest`, oldest first.
+    recent: VecDeque<u64>,
+    /// How many of those the current watch has yet to repeat.
+    unverified: usize,
 
     /// The TTL of each lease that the backup has.
     leases: BTreeMap<i64, i64>,
@@ -105,8 +110,8 @@ pub struct ChangeTracker {
     frozen_until: Revision,
 }
 
-/// Returns a hash of the last of `writes`, or 0 if there is none.
-fn hash_of_last(writes: &[Write]) -> u64 {
+/// Returns the fingerprint of a revision: a hash of the last of its `writes`, or 0 if there is none.
+fn fingerprint(writes: &[Write]) -> u64 {
     let Some(Write { key, value, .. }) = writes.last() else { return 0 };
 
     let mut hasher = blake3::Hasher::new();
@@ -115,12 +120,13 @@ fn hash_of_last(writes: &[Write]) -> u64 {
     u64::from_be_bytes(*hasher.finalize().as_bytes().first_chunk().expect("a hash has 32 bytes"))
 }
 
-/// Returns the fingerprint of a state, given the hash of its revision's last write.
-fn fingerprint(write_hash: u64, auth: AuthVersion) -> u64 {
-    if write_hash == 0 {
-        return 0;
-    }
-    write_hash ^ (auth.revision << 1 | u64::from(auth.is_enabled))
+/// Returns whether `events`, which a watch from the revision of `stored` has begun with, show that
+/// the cluster has another history than the backup that ends there.
+pub fn contradicts(stored: Point, events: &[Event]) -> bool {
+    let Some(first) = group(events, Now::default()).into_iter().next() else { return false };
+
+    first.revision == stored.revision
+        && ![0, fingerprint(&first.writes)].contains(&stored.fingerprint)
 }
 
 /// Groups the events of a watch response, which contains only whole revisions.
@@ -142,34 +148,21 @@ fn group(events: &[Event], arrived: Now) -> Vec<Received> {
 }
 
 impl ChangeTracker {
-    /// Starts at the cluster's current `revision`, which was read after `started`.
+    /// Starts at the cluster's current `revision`, which was read after `started`. The first watch
+    /// must start at the next one.
     pub fn new(started: Now, revision: Revision, auth: AuthVersion) -> ChangeTracker {
         let position = revision.0.unsigned_abs();
-        let last = Point { position, revision, term: Term(0), fingerprint: 0 };
-        ChangeTracker { confirmed: Some(started), ..ChangeTracker::at(last, 0, auth) }
-    }
 
-    /// Continues at `stored`, where an earlier run stopped. `events` is the first response of a
-    /// watch from its revision. Returns `None` if the cluster has another history or other users.
-    pub fn resume(stored: Point, events: &[Event], auth: AuthVersion) -> Option<ChangeTracker> {
-        let first = group(events, Now::default()).into_iter().next()?;
-        let hash = hash_of_last(&first.writes);
-
-        let is_same =
-            first.revision == stored.revision && fingerprint(hash, auth) == stored.fingerprint;
-        is_same.then(|| ChangeTracker::at(stored, hash, auth))
-    }
-
-    fn at(last: Point, write_hash: u64, auth: AuthVersion) -> ChangeTracker {
         ChangeTracker {
-            last,
+            last: Point { position, revision, term: Term(0), fingerprint: 0 },
             last_time: None,
-            confirmed: None,
+            confirmed: Some(started),
             auth,
             pending: VecDeque::new(),
             pending_bytes: 0,
-            newest: (last.revision, write_hash),
-            is_verified: false,
+            newest: revision,
+            recent: VecDeque::new(),
+            unverified: 0,
             leases: BTreeMap::new(),
             doubtful: BTreeSet::new(),
             revoked: BTreeSet::new(),
@@ -184,7 +177,7 @@ impl ChangeTracker {
 
     /// Returns the revision of the newest event, or `None` until the watch has been verified.
     pub fn received(&self) -> Option<Revision> {
-        self.is_verified.then_some(self.newest.0)
+        (self.unverified == 0).then_some(self.newest)
     }
 
     /// Returns the estimated memory use of the events that wait for a poll, in bytes.
@@ -192,21 +185,25 @@ impl ChangeTracker {
         self.pending_bytes
     }
 
-    /// Returns the revision at which a new watch must start.
+    /// Returns the revision at which a watch must start after the previous one has ended.
     ///
-    /// A new connection may lead to a cluster that was restored under the same ID, so the watch
-    /// must first repeat the newest event.
+    /// A new connection may lead to a cluster that was restored or rolled back under the same ID,
+    /// so the watch must first repeat the latest events.
     ///
     /// # Errors
-    /// An earlier watch has ended without any event to compare.
-    pub fn begin_watch(&mut self) -> Result<Revision, Discontinuity> {
-        let (revision, write_hash) = self.newest;
-        if self.is_verified && write_hash == 0 {
+    /// There are too few events to compare.
+    pub fn resume_watch(&mut self) -> Result<Revision, Discontinuity> {
+        if self.recent.len() < VERIFIED_REVISIONS {
             return Err(Discontinuity("the watch was interrupted"));
         }
 
-        self.is_verified = write_hash == 0;
-        Ok(revision)
+        self.unverified = self.recent.len();
+        Ok(self.next_revision())
+    }
+
+    /// Returns the revision of the next event that the watch must deliver.
+    fn next_revision(&self) -> Revision {
+        Revision(self.newest.0 + 1 - self.unverified as i64)
     }
 
     /// Takes the events of one watch response.
@@ -215,21 +212,26 @@ impl ChangeTracker {
     /// They do not continue the earlier ones.
     pub fn on_events(&mut self, now: Now, events: &[Event]) -> Result<(), Discontinuity> {
         for received in group(events, now) {
-            let newest = (received.revision, hash_of_last(&received.writes));
-            if !self.is_verified && newest != self.newest {
-                return Err(REPLACED);
+            if received.revision != self.next_revision() {
+                return Err(Discontinuity("the watch has skipped a revision"));
             }
-            self.is_verified = true;
+            let fingerprint = fingerprint(&received.writes);
 
-            match received.revision.0.checked_sub(self.newest.0.0) {
-                Some(0) => {}
-                Some(1) => {
-                    self.pending_bytes += memory_use(&received.writes);
-                    self.pending.push_back(received);
+            if self.unverified > 0 {
+                if fingerprint != self.recent[self.recent.len() - self.unverified] {
+                    return Err(REPLACED);
                 }
-                _ => return Err(Discontinuity("the watch has skipped a revision")),
+                self.unverified -= 1;
+                continue;
             }
-            self.newest = newest;
+
+            if self.recent.len() == VERIFIED_REVISIONS {
+                self.recent.pop_front();
+            }
+            self.recent.push_back(fingerprint);
+            self.newest = received.revision;
+            self.pending_bytes += memory_use(&received.writes);
+            self.pending.push_back(received);
         }
         Ok(())
     }
@@ -280,7 +282,7 @@ impl ChangeTracker {
 
     fn delta_of_events(&mut self, received: Received, poll: &Poll) -> TimedDelta {
         let Received { revision, mut writes, leases, arrived } = received;
-        let fingerprint = fingerprint(hash_of_last(&writes), self.auth);
+        let fingerprint = fingerprint(&writes);
         let point = Point { position: self.last.position + 1, revision, fingerprint, ..self.last };
 
         for id in leases {
@@ -302,12 +304,8 @@ impl ChangeTracker {
 
     /// Moves past a gap to the users of `poll`. Returns a delta that only marks the new position.
     fn skip_gap(&mut self, poll: &Poll) -> TimedDelta {
-        // XOR with the old auth version recovers the hash.
-        let write_hash = fingerprint(self.last.fingerprint, self.auth);
         self.auth = poll.auth;
-
         self.last.position += GAP_POSITIONS;
-        self.last.fingerprint = fingerprint(write_hash, self.auth);
         self.delta_without_events(poll, Vec::new())
     }
 
@@ -353,7 +351,8 @@ impl ChangeTracker {
         TimedDelta { delta: Delta { point: self.last, writes }, period: Period::at(time) }
     }
 
-    /// Notes that a snapshot is about to be requested. [`ChangeTracker::finish_download`] must follow.
+    /// Notes that a snapshot is about to be requested. [`ChangeTracker::finish_download`] must
+    /// follow.
     pub fn begin_download(&mut self) -> Download {
         self.frozen_until = Revision(i64::MAX);
         Download { confirmation: self.confirmation(), auth: self.auth }
@@ -395,7 +394,7 @@ impl ChangeTracker {
             position,
             revision: summary.revision,
             term: Term(0),
-            fingerprint: fingerprint(summary.write_hash, summary.auth),
+            fingerprint: summary.fingerprint,
         };
         Ok(Confirmation { point, at })
     }
@@ -404,8 +403,8 @@ impl ChangeTracker {
 /// What a [`ChangeTracker`] needs to know about a database.
 struct Summary {
     revision: Revision,
-    /// The hash of that revision's last write, or 0 if a compaction may have removed it.
-    write_hash: u64,
+    /// The fingerprint of that revision, or 0 if a compaction may have removed its last write.
+    fingerprint: u64,
     auth: AuthVersion,
     leases: BTreeSet<i64>,
 }
@@ -419,9 +418,53 @@ impl Summary {
         let (auth_revision, is_enabled) = offline::auth_status(view)?;
         Ok(Summary {
             revision,
-            write_hash: hash_of_last(last_write.as_slice()),
+            fingerprint: fingerprint(last_write.as_slice()),
             auth: AuthVersion { revision: auth_revision, is_enabled },
             leases: offline::lease_ids(view)?,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::pb::mvccpb::KeyValue;
+    use std::ops::RangeInclusive;
+
+    /// Returns one put per revision. Only the value at revision 500 depends on `history`.
+    fn puts(revisions: RangeInclusive<i64>, history: &'static str) -> Vec<Event> {
+        let put = |mod_revision| {
+            let value = if mod_revision == 500 { history } else { "heartbeat" }.into();
+            let kv = KeyValue { key: "k".into(), value, mod_revision, ..KeyValue::default() };
+            Event { kv: Some(kv), ..Event::default() }
+        };
+        revisions.map(put).collect()
+    }
+
+    fn tracker_until(revision: i64) -> ChangeTracker {
+        let mut tracker = ChangeTracker::new(Now::default(), Revision(1), AuthVersion::default());
+        tracker.on_events(Now::default(), &puts(2..=revision, "original")).unwrap();
+        tracker
+    }
+
+    #[test]
+    fn new_watch_continues_only_after_it_has_repeated_the_latest_revisions() {
+        let mut tracker = tracker_until(1200);
+        assert_eq!(tracker.resume_watch(), Ok(Revision(201)));
+
+        tracker.on_events(Now::default(), &puts(201..=1199, "original")).unwrap();
+        assert_eq!(tracker.received(), None);
+
+        tracker.on_events(Now::default(), &puts(1200..=1201, "original")).unwrap();
+        assert_eq!(tracker.received(), Some(Revision(1201)));
+    }
+
+    #[test]
+    fn rollback_is_noticed_although_the_latest_events_are_equal() {
+        assert!(tracker_until(900).resume_watch().is_err());
+
+        let mut tracker = tracker_until(1200);
+        tracker.resume_watch().unwrap();
+        assert_eq!(tracker.on_events(Now::default(), &puts(201..=1201, "other")), Err(REPLACED));
     }
 }

@@ -10,7 +10,7 @@
 //! If two timelines have objects and neither succeeds the other, they are rivals. A restore then
 //! refuses to choose, until an operator adds a [`Promotion`].
 
-use crate::{Catalog, Error, Kind, ObjectStore, Timeline, names};
+use crate::{Catalog, Error, ObjectStore, Timeline, names};
 use api::Lineage;
 use std::collections::{BTreeMap, BTreeSet};
 use store::capture::Point;
@@ -182,6 +182,12 @@ impl Inventory {
         self.claims().find(|claim| claim.timeline == timeline)
     }
 
+    /// Returns the point at which an object of `timeline` ends, if one does at `position`.
+    pub(crate) fn point_at(&self, timeline: Timeline, position: u64) -> Option<Point> {
+        let ends = self.catalogs.get(&timeline)?.objects.iter().map(|object| object.end);
+        ends.rev().find(|end| end.position == position)
+    }
+
     /// Returns the successions, ordered by their successors.
     pub(crate) fn successions(&self) -> impl DoubleEndedIterator<Item = Succession> {
         self.records.iter().filter_map(|record| match record {
@@ -280,12 +286,7 @@ impl Inventory {
         let mut history = Catalog::default();
         for (part, limit) in &limits {
             let objects = self.catalogs.get(part).into_iter().flat_map(|c| &c.objects);
-            for object in objects.filter(|object| object.end.position <= *limit) {
-                // A mark says that no change followed, which held only for its own cluster.
-                if object.kind != Kind::Mark || *part == timeline {
-                    history.objects.insert(*object);
-                }
-            }
+            history.objects.extend(objects.filter(|object| object.end.position <= *limit));
         }
         (history, limits.into_keys().collect())
     }

@@ -10,8 +10,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use wal::WalOptions;
 
-/// Name of the temporary directory in a data directory. It is fixed, so that the next attempt
-/// removes what a killed one has left.
+/// The name of [`Layout::restore_staging`]. It is fixed, so that the next attempt removes what a
+/// killed one has left.
 const STAGING: &str = "restore.tmp";
 /// Name of the file whose lock keeps a second restore out of a data directory.
 const LOCK: &str = "restore.lock";
@@ -111,7 +111,7 @@ impl DataDir {
         // A rename cannot cross file systems.
         let outside = wal_dir.filter(|dir| !dir.starts_with(data_dir));
         let wal_staging = outside.map(|dir| dir.with_added_extension(STAGING));
-        let staging = Layout::new(&data_dir.join(STAGING), wal_staging.as_deref());
+        let staging = Layout::new(&layout.restore_staging(), wal_staging.as_deref());
 
         let target = DataDir { disk: disk.clone(), layout, staging, created, _lock: lock };
         target.remove_staging().map_err(&failed)?;
@@ -165,7 +165,8 @@ impl DataDir {
     /// Renames the staged directories. The WAL comes last, because a member without one does not
     /// start on this data.
     fn move_into_place(&self) -> Result<(), Error> {
-        let (from, to) = (&self.staging, &self.layout);
+        let from = &self.staging;
+        let to = &self.layout;
         let default_wal = to.member.join("wal");
 
         // Unless the WAL's place is the default one, it must not travel with the database.

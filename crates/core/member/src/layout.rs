@@ -61,6 +61,12 @@ impl Layout {
         self.member.join("recovery")
     }
 
+    /// Returns the directory in which the restore of a backup prepares the files. It exists only
+    /// while that runs, or after it was killed.
+    pub fn restore_staging(&self) -> PathBuf {
+        self.data.join("restore.tmp")
+    }
+
     /// Returns the path of the file that names the timeline of continuous backup.
     pub fn backup_timeline(&self) -> PathBuf {
         self.member.join("backup.timeline")

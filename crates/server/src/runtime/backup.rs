@@ -54,6 +54,7 @@ pub fn start(
         // The deltas of the entries that the boot has replayed are still to come.
         base: shared.applied.load().db_snapshot_point(),
         proven: host.load_timeline(),
+        contradicted: None,
     };
 
     // A member that has failed must upload nothing more, because its state may be wrong.
@@ -95,7 +96,8 @@ impl LocalMember {
         let directory = std::fs::metadata(&self.layout.member).ok()?;
         let Provenance { identity, lineage, .. } = self.provenance()?;
 
-        let (device, inode) = (directory.dev(), directory.ino());
+        let device = directory.dev();
+        let inode = directory.ino();
         Some(format!("{} {device} {inode} {:x} {lineage}", boot_id.trim(), identity.cluster_id))
     }
 

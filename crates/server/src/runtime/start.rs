@@ -412,6 +412,15 @@ fn resolve_cluster(
         );
     }
 
+    let staging = Layout::new(&config.data_path(), None).restore_staging();
+    if !has_wal && config.restore_url.is_empty() && staging.exists() {
+        return Err(Fatal::Config(format!(
+            "the restore of a backup into this data directory has not finished; run it again, or \
+             remove {} to start without it",
+            staging.display()
+        )));
+    }
+
     if has_wal || !join::is_automatic(config) {
         let resolve = || join::resolve(config, connector);
         return net::reject_peers_during(config, credentials, peer_listeners, None, resolve);

@@ -10,13 +10,13 @@ const SILENCED: &str = "belongs to another cluster, so this one is not backed up
 
 impl Fixture {
     /// Returns the role of each timeline, oldest first.
-    fn roles(&self) -> Vec<String> {
+    pub(super) fn roles(&self) -> Vec<String> {
         let timelines = self.timelines();
         timelines.iter().map(|timeline| timeline["role"].as_str().unwrap().to_owned()).collect()
     }
 
     /// Promotes the timeline at this `index`.
-    fn promote(&self, index: usize) {
+    pub(super) fn promote(&self, index: usize) {
         let timeline = self.timelines().remove(index);
         self.etcdctl(&format!("backup promote $URL {}", timeline["timeline"].as_str().unwrap()));
     }
@@ -71,6 +71,30 @@ fn copy_of_a_running_member_uploads_nothing() {
     copy.kill();
     expect_log(&copy_launch.start(), SILENCED);
     assert_eq!(fixture.restored_value(""), "later");
+}
+
+#[test]
+fn refused_rehearsal_does_not_take_over_when_it_is_forced() {
+    let fixture = Fixture::local();
+    let production = fixture.start_and_write("production", &[]);
+    let rehearsal = fixture.member("rehearsal").with_flags(&[&fixture.restore_flag()]).start();
+    expect_log(&rehearsal, SILENCED);
+    rehearsal.stop();
+    production.kill();
+
+    let forced = fixture.member("rehearsal").with_flags(&["--force-new-cluster"]).start();
+
+    expect_log(&forced, "also has another cluster's backup");
+}
+
+#[test]
+fn member_does_not_start_empty_after_a_killed_restore() {
+    let fixture = Fixture::local();
+    fs::create_dir_all(fixture.dir.join("data/restore.tmp")).unwrap();
+
+    let failure = fixture.plain("data").try_start().unwrap_err();
+
+    assert!(failure.log.contains("has not finished; run it again"), "{}", failure.log);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! `etcdctl backup upload`.
 
-use super::{Fixture, all_keys, expect_log};
+use super::{Fixture, all_keys, expect_log, now};
 use crate::tools::{RunningTool, our_etcdctl, wait_until};
 use oxetcd_e2e::paths::{go_etcd, oxetcd_binary};
 use oxetcd_e2e::process::{Launch, Server, free_port};
@@ -42,27 +42,22 @@ async fn back_up_and_restore(etcd: &Path) {
     let server = launch.try_start().unwrap();
     fixture.on(&server, "put c 1");
     fixture.sync(&server);
+    let snapshots = || fixture.timelines().pop().unwrap()["snapshots"].as_array().unwrap().len();
+    let before = snapshots();
     fixture.on(&server, "user add alice --no-password");
-    wait_until("a new snapshot", || fixture.timelines()[0]["snapshots"].get(1).cloned());
+    wait_until("a new snapshot", || (snapshots() > before).then_some(()));
     assert_eq!(fixture.on(&fixture.inspect(""), "user list"), "alice\n");
     assert_eq!(uploader.interrupt(), Some(0));
 
     fixture.on(&server, "put missed 1");
     fixture.on(&server, "put missed 2");
-    let uploader = upload();
-    let continued = [(early + 1, early + 3)];
-    wait_until("the missed changes", || (fixture.windows() == continued).then_some(()));
-    for revision in [early - 1, early + 2] {
-        let restored = fixture.inspect(&format!("--to {revision}"));
-        assert_eq!(all_keys(&restored, 0).await, all_keys(&server, revision).await);
-    }
-    drop(uploader);
-
-    fixture.on(&server, "put compacted 1");
-    fixture.on(&server, &format!("compact {}", early + 4));
     let _uploader = upload();
     fixture.sync(&server);
     assert_eq!(all_keys(&fixture.inspect(""), 0).await, all_keys(&server, 0).await);
+
+    let restored = fixture.inspect(&format!("--to {}", early - 1));
+    assert_eq!(all_keys(&restored, 0).await, all_keys(&server, early - 1).await);
+    fixture.assert_fails(&format!("backup verify $URL --to {}", early + 2), &["does not cover"]);
 }
 
 #[tokio::test]
@@ -79,7 +74,7 @@ async fn uploader_backs_up_go_etcd() {
 
 /// The uploader is paused, so that it sees neither the downtime nor a lower revision.
 #[tokio::test]
-async fn replaced_cluster_gets_a_new_timeline() {
+async fn replaced_cluster_becomes_a_rival() {
     let fixture = Fixture::local();
     let mut launch = fixture.plain("data");
     let server = launch.start();
@@ -97,8 +92,9 @@ async fn replaced_cluster_gets_a_new_timeline() {
     fixture.on(&server, "put new2 1");
     uploader.signal(Signal::CONT);
     fixture.sync(&server);
+    assert_eq!(fixture.roles(), ["rival", "rival"]);
+    fixture.promote(1);
     assert_eq!(all_keys(&fixture.inspect(""), 0).await, all_keys(&server, 0).await);
-    assert_eq!(fixture.timelines().len(), 2);
     assert!(uploader.stop().success());
 }
 
@@ -120,11 +116,17 @@ fn user_that_was_deleted_from_an_idle_compacted_cluster_stays_deleted() {
     let _uploader = fixture.upload(&server, &[]);
     fixture.sync(&server);
 
+    let idle = now();
+    let is_covered =
+        || fixture.try_etcdctl(&format!("backup verify $URL --to {idle}")).code == Some(0);
+    wait_until("a mark", || is_covered().then_some(()));
+
     fixture.on(&server, "compact 2 --physical");
     fixture.on(&server, "user delete root");
 
     wait_until("a new snapshot", || fixture.timelines()[0]["snapshots"].get(1).cloned());
     assert_eq!(fixture.on(&fixture.inspect(""), "user list"), "");
+    assert_eq!(fixture.on(&fixture.inspect(&format!("--to {idle}")), "user list"), "root\n");
 }
 
 #[test]

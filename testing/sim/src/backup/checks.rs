@@ -143,8 +143,8 @@ impl World {
         self.log[first..last.max(first)].iter().collect()
     }
 
-    /// Returns whether a `restored` state is that of `entry`. A standalone uploader learns of leases
-    /// late, but it must know those that have keys.
+    /// Returns whether a `restored` state is that of `entry`. A standalone uploader learns of
+    /// leases late, but it must know those that have keys.
     fn is_same(&self, restored: &State, entry: &LogEntry) -> bool {
         if !self.is_standalone {
             return *restored == entry.state;

@@ -2,14 +2,14 @@
 
 use super::keys::Keys;
 use super::source::{self, Instant};
-use super::standalone::Standalone;
+use super::standalone::{self, Standalone};
 use crate::rng::Rng;
 use api::pb::authpb::UserAddOptions;
 use api::pb::etcdserverpb as pb;
 use api::raft::Entry;
 use api::{ClusterId, Identity, Lineage, LogIndex, MemberId, Revision, Term};
 use archive::upload::{Config, Confirmation, Notice, Outcome, Status, Task, TaskKind, Uploader};
-use archive::{Error, Now, Period, Timeline};
+use archive::{Error, Now, Object, Period, Timeline};
 use bytes::Bytes;
 use disk::{SimDisk, SimOptions};
 use member::Provenance;
@@ -182,15 +182,17 @@ impl Cluster {
         }
     }
 
-    /// Replaces the uploader with a standalone one. It continues at `stored` if that is possible.
-    pub fn start_standalone(&mut self, rng: &mut Rng, stored: Option<Point>) {
+    /// Replaces the uploader with a standalone one. `tip` is the end of the current timeline.
+    pub fn start_standalone(&mut self, rng: &mut Rng, tip: Option<Object>) {
         self.processes = vec![self.new_process(rng, None)];
         self.leader = 0;
-        let standalone = Standalone::start(self, self.now(0), stored);
+        let standalone = Standalone::start(self, self.now(0));
+        let contradicted = tip.filter(|tip| standalone::contradicts(self, tip.end));
 
         let config = Config {
             cluster_id: self.id(),
             is_external: true,
+            contradicted: contradicted.map(|tip| tip.timeline),
             nonce: rng.next_u64() as u32,
             key_id: self.flags.keys.for_writing().id(),
             ..self.flags.config.clone()

@@ -25,6 +25,7 @@ const EPISODES: &[(&str, Episode)] = &[
     ("copy", World::copy),
     ("rehearsal", World::rehearsal),
     ("copy during downtime", World::copy_during_downtime),
+    ("rehearsal during downtime", World::rehearsal_during_downtime),
     ("disaster", World::disaster),
     ("empty cluster", World::empty_cluster),
     ("rollback", World::rollback),
@@ -316,6 +317,42 @@ impl World {
         self.promote_production()
     }
 
+    /// Starts a rehearsal while production is down. Production returns, writes and goes down again,
+    /// and then the rehearsal's machines reboot.
+    fn rehearsal_during_downtime(&mut self) -> Result<(), String> {
+        if self.is_standalone {
+            return Ok(());
+        }
+        self.wait_until_complete()?;
+        let Some(restored) = self.restore_cluster(Target::Latest)? else { return Ok(()) };
+        let mut production = self.production.take().expect("production is running");
+        let image = production.image();
+
+        self.is_captured = true;
+        let rehearsal = self.start(&restored);
+        self.others.push(rehearsal);
+        self.run_for(20_000)?;
+
+        let saved = production.saved();
+        let mut production = Cluster::open(&image, self.flags.clone(), self.true_ms);
+        production.start(&mut self.rng, &saved);
+        self.production = Some(production);
+        self.put();
+        self.run_for(20_000)?;
+        self.is_captured = false;
+
+        let image = self.production.take().expect("production is running").image();
+        let rebooted = self.others.pop().expect("the rehearsal is running").image();
+        let mut rehearsal = self.start(&rebooted);
+        rehearsal.put(&mut self.rng, "k0".into(), 0);
+        self.others.push(rehearsal);
+        self.run_for(20_000)?;
+        self.check_restore(Target::Latest)?;
+
+        self.production = Some(self.start(&image));
+        self.promote_production()
+    }
+
     // ---- Disasters ----
 
     /// Destroys production, and restores it.
@@ -391,7 +428,8 @@ impl World {
 
         for _ in 0..=self.rng.below(3) {
             let mut pick = || &paths[self.rng.below(paths.len() as u64) as usize];
-            let (path, other) = (pick(), pick());
+            let path = pick();
+            let other = pick();
             let Some(mut contents) = self.store.read(path) else { continue };
             let offset = self.rng.below(contents.len() as u64) as usize;
 

@@ -4,7 +4,7 @@ use super::cluster::{Cluster, State, new_disk};
 use super::source;
 use api::Revision;
 use api::pb::mvccpb::{Event, KeyValue};
-use archive::external::{AuthVersion, ChangeTracker, Poll};
+use archive::external::{self, AuthVersion, ChangeTracker, Poll};
 use archive::restore::open_db;
 use archive::upload::{Confirmation, Database, TimedDelta};
 use archive::{Now, Period};
@@ -41,17 +41,16 @@ fn auth_version(cluster: &Cluster) -> AuthVersion {
     AuthVersion { revision: cluster.applied.auth().revision(), is_enabled: false }
 }
 
-impl Standalone {
-    /// Starts at `stored` if the cluster can continue from there, and otherwise at its revision.
-    pub fn start(cluster: &Cluster, now: Now, stored: Option<Point>) -> Standalone {
-        let auth = auth_version(cluster);
-        let resume = |end: Point| ChangeTracker::resume(end, &watch(cluster, end.revision)?, auth);
+/// Returns whether `cluster` has other events at the revision of `stored`.
+pub fn contradicts(cluster: &Cluster, stored: Point) -> bool {
+    watch(cluster, stored.revision).is_some_and(|events| external::contradicts(stored, &events))
+}
 
-        let resumed = stored.and_then(resume);
-        let mut tracker =
-            resumed.unwrap_or_else(|| ChangeTracker::new(now, cluster.revision(), auth));
-        let next = tracker.begin_watch().expect("this is the first watch");
-        Standalone { tracker, next }
+impl Standalone {
+    /// Starts at the cluster's current revision.
+    pub fn start(cluster: &Cluster, now: Now) -> Standalone {
+        let tracker = ChangeTracker::new(now, cluster.revision(), auth_version(cluster));
+        Standalone { tracker, next: Revision(cluster.revision().0 + 1) }
     }
 
     pub fn confirmation(&self) -> Confirmation {

@@ -68,6 +68,7 @@ impl World {
         let config = Config {
             cluster_id: CLUSTER_ID,
             is_external: false,
+            contradicted: None,
             nonce: 0,
             key_id: 0,
             interval_ms: 300,
@@ -146,8 +147,7 @@ impl World {
         let current = inventory.roles().into_iter().find(|(_, role)| *role == Role::Current);
         let tip = current.and_then(|(timeline, _)| inventory.catalogs.get(&timeline)?.tip());
 
-        let own = tip.filter(|tip| tip.timeline.cluster_id == cluster.id());
-        cluster.start_standalone(&mut self.rng, own.map(|tip| tip.end));
+        cluster.start_standalone(&mut self.rng, tip);
     }
 
     /// Adds production's state to the log if it is new.

@@ -81,6 +81,7 @@ impl World {
             let config = Config {
                 cluster_id: ClusterId(CLUSTER_ID),
                 is_external: false,
+                contradicted: None,
                 nonce: rng.next_u64() as u32,
                 key_id: 0,
                 interval_ms: 300,

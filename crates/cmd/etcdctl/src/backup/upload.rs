@@ -62,7 +62,8 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     let progress = Arc::new(Progress::spinner("uploading the first snapshot"));
     let tracker = Arc::new(Tracker::new());
     let notify = {
-        let (progress, tracker) = (progress.clone(), tracker.clone());
+        let progress = progress.clone();
+        let tracker = tracker.clone();
         move |notice| {
             if let Notice::Failed(archive::Error::Cluster(_)) = notice {
                 tracker.count_failure();

@@ -6,7 +6,8 @@
 //!
 //! The label holds the object's path, so that an object from elsewhere cannot pass for this one.
 //! The trailer holds a checksum, which an uploader can verify without the decryption key, and
-//! optionally a MAC. Label, padding and trailer are skippable frames, which the `zstd` tool ignores.
+//! optionally a MAC. Label, padding and trailer are skippable frames, which the `zstd` tool
+//! ignores.
 
 mod changes;
 mod envelope;

@@ -127,14 +127,15 @@ impl<'a> Locator<'a> {
             _ => bounds.time_of_before(catalog),
         };
 
-        // The end of the backup, as it is listed, belongs to it.
+        // The end of a range, as it is listed, belongs to it.
         let is_at_end = |window: &crate::Window| {
             window.last.end.position == point.position && window.until_ms == target_ms
         };
         let next = point.position + 1;
         let after = match bounds.after {
+            Some(after) if after <= next => after,
+            _ if catalog.windows().iter().any(is_at_end) => next,
             Some(after) => after,
-            None if catalog.windows().last().is_some_and(is_at_end) => next,
             None if failpoint::mutant!("backupUncoveredTimeAccepted") => next,
             None => return Ok(Located::Outside),
         };

@@ -241,7 +241,9 @@ impl Backup {
             }
             None if with_role(Role::Current).next().is_none() => {
                 let problem = "holds the backups of several clusters";
-                return Err(self.ambiguous(problem, with_role(Role::Rival)));
+                let others = with_role(Role::Rival).chain(with_role(Role::Retired));
+                let stored = others.filter(|other| self.inventory.catalogs.contains_key(other));
+                return Err(self.ambiguous(problem, stored));
             }
             None => with_role(Role::Current).chain(with_role(Role::Superseded)).collect(),
         };

@@ -4,7 +4,7 @@
 use super::locate::FORKED;
 use super::{Observer, open_db};
 use crate::format::{self, ChangeReader, Failure, Invalid, ObjectReader, ReadKeys};
-use crate::{Error, Object, ObjectStore, Plan, names};
+use crate::{Error, Object, ObjectStore, Plan, Timeline, names};
 use bolt::Db;
 use disk::{OpenOptions, SharedDisk};
 use std::io::{self, BufRead, Read as _};
@@ -60,7 +60,7 @@ impl Job<'_> {
 
         let change_bytes = changes.iter().map(|file| file.size).fold(0, u64::saturating_add);
         observer.begin("replaying changes", change_bytes);
-        let mut replay = Replay::new(db, snapshot.end, self.target.position);
+        let mut replay = Replay::new(db, snapshot, self.target.position);
         for file in changes {
             let apply = |payload: &mut dyn BufRead| replay.apply(file, payload);
             let is_linked = reader.next(|stored| format::unseal(stored, file, keys, apply));
@@ -126,6 +126,8 @@ struct Replay {
     target: u64,
     /// The state after `pending`.
     point: Point,
+    /// The timeline of the object that has led to that state.
+    timeline: Timeline,
     pending: Vec<Write>,
     pending_bytes: usize,
     /// Whether the cluster has compacted its history since the snapshot.
@@ -133,8 +135,23 @@ struct Replay {
 }
 
 impl Replay {
-    fn new(db: Db, point: Point, target: u64) -> Replay {
-        Replay { db, target, point, pending: Vec::new(), pending_bytes: 0, has_compaction: false }
+    fn new(db: Db, snapshot: &Object, target: u64) -> Replay {
+        Replay {
+            db,
+            target,
+            point: snapshot.end,
+            timeline: snapshot.timeline,
+            pending: Vec::new(),
+            pending_bytes: 0,
+            has_compaction: false,
+        }
+    }
+
+    /// Returns whether `point`, which a file of `timeline` passes through, is the current state.
+    fn is_at(&self, point: Point, timeline: Timeline) -> bool {
+        // Only an unauthenticated record says that two timelines have one history.
+        let is_proven = point.fingerprint != 0 && point.fingerprint == self.point.fingerprint;
+        point.matches(&self.point) && (is_proven || timeline == self.timeline)
     }
 
     /// Applies the new changes in `file`. Returns whether it passes through the current state.
@@ -148,12 +165,13 @@ impl Replay {
             last = Some(point);
 
             if !is_linked {
-                is_linked = point.matches(&self.point);
+                is_linked = self.is_at(point, file.timeline);
             } else if point.position <= self.target {
                 while let Some(write) = reader.next_write()? {
                     self.push(write)?;
                 }
                 self.point = point;
+                self.timeline = file.timeline;
             }
         }
 

@@ -23,11 +23,14 @@ pub fn revision_after_restore(now_ms: u64, inventory: &Inventory, timeline: Time
     let tips = tips.map(|tip| (tip.timeline, tip.end.revision, tip.time.latest_ms));
     let claims = inventory.claims().map(|c| (c.timeline, c.point.revision, c.time_ms));
 
+    let own_end = inventory.catalogs.get(&timeline).and_then(Catalog::tip);
+    let plausible =
+        own_end.map_or(0, |tip| tip.end.revision.0).saturating_add(REVISION_LIMIT.0 / 4);
+
     let mut highest = 0;
     for (other, revision, time_ms) in tips.chain(claims) {
-        // Another cluster that is already beyond the limit does not take this one with it.
-        let counts = other == timeline
-            || other.is_related_to(timeline.cluster_id) && revision < REVISION_LIMIT;
+        // No restore jumps further, so a higher revision is a stray name.
+        let counts = other.is_related_to(timeline.cluster_id) && revision.0 <= plausible;
         if !counts {
             continue;
         }

@@ -68,6 +68,8 @@ pub struct Config {
     pub cluster_id: ClusterId,
     /// See [`Timeline::is_external`].
     pub is_external: bool,
+    /// For a standalone uploader, the timeline that the cluster's history is known to contradict.
+    pub contradicted: Option<Timeline>,
     /// A random number for the names of new timelines.
     pub nonce: u32,
     /// See [`WriteKeys::id`](crate::format::WriteKeys::id).
@@ -218,19 +220,23 @@ impl Uploader {
             config,
             clock: None,
             uptime: None,
+
             term: Term(0),
             is_leader: false,
             confirmation: None,
+
             is_listed: false,
             listings: 0,
             listed_end: 0,
             records: BTreeSet::new(),
             new_records: Vec::new(),
+
             fill_until: 0,
             is_mark_due: false,
             is_snapshot_wanted: false,
             served_requests: BTreeSet::new(),
             snapshot_backoff: 1,
+
             listing_expires_ms: 0,
             restorable_until_ms: 0,
             status: Status::default(),
@@ -478,7 +484,13 @@ impl Uploader {
         if deltas.last()?.delta.point.position < limit {
             self.schedule.hurry(TaskKind::Changes);
         }
-        Some(Task::Changes { to, base: self.buffer.point(start)?, deltas })
+
+        // A member does not know the fingerprint of the state that it has started with.
+        let mut base = self.buffer.point(start)?;
+        if base.fingerprint == 0 {
+            base.fingerprint = self.stored.fingerprint_at(start);
+        }
+        Some(Task::Changes { to, base, deltas })
     }
 
     fn next_mark(&mut self, now: Now, to: Destination) -> Option<Task> {
@@ -723,8 +735,8 @@ impl Uploader {
         self.listing_expires_ms = started.monotonic_ms.saturating_add(lifetime_ms);
     }
 
-    /// Drops the deltas that the store has, and those before both its oldest snapshot and the end of
-    /// the previous timeline.
+    /// Drops the deltas that the store has, and those before both its oldest snapshot and the end
+    /// of the previous timeline.
     fn release_covered(&mut self) {
         self.buffer.release(self.stored.covered_from(self.buffer.start()));
         self.stored.trim(self.buffer.start());

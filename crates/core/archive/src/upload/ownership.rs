@@ -335,7 +335,8 @@ impl History<'_> {
     /// Returns whether this history has all changes of `timeline`.
     fn contains(&self, timeline: Timeline) -> bool {
         let Some((end, term_hash)) = self.end_of(timeline) else { return false };
-        self.relation(timeline) != Relation::Foreign
+        !self.config.is_external
+            && self.relation(timeline) != Relation::Foreign
             && self.relation_of_point(end, term_hash).is_own()
     }
 
@@ -392,6 +393,8 @@ impl History<'_> {
         let previous = earlier.rfind(|timeline| self.contains(*timeline));
         let is_linked = self.inventory().successions().any(|s| s.successor == own);
 
+        let may_replace = self.may_replace(own, roles);
+
         let mut successions = Vec::new();
         for (&predecessor, &role) in roles.range(..own) {
             let is_rival =
@@ -404,7 +407,7 @@ impl History<'_> {
 
             let Some((end, _)) = self.end_of(predecessor) else { continue };
             let is_same_history = self.contains(predecessor);
-            if is_same_history || self.was_restored_from(own, predecessor, end) {
+            if is_same_history || may_replace && self.was_restored_from(own, predecessor, end) {
                 successions.push(Record::Succession(Succession {
                     successor: own,
                     predecessor,
@@ -416,6 +419,30 @@ impl History<'_> {
         successions
     }
 
+    /// Returns whether the cluster that has claimed `own` may take the place of another history.
+    /// That would decide a conflict if there are rivals, or if this cluster has already lost one.
+    fn may_replace(&self, own: Timeline, roles: &BTreeMap<Timeline, Role>) -> bool {
+        let mut heads = Vec::new();
+        let mut losers = Vec::new();
+        for (&timeline, &role) in roles.range(..own) {
+            match role {
+                Role::Current | Role::Rival => heads.push(timeline),
+                Role::Refused | Role::Retired => losers.extend(self.inventory().claim(timeline)),
+                Role::Superseded | Role::Pending => {}
+            }
+        }
+
+        // `--force-new-cluster` changes the lineage, but neither the ID nor the log.
+        let has_own_id_alone = heads.iter().all(|head| head.cluster_id != self.config.cluster_id);
+        let is_own = |claim: &Claim| {
+            self.has_own_id(claim.timeline)
+                && (has_own_id_alone
+                    || !self.config.is_external
+                        && self.relation_of_point(claim.point, claim.term_hash).is_own())
+        };
+        heads.len() <= 1 && !losers.iter().any(is_own)
+    }
+
     /// Returns whether this cluster, which has claimed `own`, looks like the result of restoring or
     /// recovering the cluster of `predecessor`, which ends at `end`.
     ///
@@ -425,10 +452,13 @@ impl History<'_> {
         let Some(claim) = self.inventory().claim(own) else { return false };
         let has_same_lineage = self.lineage_of(predecessor) == self.lineage();
 
-        let has_forked = !self.config.is_external
-            && self.has_own_id(predecessor)
-            && has_same_lineage
-            && self.relation(predecessor) == Relation::Foreign;
+        let has_forked = if self.config.is_external {
+            self.config.contradicted == Some(predecessor)
+        } else {
+            self.has_own_id(predecessor)
+                && has_same_lineage
+                && self.relation(predecessor) == Relation::Foreign
+        };
         let began_empty = self.lineage().origin() == Lineage::EMPTY
             && self.lineage_of(predecessor).conflicts_with(self.lineage());
 

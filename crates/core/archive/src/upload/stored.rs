@@ -1,7 +1,7 @@
 //! What an uploader knows about the objects in its timeline.
 
 use super::Listing;
-use crate::{Catalog, Kind, Object, Plan, Timeline};
+use crate::{Catalog, Kind, Link, Object, Plan, Timeline};
 use std::collections::BTreeSet;
 
 /// The usable snapshots, the marks and the recent change files of one timeline.
@@ -15,8 +15,8 @@ pub(super) struct Stored {
     restorable: Option<Object>,
     /// The position of the newest listed object, which may be unusable.
     listed_end: u64,
-    /// The position at which the previous timeline of the same history ends, if there is one.
-    predecessor_end: Option<u64>,
+    /// Where the previous timeline of the same history ends, if there is one.
+    predecessor_end: Option<Link>,
     /// Objects uploaded since the running listing began, which it may have missed.
     unlisted: Vec<Object>,
     /// Listed objects that are known to be damaged.
@@ -36,8 +36,8 @@ impl Stored {
         self.restorable
     }
 
-    /// Returns whether the store has later objects than the restorable ones. A restore of the latest
-    /// state then fails.
+    /// Returns whether the store has later objects than the restorable ones. A restore of the
+    /// latest state then fails.
     pub fn has_stranded_objects(&self) -> bool {
         let end = self.catalog.tip().map_or(0, |tip| tip.end.position).max(self.listed_end);
         self.restorable.is_some_and(|restorable| restorable.end.position < end)
@@ -51,7 +51,7 @@ impl Stored {
     /// Returns the position of the oldest state that change files can continue.
     fn base(&self) -> Option<u64> {
         let oldest_snapshot = self.catalog.snapshots().next().map(|s| s.end.position);
-        self.predecessor_end.into_iter().chain(oldest_snapshot).min()
+        self.predecessor_end.map(|end| end.position).into_iter().chain(oldest_snapshot).min()
     }
 
     /// Returns whether there is a state that change files can continue.
@@ -69,9 +69,20 @@ impl Stored {
         self.catalog.next_start(position)
     }
 
-    /// Forgets the marks up to `position`, and returns them.
+    /// Returns the fingerprint that the store has for `position`, or 0.
+    pub fn fingerprint_at(&self, position: u64) -> u64 {
+        let ends = self.catalog.objects.iter().map(|object| Link::to(object.end));
+        let known = ends.chain(self.predecessor_end);
+        known.filter(|end| end.position == position).map(|end| end.fingerprint).max().unwrap_or(0)
+    }
+
+    /// Forgets the marks that a new one at `position` makes redundant, and returns them. One from
+    /// before the newest snapshot stays, because a gap may follow it.
     pub fn take_marks(&mut self, position: u64) -> Vec<Object> {
-        let is_outdated = |o: &Object| o.kind == Kind::Mark && o.end.position <= position;
+        let newest = self.catalog.snapshots().next_back().map_or(0, |s| s.end.position);
+
+        let is_outdated =
+            |o: &Object| o.kind == Kind::Mark && (newest..=position).contains(&o.end.position);
         self.catalog.objects.extract_if(.., is_outdated).collect()
     }
 
@@ -98,7 +109,7 @@ impl Stored {
         let Some(newest) = self.catalog.snapshots().next_back() else { return };
 
         let needed = newest.end.position.min(buffer_start);
-        self.catalog.objects.retain(|o| o.start().is_none() || o.end.position > needed);
+        self.catalog.objects.retain(|o| o.start().is_none() || o.end.position >= needed);
     }
 
     pub fn begin_listing(&mut self) {
@@ -122,7 +133,8 @@ impl Stored {
 
         let successions = listing.inventory.successions();
         let continued = successions.filter(|s| s.successor == timeline && s.is_same_history);
-        self.predecessor_end = continued.map(|succession| succession.position).max();
+        let ends = continued.filter_map(|s| listing.inventory.point_at(s.predecessor, s.position));
+        self.predecessor_end = ends.map(Link::to).max();
 
         let mut listed = listing.inventory.catalogs.get(&timeline).cloned().unwrap_or_default();
         self.listed_end = listed.tip().map_or(0, |tip| tip.end.position);

@@ -74,6 +74,7 @@ impl Cluster {
         let config = Config {
             cluster_id: ClusterId(1),
             is_external: false,
+            contradicted: None,
             nonce: n as u32,
             key_id: 0,
             interval_ms: 1000,
