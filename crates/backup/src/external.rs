@@ -8,7 +8,7 @@ use crate::upload::{Clock, Host, Origin, Service, Settings};
 use api::pb::etcdserverpb as pb;
 use api::{ClusterId, Revision};
 use archive::external::{
-    self, AuthVersion, ChangeTracker, Discontinuity, MAX_POLL_INTERVAL_MS, Poll, REPLACED,
+    self, AuthVersion, ChangeTracker, Discontinuity, MAX_POLL_INTERVAL_MS, Poll,
 };
 use archive::format::SNAPSHOT_CHECKSUM_BYTES;
 use archive::restore::open_db;
@@ -19,7 +19,6 @@ use disk::RealDisk;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use member::Provenance;
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io::Read as _;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,7 +31,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Timeout of a request, and for the first events of a watch in the past.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before a failed request or watch is repeated.
+/// Delay before a failed request is repeated, or a new timeline is started.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a poll waits for the watch to reach its revision.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,22 +58,16 @@ pub struct Cluster {
     pub set_status: Arc<dyn Fn(Status) + Send + Sync>,
 }
 
-/// Why one watch has ended.
-enum Interruption {
-    /// A request failed. A new watch can continue the timeline.
+/// Why a poll has not completed.
+enum PollError {
+    /// A request failed. The next poll may succeed.
     Failed(Error),
     Discontinuity(Discontinuity),
 }
 
-impl From<client::Error> for Interruption {
-    fn from(e: client::Error) -> Interruption {
-        Interruption::Failed(cluster_error(e))
-    }
-}
-
-impl From<Discontinuity> for Interruption {
-    fn from(reason: Discontinuity) -> Interruption {
-        Interruption::Discontinuity(reason)
+impl From<client::Error> for PollError {
+    fn from(e: client::Error) -> PollError {
+        PollError::Failed(cluster_error(e))
     }
 }
 
@@ -90,7 +83,7 @@ enum End {
 }
 
 impl Cluster {
-    /// Uploads until `stop` completes. Starts a new timeline whenever changes have been missed.
+    /// Uploads until `stop` completes. Starts a new timeline whenever the watch ends.
     ///
     /// # Errors
     /// The store or the cluster is unusable at the start, or another uploader is using the URL.
@@ -269,58 +262,49 @@ impl Session {
 
     /// Passes all changes to `service`. Returns why that has become impossible.
     async fn follow(&self, service: &Service) -> Discontinuity {
-        let mut start = Revision(self.tracker().confirmation().point.revision.0 + 1);
-
-        loop {
-            let Err(interruption) = tokio::select! {
-                result = self.receive_events(start) => result,
-                result = self.keep_polling(service) => result,
-            };
-            match interruption {
-                Interruption::Discontinuity(reason) => return reason,
-                Interruption::Failed(error) => (self.cluster.notify)(Notice::Failed(error)),
-            }
-
-            start = match self.tracker().resume_watch() {
-                Ok(start) => start,
-                Err(reason) => return reason,
-            };
-            sleep(RETRY_DELAY).await;
+        tokio::select! {
+            reason = self.receive_events() => reason,
+            reason = self.keep_polling(service) => reason,
         }
     }
 
-    /// Passes the events of one watch to the tracker.
-    async fn receive_events(&self, start: Revision) -> Result<Infallible, Interruption> {
-        let failed = |reason| Err(Interruption::Failed(Error::Cluster(reason)));
+    /// Passes the events of one watch to the tracker. Returns why the watch has ended.
+    async fn receive_events(&self) -> Discontinuity {
+        let start = Revision(self.tracker().received().0 + 1);
         let mut watch = self.cluster.watch(start);
         let mut is_created = false;
 
-        while let Some(response) = watch.next().await? {
+        while let Ok(Some(response)) = watch.next().await {
             if response.compact_revision > 0 {
-                return Err(Discontinuity("the changes to continue from are compacted").into());
+                return Discontinuity("changes were compacted before they were read");
             }
             if response.canceled {
-                return failed(format!("watch canceled: {}", response.cancel_reason));
+                let error = Error::Cluster(format!("watch canceled: {}", response.cancel_reason));
+                (self.cluster.notify)(Notice::Failed(error));
+                break;
             }
+
             // The client has reconnected by itself, perhaps to another history.
             if response.created && is_created {
                 break;
             }
             is_created |= response.created;
 
-            self.tracker().on_events(self.clock.now(), &response.events)?;
+            if let Err(reason) = self.tracker().on_events(self.clock.now(), &response.events) {
+                return reason;
+            }
             while self.tracker().pending_bytes() as u64 > self.cluster.settings.buffer_bytes {
                 sleep(CHECK_INTERVAL).await;
             }
         }
-        failed("the watch was interrupted; reconnecting".to_owned())
+        Discontinuity("the watch was interrupted")
     }
 
-    /// Polls at the upload interval, and gives up if the watch stalls.
-    async fn keep_polling(&self, service: &Service) -> Result<Infallible, Interruption> {
-        let interval =
-            self.cluster.settings.interval.min(Duration::from_millis(MAX_POLL_INTERVAL_MS));
-        let mut received = None;
+    /// Polls at the upload interval. Returns why it has given up.
+    async fn keep_polling(&self, service: &Service) -> Discontinuity {
+        let max_interval = Duration::from_millis(MAX_POLL_INTERVAL_MS);
+        let interval = self.cluster.settings.interval.min(max_interval);
+        let mut received = self.tracker().received();
         let mut progressed = Instant::now();
 
         loop {
@@ -328,12 +312,12 @@ impl Session {
             let is_complete = match self.poll(service).await {
                 Ok(is_complete) => is_complete,
                 // The watch ends by itself if the cluster is gone.
-                Err(Interruption::Failed(error)) => {
+                Err(PollError::Failed(error)) => {
                     (self.cluster.notify)(Notice::Failed(error));
                     sleep(RETRY_DELAY).await;
                     continue;
                 }
-                Err(discontinuity) => return Err(discontinuity),
+                Err(PollError::Discontinuity(reason)) => return reason,
             };
 
             let newest = self.tracker().received();
@@ -342,7 +326,7 @@ impl Session {
                 progressed = Instant::now();
             }
             if progressed.elapsed() > STALL_TIMEOUT {
-                return Err(Discontinuity("the watch has stalled for 30 seconds").into());
+                return Discontinuity("the watch has stalled for 30 seconds");
             }
             sleep_until(next).await;
         }
@@ -350,7 +334,7 @@ impl Session {
 
     /// Reads the leases and the users, and passes the changes until now to `service`. Returns
     /// whether the watch has delivered all of them.
-    async fn poll(&self, service: &Service) -> Result<bool, Interruption> {
+    async fn poll(&self, service: &Service) -> Result<bool, PollError> {
         let mut next_listing = self.next_listing.lock().await;
         let started = self.clock.now();
         let known = self.tracker().confirmation().point.revision;
@@ -364,15 +348,16 @@ impl Session {
         let header = self.cluster.header().await?;
         let revision = Revision(header.revision);
         if ClusterId(header.cluster_id) != self.cluster_id || revision < known {
-            return Err(REPLACED.into());
+            let reason = Discontinuity("the cluster has been restored or replaced");
+            return Err(PollError::Discontinuity(reason));
         }
         *self.polled.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
 
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        while self.tracker().received() < Some(revision) && Instant::now() < deadline {
+        while self.tracker().received() < revision && Instant::now() < deadline {
             sleep(CHECK_INTERVAL).await;
         }
-        let Some(received) = self.tracker().received() else { return Ok(false) };
+        let received = self.tracker().received();
 
         let leases = self.tracker().leases_to_look_up(received);
         let ttls = self.cluster.ttls(leases).await?;

@@ -195,6 +195,15 @@ impl Catalog {
         forks.into_iter().min()
     }
 
+    /// Removes the objects that a restore from the newest snapshot cannot reach because of a fork.
+    pub(crate) fn truncate_at_fork(&mut self) {
+        let newest = self.snapshots().next_back().map_or(0, |snapshot| snapshot.end.position);
+
+        if let Some(fork) = self.fork_from(newest) {
+            self.objects.retain(|object| object.end.position < fork);
+        }
+    }
+
     /// Returns the plan that gets closest to `position` from below, or `None` if all snapshots are
     /// newer.
     pub fn plan(&self, position: u64) -> Option<Plan> {

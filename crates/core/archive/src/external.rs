@@ -25,9 +25,6 @@ pub const MAX_POLL_INTERVAL_MS: u64 = 1000;
 const PROMPT_MS: u64 = 2 * MAX_POLL_INTERVAL_MS;
 /// Number of positions that a gap skips. A snapshot from before the gap must not reach past it.
 const GAP_POSITIONS: u64 = 1 << 32;
-/// Number of revisions that a new watch must repeat. A cluster that was rolled back can repeat a few
-/// by chance, such as those of a heartbeat.
-const VERIFIED_REVISIONS: usize = 1000;
 /// Maximum number of leases without new keys that one poll looks up.
 const MAX_LOOKUPS: usize = 1000;
 
@@ -57,9 +54,6 @@ pub struct Poll {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Discontinuity(pub &'static str);
 
-/// The cluster has other events than those that were received before.
-pub const REPLACED: Discontinuity = Discontinuity("the cluster has been restored or replaced");
-
 /// The events of one revision.
 #[derive(Debug)]
 struct Received {
@@ -78,6 +72,9 @@ pub struct Download {
 }
 
 /// The state of one standalone uploader's view of its cluster.
+///
+/// It lasts for one watch. A new connection may lead to a cluster that was rolled back under the
+/// same ID, and no comparison of recent events can rule that out.
 #[derive(Debug)]
 pub struct ChangeTracker {
     /// The state after the last delta that was returned.
@@ -93,10 +90,6 @@ pub struct ChangeTracker {
     pending_bytes: usize,
     /// The revision of the newest event.
     newest: Revision,
-    /// The fingerprints of the latest revisions up to `newest`, oldest first.
-    recent: VecDeque<u64>,
-    /// How many of those the current watch has yet to repeat.
-    unverified: usize,
 
     /// The TTL of each lease that the backup has.
     leases: BTreeMap<i64, i64>,
@@ -110,7 +103,8 @@ pub struct ChangeTracker {
     frozen_until: Revision,
 }
 
-/// Returns the fingerprint of a revision: a hash of the last of its `writes`, or 0 if there is none.
+/// Returns the fingerprint of a revision: a hash of the last of its `writes`, or 0 if there is
+/// none.
 fn fingerprint(writes: &[Write]) -> u64 {
     let Some(Write { key, value, .. }) = writes.last() else { return 0 };
 
@@ -148,8 +142,8 @@ fn group(events: &[Event], arrived: Now) -> Vec<Received> {
 }
 
 impl ChangeTracker {
-    /// Starts at the cluster's current `revision`, which was read after `started`. The first watch
-    /// must start at the next one.
+    /// Starts at the cluster's current `revision`, which was read after `started`. The watch must
+    /// start at the next one.
     pub fn new(started: Now, revision: Revision, auth: AuthVersion) -> ChangeTracker {
         let position = revision.0.unsigned_abs();
 
@@ -161,8 +155,6 @@ impl ChangeTracker {
             pending: VecDeque::new(),
             pending_bytes: 0,
             newest: revision,
-            recent: VecDeque::new(),
-            unverified: 0,
             leases: BTreeMap::new(),
             doubtful: BTreeSet::new(),
             revoked: BTreeSet::new(),
@@ -175,35 +167,14 @@ impl ChangeTracker {
         Confirmation { point: self.last, at: self.confirmed }
     }
 
-    /// Returns the revision of the newest event, or `None` until the watch has been verified.
-    pub fn received(&self) -> Option<Revision> {
-        (self.unverified == 0).then_some(self.newest)
+    /// Returns the revision of the newest event.
+    pub fn received(&self) -> Revision {
+        self.newest
     }
 
     /// Returns the estimated memory use of the events that wait for a poll, in bytes.
     pub fn pending_bytes(&self) -> usize {
         self.pending_bytes
-    }
-
-    /// Returns the revision at which a watch must start after the previous one has ended.
-    ///
-    /// A new connection may lead to a cluster that was restored or rolled back under the same ID,
-    /// so the watch must first repeat the latest events.
-    ///
-    /// # Errors
-    /// There are too few events to compare.
-    pub fn resume_watch(&mut self) -> Result<Revision, Discontinuity> {
-        if self.recent.len() < VERIFIED_REVISIONS {
-            return Err(Discontinuity("the watch was interrupted"));
-        }
-
-        self.unverified = self.recent.len();
-        Ok(self.next_revision())
-    }
-
-    /// Returns the revision of the next event that the watch must deliver.
-    fn next_revision(&self) -> Revision {
-        Revision(self.newest.0 + 1 - self.unverified as i64)
     }
 
     /// Takes the events of one watch response.
@@ -212,23 +183,10 @@ impl ChangeTracker {
     /// They do not continue the earlier ones.
     pub fn on_events(&mut self, now: Now, events: &[Event]) -> Result<(), Discontinuity> {
         for received in group(events, now) {
-            if received.revision != self.next_revision() {
+            if received.revision.0.checked_sub(self.newest.0) != Some(1) {
                 return Err(Discontinuity("the watch has skipped a revision"));
             }
-            let fingerprint = fingerprint(&received.writes);
 
-            if self.unverified > 0 {
-                if fingerprint != self.recent[self.recent.len() - self.unverified] {
-                    return Err(REPLACED);
-                }
-                self.unverified -= 1;
-                continue;
-            }
-
-            if self.recent.len() == VERIFIED_REVISIONS {
-                self.recent.pop_front();
-            }
-            self.recent.push_back(fingerprint);
             self.newest = received.revision;
             self.pending_bytes += memory_use(&received.writes);
             self.pending.push_back(received);
@@ -422,49 +380,5 @@ impl Summary {
             auth: AuthVersion { revision: auth_revision, is_enabled },
             leases: offline::lease_ids(view)?,
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use api::pb::mvccpb::KeyValue;
-    use std::ops::RangeInclusive;
-
-    /// Returns one put per revision. Only the value at revision 500 depends on `history`.
-    fn puts(revisions: RangeInclusive<i64>, history: &'static str) -> Vec<Event> {
-        let put = |mod_revision| {
-            let value = if mod_revision == 500 { history } else { "heartbeat" }.into();
-            let kv = KeyValue { key: "k".into(), value, mod_revision, ..KeyValue::default() };
-            Event { kv: Some(kv), ..Event::default() }
-        };
-        revisions.map(put).collect()
-    }
-
-    fn tracker_until(revision: i64) -> ChangeTracker {
-        let mut tracker = ChangeTracker::new(Now::default(), Revision(1), AuthVersion::default());
-        tracker.on_events(Now::default(), &puts(2..=revision, "original")).unwrap();
-        tracker
-    }
-
-    #[test]
-    fn new_watch_continues_only_after_it_has_repeated_the_latest_revisions() {
-        let mut tracker = tracker_until(1200);
-        assert_eq!(tracker.resume_watch(), Ok(Revision(201)));
-
-        tracker.on_events(Now::default(), &puts(201..=1199, "original")).unwrap();
-        assert_eq!(tracker.received(), None);
-
-        tracker.on_events(Now::default(), &puts(1200..=1201, "original")).unwrap();
-        assert_eq!(tracker.received(), Some(Revision(1201)));
-    }
-
-    #[test]
-    fn rollback_is_noticed_although_the_latest_events_are_equal() {
-        assert!(tracker_until(900).resume_watch().is_err());
-
-        let mut tracker = tracker_until(1200);
-        tracker.resume_watch().unwrap();
-        assert_eq!(tracker.on_events(Now::default(), &puts(201..=1201, "other")), Err(REPLACED));
     }
 }

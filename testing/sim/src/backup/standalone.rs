@@ -71,7 +71,7 @@ impl Standalone {
     /// Reads the leases and the users of a cluster that has `state` at `revision`.
     pub fn poll(&mut self, now: Now, revision: Revision, state: &State) -> Vec<TimedDelta> {
         self.tracker.on_leases_listed(&state.leases.keys().copied().collect());
-        let Some(received) = self.tracker.received() else { return Vec::new() };
+        let received = self.tracker.received();
 
         let ids = self.tracker.leases_to_look_up(received).into_iter();
         let ttls = ids.map(|id| (id, state.leases.get(&id).copied())).collect();

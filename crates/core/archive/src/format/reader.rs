@@ -29,7 +29,7 @@ impl From<io::Error> for Failure {
 
         Failure::Object(Invalid::Contents(match e.kind() {
             io::ErrorKind::NotFound => "it is missing".to_owned(),
-            io::ErrorKind::UnexpectedEof => "it is truncated".to_owned(),
+            io::ErrorKind::UnexpectedEof => "it is truncated or corrupt".to_owned(),
             _ => format!("it is corrupt or truncated ({e})"),
         }))
     }

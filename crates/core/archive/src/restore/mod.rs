@@ -296,7 +296,7 @@ impl Backup {
                 }
                 Err((_, Failure::Other(error))) => return Err(error),
                 Err((object, Failure::Object(reason))) => {
-                    unusable.push((object, reason));
+                    unusable.push((*object, reason));
                     remove_unusable(&mut candidates, &unusable);
                 }
             }
@@ -436,6 +436,7 @@ impl Backup {
         let mut windows: Vec<Window> = Vec::new();
         for Candidate { mut catalog, .. } in candidates {
             self.remove_unreadable(&mut catalog, &request.keys);
+            catalog.truncate_at_fork();
             windows.extend(catalog.windows().into_iter().rev());
         }
 

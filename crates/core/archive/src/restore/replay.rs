@@ -41,12 +41,12 @@ impl Job<'_> {
         store: &dyn ObjectStore,
         keys: &ReadKeys,
         observer: &dyn Observer,
-    ) -> Result<Replayed, (Object, Failure)> {
+    ) -> Result<Replayed, (&Object, Failure)> {
         let Plan { snapshot, changes } = self.plan;
 
         // Download nothing if the names already show that the plan cannot work.
-        for object in self.plan.objects() {
-            keys.admit(&object).map_err(|reason| (object, Failure::Object(reason)))?;
+        for object in std::iter::once(snapshot).chain(changes) {
+            keys.admit(object).map_err(|reason| (object, Failure::Object(reason)))?;
         }
 
         let progress = |bytes| observer.advance(bytes);
@@ -55,7 +55,7 @@ impl Job<'_> {
         observer.begin("downloading the snapshot", snapshot.size);
         let save = |payload: &mut dyn BufRead| self.save_snapshot(payload);
         let saved = reader.next(|stored| format::unseal(stored, snapshot, keys, save));
-        let db = saved.and_then(|()| self.open_snapshot()).map_err(|e| (*snapshot, e))?;
+        let db = saved.and_then(|()| self.open_snapshot()).map_err(|e| (snapshot, e))?;
         let snapshot_bytes = db.size();
 
         let change_bytes = changes.iter().map(|file| file.size).fold(0, u64::saturating_add);
@@ -64,14 +64,14 @@ impl Job<'_> {
         for file in changes {
             let apply = |payload: &mut dyn BufRead| replay.apply(file, payload);
             let is_linked = reader.next(|stored| format::unseal(stored, file, keys, apply));
-            if !is_linked.map_err(|e| (*file, e))? {
-                return Err((*file, forked(store, file)));
+            if !is_linked.map_err(|e| (file, e))? {
+                return Err((file, forked(store, file)));
             }
         }
 
-        let last = self.plan.last();
+        let last = changes.last().unwrap_or(snapshot);
         if !replay.point.matches(&self.target) {
-            return Err((last, forked(store, &last)));
+            return Err((last, forked(store, last)));
         }
         replay.commit().map_err(|e| (last, e.into()))?;
 

@@ -393,7 +393,8 @@ impl History<'_> {
         let previous = earlier.rfind(|timeline| self.contains(*timeline));
         let is_linked = self.inventory().successions().any(|s| s.successor == own);
 
-        let may_replace = self.may_replace(own, roles);
+        // Only the first timeline of a history can be the result of a restore.
+        let may_replace = previous.is_none() && self.may_replace(own, roles);
 
         let mut successions = Vec::new();
         for (&predecessor, &role) in roles.range(..own) {

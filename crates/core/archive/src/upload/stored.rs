@@ -148,10 +148,7 @@ impl Stored {
         listed.objects.extend(self.unlisted.drain(..));
 
         // A restore refuses to pass a fork, so only a later snapshot makes the backup usable again.
-        let newest = listed.snapshots().next_back().map_or(0, |snapshot| snapshot.end.position);
-        if let Some(fork) = listed.fork_from(newest) {
-            listed.objects.retain(|object| object.end.position < fork);
-        }
+        listed.truncate_at_fork();
 
         self.damaged.retain(|object| listed.objects.contains(object));
         listed.objects.retain(|object| {
