@@ -441,7 +441,11 @@ impl History<'_> {
                     || !self.config.is_external
                         && self.relation_of_point(claim.point, claim.term_hash).is_own())
         };
-        heads.len() <= 1 && !losers.iter().any(is_own)
+
+        // A loser may also be in the past that this cluster shares with the winner.
+        let is_winner =
+            !self.config.is_external && heads.iter().any(|h| self.relation(*h).is_own());
+        heads.len() <= 1 && (is_winner || !losers.iter().any(is_own))
     }
 
     /// Returns whether this cluster, which has claimed `own`, looks like the result of restoring or
