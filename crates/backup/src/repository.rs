@@ -155,9 +155,15 @@ impl Repository {
         Some(self.url.to_file_path().ok()?.join(path.split('/').next()?))
     }
 
-    /// Removes from a timeline's `directory` the partial files that a killed uploader has left, and
-    /// then the directories that are empty.
-    fn tidy(directory: &std::path::Path) {
+    /// Returns the local directories of the timelines that have one of `paths` in one of the
+    /// subdirectories `kinds`.
+    fn local_timelines(&self, paths: &[String], kinds: &[&str]) -> BTreeSet<PathBuf> {
+        let has_kind = |path: &&String| path.split('/').nth(1).is_some_and(|k| kinds.contains(&k));
+        paths.iter().filter(has_kind).filter_map(|path| self.local_directory(path)).collect()
+    }
+
+    /// Removes from a timeline's `directory` the partial files that a killed uploader has left.
+    fn remove_partial_files(directory: &std::path::Path) {
         for kind in [names::SNAPSHOTS, names::CHANGES, names::MARKS] {
             for file in directory.join(kind).read_dir().into_iter().flatten().flatten() {
                 let age = || file.metadata().ok()?.modified().ok()?.elapsed().ok();
@@ -167,7 +173,10 @@ impl Repository {
                 }
             }
         }
+    }
 
+    /// Removes a timeline's `directory` if it has no files.
+    fn remove_if_empty(directory: &std::path::Path) {
         // A timeline that still has a snapshot may be receiving uploads.
         if std::fs::remove_dir(directory.join(names::SNAPSHOTS)).is_ok()
             || !directory.join(names::SNAPSHOTS).exists()
@@ -271,11 +280,14 @@ impl ObjectStore for Repository {
             return Err(self.failed("delete from", &e));
         }
 
-        // Marks and probes are deleted too often for this.
-        let pruned = paths.iter().filter(|path| path.contains(".zst"));
-        let directories: BTreeSet<_> = pruned.filter_map(|p| self.local_directory(p)).collect();
-        for directory in directories {
-            Repository::tidy(&directory);
+        // Marks are deleted too often to read the directories each time.
+        for directory in self.local_timelines(&paths, &[names::SNAPSHOTS, names::CHANGES]) {
+            Repository::remove_partial_files(&directory);
+        }
+
+        let all_kinds = [names::SNAPSHOTS, names::CHANGES, names::MARKS];
+        for directory in self.local_timelines(&paths, &all_kinds) {
+            Repository::remove_if_empty(&directory);
         }
         Ok(())
     }
@@ -410,5 +422,45 @@ impl Read for Download<'_> {
 impl Drop for Download<'_> {
     fn drop(&mut self) {
         self.requests.iter().for_each(|(_, request)| request.abort());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SNAPSHOT: &str = "timeline/snapshots/1-snapshot.zst";
+    const MARK: &str = "timeline/marks/1-mark";
+
+    /// Returns a `file://` store in `directory` with a snapshot and a mark.
+    fn idle_timeline(directory: &std::path::Path) -> Repository {
+        let repository = Repository::open(&format!("file://{}", directory.display())).unwrap();
+
+        for path in [SNAPSHOT, MARK] {
+            repository.put(path, 0, &mut |_| Ok(())).unwrap();
+        }
+        repository
+    }
+
+    #[test]
+    fn timeline_directory_goes_with_its_last_mark() {
+        let directory = tempfile::tempdir().unwrap();
+        let repository = idle_timeline(directory.path());
+
+        repository.delete(vec![SNAPSHOT.into()]).unwrap();
+        assert_eq!(repository.directories().unwrap(), ["timeline"]);
+
+        repository.delete(vec![MARK.into()]).unwrap();
+        assert!(repository.directories().unwrap().is_empty());
+    }
+
+    #[test]
+    fn timeline_with_a_snapshot_keeps_its_directories() {
+        let directory = tempfile::tempdir().unwrap();
+        let repository = idle_timeline(directory.path());
+
+        repository.delete(vec![MARK.into()]).unwrap();
+
+        assert!(directory.path().join("timeline").join(names::MARKS).exists());
     }
 }

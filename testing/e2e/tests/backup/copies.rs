@@ -194,7 +194,14 @@ fn superseded_timeline_expires() {
     let _new = fixture.start_and_write("new", &[&fixture.restore_flag(), "--backup-retention=1s"]);
 
     wait_until("the old timeline to go", || (fixture.roles() == ["current"]).then_some(()));
-    assert!(!fs::exists(fixture.dir.join("store").join(old)).unwrap());
+    for kind in ["snapshots", "changes", "marks"] {
+        // An upload that the stop has interrupted leaves a partial file, which stays for an hour.
+        let directory = fixture.dir.join("store").join(&old).join(kind);
+        for file in fs::read_dir(directory).into_iter().flatten() {
+            let name = file.unwrap().file_name();
+            assert!(name.to_string_lossy().contains('#'), "{name:?} was not deleted");
+        }
+    }
     assert_eq!(fixture.restored_value(""), "new");
 }
 
