@@ -33,7 +33,8 @@ impl<T> Member<T> {
     /// flushed.
     pub fn call_as(&mut self, now_ms: u64, responder: T, principal: &Principal, request: Request) {
         self.now_ms = self.now_ms.max(now_ms);
-        self.admit_call(Call::new(responder, principal.clone(), request, self.config.max_txn_ops));
+        let call = Call::new(responder, principal.clone(), request, self.config.max_txn_ops);
+        self.admit_call(call);
     }
 
     /// Admits a call that backpressure has let through, or responds with an error.
@@ -42,8 +43,10 @@ impl<T> Member<T> {
         if self.phase == Phase::Stopping {
             return self.reply(responder, Err(api::Error::Stopped));
         }
+
         // As in Go etcd, the quota check of a write precedes its validation.
         let Some(responder) = self.check_space(responder, cost) else { return };
+
         let admitted = match body {
             Body::Invalid(e) => Err((responder, e)),
             Body::WriteTxn(txn) => self.propose_within(
@@ -72,6 +75,7 @@ impl<T> Member<T> {
         {
             return Err((responder, e));
         }
+
         match request {
             Request::Range(ref r) if r.serializable => self.read_now(responder, principal, request),
             Request::Range(_) if self.is_learner() => {
@@ -160,6 +164,7 @@ impl<T> Member<T> {
         {
             return Err((responder, e));
         }
+
         match request {
             Request::AuthEnable(r) => {
                 self.propose(responder, principal, |q| q.auth_enable = Some(r))
@@ -225,10 +230,12 @@ impl<T> Member<T> {
         if let Err(e) = access::check_user(principal, &self.applied) {
             return Err((responder, e));
         }
+
         while r.id == 0 {
-            r.id = i64::try_from(self.ids.next_id() & 0x7fff_ffff_ffff_ffff)
-                .expect("the top bit is clear");
+            let id = self.ids.next_id() & 0x7fff_ffff_ffff_ffff;
+            r.id = i64::try_from(id).expect("the top bit is clear");
         }
+
         self.propose(responder, principal, |q| q.lease_grant = Some(r))
     }
 
@@ -243,6 +250,7 @@ impl<T> Member<T> {
             self.reject_over_quota(responder);
             return None;
         }
+
         Some(responder)
     }
 
@@ -269,9 +277,11 @@ impl<T> Member<T> {
 
     /// Proposes the CORRUPT alarm for a member. Pass 0 if the corrupt member cannot be identified.
     pub fn raise_corrupt(&mut self, member_id: MemberId) {
-        let (action, alarm) = (pb::alarm_request::AlarmAction::Activate, pb::AlarmType::Corrupt);
-        let alarm =
-            pb::AlarmRequest { action: action as i32, member_id: member_id.0, alarm: alarm as i32 };
+        let alarm = pb::AlarmRequest {
+            action: pb::alarm_request::AlarmAction::Activate as i32,
+            member_id: member_id.0,
+            alarm: pb::AlarmType::Corrupt as i32,
+        };
         self.propose_internal(Internal::Alarm, |q| q.alarm = Some(alarm));
     }
 
@@ -297,34 +307,47 @@ impl<T> Member<T> {
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) -> Result<(), (T, api::Error)> {
         // Keep capacity in reserve for the requests that end an overload.
-        let unwritten = self.config.max_unwritten_bytes;
-        let (gap, unwritten) = match class {
-            Class::Control => (APPLY_GAP_PRIORITY_MAX, unwritten.saturating_add(unwritten / 8)),
-            Class::Read | Class::Write => (APPLY_GAP_MAX, unwritten),
-        };
-        if self.apply_gap() > gap {
+        let mut max_gap = APPLY_GAP_MAX;
+        let mut max_unwritten = self.config.max_unwritten_bytes;
+        match class {
+            Class::Control => {
+                max_gap = APPLY_GAP_PRIORITY_MAX;
+                max_unwritten = max_unwritten.saturating_add(max_unwritten / 8);
+            }
+            Class::Read | Class::Write => {}
+        }
+        if self.apply_gap() > max_gap {
             return Err((responder, api::Error::RequestTooManyRequests));
         }
+
         // Bound the memory that pending writes use when the backend or a quorum's disks stall.
-        if self.apply.status().unflushed_bytes.max(self.uncommitted_bytes()) > unwritten {
+        let unwritten = self.apply.status().unflushed_bytes.max(self.uncommitted_bytes());
+        if unwritten > max_unwritten {
             return Err((responder, api::Error::RequestTooManyRequests));
         }
+
         let claim = match principal.claim(self.applied.auth()) {
             Ok(claim) => claim,
             Err(e) => return Err((responder, e)),
         };
+
         let (id, data) = self.encode(claim, fill);
+        // Concatenated protobuf encodings decode as one message with the fields of both.
         let data = if encoded.is_empty() { data } else { [encoded, &data].concat().into() };
         if data.len() > self.config.max_request_bytes {
             return Err((responder, api::Error::RequestTooLarge));
         }
+
         // Reject the request if the local WAL is full. The peers might commit it, but this member
         // could not apply it or respond.
-        if self.space.has_dropped_entries() && self.leader_term.is_none()
-            || !self.space.reserve_wal_space(data.len() as u64)
-        {
+        if self.space.has_dropped_entries() && self.leader_term.is_none() {
             return Err((responder, api::Error::NoSpace));
         }
+        let is_reserved = self.space.reserve_wal_space(data.len() as u64);
+        if !is_reserved {
+            return Err((responder, api::Error::NoSpace));
+        }
+
         self.submit(id, data, wrap(responder), self.is_between_leaders());
         Ok(())
     }
@@ -338,9 +361,8 @@ impl<T> Member<T> {
 
     /// Returns the total size of the proposals that are waiting for a quorum or for a leader.
     pub(super) fn uncommitted_bytes(&self) -> usize {
-        usize::try_from(self.raft.uncommitted_bytes())
-            .unwrap_or(usize::MAX)
-            .saturating_add(self.proposals.held_bytes())
+        let in_raft = usize::try_from(self.raft.uncommitted_bytes()).unwrap_or(usize::MAX);
+        in_raft.saturating_add(self.proposals.held_bytes())
     }
 
     /// Proposes a request that originates in the member and has no client.
@@ -369,6 +391,7 @@ impl<T> Member<T> {
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) {
         let (id, data) = self.encode(claim, fill);
+
         // Decide whether to queue the proposal until there is a leader. During a leadership
         // transfer, only the NOSPACE alarm is queued, because a client waits for it. Other internal
         // proposals may be dropped, because the next leader makes them again.
@@ -394,13 +417,16 @@ impl<T> Member<T> {
             ..pb::InternalRaftRequest::default()
         };
         fill(&mut request);
+
         (id, api::wire::encode_entry(request).into())
     }
 
     /// Registers the waiter and proposes the entry. If `hold` is set, queues the entry until there
     /// is a leader, because raft would drop it.
     fn submit(&mut self, id: u64, data: Bytes, waiter: Waiter<T>, hold: bool) {
-        self.proposals.insert(id, waiter, self.now_ms + request_timeout_ms(&self.config));
+        let deadline_ms = self.now_ms + request_timeout_ms(&self.config);
+        self.proposals.insert(id, waiter, deadline_ms);
+
         if !hold {
             return self.submit_to_raft(id, data);
         }
@@ -411,8 +437,10 @@ impl<T> Member<T> {
         if failpoint::mutant!("proposalDoubled") {
             let _again = self.raft.propose(data.clone());
         }
+
         if self.raft.propose(data.clone()).is_ok() {
-            self.proposals.on_submitted(id, self.raft.basic_status().hard_state.term, data);
+            let term = self.raft.basic_status().hard_state.term;
+            self.proposals.on_submitted(id, term, data);
         } else if let Some(waiter) = self.proposals.take(id) {
             self.fail_proposal(waiter, api::Error::Other("raft proposal dropped".into()));
         }
@@ -434,11 +462,13 @@ impl<T> Member<T> {
         principal: &Principal,
         request: Request,
     ) -> Result<(), (T, api::Error)> {
-        if failpoint::mutant!("readAtOnce")
-            && matches!(request, Request::Range(_) | Request::Txn(_))
-        {
-            return self.read_now(responder, principal, request);
+        if failpoint::mutant!("readAtOnce") {
+            let is_key_read = matches!(request, Request::Range(_) | Request::Txn(_));
+            if is_key_read {
+                return self.read_now(responder, principal, request);
+            }
         }
+
         let deadline_ms = self.now_ms + request_timeout_ms(&self.config);
         self.reads.push(PendingRead {
             responder,
@@ -452,6 +482,7 @@ impl<T> Member<T> {
     fn status(&mut self, responder: T) -> Result<(), (T, api::Error)> {
         let status = self.raft.basic_status();
         let applied = &self.applied;
+
         let mut errors = Vec::new();
         if self.raft.leader() == MemberId::NONE {
             errors.push(api::Error::NoLeader.to_string());
@@ -463,6 +494,7 @@ impl<T> Member<T> {
                 alarm.alarm().as_str_name()
             ));
         }
+
         let downgrade = applied.downgrade();
         let response = pb::StatusResponse {
             header: Some(applied.header()),
@@ -482,6 +514,7 @@ impl<T> Member<T> {
                 target_version: downgrade.target_version.clone(),
             }),
         };
+
         self.reply(responder, Ok(Response::Status(response)));
         Ok(())
     }

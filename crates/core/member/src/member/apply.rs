@@ -98,13 +98,15 @@ impl ApplyQueue {
     /// Returns the store's status. While an `ApplyJob` is running, returns the status from before
     /// the job.
     pub fn status(&self) -> StoreStatus {
-        self.store.as_deref().map_or(self.before_job.0, StoreStatus::of)
+        let (status_before_job, _) = self.before_job;
+        self.store.as_deref().map_or(status_before_job, StoreStatus::of)
     }
 
     /// Returns the store's operation counters. While an `ApplyJob` is running, returns their values
     /// from before the job.
     pub fn counts(&self) -> &Counts {
-        self.store.as_deref().map_or(&self.before_job.1, Store::counts)
+        let (_, counts_before_job) = &self.before_job;
+        self.store.as_deref().map_or(counts_before_job, Store::counts)
     }
 
     /// Returns whether an `ApplyJob` is running, in which case it owns the store.
@@ -131,8 +133,10 @@ impl ApplyQueue {
         let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
             return;
         };
+
         let previous = self.acks.back().map_or(LogIndex(0), |(indexes, _)| *indexes.end());
         assert!(first.index > previous, "entry {} was committed after {previous}", first.index);
+
         self.acks.push_back((first.index..=last.index, message.responses));
         self.entries.extend(message.entries);
     }
@@ -141,7 +145,9 @@ impl ApplyQueue {
     /// applied. Conf changes are applied by `Member` and not by an `ApplyJob`, because they also
     /// modify the raft node.
     pub fn pop_conf_change(&mut self) -> Option<Entry> {
-        self.store.as_ref()?;
+        if self.is_running() {
+            return None;
+        }
         self.entries.pop_front_if(|entry| entry.kind != EntryKind::Normal)
     }
 
@@ -152,10 +158,14 @@ impl ApplyQueue {
         awaited: Option<RangeInclusive<u64>>,
         tuning: &Tuning,
     ) -> Option<ApplyJob> {
-        self.entries.front().filter(|entry| entry.kind == EntryKind::Normal)?;
+        if self.entries.front()?.kind != EntryKind::Normal {
+            return None;
+        }
+
         let mut store = self.store.take()?;
         store.set_capture_prev(self.capture_prev);
         self.before_job = (StoreStatus::of(&store), store.counts().clone());
+
         Some(ApplyJob {
             store,
             entries: std::mem::take(&mut self.entries),
@@ -169,9 +179,13 @@ impl ApplyQueue {
     /// `None` if it finished no entry.
     pub fn finish_job(&mut self, done: ApplyDone) -> Option<AppliedBatch> {
         let ApplyJob { store, mut entries, .. } = done.job;
-        assert!(self.store.replace(store).is_none(), "no apply job was running");
+        let previous = self.store.replace(store);
+        assert!(previous.is_none(), "no apply job was running");
+
+        // The entries that the job did not reach precede those that were queued while it ran.
         entries.append(&mut self.entries);
         self.entries = entries;
+
         done.batch
     }
 
@@ -186,13 +200,17 @@ impl ApplyQueue {
         {
             messages.extend(acks);
         }
-        if let Some((_, acks)) =
-            self.acks.front().filter(|(indexes, _)| indexes.contains(&last.index))
+
+        // The next batch may be partly applied, so its responses are copied and stay queued.
+        if let Some((indexes, acks)) = self.acks.front()
+            && indexes.contains(&last.index)
         {
             let entries = vec![Entry { data: Bytes::new(), ..*last }];
-            messages
-                .extend(acks.iter().map(|ack| Message { entries: entries.clone(), ..ack.clone() }));
+            let partial_acks =
+                acks.iter().map(|ack| Message { entries: entries.clone(), ..ack.clone() });
+            messages.extend(partial_acks);
         }
+
         messages
     }
 }
@@ -241,12 +259,15 @@ impl ApplyJob {
     /// # Errors
     /// An entry is invalid, or the backend cannot be read.
     pub fn run(mut self) -> Result<ApplyDone, Fatal> {
-        let overlay_bytes = self.store.overlay_bytes();
+        let overlay_bytes_before = self.store.overlay_bytes();
         // If the previous job left a large deletion partially applied, finish only that entry, so
         // that its changes are published before another large deletion starts.
         let max_cost = if self.store.has_partial_apply() { 1 } else { MAX_JOB_ENTRIES };
+
         let mut results = Vec::with_capacity(self.entries.len().min(max_cost));
-        let (mut cost, mut bytes, mut last) = (0, 0, None);
+        let mut cost = 0;
+        let mut bytes = 0;
+        let mut last = None;
         while cost < max_cost
             && bytes < MAX_JOB_BYTES
             && let Some(entry) = self.entries.pop_front_if(|entry| entry.kind == EntryKind::Normal)
@@ -255,8 +276,10 @@ impl ApplyJob {
                 self.entries.push_front(entry);
                 break;
             };
+
             cost += 1 + result.deleted / KEYS_PER_ENTRY;
             bytes += entry.data.len();
+
             let needs_alarm = matches!(result.reply, Err(api::Error::NoSpace))
                 && !self.store.has_alarm(AlarmType::Nospace);
             results.push(EntryResult {
@@ -264,20 +287,25 @@ impl ApplyJob {
                 needs_alarm,
                 compact_revision: self.store.compact_revision(),
             });
+
             last = Some(entry);
         }
+
         let Some(last) = last else { return Ok(ApplyDone { job: self, batch: None }) };
+
         // As in Go etcd, skip the `beforeWritebackBuf` and `afterWritebackBuf` failpoints if the
         // entries wrote nothing to the backend, as is the case for logins.
-        let wrote = self.store.overlay_bytes() != overlay_bytes;
-        if wrote {
+        let has_written = self.store.overlay_bytes() != overlay_bytes_before;
+        if has_written {
             failpoint::point!("beforeWritebackBuf");
         }
         let (applied, changes) = self.store.publish();
-        if wrote {
+        if has_written {
             failpoint::point!("afterWritebackBuf");
         }
-        Ok(ApplyDone { job: self, batch: Some(AppliedBatch { results, last, applied, changes }) })
+
+        let batch = AppliedBatch { results, last, applied, changes };
+        Ok(ApplyDone { job: self, batch: Some(batch) })
     }
 
     /// Applies or resumes `entry`. Returns `None` if it is still only partially applied.
@@ -285,6 +313,7 @@ impl ApplyJob {
         if self.store.has_partial_apply() {
             return self.store.resume_apply(self.deletes_per_step);
         }
+
         failpoint::point!("beforeApplyOneEntryNormal");
         let is_new = entry.index > self.store.consistent_index();
         if is_new && !self.drop_v2_data && store::V2Data::is_written_by(entry) {
@@ -295,6 +324,7 @@ impl ApplyJob {
                 "ignoring a v2 API write that a member running an older etcd accepted"
             );
         }
+
         let is_awaited = |id| self.awaited.as_ref().is_some_and(|ids| ids.contains(&id));
         self.store.begin_apply(entry, self.deletes_per_step, is_awaited)
     }

@@ -98,15 +98,18 @@ impl<T> Member<T> {
     pub(super) fn tick_auto_membership(&mut self) {
         self.tick_own_promotion();
         let Some(autopilot) = self.config.tuning.autopilot else { return };
+
         let monitor = &mut self.membership.auto.monitor;
         if monitor.term != self.leader_term {
             *monitor = PeerMonitor { term: self.leader_term, ..PeerMonitor::default() };
         }
         monitor.ticks += 1;
+
         if self.leader_term.is_none() || !monitor.ticks.is_multiple_of(self.config.election_ticks) {
             return;
         }
         self.end_round();
+
         // Raft drops a conf change while an earlier one is unapplied, so an accepted one was
         // decided on the latest configuration.
         if !self.accepts_conf_changes() {
@@ -126,6 +129,7 @@ impl<T> Member<T> {
         let round_ms = self.round_ms();
         let monitor = &mut self.membership.auto.monitor;
         let before = std::mem::take(&mut monitor.peers);
+
         for (id, progress) in self.raft.progress().filter(|(id, _)| *id != self.member_id) {
             let mut health = PeerHealth::default();
             match before.get(&id) {
@@ -137,6 +141,7 @@ impl<T> Member<T> {
             }
             monitor.peers.insert(id, health);
         }
+
         monitor.commit = self.raft.basic_status().hard_state.commit;
     }
 
@@ -148,12 +153,16 @@ impl<T> Member<T> {
         let is_stable = |id| peers.get(&id).is_some_and(|peer| peer.caught_up_ms >= stable_ms);
 
         let id = ids.find(|id| is_stable(*id) && self.may_promote(*id))?;
-        Some(promotion(id, format!("it has been caught up for {}", duration_text(stable_ms))))
+        let reason = format!("it has been caught up for {}", duration_text(stable_ms));
+        Some(promotion(id, reason))
     }
 
     /// Returns whether learner `id` may become a voter without an operator.
     fn may_promote(&self, id: MemberId) -> bool {
-        self.check_promote(id).is_ok() || failpoint::mutant!("joinerPromotedAtOnce")
+        if failpoint::mutant!("joinerPromotedAtOnce") {
+            return true;
+        }
+        self.check_promote(id).is_ok()
     }
 
     /// Returns the members that have been silent for `silent_ms`, and that an operator could
@@ -163,7 +172,8 @@ impl<T> Member<T> {
         let voters = &self.applied.conf_state().voters;
 
         // If the healthy voters are no majority, this leader may be the member that is cut off.
-        let healthy = peers.iter().filter(|(id, p)| voters.contains(id) && p.caught_up_ms > 0);
+        let healthy =
+            peers.iter().filter(|(id, peer)| voters.contains(id) && peer.caught_up_ms > 0);
         if healthy.count() < voters.len() / 2 {
             return Vec::new();
         }
@@ -180,16 +190,16 @@ impl<T> Member<T> {
     /// Finds a silent member at whose peer URL this leader has found a machine without data.
     fn find_wiped(&self) -> Option<Proposed> {
         let candidates = self.removable(WIPED_SILENT_ROUNDS * self.round_ms());
-        let members = self.applied.members().into_iter().filter(has_started);
-        let mut members = members.filter(|m| candidates.iter().any(|(id, _)| id.0 == m.id));
+        let is_candidate = |id: u64| candidates.iter().any(|(candidate, _)| candidate.0 == id);
+        let is_wiped = |id, peer_urls: &[String]| match self.comparison.response(MemberId(id)) {
+            Some(PeerStatus::Joining { replaces }) => {
+                replaces.iter().any(|url| peer_urls.contains(url))
+            }
+            _ => false,
+        };
 
-        let member =
-            members.find(|member| match self.comparison.response(MemberId(member.id)) {
-                Some(PeerStatus::Joining { replaces }) => {
-                    replaces.iter().any(|url| member.peer_ur_ls.contains(url))
-                }
-                _ => false,
-            })?;
+        let mut started = self.applied.members().into_iter().filter(has_started);
+        let member = started.find(|m| is_candidate(m.id) && is_wiped(m.id, &m.peer_ur_ls))?;
 
         // The context, which Go etcd ignores, tells all members that this URL may rejoin.
         let id = MemberId(member.id);
@@ -203,8 +213,11 @@ impl<T> Member<T> {
 
     fn find_dead(&self, autopilot: Autopilot) -> Option<Proposed> {
         let voters = &self.applied.conf_state().voters;
-        let may_shrink =
-            voters.len() > autopilot.min_voters || failpoint::mutant!("minVotersIgnored");
+        let mut may_shrink = voters.len() > autopilot.min_voters;
+        if failpoint::mutant!("minVotersIgnored") {
+            may_shrink = true;
+        }
+
         // A member that is being repaired, or that has another history, is silent but has data.
         let has_data = |id: MemberId| match self.comparison.response(id) {
             Some(PeerStatus::Running(status)) => status.id() == id,
@@ -212,11 +225,12 @@ impl<T> Member<T> {
             Some(PeerStatus::Joining { .. }) | None => false,
         };
 
-        let (id, peer) = self
-            .removable(autopilot.remove_dead_after_ms?)
+        let candidates = self.removable(autopilot.remove_dead_after_ms?);
+        let (id, peer) = candidates
             .into_iter()
             .filter(|(id, _)| !has_data(*id) && (may_shrink || !voters.contains(id)))
             .max_by_key(|(_, peer)| peer.silent_ms)?;
+
         Some(Proposed {
             change: conf_change(ConfChangeKind::RemoveNode, id, String::new()),
             action: Action::RemoveDead,
@@ -226,12 +240,13 @@ impl<T> Member<T> {
 
     fn tick_own_promotion(&mut self) {
         let Some(own) = &mut self.membership.auto.own_promotion else { return };
-        if failpoint::mutant!("joinerPromotedAtOnce") && !self.versions.published {
-            return self.propose_automatic(promotion(self.member_id, String::new()));
-        }
         if !self.versions.published {
+            if failpoint::mutant!("joinerPromotedAtOnce") {
+                self.propose_automatic(promotion(self.member_id, String::new()));
+            }
             return;
         }
+
         if self.applied.conf_state().voters.contains(&self.member_id) {
             self.membership.auto.own_promotion = None;
             self.out.push(Output::Serving);
@@ -248,8 +263,10 @@ impl<T> Member<T> {
         let round_ms = self.round_ms();
         let Some(own) = &mut self.membership.auto.own_promotion else { return };
         let Some(sent_ms) = own.probe_sent_ms.take() else { return };
+
         own.next_probe_ms = self.now_ms + round_ms;
         let lag_ms = self.now_ms - sent_ms;
+
         if lag_ms > round_ms {
             let lag = duration_text(lag_ms);
             tracing::info!(lag, "postponing promotion until the lag is below the election timeout");
@@ -304,7 +321,8 @@ impl<T> Member<T> {
         // A rejected change has no member ID.
         if applied.node_id != MemberId::NONE {
             let vacated_urls = &mut self.membership.auto.vacated_urls;
-            for url in change_context(applied).member.peer_urls.unwrap_or_default() {
+            let urls = change_context(applied).member.peer_urls.unwrap_or_default();
+            for url in urls {
                 match applied.kind {
                     ConfChangeKind::RemoveNode => vacated_urls.insert(url),
                     _ => vacated_urls.remove(&url),
@@ -312,8 +330,10 @@ impl<T> Member<T> {
             }
         }
 
-        let proposed = self.membership.auto.proposed.take_if(|p| p.change == *applied);
+        let proposed =
+            self.membership.auto.proposed.take_if(|proposed| proposed.change == *applied);
         let Some(Proposed { change, action, reason }) = proposed else { return };
+
         let member_id = hex(change.node_id);
         match action {
             Action::Promote => tracing::info!(member_id, reason, "automatically promoted learner"),

@@ -98,6 +98,7 @@ impl<C> Backpressure<C> {
             true => usize::MAX,
             false => (frozen / 2).max(self.stall_bytes).saturating_sub(new),
         };
+
         // Drop the leader's appends only at the memory limit, not as soon as writes are delayed,
         // because a follower that falls behind the leader's in-memory log needs a full database
         // snapshot.
@@ -127,30 +128,32 @@ impl<C> Backpressure<C> {
     /// Returns whether to accept a peer's message. A `MsgApp` with entries is dropped while
     /// unflushed changes exceed the memory limit; the leader resends them.
     pub fn accepts(&self, message: &Message) -> bool {
-        !(self.full && message.kind == MessageType::MsgApp && !message.entries.is_empty())
+        let has_entries = message.kind == MessageType::MsgApp && !message.entries.is_empty();
+        !(self.full && has_entries)
     }
 
     /// Returns `call` if it may proceed now, and otherwise queues it.
     pub fn admit(&mut self, now_ms: u64, flow: Flow, bytes: usize, call: C) -> Option<C> {
-        let must_wait = bytes > 0
-            && (self.byte_budget == 0
-                || self.entry_budget == 0
-                || self.batch_budget == 0
-                || !self.waiting.is_empty());
+        let is_exhausted =
+            self.byte_budget == 0 || self.entry_budget == 0 || self.batch_budget == 0;
+        // A new write must not overtake the queued ones.
+        let must_wait = bytes > 0 && (is_exhausted || !self.waiting.is_empty());
         if must_wait && self.waiting_bytes + bytes <= WAITING_MAX {
             self.waiting_bytes += bytes;
             self.waiting.push(flow, (now_ms, bytes, call));
             *self.arrivals.entry(now_ms).or_default() += 1;
             return None;
         }
+
         self.charge(bytes);
         Some(call)
     }
 
     fn charge(&mut self, bytes: usize) {
+        let writes = u64::from(bytes > 0);
         self.byte_budget = self.byte_budget.saturating_sub(bytes);
-        self.batch_budget = self.batch_budget.saturating_sub(u64::from(bytes > 0));
-        self.entry_budget = self.entry_budget.saturating_sub(u64::from(bytes > 0));
+        self.batch_budget = self.batch_budget.saturating_sub(writes);
+        self.entry_budget = self.entry_budget.saturating_sub(writes);
     }
 
     /// Returns whether a delayed write may proceed. All may once the oldest has waited too long.
@@ -158,11 +161,13 @@ impl<C> Backpressure<C> {
         if failpoint::mutant!("stalledWritesNotReleased") {
             return false;
         }
-        self.batch_budget > 0
-            && self.arrivals.keys().next().is_some_and(|since| {
-                let has_waited = |periods| now_ms >= since + periods * MAX_DELAY_MS;
-                (self.byte_budget > 0 || has_waited(1)) && (self.entry_budget > 0 || has_waited(2))
-            })
+        if self.batch_budget == 0 {
+            return false;
+        }
+        let Some(oldest_ms) = self.arrivals.keys().next() else { return false };
+
+        let has_waited = |periods| now_ms >= oldest_ms + periods * MAX_DELAY_MS;
+        (self.byte_budget > 0 || has_waited(1)) && (self.entry_budget > 0 || has_waited(2))
     }
 
     /// Removes and returns the next delayed write if it may proceed.
@@ -171,12 +176,15 @@ impl<C> Backpressure<C> {
     }
 
     fn pop(&mut self) -> Option<C> {
-        let (since, bytes, call) = self.waiting.pop()?;
-        match self.arrivals.get_mut(&since) {
-            Some(count @ 2..) => *count -= 1,
-            _ => drop(self.arrivals.remove(&since)),
-        }
+        let (arrived_ms, bytes, call) = self.waiting.pop()?;
         self.waiting_bytes -= bytes;
+        match self.arrivals.get_mut(&arrived_ms) {
+            Some(count @ 2..) => *count -= 1,
+            _ => {
+                self.arrivals.remove(&arrived_ms);
+            }
+        }
+
         self.charge(bytes);
         Some(call)
     }
@@ -200,6 +208,7 @@ mod tests {
     fn admits_half_the_size_of_running_flush() {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         backpressure.update_flush_backlog(FULL / 2 - 10, FULL, false);
+
         assert_eq!(backpressure.admit(0, Flow::default(), 8, 'a'), Some('a'));
         assert_eq!(
             backpressure.admit(0, Flow::default(), 8, 'b'),
@@ -212,13 +221,16 @@ mod tests {
             Some('d'),
             "requests that add no data must not wait"
         );
+
         assert_eq!(backpressure.pop_ready(1), None);
+
         backpressure.update_flush_backlog(0, FULL, false);
         assert_eq!(
             backpressure.admit(1, Flow::default(), 8, 'e'),
             None,
             "new writes must not overtake queued ones"
         );
+
         assert_eq!(
             (backpressure.pop_ready(1), backpressure.pop_ready(1), backpressure.pop_ready(1)),
             (Some('c'), Some('e'), None)
@@ -232,6 +244,7 @@ mod tests {
             backpressure.update_flush_backlog(2 * FULL, frozen, defragmenting);
             assert_eq!(backpressure.admit(0, Flow::default(), 8, 'a'), Some('a'));
         }
+
         backpressure.update_flush_backlog(MIN_BYTE_BUDGET - 1, 1, false);
         assert_eq!(
             backpressure.admit(0, Flow::default(), 8, 'a'),
@@ -244,9 +257,11 @@ mod tests {
     #[test]
     fn follower_over_memory_limit_drops_appends() {
         let append = |entries| Message { kind: MessageType::MsgApp, entries, ..Message::default() };
-        let (entries, bare) = (append(vec![Entry::default()]), append(Vec::new()));
+        let entries = append(vec![Entry::default()]);
+        let bare = append(Vec::new());
         let heartbeat = Message { kind: MessageType::MsgHeartbeat, ..Message::default() };
         let mut backpressure = Backpressure::<()>::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
+
         for (new, accepted) in
             [(0, true), (MAX_UNWRITTEN_BYTES - FULL, true), (MAX_UNWRITTEN_BYTES - FULL + 1, false)]
         {
@@ -265,15 +280,20 @@ mod tests {
     fn flush_backlog_stays_bounded() {
         const STEP: usize = 1 << 20;
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
+
         // Start with a large backlog, as after a defragmentation.
-        let (mut new, mut queued, mut peak) = (400 * STEP, 0, 0);
+        let mut new = 400 * STEP;
+        let mut queued = 0;
+        let mut peak = 0;
+
         for round in 0..1000 {
             let frozen = std::mem::take(&mut new);
             backpressure.update_apply_backlog(0);
             for _ in 0..frozen / STEP {
                 backpressure.update_flush_backlog(new, frozen, false);
                 while backpressure.pop_ready(0).is_some() {
-                    (new, queued) = (new + STEP, queued - 1);
+                    new += STEP;
+                    queued -= 1;
                 }
                 for _ in 0..4 - queued {
                     match backpressure.admit(0, Flow::default(), STEP, ()) {
@@ -282,14 +302,18 @@ mod tests {
                     }
                 }
             }
+
             backpressure.update_flush_backlog(new, 0, false);
             while backpressure.pop_ready(0).is_some() {
-                (new, queued) = (new + STEP, queued - 1);
+                new += STEP;
+                queued -= 1;
             }
+
             if round > 10 {
                 peak = peak.max(frozen + new);
             }
         }
+
         assert!(peak <= 3 * MIN_BYTE_BUDGET, "{} MiB", peak >> 20);
     }
 
@@ -297,10 +321,13 @@ mod tests {
     fn queued_writes_are_released_at_apply_rate() {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         backpressure.update_flush_backlog(FULL, FULL, false);
-        (0..3 * UNAPPLIED_MAX)
-            .for_each(|call| assert_eq!(backpressure.admit(0, Flow::default(), 8, call), None));
+        for call in 0..3 * UNAPPLIED_MAX {
+            assert_eq!(backpressure.admit(0, Flow::default(), 8, call), None);
+        }
         assert!(!backpressure.has_ready(1));
+
         backpressure.update_flush_backlog(0, 0, false);
+
         let mut released = Vec::new();
         for (unapplied, expected) in
             [(0, UNAPPLIED_MAX), (2 * APPLY_GAP_MAX, 0), (UNAPPLIED_MAX - 10, 10)]
@@ -312,6 +339,7 @@ mod tests {
                 Some(u64::MAX),
                 "a read must not wait or consume budget"
             );
+
             let before = released.len();
             released.extend(std::iter::from_fn(|| backpressure.pop_ready(1)));
             assert_eq!(
@@ -320,7 +348,9 @@ mod tests {
                 "with {unapplied} unapplied entries"
             );
         }
+
         assert!(released.is_sorted());
+
         assert!(
             !backpressure.has_ready(MAX_DELAY_MS),
             "the apply limit should still hold after the backend delay expires"
@@ -332,8 +362,10 @@ mod tests {
     fn delayed_writes_are_bounded() {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         backpressure.update_flush_backlog(FULL, FULL, false);
+
         assert_eq!(backpressure.admit(0, Flow::default(), WAITING_MAX, 'a'), None);
         assert_eq!(backpressure.admit(0, Flow::default(), 1, 'b'), Some('b'));
+
         assert_eq!(backpressure.pop_ready(MAX_DELAY_MS), Some('a'));
         assert_eq!(backpressure.admit(0, Flow::default(), 1, 'c'), None);
     }
@@ -344,11 +376,13 @@ mod tests {
         backpressure.update_flush_backlog(FULL, FULL, false);
         assert_eq!(backpressure.admit(5, Flow::default(), 8, 'a'), None);
         assert_eq!(backpressure.admit(6, Flow::default(), 8, 'b'), None);
+
         assert_eq!(backpressure.pop_ready(4 + MAX_DELAY_MS), None);
         assert_eq!(
             (backpressure.pop_ready(5 + MAX_DELAY_MS), backpressure.pop_ready(5 + MAX_DELAY_MS)),
             (Some('a'), None)
         );
+
         assert_eq!(backpressure.drain().collect::<Vec<_>>(), ['b']);
     }
 }

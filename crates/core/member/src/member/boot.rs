@@ -94,7 +94,9 @@ impl BootConfig {
     /// Opens the backend, which must exist.
     fn open_store(&self) -> Result<Store, Fatal> {
         let path = self.layout().db;
-        if !self.disk.exists(&path).map_err(|e| Fatal::Io(format!("{}: {e}", path.display())))? {
+        let exists =
+            self.disk.exists(&path).map_err(|e| Fatal::Io(format!("{}: {e}", path.display())))?;
+        if !exists {
             let text = format!("database file ({}) of the backend is missing", path.display());
             return Err(Fatal::Damaged(text));
         }
@@ -150,7 +152,8 @@ impl<T> Member<T> {
         repair::discard_staging(&boot.disk, &layout)?;
 
         let Identity { member_id, cluster_id: cluster } = identity(&opened.replay.metadata)?;
-        let (local_member_id, cluster_id) = (hex(member_id), hex(cluster));
+        let local_member_id = hex(member_id);
+        let cluster_id = hex(cluster);
         if existing {
             events::recovered(&opened.store, member_id, cluster);
             let commit_index = opened.replay.hard_state.commit;
@@ -171,6 +174,7 @@ impl<T> Member<T> {
         if has_rebuilt_wal {
             member.record_action(Action::RepairWal);
         }
+
         member.load_recovery()?;
         Ok((member, wal_writer, warnings))
     }
@@ -202,12 +206,17 @@ impl<T> Member<T> {
         let install::Files { disk, layout, .. } = &self.files;
         let is_cleared = match &quarantine.cause {
             QuarantineCause::Diverged(majority) => {
-                self.applied.digests().get(&majority.index) == Some(&majority.digest)
-                    || failpoint::mutant!("quarantineIgnored")
+                let own_digests = self.applied.digests();
+                let mut agrees = own_digests.get(&majority.index) == Some(&majority.digest);
+                if failpoint::mutant!("quarantineIgnored") {
+                    agrees = true;
+                }
+                agrees
             }
             QuarantineCause::Damaged => !failpoint::mutant!("readErrorIsPermanent"),
             QuarantineCause::Stale(_) | QuarantineCause::Undone => true,
         };
+
         if !is_cleared {
             return Err(quarantine.into_error(layout));
         }
@@ -234,8 +243,8 @@ fn check_quarantine(boot: &BootConfig, layout: &Layout) -> Result<Option<Quarant
     }
 
     // The digests must come from the records themselves.
-    if let (QuarantineCause::Diverged(_), Some(checkpoint)) =
-        (&quarantine.cause, &boot.store.checkpoint)
+    if let QuarantineCause::Diverged(_) = &quarantine.cause
+        && let Some(checkpoint) = &boot.store.checkpoint
     {
         let _ = boot.disk.remove_file(&checkpoint.path);
     }
@@ -267,6 +276,7 @@ fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
             layout.wal.display()
         )));
     }
+
     let store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
     if store.consistent_index() > LogIndex(0) {
         return Err(Fatal::Corrupt(format!(
@@ -277,6 +287,7 @@ fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
             store.consistent_index()
         )));
     }
+
     let snapshotter = snapshotter(boot, layout, None)?;
 
     // Write the provenance first, so that the next start knows whether an empty WAL was meant to
@@ -295,6 +306,7 @@ fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     let mut wal = Wal::create(boot.disk.clone(), &layout.wal, metadata.clone(), boot.wal)?;
     let mut replay = Replay { metadata, hard_state: HardState::default(), entries: Vec::new() };
     bootstrap(&mut wal, &mut replay, initial)?;
+
     let snapshot = WalSnapshot { index: LogIndex(0), term: Term(0), conf_state: None };
     Ok(Opened { wal, replay, store, snapshot, snapshotter, provenance, is_provenance_new: false })
 }
@@ -305,17 +317,17 @@ fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &InitialCluster) -> Re
     if initial.members.is_empty() {
         return Ok(());
     }
+
     let mut initial_members: Vec<&InitialMember> = initial.members.iter().collect();
     initial_members.sort_by_key(|initial_member| initial_member.id);
     replay.entries = (1..)
         .zip(initial_members)
         .map(|(index, initial_member)| bootstrap_entry(LogIndex(index), initial_member))
         .collect();
-    replay.hard_state = HardState {
-        term: Term(1),
-        vote: MemberId::NONE,
-        commit: LogIndex(replay.entries.len() as u64),
-    };
+
+    let commit = LogIndex(replay.entries.len() as u64);
+    replay.hard_state = HardState { term: Term(1), vote: MemberId::NONE, commit };
+
     wal.append(&replay.hard_state, &replay.entries)?;
     wal.sync()?;
     Ok(())
@@ -329,11 +341,13 @@ fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &InitialCluster) -> Re
 fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Result<(), Fatal> {
     let Identity { member_id: node_id, cluster_id } = identity(&replay.metadata)?;
     let initial = initial(boot)?;
+
     // Autopilot rejoins under a new ID although the flags still describe an initial member.
     let has_rejoined = boot.member.tuning.autopilot.is_some() && node_id != initial.id;
     if initial.members.is_empty() || has_rejoined {
         return Ok(());
     }
+
     if (node_id, cluster_id) != (initial.id, initial.cluster_id) {
         return Err(Fatal::Config(format!(
             "the WAL is empty and belongs to member {node_id:x} of cluster {cluster_id:x}, but \
@@ -342,6 +356,7 @@ fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Res
             initial.id, initial.cluster_id
         )));
     }
+
     bootstrap(wal, replay, initial)
 }
 
@@ -370,12 +385,14 @@ fn bootstrap_entry(index: LogIndex, initial_member: &InitialMember) -> Entry {
 /// Returns the raft snapshot from which the WAL is replayed.
 pub(super) fn newest_snapshot(disk: &SharedDisk, layout: &Layout) -> Result<WalSnapshot, Fatal> {
     let snapshots = wal::valid_snapshots(disk, &layout.wal)?;
+
     // Use the highest index, not the last record: a local snapshot may have been recorded after a
     // newer one from the leader.
     let newest = match failpoint::mutant!("olderSnapshotRecorded") {
         true => snapshots.last(),
         false => snapshots.iter().max_by_key(|snapshot| snapshot.index),
     };
+
     let Some(snapshot) = newest.cloned() else {
         return Err(Fatal::WalDamaged(format!(
             "cannot replay the WAL in {} because it has no snapshot record; restore it from a \
@@ -407,6 +424,7 @@ fn open_existing(
         let found = v2::find(&boot.disk, layout, (snapshot.term, snapshot.index), &replay.entries);
         v2::check(found, layout, boot.member.tuning.drop_v2_data)?;
     }
+
     let install_pending = is_install_pending(boot, layout, &snapshot, &store)?;
     let last = replay.entries.last().map_or(snapshot.index, |entry| entry.index);
     if boot.force_new_cluster.is_some() && store.consistent_index() > last {
@@ -418,6 +436,7 @@ fn open_existing(
             "adjusted commit index is ahead of the last WAL entry"
         );
     }
+
     if !install_pending {
         check_indexes(layout, &snapshot, &store, &replay)?;
         member_set::reconcile_members(&mut store, &snapshot, &replay)?;
@@ -427,15 +446,19 @@ fn open_existing(
     }
 
     if let Some(loss) = find_loss(boot, &store, &opening, &replay)? {
-        if std::mem::replace(has_rebuilt_wal, true) {
+        // Rebuild at most once, so that the recursion below ends.
+        if *has_rebuilt_wal {
             return Err(Fatal::WalDamaged(describe_loss(&loss)));
         }
+        *has_rebuilt_wal = true;
+
         drop(opening);
         rebuild_wal(boot, store, &loss)?;
         return open_existing(boot, layout, quarantine, has_rebuilt_wal);
     }
 
-    let snapshotter = snapshotter(boot, layout, install_pending.then_some(snapshot.index))?;
+    let db_snapshot = install_pending.then_some(snapshot.index);
+    let snapshotter = snapshotter(boot, layout, db_snapshot)?;
     let mut wal = opening.finish(boot.wal)?;
     if install_pending {
         store = recover_snapshot_backend(boot, layout, &snapshot, &replay, store)?;
@@ -444,6 +467,7 @@ fn open_existing(
 
     let (mut provenance, mut is_provenance_new) =
         lineage::load(&boot.disk, layout, identity, (&snapshot, &replay), &store)?;
+
     let is_empty = replay.hard_state.is_empty()
         && snapshot.index == LogIndex(0)
         && store.consistent_index() == LogIndex(0);
@@ -459,6 +483,7 @@ fn open_existing(
     if quarantine.is_some_and(|quarantine| quarantine.cause == QuarantineCause::Undone) {
         provenance.is_forced = false;
     }
+
     apply_force_flag(boot, &store, &mut wal, &mut replay, &mut provenance)?;
     is_provenance_new |= provenance != stored;
 
@@ -515,7 +540,10 @@ fn find_loss(
     opening: &Recovery,
     replay: &Replay,
 ) -> Result<Option<Loss>, Fatal> {
-    if boot.wal.sync_tag.is_none() || failpoint::mutant!("lostEntriesForgotten") {
+    if failpoint::mutant!("lostEntriesForgotten") {
+        return Ok(None);
+    }
+    if boot.wal.sync_tag.is_none() {
         return Ok(None);
     }
     let Some(loss) = opening.find_loss()? else { return Ok(None) };
@@ -589,8 +617,10 @@ fn recover_snapshot_backend(
         "snapshot-index" = snapshot.index.0,
         "Recovering from snapshot backend"
     );
+
     drop(store);
     install::replace_backend(&files(boot, layout), snapshot.index)?;
+
     let store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
     check_indexes(layout, snapshot, &store, replay)?;
     Ok(store)
@@ -617,7 +647,8 @@ pub(super) fn check_indexes(
             snapshot.index
         )));
     }
-    let last = replay.entries.last().map_or(snapshot.index, |e| e.index);
+
+    let last = replay.entries.last().map_or(snapshot.index, |entry| entry.index);
     if index > last {
         return Err(Fatal::WalDamaged(format!(
             "database file ({} index {index}) is ahead of the WAL, which ends at index {last}: \
@@ -644,14 +675,12 @@ fn check_torn(
     opening: &Recovery,
     replay: &Replay,
 ) -> Result<(), Fatal> {
-    if store
-        .cluster_version()
-        .and_then(Version::parse)
-        .is_some_and(|version| version < SYNCED_BEFORE_COMMITTED)
-    {
+    let cluster_version = store.cluster_version().and_then(Version::parse);
+    if cluster_version.is_some_and(|version| version < SYNCED_BEFORE_COMMITTED) {
         return Ok(());
     }
-    let last = replay.entries.last().map_or(LogIndex(0), |e| e.index);
+
+    let last = replay.entries.last().map_or(LogIndex(0), |entry| entry.index);
     let local_id = identity(&replay.metadata)?.member_id;
     let is_sole_voter = is_sole_voter(boot, store, &replay.entries, local_id);
 
@@ -685,6 +714,7 @@ pub(crate) fn is_sole_voter(
             member_ids.push(change.map_or(MemberId::NONE, |change| change.node_id));
         }
     }
+
     if member_ids.is_empty()
         && let Ok(initial) = &boot.initial
     {
@@ -697,7 +727,8 @@ pub(crate) fn is_sole_voter(
 /// Defragments the backend at startup if that frees at least `threshold` bytes (etcd
 /// `maybeDefragBackend`). Logs a warning and continues if the disk is too full.
 fn defragment(store: &mut Store, path: &Path, threshold: u64) -> Result<(), Fatal> {
-    let (size, in_use) = (store.size(), store.size_in_use());
+    let size = store.size();
+    let in_use = store.size_in_use();
     if size.abs_diff(in_use) < threshold {
         tracing::info!(
             current_db_size_bytes = size,
@@ -710,8 +741,10 @@ fn defragment(store: &mut Store, path: &Path, threshold: u64) -> Result<(), Fata
         );
         return Ok(());
     }
+
     let before = BackendSize::of(store);
     events::defragmenting(path, before);
+
     let mut work = store.defragment();
     match work.run(&|_| ()) {
         Ok(()) => {}
@@ -721,6 +754,7 @@ fn defragment(store: &mut Store, path: &Path, threshold: u64) -> Result<(), Fata
         }
         Err(e) => return Err(e.into()),
     }
+
     store.finish_defragment(work)?;
     events::defragmented(path, before, BackendSize::of(store), None);
     Ok(())
@@ -734,12 +768,15 @@ fn assemble<T>(
     let Opened { wal, replay, mut store, snapshot, snapshotter, provenance, is_provenance_new } =
         opened;
     let Identity { member_id, cluster_id } = identity(&replay.metadata)?;
+
     if let Some(threshold) = boot.member.tuning.defrag_threshold_bytes {
         defragment(&mut store, &layout.db, threshold)?;
     }
+
     store.set_identity(Identity { cluster_id, member_id });
     let (applied, _) = store.publish();
     tracing::info!(current_rev = applied.revision().0, "kvstore restored");
+
     for alarm in applied.alarms() {
         tracing::warn!(
             alarm = alarm.alarm().as_str_name(),
@@ -748,33 +785,30 @@ fn assemble<T>(
         );
     }
 
+    let metadata = SnapshotMetadata {
+        conf_state: applied.conf_state().clone(),
+        index: snapshot.index,
+        term: snapshot.term,
+    };
     let mut storage = MemoryStorage::new();
-    storage.restore(
-        Snapshot {
-            data: Bytes::new(),
-            metadata: SnapshotMetadata {
-                conf_state: applied.conf_state().clone(),
-                index: snapshot.index,
-                term: snapshot.term,
-            },
-        },
-        replay.hard_state,
-    );
+    storage.restore(Snapshot { data: Bytes::new(), metadata }, replay.hard_state);
     storage.append(&replay.entries);
+
     let files = files(&boot, layout);
     let config = boot.member;
+
     // The WAL's commit index can be stale because it is not synced on its own. Everything in the
     // backend is known to be committed.
     let mut committed = applied.index().max(implied_commit_index(&replay));
     if failpoint::mutant!("commitNotRaised") {
         committed = LogIndex(0);
     }
+
     let raft_config = raft::Config {
         id: member_id,
         election_tick: config.election_ticks as usize,
         heartbeat_tick: 1,
         applied: snapshot.index,
-
         committed,
         max_size_per_msg: 1 << 20,
         seed: config.seed,
@@ -783,6 +817,7 @@ fn assemble<T>(
         log_level: Some(raft::LogLevel::Info),
         ..raft::Config::default()
     };
+
     let mut raft = RawNode::new(raft_config, storage)
         .map_err(|e| Fatal::Config(format!("failed to start raft: {e}")))?;
     raft.raise_vote_floor(provenance.vote_floor);
@@ -833,6 +868,7 @@ fn assemble<T>(
         },
         config,
     };
+
     if let Some(cluster) = member.applied.cluster_version().and_then(Version::parse) {
         member.snapshot_v2_entries(cluster);
     }
@@ -860,15 +896,18 @@ impl<T> Member<T> {
     /// timeout.
     fn recover(&mut self, wal_writer: &mut WalWriter) -> Result<(), Fatal> {
         self.replay(wal_writer)?;
-        let conf = self.applied.conf_state();
-        if conf.voters == [self.member_id] {
-            // No peer can have a lineage that this one would conflict with.
-            if self.provenance().lineage == Lineage::UNKNOWN && !self.has_peers() {
-                self.adopt_lineage(Lineage::from_random(self.config.seed));
-            }
-            self.raft.campaign();
-            self.replay(wal_writer)?;
+
+        if self.applied.conf_state().voters != [self.member_id] {
+            return Ok(());
         }
+
+        // No peer can have a lineage that this one would conflict with.
+        if self.provenance().lineage == Lineage::UNKNOWN && !self.has_peers() {
+            self.adopt_lineage(Lineage::from_random(self.config.seed));
+        }
+
+        self.raft.campaign();
+        self.replay(wal_writer)?;
         Ok(())
     }
 

@@ -79,7 +79,8 @@ impl SweepLimiter {
 
     /// Resets the limiter so that it allows one batch at `at_ms`.
     fn start(&mut self, at_ms: u64) {
-        (self.due_ms, self.batches) = (at_ms, 1);
+        self.due_ms = at_ms;
+        self.batches = 1;
     }
 
     /// Returns the limits for a sweep that starts now, or `None` if none is due. `bytes` is the
@@ -88,6 +89,8 @@ impl SweepLimiter {
         let late_ms = now_ms.checked_sub(self.due_ms)?;
         let allowed = late_ms.checked_div(self.sleep_ms).map_or(u64::MAX, |missed| 1 + missed);
         self.due_ms = self.due_ms.saturating_add(allowed.saturating_mul(self.sleep_ms));
+
+        // On a full disk, every second retry is oversized; see `on_flush_aborted`.
         if self.failures > 0 && self.failures.is_multiple_of(2) {
             let factor = 1 << (self.failures / 2).min(BURST_DOUBLINGS_MAX);
             return Some(SweepLimit {
@@ -96,6 +99,7 @@ impl SweepLimiter {
                 counts_kept: false,
             });
         }
+
         let records = self.batch.saturating_mul(self.batches.min(allowed) as usize);
         // An operator's rate limit applies to all records, as in Go etcd.
         Some(SweepLimit { records, bytes: bytes.min(self.bytes), counts_kept: self.sleep_ms > 0 })
@@ -140,7 +144,8 @@ impl<T> CompactionState<T> {
     /// for the next. An oversized one may delete unflushed records before they have to be written.
     pub fn on_flush_aborted(&mut self, retry_at_ms: u64) {
         self.limiter.start(retry_at_ms);
-        (self.limiter.bytes, self.limiter.failures) = (4096, self.limiter.failures + 1);
+        self.limiter.bytes = 4096;
+        self.limiter.failures += 1;
     }
 }
 
@@ -163,13 +168,14 @@ impl<T> Member<T> {
         if !self.apply.is_idle() {
             return u64::MAX;
         }
+
         match self.apply.status().compaction_phase {
             // Wait 1 ms between index batches on a busy member. Running them back to back would
             // double its number of event loop iterations.
             Some(CompactionPhase::Index) => {
-                self.compaction.last_step.map_or(0, |(at_ms, applied)| {
-                    at_ms + u64::from(self.waiting() > 0 || self.applied.index() != applied)
-                })
+                let Some((step_ms, step_index)) = self.compaction.last_step else { return 0 };
+                let is_busy = self.waiting() > 0 || self.applied.index() != step_index;
+                step_ms + u64::from(is_busy)
             }
             Some(CompactionPhase::Records) if !self.flush.running => {
                 self.compaction.limiter.due_ms.max(self.flush.retry_at_ms.unwrap_or(0))
@@ -182,11 +188,12 @@ impl<T> Member<T> {
         if !self.compacts_at(self.now_ms) {
             return;
         }
+
         let elapsed_ms = self.compaction.last_step.map_or(0, |(at_ms, _)| self.now_ms - at_ms);
         let steps = elapsed_ms.clamp(1, INDEX_STEPS_MAX);
-        self.apply
-            .store_mut()
-            .compact_index(self.compaction.limiter.batch.saturating_mul(steps as usize));
+        let batch = self.compaction.limiter.batch.saturating_mul(steps as usize);
+        self.apply.store_mut().compact_index(batch);
+
         let in_progress = self.apply.status().compaction_phase == Some(CompactionPhase::Index);
         self.compaction.last_step = in_progress.then_some((self.now_ms, self.applied.index()));
         self.compaction.limiter.start(self.now_ms);
@@ -204,6 +211,7 @@ impl<T> Member<T> {
         if self.apply.status().compaction_phase != Some(CompactionPhase::Records) {
             return None;
         }
+
         let bytes = self.config.flush_bytes.saturating_mul(SWEEP_BYTES_FACTOR);
         self.compaction.limiter.begin(self.now_ms, bytes)
     }
@@ -212,15 +220,19 @@ impl<T> Member<T> {
     /// now finished.
     pub(super) fn end_sweep(&mut self, swept: &SweepResult) -> Option<Revision> {
         self.compaction.limiter.end();
-        swept.finished().inspect(|_| self.upkeep.on_compacted(self.now_ms))
+
+        let revision = swept.finished()?;
+        self.upkeep.on_compacted(self.now_ms);
+        Some(revision)
     }
 
     /// Responds to the physical Compact requests up to revision `finished`. Responds to all of them
     /// if no compaction is running, as after installing a database snapshot.
     pub(super) fn complete_physical_compactions(&mut self, finished: Option<Revision>) {
         let finished = if self.is_compacting() { finished } else { Some(Revision::MAX) };
-        let done: Vec<_> =
-            self.compaction.waiting.extract_if(.., |p| Some(p.revision) <= finished).collect();
+        let is_done = |waiter: &mut PhysicalWaiter<T>| Some(waiter.revision) <= finished;
+        let done: Vec<_> = self.compaction.waiting.extract_if(.., is_done).collect();
+
         for PhysicalWaiter { responder, result, .. } in done {
             self.reply(responder, result.map(Response::Compact));
         }
@@ -267,6 +279,7 @@ mod tests {
         limiter.start(100);
         limiter.begin(100, 1);
         limiter.end();
+
         assert_eq!(
             [109, 110].map(|now_ms| Some(limiter.begin(now_ms, 1)?.records)),
             [None, Some(1000)]

@@ -69,22 +69,28 @@ fn find_divergence(
         subject.provenance.accepts_as_witness(&voter.provenance)
             && compare(subject, voter).is_some_and(|(_, is_equal)| !is_equal)
     };
+
     let opponents: Vec<_> = voters.iter().filter(is_opposing_witness).collect();
+
     let needed = match failpoint::mutant!("anyMismatchStopsMember") {
         true => 1,
         false => quorum.max(WITNESSES_MIN),
     };
 
-    for (index, own) in subject.digests.iter().rev() {
+    for (index, own_digest) in subject.digests.iter().rev() {
         let mut by_digest = BTreeMap::<u64, BTreeSet<MemberId>>::new();
         for opponent in &opponents {
-            if let Some(digest) = opponent.digests.get(index).filter(|digest| *digest != own) {
+            if let Some(digest) = opponent.digests.get(index)
+                && digest != own_digest
+            {
                 by_digest.entry(*digest).or_default().insert(opponent.id());
             }
         }
 
-        if let Some((digest, witnesses)) = by_digest.into_iter().find(|(_, w)| w.len() >= needed) {
-            return Some(Divergence { index: *index, digest, witnesses });
+        for (digest, witnesses) in by_digest {
+            if witnesses.len() >= needed {
+                return Some(Divergence { index: *index, digest, witnesses });
+            }
         }
     }
     None
@@ -115,7 +121,9 @@ fn find_lost_dispute(
         if unresolved_dispute(subject, opponent).is_none() {
             continue;
         }
-        for (index, digest) in opponent.digests.range(subject.applied.index + 1..).rev() {
+
+        let later_digests = opponent.digests.range(subject.applied.index + 1..);
+        for (index, digest) in later_digests.rev() {
             let agreeing =
                 witnesses.iter().filter(|voter| voter.digests.get(index) == Some(digest));
             let witnesses: BTreeSet<_> = agreeing.map(|voter| voter.id()).collect();
@@ -191,6 +199,7 @@ impl<T> Member<T> {
         if peers.iter().all(|peer| peer.provenance.members.contains_key(&self.member_id)) {
             self.log_wait_for_newer_data(&own);
         }
+
         if own.lineage() == Lineage::UNKNOWN {
             self.find_lineage(&own, &peers);
         }
@@ -209,10 +218,15 @@ impl<T> Member<T> {
             return false;
         }
 
-        if peer.lineage().conflicts_with(own.lineage()) && !failpoint::mutant!("lineageIgnored") {
+        let mut conflicts = peer.lineage().conflicts_with(own.lineage());
+        if failpoint::mutant!("lineageIgnored") {
+            conflicts = false;
+        }
+        if conflicts {
             self.note_foreign(id, Difference::Lineage(peer.lineage()));
             return false;
         }
+
         if own.provenance.has_forked_from(own.applied, &peer.provenance, peer.applied) {
             self.note_foreign(id, Difference::Fork);
             return false;
@@ -223,9 +237,13 @@ impl<T> Member<T> {
     /// Stops voting for logs that lack what a peer has applied. Raft guarantees that anyway, unless
     /// a majority has restarted from old copies of its disks.
     fn learn_commits(&mut self, own: &MemberStatus, peers: &[&MemberStatus]) {
-        if !own.lineage().is_complete() || failpoint::mutant!("knownCommitIgnored") {
+        if failpoint::mutant!("knownCommitIgnored") {
             return;
         }
+        if !own.lineage().is_complete() {
+            return;
+        }
+
         let related = peers.iter().filter(|peer| peer.lineage() == own.lineage());
         let Some(newest) = related.max_by_key(|peer| peer.applied) else { return };
 
@@ -259,6 +277,7 @@ impl<T> Member<T> {
                 && compare(own, peer).is_some_and(|(_, is_equal)| is_equal)
         };
         let agreeing: Vec<_> = peers.iter().filter(agrees).collect();
+
         if let Some(peer) = agreeing.iter().find(|peer| peer.lineage().is_complete()) {
             return self.adopt_lineage(peer.lineage());
         }
@@ -286,11 +305,12 @@ impl<T> Member<T> {
         let members = peers.iter().copied().chain([own]);
         let voters: Vec<_> = members.filter(|member| voter_ids.contains(&member.id())).collect();
 
-        let divergence = find_divergence(own, &voters, quorum)
+        let mut divergence = find_divergence(own, &voters, quorum)
             .or_else(|| find_lost_dispute(own, &voters, quorum));
-        if let Some(divergence) = divergence
-            && !failpoint::mutant!("divergenceIgnored")
-        {
+        if failpoint::mutant!("divergenceIgnored") {
+            divergence = None;
+        }
+        if let Some(divergence) = divergence {
             let reason = format!(
                 "the data of member {:x} differs from the majority's at raft index {}",
                 self.member_id,
@@ -318,6 +338,7 @@ impl<T> Member<T> {
                 Some((index, false)) => self.on_difference(peer.id(), index),
             }
         }
+
         if self.history.provenance != own.provenance {
             self.save_provenance();
         }
@@ -353,7 +374,8 @@ impl<T> Member<T> {
     fn on_peer_outvoted(&mut self, peer: MemberId, index: LogIndex) {
         self.history.provenance.disputed.remove(&peer);
 
-        if self.comparison.outvoted.insert(peer) {
+        let is_newly_outvoted = self.comparison.outvoted.insert(peer);
+        if is_newly_outvoted {
             tracing::error!(
                 remote_peer_id = hex(peer),
                 index = index.0,
@@ -381,17 +403,20 @@ impl<T> Member<T> {
     /// Handles the request of a damaged peer for a copy of the database.
     pub(super) fn serve_database(&mut self, responder: T, request: &DatabaseRequest) {
         let peer = request.requester.member_id;
-        let has_same_lineage =
-            request.lineage == self.provenance().lineage || failpoint::mutant!("lineageIgnored");
+        let mut has_same_lineage = request.lineage == self.provenance().lineage;
+        if failpoint::mutant!("lineageIgnored") {
+            has_same_lineage = true;
+        }
+
         let is_authentic = self.config.tuning.autopilot.is_some()
             && request.requester.cluster_id == self.cluster_id
             && has_same_lineage
             && self.comparison.response(peer) == Some(&status::repairing(&request.secret));
-
         if !is_authentic {
             let reason = "the peer has not seen this repair at the member's peer URL yet";
             return self.reply(responder, Err(api::Error::Other(reason.into())));
         }
+
         // The dispute may have begun after the requester fetched this member's status.
         if self.provenance().disputed.keys().any(|id| *id != peer) {
             return self.reply(responder, Err(api::Error::Other("its data is disputed".into())));

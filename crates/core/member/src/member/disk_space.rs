@@ -63,7 +63,8 @@ impl DiskSpace {
     /// Returns whether space is lacking now, or a write has not fit since the previous call. A disk
     /// can reject large writes and still pass a later measurement.
     pub fn take_shortage(&mut self) -> bool {
-        std::mem::take(&mut self.was_short) || !self.has_space()
+        let was_short = std::mem::take(&mut self.was_short);
+        was_short || !self.has_space()
     }
 
     pub fn is_wal_full(&self) -> bool {
@@ -88,29 +89,30 @@ impl DiskSpace {
     /// After a failure, puts are rejected until the free space grows. The remaining space is kept
     /// for requests such as deletes and compactions.
     pub fn reserve_wal_space(&mut self, bytes: u64) -> bool {
-        let accepted =
-            self.wal_inflight_bytes + self.wal_reserved_bytes + bytes <= self.wal_free_bytes;
-        match accepted {
-            true => self.wal_reserved_bytes += bytes,
-            false => {
-                (self.wal_has_space, self.wal_free_at_reject) =
-                    (false, self.wal_free_bytes.max(self.wal_free_at_reject))
-            }
+        let needed = self.wal_inflight_bytes + self.wal_reserved_bytes + bytes;
+        if needed > self.wal_free_bytes {
+            self.wal_has_space = false;
+            self.wal_free_at_reject = self.wal_free_bytes.max(self.wal_free_at_reject);
+            return false;
         }
-        accepted
+
+        self.wal_reserved_bytes += bytes;
+        true
     }
 
     /// Records whether the entries of an append from the leader fit in the WAL. After entries were
     /// dropped, only an append that fits and is `contiguous` with the local log clears
     /// `wal_dropped_entries`, because any other leaves a gap.
     pub fn on_leader_append(&mut self, fits: bool, contiguous: bool) {
-        self.wal_dropped_entries = !fits || self.wal_dropped_entries && !contiguous;
+        let leaves_gap = self.wal_dropped_entries && !contiguous;
+        self.wal_dropped_entries = !fits || leaves_gap;
     }
 
     /// Records that a database snapshot replaced the backend and any dropped entries. The next
     /// tick checks the free space again.
     pub fn on_snapshot_installed(&mut self) {
-        (self.wal_dropped_entries, self.backend_has_space) = (false, true);
+        self.wal_dropped_entries = false;
+        self.backend_has_space = true;
     }
 
     /// Records that raft passed `bytes` of entries to the WAL writer. They now count as in flight,
@@ -122,10 +124,14 @@ impl DiskSpace {
 
     /// Updates the WAL's free space from the measurements that the WAL writer reports after a sync.
     pub fn on_wal_synced(&mut self, done: &WalSynced) {
-        (self.wal_free_bytes, self.wal_has_next_segment) = (done.free_bytes, done.has_next_segment);
+        self.wal_free_bytes = done.free_bytes;
+        self.wal_has_next_segment = done.has_next_segment;
+
         if done.free_bytes > self.wal_free_at_reject {
-            (self.wal_free_at_reject, self.wal_dropped_entries) = (0, false);
+            self.wal_free_at_reject = 0;
+            self.wal_dropped_entries = false;
         }
+
         self.wal_has_space =
             done.has_space && self.wal_free_at_reject == 0 && self.wal_free_bytes > 0;
         self.wal_inflight_bytes = self.wal_inflight_bytes.saturating_sub(done.appended_bytes);
@@ -138,21 +144,25 @@ impl<T> Member<T> {
         // Read the length first, so that a concurrent flush cannot make its growth count twice.
         let len = self.applied.file_len();
         let available = self.files.disk.available(&self.files.layout.snap).unwrap_or(u64::MAX);
+
         // The WAL may take a segment at any time. Rely on that space only for a few flushes, which
         // the reserve can absorb.
         let at_risk = available.min((self.config.flush_bytes as u64).saturating_mul(8));
         let usable = available.saturating_sub(self.space.segment_bytes).max(at_risk);
-        (self.space.available, self.space.backend_capacity) =
-            (available, len.saturating_add(usable));
+
+        self.space.available = available;
+        self.space.backend_capacity = len.saturating_add(usable);
         self.space.backend_has_space = self.flush.retry_at_ms.is_none() && self.backend_fits(0);
     }
 
     /// Returns whether the disk has space for a request that adds `bytes` of data.
     pub(super) fn has_space_for(&mut self, bytes: u64) -> bool {
+        // Measure again before rejecting, because space may have been freed since the last tick.
         if self.space.backend_has_space && !self.backend_fits(bytes) {
             self.measure_disk_space();
             self.space.backend_has_space &= self.backend_fits(bytes);
         }
+
         self.space.was_short |= !self.space.has_space();
         self.space.has_space()
     }

@@ -138,13 +138,13 @@ impl<T: Responder> Member<T> {
     /// See [`Member::step`].
     pub fn handle(&mut self, now_ms: u64, input: Input<T>) -> Result<(), Fatal> {
         self.now_ms = self.now_ms.max(now_ms);
-        let apply_gap = self.apply_gap();
+        let apply_gap_before = self.apply_gap();
+
         match input {
             Input::Call(call) => {
                 let bytes = usize::try_from(call.cost).unwrap_or(0);
-                if let Some(call) =
-                    self.backpressure.admit(self.now_ms, call.responder.flow(), bytes, call)
-                {
+                let flow = call.responder.flow();
+                if let Some(call) = self.backpressure.admit(self.now_ms, flow, bytes, call) {
                     self.admit_call(call);
                 }
             }
@@ -158,7 +158,9 @@ impl<T: Responder> Member<T> {
             Input::FlushDone(done) => self.on_flush_done(now_ms, *done)?,
             Input::Forwarded { id, result } => {
                 let reply = self.forwarder.complete(self.now_ms, id, result, &self.applied);
-                self.out.outputs.extend(reply);
+                if let Some(reply) = reply {
+                    self.out.push(reply);
+                }
             }
             Input::Versions(versions) => self.peer_versions(&versions),
             Input::Statuses(statuses) => self.on_statuses(statuses)?,
@@ -170,9 +172,10 @@ impl<T: Responder> Member<T> {
             Input::CapturePrev(on) => self.apply.set_capture_prev(on),
             Input::Shutdown => self.begin_shutdown(),
         }
+
         // Update backpressure now rather than in the next step, because one peer message or WAL
         // sync can commit many entries at once.
-        if self.apply_gap() != apply_gap {
+        if self.apply_gap() != apply_gap_before {
             self.backpressure.update_apply_backlog(self.apply_gap());
         }
         Ok(())
@@ -187,28 +190,38 @@ impl<T: Responder> Member<T> {
     pub fn step(&mut self, now_ms: u64) -> Result<Effects<T>, Fatal> {
         self.now_ms = self.now_ms.max(now_ms);
         self.advance_phase();
+
         while let Some(call) = self.backpressure.pop_ready(self.now_ms) {
             self.admit_call(call);
         }
+
         if self.phase != Phase::Stopping {
             self.run_stages()?;
         } else if !self.apply.is_running() {
             self.finish_partial_apply()?;
         }
+
+        // Recompute how many writes may proceed before the next step.
         let stats = self.stats();
-        let (new, frozen) = (stats.overlay_bytes, stats.frozen_bytes);
-        self.backpressure.update_flush_backlog(new, frozen, self.is_defragmenting());
+        self.backpressure.update_flush_backlog(
+            stats.overlay_bytes,
+            stats.frozen_bytes,
+            self.is_defragmenting(),
+        );
         self.backpressure.update_apply_backlog(self.apply_gap());
         if self.has_peers() || self.out.wal_tasks.is_empty() {
             self.backpressure.begin_batch(self.has_peers());
         }
+
         Ok(self.take_effects())
     }
 
     fn run_stages(&mut self) -> Result<(), Fatal> {
+        // Drop canceled requests first, so that this step does not propose them.
         let releases_held = self.proposals.held_bytes() > 0 && !self.is_between_leaders();
         if releases_held || self.next_tick_ms <= self.now_ms {
             self.drop_canceled(T::is_canceled);
+
             let error = if self.leader() == MemberId::NONE {
                 api::Error::NoLeader
             } else {
@@ -218,17 +231,20 @@ impl<T: Responder> Member<T> {
                 self.reply(responder, Err(error.clone()));
             }
         }
+
         self.tick(self.now_ms);
         if self.has_peers() {
             self.advance_raft()?;
             self.advance_waiters()?;
-            let job = self.start_apply();
-            self.out.outputs.extend(job.map(|job| Output::Apply(Box::new(job))));
+            if let Some(job) = self.start_apply() {
+                self.out.push(Output::Apply(Box::new(job)));
+            }
         } else {
             // Without peers, a slow apply cannot delay heartbeats. Apply on this thread, because
             // using the apply thread would only add latency.
             self.advance()?;
         }
+
         self.forwarder.poll(self.now_ms, self.raft.leader(), &mut self.out.outputs);
         Ok(())
     }

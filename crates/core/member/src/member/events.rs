@@ -105,6 +105,7 @@ pub(super) fn recovered(store: &Store, member_id: MemberId, cluster_id: ClusterI
         backend_size_in_use = size_text(size.in_use),
         "recovered v3 backend"
     );
+
     for member in store.members() {
         info!(
             cluster_id = hex(cluster_id),
@@ -115,10 +116,12 @@ pub(super) fn recovered(store: &Store, member_id: MemberId, cluster_id: ClusterI
             "recovered/added member from store"
         );
     }
+
     if let Some(version) = store.cluster_version().and_then(Version::parse) {
         info!(cluster_version = minor_text(version), "enabled capabilities for version");
         info!(cluster_version = minor_text(version), "set cluster version from store");
     }
+
     let revision = store.compact_revision();
     if store.compaction_phase().is_some() {
         info!(scheduled_compact_revision = revision.0, "resume scheduled compaction");
@@ -136,6 +139,7 @@ impl<T> Member<T> {
     pub(super) fn tick_events(&mut self) {
         let timeout_ms = request_timeout_ms(&self.config);
         let due_ms = *self.events.publish_warning_ms.get_or_insert(self.now_ms + timeout_ms);
+
         if !self.versions.published && self.now_ms >= due_ms {
             self.events.publish_warning_ms = Some(self.now_ms + timeout_ms);
             let error = if self.raft.leader() == MemberId::NONE {
@@ -151,14 +155,21 @@ impl<T> Member<T> {
                 "failed to publish local member to cluster through raft"
             );
         }
-        let disk_full = !self.space.has_space();
-        if std::mem::replace(&mut self.events.disk_full, disk_full) != disk_full {
-            let (wal_dir, path) = (self.files.layout.wal.display(), self.files.layout.db.display());
-            match disk_full {
-                true => {
-                    warn!(%wal_dir, %path, "disk is full; rejecting writes that add data until space is freed")
-                }
-                false => info!(%wal_dir, %path, "disk has free space again; accepting writes"),
+
+        let is_disk_full = !self.space.has_space();
+        if is_disk_full != self.events.disk_full {
+            self.events.disk_full = is_disk_full;
+
+            let wal_dir = self.files.layout.wal.display();
+            let path = self.files.layout.db.display();
+            if is_disk_full {
+                warn!(
+                    %wal_dir,
+                    %path,
+                    "disk is full; rejecting writes that add data until space is freed"
+                );
+            } else {
+                info!(%wal_dir, %path, "disk has free space again; accepting writes");
             }
         }
     }
@@ -169,7 +180,9 @@ impl<T> Member<T> {
             // Drop raft's "entry at ...; ignoring" lines. They are routine here, because
             // asynchronous storage writes acknowledge some entries twice. Go etcd writes
             // synchronously and never logs them.
-            if !(line.text.starts_with("entry at ") && line.text.ends_with("; ignoring")) {
+            let is_routine =
+                line.text.starts_with("entry at ") && line.text.ends_with("; ignoring");
+            if !is_routine {
                 self.out.push(Output::RaftLog(line));
             }
         }
@@ -177,9 +190,11 @@ impl<T> Member<T> {
 
     /// Logs why a member that is shutting down does not transfer leadership.
     pub(super) fn log_transfer_skipped(&self) {
-        let (own, leader) = (self.member_id, self.leader());
-        let (local_member_id, current_leader_member_id) = (hex(own), hex(leader));
-        if leader != own {
+        let leader = self.leader();
+        let local_member_id = hex(self.member_id);
+        let current_leader_member_id = hex(leader);
+
+        if leader != self.member_id {
             info!(
                 local_member_id,
                 current_leader_member_id, "skipped leadership transfer; local server is not leader"
@@ -241,16 +256,20 @@ impl<T> Member<T> {
     /// Logs that a request exceeded the quota, unless NOSPACE is already active: clients keep
     /// retrying under the alarm.
     pub(super) fn log_quota_exceeded(&self) {
-        if !self.applied.alarms().iter().any(|alarm| alarm.alarm() == AlarmType::Nospace) {
-            warn!(
-                quota_size_bytes = self.config.quota_bytes,
-                quota_size = size_text(self.config.quota_bytes),
-                current_db_size_bytes = self.apply.status().size,
-                current_db_size_in_use_bytes = self.apply.status().size_in_use,
-                error = "etcdserver: no space",
-                "message exceeded backend quota; raising alarm"
-            );
+        let has_alarm =
+            self.applied.alarms().iter().any(|alarm| alarm.alarm() == AlarmType::Nospace);
+        if has_alarm {
+            return;
         }
+
+        warn!(
+            quota_size_bytes = self.config.quota_bytes,
+            quota_size = size_text(self.config.quota_bytes),
+            current_db_size_bytes = self.apply.status().size,
+            current_db_size_in_use_bytes = self.apply.status().size_in_use,
+            error = "etcdserver: no space",
+            "message exceeded backend quota; raising alarm"
+        );
     }
 
     pub(super) fn log_defragment_started(&mut self) {
@@ -260,14 +279,11 @@ impl<T> Member<T> {
     }
 
     pub(super) fn log_defragment_finished(&mut self) {
-        if let Some((started_ms, before)) = self.events.defragment.take() {
-            defragmented(
-                &self.files.layout.db,
-                before,
-                BackendSize::of(self.apply.store()),
-                Some(self.now_ms - started_ms),
-            );
-        }
+        let Some((started_ms, before)) = self.events.defragment.take() else { return };
+
+        let after = BackendSize::of(self.apply.store());
+        let took_ms = self.now_ms - started_ms;
+        defragmented(&self.files.layout.db, before, after, Some(took_ms));
     }
 
     pub(super) fn log_snapshot_triggered(&self) {
@@ -309,6 +325,7 @@ impl<T> Member<T> {
     ) {
         let (mode, compact_period, revision_compaction_retention) = self.auto_compaction_fields();
         let took = duration_text(self.now_ms - self.events.auto_compaction_ms);
+
         match failure {
             None => {
                 info!(
@@ -320,7 +337,13 @@ impl<T> Member<T> {
                 )
             }
             Some(error) => {
-                warn!(revision = revision.0, compact_period, revision_compaction_retention, %error, "failed auto {mode} compaction");
+                warn!(
+                    revision = revision.0,
+                    compact_period,
+                    revision_compaction_retention,
+                    %error,
+                    "failed auto {mode} compaction"
+                );
             }
         }
     }
@@ -337,8 +360,10 @@ impl<T> Member<T> {
     }
 
     pub(super) fn log_cluster_version(&self, from: Option<Version>, to: Version) {
-        let (cluster_id, local_member_id, cluster_version) =
-            (hex(self.cluster_id), hex(self.member_id), minor_text(to));
+        let cluster_id = hex(self.cluster_id);
+        let local_member_id = hex(self.member_id);
+        let cluster_version = minor_text(to);
+
         match from.map(minor_text) {
             Some(from) => info!(
                 cluster_id,
@@ -351,11 +376,13 @@ impl<T> Member<T> {
                 info!(cluster_id, local_member_id, cluster_version, "set initial cluster version")
             }
         }
+
         info!(cluster_version, "enabled capabilities for version");
     }
 
     pub(super) fn log_storage_version(&self, version: Version) {
         info!(new_storage_version = %version, "updated storage version");
+
         let downgrade = self.applied.downgrade();
         if downgrade.enabled {
             info!(
@@ -370,10 +397,12 @@ impl<T> Member<T> {
     pub(super) fn log_rejected_change(&self, request: &crate::Request, error: &api::Error) {
         use crate::Request::{MemberAdd, MemberPromote, MemberRemove};
         use api::Error::{LearnerNotReady, MemberNotEnoughStarted, Unhealthy};
+
         let local_member_id = hex(self.member_id);
         let added = |r: &api::pb::etcdserverpb::MemberAddRequest| {
             format!("{{PeerURLs:[{}] IsLearner:{}}}", r.peer_ur_ls.join(" "), r.is_learner)
         };
+
         match (request, error) {
             (MemberAdd(r), MemberNotEnoughStarted) => warn!(
                 local_member_id,
@@ -415,11 +444,13 @@ impl<T> Member<T> {
                     self.raft
                         .progress()
                         .find(|(peer, _)| *peer == id)
-                        .map_or(LogIndex(0), |(_, p)| p.match_index)
+                        .map_or(LogIndex(0), |(_, progress)| progress.match_index)
                 };
+                let learner_index = matched(MemberId(r.id));
+                let leader_index = matched(self.member_id).max(LogIndex(1));
+
                 error!(
-                    learner_ready_percent = matched(MemberId(r.id)).0 as f64
-                        / matched(self.member_id).max(LogIndex(1)).0 as f64,
+                    learner_ready_percent = learner_index.0 as f64 / leader_index.0 as f64,
                     ready_percent_threshold = super::membership::READY_PERCENT as f64 / 100.0,
                     "rejecting promote learner: learner is not ready"
                 );

@@ -220,31 +220,47 @@ impl FlushJob {
             mut upkeep,
             ..
         } = self;
-        let disk_full = match flush.as_mut().map_or(Ok(()), |flush| flush.run(yield_hook)) {
-            Err(store::Error::Refused(e)) => Some(e),
-            written => written.map(|()| None)?,
-        };
+
+        let mut disk_full = None;
+        if let Some(flush) = &mut flush {
+            match flush.run(yield_hook) {
+                Err(store::Error::Refused(e)) => disk_full = Some(e),
+                written => written?,
+            }
+        }
         if disk_full.is_some() {
             defragment = None;
         }
-        let saved = match &snapshot {
+
+        // A `.snap` file must not be ahead of the backend, so a failed flush postpones it.
+        let is_saved = match &snapshot {
             Some(snapshot) if disk_full.is_none() => save(&snapshotter, snapshot)?,
             _ => false,
         };
-        let force_snapshot = snapshot.is_some() && !saved;
-        let defragmented = match defragment.as_mut().map_or(Ok(()), |d| d.run(yield_hook)) {
-            Err(store::Error::Refused(e)) => Err(e),
-            outcome => Ok(outcome?),
-        };
+        let force_snapshot = snapshot.is_some() && !is_saved;
+
+        let mut defragmented = Ok(());
+        if let Some(defragment) = &mut defragment {
+            match defragment.run(yield_hook) {
+                Err(store::Error::Refused(e)) => defragmented = Err(e),
+                outcome => outcome?,
+            }
+        }
+
         upkeep.run(yield_hook)?;
         let checked = check.map(SnapshotCheck::run).transpose()?;
         let installed = install.map(Install::run).transpose()?;
+
         if let Some(Purge { max, applied, recorded }) = purge
             && let Err(e) = snapshotter.purge(max, applied, recorded)
         {
             tracing::warn!(error = %e, "failed to purge snap file");
         }
-        let snapshot = snapshot.filter(|_| saved).map(|s| s.metadata);
+
+        let snapshot = match snapshot {
+            Some(snapshot) if is_saved => Some(snapshot.metadata),
+            _ => None,
+        };
         Ok(FlushDone {
             disk_full,
             flush,
@@ -276,11 +292,15 @@ pub(crate) fn raft_snapshot(applied: &store::Applied) -> Snapshot {
 /// segments.
 fn save(snapshotter: &Snapshotter, snapshot: &Snapshot) -> Result<bool, Fatal> {
     match snapshotter.save(snapshot) {
+        Ok(()) => Ok(true),
         Err(e) if e.is_disk_full() => {
-            tracing::warn!(error = %e, "failed to save snap file because the disk is full; keeping old WAL segments");
+            tracing::warn!(
+                error = %e,
+                "failed to save snap file because the disk is full; keeping old WAL segments"
+            );
             Ok(false)
         }
-        saved => Ok(saved.map(|()| true)?),
+        Err(e) => Err(e.into()),
     }
 }
 
@@ -294,21 +314,26 @@ impl<T> Member<T> {
         if self.flush.running || apply_imminent {
             return;
         }
+
         if let Some(check) = self.begin_snapshot_check() {
             let check = Some(check);
-            return self
-                .start_job(|snapshotter| FlushJob { check, ..FlushJob::empty(snapshotter) });
+            self.start_job(|snapshotter| FlushJob { check, ..FlushJob::empty(snapshotter) });
+            return;
         }
 
-        if !(self.is_flush_due() || self.take_idle_flush()) {
+        // Only a flush that is not due anyway uses up the allowance for idle flushes.
+        let wants_flush = self.is_flush_due() || self.take_idle_flush();
+        if !wants_flush {
             return self.start_upkeep();
         }
-        let paused = self.flush.retry_at_ms.is_some_and(|retry_at_ms| self.now_ms < retry_at_ms);
-        let has_space = self.has_space_for_flush();
+
         // Skip the flush while the disk is full, unless a compaction pass is due and no retry delay
         // is running. The pass may delete the unflushed records that do not fit.
-        if paused || !(has_space || self.is_sweep_due()) {
+        let is_paused = self.flush.retry_at_ms.is_some_and(|retry_at_ms| self.now_ms < retry_at_ms);
+        let has_space = self.has_space_for_flush();
+        if is_paused || !(has_space || self.is_sweep_due()) {
             self.start_upkeep();
+
             let path = self.files.layout.db.display();
             let text = format!(
                 "not enough disk space to flush pending changes to database file {path}; free \
@@ -316,6 +341,13 @@ impl<T> Member<T> {
             );
             return self.fail_flush_waiters(&api::Error::Other(text.into()));
         }
+
+        self.start_flush();
+    }
+
+    /// Freezes the applied changes, and starts a job that writes them and does the other work that
+    /// is due.
+    fn start_flush(&mut self) {
         let index = self.applied.index();
         assert_eq!(
             index,
@@ -326,32 +358,39 @@ impl<T> Member<T> {
             index <= self.raft.basic_status().hard_state.commit,
             "a flush must write only committed entries"
         );
+
         let wants_snapshot = self.wants_snapshot();
-        let snapshot_due = wants_snapshot && index > self.flush.snapshot_index;
+        let is_snapshot_due = wants_snapshot && index > self.flush.snapshot_index;
+
         let sweep = self.begin_sweep();
         let flush = self.apply.store_mut().freeze_and_sweep(sweep);
-        let defragment = match self.flush.defragments.is_empty() {
-            true => None,
-            false => Some(self.apply.store().defragment()),
-        };
-        if defragment.is_some() {
+
+        let mut defragment = None;
+        if !self.flush.defragments.is_empty() {
+            defragment = Some(self.apply.store().defragment());
             self.log_defragment_started();
         }
-        if snapshot_due {
+        if is_snapshot_due {
             self.log_snapshot_triggered();
             self.flush.appended_bytes = 0;
         }
         let upkeep = if defragment.is_none() { self.upkeep_step() } else { UpkeepStep::default() };
-        let snapshot = snapshot_due.then(|| raft_snapshot(&self.applied));
+
+        // Describe the frozen state for the `.snap` file, and for peers that need the database.
+        let snapshot = is_snapshot_due.then(|| raft_snapshot(&self.applied));
         let envelope = self.snapshots.has_requests().then(|| raft_snapshot(&self.applied));
         self.snapshots.on_flush_started(envelope);
-        let c = &mut self.flush;
-        c.frozen_index = index;
-        c.force_snapshot &= !wants_snapshot;
-        c.serving_snapshots = std::mem::take(&mut c.snapshots);
-        c.serving_defragments = std::mem::take(&mut c.defragments);
-        let due = std::mem::take(&mut c.purge_due);
-        let purge = due.then(|| self.purge());
+
+        // Requests that arrive from now on wait for the next flush.
+        let state = &mut self.flush;
+        state.frozen_index = index;
+        state.force_snapshot &= !wants_snapshot;
+        state.serving_snapshots = std::mem::take(&mut state.snapshots);
+        state.serving_defragments = std::mem::take(&mut state.defragments);
+
+        let is_purge_due = std::mem::take(&mut state.purge_due);
+        let purge = is_purge_due.then(|| self.purge());
+
         self.start_job(|snapshotter| FlushJob {
             index,
             flush,
@@ -368,8 +407,10 @@ impl<T> Member<T> {
     /// Starts a job for the work that needs no flush, if there is any. It also runs on a full disk,
     /// where it may free space.
     fn start_upkeep(&mut self) {
-        let purge = std::mem::take(&mut self.flush.purge_due).then(|| self.purge());
+        let is_purge_due = std::mem::take(&mut self.flush.purge_due);
+        let purge = is_purge_due.then(|| self.purge());
         let upkeep = self.upkeep_step();
+
         if purge.is_some() || !upkeep.is_empty() {
             self.start_job(|snapshotter| FlushJob {
                 purge,
@@ -380,22 +421,27 @@ impl<T> Member<T> {
     }
 
     fn purge(&self) -> Purge {
-        let (applied, recorded) = (self.applied.index(), self.flush.durable_snapshot_index);
-        Purge { max: self.config.max_snapshots, applied, recorded }
+        Purge {
+            max: self.config.max_snapshots,
+            applied: self.applied.index(),
+            recorded: self.flush.durable_snapshot_index,
+        }
     }
 
     /// Passes a job to the runtime. A job that writes a `.snap` file first waits for a full WAL
     /// sync.
     pub(super) fn start_job(&mut self, make: impl FnOnce(Snapshotter) -> FlushJob) {
-        let c = &mut self.flush;
-        assert!(!c.running, "jobs run one at a time");
-        c.running = true;
-        let job = Box::new(make(
-            c.snapshotter.take().expect("the snapshotter is available while no job is running"),
-        ));
+        assert!(!self.flush.running, "jobs run one at a time");
+        self.flush.running = true;
+
+        let snapshotter = self.flush.snapshotter.take();
+        let snapshotter =
+            snapshotter.expect("the snapshotter is available while no job is running");
+        let job = Box::new(make(snapshotter));
+
         match job.snapshot {
             Some(_) => {
-                c.waiting = Some(job);
+                self.flush.waiting = Some(job);
                 self.out.wal_tasks.push(WalTask::SyncAll);
             }
             None => self.out.push(Output::Flush(job)),
@@ -409,8 +455,10 @@ impl<T> Member<T> {
         all_synced: bool,
         recorded: Option<LogIndex>,
     ) {
-        let job = self.flush.waiting.take_if(|_| all_synced);
-        self.out.outputs.extend(job.map(Output::Flush));
+        if all_synced && let Some(job) = self.flush.waiting.take() {
+            self.out.push(Output::Flush(job));
+        }
+
         if let Some(index) = recorded {
             self.flush.durable_snapshot_index = index;
             if self.space.is_low() {
@@ -421,21 +469,26 @@ impl<T> Member<T> {
     }
 
     fn is_flush_due(&self) -> bool {
-        let c = &self.flush;
-        let clients = !c.snapshots.is_empty() || !c.defragments.is_empty();
-        let requested = c.purge_due || clients || self.snapshots.has_requests();
-        let max = self.config.flush_bytes;
-        let full = self.apply.status().new_bytes >= max
-            || self.apply.status().overlay_bytes >= max.saturating_mul(DELETION_FLUSH_FACTOR);
-        let interval_elapsed = self.apply.store().is_dirty()
-            && self.now_ms >= c.last_flush_ms + self.config.flush_interval_ms;
-        let waiting = self.applied.index().ahead_of(c.frozen_index);
-        let too_many_entries = self.apply.store().is_dirty()
-            && self.config.tuning.flush_entries.is_some_and(|n| waiting >= n);
-        requested
-            || full
-            || interval_elapsed
-            || too_many_entries
+        let state = &self.flush;
+        let has_clients = !state.snapshots.is_empty() || !state.defragments.is_empty();
+        let is_requested = state.purge_due || has_clients || self.snapshots.has_requests();
+
+        let max_bytes = self.config.flush_bytes;
+        let status = self.apply.status();
+        let is_full = status.new_bytes >= max_bytes
+            || status.overlay_bytes >= max_bytes.saturating_mul(DELETION_FLUSH_FACTOR);
+
+        let is_dirty = self.apply.store().is_dirty();
+        let is_overdue =
+            is_dirty && self.now_ms >= state.last_flush_ms + self.config.flush_interval_ms;
+        let unflushed = self.applied.index().ahead_of(state.frozen_index);
+        let has_too_many_entries =
+            is_dirty && self.config.tuning.flush_entries.is_some_and(|max| unflushed >= max);
+
+        is_requested
+            || is_full
+            || is_overdue
+            || has_too_many_entries
             || self.wants_snapshot()
             || self.is_sweep_due()
             || self.apply.store().has_checkpoint_work()
@@ -448,14 +501,16 @@ impl<T> Member<T> {
         if !self.apply.store().is_dirty() || self.applied.index() < self.raft.last_index() {
             return false;
         }
+
         let interval_ms = self.config.flush_interval_ms;
         let refilled_ms = self.flush.idle_refilled_ms.max(self.now_ms).saturating_add(interval_ms);
-        let allowed = refilled_ms - self.now_ms
-            <= interval_ms.saturating_mul(self.config.tuning.idle_flushes);
-        if allowed {
-            self.flush.idle_refilled_ms = refilled_ms;
+        let burst_ms = interval_ms.saturating_mul(self.config.tuning.idle_flushes);
+        if refilled_ms - self.now_ms > burst_ms {
+            return false;
         }
-        allowed
+
+        self.flush.idle_refilled_ms = refilled_ms;
+        true
     }
 
     fn wants_snapshot(&self) -> bool {
@@ -467,26 +522,33 @@ impl<T> Member<T> {
     /// file (etcd `shouldSnapshotToDisk`), or fewer entries that exceed `Tuning::snapshot_bytes`.
     fn exceeds_snapshot_limits(&self) -> bool {
         let entries = self.applied.index().ahead_of(self.flush.snapshot_index);
-        entries > self.config.snapshot_count
-            || entries > 0 && self.flush.appended_bytes > self.config.tuning.snapshot_bytes
+        let is_too_large =
+            entries > 0 && self.flush.appended_bytes > self.config.tuning.snapshot_bytes;
+        entries > self.config.snapshot_count || is_too_large
     }
 
     /// Handles the result of a finished flush job.
     pub fn on_flush_done(&mut self, now_ms: u64, done: FlushDone) -> Result<(), Fatal> {
         self.now_ms = self.now_ms.max(now_ms);
         self.flush.finished = Some(Box::new(done));
+
         // The store must not change underneath an apply job or a partially applied entry.
         if self.apply.is_idle() { self.complete_job() } else { Ok(()) }
     }
 
     pub(super) fn complete_job(&mut self) -> Result<(), Fatal> {
         let Some(done) = self.flush.finished.take() else { return Ok(()) };
+
         if done.force_snapshot {
             self.flush.force_snapshot = true;
             self.flush.snapshot_retry_at_ms = self.now_ms + DISK_FULL_RETRY_MS;
         }
-        let compacted =
-            done.flush.as_ref().and_then(|c| c.swept()).and_then(|swept| self.end_sweep(swept));
+
+        // Update the store with the job's results.
+        let mut compacted = None;
+        if let Some(swept) = done.flush.as_ref().and_then(|flush| flush.swept()) {
+            compacted = self.end_sweep(swept);
+        }
         match (done.flush, &done.disk_full) {
             (Some(flush), Some(e)) => self.abort_flush(flush, e),
             (Some(flush), None) => {
@@ -498,6 +560,7 @@ impl<T> Member<T> {
             }
             (None, _) => {}
         }
+
         self.finish_upkeep(done.upkeep);
         if let Some(defragment) = done.defragment {
             self.apply.store_mut().finish_defragment(defragment)?;
@@ -505,30 +568,33 @@ impl<T> Member<T> {
                 self.log_defragment_finished();
             }
         }
+
         if let Some(snapshot) = done.snapshot {
             self.record_snapshot(snapshot);
         }
-        let c = &mut self.flush;
-        c.running = false;
-        c.snapshotter = Some(done.snapshotter);
-        let snapshots = std::mem::take(&mut c.serving_snapshots);
-        let defragments = std::mem::take(&mut c.serving_defragments);
+
+        self.flush.running = false;
+        self.flush.snapshotter = Some(done.snapshotter);
+        let snapshots = std::mem::take(&mut self.flush.serving_snapshots);
+        let defragments = std::mem::take(&mut self.flush.serving_defragments);
+
+        // Publish first, because database snapshots are read from the published state.
         self.publish();
         self.send_snapshots();
-        self.out
-            .outputs
-            .extend(snapshots.into_iter().map(|responder| Output::Snapshot { responder }));
+        for responder in snapshots {
+            self.out.push(Output::Snapshot { responder });
+        }
+
         for responder in defragments {
             let outcome = done.defragmented.clone();
             match &outcome {
                 Ok(()) => tracing::info!("finished defragment"),
                 Err(error) => tracing::warn!(%error, "failed to defragment"),
             }
-            self.reply(
-                responder,
-                outcome.map(|()| Response::Defragment(pb::DefragmentResponse::default())),
-            );
+            let result = outcome.map(|()| Response::Defragment(pb::DefragmentResponse::default()));
+            self.reply(responder, result);
         }
+
         if let Some(result) = done.checked {
             self.finish_snapshot_check(result);
         }
@@ -536,6 +602,7 @@ impl<T> Member<T> {
             Some(installed) => self.finish_install(installed),
             None => self.process_deferred_syncs(),
         }
+
         self.complete_physical_compactions(compacted);
         Ok(())
     }
@@ -543,27 +610,38 @@ impl<T> Member<T> {
     /// Rolls back a flush that failed because the disk is full, and fails the client requests that
     /// waited for it.
     fn abort_flush(&mut self, flush: store::Flush, e: &api::Error) {
-        tracing::warn!(path = %self.files.layout.db.display(), error = %e, "failed to commit the backend; changes remain in the WAL and in memory");
+        tracing::warn!(
+            path = %self.files.layout.db.display(),
+            error = %e,
+            "failed to commit the backend; changes remain in the WAL and in memory"
+        );
+
         self.apply.store_mut().abort_flush(flush);
         self.snapshots.on_flush_aborted();
         self.snapshots.drop_stale_requests(self.leader_term);
         self.compaction.on_flush_aborted(self.now_ms + DISK_FULL_RETRY_MS);
-        let c = &mut self.flush;
-        c.snapshots.append(&mut c.serving_snapshots);
-        c.defragments.append(&mut c.serving_defragments);
-        c.retry_at_ms = Some(self.now_ms + DISK_FULL_RETRY_MS);
+
+        self.flush.retry_at_ms = Some(self.now_ms + DISK_FULL_RETRY_MS);
         self.measure_disk_space();
+
+        // The requests that this flush was serving fail along with those that wait for the next.
+        self.flush.snapshots.append(&mut self.flush.serving_snapshots);
+        self.flush.defragments.append(&mut self.flush.serving_defragments);
         self.fail_flush_waiters(e);
     }
 
     /// Fails all waiting Snapshot and Defragment requests with `e`.
     fn fail_flush_waiters(&mut self, e: &api::Error) {
-        let c = &mut self.flush;
-        if !c.defragments.is_empty() {
+        if !self.flush.defragments.is_empty() {
             tracing::warn!(error = %e, "failed to defragment");
         }
-        let waiting: Vec<T> = c.snapshots.drain(..).chain(c.defragments.drain(..)).collect();
-        waiting.into_iter().for_each(|responder| self.reply(responder, Err(e.clone())));
+
+        let snapshots = self.flush.snapshots.drain(..);
+        let defragments = self.flush.defragments.drain(..);
+        let waiting: Vec<T> = snapshots.chain(defragments).collect();
+        for responder in waiting {
+            self.reply(responder, Err(e.clone()));
+        }
     }
 
     /// Returns whether a defragmentation is queued or running.
@@ -580,6 +658,7 @@ impl<T> Member<T> {
     /// backend then see the complete state. No flush job may be running.
     pub(super) fn final_flush(&mut self) -> Result<(), Fatal> {
         self.finish_partial_apply()?;
+
         if !self.has_space_for_flush() {
             tracing::warn!(
                 path = %self.files.layout.db.display(),
@@ -587,26 +666,27 @@ impl<T> Member<T> {
             );
             return Ok(());
         }
+
         let Some(mut flush) = self.apply.store_mut().freeze() else { return Ok(()) };
         match flush.run(&|_| ()) {
+            Ok(()) => self.apply.store_mut().finish_flush(flush)?,
             Err(store::Error::Refused(e)) => self.abort_flush(flush, &e),
-            written => {
-                written?;
-                self.apply.store_mut().finish_flush(flush)?;
-            }
+            Err(e) => return Err(e.into()),
         }
         Ok(())
     }
 
     fn record_snapshot(&mut self, snapshot: SnapshotMetadata) {
-        let (index, term) = (snapshot.index, snapshot.term);
+        let SnapshotMetadata { index, term, conf_state } = snapshot;
         assert!(
             index <= self.flush.frozen_index,
             "a raft snapshot must not be ahead of the backend"
         );
+
         self.flush.snapshot_index = index;
-        let record = WalSnapshot { index, term, conf_state: Some(snapshot.conf_state) };
         self.save_term_starts();
+
+        let record = WalSnapshot { index, term, conf_state: Some(conf_state) };
         self.out.wal_tasks.push(WalTask::Snapshot(record));
     }
 

@@ -63,8 +63,10 @@ pub(super) fn new_cluster(
         "number-of-discarded-entries" = replay.entries.len() - kept,
         "forcing restart member"
     );
+
     wal.append(&state, &added)?;
     wal.sync()?;
+
     replay.entries.truncate(kept);
     replay.entries.extend(added);
     replay.hard_state = state;
@@ -81,6 +83,8 @@ fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry
             replay.hard_state.commit
         )));
     }
+
+    // Keep the tail up to the first uncommitted entry that removes this member.
     let mut member_set = MemberSet::new(local.conf);
     let mut commit = replay.hard_state.commit.max(local.index);
     let unapplied = replay.entries.iter().filter(|entry| entry.index > local.index);
@@ -94,6 +98,7 @@ fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry
         }
         commit = commit.max(entry.index);
     }
+
     if local.removed || member_set.removed.contains(&local.member_id) {
         return Err(Fatal::Config(format!(
             "--force-new-cluster: member {:x} was removed from its cluster; use a member that was \
@@ -101,24 +106,31 @@ fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry
             local.member_id
         )));
     }
-    let changes =
-        voter_change(&member_set, local).into_iter().chain(removals(&member_set, local.member_id));
+
+    // This member becomes a voter first, because a configuration needs one.
+    let to_voter = voter_change(&member_set, local);
+    let changes = to_voter.into_iter().chain(removals(&member_set, local.member_id));
 
     // A torn write can keep the entries of a new term, but lose the hard state that follows them.
     let mut state = replay.hard_state;
     let last_term = replay.entries.last().map_or(state.term, |entry| entry.term);
-    if last_term > state.term && !failpoint::mutant!("forcedEntriesKeepOldTerm") {
+    let mut is_term_stale = last_term > state.term;
+    if failpoint::mutant!("forcedEntriesKeepOldTerm") {
+        is_term_stale = false;
+    }
+    if is_term_stale {
         state = HardState { term: last_term, vote: MemberId::NONE, ..state };
     }
 
     let term = state.term;
-    let entry = |(n, change): (u64, ConfChange)| Entry {
+    let entry = |(offset, change): (u64, ConfChange)| Entry {
         term,
-        index: commit + n,
+        index: commit + offset,
         kind: EntryKind::ConfChange,
         data: change.encode().into(),
     };
     let added: Vec<Entry> = (1..).zip(changes).map(entry).collect();
+
     let commit = added.last().map_or(commit, |entry| entry.index);
     Ok((HardState { commit, ..state }, added))
 }
@@ -185,8 +197,10 @@ mod tests {
             index: LogIndex(index),
             removed: false,
         };
+
         let (state, added) = plan(replay, &local).unwrap();
         assert_eq!((state.term, state.vote), (Term(3), MemberId(2)));
+
         let describe = |entry: &Entry| {
             let change = ConfChange::decode(entry.data.clone()).unwrap();
             format!("{} {:?} {}", entry.index, change.kind, change.node_id)
@@ -201,6 +215,7 @@ mod tests {
             planned(&log, &conf(&[1, 2, 3], &[4]), 0),
             (7, vec!["5 RemoveNode 2".into(), "6 RemoveNode 3".into(), "7 RemoveNode 4".into()])
         );
+
         // The backend's consistent index may be ahead of the hard state's commit index.
         assert_eq!(planned(&log, &conf(&[1, 2], &[]), 3), (5, vec!["5 RemoveNode 2".into()]));
     }
@@ -234,6 +249,7 @@ mod tests {
     fn learner_is_promoted_first() {
         let changes = vec!["1 AddNode 1".into(), "2 RemoveNode 2".into()];
         assert_eq!(planned(&replay(0, &[]), &conf(&[2], &[1]), 0), (2, changes));
+
         // A promotion that is committed but not yet applied is not repeated.
         let mut log = replay(1, &[Some((ConfChangeKind::AddNode, 1))]);
         log.entries[0].data =
@@ -254,6 +270,7 @@ mod tests {
                 Some((ConfChangeKind::AddNode, 6)),
             ],
         );
+
         assert_eq!(
             planned(&log, &conf(&[1, 2], &[]), 0),
             (7, vec!["5 RemoveNode 4".into(), "6 RemoveNode 5".into(), "7 RemoveNode 6".into()])
@@ -279,7 +296,9 @@ mod tests {
             index: LogIndex(0),
             removed: false,
         };
+
         assert!(plan(&log, &local).unwrap_err().to_string().contains("was removed"));
+
         let log = replay(0, &[]);
         assert!(plan(&log, &LocalState { removed: true, ..local }).is_err());
     }
@@ -295,6 +314,7 @@ mod tests {
             index: LogIndex(0),
             removed: false,
         };
+
         for commit in [1, 2, u64::MAX] {
             assert_eq!(plan(&replay(commit, &[None]), &local).is_ok(), commit == 1);
         }

@@ -91,6 +91,7 @@ impl<T> Forwarder<T> {
         while let Some((_, forward)) = self.backoff.pop_front_if(|(at_ms, _)| *at_ms <= now_ms) {
             self.ready.push_back(forward);
         }
+
         for forward in self.new.drain(..) {
             // Never forward a forwarded request, because two members could pass it back and forth.
             let error = if forward.responder.is_forwarded() {
@@ -103,6 +104,7 @@ impl<T> Forwarder<T> {
             };
             out.push(Output::Reply { responder: forward.responder, result: Err(error) });
         }
+
         while leader != MemberId::NONE
             && self.inflight.len() < MAX_CONCURRENT
             && let Some(forward) = self.ready.pop_front()
@@ -114,15 +116,16 @@ impl<T> Forwarder<T> {
                 Request::MemberPromote(_) => forward.deadline_ms.saturating_sub(now_ms),
                 _ => ATTEMPT_TIMEOUT_MS,
             };
+
             self.next_id += 1;
-            let (principal, request) = (forward.principal.clone(), forward.request.clone());
-            out.push(Output::Forward(ForwardAttempt {
+            let attempt = ForwardAttempt {
                 id: self.next_id,
                 leader,
-                principal,
-                request,
+                principal: forward.principal.clone(),
+                request: forward.request.clone(),
                 timeout_ms,
-            }));
+            };
+            out.push(Output::Forward(attempt));
             self.inflight.insert(self.next_id, forward);
         }
     }
@@ -144,6 +147,7 @@ impl<T> Forwarder<T> {
             self.backoff.push_back((now_ms + RETRY_INTERVAL_MS, forward));
             return None;
         };
+
         let PendingForward { responder, principal, request, auth_revision, .. } = forward;
         let result = result.and_then(|response| {
             access::check_forwarded(&principal, &request, &response, auth_revision, applied)?;
@@ -156,15 +160,16 @@ impl<T> Forwarder<T> {
     pub fn expire(&mut self, now_ms: u64) -> Vec<T> {
         let is_late = |forward: &PendingForward<T>| forward.deadline_ms <= now_ms;
         let mut late: Vec<_> = self.new.extract_if(.., |forward| is_late(forward)).collect();
-        late.extend(
-            self.inflight.extract_if(.., |_, forward| is_late(forward)).map(|(_, forward)| forward),
-        );
-        late.extend(extract(&mut self.ready, is_late));
-        late.extend(
-            extract(&mut self.backoff, |(_, forward)| is_late(forward))
-                .into_iter()
-                .map(|(_, forward)| forward),
-        );
+
+        let inflight = self.inflight.extract_if(.., |_, forward| is_late(forward));
+        late.extend(inflight.map(|(_, forward)| forward));
+
+        let ready = extract(&mut self.ready, is_late);
+        late.extend(ready);
+
+        let backoff = extract(&mut self.backoff, |(_, forward)| is_late(forward));
+        late.extend(backoff.into_iter().map(|(_, forward)| forward));
+
         late.into_iter().map(|forward| forward.responder).collect()
     }
 }

@@ -24,6 +24,7 @@ impl<T> Member<T> {
         {
             return Some(message);
         }
+
         self.proposals.hold(Held::Peer(Box::new(message)));
         None
     }
@@ -34,6 +35,7 @@ impl<T> Member<T> {
         if self.is_between_leaders() {
             return;
         }
+
         for proposal in self.proposals.take_held() {
             match proposal {
                 Held::Local(id, data) => self.submit_to_raft(id, data),
@@ -56,6 +58,8 @@ impl<T> Member<T> {
                 self.proposals.hold(Held::Local(id, data));
                 continue;
             }
+
+            // A decision of the earlier leader may no longer hold, so it is not proposed again.
             match self.proposals.take(id) {
                 Some(Waiter::Renew(responder, principal, lease)) => {
                     self.forward_keep_alive(responder, principal, lease)
@@ -74,11 +78,13 @@ impl<T> Member<T> {
         for waiter in self.proposals.cancel_held(&is_canceled) {
             self.fail_proposal(waiter, api::Error::Timeout);
         }
+
         if let Some(id) = self.proposals.held_change()
             && self.membership.responder(id).is_some_and(&is_canceled)
         {
             self.reject_change(id, api::Error::Timeout);
         }
+
         for responder in self.reads.remove_canceled(is_canceled) {
             self.reply(responder, Err(api::Error::Timeout));
         }
@@ -91,11 +97,13 @@ impl<T> Member<T> {
         for waiter in self.proposals.expire_held(self.now_ms) {
             self.fail_proposal(waiter, api::Error::NOT_PROPOSED);
         }
+
         if let Some(id) = self.proposals.held_change()
             && self.membership.is_overdue(id, self.now_ms)
         {
             self.reject_change(id, api::Error::NOT_PROPOSED);
         }
+
         let is_leaderless = self.is_leaderless();
         self.proposals.retain_held(|held| match held {
             Held::Local(..) => true,

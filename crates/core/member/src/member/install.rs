@@ -82,23 +82,27 @@ impl SnapshotInstall {
     /// installation, so they accumulate up to `limit`.
     pub fn admit(&mut self, bytes: usize, limit: usize) -> bool {
         let total = if self.syncs.is_empty() { 0 } else { self.accepted_bytes + bytes };
-        if total <= limit {
-            self.accepted_bytes = total;
+        if total > limit {
+            return false;
         }
-        total <= limit
+
+        self.accepted_bytes = total;
+        true
     }
 
     /// Queues the result of a WAL sync. If it has to wait for an installation, returns its messages
     /// to peers, which do not depend on the backend.
     pub fn push(&mut self, mut sync: WalSynced, local_id: MemberId) -> Vec<Message> {
         let mut to_peers = Vec::new();
-        if sync.received_snapshot.is_some() || !self.syncs.is_empty() {
+        let must_wait = sync.received_snapshot.is_some() || !self.syncs.is_empty();
+        if must_wait {
             if failpoint::mutant!("databaseNotWaitedFor") {
                 to_peers.append(&mut sync.msgs_after_append);
             }
-            to_peers
-                .extend(sync.msgs_after_append.extract_if(.., |message| message.to != local_id));
+            let remote = sync.msgs_after_append.extract_if(.., |message| message.to != local_id);
+            to_peers.extend(remote);
         }
+
         self.syncs.push_back(sync);
         to_peers
     }
@@ -150,10 +154,10 @@ impl OutgoingSnapshots {
     /// snapshot that describes the flushed state.
     pub fn on_flush_started(&mut self, envelope: Option<Snapshot>) {
         let Some(envelope) = envelope else { return };
-        let requested = std::mem::take(&mut self.requested).into_values();
-        self.flushing.extend(
-            requested.map(|message| Message { snapshot: Some(envelope.clone()), ..message }),
-        );
+        let requested = std::mem::take(&mut self.requested);
+        for message in requested.into_values() {
+            self.flushing.push(Message { snapshot: Some(envelope.clone()), ..message });
+        }
     }
 
     /// Requeues the snapshot requests of a flush that failed.
@@ -202,13 +206,15 @@ pub fn replace_backend(files: &Files, index: LogIndex) -> Result<(), Fatal> {
             path.display()
         ))
     };
+
     if let Some(checkpoint) = &files.store.checkpoint {
         // A checkpoint that cannot be removed only costs the time to find that it does not match.
-        drop(
-            disk.remove_file(&checkpoint.path)
-                .and_then(|()| disk.sync_dir(disk::parent_dir(&checkpoint.path))),
-        );
+        let removed = disk.remove_file(&checkpoint.path);
+        if removed.is_ok() {
+            let _ = disk.sync_dir(disk::parent_dir(&checkpoint.path));
+        }
     }
+
     disk.rename(&path, &layout.db).map_err(failed)?;
     disk.sync_dir(&layout.snap).map_err(failed)
 }
@@ -241,7 +247,9 @@ impl Install {
         let Install { files, metadata } = self;
         failpoint::point!("applyBeforeOpenSnapshot");
         replace_backend(&files, metadata.index)?;
+
         let mut store = Store::open(files.disk.clone(), &files.layout.db, files.store)?;
+
         let index = store.consistent_index();
         if index != metadata.index {
             return Err(Fatal::Corrupt(format!(
@@ -251,6 +259,7 @@ impl Install {
                 metadata.index
             )));
         }
+
         store.reconcile_members(&metadata.conf_state);
         tracing::info!("applySnapshot: opened snapshot backend");
         failpoint::point!("applyAfterOpenSnapshot");
@@ -294,10 +303,17 @@ impl<T> Member<T> {
     pub(super) fn remove_unused_db_snapshot(&self, index: LogIndex) {
         let is_wanted =
             self.applied.index() < index && self.raft.basic_status().hard_state.commit >= index;
-        if !is_wanted
-            && let Err(e) = self.files.disk.remove_file(&self.files.db_snapshot_path(index))
-        {
-            tracing::warn!(path = %self.files.db_snapshot_path(index).display(), error = %e, "failed to remove orphaned .snap.db file");
+        if is_wanted {
+            return;
+        }
+
+        let path = self.files.db_snapshot_path(index);
+        if let Err(e) = self.files.disk.remove_file(&path) {
+            tracing::warn!(
+                path = %path.display(),
+                error = %e,
+                "failed to remove orphaned .snap.db file"
+            );
         }
     }
 
@@ -305,7 +321,9 @@ impl<T> Member<T> {
         let until_ms = self.now_ms + self.config.release_delay_ms;
         match self.snapshots.sent.get_mut(&peer) {
             Some(sent) if arrived => sent.until_ms = Some(until_ms),
-            _ => drop(self.snapshots.sent.remove(&peer)),
+            _ => {
+                self.snapshots.sent.remove(&peer);
+            }
         }
     }
 
@@ -320,22 +338,29 @@ impl<T> Member<T> {
         if self.snapshots.sent.is_empty() {
             return;
         }
-        let (now_ms, retain_until_ms) = (self.now_ms, self.now_ms + self.config.release_delay_ms);
+
+        let now_ms = self.now_ms;
+        let retain_until_ms = now_ms + self.config.release_delay_ms;
         let last = self.raft.last_index();
+
         // Only the leader knows the followers' progress.
-        for (peer, progress) in self.raft.progress().filter(|_| self.leader_term.is_some()) {
-            let Some(sent) = self.snapshots.sent.get_mut(&peer) else { continue };
-            // A follower has caught up only when it is also within `catchup_entries` of the end of
-            // the log. Passing the snapshot index is not enough, because a follower that is still
-            // installing stops appending entries at its memory limit.
-            if progress.match_index >= sent.index
-                && progress.match_index.saturating_add(self.config.catchup_entries) >= last
-            {
-                sent.until_ms = Some(now_ms);
-            } else if progress.recent_active {
-                sent.until_ms = sent.until_ms.map(|_| retain_until_ms);
+        if self.leader_term.is_some() {
+            for (peer, progress) in self.raft.progress() {
+                let Some(sent) = self.snapshots.sent.get_mut(&peer) else { continue };
+
+                // A follower has caught up only when it is also within `catchup_entries` of the end
+                // of the log. Passing the snapshot index is not enough, because a follower that is
+                // still installing stops appending entries at its memory limit.
+                let is_caught_up = progress.match_index >= sent.index
+                    && progress.match_index.saturating_add(self.config.catchup_entries) >= last;
+                if is_caught_up {
+                    sent.until_ms = Some(now_ms);
+                } else if progress.recent_active && sent.until_ms.is_some() {
+                    sent.until_ms = Some(retain_until_ms);
+                }
             }
         }
+
         self.snapshots
             .sent
             .retain(|_, sent| sent.until_ms.is_none_or(|until_ms| until_ms > now_ms));
@@ -346,23 +371,35 @@ impl<T> Member<T> {
     /// snapshot instead.
     pub(super) fn tick_log_compaction(&mut self) {
         self.prune_sent_snapshots();
-        let held = self.snapshots.must_retain_log()
-            && self.raft.storage().bytes() <= max_retained_log_bytes(self.apply.status().size);
-        let (index, storage) = (self.applied.index(), self.raft.storage());
+
+        let storage = self.raft.storage();
+        let is_retained = self.snapshots.must_retain_log()
+            && storage.bytes() <= max_retained_log_bytes(self.apply.status().size);
+        if is_retained {
+            return;
+        }
+
         // After a restart the backend can be ahead of raft's applied index. Do not compact entries
         // that raft has yet to deliver.
-        let replayed = self.raft.basic_status().applied >= index;
+        let index = self.applied.index();
+        if self.raft.basic_status().applied < index {
+            return;
+        }
+
         let last_v2 = self.flush.last_v2;
-        let should_compact = index
-            >= storage.snapshot().metadata.index + self.config.release_entries
+        let due_index = storage.snapshot().metadata.index + self.config.release_entries;
+        let should_compact = index >= due_index
             || storage.bytes() > MAX_LOG_BYTES
             || (storage.first_index()..index).contains(&last_v2);
-        let Some(term) = storage.term(index).filter(|_| should_compact && replayed && !held) else {
+        if !should_compact {
             return;
-        };
+        }
+        let Some(term) = storage.term(index) else { return };
+
         let metadata =
             SnapshotMetadata { index, term, conf_state: self.applied.conf_state().clone() };
         let keep = self.config.catchup_entries.min(index.ahead_of(last_v2));
+
         let storage = self.raft.storage_mut();
         storage.set_snapshot(Snapshot { data: Bytes::new(), metadata });
         storage.compact(index, keep, MAX_LOG_BYTES);
@@ -383,35 +420,46 @@ impl<T> Member<T> {
             metadata.index >= self.applied.index(),
             "a database snapshot must not undo applied entries"
         );
-        store.set_identity(self.identity());
 
+        store.set_identity(self.identity());
         store.inherit_counts(self.apply.counts());
         store.inherit_logins(self.applied.auth());
         *self.apply.store_mut() = store;
+
         if !failpoint::mutant!("retriedAfterSnapshot") {
             self.proposals.on_entries_skipped();
         }
         self.space.on_snapshot_installed();
         self.flush.retry_at_ms = None;
+
         self.restore_from_snapshot(&metadata);
+
         failpoint::point!("raftBeforeApplySnap");
-        self.install.finish().into_iter().for_each(|message| self.send(message));
+        for message in self.install.finish() {
+            self.send(message);
+        }
         failpoint::point!("raftAfterApplySnap");
+
         self.process_deferred_syncs();
     }
 
     fn restore_from_snapshot(&mut self, metadata: &SnapshotMetadata) {
         self.log_incoming_snapshot(metadata, "applied snapshot");
         let (applied, _) = self.apply.store_mut().publish();
+
         if applied.auth().may_hide_revocation(self.applied.auth()) {
             self.out.push(Output::Tokens(TokenChange::AllInvalidated));
         }
+
         self.applied = applied.clone();
         self.out.push(Output::Replaced { applied });
+
         self.leases.restore(&self.applied, self.config.lease_checkpoint_ms);
-        (self.flush.snapshot_index, self.flush.durable_snapshot_index) =
-            (metadata.index, metadata.index);
+
+        self.flush.snapshot_index = metadata.index;
+        self.flush.durable_snapshot_index = metadata.index;
         self.flush.last_flush_ms = self.now_ms;
+
         self.members_changed();
     }
 }

@@ -17,9 +17,15 @@ pub struct Leadership {
 impl Leadership {
     /// Records the leader that raft currently knows.
     pub fn observe(&mut self, now_ms: u64, leader: MemberId) {
-        self.lost_ms = (leader == MemberId::NONE).then_some(self.lost_ms.unwrap_or(now_ms));
-        if leader != MemberId::NONE && leader != self.last {
-            (self.last, self.elected_ms) = (leader, now_ms);
+        if leader == MemberId::NONE {
+            self.lost_ms.get_or_insert(now_ms);
+            return;
+        }
+
+        self.lost_ms = None;
+        if leader != self.last {
+            self.last = leader;
+            self.elected_ms = now_ms;
         }
     }
 
@@ -35,11 +41,15 @@ impl Leadership {
 
     /// Describes how the leader has changed since the last call, if it has.
     pub fn take_change(&mut self, leader: MemberId) -> Option<String> {
-        match (std::mem::replace(&mut self.last_logged, leader), leader) {
-            (before, _) if before == leader => None,
+        let before = std::mem::replace(&mut self.last_logged, leader);
+        if before == leader {
+            return None;
+        }
+
+        match (before, leader) {
             (MemberId::NONE, _) => Some(format!("elected leader {leader:x}")),
-            (before, MemberId::NONE) => Some(format!("lost leader {before:x}")),
-            (before, _) => Some(format!("changed leader from {before:x} to {leader:x}")),
+            (_, MemberId::NONE) => Some(format!("lost leader {before:x}")),
+            _ => Some(format!("changed leader from {before:x} to {leader:x}")),
         }
     }
 }

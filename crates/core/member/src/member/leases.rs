@@ -51,10 +51,12 @@ pub(super) fn affected_by(entries: &[Entry]) -> Option<BTreeSet<LeaseId>> {
     if failpoint::mutant!("renewalOvertakesRevocation") {
         return Some(leases);
     }
+
     for entry in entries.iter().filter(|entry| !is_kv_write(entry)) {
         if entry.kind != EntryKind::Normal || entry.data.len() > LEASE_ENTRY_MAX {
             return None;
         }
+
         let request = api::wire::decode_entry(&entry.data).ok()?;
         if let Some(revoke) = request.lease_revoke {
             leases.insert(LeaseId(revoke.id));
@@ -121,11 +123,8 @@ impl<T> Leases<T> {
     }
 
     pub fn drain(&mut self) -> Vec<T> {
-        std::mem::take(&mut self.waiting)
-            .into_values()
-            .flatten()
-            .map(|(responder, _)| responder)
-            .collect()
+        let waiting = std::mem::take(&mut self.waiting);
+        waiting.into_values().flatten().map(|(responder, _)| responder).collect()
     }
 }
 
@@ -142,25 +141,26 @@ impl<T> Member<T> {
         request: Request,
     ) -> Result<(), (T, api::Error)> {
         if self.leader_term.is_none() {
-            if let Request::LeaseKeepAlive(r) = &request
-                && let Err(e) = access::check_renewal(
-                    principal,
-                    LeaseId(r.id),
-                    &self.applied,
-                    &mut self.leases.access,
-                )
-            {
-                return Err((responder, e));
+            if let Request::LeaseKeepAlive(r) = &request {
+                let lease = LeaseId(r.id);
+                let cache = &mut self.leases.access;
+                if let Err(e) = access::check_renewal(principal, lease, &self.applied, cache) {
+                    return Err((responder, e));
+                }
             }
+
             self.forward(responder, principal.clone(), request);
             return Ok(());
         }
-        if failpoint::mutant!("renewalUnconfirmed")
-            && let Request::LeaseKeepAlive(r) = &request
-        {
+
+        if failpoint::mutant!("renewalUnconfirmed") {
+            let Request::LeaseKeepAlive(r) = &request else {
+                return self.read(responder, principal, request);
+            };
             self.keep_alive(responder, principal, LeaseId(r.id));
             return Ok(());
         }
+
         self.read(responder, principal, request)
     }
 
@@ -172,13 +172,13 @@ impl<T> Member<T> {
         {
             return self.reply(responder, Err(e));
         }
+
         match self.leases.lessor.renew(lease, self.now_ms) {
             Renewal::Renewed { clear_checkpoint: true, .. } => {
                 let checkpoints = vec![pb::LeaseCheckpoint { id: lease.0, remaining_ttl: 0 }];
                 let request = pb::LeaseCheckpointRequest { checkpoints };
-                self.propose_as(Waiter::Renew(responder, principal.clone(), lease), |q| {
-                    q.lease_checkpoint = Some(request)
-                });
+                let waiter = Waiter::Renew(responder, principal.clone(), lease);
+                self.propose_as(waiter, |q| q.lease_checkpoint = Some(request));
             }
             Renewal::Renewed { ttl, .. } => {
                 self.counters.leases_renewed += 1;
@@ -186,7 +186,9 @@ impl<T> Member<T> {
             }
             Renewal::Unknown => self.reply_keep_alive(responder, lease, 0),
             Renewal::Expired => {
-                self.leases.waiting.entry(lease).or_default().push((responder, principal.clone()))
+                // The response waits until the revocation is applied.
+                let waiting = self.leases.waiting.entry(lease).or_default();
+                waiting.push((responder, principal.clone()));
             }
             // This member has just lost leadership, so forward to the new leader.
             Renewal::NotPrimary => self.forward_keep_alive(responder, principal.clone(), lease),
@@ -203,10 +205,11 @@ impl<T> Member<T> {
     pub(super) fn demote_lessor(&mut self) {
         self.leases.lessor.demote();
         self.leases.expired.clear();
+
         for (lease, waiting) in std::mem::take(&mut self.leases.waiting) {
-            waiting.into_iter().for_each(|(responder, principal)| {
-                self.forward_keep_alive(responder, principal, lease)
-            });
+            for (responder, principal) in waiting {
+                self.forward_keep_alive(responder, principal, lease);
+            }
         }
     }
 
@@ -228,19 +231,21 @@ impl<T> Member<T> {
         if self.leader_term.is_none() {
             return self.forward(responder, principal.clone(), ttl_request);
         }
+
         // Authorize again, because permissions may have changed since the request was admitted.
         if let Err(e) =
             access::check_admission(principal, &ttl_request, &self.applied, &mut self.leases.access)
         {
             return self.reply(responder, Err(e));
         }
+
         failpoint::point!("beforeLookupWhenLeaseTimeToLive");
         let id = request.id;
+        let lease = self.applied.lease(LeaseId(id));
+        let ttl = self.leases.lessor.time_to_live(LeaseId(id), self.now_ms);
+
         let header = Some(self.applied.header());
-        let response = match (
-            self.applied.lease(LeaseId(id)),
-            self.leases.lessor.time_to_live(LeaseId(id), self.now_ms),
-        ) {
+        let response = match (lease, ttl) {
             (Some(lease), Some(ttl)) => {
                 let keys = if request.keys { lease.keys() } else { Vec::new() };
                 pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: lease.ttl(), keys }
@@ -257,13 +262,9 @@ impl<T> Member<T> {
     }
 
     pub(super) fn list_leases(&mut self, responder: T) -> Result<(), (T, api::Error)> {
-        let leases = self
-            .leases
-            .lessor
-            .leases()
-            .into_iter()
-            .map(|id| pb::LeaseStatus { id: id.0 })
-            .collect();
+        let ids = self.leases.lessor.leases();
+        let leases = ids.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect();
+
         let response = pb::LeaseLeasesResponse { header: Some(self.applied.header()), leases };
         self.reply(responder, Ok(Response::LeaseLeases(response)));
         Ok(())
@@ -271,7 +272,9 @@ impl<T> Member<T> {
 
     pub(super) fn lease_revoked(&mut self, id: LeaseId) {
         self.leases.lessor.revoke(id);
-        for (responder, _) in self.leases.waiting.remove(&id).unwrap_or_default() {
+
+        let waiting = self.leases.waiting.remove(&id).unwrap_or_default();
+        for (responder, _) in waiting {
             self.reply_keep_alive(responder, id, 0);
         }
     }
@@ -282,6 +285,7 @@ impl<T> Member<T> {
         if self.leader_term.is_none() {
             return;
         }
+
         for read in self.reads.confirmed() {
             if let Request::LeaseKeepAlive(r) = &read.request {
                 self.leases.extend_while_waiting(
@@ -292,12 +296,15 @@ impl<T> Member<T> {
                 );
             }
         }
+
         if self.now_ms >= self.leases.next_ms {
             self.leases.next_ms = self.now_ms + EXPIRY_INTERVAL_MS;
+
             let capacity = EXPIRY_BATCH.saturating_sub(self.leases.expired.len());
             let expired = self.leases.lessor.expired(self.now_ms, capacity);
             self.counters.leases_expired += expired.len() as u64;
             self.leases.expired.extend(expired);
+
             self.propose_checkpoints();
         }
     }
@@ -315,37 +322,44 @@ impl<T> Member<T> {
             if !self.leases.lessor.is_expired(id, self.now_ms) {
                 continue;
             }
+
             // Skip the lease if unapplied entries revoke and regrant its ID, because a revocation
             // proposed now would hit the new lease. If those entries fail, the lessor reports the
             // old lease as expired again.
-            if regranted.get_or_insert_with(|| self.regranted()).contains(&id) {
+            let regranted = regranted.get_or_insert_with(|| self.regranted());
+            if regranted.contains(&id) {
                 continue;
             }
+
             self.leases.revoking += 1;
             let request = pb::LeaseRevokeRequest { id: id.0 };
             let root = self.applied.auth().root_claim();
-            self.propose_with_identity(root, Waiter::Internal(Internal::Revoke(id)), |q| {
-                q.lease_revoke = Some(request)
-            });
+            let waiter = Waiter::Internal(Internal::Revoke(id));
+            self.propose_with_identity(root, waiter, |q| q.lease_revoke = Some(request));
         }
     }
 
     /// Returns the lease IDs that unapplied entries revoke and then grant again.
     fn regranted(&self) -> BTreeSet<LeaseId> {
-        let (mut revoked, mut regranted) = (BTreeSet::new(), BTreeSet::new());
-        let entries = self.raft.entries_after(self.applied.index()).into_iter();
-        let requests = entries
+        let unapplied = self.raft.entries_after(self.applied.index()).into_iter();
+        let candidates = unapplied
             .filter(|entry| entry.kind == EntryKind::Normal && entry.data.len() <= LEASE_ENTRY_MAX)
             .filter(|entry| !is_kv_write(entry));
-        // Skip entries that cannot be decoded; apply handles them.
-        for request in requests.filter_map(|entry| api::wire::decode_entry(&entry.data).ok()) {
-            revoked.extend(request.lease_revoke.map(|revoke| LeaseId(revoke.id)));
-            regranted.extend(
-                request
-                    .lease_grant
-                    .map(|grant| LeaseId(grant.id))
-                    .filter(|id| revoked.contains(id)),
-            );
+
+        let mut revoked = BTreeSet::new();
+        let mut regranted = BTreeSet::new();
+        for entry in candidates {
+            // Skip entries that cannot be decoded; apply handles them.
+            let Ok(request) = api::wire::decode_entry(&entry.data) else { continue };
+
+            if let Some(revoke) = request.lease_revoke {
+                revoked.insert(LeaseId(revoke.id));
+            }
+            if let Some(grant) = request.lease_grant
+                && revoked.contains(&LeaseId(grant.id))
+            {
+                regranted.insert(LeaseId(grant.id));
+            }
         }
         regranted
     }

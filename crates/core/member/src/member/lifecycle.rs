@@ -58,13 +58,14 @@ impl<T> Member<T> {
         let active = self.membership.active_since();
         let peers = self.applied.conf_state().voters.iter().filter(|id| **id != self.member_id);
         let longest_connected = peers.filter_map(|id| Some((*active.get(id)?, *id))).min();
-        self.phase = match longest_connected.filter(|_| self.leader() == self.member_id) {
-            Some((_, target)) => {
+
+        self.phase = match longest_connected {
+            Some((_, target)) if self.leader() == self.member_id => {
                 self.log_transfer_started(target);
                 self.raft.transfer_leader(target);
                 Phase::Transferring { target, started_ms: self.now_ms }
             }
-            None => {
+            _ => {
                 self.log_transfer_skipped();
                 Phase::Stopping
             }
@@ -76,6 +77,7 @@ impl<T> Member<T> {
         let connected = self.membership.active_since().len();
         let election_ms = self.config.tick_ms * self.config.election_ticks;
         let has_successor = ![MemberId::NONE, self.member_id].contains(&self.leader());
+
         self.phase = match self.phase {
             Phase::Booted => Phase::initial(&self.config, self.now_ms),
             Phase::Connecting { until_ms } if self.now_ms >= until_ms => Phase::Running,
@@ -115,6 +117,7 @@ impl<T> Member<T> {
     /// Performs [`Member::stop`] without closing the WAL.
     pub(super) fn halt(&mut self, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
         self.phase = Phase::Stopping;
+
         let mut waiting: Vec<T> = self.backpressure.drain().map(|call| call.responder).collect();
         waiting.extend(self.proposals.drain().into_iter().filter_map(Waiter::into_responder));
         waiting.extend(self.reads.remove_if(|_| true));
@@ -123,10 +126,12 @@ impl<T> Member<T> {
         waiting.extend(self.compaction.drain());
         waiting.extend(self.flush.drain());
         waiting.extend(self.membership.drain());
+
         for responder in waiting {
             self.reply(responder, Err(api::Error::Stopped));
         }
         into.append(&mut self.out.outputs);
+
         if self.is_stopped() {
             self.final_flush()?;
             into.append(&mut self.out.outputs);

@@ -91,18 +91,23 @@ pub(super) fn load(
     };
 
     if stored.is_none() && !is_newly_restored {
-        let latest = repair::kept_files(disk, layout)?.pop().and_then(|kept| kept.vote_floor);
-        if let Some((_, floor)) = latest.filter(|(member, _)| *member == identity) {
+        let latest = repair::kept_files(disk, layout)?.pop();
+        if let Some((member, floor)) = latest.and_then(|kept| kept.vote_floor)
+            && member == identity
+        {
             provenance.vote_floor = floor;
         }
     }
 
     // An operator may have copied a peer's database here, or Go etcd may have received one.
     let index = store.consistent_index();
-    let may_be_copy = store.has_foreign_writer(identity.member_id)
+    let mut may_be_copy = store.has_foreign_writer(identity.member_id)
         && !is_newly_restored
         && ![LogIndex(0), provenance.copied_at].contains(&index);
-    if may_be_copy && !failpoint::mutant!("copiedFileCountsAsWitness") {
+    if failpoint::mutant!("copiedFileCountsAsWitness") {
+        may_be_copy = false;
+    }
+    if may_be_copy {
         provenance.mark_as_copy(index);
     }
 
@@ -142,9 +147,11 @@ impl<T> Member<T> {
         let previous_term = self.raft.term(first.index - 1).unwrap_or(first.term);
 
         let provenance = &mut self.history.provenance;
-        let lineage = provenance.lineage;
-        self.history.is_unsaved |= provenance.record_committed(previous_term, entries);
-        if provenance.lineage != lineage {
+        let lineage_before = provenance.lineage;
+        let has_changed = provenance.record_committed(previous_term, entries);
+        self.history.is_unsaved |= has_changed;
+
+        if provenance.lineage != lineage_before {
             self.save_provenance();
         }
     }
@@ -170,19 +177,28 @@ impl<T> Member<T> {
     /// Returns whether `message` may belong to this member's history. If not, it must be dropped.
     pub(super) fn admit_history(&mut self, message: &Message) -> bool {
         let lineage = self.history.provenance.lineage;
-        if message.lineage.conflicts_with(lineage) && !failpoint::mutant!("lineageIgnored") {
+        let mut conflicts = message.lineage.conflicts_with(lineage);
+        if failpoint::mutant!("lineageIgnored") {
+            conflicts = false;
+        }
+        if conflicts {
             self.note_foreign(message.from, Difference::Lineage(message.lineage));
             return false;
         }
 
         // Only appends reveal a fork, but the peer's heartbeats and votes are just as wrong.
-        if self.reveals_fork(message) && !failpoint::mutant!("forkIgnored") {
+        let mut is_fork = self.reveals_fork(message);
+        if failpoint::mutant!("forkIgnored") {
+            is_fork = false;
+        }
+        if is_fork {
             self.note_foreign(message.from, Difference::Fork);
         }
         if let Some((Difference::Fork, _)) = self.history.foreign.get(&message.from) {
             return false;
         }
 
+        // A member with an empty log has no history yet, so it takes its leader's lineage.
         let is_from_leader = matches!(
             message.kind,
             MessageType::MsgApp | MessageType::MsgHeartbeat | MessageType::MsgSnap
@@ -191,6 +207,7 @@ impl<T> Member<T> {
         if is_empty && is_from_leader && message.lineage != Lineage::UNKNOWN {
             self.adopt_lineage(message.lineage);
         }
+
         true
     }
 
@@ -208,6 +225,7 @@ impl<T> Member<T> {
         if message.index > state.commit || message.term < state.term {
             return false;
         }
+
         let previous = LogPosition { term: message.log_term, index: message.index };
         let positions = [previous].into_iter().chain(message.entries.iter().map(Entry::position));
         positions
@@ -226,7 +244,9 @@ impl<T> Member<T> {
         if foreign.len() >= FOREIGN_PEERS_MAX && !foreign.contains_key(&peer) {
             return;
         }
-        if foreign.insert(peer, (difference, self.now_ms + FOREIGN_MS)).is_some() {
+
+        let previous = foreign.insert(peer, (difference, self.now_ms + FOREIGN_MS));
+        if previous.is_some() {
             return;
         }
 

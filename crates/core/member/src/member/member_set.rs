@@ -34,6 +34,7 @@ impl MemberSet {
         if entry.kind != EntryKind::ConfChange {
             return Ok(());
         }
+
         let change = ConfChange::decode(entry.data.clone()).map_err(|e| {
             Fatal::Corrupt(format!(
                 "WAL entry {} contains an invalid conf change: {e}",
@@ -43,6 +44,7 @@ impl MemberSet {
         let id = change.node_id;
         let promotes = serde_json::from_slice::<ChangeContext>(&change.context)
             .is_ok_and(|context| context.is_promote);
+
         // Ignore the conf changes that members reject at apply time.
         match (change.kind, self.members.get(&id)) {
             (ConfChangeKind::RemoveNode, Some(false)) if self.voters() == 1 => {}
@@ -50,11 +52,14 @@ impl MemberSet {
                 self.members.remove(&id);
                 self.removed.insert(id);
             }
-            (ConfChangeKind::AddNode, Some(_)) if promotes => drop(self.members.insert(id, false)),
+            (ConfChangeKind::AddNode, Some(_)) if promotes => {
+                self.members.insert(id, false);
+            }
             (ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode, None)
                 if !promotes && !self.removed.contains(&id) =>
             {
-                self.members.insert(id, change.kind == ConfChangeKind::AddLearnerNode);
+                let is_learner = change.kind == ConfChangeKind::AddLearnerNode;
+                self.members.insert(id, is_learner);
             }
             _ => {}
         }
@@ -91,31 +96,31 @@ pub(super) fn reconcile_members(
     if version.is_some_and(|v| (v.major, v.minor) >= (3, 7)) {
         return Ok(());
     }
+
     let conf = match &snapshot.conf_state {
         Some(conf) => conf.clone(),
         None if snapshot.index == LogIndex(0) => ConfState::default(),
         // WAL snapshot records written before etcd 3.5 have no `ConfState`.
         None => return Ok(()),
     };
+
     let mut member_set = MemberSet::new(&conf);
     let applied = store.consistent_index();
-    replay
-        .entries
-        .iter()
-        .take_while(|entry| entry.index <= applied)
-        .try_for_each(|entry| member_set.apply(entry))?;
+    for entry in replay.entries.iter().take_while(|entry| entry.index <= applied) {
+        member_set.apply(entry)?;
+    }
+
     // Only the snapshot's voters must be in the backend, because later additions may have been
     // rejected at apply time.
-    let missing = conf
-        .voters
-        .iter()
-        .find(|id| member_set.members.get(id) == Some(&false) && !store.is_member(**id));
+    let is_voter = |id: &MemberId| member_set.members.get(id) == Some(&false);
+    let missing = conf.voters.iter().find(|id| is_voter(id) && !store.is_member(**id));
     if let Some(id) = missing {
         return Err(Fatal::Corrupt(format!(
             "the WAL and the database do not match: voting member {id:x} is missing from the \
              database. Restore a backup of the data directory, or restore a snapshot"
         )));
     }
+
     store.reconcile_members(&member_set.conf_state());
     Ok(())
 }
@@ -130,6 +135,7 @@ mod tests {
         let conf = ConfState { voters: vec![MemberId(1)], ..ConfState::default() };
         let mut member_set = MemberSet::new(&conf);
         let member = store::member_json(MemberId(2), &["http://a:1".into()], "");
+
         for (kind, node_id, context, voters, learners) in [
             (ConfChangeKind::RemoveNode, 1, String::new(), vec![1], vec![]),
             (ConfChangeKind::AddLearnerNode, 2, member.clone(), vec![1], vec![2]),
@@ -146,6 +152,7 @@ mod tests {
                 kind: EntryKind::ConfChange,
                 data: change.encode().into(),
             };
+
             member_set.apply(&entry).unwrap();
             let found = member_set.conf_state();
             assert_eq!(

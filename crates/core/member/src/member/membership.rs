@@ -120,15 +120,15 @@ impl<T> Membership<T> {
     }
 
     pub fn drain(&mut self) -> Vec<T> {
-        let pending =
-            std::mem::take(&mut self.waiting).into_values().map(|pending| pending.responder);
-        let promotion =
-            std::mem::take(&mut self.promotions).into_iter().map(|promotion| promotion.responder);
-        pending
-            .chain(promotion)
-            .chain(
-                std::mem::take(&mut self.transfers).into_iter().map(|transfer| transfer.responder),
-            )
+        let waiting = std::mem::take(&mut self.waiting);
+        let promotions = std::mem::take(&mut self.promotions);
+        let transfers = std::mem::take(&mut self.transfers);
+
+        waiting
+            .into_values()
+            .map(|pending| pending.responder)
+            .chain(promotions.into_iter().map(|promotion| promotion.responder))
+            .chain(transfers.into_iter().map(|transfer| transfer.responder))
             .collect()
     }
 }
@@ -168,14 +168,11 @@ impl<T> Member<T> {
                 });
             }
             other => {
-                return Err((
-                    responder,
-                    api::Error::Other(
-                        format!("internal error: not a membership change: {other:?}").into(),
-                    ),
-                ));
+                let text = format!("internal error: not a membership change: {other:?}");
+                return Err((responder, api::Error::Other(text.into())));
             }
         };
+
         match outcome {
             Ok((kind, change)) => self.propose_change(responder, kind, change),
             Err(e) => {
@@ -199,11 +196,14 @@ impl<T> Member<T> {
             self.forward(promotion.responder, promotion.principal, request);
             return Ok(());
         }
-        let has_started = self
+
+        let has_acknowledged = self
             .raft
             .progress()
-            .any(|(peer, p)| peer == id && p.match_index > LogIndex(0))
+            .any(|(peer, progress)| peer == id && progress.match_index > LogIndex(0));
+        let has_started = has_acknowledged
             || self.applied.members().iter().any(|m| MemberId(m.id) == id && !m.name.is_empty());
+
         match self.plan_promote(id) {
             Ok((kind, change)) => self.propose_change(promotion.responder, kind, change),
             Err(api::Error::LearnerNotReady)
@@ -213,10 +213,8 @@ impl<T> Member<T> {
                 Ok(())
             }
             Err(error) => {
-                self.log_rejected_change(
-                    &Request::MemberPromote(pb::MemberPromoteRequest { id: id.0 }),
-                    &error,
-                );
+                let request = Request::MemberPromote(pb::MemberPromoteRequest { id: id.0 });
+                self.log_rejected_change(&request, &error);
                 self.membership.count_promote_failure(&error);
                 Err((promotion.responder, error))
             }
@@ -230,11 +228,14 @@ impl<T> Member<T> {
         mut change: ConfChange,
     ) -> Result<(), Rejected<T>> {
         change.id = self.ids.next_id();
-        let deadline_ms = self.now_ms + CHANGE_TIMEOUT_MS;
-        self.membership.waiting.insert(
-            change.id,
-            PendingChange { responder, kind, subject: (change.kind, change.node_id), deadline_ms },
-        );
+        let pending = PendingChange {
+            responder,
+            kind,
+            subject: (change.kind, change.node_id),
+            deadline_ms: self.now_ms + CHANGE_TIMEOUT_MS,
+        };
+        self.membership.waiting.insert(change.id, pending);
+
         self.submit_change(change);
         Ok(())
     }
@@ -253,6 +254,7 @@ impl<T> Member<T> {
         if !self.membership.waiting.contains_key(&change.id) {
             return;
         }
+
         let accepted = match self.accepts_conf_changes() {
             true => self.raft.propose_conf_change(&change).is_ok(),
             // Queue the conf change for the next leader. `hold` refuses a second one, because raft
@@ -277,6 +279,7 @@ impl<T> Member<T> {
         r: &pb::MemberAddRequest,
     ) -> Result<(ChangeKind, ConfChange), api::Error> {
         self.check_add(r.is_learner)?;
+
         let id = member_id(&r.peer_ur_ls, "", Some(self.wall_ms() / 1000));
         let kind =
             if r.is_learner { ConfChangeKind::AddLearnerNode } else { ConfChangeKind::AddNode };
@@ -286,11 +289,14 @@ impl<T> Member<T> {
 
     fn plan_remove(&self, id: MemberId) -> Result<(ChangeKind, ConfChange), api::Error> {
         self.check_remove(id)?;
+
         // Never remove the last voter, even without `--strict-reconfig-check`, because the cluster
         // could not continue.
-        if self.voters().iter().map(|m| MemberId(m.id)).eq([id]) {
+        let is_last_voter = self.voters().iter().map(|m| MemberId(m.id)).eq([id]);
+        if is_last_voter {
             return Err(api::Error::MemberNotEnoughStarted);
         }
+
         Ok((ChangeKind::Remove, change(ConfChangeKind::RemoveNode, id, String::new())))
     }
 
@@ -298,8 +304,9 @@ impl<T> Member<T> {
         &self,
         r: &pb::MemberUpdateRequest,
     ) -> Result<(ChangeKind, ConfChange), api::Error> {
-        let context = store::Member { id: MemberId(r.id), ..with_urls(&r.peer_ur_ls) };
-        Ok((ChangeKind::Update, change(ConfChangeKind::UpdateNode, MemberId(r.id), context.json())))
+        let id = MemberId(r.id);
+        let context = store::Member { id, ..with_urls(&r.peer_ur_ls) };
+        Ok((ChangeKind::Update, change(ConfChangeKind::UpdateNode, id, context.json())))
     }
 
     fn plan_promote(&self, id: MemberId) -> Result<(ChangeKind, ConfChange), api::Error> {
@@ -309,6 +316,7 @@ impl<T> Member<T> {
 
     pub(super) fn check_promote(&self, id: MemberId) -> Result<(), api::Error> {
         self.check_learner_ready(id)?;
+
         let voters = self.voters();
         let started = voters.iter().filter(|m| !m.name.is_empty()).count();
         // Count the learner as a started voter in the new configuration.
@@ -329,12 +337,8 @@ impl<T> Member<T> {
 
     /// Counts the members that have been connected since `since_ms`, including this member.
     pub(super) fn count_connected(&self, members: &[pb::Member], since_ms: u64) -> usize {
-        members
-            .iter()
-            .filter(|m| {
-                MemberId(m.id) == self.member_id || self.is_connected(MemberId(m.id), since_ms)
-            })
-            .count()
+        let is_reachable = |id| id == self.member_id || self.is_connected(id, since_ms);
+        members.iter().filter(|member| is_reachable(MemberId(member.id))).count()
     }
 
     /// Returns whether `peer` has been connected continuously since `since_ms`.
@@ -346,51 +350,66 @@ impl<T> Member<T> {
         if !self.config.strict_reconfig_check {
             return Ok(());
         }
+
         let voters = self.voters();
         let started = voters.iter().filter(|m| !m.name.is_empty()).count();
+        let new_quorum = quorum(voters.len() + 1);
+
         // Exempt a single-voter cluster, such as a restored one, from the quorum check below.
         // Otherwise it could never add a second voter.
-        let first = started == 1 && voters.len() == 1;
-        if !learner && !first && started < quorum(voters.len() + 1) {
+        let is_single_voter = started == 1 && voters.len() == 1;
+        if !learner && !is_single_voter && started < new_quorum {
             return Err(api::Error::MemberNotEnoughStarted);
         }
-        match voters.len() > 1 && self.count_healthy(&voters) < quorum(voters.len() + 1) {
-            true => Err(api::Error::Unhealthy),
-            false => Ok(()),
+
+        if voters.len() > 1 && self.count_healthy(&voters) < new_quorum {
+            return Err(api::Error::Unhealthy);
         }
+        Ok(())
     }
 
     pub(super) fn check_remove(&self, id: MemberId) -> Result<(), api::Error> {
         let voters = self.voters();
-        if !self.config.strict_reconfig_check || !voters.iter().any(|m| MemberId(m.id) == id) {
+        let is_voter = |id| voters.iter().any(|m| MemberId(m.id) == id);
+        if !self.config.strict_reconfig_check || !is_voter(id) {
             return Ok(());
         }
-        let rest: Vec<_> = voters.iter().filter(|m| MemberId(m.id) != id).collect();
-        if rest.iter().filter(|m| !m.name.is_empty()).count() < quorum(rest.len()) {
+
+        let remaining: Vec<_> = voters.iter().filter(|m| MemberId(m.id) != id).collect();
+        let new_quorum = quorum(remaining.len());
+        let started = remaining.iter().filter(|m| !m.name.is_empty()).count();
+        if started < new_quorum {
             return Err(api::Error::MemberNotEnoughStarted);
         }
+
         // Removing a member that is down cannot break the active quorum.
         if id != self.member_id && !self.membership.active_since.contains_key(&id) {
             return Ok(());
         }
-        match self.count_healthy(&voters).saturating_sub(1) < quorum(rest.len()) {
-            true => Err(api::Error::Unhealthy),
-            false => Ok(()),
+
+        let healthy_after_removal = self.count_healthy(&voters).saturating_sub(1);
+        if healthy_after_removal < new_quorum {
+            return Err(api::Error::Unhealthy);
         }
+        Ok(())
     }
 
     /// Checks that the learner has caught up enough to be promoted. Only the leader has this
     /// information.
     fn check_learner_ready(&self, id: MemberId) -> Result<(), api::Error> {
         let matched = |peer: MemberId| {
-            self.raft.progress().find(|(id, _)| *id == peer).map(|(_, p)| p.match_index)
+            self.raft
+                .progress()
+                .find(|(id, _)| *id == peer)
+                .map(|(_, progress)| progress.match_index)
         };
         let Some(learner) = matched(id) else { return Err(api::Error::MemberNotFound) };
         let leader = matched(self.member_id).unwrap_or(LogIndex(0));
-        match u128::from(learner.0) * 100 < u128::from(leader.0) * u128::from(READY_PERCENT) {
-            true => Err(api::Error::LearnerNotReady),
-            false => Ok(()),
+
+        if u128::from(learner.0) * 100 < u128::from(leader.0) * u128::from(READY_PERCENT) {
+            return Err(api::Error::LearnerNotReady);
         }
+        Ok(())
     }
 
     /// Responds to the client whose conf change was applied, or was rejected at apply time.
@@ -400,19 +419,24 @@ impl<T> Member<T> {
         else {
             return;
         };
+
         if outcome.is_ok() {
+            let (change_kind, node_id) = subject;
             tracing::info!(
                 local_member_id = hex(self.member_id),
-                raft_conf_change = format!("ConfChange{:?}", subject.0),
-                raft_conf_change_node_id = hex(subject.1),
+                raft_conf_change = format!("ConfChange{change_kind:?}"),
+                raft_conf_change_node_id = hex(node_id),
                 "applied a configuration change through raft"
             );
         }
-        match &outcome {
-            _ if !matches!(kind, ChangeKind::Promote) || self.leader_term.is_none() => {}
-            Ok(()) => self.counters.promoted += 1,
-            Err(error) => self.membership.count_promote_failure(error),
+
+        if matches!(kind, ChangeKind::Promote) && self.leader_term.is_some() {
+            match &outcome {
+                Ok(()) => self.counters.promoted += 1,
+                Err(error) => self.membership.count_promote_failure(error),
+            }
         }
+
         let result = outcome.map(|()| self.change_response(kind));
         self.reply(responder, result);
     }
@@ -421,6 +445,7 @@ impl<T> Member<T> {
         // As in Go etcd, membership responses have no revision in the header.
         let header = Some(pb::ResponseHeader { revision: 0, ..self.applied.header() });
         let members = self.applied.members();
+
         match kind {
             ChangeKind::Add(id) => {
                 let member = members.iter().find(|m| MemberId(m.id) == id).cloned();
@@ -440,17 +465,18 @@ impl<T> Member<T> {
 
     pub(super) fn tick_membership(&mut self) {
         self.tick_auto_membership();
+
+        // `promote` queues a promotion again if its learner is still behind and has time left.
         for promotion in std::mem::take(&mut self.membership.promotions) {
             if let Err((responder, error)) = self.promote(promotion) {
                 self.reply(responder, Err(error));
             }
         }
+
         let now_ms = self.now_ms;
-        let expired: Vec<_> = self
-            .membership
-            .waiting
-            .extract_if(.., |_, waiting| waiting.deadline_ms <= now_ms)
-            .collect();
+        let waiting = &mut self.membership.waiting;
+        let expired: Vec<_> =
+            waiting.extract_if(.., |_, pending| pending.deadline_ms <= now_ms).collect();
         for (_, pending) in expired {
             if matches!(pending.kind, ChangeKind::Promote) {
                 self.membership.count_promote_failure(&api::Error::Timeout);
@@ -472,10 +498,12 @@ impl<T> Member<T> {
         if !self.voters().iter().any(|m| MemberId(m.id) == target) {
             return Err((responder, api::Error::BadLeaderTransferee));
         }
+
         self.log_transfer_started(target);
         if target != self.member_id {
             self.raft.transfer_leader(target);
         }
+
         let deadline_ms = self.now_ms + request_timeout_ms(&self.config);
         self.membership.transfers.push(PendingTransfer { responder, target, deadline_ms });
         self.complete_transfers();
@@ -484,17 +512,21 @@ impl<T> Member<T> {
 
     /// Responds to the MoveLeader requests that have succeeded or timed out.
     pub(super) fn complete_transfers(&mut self) {
-        let (leader, now_ms) = (self.raft.leader(), self.now_ms);
+        let leader = self.raft.leader();
+        let now_ms = self.now_ms;
         let is_done = |transfer: &mut PendingTransfer<T>| {
             transfer.target == leader || transfer.deadline_ms <= now_ms
         };
         let done: Vec<_> = self.membership.transfers.extract_if(.., is_done).collect();
+
         for PendingTransfer { responder, target, deadline_ms } in done {
+            let started_ms = deadline_ms - request_timeout_ms(&self.config);
+            self.log_transfer_ended(target, started_ms);
+
             let result = match target == leader {
                 true => Ok(Response::MoveLeader(pb::MoveLeaderResponse::default())),
                 false => Err(api::Error::Other(TRANSFER_TIMED_OUT.into())),
             };
-            self.log_transfer_ended(target, deadline_ms - request_timeout_ms(&self.config));
             self.reply(responder, result);
         }
     }
