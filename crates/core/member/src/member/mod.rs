@@ -294,6 +294,7 @@ impl<T> Member<T> {
         if self.has_backlog() {
             return self.now_ms;
         }
+
         let due_ms = self.compaction_due_ms().min(self.forwarder.next_retry_ms());
         self.next_tick_ms.min(due_ms).max(self.now_ms)
     }
@@ -301,7 +302,8 @@ impl<T> Member<T> {
     /// Returns whether work remains for another step: expired leases, a raft `Ready`, committed
     /// entries or delayed writes.
     pub fn has_backlog(&self) -> bool {
-        self.leader_term.is_some() && self.leases.can_revoke()
+        let can_revoke_leases = self.leader_term.is_some() && self.leases.can_revoke();
+        can_revoke_leases
             || self.raft.has_ready()
             || self.apply.has_work()
             || self.backpressure.has_ready(self.now_ms)
@@ -310,6 +312,7 @@ impl<T> Member<T> {
     /// Advances the clock to `now_ms` and runs the timers that are due.
     pub fn tick(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
+
         let mut ticks = 0;
         while self.next_tick_ms <= self.now_ms {
             self.next_tick_ms += self.config.tick_ms;
@@ -320,17 +323,21 @@ impl<T> Member<T> {
                 self.raft.tick();
             }
         }
+
         if !failpoint::mutant!("revokeGuardForgotten") {
             self.update_leadership();
         }
+
         if ticks > 0 {
             self.prune_held();
             self.expire_waiters();
             self.leadership.observe(self.now_ms, self.raft.leader());
+
             // These two also react to a request that did not fit, which `tick_stall` forgets.
             self.tick_events();
             self.tick_quota();
             self.tick_stall();
+
             self.tick_membership();
             self.complete_transfers();
             self.tick_leases();
@@ -343,10 +350,12 @@ impl<T> Member<T> {
             self.tick_comparison();
             self.tick_foreign_peers();
             self.save_term_starts();
+
             if self.space.is_wal_full() {
                 self.out.wal_tasks.push(WalTask::CheckSpace);
             }
         }
+
         self.tick_compaction();
     }
 
@@ -421,6 +430,7 @@ impl<T> Member<T> {
         if let Waiter::Internal(Internal::Compaction(revision)) = waiter {
             self.log_auto_compaction_ended(revision, Some(&e));
         }
+
         // A client that waits for the NOSPACE alarm gets `NoSpace` even if the alarm proposal
         // failed, although its write may have been applied. The next request that exceeds the quota
         // proposes the alarm again.
@@ -434,10 +444,13 @@ impl<T> Member<T> {
     fn expire_waiters(&mut self) {
         let expired = self.proposals.expire(self.now_ms);
         if !expired.is_empty() {
-            let e =
-                self.timeout_error(self.now_ms.saturating_sub(request_timeout_ms(&self.config)));
-            expired.into_iter().for_each(|waiter| self.fail_proposal(waiter, e.clone()));
+            let proposed_at_ms = self.now_ms.saturating_sub(request_timeout_ms(&self.config));
+            let error = self.timeout_error(proposed_at_ms);
+            for waiter in expired {
+                self.fail_proposal(waiter, error.clone());
+            }
         }
+
         let timed_out = self.reads.remove_if(|read| read.deadline_ms <= self.now_ms);
         self.counters.reads_failed += timed_out.len() as u64;
         if !timed_out.is_empty() {

@@ -69,8 +69,11 @@ fn sets_attributes(entry: &Entry) -> bool {
 
 /// Returns whether an entry adds no data, and is therefore allowed on a full disk.
 fn adds_no_data(entry: &Entry) -> bool {
-    let request = || wire::decode_entry(&entry.data);
-    entry.kind != EntryKind::Normal || request().is_ok_and(|request| validate::cost(&request) == 0)
+    if entry.kind != EntryKind::Normal {
+        return true;
+    }
+
+    wire::decode_entry(&entry.data).is_ok_and(|request| validate::cost(&request) == 0)
 }
 
 impl<T> Member<T> {
@@ -143,6 +146,7 @@ impl<T> Member<T> {
         if failpoint::mutant!("strayMessageTaken") {
             misaddressed = false;
         }
+
         !(misaddressed || from_self || from_reserved_id || self.applied.is_removed(message.from))
     }
 
@@ -157,16 +161,16 @@ impl<T> Member<T> {
             return;
         }
 
-        let Some(message) =
-            self.hold_peer_proposal(message).filter(|message| self.admit_entries(message))
-        else {
+        let Some(message) = self.hold_peer_proposal(message) else { return };
+        if !self.admit_entries(&message) {
             return;
-        };
+        }
+
         // A heartbeat's commit index never exceeds what the follower acknowledged, so one beyond
         // the local log means that entries were lost.
-        let heartbeat = message.kind == MessageType::MsgHeartbeat
+        let is_current_heartbeat = message.kind == MessageType::MsgHeartbeat
             && message.term >= self.raft.basic_status().hard_state.term;
-        if heartbeat && message.commit > self.raft.last_index() {
+        if is_current_heartbeat && message.commit > self.raft.last_index() {
             self.lost_commit = Some((message.term, message.commit));
         }
 
@@ -193,31 +197,35 @@ impl<T> Member<T> {
     /// installation, in memory, and whether it may propose them. A dropped append is resent; a
     /// dropped proposal times out.
     pub(super) fn admit_entries(&mut self, message: &Message) -> bool {
-        if message.kind == MessageType::MsgProp && !self.admit_automatic_changes(message) {
+        let is_proposal = message.kind == MessageType::MsgProp;
+        if is_proposal && !self.admit_automatic_changes(message) {
             return false;
         }
 
-        let appends = message.kind == MessageType::MsgApp
-            || message.kind == MessageType::MsgProp && self.leader_term.is_some();
-        if !appends || message.entries.is_empty() {
+        let is_append = message.kind == MessageType::MsgApp;
+        let extends_log = is_append || (is_proposal && self.leader_term.is_some());
+        if !extends_log || message.entries.is_empty() {
             return true;
         }
+
         // Forwarded proposals are subject to the same disk and memory limits as local ones.
         let bytes = message.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
-        if message.kind == MessageType::MsgProp
-            && (!self.has_space_for(bytes as u64) && !message.entries.iter().all(adds_no_data)
-                || self.uncommitted_bytes() > self.config.max_unwritten_bytes)
-        {
-            return false;
+        if is_proposal {
+            let lacks_space =
+                !self.has_space_for(bytes as u64) && !message.entries.iter().all(adds_no_data);
+            if lacks_space || self.uncommitted_bytes() > self.config.max_unwritten_bytes {
+                return false;
+            }
         }
-        // A starting member cannot serve until its attributes are published, so that entry may use
-        // the reserved WAL space.
-        let is_attributes =
-            || message.kind == MessageType::MsgProp && message.entries.iter().all(sets_attributes);
+
         let fits = self.space.reserve_wal_space(wal_writer::max_encoded_size(&message.entries));
-        if message.kind == MessageType::MsgApp {
+        if is_append {
             self.space.on_leader_append(fits, message.index <= self.raft.last_index());
         }
+
+        // A starting member cannot serve until its attributes are published, so that entry may use
+        // the reserved WAL space.
+        let is_attributes = || is_proposal && message.entries.iter().all(sets_attributes);
         if !fits && !is_attributes() {
             // With a full WAL this member cannot catch up soon, so start serving from the state
             // that it has.
@@ -226,6 +234,7 @@ impl<T> Member<T> {
             }
             return false;
         }
+
         self.install.admit(bytes, self.config.max_unwritten_bytes)
     }
 
@@ -242,6 +251,7 @@ impl<T> Member<T> {
         if self.raft.leader() != MemberId::NONE {
             return;
         }
+
         for _ in 2..self.config.election_ticks {
             self.raft.tick();
         }
@@ -268,6 +278,7 @@ impl<T> Member<T> {
         if failpoint::mutant!("fastPathWithPeers") {
             return is_current_leader;
         }
+
         is_current_leader && self.is_single_member()
     }
 
@@ -281,6 +292,7 @@ impl<T> Member<T> {
         if failpoint::mutant!("soleVoterIsAnother") {
             return conf.voters.len() == 1 && conf.learners.is_empty();
         }
+
         conf.voters == [self.member_id] && conf.learners.is_empty()
     }
 
@@ -294,10 +306,12 @@ impl<T> Member<T> {
     /// Emits raft's log lines, then any leader change in the wording of etcd-io/raft's `node.go`.
     pub(super) fn log_elections(&mut self) {
         self.log_raft();
+
         let status = self.raft.basic_status();
-        let (local_id, term) = (self.member_id, status.hard_state.term);
         let Some(change) = self.leadership.take_change(status.leader) else { return };
-        let text = format!("raft.node: {local_id:x} {change} at term {term}");
+
+        let term = status.hard_state.term;
+        let text = format!("raft.node: {:x} {change} at term {term}", self.member_id);
         self.out.push(Output::RaftLog(raft::LogLine { level: raft::LogLevel::Info, text }));
     }
 
@@ -308,7 +322,8 @@ impl<T> Member<T> {
         if self.leadership.was_elected_within(since_ms, 2 * election_ms) {
             return api::Error::TimeoutDueToLeaderFail;
         }
-        let connected = match self.raft.leader() {
+
+        let is_connected = match self.raft.leader() {
             MemberId::NONE => true,
             local_id if local_id == self.member_id => {
                 let members = self.applied.members();
@@ -316,7 +331,7 @@ impl<T> Member<T> {
             }
             leader => self.is_connected(leader, since_ms),
         };
-        if connected { api::Error::Timeout } else { api::Error::TimeoutDueToConnectionLost }
+        if is_connected { api::Error::Timeout } else { api::Error::TimeoutDueToConnectionLost }
     }
 
     /// Transfers leadership if the leader's WAL has stalled for an election timeout. Followers can
@@ -326,18 +341,21 @@ impl<T> Member<T> {
         if self.leader_term.is_none() {
             self.stall.target = MemberId::NONE;
         }
-        let (durable, last) = (self.raft.storage().last_index(), self.raft.last_index());
+
         // Restart the stall timer if the WAL advanced, or if nothing was pending at the previous
         // tick. Entries appended since then do not count as stalled, because the clock jumps after
         // a process pause.
+        let durable = self.raft.storage().last_index();
         if durable >= self.stall.awaited || durable != self.stall.durable {
-            (self.stall.durable, self.stall.awaited, self.stall.since_ms) =
-                (durable, last, self.now_ms);
+            self.stall.durable = durable;
+            self.stall.awaited = self.raft.last_index();
+            self.stall.since_ms = self.now_ms;
             return;
         }
-        if self.leader_term.is_some()
-            && self.now_ms - self.stall.since_ms >= self.config.tick_ms * self.config.election_ticks
-        {
+
+        let stalled_ms = self.now_ms - self.stall.since_ms;
+        let timeout_ms = self.config.tick_ms * self.config.election_ticks;
+        if self.leader_term.is_some() && stalled_ms >= timeout_ms {
             // If the transfer fails, retry after another election timeout.
             self.stall.since_ms = self.now_ms;
             self.transfer_leadership("no WAL write has completed for an election timeout");
@@ -352,13 +370,14 @@ impl<T> Member<T> {
     fn tick_disk_space(&mut self) {
         let is_full = self.space.take_shortage();
         self.measure_disk_space();
-        if !self.space.is_low() || self.flush.appended_bytes > self.space.segment_bytes / 4 {
+
+        let is_low = self.space.is_low();
+        if !is_low || self.flush.appended_bytes > self.space.segment_bytes / 4 {
             self.stall.snapshot_forced = false;
         }
-        if self.space.is_low()
-            && !self.stall.snapshot_forced
-            && self.applied.index() > self.flush.snapshot_index
-        {
+
+        let has_applied_since_snapshot = self.applied.index() > self.flush.snapshot_index;
+        if is_low && !self.stall.snapshot_forced && has_applied_since_snapshot {
             self.stall.snapshot_forced = true;
             self.flush.force_snapshot = true;
         }
@@ -376,14 +395,14 @@ impl<T> Member<T> {
             .progress()
             .filter(|(id, progress)| *id != self.member_id && !progress.is_learner);
         let reachable = voters.filter(|(id, _)| self.is_connected(*id, self.now_ms));
+
         // Prefer a different target after a failed attempt. A follower that is installing a
         // snapshot looks up to date but cannot lead yet.
-        let before = self.stall.target;
-        let Some((target, _)) =
-            reachable.max_by_key(|(id, progress)| (*id != before, progress.match_index))
-        else {
-            return;
-        };
+        let previous_target = self.stall.target;
+        let best =
+            reachable.max_by_key(|(id, progress)| (*id != previous_target, progress.match_index));
+        let Some((target, _)) = best else { return };
+
         self.stall.target = target;
         self.out.push(Output::Note(format!(
             "{reason}; transferring leadership to {target:x}; check this member's disk"
@@ -396,9 +415,11 @@ impl<T> Member<T> {
     pub(super) fn members_changed(&mut self) {
         self.drop_snapshots_for_removed();
         self.record_members();
-        self.out.push(match self.applied.is_removed(self.member_id) {
-            true => Output::Removed,
-            false => Output::MembersChanged,
-        });
+
+        if self.applied.is_removed(self.member_id) {
+            self.out.push(Output::Removed);
+        } else {
+            self.out.push(Output::MembersChanged);
+        }
     }
 }

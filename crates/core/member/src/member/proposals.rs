@@ -124,9 +124,11 @@ impl<T> Proposals<T> {
     /// Returns the proposals that can never commit, given that an entry of `applied_term` is
     /// applied.
     pub fn take_lost(&mut self, applied_term: Term) -> Vec<(u64, Bytes)> {
-        if std::mem::replace(&mut self.checked_term, applied_term) == applied_term {
+        if self.checked_term == applied_term {
             return Vec::new();
         }
+        self.checked_term = applied_term;
+
         let lost = self.submitted.extract_if(.., |_, (term, _)| *term < applied_term);
         lost.map(|(id, (_, data))| (id, data)).collect()
     }
@@ -148,7 +150,9 @@ impl<T> Proposals<T> {
     /// requests fall in it, because a member's IDs are sequential and begin with bits of its member
     /// ID.
     pub fn id_range(&self) -> Option<RangeInclusive<u64>> {
-        Some(*self.by_id.first_key_value()?.0..=*self.by_id.last_key_value()?.0)
+        let (first, _) = self.by_id.first_key_value()?;
+        let (last, _) = self.by_id.last_key_value()?;
+        Some(*first..=*last)
     }
 
     /// Holds a proposal until there is a leader. Returns `false` if it is dropped instead: peers'
@@ -169,10 +173,12 @@ impl<T> Proposals<T> {
                 {
                     return false;
                 }
+
                 held.peers_bytes += bytes;
                 held.peers_messages += 1;
             }
         }
+
         held.proposals.push_back(proposal);
         true
     }
@@ -211,6 +217,7 @@ impl<T> Proposals<T> {
     pub fn expire_held(&mut self, now_ms: u64) -> Vec<Waiter<T>> {
         let overdue = self.deadlines.iter().take_while(|(deadline, _)| *deadline <= now_ms);
         let overdue: BTreeSet<u64> = overdue.map(|(_, id)| *id).collect();
+
         let ids: Vec<u64> = self.held_ids().filter(|id| overdue.contains(id)).collect();
         ids.into_iter().filter_map(|id| self.take(id)).collect()
     }
@@ -244,9 +251,11 @@ impl<T> Proposals<T> {
     pub fn take(&mut self, id: u64) -> Option<Waiter<T>> {
         let waiter = self.by_id.remove(&id);
         self.submitted.remove(&id);
+
         while self.deadlines.front().is_some_and(|(_, id)| !self.by_id.contains_key(id)) {
             self.deadlines.pop_front();
         }
+
         waiter
     }
 
@@ -257,6 +266,7 @@ impl<T> Proposals<T> {
             if self.by_id.contains_key(&id) && deadline > now_ms {
                 break;
             }
+
             self.deadlines.pop_front();
             self.submitted.remove(&id);
             expired.extend(self.by_id.remove(&id));
@@ -301,8 +311,10 @@ mod tests {
         pending.insert(1, Waiter::Client('a'), 10);
         pending.insert(2, Waiter::Client('b'), 20);
         pending.insert(3, Waiter::Client('c'), 30);
+
         assert_eq!(pending.take(2).and_then(Waiter::into_responder), Some('b'));
         assert!(pending.expire(9).is_empty());
+
         let expired: Vec<_> =
             pending.expire(30).into_iter().filter_map(Waiter::into_responder).collect();
         assert_eq!(expired, ['a', 'c']);

@@ -47,26 +47,43 @@ impl Usage {
     /// Returns how many bytes writes have recently added per `Tuning::space_window_ms`. Space that
     /// compactions have freed is not subtracted.
     pub fn growth(&self) -> u64 {
-        self.growth[0].max(self.growth[1])
+        let [previous_window, current_window] = self.growth;
+        previous_window.max(current_window)
+    }
+
+    /// Adds the increase since the last call to the current window, and starts a new window of
+    /// `window_ms` if that one has ended.
+    fn record(&mut self, now_ms: u64, bytes_in_use: u64, window_ms: u64) {
+        let [previous_window, current_window] = &mut self.growth;
+
+        // Space that a compaction frees is not negative growth.
+        if let Some(last_bytes) = self.bytes {
+            *current_window += bytes_in_use.saturating_sub(last_bytes);
+        }
+        self.bytes = Some(bytes_in_use);
+
+        if now_ms >= self.window_end_ms {
+            self.window_end_ms = now_ms + window_ms;
+            *previous_window = *current_window;
+            *current_window = 0;
+        }
     }
 }
 
 impl<T> Member<T> {
     pub(super) fn tick_quota(&mut self) {
-        let (usage, bytes) = (&mut self.usage, self.apply.status().size_in_use as u64);
-        usage.growth[1] += bytes.saturating_sub(usage.bytes.replace(bytes).unwrap_or(bytes));
-        if self.now_ms >= usage.window_end_ms {
-            usage.window_end_ms = self.now_ms + self.config.tuning.space_window_ms;
-            usage.growth = [usage.growth[1], 0];
-        }
-        self.warn_near_quota(bytes);
-        self.clear_stale_alarm(bytes);
-        self.compact_early(bytes);
+        let bytes_in_use = self.apply.status().size_in_use as u64;
+        self.usage.record(self.now_ms, bytes_in_use, self.config.tuning.space_window_ms);
+
+        self.warn_near_quota(bytes_in_use);
+        self.clear_stale_alarm(bytes_in_use);
+        self.compact_early(bytes_in_use);
     }
 
     /// Returns `bytes` as a percentage of the quota, or 0 if there is no quota.
     fn quota_percent(&self, bytes: u64) -> u64 {
-        (100 * bytes).checked_div(self.config.quota_bytes.max(0) as u64).unwrap_or(0)
+        let quota_bytes = self.config.quota_bytes.max(0) as u64;
+        (100 * bytes).checked_div(quota_bytes).unwrap_or(0)
     }
 
     fn has_alarm(&self, kind: AlarmType) -> bool {
@@ -76,7 +93,9 @@ impl<T> Member<T> {
     fn warn_near_quota(&mut self, bytes: u64) {
         let percent = self.quota_percent(bytes);
         let level = WARNING_PERCENTS.into_iter().find(|level| percent >= *level).unwrap_or(0);
-        if level > self.usage.warned {
+
+        let is_new_level = level > self.usage.warned;
+        if is_new_level {
             warn!(
                 current_db_size_in_use = size_text(bytes as i64),
                 quota_size = size_text(self.config.quota_bytes),
@@ -84,7 +103,9 @@ impl<T> Member<T> {
                  --quota-backend-bytes"
             );
         }
-        if level > self.usage.warned || percent + WARNING_HYSTERESIS < self.usage.warned {
+
+        let has_receded = percent + WARNING_HYSTERESIS < self.usage.warned;
+        if is_new_level || has_receded {
             self.usage.warned = level;
         }
     }
@@ -95,35 +116,17 @@ impl<T> Member<T> {
     /// leader acts for a member that is unreachable, which raises the alarm again if it needs to.
     fn clear_stale_alarm(&mut self, bytes: u64) {
         let is_low = self.quota_percent(bytes) < LOW_WATER_PERCENT;
-        let since_ms = self.usage.relieved_since_ms.or(Some(self.now_ms));
-        self.usage.relieved_since_ms =
-            since_ms.filter(|_| is_low && self.has_alarm(AlarmType::Nospace));
+        if is_low && self.has_alarm(AlarmType::Nospace) {
+            self.usage.relieved_since_ms.get_or_insert(self.now_ms);
+        } else {
+            self.usage.relieved_since_ms = None;
+        }
+
         if self.now_ms < self.usage.clearing_until_ms || self.is_between_leaders() {
             return;
         }
-        let wait_ms = self.config.tuning.nospace_clear_ms;
-        let is_relieved =
-            self.usage.relieved_since_ms.is_some_and(|ms| self.now_ms - ms >= wait_ms)
-                && !failpoint::mutant!("nospaceNeverCleared");
-        let is_leader = self.leader_term.is_some();
-        let conf = self.applied.conf_state();
-        let is_unreachable = |id| {
-            (conf.voters.contains(&id) || conf.learners.contains(&id))
-                && !self.is_connected(id, self.now_ms)
-        };
-        let stale = self.applied.alarms().into_iter().find_map(|alarm| {
-            let id = MemberId(alarm.member_id);
-            if is_leader
-                && self.applied.is_removed(id)
-                && !failpoint::mutant!("alarmOutlivesMember")
-            {
-                return Some((alarm, "its member was removed"));
-            }
-            let is_responsible = id == self.member_id || is_leader && is_unreachable(id);
-            (alarm.alarm() == AlarmType::Nospace && is_relieved && is_responsible)
-                .then_some((alarm, "the database is well below its quota again"))
-        });
-        let Some((alarm, reason)) = stale else { return };
+
+        let Some((alarm, reason)) = self.find_stale_alarm() else { return };
         info!(
             alarm = alarm.alarm().as_str_name(),
             from = hex(alarm.member_id),
@@ -131,6 +134,7 @@ impl<T> Member<T> {
             reason,
             "clearing alarm"
         );
+
         self.usage.clearing_until_ms = self.now_ms + request_timeout_ms(&self.config);
         let request = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Deactivate as i32,
@@ -140,41 +144,69 @@ impl<T> Member<T> {
         self.propose_internal(Internal::Automatic(Action::ClearAlarm), |q| q.alarm = Some(request));
     }
 
+    /// Returns the first alarm that this member must clear, and the reason to log.
+    fn find_stale_alarm(&self) -> Option<(pb::AlarmMember, &'static str)> {
+        let wait_ms = self.config.tuning.nospace_clear_ms;
+        let relieved_for_ms = self.usage.relieved_since_ms.map(|since_ms| self.now_ms - since_ms);
+        let mut is_relieved = relieved_for_ms.is_some_and(|ms| ms >= wait_ms);
+        if failpoint::mutant!("nospaceNeverCleared") {
+            is_relieved = false;
+        }
+
+        let is_leader = self.leader_term.is_some();
+        let conf = self.applied.conf_state();
+        let is_unreachable = |id| {
+            let is_member = conf.voters.contains(&id) || conf.learners.contains(&id);
+            is_member && !self.is_connected(id, self.now_ms)
+        };
+
+        for alarm in self.applied.alarms() {
+            let id = MemberId(alarm.member_id);
+
+            let mut is_orphaned = is_leader && self.applied.is_removed(id);
+            if failpoint::mutant!("alarmOutlivesMember") {
+                is_orphaned = false;
+            }
+            if is_orphaned {
+                return Some((alarm, "its member was removed"));
+            }
+
+            let is_responsible = id == self.member_id || (is_leader && is_unreachable(id));
+            if alarm.alarm() == AlarmType::Nospace && is_relieved && is_responsible {
+                return Some((alarm, "the database is well below its quota again"));
+            }
+        }
+
+        None
+    }
+
     /// Compacts down to the minimum history if the database is about to run out of space. Followers
     /// only sample revisions, so that they can act as soon as they lead.
     fn compact_early(&mut self, bytes: u64) {
-        let Some(history_ms) = self.config.tuning.autopilot.map(|a| a.min_history_ms) else {
-            return;
-        };
-        let samples = &mut self.usage.revisions;
-        if samples
-            .back()
-            .is_none_or(|(at_ms, _)| self.now_ms - at_ms >= history_ms / SAMPLES_PER_HISTORY)
-        {
-            samples.push_back((self.now_ms, self.applied.revision()));
-        }
-        let is_old = |(at_ms, _): &mut (u64, Revision)| {
-            self.now_ms - *at_ms >= history_ms || failpoint::mutant!("minHistoryIgnored")
-        };
-        let Some((_, revision)) = std::iter::from_fn(|| samples.pop_front_if(is_old)).last() else {
-            return;
-        };
-        let reason = if self.quota_percent(bytes + self.usage.growth() * FORECAST_WINDOWS)
-            >= LOW_WATER_PERCENT
-        {
+        let Some(autopilot) = self.config.tuning.autopilot else { return };
+        let history_ms = autopilot.min_history_ms;
+
+        self.sample_revision(history_ms);
+        let Some(revision) = self.take_old_revision(history_ms) else { return };
+
+        let forecast_bytes = bytes + self.usage.growth() * FORECAST_WINDOWS;
+        let reason = if self.quota_percent(forecast_bytes) >= LOW_WATER_PERCENT {
             "the database is approaching its quota"
         } else if !self.space.has_space() {
             "the disk is full"
         } else {
             return;
         };
-        if self.leader_term.is_none()
-            || revision <= self.applied.compact_revision().max(Revision(1))
-            || self.is_compacting() && self.space.has_space()
-            || self.has_alarm(AlarmType::Corrupt)
-        {
+
+        if self.leader_term.is_none() {
             return;
         }
+        let has_old_history = revision > self.applied.compact_revision().max(Revision(1));
+        let awaits_compaction = self.is_compacting() && self.space.has_space();
+        if !has_old_history || awaits_compaction || self.has_alarm(AlarmType::Corrupt) {
+            return;
+        }
+
         info!(
             revision = revision.0,
             kept_history = duration_text(history_ms),
@@ -182,9 +214,33 @@ impl<T> Member<T> {
             reason,
             "starting early compaction"
         );
+
         let request = pb::CompactionRequest { revision: revision.0, physical: false };
         self.propose_internal(Internal::Automatic(Action::Compact), |q| {
             q.compaction = Some(request)
         });
+    }
+
+    /// Records the applied revision, at most [`SAMPLES_PER_HISTORY`] times per `history_ms`.
+    fn sample_revision(&mut self, history_ms: u64) {
+        let samples = &mut self.usage.revisions;
+        let interval_ms = history_ms / SAMPLES_PER_HISTORY;
+
+        let is_due = samples.back().is_none_or(|(at_ms, _)| self.now_ms - at_ms >= interval_ms);
+        if is_due {
+            samples.push_back((self.now_ms, self.applied.revision()));
+        }
+    }
+
+    /// Removes the samples that are at least `history_ms` old, and returns the newest of them.
+    fn take_old_revision(&mut self, history_ms: u64) -> Option<Revision> {
+        let min_age_ms = if failpoint::mutant!("minHistoryIgnored") { 0 } else { history_ms };
+        let is_old = |(at_ms, _): &mut (u64, Revision)| self.now_ms - *at_ms >= min_age_ms;
+
+        let mut newest = None;
+        while let Some((_, revision)) = self.usage.revisions.pop_front_if(is_old) {
+            newest = Some(revision);
+        }
+        newest
     }
 }

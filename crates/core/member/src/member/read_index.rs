@@ -78,7 +78,9 @@ impl<T> ReadIndexQueue<T> {
         } else if self.waiting.is_empty() {
             return None;
         }
-        let (context, reads) = (ids.next_id(), std::mem::take(&mut self.waiting));
+
+        let context = ids.next_id();
+        let reads = std::mem::take(&mut self.waiting);
         self.inflight.push_back(ReadBatch { context, sent_ms: now_ms, reads });
         Some(context)
     }
@@ -89,7 +91,12 @@ impl<T> ReadIndexQueue<T> {
         let position =
             self.inflight.iter().position(|batch| batch.context.to_be_bytes() == context);
         let Some(position) = position else { return };
-        self.slow += u64::from(self.inflight[0].sent_ms + READ_INDEX_RETRY_MS <= now_ms);
+
+        let oldest = &self.inflight[0];
+        if oldest.sent_ms + READ_INDEX_RETRY_MS <= now_ms {
+            self.slow += 1;
+        }
+
         let reads = self.inflight.drain(..=position).flat_map(|batch| batch.reads).collect();
         self.drop_empty_batches();
         self.confirmed.push((index, reads));
@@ -108,11 +115,13 @@ impl<T> ReadIndexQueue<T> {
     ) -> Vec<PendingRead<T>> {
         let applied =
             if failpoint::mutant!("readsReleasedEarly") { LogIndex::MAX } else { applied };
+
         let mut ready = Vec::new();
         self.confirmed.retain_mut(|(index, reads)| {
-            match *index <= applied {
-                true => ready.append(reads),
-                false => ready.extend(reads.extract_if(.., |read| skips_apply(&read.request))),
+            if *index <= applied {
+                ready.append(reads);
+            } else {
+                ready.extend(reads.extract_if(.., |read| skips_apply(&read.request)));
             }
             !reads.is_empty()
         });
@@ -123,10 +132,13 @@ impl<T> ReadIndexQueue<T> {
     pub fn remove_if(&mut self, predicate: impl Fn(&PendingRead<T>) -> bool) -> Vec<T> {
         let inflight = self.inflight.iter_mut().map(|batch| &mut batch.reads);
         let confirmed = self.confirmed.iter_mut().map(|(_, reads)| reads);
+
         let mut removed = Vec::new();
         for reads in inflight.chain(confirmed).chain([&mut self.waiting]) {
-            removed.extend(reads.extract_if(.., |read| predicate(read)).map(|read| read.responder));
+            let matching = reads.extract_if(.., |read| predicate(read));
+            removed.extend(matching.map(|read| read.responder));
         }
+
         self.drop_empty_batches();
         removed
     }
@@ -143,6 +155,8 @@ impl<T> ReadIndexQueue<T> {
     /// behind a nonempty one must stay, because it is a retry whose response also confirms the
     /// earlier reads.
     fn drop_empty_batches(&mut self) {
-        while self.inflight.pop_front_if(|batch| batch.reads.is_empty()).is_some() {}
+        while self.inflight.front().is_some_and(|batch| batch.reads.is_empty()) {
+            self.inflight.pop_front();
+        }
     }
 }

@@ -29,8 +29,12 @@ impl<T> Member<T> {
             if tasks.is_empty() {
                 return Ok(());
             }
-            tasks.into_iter().try_for_each(|task| wal.execute(task))?;
-            self.on_wal_synced(wal.sync()?);
+
+            for task in tasks {
+                wal.execute(task)?;
+            }
+            let synced = wal.sync()?;
+            self.on_wal_synced(synced);
         }
     }
 
@@ -38,6 +42,7 @@ impl<T> Member<T> {
     /// leader without them. Go etcd panics in this case.
     fn check_log(&self) -> Result<(), Fatal> {
         let Some((term, commit)) = self.lost_commit else { return Ok(()) };
+
         let reason = format!(
             "tocommit({commit}) is out of range [lastIndex({})]: the raft log is missing entries \
              that this member acknowledged. Its data directory may be corrupted or restored from \
@@ -57,10 +62,13 @@ impl<T> Member<T> {
     /// See [`Member::step`].
     pub fn advance(&mut self) -> Result<(), Fatal> {
         self.advance_raft()?;
+
         if let Some(job) = self.start_apply() {
-            self.on_applied(job.run()?);
+            let done = job.run()?;
+            self.on_applied(done);
             self.process_committed()?;
         }
+
         self.advance_waiters()
     }
 
@@ -70,13 +78,16 @@ impl<T> Member<T> {
         if !failpoint::mutant!("revokeGuardForgotten") {
             self.update_leadership();
         }
+
         self.propose_revocations();
         self.submit_held();
+
         if self.raft.leader() != MemberId::NONE
             && let Some(context) = self.reads.next_request(self.now_ms, &mut self.ids)
         {
             self.raft.read_index(Bytes::copy_from_slice(&context.to_be_bytes()));
         }
+
         self.process_committed()
     }
 
@@ -86,14 +97,17 @@ impl<T> Member<T> {
         self.complete_transfers();
         self.leadership.observe(self.now_ms, self.raft.leader());
         self.update_leadership();
+
         if self.apply.is_idle() {
             self.complete_job()?;
             self.monitor_storage_version();
         }
         self.release_reads();
+
         // Drain raft's `Ready`s again, because the calls above can make proposals: on becoming the
         // leader, and when a Downgrade request finishes its linearizable read.
         self.process_ready();
+
         if self.apply.is_idle() {
             self.maybe_start_flush();
         }
@@ -118,10 +132,12 @@ impl<T> Member<T> {
             for state in ready.read_states {
                 self.reads.confirm(self.now_ms, state.index, &state.request_ctx);
             }
+
             if self.raft.leader() == self.member_id {
                 failpoint::point!("raftBeforeLeaderSend");
             }
             failpoint::point!("raftBeforeSave");
+
             for message in ready.messages {
                 match (message.kind, message.to) {
                     (MessageType::MsgStorageAppend, LOCAL_APPEND_THREAD) => {
@@ -136,6 +152,7 @@ impl<T> Member<T> {
                 }
             }
         }
+
         self.space.on_ready_drained(wal_bytes);
     }
 
@@ -147,11 +164,15 @@ impl<T> Member<T> {
 
     /// Handles the result of a WAL sync.
     pub fn on_wal_synced(&mut self, mut done: WalSynced) {
-        if failpoint::mutant!("installWaitsForFlush")
-            && (done.received_snapshot.is_some() || self.install.pending().is_some())
-        {
-            (done.all_synced, done.recorded_snapshot) = (false, None);
+        if failpoint::mutant!("installWaitsForFlush") {
+            let is_installing =
+                done.received_snapshot.is_some() || self.install.pending().is_some();
+            if is_installing {
+                done.all_synced = false;
+                done.recorded_snapshot = None;
+            }
         }
+
         // Handle the space and flush results immediately. Deferring them could deadlock, because a
         // snapshot installation waits for the running flush, which waits for this sync.
         self.space.on_wal_synced(&done);
@@ -163,7 +184,10 @@ impl<T> Member<T> {
             self.on_segment_retired();
         }
         self.advance_flush_after_sync(done.all_synced, done.recorded_snapshot);
-        self.install.push(done, self.member_id).into_iter().for_each(|message| self.send(message));
+
+        for message in self.install.push(done, self.member_id) {
+            self.send(message);
+        }
         self.process_deferred_syncs();
     }
 
@@ -172,9 +196,14 @@ impl<T> Member<T> {
     pub(super) fn process_deferred_syncs(&mut self) {
         while let Some(messages) = self.install.pop() {
             failpoint::point!("raftBeforeAdvance");
-            messages.into_iter().for_each(|message| self.send(message));
+            for message in messages {
+                self.send(message);
+            }
         }
-        if let Some(metadata) = self.install.pending().filter(|_| !self.is_flushing()) {
+
+        if let Some(metadata) = self.install.pending()
+            && !self.is_flushing()
+        {
             self.start_install(metadata.clone());
         }
     }
@@ -189,11 +218,13 @@ impl<T> Member<T> {
         });
         let skips_apply = |request: &Request| match request {
             Request::LeaseKeepAlive(r) if self.config.tuning.fast_lease_keep_alive => {
-                self.leases.lessor.time_to_live(LeaseId(r.id), self.now_ms).is_some()
-                    && affected.as_ref().is_some_and(|leases| !leases.contains(&LeaseId(r.id)))
+                let lease = LeaseId(r.id);
+                let is_known = self.leases.lessor.time_to_live(lease, self.now_ms).is_some();
+                is_known && affected.as_ref().is_some_and(|leases| !leases.contains(&lease))
             }
             _ => false,
         };
+
         let ready = self.reads.take_ready(self.applied.index(), skips_apply);
         for read in ready {
             let PendingRead { responder, principal, request, .. } = read;
@@ -218,6 +249,7 @@ impl<T> Member<T> {
         else {
             return;
         };
+
         // Emit auth token changes before publishing the new state. Otherwise a new token could be
         // rejected as invalid, because its entry is visibly applied but the token is still unknown.
         let start = self.out.outputs.len();
@@ -227,10 +259,12 @@ impl<T> Member<T> {
         if failpoint::mutant!("tokensAfterPublish") {
             self.out.outputs[start..].rotate_right(1);
         }
+
         // A message that deposed this member may have arrived in the same batch of inputs.
         if !failpoint::mutant!("revokeGuardForgotten") {
             self.update_leadership();
         }
+
         if failpoint::mutant!("retriedBeforeCompletion") {
             self.retry_lost_proposals();
             self.submit_held();
@@ -239,7 +273,10 @@ impl<T> Member<T> {
             self.complete_entry(entry);
         }
         self.retry_lost_proposals();
-        self.apply.acknowledge(&last).into_iter().for_each(|ack| self.send(ack));
+
+        for ack in self.apply.acknowledge(&last) {
+            self.send(ack);
+        }
     }
 
     /// Finishes a partially applied entry on the calling thread, before the member stops. No apply
@@ -247,8 +284,10 @@ impl<T> Member<T> {
     pub(super) fn finish_partial_apply(&mut self) -> Result<(), Fatal> {
         while !self.apply.is_idle() {
             let job = self.start_apply().expect("a partially applied entry stays queued");
-            self.on_applied(job.run()?);
+            let done = job.run()?;
+            self.on_applied(done);
         }
+
         self.complete_job()
     }
 
@@ -259,8 +298,10 @@ impl<T> Member<T> {
                 entry.index
             )));
         }
+
         failpoint::point!("beforeApplyOneConfChange");
         let done = self.apply.store_mut().apply_conf_change(entry)?;
+
         // Do not apply the conf change to the raft node if its entry is no longer in the log: a
         // newer snapshot from the leader has then already replaced raft's configuration.
         if let Some(change) = &done.change
@@ -269,6 +310,7 @@ impl<T> Member<T> {
             let state = self.raft.apply_conf_change(change).map_err(Fatal::Corrupt)?;
             self.apply.store_mut().set_conf_state(&state);
         }
+
         self.publish();
         if let Some(change) = &done.change {
             self.complete_automatic(change);
@@ -277,7 +319,10 @@ impl<T> Member<T> {
         if done.request_id != 0 {
             self.complete_conf_change(done.request_id, done.reply);
         }
-        self.apply.acknowledge(entry).into_iter().for_each(|ack| self.send(ack));
+
+        for ack in self.apply.acknowledge(entry) {
+            self.send(ack);
+        }
         Ok(())
     }
 
@@ -294,10 +339,12 @@ impl<T> Member<T> {
             "the published revision must not decrease"
         );
         self.applied = applied.clone();
+
         let deltas = self.apply.store_mut().take_deltas();
         if !deltas.is_empty() {
             self.out.push(Output::Captured { leader_term: self.leader_term, deltas });
         }
+
         self.out.push(Output::Published { applied, changes });
     }
 
@@ -312,11 +359,13 @@ impl<T> Member<T> {
         if leader_term == self.leader_term {
             return;
         }
+
         if self.leader_term.is_some() {
             self.demote_lessor();
         }
         self.leader_term = leader_term;
         self.snapshots.drop_stale_requests(leader_term);
+
         if leader_term.is_some() {
             self.tick_versions();
         }

@@ -101,6 +101,7 @@ impl<T> Member<T> {
 
         let leaders = survivors.iter().map(|survivor| survivor.leader);
         assessment.leader = leaders.fold(own.leader, MemberId::max).0;
+
         let obstacle = self.find_recovery_obstacle(&assessment, &survivors, incomparable);
         let obstacle = obstacle.or_else(|| describe_newer_entries(&own, recovered_from?));
         assessment.obstacle = obstacle.unwrap_or_default();
@@ -172,10 +173,10 @@ impl<T> Member<T> {
             return incomparable;
         }
 
-        if let Some((a, b)) = find_dispute(survivors) {
+        if let Some((survivor, opponent)) = find_dispute(survivors) {
             return Some(format!(
-                "members {a:x} and {b:x} have different data; compare them, and stop the one that \
-                 is wrong"
+                "members {survivor:x} and {opponent:x} have different data; compare them, and stop \
+                 the one that is wrong"
             ));
         }
 
@@ -190,6 +191,7 @@ impl<T> Member<T> {
                     .into(),
             );
         }
+
         None
     }
 

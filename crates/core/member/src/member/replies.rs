@@ -14,11 +14,13 @@ impl<T> Member<T> {
     pub(super) fn complete_entry(&mut self, entry: EntryResult) {
         let ApplyResult { request_id, reply, effects, .. } = entry.result;
         self.handle_effects(effects);
+
         let Some(id) = request_id else { return };
         let waiter = self.proposals.take(id);
         if entry.needs_alarm {
             return self.raise_nospace(waiter.and_then(Waiter::into_responder));
         }
+
         match waiter {
             None => {}
             Some(Waiter::Client(responder)) => self.respond(responder, reply),
@@ -114,6 +116,7 @@ impl<T> Member<T> {
             }
             Err(e) => Err(e),
         };
+
         self.reply(responder, result);
     }
 
@@ -127,15 +130,18 @@ impl<T> Member<T> {
                 self.leases.revoke_done();
             }
             Internal::Compaction(revision) => {
-                let done = matches!(reply, Ok(_) | Err(api::Error::Compacted));
-                if let (true, Some(compactor)) = (done, &mut self.compaction.auto) {
+                let is_done = matches!(reply, Ok(_) | Err(api::Error::Compacted));
+                if is_done && let Some(compactor) = &mut self.compaction.auto {
                     compactor.compacted(revision, self.now_ms);
                 }
-                self.log_auto_compaction_ended(revision, reply.as_ref().err().filter(|_| !done));
+
+                let error = if is_done { None } else { reply.as_ref().err() };
+                self.log_auto_compaction_ended(revision, error);
             }
             Internal::ClusterVersion => {
-                if let (Ok(Reply::ClusterVersion), Some(version)) =
-                    (reply, self.applied.cluster_version().and_then(Version::parse))
+                let version = self.applied.cluster_version().and_then(Version::parse);
+                if let Ok(Reply::ClusterVersion) = reply
+                    && let Some(version) = version
                 {
                     tracing::info!(
                         cluster_version = events::minor_text(version),
@@ -177,20 +183,22 @@ impl<T> Member<T> {
     /// lease whose revocation is already proposed, and lose it immediately.
     fn on_empty_entry(&mut self, term: Term) {
         self.update_leadership();
+
         if self.leader_term == Some(term) && !self.leases.lessor.is_primary() {
-            self.leases
-                .lessor
-                .promote(self.now_ms, self.config.tick_ms * self.config.election_ticks);
+            let election_ms = self.config.tick_ms * self.config.election_ticks;
+            self.leases.lessor.promote(self.now_ms, election_ms);
         }
     }
 
     pub(super) fn tick_autocompaction(&mut self) {
         let revision = self.applied.revision();
         let Some(compactor) = &mut self.compaction.auto else { return };
-        if let Some(target) = compactor.poll(self.now_ms, revision, self.leader_term.is_some()) {
-            self.log_auto_compaction_started(target);
-            let request = pb::CompactionRequest { revision: target.0, physical: false };
-            self.propose_internal(Internal::Compaction(target), |q| q.compaction = Some(request));
-        }
+
+        let is_leader = self.leader_term.is_some();
+        let Some(target) = compactor.poll(self.now_ms, revision, is_leader) else { return };
+
+        self.log_auto_compaction_started(target);
+        let request = pb::CompactionRequest { revision: target.0, physical: false };
+        self.propose_internal(Internal::Compaction(target), |q| q.compaction = Some(request));
     }
 }

@@ -100,21 +100,25 @@ impl<T> Member<T> {
         // The new file has replaced that of a held snapshot with the same index.
         self.snapshot_check.held.take_if(|held| held.position.index == position.index);
 
-        let needs_check = self.config.tuning.compares_digests
+        let mut needs_check = self.config.tuning.compares_digests
             && self.applied.revision() > Revision(1)
             && self.is_well_addressed(&message)
-            && !self.log_covers(position)
-            && !failpoint::mutant!("snapshotNotCompared");
+            && !self.log_covers(position);
+        if failpoint::mutant!("snapshotNotCompared") {
+            needs_check = false;
+        }
         if !needs_check {
             self.step_snapshot(message, position);
             return self.remove_unused_db_snapshot(position.index);
         }
+
         if self.admit_snapshot_source(&message, position).is_none() {
             return self.remove_unused_db_snapshot(position.index);
         }
 
         let held = HeldSnapshot { message, position, is_checking: false };
-        if let Some(superseded) = self.snapshot_check.held.replace(held) {
+        let superseded = self.snapshot_check.held.replace(held);
+        if let Some(superseded) = superseded {
             self.remove_unused_db_snapshot(superseded.position.index);
         }
     }
@@ -176,6 +180,7 @@ impl<T> Member<T> {
                  could not be copied first; free some disk space, or replace this member"
             ),
         }
+
         self.remove_unused_db_snapshot(position.index);
     }
 
@@ -187,9 +192,14 @@ impl<T> Member<T> {
 
     fn step_snapshot(&mut self, message: Message, position: LogPosition) {
         let drop_v2_data = self.config.tuning.drop_v2_data;
-        if !message.snapshot.as_ref().is_some_and(|s| crate::v2::admits(s, drop_v2_data)) {
+        let is_admitted = message
+            .snapshot
+            .as_ref()
+            .is_some_and(|snapshot| crate::v2::admits(snapshot, drop_v2_data));
+        if !is_admitted {
             return;
         }
+
         if self.log_covers(position) {
             return self.step_message(message);
         }
@@ -212,9 +222,13 @@ impl<T> Member<T> {
         let sender = Identity { member_id: message.from, ..self.identity() };
         let source = Provenance::decode(&message.context).filter(|own| own.identity == sender);
         let source = source.unwrap_or_else(|| Provenance::unknown(sender, LogIndex::MAX));
+
         if source.lineage.conflicts_with(self.provenance().lineage) {
             self.note_foreign(message.from, Difference::Lineage(source.lineage));
-            return failpoint::mutant!("lineageIgnored").then_some(source);
+            if failpoint::mutant!("lineageIgnored") {
+                return Some(source);
+            }
+            return None;
         }
 
         if self.provenance().has_forked_from(self.applied_position(), &source, snapshot) {
@@ -231,6 +245,7 @@ impl<T> Member<T> {
             );
             return None;
         }
+
         Some(source)
     }
 

@@ -60,21 +60,23 @@ pub struct MemberStats<'a> {
 impl<T> Member<T> {
     /// Returns the member's current statistics.
     pub fn stats(&self) -> MemberStats<'_> {
+        let status = self.apply.status();
+        let max_write_bytes = self.config.max_request_bytes.min(1 << 30) as u64;
+
         MemberStats {
             counts: self.apply.counts(),
             counters: Counters { slow_reads: self.reads.slow(), ..self.counters },
             promote_failures: &self.membership.promote_failures,
-            db_size: self.apply.status().size,
-            db_in_use: self.apply.status().size_in_use,
+            db_size: status.size,
+            db_in_use: status.size_in_use,
             confirmed_index: self.comparison.confirmed,
             is_disputed: !self.provenance().disputed.is_empty(),
             foreign_peers: self.history.foreign_peers(),
             is_peer_port_exposed: self.joinable_urls().is_some(),
-            is_disk_full: !self.space.has_space()
-                || !self.backend_fits(self.config.max_request_bytes.min(1 << 30) as u64),
+            is_disk_full: !self.space.has_space() || !self.backend_fits(max_write_bytes),
             pending: self.proposals.len(),
-            overlay_bytes: self.apply.status().overlay_bytes,
-            frozen_bytes: self.apply.status().unflushed_bytes - self.apply.status().overlay_bytes,
+            overlay_bytes: status.overlay_bytes,
+            frozen_bytes: status.unflushed_bytes - status.overlay_bytes,
         }
     }
 }

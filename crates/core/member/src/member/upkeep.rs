@@ -94,6 +94,11 @@ struct Pass {
 
 impl Upkeep {
     pub fn new(tuning: &super::Tuning, now_ms: u64) -> Upkeep {
+        let next_scrub_ms = match tuning.scrub_interval_ms {
+            Some(interval_ms) => now_ms + interval_ms.min(FIRST_SCRUB_MS),
+            None => u64::MAX,
+        };
+
         Upkeep {
             pass: None,
             // The growth rate is unknown before the first window has ended.
@@ -102,15 +107,14 @@ impl Upkeep {
             scrub_position: ScrubPosition::Backend(0),
             damaged_segment: None,
             next_retire_ms: 0,
-            next_scrub_ms: tuning
-                .scrub_interval_ms
-                .map_or(u64::MAX, |ms| now_ms + ms.min(FIRST_SCRUB_MS)),
+            next_scrub_ms,
         }
     }
 
     /// Allows a reclaim pass soon, because a compaction has freed pages.
     pub fn on_compacted(&mut self, now_ms: u64) {
-        (self.next_pass_ms, self.pause_ms) = (now_ms + PAUSE_MS.start, PAUSE_MS.start);
+        self.next_pass_ms = now_ms + PAUSE_MS.start;
+        self.pause_ms = PAUSE_MS.start;
     }
 }
 
@@ -128,11 +132,11 @@ impl UpkeepStep {
     }
 
     pub fn run(&mut self, yield_hook: YieldHook<'_>) -> Result<(), store::Error> {
-        if let Some(scrub) = &mut self.scrub
-            && !failpoint::mutant!("scrubSkipped")
-        {
+        let scrub = if failpoint::mutant!("scrubSkipped") { None } else { self.scrub.as_mut() };
+        if let Some(scrub) = scrub {
             scrub.run(yield_hook)?;
         }
+
         if let Some((reclaim, progressed)) = &mut self.reclaim {
             *progressed = reclaim.run(yield_hook)?;
         }
@@ -146,22 +150,29 @@ impl<T> Member<T> {
         if self.upkeep.pass.is_some() || self.now_ms < self.upkeep.next_pass_ms {
             return;
         }
-        let (status, len) = (self.apply.status(), self.applied.file_len());
+
+        let status = self.apply.status();
+        let file_len = self.applied.file_len();
         let needed = status.size_in_use as u64 + status.reserve_bytes;
-        let tolerated = match self.space.is_low() {
-            true => (needed / EXCESS_DIVISOR).min(EXCESS_MAX_WHEN_LOW),
-            false => needed / EXCESS_DIVISOR + self.usage.growth() * REUSE_WINDOWS,
+        let tolerated_excess = if self.space.is_low() {
+            (needed / EXCESS_DIVISOR).min(EXCESS_MAX_WHEN_LOW)
+        } else {
+            needed / EXCESS_DIVISOR + self.usage.growth() * REUSE_WINDOWS
         };
-        let is_oversized = len > needed + tolerated.max(self.config.tuning.reclaim_min_bytes);
-        let reason = if self.flush.retry_at_ms.is_some() && status.size > status.size_in_use {
+        let tolerated_excess = tolerated_excess.max(self.config.tuning.reclaim_min_bytes);
+
+        let is_oversized = file_len > needed + tolerated_excess;
+        let has_free_pages = status.size > status.size_in_use;
+        let reason = if self.flush.retry_at_ms.is_some() && has_free_pages {
             "the disk is full, and the free pages may be too scattered for large values"
         } else if is_oversized && !self.is_compacting() {
             "much of the file is unused"
         } else {
             return;
         };
+
         info!(
-            file_size = size_text(len as i64),
+            file_size = size_text(file_len as i64),
             current_db_size_in_use = size_text(status.size_in_use),
             reason,
             "reclaiming free space in the database file"
@@ -169,21 +180,24 @@ impl<T> Member<T> {
         self.upkeep.pass = Some(Pass {
             cursor: ReclaimCursor::default(),
             idle_steps: 0,
-            initial_len: len,
-            smallest: (len, len),
+            initial_len: file_len,
+            smallest: (file_len, file_len),
         });
     }
 
     /// Returns the upkeep for a job that starts now.
     pub(super) fn upkeep_step(&self) -> UpkeepStep {
         let bytes = self.config.flush_bytes.max(STEP_BYTES_MIN);
-        let reclaim = |pass: &Pass| (self.apply.store().reclaim(pass.cursor.clone(), bytes), false);
 
-        UpkeepStep {
-            reclaim: self.upkeep.pass.as_ref().map(reclaim),
-            scrub: (self.now_ms >= self.upkeep.next_scrub_ms)
-                .then(|| self.scrub_step(bytes as u64)),
-        }
+        let reclaim = self.upkeep.pass.as_ref().map(|pass| {
+            let job = self.apply.store().reclaim(pass.cursor.clone(), bytes);
+            (job, false)
+        });
+
+        let is_scrub_due = self.now_ms >= self.upkeep.next_scrub_ms;
+        let scrub = if is_scrub_due { Some(self.scrub_step(bytes as u64)) } else { None };
+
+        UpkeepStep { reclaim, scrub }
     }
 
     fn scrub_step(&self, bytes: u64) -> ScrubStep {
@@ -218,6 +232,7 @@ impl<T> Member<T> {
                     tracing::error!(%error, "found damage in the WAL; replacing the segment");
                     upkeep.damaged_segment = Some(seq);
                 }
+
                 let pause_ms = self.config.tuning.scrub_interval_ms.unwrap_or(u64::MAX);
                 upkeep.next_scrub_ms = self.now_ms.saturating_add(pause_ms);
                 self.counters.scrubs += 1;
@@ -261,26 +276,44 @@ impl<T> Member<T> {
             self.finish_scrub_step(scrub);
         }
 
+        if let Some((reclaim, progressed)) = step.reclaim {
+            self.finish_reclaim_step(reclaim, progressed);
+        }
+    }
+
+    /// Records a reclaim step, and ends the pass after [`IDLE_STEPS_MAX`] steps without progress.
+    fn finish_reclaim_step(&mut self, reclaim: Reclaim, progressed: bool) {
         let upkeep = &mut self.upkeep;
-        let Some(((reclaim, progressed), pass)) = step.reclaim.zip(upkeep.pass.as_mut()) else {
-            return;
-        };
+        let Some(pass) = &mut upkeep.pass else { return };
+
         // Each step's own commit needs pages, so the size can rise and fall forever. Once all pages
         // have moved, only a new minimum counts as progress, which guarantees that the pass ends.
-        let before = if pass.cursor.is_done() { pass.smallest } else { (u64::MAX, u64::MAX) };
+        let (smallest_size, smallest_len) =
+            if pass.cursor.is_done() { pass.smallest } else { (u64::MAX, u64::MAX) };
         pass.cursor = self.apply.store_mut().finish_reclaim(reclaim);
-        let (size, len) = (self.apply.status().size as u64, self.applied.file_len());
-        pass.smallest = (size.min(before.0), len.min(before.1));
-        pass.idle_steps =
-            if progressed && pass.smallest != before { 0 } else { pass.idle_steps + 1 };
-        let Some(pass) = upkeep.pass.take_if(|pass| pass.idle_steps >= IDLE_STEPS_MAX) else {
+
+        let size = self.apply.status().size as u64;
+        let file_len = self.applied.file_len();
+        let is_new_minimum = size < smallest_size || file_len < smallest_len;
+        pass.smallest = (size.min(smallest_size), file_len.min(smallest_len));
+
+        if progressed && is_new_minimum {
+            pass.idle_steps = 0;
+        } else {
+            pass.idle_steps += 1;
+        }
+        if pass.idle_steps < IDLE_STEPS_MAX {
             return;
-        };
+        }
+
+        // End the pass, and back off before the next one.
+        let reclaimed = pass.initial_len.saturating_sub(file_len);
+        upkeep.pass = None;
         upkeep.next_pass_ms = self.now_ms + upkeep.pause_ms;
         upkeep.pause_ms = PAUSE_MS.end.min(2 * upkeep.pause_ms);
-        let reclaimed = pass.initial_len.saturating_sub(len);
+
         info!(
-            file_size = size_text(len as i64),
+            file_size = size_text(file_len as i64),
             reclaimed = size_text(reclaimed as i64),
             "finished reclaiming free space"
         );

@@ -66,8 +66,10 @@ impl Verify {
         if !self.any() || !exists(&layout.db)? {
             return Ok(());
         }
+
         let store = Store::open(disk.clone(), &layout.db, options)?;
         self.store(&store)?;
+
         if self.files && wal::exists(disk, &layout.wal)? {
             let snapshots = wal::valid_snapshots(disk, &layout.wal)?;
             let newest =
@@ -75,6 +77,7 @@ impl Verify {
             let replay = Wal::read_only(disk, &layout.wal, &newest)?;
             boot::check_indexes(layout, &newest, &store, &replay).map_err(|e| failed(&e))?;
         }
+
         Ok(())
     }
 }
@@ -100,17 +103,17 @@ impl<T> Member<T> {
         if !verify.state {
             return Ok(());
         }
-        let (snapshot, index, last) = (
-            self.flush.snapshot_index,
-            self.apply.store().consistent_index(),
-            self.raft.last_index(),
-        );
+
+        let snapshot = self.flush.snapshot_index;
+        let index = self.apply.store().consistent_index();
+        let last = self.raft.last_index();
         if !(snapshot..=last).contains(&index) {
             return Err(failed(format!(
                 "invariant violated: consistent index {index} is not between snapshot index \
                  {snapshot} and last log index {last}"
             )));
         }
+
         Ok(())
     }
 
@@ -126,12 +129,14 @@ impl<T> Member<T> {
         into: &mut Vec<Output<T>>,
     ) -> Result<(), Fatal> {
         self.halt(into)?;
+
         if self.is_stopped() {
             self.verify(verify)?;
             if verify.files {
                 self.apply.store().verify_restart().map_err(failed)?;
             }
         }
+
         wal.close()
     }
 }

@@ -36,17 +36,21 @@ impl<T> Member<T> {
         if self.raft.leader() == MemberId::NONE {
             return;
         }
+
         if !self.versions.published && self.now_ms >= self.versions.next_publish_ms {
             self.versions.next_publish_ms = self.now_ms + request_timeout_ms(&self.config);
             self.publish_attributes();
         }
+
         if self.leader_term.is_some() && self.now_ms >= self.versions.next_version_check_ms {
             self.versions.next_version_check_ms = self.now_ms + VERSION_INTERVAL_MS;
-            match self.has_peers() {
-                true => self.out.push(Output::FetchVersions),
-                false => self.decide_cluster_version(Some(own_version())),
+            if self.has_peers() {
+                self.out.push(Output::FetchVersions);
+            } else {
+                self.decide_cluster_version(Some(own_version()));
             }
         }
+
         self.monitor_downgrade();
         self.versions.storage_check_due = true;
     }
@@ -56,11 +60,12 @@ impl<T> Member<T> {
     /// binary takes over.
     fn monitor_downgrade(&mut self) {
         let interval_ms = self.config.tuning.downgrade_check_ms;
-        let enabled = interval_ms > 0
+        let is_enabled = interval_ms > 0
             && self.leader_term.is_some()
             && self.has_peers()
             && self.downgrade_target().is_some();
-        if enabled && self.now_ms >= self.versions.next_downgrade_check_ms {
+
+        if is_enabled && self.now_ms >= self.versions.next_downgrade_check_ms {
             self.versions.next_downgrade_check_ms = self.now_ms + interval_ms;
             self.versions.downgrade_check_pending = true;
             self.out.push(Output::FetchVersions);
@@ -69,6 +74,7 @@ impl<T> Member<T> {
 
     pub(super) fn publish_attributes(&mut self) {
         failpoint::point!("beforePublishing");
+
         let attributes = membershippb::Attributes {
             name: self.config.name.clone(),
             client_urls: self.config.client_urls.clone(),
@@ -88,45 +94,59 @@ impl<T> Member<T> {
                 self.out.push(Output::Serving);
             }
         }
+
         self.on_probe_applied();
     }
 
     /// Handles the peers' server versions requested by [`Output::FetchVersions`]. A peer that did
     /// not respond maps to `None`.
     pub fn peer_versions(&mut self, versions: &BTreeMap<MemberId, Option<String>>) {
-        let others =
-            self.applied.members().into_iter().filter(|m| MemberId(m.id) != self.member_id);
-        let known = |id: MemberId| {
+        let members = self.applied.members().into_iter().map(|member| MemberId(member.id));
+        let peers = members.filter(|id| *id != self.member_id);
+        let version_of = |id: MemberId| {
             versions.get(&id)?.as_deref().and_then(Version::parse).map(without_patch)
         };
-        let all: Option<Vec<Version>> = others.map(|m| known(MemberId(m.id))).collect();
-        let all = all.map(|others| others.into_iter().chain([own_version()]).collect::<Vec<_>>());
+
+        // One unknown version makes the whole list `None`.
+        let mut all_versions: Option<Vec<Version>> = peers.map(version_of).collect();
+        if let Some(all_versions) = &mut all_versions {
+            all_versions.push(own_version());
+        }
+
         if self.leader_term.is_none() {
             return;
         }
-        self.decide_cluster_version(all.iter().flatten().copied().min());
-        if std::mem::take(&mut self.versions.downgrade_check_pending) {
-            self.end_downgrade(&all.unwrap_or_default());
+
+        let lowest = all_versions.iter().flatten().copied().min();
+        self.decide_cluster_version(lowest);
+
+        if self.versions.downgrade_check_pending {
+            self.versions.downgrade_check_pending = false;
+            self.end_downgrade(&all_versions.unwrap_or_default());
         }
     }
 
     /// Ends the downgrade if every member runs the target version (etcd `CancelDowngradeIfNeeded`).
     fn end_downgrade(&mut self, versions: &[Version]) {
         let Some(target) = self.downgrade_target() else { return };
-        if !versions.is_empty() && versions.iter().all(|version| *version == target) {
-            tracing::info!(cluster_version = %target, "the cluster has been downgraded");
-            let request =
-                membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
-            self.propose_internal(Internal::ClusterVersion, |q| {
-                q.downgrade_info_set = Some(request)
-            });
+        let is_finished = !versions.is_empty() && versions.iter().all(|version| *version == target);
+        if !is_finished {
+            return;
         }
+
+        tracing::info!(cluster_version = %target, "the cluster has been downgraded");
+        let request = membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
+        self.propose_internal(Internal::ClusterVersion, |q| q.downgrade_info_set = Some(request));
     }
 
     /// Returns the target version if a downgrade is in progress.
     fn downgrade_target(&self) -> Option<Version> {
         let downgrade = self.applied.downgrade();
-        Version::parse(&downgrade.target_version).filter(|_| downgrade.enabled).map(without_patch)
+        if !downgrade.enabled {
+            return None;
+        }
+
+        Version::parse(&downgrade.target_version).map(without_patch)
     }
 
     /// Proposes a new cluster version if needed (etcd `decideClusterVersion`). `lowest` is the
@@ -140,46 +160,46 @@ impl<T> Member<T> {
         let target = match (current, lowest, self.downgrade_target()) {
             (None, lowest, _) => lowest.or_else(|| Version::parse(version::MIN_CLUSTER)),
             (Some(current), Some(lowest), Some(downgrade_target)) => {
-                Some(downgrade_target).filter(|downgrade_target| {
-                    is_valid_downgrade(*downgrade_target, current)
-                        && is_valid_downgrade(*downgrade_target, lowest)
-                })
+                let is_valid = is_valid_downgrade(downgrade_target, current)
+                    && is_valid_downgrade(downgrade_target, lowest);
+                is_valid.then_some(downgrade_target)
             }
-            (Some(current), Some(lowest), None) => Some(lowest).filter(|lowest| *lowest > current),
+            (Some(current), Some(lowest), None) => (lowest > current).then_some(lowest),
             (Some(_), None, _) => None,
         };
-        if let Some(target) = target {
-            match current.map(minor_text) {
-                Some(from) => tracing::info!(
-                    from,
-                    to = minor_text(target),
-                    "updating cluster version using v3 API"
-                ),
-                None => tracing::info!(
-                    cluster_version = minor_text(target),
-                    "setting up initial cluster version using v3 API"
-                ),
-            }
-            let request = membershippb::ClusterVersionSetRequest { ver: target.to_string() };
-            self.propose_internal(Internal::ClusterVersion, |q| {
-                q.cluster_version_set = Some(request)
-            });
+        let Some(target) = target else { return };
+
+        match current.map(minor_text) {
+            Some(from) => tracing::info!(
+                from,
+                to = minor_text(target),
+                "updating cluster version using v3 API"
+            ),
+            None => tracing::info!(
+                cluster_version = minor_text(target),
+                "setting up initial cluster version using v3 API"
+            ),
         }
+
+        let request = membershippb::ClusterVersionSetRequest { ver: target.to_string() };
+        self.propose_internal(Internal::ClusterVersion, |q| q.cluster_version_set = Some(request));
     }
 
     /// Updates the storage version to match the cluster version, and publishes the change. It is
     /// never lowered to a version that cannot read the WAL entries after the last raft snapshot.
     pub(super) fn monitor_storage_version(&mut self) {
-        if !std::mem::take(&mut self.versions.storage_check_due) {
+        if !self.versions.storage_check_due {
             return;
         }
-        let lowest = Version::parse(version::MIN_CLUSTER);
-        let cluster = self.applied.cluster_version().and_then(Version::parse);
+        self.versions.storage_check_due = false;
+
         // Leave the storage version alone while the cluster version is unset or `MIN_CLUSTER`, the
         // placeholder used until all members' versions are known. The next tick checks again.
-        let Some(cluster) = cluster.filter(|cluster| Some(*cluster) != lowest) else {
+        let Some(cluster) = self.applied.cluster_version().and_then(Version::parse) else { return };
+        if Version::parse(version::MIN_CLUSTER) == Some(cluster) {
             return;
-        };
+        }
+
         if self.update_storage_version(cluster) {
             self.publish();
         }
@@ -193,6 +213,7 @@ impl<T> Member<T> {
         if current == target {
             return false;
         }
+
         let is_downgrade = current
             .and_then(|current| Version::parse(&current))
             .is_some_and(|current| cluster < current);
@@ -201,6 +222,7 @@ impl<T> Member<T> {
             self.log_downgrade_blocked(cluster, needed);
             return false;
         }
+
         self.apply.store_mut().set_storage_version(target.as_deref());
         self.log_storage_version(cluster.min(own_version()));
         true
@@ -221,10 +243,12 @@ impl<T> Member<T> {
     /// If some are no longer in memory, conservatively returns the current version until the next
     /// snapshot covers them.
     fn min_wal_version(&self) -> Version {
-        let (storage, from) = (self.raft.storage(), self.flush.snapshot_index + 1);
+        let storage = self.raft.storage();
+        let from = self.flush.snapshot_index + 1;
         if storage.first_index() > from {
             return own_version();
         }
+
         let entries = storage.entries(from, storage.last_index() + 1, u64::MAX);
         let oldest = Version { major: 3, minor: 5, patch: 0 };
         entries
@@ -234,19 +258,20 @@ impl<T> Member<T> {
     }
 
     pub(super) fn cluster_version_changed(&mut self, from: Option<&str>, to: &str) {
-        if let Some(cluster) = Version::parse(to) {
-            self.log_cluster_version(from.and_then(Version::parse), cluster);
-            self.versions.storage_check_due = true;
-        }
-        let Some((from, to)) = from.and_then(Version::parse).zip(Version::parse(to)) else {
-            return;
-        };
+        let Some(to) = Version::parse(to) else { return };
+        let from = from.and_then(Version::parse);
+
+        self.log_cluster_version(from, to);
+        self.versions.storage_check_due = true;
+
+        let Some(from) = from else { return };
         if to < from {
             // The older binary starts from the newest `.snap` file, so that file must contain the
             // downgraded version.
             self.flush.force_snapshot = true;
             tracing::info!(prev_cluster_version = %from, new_cluster_version = %to, "Cluster version downgrade detected, forcing snapshot");
         }
+
         self.snapshot_v2_entries(to);
     }
 
@@ -257,6 +282,7 @@ impl<T> Member<T> {
         if cluster < FIRST_WITHOUT_V2 {
             return;
         }
+
         let storage = self.raft.storage();
         let entries = storage.entries(storage.first_index(), storage.last_index() + 1, u64::MAX);
         if let Some(last) = entries.iter().rfind(|entry| store::is_v2(entry)) {
@@ -315,6 +341,7 @@ impl<T> Member<T> {
                 Ok(())
             }
         };
+
         if let Err((responder, e)) = outcome {
             self.reply(responder, Err(e));
         }
@@ -339,16 +366,20 @@ impl<T> Member<T> {
 
     fn check_downgrade(&self, text: &str) -> Result<Version, api::Error> {
         let target = Version::parse(text).ok_or(api::Error::WrongDowngradeVersionFormat)?;
-        let target = Version { patch: 0, ..target };
+        let target = without_patch(target);
+
         let current = self.applied.cluster_version().and_then(Version::parse);
         let current = current.ok_or(api::Error::ClusterVersionUnavailable)?;
+
         let allowed = Version { minor: current.minor.saturating_sub(1), ..current };
         if current.minor == 0 || target != allowed {
             return Err(api::Error::InvalidDowngradeTargetVersion);
         }
+
         if self.applied.downgrade().enabled {
             return Err(api::Error::DowngradeInProcess);
         }
+
         Ok(target)
     }
 }
