@@ -137,6 +137,7 @@ impl Principal {
         if !auth.is_enabled() {
             return Ok(Claim::default());
         }
+
         match self {
             Principal::Member => Ok(auth.root_claim()),
             Principal::Anonymous => Ok(Claim::default()),
@@ -153,6 +154,7 @@ impl Principal {
                         Error::InvalidAuthToken
                     });
                 }
+
                 Ok(Claim { user: name.clone(), revision: revision.unwrap_or(auth.revision()) })
             }
         }
@@ -215,12 +217,14 @@ impl LeaseAccessCache {
         if self.index != applied.index() || self.results.len() >= MAX_CACHED_CHECKS {
             *self = LeaseAccessCache { index: applied.index(), results: BTreeMap::new() };
         }
+
         let check = || match lease {
             LeaseId::NONE => {
                 applied.leases().try_for_each(|(id, _)| applied.check_lease(claim, id, access))
             }
             id => applied.check_lease(claim, id, access),
         };
+
         let key = (claim.user.clone(), claim.revision, lease, access == AccessType::Write);
         self.results.entry(key).or_insert_with(check).clone()
     }
@@ -241,6 +245,7 @@ pub fn check_admission(
     if !auth.is_enabled() {
         return Ok(());
     }
+
     match required_access(request) {
         RequiredAccess::Nothing
         | RequiredAccess::AtApply
@@ -289,13 +294,14 @@ pub fn check_renewal(
     if !applied.auth().is_enabled() {
         return Ok(());
     }
+
     let claim = principal.require_user(applied.auth())?;
     // No lease has ID 0, which the cache uses to mean all leases.
     if lease == LeaseId::NONE {
-        Ok(())
-    } else {
-        cache.check(applied, &claim, lease, AccessType::Write)
+        return Ok(());
     }
+
+    cache.check(applied, &claim, lease, AccessType::Write)
 }
 
 /// Checks that the caller may run this read against `applied`.
@@ -314,6 +320,7 @@ pub fn check_read(
     if !auth.is_enabled() {
         return Ok(());
     }
+
     match (required_access(request), request) {
         (RequiredAccess::UserAtRead, _) => return principal.require_user(auth).map(drop),
         (RequiredAccess::Keys, Request::Range(r)) => {
@@ -322,6 +329,7 @@ pub fn check_read(
         (RequiredAccess::Keys, Request::Txn(r)) => applied.check_txn(&principal.claim(auth)?, r)?,
         _ => return Ok(()),
     }
+
     check_revision(&principal.claim(auth)?, auth)
 }
 
@@ -348,22 +356,23 @@ pub fn check_forwarded(
     else {
         return Ok(());
     };
+
     if failpoint::mutant!("forwardedKeysUnchecked") {
         return Ok(());
     }
     if !request.keys || !auth.is_enabled() {
         return Ok(());
     }
+
     if auth.revision() != auth_revision {
         return Err(Error::AuthOldRevision);
     }
+
     let claim = principal.claim(auth)?;
-    match auth.check_admin(&claim) {
-        Ok(()) => Ok(()),
-        Err(_) => {
-            response.keys.iter().try_for_each(|key| auth.check(&claim, key, &[], AccessType::Read))
-        }
+    if auth.check_admin(&claim).is_ok() {
+        return Ok(());
     }
+    response.keys.iter().try_for_each(|key| auth.check(&claim, key, &[], AccessType::Read))
 }
 
 /// Checks that the caller's auth revision, if it has one, is the current one.
@@ -371,10 +380,10 @@ pub fn check_forwarded(
 /// # Errors
 /// `AuthOldRevision` if it is older or newer.
 fn check_revision(claim: &Claim, auth: &Auth) -> Result<(), Error> {
-    match claim.revision == 0 || claim.revision == auth.revision() {
-        true => Ok(()),
-        false => Err(Error::AuthOldRevision),
+    if claim.revision != 0 && claim.revision != auth.revision() {
+        return Err(Error::AuthOldRevision);
     }
+    Ok(())
 }
 
 /// Checks that the caller may create this watch. An empty key means the smallest possible key.
@@ -384,16 +393,19 @@ fn check_revision(claim: &Claim, auth: &Auth) -> Result<(), Error> {
 /// `PermissionDenied`.
 pub fn check_watch(
     principal: &Principal,
-    r: &pb::WatchCreateRequest,
+    request: &pb::WatchCreateRequest,
     applied: &Applied,
 ) -> Result<(), Error> {
     if failpoint::mutant!("watchPermissionForgotten") {
         return Ok(());
     }
-    let key: &[u8] = if r.key.is_empty() { &[0] } else { &r.key };
+
+    let auth = applied.auth();
+    let key: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
     let allowed = principal
-        .claim(applied.auth())
-        .and_then(|c| applied.auth().check(&c, key, &r.range_end, AccessType::Read));
+        .claim(auth)
+        .and_then(|claim| auth.check(&claim, key, &request.range_end, AccessType::Read));
+
     allowed.map_err(|e| match e {
         Error::InvalidAuthToken | Error::AuthOldRevision | Error::UserEmpty => e,
         _ => Error::PermissionDenied,

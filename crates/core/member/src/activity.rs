@@ -48,10 +48,12 @@ impl Table {
             sum.sent_bytes += more.sent_bytes;
             return;
         }
+
         if self.0.len() == NAMES_MAX {
             let kept = std::mem::take(self).busiest(NAMES_MAX / 2);
             self.0.extend(kept.into_iter().map(|sum| (sum.name.clone(), sum)));
         }
+
         let name = Bytes::copy_from_slice(name);
         self.0.insert(name.clone(), Traffic { name, ..*more });
     }
@@ -67,7 +69,9 @@ impl Table {
 
     fn report_with(&self, other: &Table) -> Vec<Traffic> {
         let mut both = self.clone();
-        other.0.iter().for_each(|(name, sum)| both.add(name, sum));
+        for (name, sum) in &other.0 {
+            both.add(name, sum);
+        }
         both.busiest(ROWS_MAX)
     }
 }
@@ -79,6 +83,7 @@ impl Activity {
         if now_ms >= self.count_until_ms {
             return false;
         }
+
         self.rotate(now_ms);
         self.current.clients.add(client.as_bytes(), traffic);
         if !prefix.is_empty() {
@@ -89,18 +94,24 @@ impl Activity {
 
     /// Remembers a slow request that has just ended.
     pub fn record_slow(&mut self, now_ms: u64, mut slow: SlowRequest) {
-        slow.request = slow.request[..slow.request.floor_char_boundary(NAME_MAX)].to_owned();
+        let len = slow.request.floor_char_boundary(NAME_MAX);
+        slow.request = slow.request[..len].to_owned();
+
         self.slow.push_front((now_ms, slow));
         self.slow.truncate(ROWS_MAX);
     }
 
     /// Returns the traffic and the slow requests, and starts or prolongs counting.
     pub fn report(&mut self, now_ms: u64) -> ActivityResponse {
-        if now_ms >= std::mem::replace(&mut self.count_until_ms, now_ms + COUNT_FOR_MS) {
-            [self.previous, self.current] =
-                [now_ms; 2].map(|start_ms| Period { start_ms, ..Period::default() });
+        let was_counting = now_ms < self.count_until_ms;
+        self.count_until_ms = now_ms + COUNT_FOR_MS;
+
+        if !was_counting {
+            self.previous = Period { start_ms: now_ms, ..Period::default() };
+            self.current = Period { start_ms: now_ms, ..Period::default() };
         }
         self.rotate(now_ms);
+
         let aged = |(end_ms, slow): &(u64, SlowRequest)| SlowRequest {
             age_ms: now_ms.saturating_sub(*end_ms),
             ..slow.clone()
@@ -132,7 +143,9 @@ pub fn prefix_of(request: &Request) -> &[u8] {
         Request::Txn(r) => first_key(r).unwrap_or_default(),
         _ => &[],
     });
-    directory(key, 0).map_or(key, |top| directory(key, top.len()).unwrap_or(top))
+
+    let Some(top_directory) = directory(key, 0) else { return key };
+    directory(key, top_directory.len()).unwrap_or(top_directory)
 }
 
 fn first_key(txn: &TxnRequest) -> Option<&[u8]> {
@@ -142,7 +155,9 @@ fn first_key(txn: &TxnRequest) -> Option<&[u8]> {
         request_op::Request::RequestDeleteRange(r) => Some(&r.key),
         request_op::Request::RequestTxn(_) => None,
     });
-    keys.next().or(txn.compare.first().map(|compare| &compare.key)).map(|key| &key[..])
+
+    let compared_key = txn.compare.first().map(|compare| &compare.key);
+    keys.next().or(compared_key).map(|key| &key[..])
 }
 
 #[cfg(test)]
@@ -158,6 +173,7 @@ mod tests {
         assert!(!activity.record(5, "a", b"", &ONE));
         assert_eq!(activity.report(1000).window_ms, 0);
         assert!(activity.record(2000, "a", b"", &ONE) && activity.record(12_000, "a", b"", &ONE));
+
         let mut requests = |now_ms| {
             let report = activity.report(now_ms);
             (report.window_ms, report.clients.first().map(|client| client.requests))
@@ -165,6 +181,7 @@ mod tests {
         assert_eq!(requests(13_000), (12_000, Some(2)));
         assert_eq!(requests(22_000), (11_000, Some(1)));
         assert_eq!(requests(50_000), (19_000, None));
+
         assert!(!activity.record(50_000 + COUNT_FOR_MS, "a", b"", &ONE));
     }
 
@@ -172,12 +189,14 @@ mod tests {
     fn busy_name_survives_a_flood_of_long_distinct_names() {
         let mut activity = Activity::default();
         activity.report(0);
+
         for n in 0..20_000 {
             let name = if n % 100 == 0 { "busy".into() } else { format!("{n:<1000}") };
             activity.record(1, &name, name.as_bytes(), &ONE);
             activity.record_slow(1, SlowRequest { request: name, ..SlowRequest::default() });
             assert!(activity.current.prefixes.0.len() <= NAMES_MAX);
         }
+
         let report = activity.report(2);
         assert_eq!(
             (&report.prefixes[0].name[..], report.prefixes[0].requests),

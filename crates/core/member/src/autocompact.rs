@@ -42,18 +42,19 @@ pub struct AutoCompactor {
 
 impl AutoCompactor {
     pub fn new(policy: Policy, now_ms: u64) -> AutoCompactor {
-        let mut compactor = AutoCompactor {
+        let next_ms = match policy {
+            Policy::Periodic { .. } => now_ms,
+            Policy::Revision { .. } => now_ms + REVISION_INTERVAL_MS,
+        };
+
+        AutoCompactor {
             policy,
-            next_ms: now_ms,
+            next_ms,
             last_ms: now_ms,
             tried: false,
             samples: VecDeque::new(),
             compacted_revision: Revision(0),
-        };
-        if let Policy::Revision { .. } = policy {
-            compactor.next_ms = now_ms + REVISION_INTERVAL_MS;
         }
-        compactor
     }
 
     /// Returns the revision to compact to, if a compaction is due. Call periodically, and report
@@ -62,15 +63,17 @@ impl AutoCompactor {
         if now_ms < self.next_ms {
             return None;
         }
+
         match self.policy {
             Policy::Periodic { period_ms } => {
                 self.poll_periodic(now_ms, period_ms, revision, leader)
             }
             Policy::Revision { retention } => {
                 self.next_ms = now_ms + REVISION_INTERVAL_MS;
+
                 let target = revision - retention;
-                (leader && target > Revision(0) && target != self.compacted_revision)
-                    .then_some(target)
+                let is_new_target = target > Revision(0) && target != self.compacted_revision;
+                (leader && is_new_target).then_some(target)
             }
         }
     }
@@ -84,18 +87,24 @@ impl AutoCompactor {
         revision: Revision,
         leader: bool,
     ) -> Option<Revision> {
-        let interval = (period_ms.min(HOUR_MS) / 10).max(1);
-        self.next_ms = now_ms + interval;
+        let interval_ms = (period_ms.min(HOUR_MS) / 10).max(1);
+        self.next_ms = now_ms + interval_ms;
+
         let target = self.samples.front().copied();
-        let kept = usize::try_from(period_ms / interval).unwrap_or(usize::MAX).saturating_add(1);
+        let max_samples =
+            usize::try_from(period_ms / interval_ms).unwrap_or(usize::MAX).saturating_add(1);
         self.samples.push_back(revision);
-        while self.samples.len() > kept {
+        while self.samples.len() > max_samples {
             self.samples.pop_front();
         }
-        let wait = if self.tried { period_ms.min(HOUR_MS) } else { period_ms };
-        let target = target.filter(|target| {
-            leader && now_ms - self.last_ms >= wait && *target != self.compacted_revision
-        })?;
+
+        let target = target?;
+        let wait_ms = if self.tried { period_ms.min(HOUR_MS) } else { period_ms };
+        let is_due = leader && now_ms - self.last_ms >= wait_ms;
+        if !is_due || target == self.compacted_revision {
+            return None;
+        }
+
         self.tried = true;
         Some(target)
     }
@@ -116,6 +125,7 @@ mod tests {
         let period_ms = 1000;
         let mut c = AutoCompactor::new(Policy::Periodic { period_ms }, 0);
         let mut compactions = Vec::new();
+
         for step in 0..40 {
             let now = step * 100;
             if let Some(rev) = c.poll(now, Revision(step as i64 + 1), true) {
@@ -123,6 +133,7 @@ mod tests {
                 c.compacted(rev, now);
             }
         }
+
         assert_eq!(compactions, [(1000, Revision(1)), (2000, Revision(10)), (3000, Revision(20))]);
     }
 
@@ -140,13 +151,15 @@ mod tests {
     fn idle_store_compacts_at_first_sample_with_new_revision() {
         let mut c = AutoCompactor::new(Policy::Periodic { period_ms: 1000 }, 0);
         let mut compactions = Vec::new();
+
         for now in (0..50).map(|step| step * 100) {
-            if let Some(rev) = c.poll(now, if now < 2300 { Revision(7) } else { Revision(8) }, true)
-            {
+            let revision = if now < 2300 { Revision(7) } else { Revision(8) };
+            if let Some(rev) = c.poll(now, revision, true) {
                 compactions.push((now, rev));
                 c.compacted(rev, now);
             }
         }
+
         assert_eq!(compactions, [(1000, Revision(7)), (3400, Revision(8))]);
     }
 
@@ -156,6 +169,7 @@ mod tests {
         assert_eq!(c.poll(1, Revision(100), true), None);
         assert_eq!(c.poll(REVISION_INTERVAL_MS, Revision(100), true), Some(Revision(90)));
         c.compacted(Revision(90), REVISION_INTERVAL_MS);
+
         assert_eq!(c.poll(2 * REVISION_INTERVAL_MS, Revision(100), true), None);
         assert_eq!(c.poll(3 * REVISION_INTERVAL_MS, Revision(105), true), Some(Revision(95)));
         assert_eq!(c.poll(4 * REVISION_INTERVAL_MS, Revision(5), true), None);

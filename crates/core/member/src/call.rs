@@ -71,6 +71,7 @@ impl<T> Call<T> {
             Request::Txn(r) => (validate::check_txn(r, max_txn_ops), validate::txn_cost(r)),
             _ => (Ok(()), 0),
         };
+
         let body = match (valid, request) {
             (Err(e), _) => Body::Invalid(e),
             (Ok(()), Request::Txn(r)) if !validate::is_read_only(&r) => {
@@ -79,6 +80,7 @@ impl<T> Call<T> {
             }
             (Ok(()), request) => Body::Request(request),
         };
+
         Call { responder, principal, body, cost }
     }
 }
@@ -99,6 +101,7 @@ pub fn can_read_directly(
     if failpoint::mutant!("fastPathUnconditional") {
         return validate::check_range(range).is_ok();
     }
+
     let is_current = can_skip_read_index && !matches!(principal, Principal::Member);
     (range.serializable || is_current) && validate::check_range(range).is_ok()
 }

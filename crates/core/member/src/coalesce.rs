@@ -46,6 +46,7 @@ impl<A> RangeCoalescer<A> {
         if self.waiters >= self.max_waiters {
             return Err(waiter);
         }
+
         self.waiters += 1;
         let waiters = self.by_request.entry(request.clone()).or_default();
         waiters.push(waiter);
@@ -62,11 +63,13 @@ impl<A> RangeCoalescer<A> {
     ) -> (Vec<A>, Arc<Applied>) {
         let waiters = self.take(request);
         let mut applied = published();
+
         if failpoint::mutant!("listJoinsRunningRead") {
             let running = self.running.take().filter(|(running, _)| running == request);
             applied = running.and_then(|(_, state)| state.upgrade()).unwrap_or(applied);
             self.running = Some((request.clone(), Arc::downgrade(&applied)));
         }
+
         (waiters, applied)
     }
 
@@ -86,17 +89,21 @@ pub fn authorize<R>(
     request: &Request,
     applied: &Applied,
 ) -> (Vec<R>, Vec<(R, api::Error)>) {
-    let (mut permitted, mut denied) = (Vec::with_capacity(callers.len()), Vec::new());
+    let mut permitted = Vec::with_capacity(callers.len());
+    let mut denied = Vec::new();
+
     for (responder, principal) in callers {
         let mut result = access::check_read(&principal, request, applied);
         if failpoint::mutant!("sharedReadAuthorizedOnce") {
             result = if permitted.is_empty() { result } else { Ok(()) };
         }
+
         match result {
             Ok(()) => permitted.push(responder),
             Err(error) => denied.push((responder, error)),
         }
     }
+
     (permitted, denied)
 }
 
@@ -114,6 +121,7 @@ mod tests {
         assert_eq!(coalescer.join(list(0), 'a'), Ok(Some(list(0))));
         assert_eq!(coalescer.join(list(5), 'b'), Ok(Some(list(5))));
         assert_eq!(coalescer.join(list(0), 'c'), Ok(None));
+
         assert_eq!(coalescer.take(&list(0)), ['a', 'c']);
         assert_eq!(
             coalescer.join(list(0), 'd'),
@@ -130,6 +138,7 @@ mod tests {
             ['a', 'b', 'c'].map(|waiter| coalescer.join(list(0), waiter).map(drop)),
             [Ok(()), Ok(()), Err('c')]
         );
+
         coalescer.take(&list(0));
         assert!(coalescer.join(list(0), 'c').is_ok());
     }

@@ -53,6 +53,7 @@ pub fn find_corrupt_member(
     if same_revisions(before, after) && before.hash != after.hash {
         return Some((own, "found hash mismatch"));
     }
+
     peers.iter().find_map(|(id, peer)| {
         let reason = if peer.revision > newest {
             "revision from follower must be less than or equal to leader's"
@@ -79,29 +80,29 @@ pub fn compare_compaction(
     };
     let known: Vec<(MemberId, u32)> =
         peers.iter().filter_map(|(id, peer)| Some((*id, comparable(peer)?.hash))).collect();
+
     let mut by_hash = BTreeMap::from([(hash.hash, vec![own])]);
     for (id, hash) in &known {
         by_hash.entry(*hash).or_default().push(*id);
     }
+
     if by_hash.len() == 1 {
         if failpoint::mutant!("silenceCountsAsSame") {
             return HashComparison::Same;
         }
+
         let all_responded = known.len() == peers.len();
         return if all_responded { HashComparison::Same } else { HashComparison::Unknown };
     }
-    let members = peers.len() + 1;
-    let quorum = members / 2 + 1;
-    let majority =
-        by_hash.iter().find(|(_, members)| members.len() >= quorum).map(|(hash, _)| *hash);
-    let others = by_hash
-        .into_iter()
-        .filter(|(hash, _)| Some(*hash) != majority)
-        .flat_map(|(_, members)| members);
-    match majority {
-        Some(_) => HashComparison::Corrupt(others.collect()),
-        None => HashComparison::Corrupt(vec![MemberId::NONE]),
-    }
+
+    let member_count = peers.len() + 1;
+    let quorum = member_count / 2 + 1;
+    let Some((&majority_hash, _)) = by_hash.iter().find(|(_, ids)| ids.len() >= quorum) else {
+        return HashComparison::Corrupt(vec![MemberId::NONE]);
+    };
+
+    by_hash.remove(&majority_hash);
+    HashComparison::Corrupt(by_hash.into_values().flatten().collect())
 }
 
 #[cfg(test)]
@@ -143,6 +144,7 @@ mod tests {
             )
             .map(|(id, _)| id)
         };
+
         let after = own(7, 9, 3);
         assert_eq!(find(after, Revision(9), healthy), None);
         assert_eq!(
@@ -192,9 +194,12 @@ mod tests {
                 &peers.iter().map(|&(id, hash)| (MemberId(id), hash)).collect(),
             )
         };
-        let (same, other, third) =
-            (Some(peer(7, 20, 3)), Some(peer(8, 20, 3)), Some(peer(9, 20, 3)));
+
+        let same = Some(peer(7, 20, 3));
+        let other = Some(peer(8, 20, 3));
+        let third = Some(peer(9, 20, 3));
         let other_compaction = Some(peer(8, 20, 4));
+
         assert_eq!(compare(&[]), HashComparison::Same);
         assert_eq!(compare(&[(2, same), (3, same)]), HashComparison::Same);
         assert_eq!(compare(&[(2, same), (3, None)]), HashComparison::Unknown);

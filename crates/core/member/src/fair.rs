@@ -94,27 +94,37 @@ impl<T> FairQueue<T> {
         if queue.is_empty() {
             lane.rotation.push_back(flow.client);
         }
+
         queue.push_back(item);
         self.len += 1;
     }
 
     pub fn pop(&mut self) -> Option<T> {
         self.len = self.len.checked_sub(1)?;
-        (0..self.lanes.len()).find_map(|_| {
+
+        for _ in 0..self.lanes.len() {
             let lane = self.next_lane;
             self.next_lane = (lane + 1) % self.lanes.len();
-            self.lanes[lane].pop(self.quantum)
-        })
+
+            let item = self.lanes[lane].pop(self.quantum);
+            if item.is_some() {
+                return item;
+            }
+        }
+        None
     }
 }
 
 impl<T> Lane<T> {
     fn pop(&mut self, quantum: usize) -> Option<T> {
-        let Entry::Occupied(mut queue) = self.queues.entry(*self.rotation.front()?) else {
+        let client = *self.rotation.front()?;
+        let Entry::Occupied(mut queue) = self.queues.entry(client) else {
             unreachable!("every client in the rotation has a queue");
         };
+
         let item = queue.get_mut().pop_front();
         self.served += 1;
+
         if queue.get().is_empty() {
             queue.remove();
             self.rotation.pop_front();
@@ -123,6 +133,7 @@ impl<T> Lane<T> {
             self.rotation.rotate_left(1);
             self.served = 0;
         }
+
         item
     }
 }
@@ -134,7 +145,9 @@ mod tests {
     fn serve(items: &[(u32, Class, &str)]) -> String {
         let mut queue = FairQueue::new(2);
         for &(client, class, items) in items {
-            items.chars().for_each(|item| queue.push(Flow { client, class }, item));
+            for item in items.chars() {
+                queue.push(Flow { client, class }, item);
+            }
         }
         std::iter::from_fn(|| queue.pop()).collect()
     }

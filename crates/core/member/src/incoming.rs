@@ -34,15 +34,16 @@ impl SnapshotReceiver {
     pub fn begin(&self, index: LogIndex) -> io::Result<IncomingSnapshot> {
         let transfer = self.next_transfer.fetch_add(1, Ordering::Relaxed);
         let temporary = self.dir.join(format!("tmp.{index}.{transfer}"));
+
         // Restrict the file to its owner, because it becomes the backend, which holds every key and
         // the password hashes.
         let options = OpenOptions::create_new().mode(0o600);
         let file = self.disk.open(&temporary, options).map_err(failed("create", &temporary))?;
-        let (disk, dir, sync_bytes) = (self.disk.clone(), self.dir.clone(), self.sync_bytes);
+
         Ok(IncomingSnapshot {
-            disk,
-            dir,
-            sync_bytes,
+            disk: self.disk.clone(),
+            dir: self.dir.clone(),
+            sync_bytes: self.sync_bytes,
             index,
             file,
             temporary,
@@ -84,6 +85,7 @@ impl IncomingSnapshot {
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_at(bytes, self.written).map_err(failed("write", &self.temporary))?;
         self.written += bytes.len() as u64;
+
         if self.written - self.synced >= self.sync_bytes {
             self.file.sync_data().map_err(failed("sync", &self.temporary))?;
             self.synced = self.written;
@@ -99,8 +101,11 @@ impl IncomingSnapshot {
         if failpoint::mutant!("dbSnapshotSyncSkipped") {
             return Ok(SyncedSnapshot(self));
         }
-        let synced = self.file.sync_all().map_err(failed("sync", &self.temporary));
-        synced.inspect_err(|_| self.remove())?;
+
+        if let Err(e) = self.file.sync_all().map_err(failed("sync", &self.temporary)) {
+            self.remove();
+            return Err(e);
+        }
         Ok(SyncedSnapshot(self))
     }
 
@@ -111,9 +116,9 @@ impl IncomingSnapshot {
 
     fn remove(&self) {
         // The server's disk frees the space of a large file only once its removal is durable.
-        if let Err(e) =
-            self.disk.remove_file(&self.temporary).and_then(|()| self.disk.sync_dir(&self.dir))
-        {
+        let removed =
+            self.disk.remove_file(&self.temporary).and_then(|()| self.disk.sync_dir(&self.dir));
+        if let Err(e) = removed {
             tracing::warn!(
                 error = %e,
                 path = %self.temporary.display(),
@@ -141,9 +146,15 @@ impl SyncedSnapshot {
     pub fn commit(self) -> io::Result<PathBuf> {
         let IncomingSnapshot { disk, dir, index, temporary, .. } = &self.0;
         let path = dir.join(db_snapshot_name(*index));
-        self.check_index()
-            .and_then(|()| disk.rename(temporary, &path).map_err(failed("rename to", &path)))
-            .inspect_err(|_| self.0.remove())?;
+
+        let renamed = self
+            .check_index()
+            .and_then(|()| disk.rename(temporary, &path).map_err(failed("rename to", &path)));
+        if let Err(e) = renamed {
+            self.0.remove();
+            return Err(e);
+        }
+
         failpoint::point!("snapDBRenameBeforeDirSync");
         failpoint::point!("snapDBDirSyncError", |v| return Err(io::Error::other(v.to_string())));
         disk.sync_dir(dir).map_err(failed("sync", dir))?;
@@ -159,10 +170,12 @@ impl SyncedSnapshot {
         if failpoint::mutant!("dbSnapshotIndexUnchecked") {
             return Ok(());
         }
+
         let IncomingSnapshot { disk, index, temporary, .. } = &self.0;
         let stored = store::read_consistent_index(disk.clone(), temporary)
             .map_err(io::Error::other)
             .map_err(failed("read", temporary))?;
+
         if stored != *index {
             return Err(io::Error::other(format!(
                 "database snapshot has consistent index {stored}, but its raft snapshot has index \
@@ -192,6 +205,7 @@ mod tests {
     #[test]
     fn overlapping_transfers_use_separate_files() {
         let (disk, receiver) = receiver();
+
         let mut first = receiver.begin(LogIndex(7)).unwrap();
         first.write(b"of the fir").unwrap();
         let mut second = receiver.begin(LogIndex(7)).unwrap();
@@ -199,6 +213,7 @@ mod tests {
         first.write(b"st").unwrap();
         second.write(b"ond").unwrap();
         first.abandon();
+
         assert_eq!(disk.shared().read_dir(&receiver.dir).unwrap(), ["tmp.7.1"]);
         assert_eq!(disk.read_whole(&second.temporary).unwrap(), b"second");
         assert_eq!(disk.shared().metadata(&second.temporary).unwrap().mode, 0o600);
@@ -209,8 +224,10 @@ mod tests {
         let (disk, receiver) = receiver();
         let empty = receiver.begin(LogIndex(7)).unwrap().sync().unwrap();
         empty.commit().unwrap_err();
+
         disk.inject(Fault::Sync { after: 0 });
         receiver.begin(LogIndex(7)).unwrap().sync().unwrap_err();
+
         assert!(disk.shared().read_dir(&receiver.dir).unwrap().is_empty());
     }
 }

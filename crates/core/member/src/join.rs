@@ -209,7 +209,8 @@ pub fn former_members(disk: &SharedDisk, layout: &Layout) -> Result<Vec<Vec<Stri
 /// Decides for a member of the new cluster `initial` that has no `--autopilot`. Returns how it must
 /// join with an empty log if one of its running `peers` has restored data, or `None` to bootstrap.
 pub fn join_restored_peers(initial: &InitialCluster, peers: &[MemberStatus]) -> Option<Joined> {
-    let members = peers.iter().filter(|p| p.provenance.identity.cluster_id == initial.cluster_id);
+    let members =
+        peers.iter().filter(|peer| peer.provenance.identity.cluster_id == initial.cluster_id);
     let restored = members.filter(|peer| has_initial_data(peer.lineage()));
 
     let newest = restored.max_by_key(|peer| peer.last)?;
@@ -218,7 +219,10 @@ pub fn join_restored_peers(initial: &InitialCluster, peers: &[MemberStatus]) -> 
 
 /// Returns whether a history is known to have started with data that is not in its log.
 fn has_initial_data(lineage: Lineage) -> bool {
-    lineage.conflicts_with(Lineage::EMPTY) && !failpoint::mutant!("bootstrapBesideData")
+    if failpoint::mutant!("bootstrapBesideData") {
+        return false;
+    }
+    lineage.conflicts_with(Lineage::EMPTY)
 }
 
 impl Joiner {
@@ -245,9 +249,13 @@ impl Joiner {
 
         let mut others = members.to_vec();
         others.retain(|m| !(has_own_url(m) || has_own_name(m) || is_replaced(m)));
-        let must_wait = members.iter().any(|m| has_own_url(m) || has_own_name(m))
-            && !others.iter().all(was_queried)
-            && !failpoint::mutant!("restoreWithoutFormerPeers");
+
+        let was_member = members.iter().any(|m| has_own_url(m) || has_own_name(m));
+        let mut must_wait = was_member && !others.iter().all(was_queried);
+        if failpoint::mutant!("restoreWithoutFormerPeers") {
+            must_wait = false;
+        }
+
         if must_wait {
             self.former_members.extend(others.into_iter().map(|member| member.peer_ur_ls));
         }
@@ -260,6 +268,7 @@ impl Joiner {
         let current = || views(peers).filter(|view| view.has_quorum);
         let is_leader =
             |view: &ClusterView| view.status.as_ref().is_some_and(|s| s.leader == s.id());
+
         let Some(view) = current().max_by_key(|view| (view.lineage(), is_leader(view))) else {
             return self.step_without_quorum(peers);
         };
@@ -269,10 +278,15 @@ impl Joiner {
 
         let Some(own) = self.find_in(view) else { return self.add_learner(view) };
         let id = MemberId(own.id);
-        if !has_started(own) || failpoint::mutant!("rejoinKeepsId") {
+        let mut is_unstarted = !has_started(own);
+        if failpoint::mutant!("rejoinKeepsId") {
+            is_unstarted = true;
+        }
+        if is_unstarted {
             return self.start(id, view, peers);
         }
 
+        // A member has already run at this machine's peer URL, so its ID cannot be reused.
         let mut at_own_urls = own.peer_ur_ls.iter().filter_map(|url| peers.get(url));
         let mut statuses = current().filter_map(|view| view.status.as_ref());
         let has_autopilot = |view: &ClusterView| view.status.as_ref().is_some_and(|s| s.autopilot);
@@ -298,8 +312,9 @@ impl Joiner {
 
     /// Returns the raft message that proposes `change` through member `to`.
     pub fn proposal(&self, change: &ConfChange, to: MemberId) -> Message {
-        let (kind, data) = (EntryKind::ConfChange, change.encode().into());
-        let entries = vec![Entry { kind, data, ..Entry::default() }];
+        let entry =
+            Entry { kind: EntryKind::ConfChange, data: change.encode().into(), ..Entry::default() };
+        let entries = vec![entry];
         Message { kind: MessageType::MsgProp, from: self.new_id, to, entries, ..Message::default() }
     }
 
@@ -310,34 +325,47 @@ impl Joiner {
             let own = self.find_in(view).filter(|own| !has_started(own))?;
             Some((view.cluster_id, MemberId(own.id)))
         };
+
         // A member that still waits for its first log entries lists no members. After a restore
         // from a backup, all but one start that way, and they need each other's votes.
-        let first = views(peers).find(|view| !view.members.is_empty());
-        let ids = first.and_then(unstarted_id);
+        let first_view = views(peers).find(|view| !view.members.is_empty());
+        let own_ids = first_view.and_then(unstarted_id);
         let agrees = |view: &ClusterView| {
-            ids.is_some_and(|(cluster_id, _)| view.cluster_id == cluster_id)
-                && (view.members.is_empty() || unstarted_id(view) == ids)
+            let is_same_cluster =
+                own_ids.is_some_and(|(cluster_id, _)| view.cluster_id == cluster_id);
+            is_same_cluster && (view.members.is_empty() || unstarted_id(view) == own_ids)
         };
+
         let lineage = views(peers).map(ClusterView::lineage).max().unwrap_or_default();
         if views(peers).any(|view| view.lineage().conflicts_with(lineage)) {
             return Step::Wait(Obstacle::SeveralClusters);
         }
+
         if !views(peers).all(agrees) {
             return Step::Wait(Obstacle::NoQuorum);
         }
-        if let Some(obstacle) = self.find_unreachable(peers)
-            && !failpoint::mutant!("bootstrapWithoutAllPeers")
-        {
+
+        let mut unreachable = self.find_unreachable(peers);
+        if failpoint::mutant!("bootstrapWithoutAllPeers") {
+            unreachable = None;
+        }
+        if let Some(obstacle) = unreachable {
             return Step::Wait(obstacle);
         }
-        match (first.zip(ids), &self.initial) {
-            (Some((view, (_, id))), _) => self.start(id, view, peers),
-            (None, Some(initial)) => match initial.members.first().filter(|_| self.restores) {
-                None => Step::Bootstrap(initial),
-                Some(first) if first.id == initial.id => Step::Restore(initial),
-                Some(first) => Step::Wait(Obstacle::Restoring { name: first.name.clone() }),
-            },
-            (None, None) => Step::Wait(Obstacle::NoCluster),
+
+        if let Some(view) = first_view
+            && let Some((_, id)) = own_ids
+        {
+            return self.start(id, view, peers);
+        }
+
+        // No peer belongs to a cluster.
+        let Some(initial) = &self.initial else { return Step::Wait(Obstacle::NoCluster) };
+        let restorer = if self.restores { initial.members.first() } else { None };
+        match restorer {
+            None => Step::Bootstrap(initial),
+            Some(restorer) if restorer.id == initial.id => Step::Restore(initial),
+            Some(restorer) => Step::Wait(Obstacle::Restoring { name: restorer.name.clone() }),
         }
     }
 
@@ -352,6 +380,7 @@ impl Joiner {
         let members = initial.chain(listed).chain(&self.former_members);
         let available = members.filter(|urls| urls.iter().any(responded) || is_own(urls));
         let available: Vec<&String> = available.flatten().chain(&self.peer_urls).collect();
+
         peers.iter().find_map(|(url, state)| match state {
             PeerState::Unreachable(error) if !available.contains(&url) => {
                 Some(Obstacle::Unreachable { url: url.clone(), error: error.clone() })
@@ -370,9 +399,12 @@ impl Joiner {
         let lineage = related().map(ClusterView::lineage).max().unwrap_or_default();
 
         // The initial members of a cluster without any request all write the same first entries.
-        let is_new = related().all(|view| view.lineage() == Lineage::EMPTY)
-            || self.restores && !has_initial_data(lineage)
-            || failpoint::mutant!("bootstrapBesideData");
+        let mut is_new = related().all(|view| view.lineage() == Lineage::EMPTY)
+            || (self.restores && !has_initial_data(lineage));
+        if failpoint::mutant!("bootstrapBesideData") {
+            is_new = true;
+        }
+
         if let Some(initial) = &self.initial
             && (initial.cluster_id, initial.id) == (view.cluster_id, id)
             && is_new
@@ -384,7 +416,8 @@ impl Joiner {
         let statuses = related().filter_map(|view| view.status.as_ref());
         let ends =
             statuses.map(|status| if view.has_quorum { status.applied } else { status.last });
-        Step::Start(id, view, Joined { lineage, vote_floor: ends.max().unwrap_or_default() })
+        let vote_floor = ends.max().unwrap_or_default();
+        Step::Start(id, view, Joined { lineage, vote_floor })
     }
 
     fn add_learner<'a>(&self, view: &'a ClusterView) -> Step<'a> {
@@ -394,12 +427,14 @@ impl Joiner {
         if view.members.iter().filter(|m| m.is_learner).count() >= self.max_learners {
             return Step::Wait(Obstacle::TooManyLearners);
         }
+
         let joinable = view.status.as_ref().and_then(|status| status.joinable_urls.as_ref());
         if joinable.is_some_and(|urls| !self.peer_urls.iter().all(|url| urls.contains(url))) {
             return Step::Wait(Obstacle::NotAuthorized);
         }
 
-        let (id, peer_urls) = (self.new_id, Some(self.peer_urls.clone()));
+        let id = self.new_id;
+        let peer_urls = Some(self.peer_urls.clone());
         let learner = store::Member { id, peer_urls, is_learner: true, ..Default::default() };
         Step::Propose(conf_change(ConfChangeKind::AddLearnerNode, id, learner.json()), view)
     }
@@ -417,7 +452,7 @@ mod tests {
             id,
             name: id.to_string(),
             peer_ur_ls: vec![id.to_string()],
-            client_ur_ls: started.then(|| "client".into()).into_iter().collect(),
+            client_ur_ls: if started { vec!["client".into()] } else { vec![] },
             is_learner: false,
         };
         let members = (1..=3).map(member).collect();
@@ -510,6 +545,7 @@ mod tests {
                 status: None,
             })
         };
+
         check(&with_first(1), [Empty, Empty, Empty], "Restore");
         check(&with_first(1), [Empty, Empty, down()], "Unreachable");
         check(&with_first(1), [Empty, Empty, running(false, true)], "NoQuorum");
@@ -579,10 +615,12 @@ mod tests {
         check(&joiner(), [Empty, up(), up()], "AwaitingRemoval");
         check(&joiner(), [down(), up(), up()], "AwaitingRemoval");
         check(&joiner(), [Empty, go(), go()], "LeaderCannotReplace");
+
         let disputes_1 = |status: &mut MemberStatus| {
             status.provenance.disputed.insert(MemberId(1), api::LogIndex(5));
         };
         check(&joiner(), [Empty, up(), with_status(up(), Some(disputes_1))], "Disputed");
+
         check(&joiner(), [up(), up(), up()], "UrlNotLocal");
         check(&joiner(), [Empty, Empty, running(false, true)], "NoQuorum");
         check(&Joiner { may_replace: false, ..joiner() }, [Empty, up(), up()], "UrlTaken");
@@ -593,9 +631,11 @@ mod tests {
         let peers = || [down(), running(true, true), running(true, true)];
         let moved = Joiner { peer_urls: vec!["4".into()], ..joiner() };
         check(&moved, peers(), "NameTaken");
+
         let new = Joiner { name: None, ..moved };
         check(&new, peers(), "AddLearnerNode 9");
         check(&Joiner { max_learners: 0, ..new.clone() }, peers(), "TooManyLearners");
+
         let other = ClusterView {
             cluster_id: ClusterId(8),
             members: vec![],
@@ -603,6 +643,7 @@ mod tests {
             status: None,
         };
         check(&new, [down(), running(true, true), PeerState::Running(other)], "SeveralClusters");
+
         let added = Joiner { initial: None, ..joiner() };
         check(&added, [Empty, running(true, false), down()], "Start 1");
     }

@@ -107,24 +107,27 @@ impl Layout {
     /// # Errors
     /// A directory is unusable. The message names it, using Go etcd's text.
     pub fn prepare(&self, disk: &SharedDisk) -> Result<Vec<String>, Fatal> {
-        let mut warnings = Vec::new();
-        if disk
-            .exists(&self.data.join("proxy"))
-            .map_err(|e| access_error("data", &self.data, &e))?
-        {
+        let data_error = |e: io::Error| access_error("data", &self.data, &e);
+        let member_error = |e: io::Error| access_error("member", &self.member, &e);
+
+        let has_proxy_data = disk.exists(&self.data.join("proxy")).map_err(data_error)?;
+        if has_proxy_data {
             return Err(Fatal::Config(format!(
                 "{} holds data of the v2 http proxy, which has already been deprecated in 3.6: \
                  remove the directory 'proxy' or choose another --data-dir",
                 self.data.display()
             )));
         }
-        touch_dir(disk, &self.data).map_err(|e| access_error("data", &self.data, &e))?;
-        touch_dir(disk, &self.member).map_err(|e| access_error("member", &self.member, &e))?;
+
+        touch_dir(disk, &self.data).map_err(data_error)?;
+        touch_dir(disk, &self.member).map_err(member_error)?;
         touch_dir(disk, &self.snap).map_err(|e| access_error("snapshot", &self.snap, &e))?;
-        disk.sync_dir(&self.member).map_err(|e| access_error("member", &self.member, &e))?;
-        disk.sync_dir(&self.data).map_err(|e| access_error("data", &self.data, &e))?;
-        let mode =
-            disk.metadata(&self.data).map_err(|e| access_error("data", &self.data, &e))?.mode;
+
+        disk.sync_dir(&self.member).map_err(member_error)?;
+        disk.sync_dir(&self.data).map_err(data_error)?;
+
+        let mut warnings = Vec::new();
+        let mode = disk.metadata(&self.data).map_err(data_error)?.mode;
         if mode & 0o777 != 0o700 {
             warnings.push(format!(
                 "check file permission: directory {:?} exist, but the permission is {:o}. The \
@@ -143,6 +146,7 @@ fn access_error(which: &str, dir: &Path, e: &io::Error) -> Fatal {
 /// Creates the directory if needed, and checks that it is writable by creating and removing a file.
 fn touch_dir(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
     disk.create_dir_all(dir, 0o700)?;
+
     let probe = dir.join(".touch");
     let with_path =
         |e: io::Error| io::Error::new(e.kind(), format!("cannot write {}: {e}", probe.display()));

@@ -122,7 +122,8 @@ impl Provenance {
 
     /// Parses the result of [`Provenance::encode`]. Returns `None` if it is invalid.
     pub fn decode(bytes: &[u8]) -> Option<Provenance> {
-        let (json, checksum) = std::str::from_utf8(bytes).ok()?.trim_end().rsplit_once('\n')?;
+        let text = std::str::from_utf8(bytes).ok()?;
+        let (json, checksum) = text.trim_end().rsplit_once('\n')?;
         if u32::from_str_radix(checksum, 16).ok()? != crc32c::crc32c(json.as_bytes()) {
             return None;
         }
@@ -156,12 +157,14 @@ impl Provenance {
                 && start.hash == 0
                 && start.first == (LogPosition { term: entry.term, index: entry.index - 1 })
             {
+                // A hash of 0 means that the term has no second entry yet.
                 start.hash = crc32c::crc32c(&entry.data).max(1);
                 if self.lineage != Lineage::UNKNOWN && !self.lineage.is_complete() {
                     self.lineage = self.lineage.with_branch(start.hash);
                 }
                 has_changed = true;
             }
+
             previous_term = entry.term;
         }
         has_changed
@@ -201,8 +204,10 @@ impl Provenance {
         }
 
         let terms = self.term_starts.iter().map(|start| start.first.term);
-        let is_skipped_term = terms.clone().any(|term| term < position.term)
+        let has_earlier_term = terms.clone().any(|term| term < position.term);
+        let is_skipped_term = has_earlier_term
             && terms.clone().find(|term| *term >= position.term) > Some(position.term);
+
         if position.term > committed.term
             || is_skipped_term
             || self.contradicts_term_hash(position.term, term_hash)
@@ -211,7 +216,8 @@ impl Provenance {
             return Some(false);
         }
 
-        (term_hash != 0 && term_hash == self.term_hash(position.term)).then_some(true)
+        let has_same_hash = term_hash != 0 && term_hash == self.term_hash(position.term);
+        has_same_hash.then_some(true)
     }
 
     /// Returns whether this member and `other` have committed different entries at some index.
@@ -222,13 +228,15 @@ impl Provenance {
         other: &Provenance,
         other_committed: LogPosition,
     ) -> bool {
+        if failpoint::mutant!("forkIgnored") {
+            return false;
+        }
+
         let has_other_hash =
             |start: &TermStart| self.contradicts_term_hash(start.first.term, start.hash);
-
-        !failpoint::mutant!("forkIgnored")
-            && (other.term_starts.iter().any(has_other_hash)
-                || self.contradicts_positions_of(other, other_committed)
-                || other.contradicts_positions_of(self, committed))
+        other.term_starts.iter().any(has_other_hash)
+            || self.contradicts_positions_of(other, other_committed)
+            || other.contradicts_positions_of(self, committed)
     }
 
     fn contradicts_positions_of(&self, other: &Provenance, committed: LogPosition) -> bool {
@@ -247,9 +255,12 @@ impl Provenance {
     /// independent only if it has matched this member's data since it was made, because it may
     /// have been wrong from the start.
     pub fn accepts_as_witness(&self, peer: &Provenance) -> bool {
-        peer.copied_at == LogIndex(0)
-            || self.vetted.get(&peer.identity.member_id) == Some(&peer.copied_at)
-            || failpoint::mutant!("copyCountsAsWitness")
+        if failpoint::mutant!("copyCountsAsWitness") {
+            return true;
+        }
+
+        let is_original = peer.copied_at == LogIndex(0);
+        is_original || self.vetted.get(&peer.identity.member_id) == Some(&peer.copied_at)
     }
 
     /// Returns whether replacing this member's backend with that of `source` cannot erase one side

@@ -17,6 +17,7 @@ pub fn run(
     keep_going: CancelCheck<'_>,
 ) -> Result<Response, Error> {
     let yield_hook: YieldHook<'_> = &|bytes| _ = keep_going(bytes);
+
     match request {
         Request::Range(r) => applied.range_throttled(&r, keep_going).map(Response::Range),
         Request::Txn(r) => applied.read_txn_throttled(&r, keep_going).map(Response::Txn),
@@ -45,8 +46,9 @@ pub fn run_encoded(
     window_bytes: usize,
     keep_going: CancelCheck<'_>,
 ) -> Result<Response, Error> {
-    let Request::Range(r) = request else { return run(applied, request, keep_going) };
-    Ok(match applied.range_encoded(&r, window_bytes, keep_going)? {
+    let Request::Range(request) = request else { return run(applied, request, keep_going) };
+
+    Ok(match applied.range_encoded(&request, window_bytes, keep_going)? {
         RangeOutput::Small(range) => Response::Range(range),
         RangeOutput::Large(range) => Response::LargeRange(range),
     })

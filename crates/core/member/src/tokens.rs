@@ -90,10 +90,9 @@ impl Tokens {
         match change {
             TokenChange::Assigned { user, token, auth_revision } => {
                 self.sweep(now_ms);
-                self.known.insert(
-                    token,
-                    Token { user, auth_revision, deadline_ms: now_ms.saturating_add(self.ttl_ms) },
-                );
+
+                let deadline_ms = now_ms.saturating_add(self.ttl_ms);
+                self.known.insert(token, Token { user, auth_revision, deadline_ms });
             }
             TokenChange::UserInvalidated { user } => {
                 self.known.retain(|_, token| token.user != user)
@@ -106,6 +105,7 @@ impl Tokens {
     fn user(&mut self, token: &str, now_ms: u64) -> Option<User> {
         let known = self.known.get_mut(token).filter(|known| known.deadline_ms >= now_ms)?;
         known.deadline_ms = now_ms.saturating_add(self.ttl_ms);
+
         Some(User {
             name: known.user.clone(),
             revision: None,
@@ -122,9 +122,11 @@ impl Tokens {
         if let Some(user) = self.user(token, now_ms) {
             return TokenStatus::Valid(user);
         }
+
         if failpoint::mutant!("unappliedTokenRejected") {
             return TokenStatus::Invalid;
         }
+
         match index(token) {
             Some(index) if applied.auth().is_enabled() && index >= applied.index() => {
                 TokenStatus::NotYetApplied
@@ -145,8 +147,12 @@ impl Tokens {
 /// not a simple token.
 fn index(token: &str) -> Option<LogIndex> {
     let (_, index) = token.split_once('.')?;
-    let digits = !index.is_empty() && index.bytes().all(|b| b.is_ascii_digit());
-    digits.then(|| index.parse().ok().map(LogIndex)).flatten()
+    let is_decimal = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_decimal {
+        return None;
+    }
+
+    index.parse().ok().map(LogIndex)
 }
 
 #[cfg(test)]
@@ -165,9 +171,11 @@ mod tests {
     fn token_use_extends_ttl() {
         let mut tokens = Tokens::new(100);
         tokens.apply(assigned("alice", "a.1"), 0);
+
         assert_eq!(tokens.user("a.1", 90), user("alice"));
         assert_eq!(tokens.user("a.1", 190), user("alice"));
         assert_eq!(tokens.user("a.1", 291), None);
+
         tokens.apply(assigned("bob", "b.2"), 2000);
         assert_eq!(tokens.known.len(), 1, "expired tokens should be removed");
     }
@@ -178,9 +186,11 @@ mod tests {
         for (user, token) in [("alice", "a.1"), ("alice", "b.2"), ("bob", "c.3")] {
             tokens.apply(assigned(user, token), 0);
         }
+
         tokens.apply(TokenChange::UserInvalidated { user: "alice".into() }, 1);
         let users = ["a.1", "b.2", "c.3"].map(|token| tokens.user(token, 1));
         assert_eq!(users, [None, None, user("bob")]);
+
         tokens.apply(TokenChange::AllInvalidated, 2);
         assert_eq!(tokens.user("c.3", 2), None);
     }

@@ -36,13 +36,17 @@ pub fn find(
     let path = layout.snap.join(&name);
     let failed =
         |e: &dyn std::fmt::Display| format!("cannot check {} for v2 data: {e}", path.display());
+
     let mut data = V2Data::default();
     if index > LogIndex(0) && disk.exists(&path).map_err(|e| failed(&e))? {
-        let snapshot =
-            Snapshotter::new(disk.clone(), &layout.snap).load(&name).map_err(|e| failed(&e))?;
+        let snapshotter = Snapshotter::new(disk.clone(), &layout.snap);
+        let snapshot = snapshotter.load(&name).map_err(|e| failed(&e))?;
         data = V2Data::from_snapshot(&snapshot.data).map_err(|e| failed(&e))?;
     }
-    entries.iter().for_each(|entry| data.apply(entry));
+
+    for entry in entries {
+        data.apply(entry);
+    }
     Ok(data)
 }
 
@@ -65,10 +69,12 @@ pub(crate) fn check(
         Ok(data) => format!("{} holds {data}", layout.data.display()),
         Err(reason) => reason,
     };
+
     if drop_v2_data {
         tracing::warn!(found = problem, "discarding v2 data because of --v2-deprecation");
         return Ok(());
     }
+
     Err(Fatal::Config(format!(
         "detected disallowed custom content in v2store: {problem}. This version has no v2 API, \
          and starting would destroy that data. No file was changed. {HINT}"
@@ -80,10 +86,11 @@ pub(crate) fn check(
 pub(crate) fn admits(snapshot: &Snapshot, drop_v2_data: bool) -> bool {
     // Accept the snapshot if its v2 store is empty or cannot be parsed. The leader is already
     // trusted for the whole database, so an unparsable payload is no reason to refuse.
-    let Some(data) = V2Data::from_snapshot(&snapshot.data).ok().filter(|data| !data.is_empty())
-    else {
+    let Ok(data) = V2Data::from_snapshot(&snapshot.data) else { return true };
+    if data.is_empty() {
         return true;
-    };
+    }
+
     if drop_v2_data {
         tracing::warn!(found = %data, "discarding v2 data because of --v2-deprecation");
     } else {

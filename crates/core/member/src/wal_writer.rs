@@ -179,10 +179,12 @@ impl WalWriter {
             Term(0) => HardState::default(),
             term => HardState { term, vote: message.vote, commit: message.commit },
         };
+
         if let Some(snapshot) = message.snapshot {
             self.save_received_snapshot(snapshot)?;
         }
         self.store(state, &message.entries)?;
+
         self.result.appended_bytes += max_encoded_size(&message.entries);
         self.result.msgs_after_append.extend(message.responses);
         Ok(())
@@ -206,40 +208,45 @@ impl WalWriter {
 
         failpoint::point!("raftBeforeSaveSnap");
         Snapshotter::new(self.disk.clone(), &self.layout.snap).save(&snapshot)?;
+
         let metadata = snapshot.metadata;
-        let (index, term) = (metadata.index, metadata.term);
-        self.wal.save_snapshot(&WalSnapshot {
-            index,
-            term,
+        let record = WalSnapshot {
+            index: metadata.index,
+            term: metadata.term,
             conf_state: Some(metadata.conf_state.clone()),
-        })?;
+        };
+        self.wal.save_snapshot(&record)?;
         failpoint::point!("raftAfterSaveSnap");
+
         self.unsynced = true;
-        self.newest_snapshot = index;
+        self.newest_snapshot = metadata.index;
         self.result.received_snapshot = Some(metadata);
         Ok(())
     }
 
     /// Buffers entries and a hard state in the WAL. An empty hard state means unchanged.
     fn store(&mut self, state: HardState, entries: &[Entry]) -> Result<(), Fatal> {
-        let changed = !state.is_empty() && state != self.hard_state;
-        if !changed && entries.is_empty() {
+        let has_changed = !state.is_empty() && state != self.hard_state;
+        if !has_changed && entries.is_empty() {
             return Ok(());
         }
-        self.assert_consistent(if changed { state } else { self.hard_state }, entries);
-        self.wal.append(
-            if changed {
-                &state
-            } else {
-                &HardState { term: Term(0), vote: MemberId::NONE, commit: LogIndex(0) }
-            },
-            entries,
-        )?;
+
+        let effective_state = if has_changed { state } else { self.hard_state };
+        self.assert_consistent(effective_state, entries);
+
+        let unchanged = HardState { term: Term(0), vote: MemberId::NONE, commit: LogIndex(0) };
+        let written_state = if has_changed { state } else { unchanged };
+        self.wal.append(&written_state, entries)?;
+
         // A change of only the commit index needs no sync, because it can be recovered from the
         // quorum (raft's `MustSync`).
-        self.unsynced |= !entries.is_empty()
-            || changed && (state.term, state.vote) != (self.hard_state.term, self.hard_state.vote);
-        if changed {
+        let has_new_term_or_vote =
+            has_changed && (state.term, state.vote) != (self.hard_state.term, self.hard_state.vote);
+        if !entries.is_empty() || has_new_term_or_vote {
+            self.unsynced = true;
+        }
+
+        if has_changed {
             self.hard_state = state;
         }
         Ok(())
@@ -255,6 +262,7 @@ impl WalWriter {
         if let Some(Entry { index, term, .. }) = entries.last() {
             assert!(*term <= state.term, "entry {index} has term {term}, ahead of {state:?}");
         }
+
         let last = entries.last().map_or(self.wal.last_index(), |entry| entry.index);
         assert!(state.commit <= last, "{state:?} commits past the end of the WAL at {last}");
     }
@@ -271,12 +279,14 @@ impl WalWriter {
             self.unsynced = false;
             failpoint::point!("raftAfterSave");
         }
+
         // Older segments can be released now that the hard state that commits the snapshot record
         // is durable.
         if let Some(received) = &self.result.received_snapshot {
             self.wal.release_to(received.index)?;
             failpoint::point!("raftAfterWALRelease");
         }
+
         self.result.has_space = self.has_space();
         self.result.has_next_segment = !self.preallocation_failed;
         self.result.free_bytes = self.free_bytes();
@@ -301,32 +311,40 @@ impl WalWriter {
         if is_stale {
             return Ok(());
         }
+
         self.newest_snapshot = snapshot.index;
         assert!(
             self.hard_state.commit >= snapshot.index,
             "snapshot {} is past commit",
             snapshot.index
         );
+
         self.try_save_provenance()?;
         failpoint::point!("raftBeforeWALSaveSnaphot");
         self.wal.save_snapshot(snapshot)?;
         self.wal.release_to(snapshot.index)?;
+
         self.result.recorded_snapshot = Some(snapshot.index);
         Ok(())
     }
 
     fn purge_and_preallocate(&mut self) -> Result<(), Fatal> {
         self.wal.purge(self.max_wals)?;
+
         // If the disk is nearly full, delete the segments that only `--max-wals` retains. If
         // preallocation still fails, the WAL keeps working until the current segment is full.
         let is_low = self.wal.available() < LOW_SPACE_SEGMENTS * self.wal.segment_bytes();
-        let full = self.max_wals > 0 && (is_low || self.prepare_next().is_err());
-        if full {
-            self.wal.purge(1)?;
+        if self.max_wals > 0 {
+            let is_full = is_low || self.prepare_next().is_err();
+            if is_full {
+                self.wal.purge(1)?;
+            }
         }
+
         if let Err(e) = self.prepare_next() {
             tracing::error!(size = self.wal.segment_bytes(), error = %e, "failed to preallocate space when creating a new WAL");
         }
+
         self.try_save_provenance()
     }
 
@@ -342,10 +360,17 @@ impl WalWriter {
     /// remains to last until a backend flush releases older segments.
     fn has_space(&mut self) -> bool {
         let Some((left, segment_bytes)) = self.wal.tail_space() else { return true };
-        let nearly_full = left < segment_bytes / CLEANUP_RESERVE_DIVISOR;
-        let should_prepare = nearly_full || left < segment_bytes / 2 && !self.preallocation_failed;
-        let prepared = should_prepare && self.prepare_next().is_ok();
-        prepared || !nearly_full
+
+        let is_nearly_full = left < segment_bytes / CLEANUP_RESERVE_DIVISOR;
+        let is_half_full = left < segment_bytes / 2;
+        if is_nearly_full || (is_half_full && !self.preallocation_failed) {
+            let prepared = self.prepare_next();
+            if prepared.is_ok() {
+                return true;
+            }
+        }
+
+        !is_nearly_full
     }
 
     /// Returns how many entry bytes are guaranteed to fit in the WAL. Queries the file system only
@@ -353,14 +378,15 @@ impl WalWriter {
     fn free_bytes(&mut self) -> u64 {
         self.appended_since_check += self.result.appended_bytes;
         if self.available.saturating_sub(self.appended_since_check) < LOW_SPACE_BYTES {
-            (self.available, self.appended_since_check) = (self.wal.available(), 0);
+            self.available = self.wal.available();
+            self.appended_since_check = 0;
         }
+
         // Ignore the reported free space if preallocation failed, because it can fail even when
         // bytes are free.
         let available = if self.result.has_space { self.available } else { 0 };
-        self.wal
-            .append_capacity(available)
-            .saturating_sub(self.wal.segment_bytes() / INTERNAL_RESERVE_DIVISOR)
+        let reserve = self.wal.segment_bytes() / INTERNAL_RESERVE_DIVISOR;
+        self.wal.append_capacity(available).saturating_sub(reserve)
     }
 
     /// Syncs and closes the WAL, and removes the preallocated segment.

@@ -83,7 +83,12 @@ impl Feed {
     /// Returns an update that makes the watch hub read the skipped changes from history, or `None`
     /// if none were skipped. `applied` must already be published.
     pub fn resync(&mut self, applied: &Applied) -> Option<Update> {
-        std::mem::take(&mut self.gap).then(|| Update::resync(applied))
+        if !self.gap {
+            return None;
+        }
+
+        self.gap = false;
+        Some(Update::resync(applied))
     }
 }
 
@@ -168,9 +173,12 @@ impl<P> WatchService<P> {
     /// received and after any earlier [`Effects::subscribe`] was carried out.
     pub fn step(&mut self, now_ms: u64, applied: &Applied, input: Input<P>, out: &mut Effects) {
         self.review_access(applied, out);
-        if std::mem::take(&mut self.just_subscribed) {
+
+        if self.just_subscribed {
+            self.just_subscribed = false;
             self.hub.handle(Update::resync(applied).into_hub_input(), &mut out.hub);
         }
+
         match input {
             Input::Open(stream) => self.open(now_ms, stream, out),
             Input::Request(request) => self.barrier.push_back((applied.revision(), request)),
@@ -182,6 +190,7 @@ impl<P> WatchService<P> {
             }
             Input::Tick => self.hub.handle(HubInput::Tick { now_ms }, &mut out.hub),
         }
+
         while let Some((_, request)) = self.pop_ready() {
             self.handle_request(*request, applied, out);
         }
@@ -192,7 +201,9 @@ impl<P> WatchService<P> {
         if failpoint::mutant!("watchAccessNotReviewed") {
             return;
         }
-        out.revoked.extend(self.access.review(applied.auth(), &mut self.hub, &mut out.hub));
+
+        let revoked = self.access.review(applied.auth(), &mut self.hub, &mut out.hub);
+        out.revoked.extend(revoked);
     }
 
     fn open(&mut self, now_ms: u64, stream: StreamId, out: &mut Effects) {
@@ -201,14 +212,17 @@ impl<P> WatchService<P> {
             self.just_subscribed = true;
         }
         self.streams.insert(stream);
+
         let jitter_ms = self.next_jitter_ms();
         self.hub.handle(HubInput::Open { stream, now_ms, jitter_ms }, &mut out.hub);
     }
 
     fn close(&mut self, stream: StreamId, out: &mut Effects) {
-        if self.streams.remove(&stream) && self.streams.is_empty() {
+        let was_open = self.streams.remove(&stream);
+        if was_open && self.streams.is_empty() {
             out.subscribe = Some(false);
         }
+
         self.barrier.retain(|(_, request)| request.stream != stream);
         self.access.closed(stream);
         self.hub.handle(HubInput::Close { stream }, &mut out.hub);
@@ -224,13 +238,15 @@ impl<P> WatchService<P> {
 
     fn handle_request(&mut self, request: StreamRequest<P>, applied: &Applied, out: &mut Effects) {
         let StreamRequest { stream, principal, request, .. } = request;
-        let permitted = match &request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => {
-                access::check_watch(&principal, create, applied)
-                    .map(|()| self.access.permitted(stream, &principal))
+
+        let mut permitted = Ok(());
+        if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
+            permitted = access::check_watch(&principal, create, applied);
+            if permitted.is_ok() {
+                self.access.permitted(stream, &principal);
             }
-            _ => Ok(()),
-        };
+        }
+
         self.hub.handle(HubInput::Request { stream, request, permitted }, &mut out.hub);
     }
 

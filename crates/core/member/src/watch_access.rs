@@ -41,10 +41,13 @@ impl WatchAccess {
         out: &mut Vec<Effect>,
     ) -> Vec<(StreamId, api::Error)> {
         let current = auth.is_enabled().then(|| auth.revision());
-        let mut ended = Vec::new();
-        if std::mem::replace(&mut self.reviewed, current) == current || current.is_none() {
-            return ended;
+        let has_changed = self.reviewed != current;
+        self.reviewed = current;
+        if !has_changed || current.is_none() {
+            return Vec::new();
         }
+
+        let mut ended = Vec::new();
         for (&stream, principal) in &self.principals {
             match principal.require_user(auth) {
                 Ok(claim) => hub.cancel_denied(
@@ -55,6 +58,7 @@ impl WatchAccess {
                 Err(error) => ended.push((stream, error)),
             }
         }
+
         for &(stream, _) in &ended {
             self.closed(stream);
             hub.handle(Input::Close { stream }, out);

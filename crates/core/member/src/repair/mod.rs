@@ -249,6 +249,7 @@ impl Repair {
             return Ok(RepairStep::Wait(UNKNOWN_LINEAGE.into()));
         };
         let Some(log) = self.read_log_bounds()? else { return self.rejoin(error, peers) };
+
         let no_witnesses = BTreeSet::new();
         let witnesses = match error {
             Fatal::Diverged(_, divergence) => &divergence.witnesses,
@@ -275,6 +276,7 @@ impl Repair {
             obstacles.insert(0, "no running oxetcd peer can provide its database".into());
             return Ok(RepairStep::Wait(obstacles.join("; ")));
         }
+
         sources.sort_by_key(|(_, peer)| Reverse(peer.applied));
         let request =
             DatabaseRequest { requester: own.identity, lineage: own.lineage, secret: self.secret };
@@ -309,6 +311,7 @@ impl Repair {
                 error.cause()
             )));
         }
+
         if let Err(obstacle) = self.check_quorum(peers)? {
             return Ok(RepairStep::Wait(obstacle));
         }
@@ -317,6 +320,7 @@ impl Repair {
         let layout = self.boot.layout();
         swap::begin(disk, &layout)?;
         let kept = swap::commit(disk, &layout, error.cause(), Scope::All)?;
+
         tracing::warn!(
             reason = error.cause(),
             damaged_files = %kept.display(),
@@ -336,20 +340,24 @@ impl Repair {
         let mut healthy = BTreeMap::new();
         for peer in peers.values() {
             let has_leader = ![MemberId::NONE, own.identity.member_id].contains(&peer.leader);
-            if has_leader && check_history(&own, committed, peer).is_ok() {
-                if disputes_others(&own, peer) || !own.may_copy_from(&peer.provenance) {
-                    return Ok(Err(DISPUTED.into()));
-                }
-                healthy.insert(peer.id(), peer);
+            if !has_leader || check_history(&own, committed, peer).is_err() {
+                continue;
             }
+
+            if disputes_others(&own, peer) || !own.may_copy_from(&peer.provenance) {
+                return Ok(Err(DISPUTED.into()));
+            }
+            healthy.insert(peer.id(), peer);
         }
 
         let newest = healthy.values().max_by_key(|peer| peer.applied);
         let voters = newest.map(|peer| peer.voters.clone()).unwrap_or_default();
         let healthy_voters = voters.iter().filter(|id| healthy.contains_key(id)).count();
-        match healthy_voters > voters.len() / 2 {
-            true => Ok(Ok(())),
-            false => Ok(Err("no quorum of oxetcd peers with the same history is running".into())),
+
+        if healthy_voters > voters.len() / 2 {
+            Ok(Ok(()))
+        } else {
+            Ok(Err("no quorum of oxetcd peers with the same history is running".into()))
         }
     }
 }
@@ -373,7 +381,10 @@ fn check_history(
     peer: &MemberStatus,
 ) -> Result<(), &'static str> {
     let theirs = &peer.provenance;
-    let has_same_lineage = theirs.lineage == own.lineage || failpoint::mutant!("lineageIgnored");
+    let mut has_same_lineage = theirs.lineage == own.lineage;
+    if failpoint::mutant!("lineageIgnored") {
+        has_same_lineage = true;
+    }
 
     if theirs.identity.cluster_id != own.identity.cluster_id {
         Err("it belongs to another cluster")

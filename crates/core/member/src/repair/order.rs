@@ -85,6 +85,7 @@ pub fn revision_after_recovery(
             highest = highest.max(kept_revision);
         }
     }
+
     Ok(Revision(highest.0.saturating_add(REVISION_BUMP)))
 }
 
@@ -172,8 +173,9 @@ impl AcceptedOrder {
 
         let stored = Provenance::load(&boot.disk, &boot.layout())?;
         let stored = stored.filter(|stored| stored.identity == self.order.member);
-        let own = stored.and_then(|mut stored| stored.members.remove(&stored.identity.member_id));
-        let Some(peer_urls) = own else {
+        let own_urls =
+            stored.and_then(|mut stored| stored.members.remove(&stored.identity.member_id));
+        let Some(peer_urls) = own_urls else {
             return Err(Fatal::Config("the files do not belong to the ordered member".into()));
         };
 
@@ -193,6 +195,7 @@ impl AcceptedOrder {
         let mut original = boot.open_verified_store()?;
         let (applied, _) = original.publish();
         let base = LogPosition { term: applied.term(), index: applied.index() };
+
         let entries = wal::salvage(&boot.disk, &boot.layout().wal, base)?.entries;
         let last = entries.last().map_or(base, Entry::position);
         if last != self.last {
@@ -202,8 +205,8 @@ impl AcceptedOrder {
             )));
         }
 
+        // Apply the rest of the log to a copy, so that the member's own files stay unchanged.
         copy_database(&boot.disk, &applied, &staging.db)?;
-
         let options = store::Options {
             checkpoint: None,
             checksums: None,
@@ -218,6 +221,7 @@ impl AcceptedOrder {
         let id = self.order.member.member_id;
         let members = vec![InitialMember { id, name: boot.member.name.clone(), peer_urls }];
         let cluster = InitialCluster { cluster_id: successor_id(self.order.member), id, members };
+
         let bumped = revision_after_recovery(&boot.disk, &boot.layout(), revision)?;
         rewrite_database(&boot.disk, &staging.db, &cluster, bumped).map_err(store::Error::from)?;
         Ok(restore::write_wal(boot.disk.clone(), staging, &cluster, boot.wal)?)

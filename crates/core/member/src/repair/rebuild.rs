@@ -101,6 +101,7 @@ impl Rebuild {
     ) -> Result<(), Fatal> {
         if self.loses_entries() {
             self.provenance.vote_floor = self.provenance.vote_floor.max(self.former_last);
+
             let consequence = match boot.force_new_cluster {
                 Some(_) => "the new cluster lacks them, even if they were acknowledged",
                 None => {

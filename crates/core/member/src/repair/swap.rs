@@ -141,8 +141,8 @@ pub fn undo(disk: &SharedDisk, layout: &Layout, kept: &KeptFiles) -> Result<Path
 
     if !kept.is_from_undo {
         let reason = format!("an operator has undone repair {}", kept.number);
-        Quarantine { reason, cause: QuarantineCause::Undone }
-            .save(disk, &layout.kept(kept.number))?;
+        let marker = Quarantine { reason, cause: QuarantineCause::Undone };
+        marker.save(disk, &layout.kept(kept.number))?;
     }
 
     let reason = format!("an operator has restored the files in {}", kept.dir.display());
@@ -302,13 +302,14 @@ fn lock(disk: &SharedDisk, layout: &Layout) -> Result<Box<dyn File>, Fatal> {
 /// Gives `plan` the next free number, and carries it out.
 fn run(disk: &SharedDisk, layout: &Layout, mut plan: Plan) -> Result<PathBuf, Fatal> {
     let _lock = lock(disk, layout)?;
+
     plan.has_wal_dir = has_wal_dir(layout);
     let number = kept_files(disk, layout)?.last().map_or(1, |kept| kept.number.saturating_add(1));
     plan.number = number;
 
-    write_plan(disk, layout, &plan)
-        .and_then(|()| execute(disk, layout, plan))
-        .map_err(|e| Fatal::writing(&layout.member, &e))?;
+    let failed = |e: io::Error| Fatal::writing(&layout.member, &e);
+    write_plan(disk, layout, &plan).map_err(failed)?;
+    execute(disk, layout, plan).map_err(failed)?;
     Ok(layout.kept(number).data)
 }
 
@@ -342,6 +343,7 @@ fn move_files(disk: &SharedDisk, from: &Layout, to: &Layout, scope: Scope) -> io
         moves.push((from.checksums(), to.checksums()));
         moves.push((from.checkpoint(), to.checkpoint()));
     }
+
     for (source, target) in [(&from.snap, &to.snap), (&from.wal, &to.wal)] {
         disk.create_dir_all(target, 0o700)?;
         for name in list(disk, source)? {
@@ -380,11 +382,13 @@ fn copy_file(disk: &SharedDisk, from: &Path, to: &Path) -> io::Result<()> {
     let source = disk.open(from, OpenOptions::read())?;
     let target = disk.open(to, OpenOptions::create())?;
     let len = source.len()?;
+
     for offset in (0..len).step_by(COPY_BYTES as usize) {
         let mut chunk = vec![0; COPY_BYTES.min(len - offset) as usize];
         disk::read_around_errors(source.as_ref(), &mut chunk, offset)?;
         target.write_at(&chunk, offset)?;
     }
+
     target.sync_all()
 }
 

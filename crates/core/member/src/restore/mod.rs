@@ -32,8 +32,12 @@ const FLUSH_BYTES: usize = 16 << 20;
 pub fn apply_entries(store: &mut Store, entries: &[Entry]) -> Result<(), Fatal> {
     for entry in entries {
         match entry.kind {
-            EntryKind::Normal => drop(store.apply(entry)?),
-            EntryKind::ConfChange => drop(store.apply_conf_change(entry)?),
+            EntryKind::Normal => {
+                store.apply(entry)?;
+            }
+            EntryKind::ConfChange => {
+                store.apply_conf_change(entry)?;
+            }
             EntryKind::ConfChangeV2 => {
                 return Err(Fatal::Corrupt(format!(
                     "WAL entry {} has type ConfChangeV2, which etcd never writes",
@@ -75,9 +79,11 @@ pub fn replace_members(tx: &mut WriteTx, members: &[InitialMember]) -> Result<()
     }
     tx.create_bucket(b"key")?;
     tx.create_bucket(b"meta")?;
+
     for member in members {
         tx.put(b"members", format!("{:x}", member.id).into(), json(member).into(), Fill::Half)?;
     }
+
     for (key, value) in [("consistent_index", members.len() as u64), ("term", 1)] {
         tx.put(b"meta", key.into(), value.to_be_bytes().to_vec().into(), Fill::Half)?;
     }
@@ -98,14 +104,18 @@ pub fn write_wal(
     let metadata = Metadata { node_id: Some(cluster.id.0), cluster_id: Some(cluster.cluster_id.0) };
     let metadata = metadata.encode_to_vec().into();
     let mut log = Wal::create(disk.clone(), &layout.wal, metadata, options)?;
-    let (index, term) = (LogIndex(members.len() as u64), Term(1));
+
+    let index = LogIndex(members.len() as u64);
+    let term = Term(1);
     let add = |(index, member): (u64, &InitialMember)| {
         let data = conf_change(ConfChangeKind::AddNode, member.id, json(member)).encode().into();
         Entry { term, index: LogIndex(index), kind: EntryKind::ConfChange, data }
     };
     let entries: Vec<Entry> = (1..).zip(members).map(add).collect();
+
     let vote = members.first().map_or(MemberId::NONE, |member| member.id);
     log.append(&HardState { term, vote, commit: index }, &entries)?;
+
     let conf_state =
         ConfState { voters: members.iter().map(|m| m.id).collect(), ..ConfState::default() };
     let snapshot = Snapshot {
@@ -113,6 +123,7 @@ pub fn write_wal(
         metadata: SnapshotMetadata { conf_state: conf_state.clone(), index, term },
     };
     Snapshotter::new(disk, &layout.snap).save(&snapshot)?;
+
     log.save_snapshot(&WalSnapshot { index, term, conf_state: Some(conf_state) })?;
     log.sync()?;
     log.close()

@@ -24,28 +24,25 @@ pub fn v2_json(members: &[Member]) -> String {
         format!("{{\"peerURLs\":[{}]}}", urls.join(","))
     };
     let path = |member: &Member| format!("/0/members/{:x}", member.id);
+
     let mut nodes: Vec<(String, String)> = (1..)
         .zip(members)
         .map(|(index, member)| {
             let path = path(member);
             let raft = node(&format!("{path}/raftAttributes"), index, &attributes(member), "null");
             let name = format!("{:x}", member.id);
-            (
-                name.clone(),
-                format!(
-                    "\"{name}\":{}",
-                    node(&path, index, "", &format!("{{\"raftAttributes\":{raft}}}"))
-                ),
-            )
+            let children = format!("{{\"raftAttributes\":{raft}}}");
+            let json = format!("\"{name}\":{}", node(&path, index, "", &children));
+            (name, json)
         })
         .collect();
     nodes.sort();
     let nodes: Vec<String> = nodes.into_iter().map(|(_, node)| node).collect();
-    let zero = format!(
-        "{{\"members\":{}}}",
-        node("/0/members", 1, "", &format!("{{{}}}", nodes.join(",")))
-    );
+
+    let members_node = node("/0/members", 1, "", &format!("{{{}}}", nodes.join(",")));
+    let zero = format!("{{\"members\":{members_node}}}");
     let tree = format!("{{\"0\":{},\"1\":{}}}", node("/0", 0, "", &zero), node("/1", 0, "", "{}"));
+
     let mut events: Vec<String> = (1..)
         .zip(members)
         .map(|(index, member): (usize, _)| {
@@ -58,6 +55,7 @@ pub fn v2_json(members: &[Member]) -> String {
         })
         .collect();
     events.resize(EVENTS.max(events.len()), "null".into());
+
     let count = members.len();
     format!(
         "{{\"Root\":{},\"WatcherHub\":{{\"EventHistory\":{{\"Queue\":{{\"Events\":[{}],\"Size\":\
@@ -89,6 +87,7 @@ mod tests {
         let text =
             v2_json(&[member(MemberId(2), "http://b:1"), member(MemberId(0x1f), "http://a:1")]);
         let store: serde_json::Value = serde_json::from_str(&text).unwrap();
+
         let members = &store["Root"]["Children"]["0"]["Children"]["members"]["Children"];
         assert_eq!(
             members["1f"]["Children"]["raftAttributes"]["Value"],
