@@ -118,6 +118,7 @@ fn joining_member_with_empty_wal_restarts_without_bootstrap_flags() {
         false,
     );
     assert_eq!(member.identity(), identity(5));
+
     drop(member);
     crash(&disk);
     let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
@@ -127,8 +128,10 @@ fn joining_member_with_empty_wal_restarts_without_bootstrap_flags() {
 #[test]
 fn rejoined_member_with_empty_wal_restarts_with_its_original_flags() {
     let disk = disk();
-    drop(boot(&disk, InitialCluster { id: MemberId(5), ..initial_cluster(&[]) }, false));
+    let first_run = boot(&disk, InitialCluster { id: MemberId(5), ..initial_cluster(&[]) }, false);
+    drop(first_run);
     crash(&disk);
+
     let mut config = boot_config(&disk, initial_cluster(&[1, 2, 3]), false);
     config.member.tuning.autopilot = Some(member::Autopilot::default());
     let (member, ..) = Member::<u32>::boot(config).unwrap();
@@ -138,7 +141,9 @@ fn rejoined_member_with_empty_wal_restarts_with_its_original_flags() {
 #[test]
 fn force_new_cluster_keeps_ids_and_survives_crashes() {
     let disk = disk();
-    drop(boot(&disk, initial_cluster(&[1, 2, 3]), false));
+    let first_run = boot(&disk, initial_cluster(&[1, 2, 3]), false);
+    drop(first_run);
+
     for force in [true, true, false] {
         crash(&disk);
         let (member, _wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), force);
@@ -160,6 +165,7 @@ fn force_new_cluster_keeps_ids_and_survives_crashes() {
 fn force_new_cluster_keeps_uncommitted_entries() {
     let disk = disk();
     let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2]), false);
+
     let context = store::member_json(MemberId(9), &["http://10.0.0.9:1".into()], "m9");
     let change = ConfChange {
         id: 0,
@@ -173,10 +179,13 @@ fn force_new_cluster_keeps_uncommitted_entries() {
         kind: api::raft::EntryKind::ConfChange,
         data: change.encode().into(),
     };
+
     member.receive(PeerMessage::new(append_after_bootstrap(2, vec![entry])));
     member.advance_with(&mut wal_writer).unwrap();
+
     drop((member, wal_writer));
     crash(&disk);
+
     let (member, _wal_writer) = boot(&disk, initial_cluster(&[1, 2]), true);
     let members: Vec<u64> = member.applied().members().iter().map(|m| m.id).collect();
     assert_eq!((member.leader(), members), (MemberId(1), vec![1]));
@@ -192,6 +201,7 @@ fn zero_wal_sector(disk: &SimDisk) {
     let path = Path::new("/data/member/wal/0000000000000000-0000000000000000.wal");
     let bytes = disk.shared().read(path, u64::MAX).unwrap();
     let value = bytes.windows(600).position(|window| window.iter().all(|byte| *byte == 7)).unwrap();
+
     let file =
         disk.shared().open(path, OpenOptions { write: true, ..OpenOptions::read() }).unwrap();
     file.write_at(&[0; 512], value.next_multiple_of(512) as u64).unwrap();
@@ -207,6 +217,7 @@ fn torn_write_of_single_3_5_member_is_truncated() {
         try_boot(&disk_with_torn_committed_write("3.5.0"), InitialCluster::default(), false)
             .unwrap();
     assert_eq!((member.leader(), member.applied().revision()), (MemberId(1), Revision(1)));
+
     let error =
         try_boot(&disk_with_torn_committed_write("3.6.0"), InitialCluster::default(), false)
             .err()
@@ -218,6 +229,7 @@ fn disk_with_torn_committed_write(cluster_version: &'static str) -> SimDisk {
     let disk = disk();
     let (member, wal_writer) = boot(&disk, initial_cluster(&[1]), false);
     member.stop(wal_writer, &mut Vec::new()).unwrap();
+
     let db =
         bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default())
             .unwrap();
@@ -225,6 +237,7 @@ fn disk_with_torn_committed_write(cluster_version: &'static str) -> SimDisk {
     tx.put(b"cluster", "clusterVersion".into(), cluster_version.into(), bolt::Fill::Half).unwrap();
     tx.commit().unwrap();
     drop(db);
+
     let options = wal::WalOptions::default();
     let (mut wal, replay) = wal::Wal::open(
         disk.shared(),
@@ -240,6 +253,7 @@ fn disk_with_torn_committed_write(cluster_version: &'static str) -> SimDisk {
     wal.append(&state, &[entry(last + 1), entry(last + 2)]).unwrap();
     wal.sync().unwrap();
     drop(wal);
+
     zero_wal_sector(&disk);
     disk
 }
@@ -255,6 +269,7 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
         InitialCluster { cluster_id: ClusterId(7), id: MemberId(5), members: Vec::new() },
         false,
     );
+
     let change = |index, kind, node_id: u64| {
         let context =
             store::member_json(MemberId(node_id), &[format!("http://10.0.0.{node_id}:1")], "");
@@ -264,6 +279,7 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
                 .into();
         Entry { term: Term(1), index: LogIndex(index), kind: EntryKind::ConfChange, data }
     };
+
     let request = pb::InternalRaftRequest {
         header: Some(pb::RequestHeader { id: 9, ..Default::default() }),
         put: Some(pb::PutRequest {
@@ -279,23 +295,24 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
         kind: EntryKind::Normal,
         data: request.encode_to_vec().into(),
     };
+
     let mut append = |index: LogIndex, entries: Vec<Entry>, now_ms| {
         let commit = index + entries.len() as u64;
-        let (from, to, term, log_term) = (1, 5, 1, u64::from(index.0 > 0));
-        let kind = MessageType::MsgApp;
         member.receive(PeerMessage::new(Message {
-            kind,
-            from: MemberId(from),
-            to: MemberId(to),
-            term: Term(term),
-            log_term: Term(log_term),
+            kind: MessageType::MsgApp,
+            from: MemberId(1),
+            to: MemberId(5),
+            term: Term(1),
+            log_term: Term(u64::from(index.0 > 0)),
             index,
             commit,
             entries,
             ..Message::default()
         }));
+
         member.tick(now_ms);
         member.advance_with(&mut wal_writer).unwrap();
+
         let mut outputs = Vec::new();
         member.take_outputs(&mut outputs);
         for output in outputs {
@@ -304,6 +321,7 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
             }
         }
     };
+
     // Flush the membership to the backend. The later puts are only in the WAL.
     append(
         LogIndex(0),
@@ -312,9 +330,11 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
     );
     append(LogIndex(2), Vec::new(), 6000);
     append(LogIndex(2), vec![put(LogIndex(3)), put(LogIndex(4))], 6100);
+
     drop((member, wal_writer));
     crash(&disk);
     zero_wal_sector(&disk);
+
     let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
     assert_eq!((member.identity(), member.applied().revision()), (identity(5), Revision(1)));
 }
@@ -327,19 +347,24 @@ fn startup_replays_long_wal_before_log_compaction() {
     let disk = disk();
     let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1]), false);
     let mut now_ms = 0;
+
     let mut tick = |member: &mut Member<u32>, wal_writer: &mut WalWriter| {
         now_ms += 100;
         member.tick(now_ms);
         member.advance_with(wal_writer).unwrap();
         now_ms
     };
+
     let mut outputs = Vec::new();
     let put = pb::PutRequest { key: "k".into(), value: vec![7; 500].into(), ..Default::default() };
     for round in 0..400 {
         let now_ms = tick(&mut member, &mut wal_writer);
-        (0..100).for_each(|n| member.call(now_ms, round * 100 + n, Request::Put(put.clone())));
+        for n in 0..100 {
+            member.call(now_ms, round * 100 + n, Request::Put(put.clone()));
+        }
         member.advance_with(&mut wal_writer).unwrap();
         member.take_outputs(&mut outputs);
+
         // Run the backend flushes. They write no `.snap` file, so the restart must replay the whole
         // WAL, which takes more than one step.
         for output in outputs.drain(..) {
@@ -348,9 +373,11 @@ fn startup_replays_long_wal_before_log_compaction() {
             }
         }
     }
+
     let revision = member.applied().revision();
     member.stop(wal_writer, &mut outputs).unwrap();
     drop(outputs);
+
     let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1]), false);
     for _ in 0..100 {
         tick(&mut member, &mut wal_writer);
@@ -366,6 +393,7 @@ fn wal_membership_overrides_stale_members_bucket() {
     let disk = disk();
     let (member, wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
     member.stop(wal_writer, &mut Vec::new()).unwrap();
+
     let db =
         bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default())
             .unwrap();
@@ -377,6 +405,7 @@ fn wal_membership_overrides_stale_members_bucket() {
     }
     tx.commit().unwrap();
     drop(db);
+
     let (mut member, mut wal_writer) = boot(&disk, InitialCluster::default(), false);
     for _ in 0..2 {
         let applied = member.applied();
@@ -386,6 +415,7 @@ fn wal_membership_overrides_stale_members_bucket() {
             (&[1, 2, 3].map(MemberId)[..], &[][..], MemberId::NONE)
         );
         assert!(applied.is_removed(MemberId(9)));
+
         // Restart, so that the second iteration checks that the corrected membership persists.
         member.stop(wal_writer, &mut Vec::new()).unwrap();
         (member, wal_writer) = boot(&disk, InitialCluster::default(), false);
@@ -399,6 +429,7 @@ fn wal_membership_overrides_stale_members_bucket() {
 fn later_conf_change_implies_earlier_one_is_committed() {
     let disk = disk();
     let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
+
     let change = |id: u64| {
         let context = store::member_json(MemberId(id), &[format!("http://10.0.0.{id}:1")], "");
         ConfChange {
@@ -415,13 +446,16 @@ fn later_conf_change_implies_earlier_one_is_committed() {
         kind: EntryKind::ConfChange,
         data: change(id).into(),
     };
+
     member.receive(PeerMessage::new(append_after_bootstrap(
         3,
         [(LogIndex(4), 4), (LogIndex(5), 5)].map(entry).to_vec(),
     )));
     member.advance_with(&mut wal_writer).unwrap();
+
     drop((member, wal_writer));
     crash(&disk);
+
     let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
     assert_eq!(member.applied().conf_state().voters, [1, 2, 3, 4].map(MemberId));
 }
@@ -430,6 +464,7 @@ fn later_conf_change_implies_earlier_one_is_committed() {
 fn peer_cannot_mark_entries_as_durable() {
     let disk = disk();
     let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
+
     member.receive(PeerMessage::new(append_after_bootstrap(
         3,
         vec![Entry { term: Term(2), index: LogIndex(4), ..Entry::default() }],
@@ -444,6 +479,7 @@ fn peer_cannot_mark_entries_as_durable() {
         ..Message::default()
     }));
     member.advance_with(&mut wal_writer).unwrap();
+
     drop((member, wal_writer));
     crash(&disk);
     assert_eq!(boot(&disk, InitialCluster::default(), false).0.raft().last_index(), LogIndex(4));

@@ -51,6 +51,7 @@ fn boot(disk: SharedDisk) -> BootConfig {
         flush_interval_ms: 5000,
         max_unwritten_bytes: usize::MAX,
     };
+
     BootConfig {
         disk,
         data_dir: "/data".into(),
@@ -80,6 +81,7 @@ impl Harness {
         let (member, wal, _) = Member::boot(boot(disk)).unwrap();
         let mut harness =
             Harness { member, wal, now_ms: 0, jobs: Vec::new(), responses: Vec::new() };
+
         while harness.member.leader() == MemberId::NONE {
             harness.advance(100);
         }
@@ -95,6 +97,7 @@ impl Harness {
 
     fn step(&mut self) {
         self.member.advance_with(&mut self.wal).unwrap();
+
         let mut outputs = Vec::new();
         self.member.take_outputs(&mut outputs);
         for output in outputs {
@@ -124,6 +127,7 @@ fn with_history() -> Harness {
         harness
             .submit("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
     }
+
     assert!(harness.jobs.is_empty());
     harness.responses.clear();
     harness
@@ -139,6 +143,7 @@ fn physical_compaction_waits_for_flush_of_last_deletion() {
     harness.submit("compaction", compaction(12));
     harness.advance(1);
     harness.finish_job();
+
     // A periodic flush starts during the compaction's pause and is still running when the pause
     // ends.
     harness.submit("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
@@ -149,12 +154,14 @@ fn physical_compaction_waits_for_flush_of_last_deletion() {
         harness.member.next_tick_ms() > harness.now_ms,
         "no work should be due until the flush finishes"
     );
+
     harness.finish_job();
     assert!(
         harness.responses.is_empty(),
         "the compaction must not complete while a record remains"
     );
     assert_eq!(harness.jobs.len(), 1);
+
     harness.finish_job();
     assert!(matches!(harness.responses[..], [("compaction", Ok(Response::Compact(_)))]));
 }
@@ -165,6 +172,7 @@ fn physical_compaction_completes_while_later_one_runs() {
     harness.submit("first", compaction(5));
     harness.submit("second", compaction(8));
     harness.submit("too late", compaction(3));
+
     for expected in [&["first"][..], &["second", "too late"]] {
         harness.advance(1);
         harness.finish_job();
@@ -178,10 +186,14 @@ fn index_compaction_is_rate_limited_only_under_writes() {
     let mut harness = Harness::new();
     let put =
         |n: usize| Request::Put(pb::PutRequest { key: n.to_string().into(), ..Default::default() });
-    (0..5 * BATCH).for_each(|n| harness.submit("put", put(n)));
+
+    for n in 0..5 * BATCH {
+        harness.submit("put", put(n));
+    }
     harness.submit("compaction", compaction(2));
     harness.advance(0);
     assert!(harness.member.compacts_at(harness.now_ms));
+
     harness.member.call(harness.now_ms, "put", put(0));
     for _ in ["put pending", "put applied"] {
         assert!(
@@ -190,7 +202,10 @@ fn index_compaction_is_rate_limited_only_under_writes() {
         );
         harness.advance(0);
     }
+
     harness.advance(1);
-    (0..3).for_each(|_| harness.advance(0));
+    for _ in 0..3 {
+        harness.advance(0);
+    }
     assert_eq!(harness.jobs.len(), 1, "a flush should start after five index steps");
 }

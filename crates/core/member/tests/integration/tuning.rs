@@ -63,11 +63,13 @@ fn boot(disk: SharedDisk, tuning: Tuning) -> BootConfig {
         flush_interval_ms: u64::MAX / 2,
         max_unwritten_bytes: usize::MAX,
     };
+
     let initial_members = vec![InitialMember {
         id: MemberId(1),
         name: "m1".into(),
         peer_urls: vec!["http://127.0.0.1:2380".into()],
     }];
+
     BootConfig {
         disk,
         data_dir: "/data".into(),
@@ -108,6 +110,7 @@ impl Harness {
         let (member, wal, _) = Member::boot(boot).unwrap();
         let mut harness =
             Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() };
+
         for _ in 0..100 {
             harness.tick();
         }
@@ -144,8 +147,9 @@ impl Harness {
     }
 
     fn take_response(&mut self, responder: &str) -> Option<CallResult> {
-        let at = self.responses.iter().position(|(name, _)| *name == responder)?;
-        Some(self.responses.remove(at).1)
+        let position = self.responses.iter().position(|(name, _)| *name == responder)?;
+        let (_, result) = self.responses.remove(position);
+        Some(result)
     }
 
     /// Builds an apply backlog by committing many entries and running only one step.
@@ -153,12 +157,15 @@ impl Harness {
         for _ in 0..BACKLOG {
             self.member.call(self.now_ms, "put", put(BACKLOG_BYTES));
         }
+
         self.member.advance().unwrap();
         for task in self.member.take_wal_tasks() {
             self.wal.execute(task).unwrap();
         }
+
         let synced = self.wal.sync().unwrap();
         self.member.on_wal_synced(synced);
+
         self.member.advance().unwrap();
         self.collect_outputs();
         self.responses.clear();
@@ -178,14 +185,17 @@ impl Harness {
 fn nospace_alarm_is_active_before_error_is_returned() {
     const QUOTA: i64 = 200_000;
     let mut config = boot(disk(), Tuning::default());
-    (config.member.quota_bytes, config.store.quota_bytes) = (QUOTA, QUOTA);
+    config.member.quota_bytes = QUOTA;
+    config.store.quota_bytes = QUOTA;
     let mut harness = Harness::with_config(config);
+
     for _ in 0..100 {
         harness.member.call(harness.now_ms, "put", put(20_000));
         while harness.responses.is_empty() {
             harness.member.advance_with(&mut harness.wal).unwrap();
             harness.collect_outputs();
         }
+
         match harness.take_response("put") {
             Some(Ok(_)) => {}
             Some(Err(e)) => {
@@ -213,6 +223,7 @@ fn overloaded(tuning: Tuning) -> Harness {
     let mut harness = Harness::new(tuning);
     harness.submit("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
     assert!(matches!(harness.take_response("grant"), Some(Ok(_))));
+
     harness.fall_behind();
     harness.member.call(harness.now_ms, "late put", put(1));
     harness.collect_outputs();
@@ -249,6 +260,7 @@ fn fast_keep_alive_gate_skips_apply_wait_for_known_leases() {
                 Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }),
             );
         }
+
         // Run only one step, so that the keepalives' read index is not applied yet.
         harness.member.advance().unwrap();
         harness.collect_outputs();
@@ -258,6 +270,7 @@ fn fast_keep_alive_gate_skips_apply_wait_for_known_leases() {
             "an unknown lease must wait, because its grant may be unapplied"
         );
         assert_eq!(harness.take_response("known").is_some(), fast_lease_keep_alive);
+
         harness.step();
         while harness.member.next_tick_ms() <= harness.now_ms {
             harness.step();
@@ -276,6 +289,7 @@ fn flush_starts_after_configured_entry_count() {
     for (flush_entries, flushes) in [(None, 0), (Some(5), 4)] {
         let mut harness = Harness::new(Tuning { flush_entries, ..Tuning::default() });
         harness.finish_jobs();
+
         let mut seen = 0;
         for _ in 0..20 {
             harness.submit("put", put(1));
@@ -292,11 +306,13 @@ fn idle_member_flushes_immediately_within_allowance() {
     let mut config = boot(disk(), Tuning { idle_flushes: 3, ..Tuning::default() });
     config.member.flush_interval_ms = INTERVAL_MS;
     let mut harness = Harness::with_config(config);
+
     for _ in 0..2 {
         for _ in 0..10 * INTERVAL_MS / TICK_MS {
             harness.tick();
             harness.finish_jobs();
         }
+
         // Time does not advance during these puts, so at most four start a flush: three because of
         // `idle_flushes`, and one because the flush interval has already elapsed.
         let flushed = (0..20).map(|_| {
@@ -317,10 +333,12 @@ fn snapshot_count_alone_triggers_snapshots() {
     let mut config = boot(disk.clone(), Tuning::default());
     config.member.snapshot_count = 10;
     let mut harness = Harness::with_config(config);
+
     while harness.member.applied().index() < LogIndex(35) {
         harness.finish_jobs();
         harness.submit("put", put(1));
     }
+
     let names = disk.read_dir("/data/member/snap".as_ref()).unwrap();
     let index = |name: &String| {
         u64::from_str_radix(name.strip_suffix(".snap")?.split_once('-')?.1, 16).ok()
@@ -330,33 +348,38 @@ fn snapshot_count_alone_triggers_snapshots() {
     assert_eq!(indexes, [11, 22, 33]);
 }
 
-/// As in Go etcd, old files are purged every 30 s.
 #[test]
 fn large_entries_trigger_snapshots_before_the_snapshot_count() {
     let disk = disk();
     let mut harness =
         Harness::with_disk(disk.clone(), Tuning { snapshot_bytes: 25_000, ..Tuning::default() });
+
     for _ in 0..10 {
         harness.submit("put", put(10_000));
         harness.finish_jobs();
     }
+
     let files = disk.read_dir("/data/member/snap".as_ref()).unwrap();
     assert_eq!(files.iter().filter(|name| name.ends_with(".snap")).count(), 3);
 }
 
+/// As in Go etcd, old files are purged every 30 s.
 #[test]
 fn purge_honors_max_snapshots_and_max_wals() {
     let disk = disk();
     let mut config = boot(disk.clone(), Tuning::default());
     config.wal.segment_bytes = 16 << 10;
     config.member.snapshot_count = 10;
-    (config.member.max_snapshots, config.member.max_wals) = (3, 4);
+    config.member.max_snapshots = 3;
+    config.member.max_wals = 4;
     let (member, wal, _) = Member::boot(config).unwrap();
     let mut harness = Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() };
+
     let count = |dir: &str, suffix: &str| {
         let names = disk.read_dir(dir.as_ref()).unwrap().into_iter();
         names.filter(|name| name.ends_with(suffix)).count()
     };
+
     for round in 0..20 {
         for _ in 0..20 {
             harness.submit("put", put(1000));
@@ -366,8 +389,10 @@ fn purge_honors_max_snapshots_and_max_wals() {
         harness.tick();
         assert!(harness.member.leader() == MemberId(1) || round < 12);
     }
+
     let before = (count("/data/member/snap", ".snap"), count("/data/member/wal", ".wal"));
     assert!(before.0 > 3 && before.1 > 4, "{before:?}");
+
     for _ in 0..301 {
         harness.tick();
         harness.finish_jobs();
@@ -379,11 +404,14 @@ fn purge_honors_max_snapshots_and_max_wals() {
 fn bloated() -> SharedDisk {
     let disk = disk();
     let mut harness = Harness::with_disk(disk.clone(), Tuning::default());
+
     for _ in 0..30 {
         harness.submit("put", put(100_000));
     }
+
     harness.submit("defragment", Request::Defragment(pb::DefragmentRequest {}));
     harness.finish_jobs();
+
     let revision = harness.member.applied().revision();
     harness.submit(
         "compact",
@@ -393,10 +421,12 @@ fn bloated() -> SharedDisk {
         harness.tick();
         harness.finish_jobs();
     }
+
     assert!(
         matches!(harness.take_response("compact"), Some(Ok(_))),
         "the physical compaction should have finished"
     );
+
     harness.member.stop(harness.wal, &mut Vec::new()).unwrap();
     disk
 }
@@ -414,6 +444,7 @@ fn startup_defragments_only_above_threshold() {
             other => panic!("{other:?}"),
         }
     };
+
     let large = size_after(None);
     assert!(large > 3_000_000, "{large}");
     assert_eq!(size_after(Some(100 << 20)), large, "the reclaimable space is below the threshold");
@@ -435,17 +466,24 @@ fn lease_checkpoint_gate_preserves_remaining_ttl_across_restart() {
             let (member, wal, _) = Member::boot(config).unwrap();
             Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() }
         };
+
         let mut harness = boot();
-        (0..100).for_each(|_| harness.tick());
+        for _ in 0..100 {
+            harness.tick();
+        }
         harness
             .submit("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
         for _ in 0..3100 {
             harness.tick();
             harness.finish_jobs();
         }
+
         harness.member.stop(harness.wal, &mut Vec::new()).unwrap();
         let mut harness = boot();
-        (0..100).for_each(|_| harness.tick());
+        for _ in 0..100 {
+            harness.tick();
+        }
+
         harness.submit(
             "ttl",
             Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: LEASE, keys: false }),
@@ -464,6 +502,7 @@ fn lease_checkpoint_gate_preserves_remaining_ttl_across_restart() {
 #[test]
 fn large_delete_yields_between_steps_and_stays_atomic() {
     let mut harness = Harness::new(Tuning { deletes_per_step: 2, ..Tuning::default() });
+
     for n in 10..80 {
         let key = format!("k{n}").into();
         harness.submit(
@@ -473,11 +512,12 @@ fn large_delete_yields_between_steps_and_stays_atomic() {
     }
     harness.responses.clear();
     let before = harness.member.applied().revision();
-    let (from, to) = ("k0".into(), "k9".into());
-    let delete = pb::DeleteRangeRequest { key: from, range_end: to, prev_kv: true };
+
+    let delete = pb::DeleteRangeRequest { key: "k0".into(), range_end: "k9".into(), prev_kv: true };
     harness.submit("put before it", put(1));
     harness.submit("delete", Request::DeleteRange(delete));
     harness.submit("put behind it", put(2));
+
     let mut steps = 0;
     while harness.member.is_mid_apply() {
         assert_eq!(
@@ -493,6 +533,7 @@ fn large_delete_yields_between_steps_and_stays_atomic() {
         harness.step();
     }
     assert!(steps > 1, "{steps}");
+
     let Some(Ok(Response::DeleteRange(deleted))) = harness.take_response("delete") else {
         panic!("{:?}", harness.responses)
     };
@@ -500,6 +541,7 @@ fn large_delete_yields_between_steps_and_stays_atomic() {
         (deleted.deleted, deleted.prev_kvs.len(), deleted.header.unwrap().revision),
         (70, 70, (before + 2).0)
     );
+
     harness.step();
     assert!(matches!(harness.take_response("put behind it"), Some(Ok(_))));
 }
@@ -507,10 +549,12 @@ fn large_delete_yields_between_steps_and_stays_atomic() {
 #[test]
 fn keep_alive_waits_for_unapplied_revocation_of_its_lease() {
     let mut harness = overloaded(Tuning::default());
+
     let revoke = Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE });
     harness.member.call(harness.now_ms, "revoke", revoke);
     let renew = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: LEASE });
     harness.member.call(harness.now_ms, "renew", renew);
+
     harness.member.advance().unwrap();
     harness.collect_outputs();
     assert_eq!(harness.take_response("renew"), None);
@@ -537,8 +581,10 @@ impl member::Responder for Client {
 fn bystander_overtakes_a_flood_of_writes() {
     const FLOOD: usize = 3000;
     let (mut member, mut wal, _) = Member::boot(boot(disk(), Tuning::default())).unwrap();
+
     let get = Request::Range(pb::RangeRequest { key: "k".into(), ..Default::default() });
     let mut calls = std::iter::repeat_n((1, put(1)), FLOOD).chain([(2, put(1)), (2, get)]);
+
     let mut served = Vec::new();
     for step in 0..100 {
         while step == 5
@@ -548,6 +594,7 @@ fn bystander_overtakes_a_flood_of_writes() {
                 .handle(0, Input::Call(Call::new(Client(client), Principal::Member, request, 1)))
                 .unwrap();
         }
+
         let effects = member.step(0).unwrap();
         for output in effects.outputs {
             if let Output::Reply { responder, result: Ok(_) } | Output::Read { responder, .. } =
@@ -556,9 +603,13 @@ fn bystander_overtakes_a_flood_of_writes() {
                 served.push(responder.0);
             }
         }
-        effects.wal_tasks.into_iter().for_each(|task| wal.execute(task).unwrap());
+
+        for task in effects.wal_tasks {
+            wal.execute(task).unwrap();
+        }
         member.on_wal_synced(wal.sync().unwrap());
     }
+
     assert_eq!(served.len(), FLOOD + 2);
     assert!(served.iter().rposition(|client| *client == 2) < Some(FLOOD / 10));
 }

@@ -18,6 +18,7 @@ fn boot(disk: &SimDisk) -> (Member<u32>, WalWriter) {
         name: "m1".into(),
         peer_urls: vec!["http://10.0.0.1:1".into()],
     };
+
     let boot = BootConfig {
         disk: disk.shared(),
         data_dir: "/data".into(),
@@ -60,6 +61,7 @@ fn boot(disk: &SimDisk) -> (Member<u32>, WalWriter) {
         now_ms: 0,
         wall_ms: 1_700_000_000_000,
     };
+
     let (member, wal, _) = Member::boot(boot).unwrap();
     (member, wal)
 }
@@ -69,12 +71,14 @@ fn stopped(verify: Verify) -> SimDisk {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let (mut member, mut wal) = boot(&disk);
     member.verify(verify).unwrap();
+
     for n in 0..20 {
         let put =
             pb::PutRequest { key: "k".into(), value: vec![n; 100].into(), ..Default::default() };
         member.call(0, u32::from(n), Request::Put(put));
         member.advance_with(&mut wal).unwrap();
     }
+
     member.stop_and_verify(wal, verify, &mut Vec::new()).unwrap();
     disk.crash_now();
     disk.reboot(Crash::Lose);
@@ -86,8 +90,10 @@ fn corrupt(disk: &SimDisk, bucket: &str, key: &[u8], value: &[u8]) {
     let db =
         bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default())
             .unwrap();
+
     let mut tx = db.begin().unwrap();
-    let (key, value) = (bytes::Bytes::copy_from_slice(key), bytes::Bytes::copy_from_slice(value));
+    let key = bytes::Bytes::copy_from_slice(key);
+    let value = bytes::Bytes::copy_from_slice(value);
     tx.put(bucket.as_bytes(), key, value, bolt::Fill::Half).unwrap();
     tx.commit().unwrap();
 }
@@ -102,6 +108,7 @@ fn healthy_directory_passes_and_is_not_modified() {
             bolt::Options::default(),
         )
         .unwrap();
+
         let mut bytes = Vec::new();
         db.view()
             .write_to(&mut |chunk| {
@@ -110,10 +117,12 @@ fn healthy_directory_passes_and_is_not_modified() {
             })
             .unwrap();
         drop(db);
+
         let layout = Layout::new(Path::new("/data"), None);
         verify.directory(&disk.shared(), &layout, store::Options::default()).unwrap();
         bytes
     };
+
     assert!(db_bytes(ALL) == db_bytes(Verify::default()), "verification modified the database");
 }
 
@@ -124,6 +133,7 @@ fn violation_is_reported_only_when_check_is_enabled() {
     for (bucket, key, value, name) in corruptions {
         let disk = stopped(Verify::default());
         corrupt(&disk, bucket, key, value);
+
         let layout = Layout::new(Path::new("/data"), None);
         let offline =
             |verify: Verify| verify.directory(&disk.shared(), &layout, store::Options::default());
@@ -131,6 +141,7 @@ fn violation_is_reported_only_when_check_is_enabled() {
         offline(Verify::parse("storage_wal").unwrap()).unwrap();
         let error = offline(ALL).unwrap_err().to_string();
         assert!(error.contains(name) && error.contains("ETCD_VERIFY"), "{error}");
+
         let (member, _wal) = boot(&disk);
         member.verify(Verify::default()).unwrap();
         let error = member.verify(ALL).unwrap_err().to_string();
@@ -143,6 +154,7 @@ fn violation_is_reported_only_when_check_is_enabled() {
 fn offline_check_detects_backend_ahead_of_wal() {
     let disk = stopped(Verify::default());
     corrupt(&disk, "meta", b"consistent_index", &1_000_000_u64.to_be_bytes());
+
     let layout = Layout::new(Path::new("/data"), None);
     let offline =
         |verify: Verify| verify.directory(&disk.shared(), &layout, store::Options::default());

@@ -16,6 +16,7 @@ fn voters(cluster: &mut Cluster, id: u64) -> usize {
 fn learner_that_responds_but_lags_is_not_promoted() {
     let mut cluster = with_autopilot(Autopilot::default(), &[1]);
     cluster.advance(1000);
+
     let request = pb::MemberAddRequest { peer_ur_ls: url(2), is_learner: true };
     let Ok(Response::MemberAdd(added)) = cluster.call(1, Request::MemberAdd(request)) else {
         panic!("failed to add the learner");
@@ -23,12 +24,15 @@ fn learner_that_responds_but_lags_is_not_promoted() {
     let learner = added.member.unwrap().id;
     cluster.add(learner, &[]);
     cluster.advance(5000);
+
     cluster.stalled.insert(learner);
     cluster.put(1, "k");
     cluster.advance(20_000);
+
     cluster.stalled.clear();
     cluster.advance(8000);
     assert_eq!(voters(&mut cluster, 1), 1);
+
     cluster.advance(4000);
     assert_eq!(voters(&mut cluster, 1), 2);
     assert_eq!(cluster.node(1).member.stats().counters.actions.get(Action::Promote), 1);
@@ -43,9 +47,11 @@ fn dead_voters_are_removed_only_on_request_and_down_to_the_minimum() {
         let mut cluster = with_autopilot(autopilot, &[1, 2, 3, 4, 5]);
         let leader = cluster.leader();
         cluster.advance(3000);
+
         cluster.isolated.extend((1..=5).filter(|id| *id != leader).take(2));
         cluster.advance(9000);
         assert_eq!(voters(&mut cluster, leader), 5);
+
         cluster.advance(20_000);
         assert_eq!(voters(&mut cluster, leader), expected);
     }

@@ -14,6 +14,7 @@ fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
     cluster.connect_all();
+
     cluster.stalled.insert(leader);
     let waiting = cluster.submit(leader, put("k"));
     cluster.advance(TICK_MS * (ELECTION_TICKS - 2));
@@ -22,6 +23,7 @@ fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         MemberId(leader),
         "a short stall must not transfer leadership"
     );
+
     cluster.advance(5 * TICK_MS);
     let next = cluster.node(leader).member.leader();
     assert!(next != MemberId(leader) && next != MemberId::NONE, "{next}");
@@ -29,6 +31,7 @@ fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         !cluster.responses.contains_key(&waiting),
         "no response may be sent before the entry is in the local WAL"
     );
+
     let revision = cluster.put(next.0, "later");
     cluster.stalled.clear();
     cluster.advance(300);
@@ -45,6 +48,7 @@ fn leader_with_full_disk_serves_deletes_and_transfers_leadership() {
     let leader = cluster.leader();
     cluster.connect_all();
     cluster.node(leader).disk.inject(Fault::Full(0));
+
     // Puts succeed until they reach the last quarter of the current WAL segment.
     let filled = (0..200).find(|n| {
         let big = pb::PutRequest {
@@ -60,12 +64,15 @@ fn leader_with_full_disk_serves_deletes_and_transfers_leadership() {
         MemberId(leader),
         "leadership should not move before the next tick"
     );
+
     let delete = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
     assert!(cluster.call(leader, Request::DeleteRange(delete)).is_ok());
+
     cluster.advance(2 * TICK_MS);
     let next = cluster.node(leader).member.leader();
     assert!(next != MemberId(leader) && next != MemberId::NONE, "{next}");
     let revision = cluster.put(next.0, "later");
+
     cluster.node(leader).disk.inject(Fault::Heal);
     cluster.advance(300);
     assert!(cluster.put(leader, "through the one that was full") > revision);
@@ -79,6 +86,7 @@ fn follower_with_full_disk_catches_up_after_space_is_freed() {
     let full = if leader == 1 { 2 } else { 1 };
     cluster.connect_all();
     cluster.node(full).disk.inject(Fault::Full(0));
+
     let mut revision = Revision(0);
     for n in 0..300 {
         let big = pb::PutRequest {
@@ -89,17 +97,20 @@ fn follower_with_full_disk_catches_up_after_space_is_freed() {
         assert!(cluster.call(leader, Request::Put(big)).is_ok());
         revision = cluster.node(leader).member.applied().revision();
     }
+
     cluster.advance(1000);
     assert!(
         cluster.node(full).member.applied().revision() < revision,
         "the follower with a full disk should lag"
     );
+
     let delete = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
     assert_eq!(
         cluster.call(full, Request::DeleteRange(delete)),
         Err(api::Error::NoSpace),
         "a follower that cannot append must reject deletes too"
     );
+
     cluster.node(full).disk.inject(Fault::Heal);
     for _ in ["remaining entries", "possible snapshot"] {
         cluster.advance(3000);
@@ -118,7 +129,10 @@ fn full_cluster_accepts_delete_and_compact_after_rejecting_put() {
     let leader = cluster.leader();
     let other = if leader == 1 { 2 } else { 1 };
     cluster.connect_all();
-    cluster.nodes.values().for_each(|node| node.disk.inject(Fault::Full(0)));
+    for node in cluster.nodes.values() {
+        node.disk.inject(Fault::Full(0));
+    }
+
     let put = |bytes| {
         Request::Put(pb::PutRequest {
             key: "k".into(),
@@ -136,12 +150,14 @@ fn full_cluster_accepts_delete_and_compact_after_rejecting_put() {
         Err(api::Error::NoSpace),
         "puts must not use the reserved WAL space"
     );
+
     let delete =
         || Request::DeleteRange(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() });
     for at in [leader, other] {
         let response = cluster.call(at, delete());
         assert!(response.is_ok(), "delete via member {at} (leader {leader}) failed: {response:?}");
     }
+
     let revision = cluster.node(leader).member.applied().revision();
     let compact = |revision| Request::Compact(pb::CompactionRequest { revision, physical: false });
     assert!(cluster.call(other, compact(revision.0)).is_ok());
@@ -153,7 +169,10 @@ fn full_cluster_backs_off_leadership_transfers() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
     cluster.connect_all();
-    cluster.nodes.values().for_each(|node| node.disk.inject(Fault::Full(0)));
+    for node in cluster.nodes.values() {
+        node.disk.inject(Fault::Full(0));
+    }
+
     let big = || {
         Request::Put(pb::PutRequest {
             key: "k".into(),
@@ -163,6 +182,7 @@ fn full_cluster_backs_off_leadership_transfers() {
     };
     let refused = (0..200).any(|_| cluster.call(leader, big()) == Err(api::Error::NoSpace));
     assert!(refused, "the WALs should have filled up");
+
     let term = cluster.node(leader).member.applied().term();
     cluster.advance(8 * TICK_MS * ELECTION_TICKS);
     let now = cluster.leader();
@@ -180,6 +200,7 @@ fn full_cluster_backs_off_leadership_transfers() {
 fn compaction_among_large_values_spans_several_flushes() {
     let mut cluster = Cluster::new(&[1]);
     let leader = cluster.leader();
+
     let put = |key: String, bytes| {
         Request::Put(pb::PutRequest {
             key: key.into(),
@@ -187,11 +208,13 @@ fn compaction_among_large_values_spans_several_flushes() {
             ..Default::default()
         })
     };
+
     for n in 0..450 {
         assert!(cluster.call(leader, put("often".into(), 1)).is_ok());
         assert!(cluster.call(leader, put(format!("k{n}"), 100_000)).is_ok());
         cluster.run_jobs();
     }
+
     assert!(
         cluster
             .call(
@@ -200,6 +223,7 @@ fn compaction_among_large_values_spans_several_flushes() {
             )
             .is_ok()
     );
+
     let is_unfinished = |_: &usize| {
         cluster.advance(1000);
         cluster.run_jobs();
@@ -214,6 +238,7 @@ fn compaction_among_large_values_spans_several_flushes() {
 fn compaction_frees_space_on_nearly_full_disk() {
     let mut cluster = Cluster::new(&[1]);
     let leader = cluster.leader();
+
     let put = || {
         Request::Put(pb::PutRequest {
             key: "k".into(),
@@ -225,6 +250,7 @@ fn compaction_frees_space_on_nearly_full_disk() {
         assert!(cluster.call(leader, put()).is_ok());
         cluster.run_jobs();
     }
+
     cluster.node(leader).disk.inject(Fault::Full(3 << 20));
     assert!(
         cluster
@@ -234,10 +260,12 @@ fn compaction_frees_space_on_nearly_full_disk() {
             )
             .is_ok()
     );
+
     for _ in ["one batch", "two batches", "four batches", "the rest"] {
         cluster.advance(1000);
         cluster.run_jobs();
     }
+
     assert!(!cluster.node(leader).member.is_compacting());
     let response = cluster.call(leader, put());
     assert!(response.is_ok(), "{response:?}");
@@ -249,16 +277,19 @@ fn puts_resume_after_snapshot_request_fails_on_full_disk() {
     let leader = cluster.leader();
     cluster.advance(6000);
     cluster.run_jobs();
+
     // Leave more unflushed data than the backend's reserve can hold.
     let put =
         pb::PutRequest { key: "k".into(), value: vec![7; 200 << 10].into(), ..Default::default() };
     cluster.call(leader, Request::Put(put)).unwrap();
     cluster.node(leader).disk.inject(Fault::Full(0));
+
     let snapshot = cluster.call(leader, Request::Snapshot(pb::SnapshotRequest::default()));
     assert!(
         matches!(&snapshot, Err(e) if e.to_string().contains("free some space")),
         "{snapshot:?}"
     );
+
     cluster.node(leader).disk.inject(Fault::Heal);
     cluster.advance(2 * TICK_MS);
     cluster.put(leader, "k");
@@ -268,6 +299,7 @@ fn puts_resume_after_snapshot_request_fails_on_full_disk() {
 fn flush_is_retried_after_space_is_freed() {
     let mut cluster = Cluster::new(&[1]);
     let leader = cluster.leader();
+
     let put = |n| {
         Request::Put(pb::PutRequest {
             key: format!("k{n}").into(),
@@ -275,23 +307,27 @@ fn flush_is_retried_after_space_is_freed() {
             ..Default::default()
         })
     };
+
     // Write enough to start a flush.
-    (0..70).for_each(|n| assert!(cluster.call(leader, put(n)).is_ok()));
+    for n in 0..70 {
+        assert!(cluster.call(leader, put(n)).is_ok());
+    }
     assert_eq!(cluster.node(leader).jobs.len(), 1);
+
     cluster.node(leader).disk.inject(Fault::Full(0));
-    let (hashes, snapshot) = (
-        cluster.hashes(),
-        cluster.submit(leader, Request::Snapshot(pb::SnapshotRequest::default())),
-    );
+    let hashes = cluster.hashes();
+    let snapshot = cluster.submit(leader, Request::Snapshot(pb::SnapshotRequest::default()));
     cluster.run_jobs();
     assert_eq!(cluster.hashes(), hashes);
     assert!(
         matches!(&cluster.responses[&snapshot], Err(e) if e.to_string().contains("free some space"))
     );
+
     assert_eq!(cluster.call(leader, put(0)), Err(api::Error::NoSpace));
     let delete = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
     assert!(cluster.call(leader, Request::DeleteRange(delete)).is_ok());
     let hashes = cluster.hashes();
+
     cluster.node(leader).disk.inject(Fault::Heal);
     for _ in ["retried flush", "later changes"] {
         cluster.advance(6000);
@@ -299,6 +335,7 @@ fn flush_is_retried_after_space_is_freed() {
     }
     assert_eq!(cluster.hashes(), hashes);
     assert!(cluster.call(leader, put(0)).is_ok());
+
     let node = cluster.nodes.remove(&leader).unwrap();
     let hash = node.member.applied().hash_kv(Revision(0), &|_| ()).unwrap();
     drop((node.member, node.wal));
@@ -314,11 +351,13 @@ fn process_pause_is_not_mistaken_for_disk_stall() {
     let leader = cluster.leader();
     cluster.connect_all();
     cluster.advance(10 * TICK_MS);
+
     cluster.now_ms += TICK_MS * ELECTION_TICKS;
     cluster.stalled.insert(leader);
     cluster.submit(leader, Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
     let now_ms = cluster.now_ms;
     cluster.node(leader).member.tick(now_ms);
+
     assert_eq!(cluster.node(leader).member.raft().basic_status().transferee, MemberId::NONE);
 }
 
@@ -329,13 +368,16 @@ fn follower_with_stalled_disk_does_not_disrupt_cluster() {
     cluster.connect_all();
     let term = cluster.node(leader).member.applied().term();
     let follower = if leader == 1 { 2 } else { 1 };
+
     cluster.stalled.insert(follower);
     for n in 0..5 {
         cluster.put(leader, &format!("k{n}"));
         cluster.advance(TICK_MS * ELECTION_TICKS);
     }
+
     cluster.stalled.clear();
     cluster.advance(300);
+
     let leaders: BTreeSet<u64> =
         cluster.nodes.values().map(|node| node.member.leader().0).collect();
     assert_eq!(
@@ -353,16 +395,20 @@ fn restart_raises_commit_index_to_consistent_index() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
     let follower = if leader == 1 { 2 } else { 1 };
+
     for n in 0..50 {
         cluster.put(leader, &format!("k{n}"));
     }
+
     cluster.advance(6000);
     let now_ms = cluster.now_ms;
     let job = cluster.node(follower).jobs.pop_front().expect("a flush is due");
     let done = job.run(&|_| ()).unwrap();
     cluster.node(follower).member.on_flush_done(now_ms, done).unwrap();
+
     cluster.isolated.insert(follower);
     cluster.restart(follower);
+
     let Ok(Response::Status(status)) =
         cluster.call(follower, Request::Status(pb::StatusRequest {}))
     else {
@@ -382,8 +428,10 @@ fn member_that_lost_acknowledged_entries_stops() {
     let leader = cluster.leader();
     cluster.put(leader, "k");
     let follower = if leader == 1 { 2 } else { 1 };
+
     let member = &mut cluster.node(follower).member;
-    let (term, last) = (member.raft().basic_status().hard_state.term, member.raft().last_index());
+    let term = member.raft().basic_status().hard_state.term;
+    let last = member.raft().last_index();
     let heartbeat = |commit| Message {
         kind: MessageType::MsgHeartbeat,
         from: MemberId(leader),
@@ -392,8 +440,10 @@ fn member_that_lost_acknowledged_entries_stops() {
         commit,
         ..Message::default()
     };
+
     member.receive(PeerMessage::new(heartbeat(last)));
     member.advance().unwrap();
+
     member.receive(PeerMessage::new(heartbeat(last + 1)));
     let text = member.advance().unwrap_err().to_string();
     assert!(
@@ -406,6 +456,7 @@ fn member_that_lost_acknowledged_entries_stops() {
 fn compaction_drops_unflushed_records_on_full_disk() {
     let mut cluster = Cluster::new(&[1]);
     let leader = cluster.leader();
+
     let put = || {
         Request::Put(pb::PutRequest {
             key: "k".into(),
@@ -413,12 +464,17 @@ fn compaction_drops_unflushed_records_on_full_disk() {
             ..Default::default()
         })
     };
+
     // Write 900 revisions without flushing them. That is nine times the `compaction_batch` of 100.
-    (0..900).for_each(|_| assert!(cluster.call(leader, put()).is_ok()));
+    for _ in 0..900 {
+        assert!(cluster.call(leader, put()).is_ok());
+    }
+
     cluster.node(leader).disk.inject(Fault::Full(512 << 10));
     cluster.run_jobs();
     cluster.advance(2000);
     assert_eq!(cluster.call(leader, put()), Err(api::Error::NoSpace));
+
     assert!(
         cluster
             .call(
@@ -431,6 +487,7 @@ fn compaction_drops_unflushed_records_on_full_disk() {
         cluster.advance(3000);
         cluster.run_jobs();
     }
+
     assert!(!cluster.node(leader).member.is_compacting());
     let response = cluster.call(leader, put());
     assert!(response.is_ok(), "{response:?}");
@@ -438,14 +495,18 @@ fn compaction_drops_unflushed_records_on_full_disk() {
 
 /// Runs a member's flush jobs without advancing the time. Returns their number, at most 100.
 fn run_jobs(cluster: &mut Cluster, id: u64) -> usize {
-    let run_next = || {
-        let (now_ms, node) = (cluster.now_ms, cluster.node(id));
-        let done = node.jobs.pop_front()?.run(&|_| ()).unwrap();
+    let mut count = 0;
+    while count < 100 {
+        let now_ms = cluster.now_ms;
+        let node = cluster.node(id);
+        let Some(job) = node.jobs.pop_front() else { break };
+
+        let done = job.run(&|_| ()).unwrap();
         node.member.on_flush_done(now_ms, done).unwrap();
         cluster.stabilize();
-        Some(())
-    };
-    std::iter::from_fn(run_next).take(100).count()
+        count += 1;
+    }
+    count
 }
 
 /// Returns a cluster and its leader, whose disk is full but whose files have unused space.
@@ -455,6 +516,7 @@ fn leader_on_full_disk() -> (Cluster, u64) {
     cluster.connect_all();
     cluster.advance(5000);
     run_jobs(&mut cluster, leader);
+
     cluster.node(leader).disk.inject(Fault::Full(0));
     cluster.advance(TICK_MS);
     (cluster, leader)
@@ -464,6 +526,7 @@ fn leader_on_full_disk() -> (Cluster, u64) {
 fn snap_file_that_does_not_fit_is_retried_after_a_delay() {
     let (mut cluster, leader) = leader_on_full_disk();
     assert_eq!(run_jobs(&mut cluster, leader), 1);
+
     cluster.node(leader).disk.inject(Fault::Heal);
     cluster.advance(1000);
     run_jobs(&mut cluster, leader);
@@ -477,6 +540,7 @@ fn leader_that_rejects_only_large_puts_transfers_leadership() {
     let large =
         pb::PutRequest { key: "k".into(), value: vec![7; 500_000].into(), ..Default::default() };
     assert_eq!(cluster.call(leader, Request::Put(large)), Err(api::Error::NoSpace));
+
     // Starting a flush measures the disk again, and finds space for small puts.
     cluster.submit(leader, Request::Snapshot(pb::SnapshotRequest {}));
     run_jobs(&mut cluster, leader);

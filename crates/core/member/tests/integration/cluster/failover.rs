@@ -8,10 +8,12 @@ use api::raft::MessageType;
 fn writes_lost_with_the_leader_commit_once_under_its_successor() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let old = cluster.leader();
+
     cluster.isolated.insert(old);
     let requests = [1, 2, 3].map(|id| cluster.submit(id, put("k")));
     cluster.leader();
     assert_eq!(cluster.responses.len(), 2, "the followers' writes end with the election");
+
     cluster.isolated.clear();
     cluster.advance(500);
     assert!(requests.iter().all(|request| cluster.responses[request].is_ok()));
@@ -22,12 +24,16 @@ fn writes_lost_with_the_leader_commit_once_under_its_successor() {
 fn delayed_copy_of_a_retried_proposal_is_ignored() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let old = cluster.leader();
-    let (follower, now_ms) = (old % 3 + 1, cluster.now_ms);
+    let follower = old % 3 + 1;
+
+    let now_ms = cluster.now_ms;
     cluster.node(follower).member.call(now_ms, 1, put("k"));
     let delayed = cluster.step(follower).pop().filter(|m| m.kind == MessageType::MsgProp).unwrap();
+
     cluster.isolated.insert(old);
     cluster.leader();
     assert!(cluster.responses[&1].is_ok());
+
     cluster.isolated.clear();
     cluster.advance(500);
     cluster.deliver(delayed);

@@ -119,6 +119,7 @@ pub fn boot_with(
         .iter()
         .map(|id| InitialMember { id: MemberId(*id), name: format!("m{id}"), peer_urls: url(*id) })
         .collect();
+
     let boot = BootConfig {
         disk: disk.shared(),
         data_dir: "/data".into(),
@@ -140,6 +141,7 @@ pub fn boot_with(
         now_ms,
         wall_ms: 1_700_000_000_000 + now_ms,
     };
+
     let (member, wal, _) = Member::boot(boot)?;
     Ok((member, wal))
 }
@@ -175,7 +177,10 @@ impl Cluster {
             version_fetches: 0,
             tokens_dropped: BTreeSet::new(),
         };
-        ids.iter().for_each(|id| cluster.add(*id, ids));
+
+        for id in ids {
+            cluster.add(*id, ids);
+        }
         cluster
     }
 
@@ -187,6 +192,7 @@ impl Cluster {
             quota_bytes: self.quota_bytes,
             ..config
         };
+
         let (member, wal) = boot_with(&disk, initial_members, self.now_ms, config).unwrap();
         self.nodes.insert(
             id,
@@ -216,6 +222,7 @@ impl Cluster {
             if messages.is_empty() {
                 return;
             }
+
             while let Some(message) = messages.pop_front() {
                 self.send(message);
             }
@@ -226,6 +233,7 @@ impl Cluster {
     pub fn step(&mut self, id: u64) -> Vec<Message> {
         let stalled = self.stalled.contains(&id);
         let Node { member, wal, jobs, wal_backlog, removed, .. } = self.nodes.get_mut(&id).unwrap();
+
         let mut messages = Vec::new();
         // Collect messages before the WAL sync, because a leader sends them in parallel with it.
         loop {
@@ -235,23 +243,24 @@ impl Cluster {
             if wal_backlog.is_empty() || stalled {
                 break;
             }
+
             for task in wal_backlog.drain(..) {
                 wal.execute(task).unwrap();
             }
             member.on_wal_synced(wal.sync().unwrap());
         }
+
         let mut outputs = Vec::new();
         member.take_outputs(&mut outputs);
         self.forwarded.extend(member.new_forwards());
         for output in outputs {
             match output {
                 Output::Reply { responder: request_id, result } => {
-                    drop(self.responses.insert(request_id, result))
+                    self.responses.insert(request_id, result);
                 }
                 Output::Read { responder: request_id, .. } => {
                     self.reads.insert(request_id, member.applied().revision().0);
                 }
-
                 Output::Flush(job) => jobs.push_back(*job),
                 Output::Removed => *removed = true,
                 Output::Tokens(member::TokenChange::AllInvalidated) => {
@@ -271,6 +280,7 @@ impl Cluster {
         if self.isolated.contains(&message.from.0) || self.isolated.contains(&message.to.0) {
             return;
         }
+
         self.sent_types.insert(message.kind as i32);
         if message.kind == MessageType::MsgReadIndexResp && self.read_index_delay_ms > 0 {
             return self.delayed.push((self.now_ms + self.read_index_delay_ms, message));
@@ -290,9 +300,14 @@ impl Cluster {
         for _ in 0..ms / TICK_MS {
             self.now_ms += TICK_MS;
             let now = self.now_ms;
-            self.nodes.values_mut().for_each(|node| node.member.tick(now));
+            for node in self.nodes.values_mut() {
+                node.member.tick(now);
+            }
+
             let arrived: Vec<_> = self.delayed.extract_if(.., |(at_ms, _)| *at_ms <= now).collect();
-            arrived.into_iter().for_each(|(_, message)| self.deliver(message));
+            for (_, message) in arrived {
+                self.deliver(message);
+            }
             self.stabilize();
         }
     }
@@ -317,7 +332,9 @@ impl Cluster {
 
     pub fn submit_as(&mut self, id: u64, principal: &Principal, request: Request) -> RequestId {
         self.next_request_id += 1;
-        let (request_id, now) = (self.next_request_id, self.now_ms);
+        let request_id = self.next_request_id;
+        let now = self.now_ms;
+
         self.node(id).member.call_as(now, request_id, principal, request);
         self.stabilize();
         request_id
@@ -339,13 +356,15 @@ impl Cluster {
             }
         }
         self.stabilize();
+
         for (message, applied) in std::mem::take(&mut self.inflight_snapshots) {
             self.snapshots += 1;
-            let (from, to) = (message.from, message.to);
+            let Message { from, to, .. } = message;
             save_db_snapshot(&self.node(to.0).disk, &message, &applied);
             self.send(message);
             self.node(from.0).member.report_snapshot(to, true);
         }
+
         self.stabilize();
     }
 
@@ -362,6 +381,7 @@ impl Cluster {
         let Node { disk, .. } = self.nodes.remove(&id).unwrap();
         disk.crash_now();
         disk.reboot(disk::Crash::Lose);
+
         let (member, wal) = boot(&disk, id, &[], now_ms, self.catchup_entries).unwrap();
         self.nodes.insert(
             id,
@@ -374,6 +394,7 @@ impl Cluster {
                 removed: false,
             },
         );
+
         self.stabilize();
     }
 
@@ -414,7 +435,9 @@ pub fn save_db_snapshot(disk: &SimDisk, message: &Message, applied: &store::Appl
     let snapshot = applied.db_snapshot();
     let mut bytes = vec![0; usize::try_from(snapshot.len()).unwrap()];
     snapshot.read_at(&mut bytes, 0).unwrap();
-    let (disk, dir) = (disk.shared(), std::path::Path::new("/data/member/snap"));
+
+    let disk = disk.shared();
+    let dir = std::path::Path::new("/data/member/snap");
     let file =
         disk.open(&dir.join(member::db_snapshot_name(index)), disk::OpenOptions::create()).unwrap();
     file.write_at(&bytes, 0).unwrap();

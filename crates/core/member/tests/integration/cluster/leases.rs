@@ -16,6 +16,7 @@ fn paused_leader_does_not_forward_lease_revocations() {
     let grant = Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 5, id: 7 });
     assert!(cluster.call(old, grant).is_ok());
     cluster.advance(3000);
+
     // Pause the leader, so that it gets no ticks or messages.
     let paused = cluster.nodes.remove(&old).unwrap();
     let new = cluster.leader();
@@ -26,6 +27,7 @@ fn paused_leader_does_not_forward_lease_revocations() {
             matches!(cluster.call(new, renew()), Ok(Response::LeaseKeepAlive(r)) if r.ttl == 5)
         );
     }
+
     cluster.nodes.insert(old, paused);
     let now_ms = cluster.now_ms;
     // Deliver the new leader's heartbeat before the old leader's clock advances.
@@ -36,6 +38,7 @@ fn paused_leader_does_not_forward_lease_revocations() {
     cluster.node(old).member.tick(now_ms + TICK_MS);
     cluster.stabilize();
     cluster.advance(1000);
+
     assert!(
         cluster.node(new).member.applied().lease(LeaseId(7)).is_some(),
         "the lease was renewed a second ago and must still exist"
@@ -52,6 +55,7 @@ fn keep_alive_waiting_for_revocation_is_forwarded_to_new_leader() {
     assert!(
         cluster.call(old, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 5, id: 7 })).is_ok()
     );
+
     let renewal = || Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 });
     // Find a moment after the lease has expired but before the next expiry scan, which runs every
     // 500 ms.
@@ -70,10 +74,12 @@ fn keep_alive_waiting_for_revocation_is_forwarded_to_new_leader() {
             }
         })
         .expect("one keepalive should arrive between the expiry and the scan");
+
     cluster.isolated.insert(old);
     let new = cluster.leader();
     cluster.isolated.clear();
     cluster.advance(1000);
+
     assert_ne!(old, new);
     assert!(
         cluster.node(new).member.applied().lease(LeaseId(7)).is_some(),
@@ -93,11 +99,13 @@ fn queued_expiry_does_not_revoke_regranted_lease() {
     for id in 1..=LAST {
         assert!(cluster.call(leader, grant(id, 5)).is_ok());
     }
+
     // Stall the WAL, so that revocations are proposed but not applied.
     cluster.stalled.insert(leader);
     cluster.advance(6000);
     let revoked = cluster.submit(leader, Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LAST }));
     let granted = cluster.submit(leader, grant(LAST, 60));
+
     cluster.stalled.clear();
     cluster.advance(1000);
     assert!(
@@ -105,6 +113,7 @@ fn queued_expiry_does_not_revoke_regranted_lease() {
         "{:?}",
         cluster.responses
     );
+
     let remaining: Vec<i64> =
         cluster.node(leader).member.applied().leases().map(|(id, _)| id.0).collect();
     assert_eq!(remaining, [LAST]);
@@ -121,6 +130,7 @@ fn dropped_conf_change_does_not_extend_leases() {
         cluster.call(leader, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 5, id: 7 })).is_ok()
     );
     cluster.advance(3000);
+
     let index = cluster.node(leader).member.applied().index();
     let now = cluster.now_ms;
     for port in [1, 2] {
@@ -129,11 +139,13 @@ fn dropped_conf_change_does_not_extend_leases() {
         cluster.node(leader).member.call_as(now, port, &Principal::Member, update);
     }
     cluster.stabilize();
+
     assert_eq!(
         cluster.node(leader).member.applied().index(),
         index + 2,
         "the second change should become an empty entry"
     );
+
     let remaining = Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: 7, keys: false });
     assert!(
         matches!(cluster.call(leader, remaining), Ok(Response::LeaseTimeToLive(r)) if r.ttl <= 2)
@@ -148,10 +160,12 @@ fn leader_without_quorum_does_not_renew_leases() {
     let leader = cluster.leader();
     let grant = Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 7 });
     assert!(cluster.call(leader, grant).is_ok());
+
     cluster.isolated.insert(leader);
     let request_id =
         cluster.submit(leader, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 }));
     assert!(!cluster.responses.contains_key(&request_id), "{:?}", cluster.responses[&request_id]);
+
     cluster.advance(8000);
     assert_eq!(cluster.responses.remove(&request_id), Some(Err(api::Error::Timeout)));
 }
@@ -176,12 +190,14 @@ fn grant_alice_access(cluster: &mut Cluster, leader: u64, key: &str) {
             role: role.into(),
         })
     };
+
     let perm_type = api::pb::authpb::permission::Type::Readwrite as i32;
     let perm = api::pb::authpb::Permission {
         perm_type,
         key: key.to_owned().into(),
         range_end: Default::default(),
     };
+
     let requests = [
         user("root"),
         user("alice"),
@@ -209,6 +225,7 @@ fn forwarded_time_to_live_does_not_leak_unreadable_keys() {
     let leader = cluster.leader();
     let follower = if leader == 1 { 2 } else { 1 };
     grant_alice_access(&mut cluster, leader, "a");
+
     let attach = |key: &str| {
         Request::Put(pb::PutRequest {
             key: key.to_owned().into(),
@@ -217,11 +234,13 @@ fn forwarded_time_to_live_does_not_leak_unreadable_keys() {
             ..Default::default()
         })
     };
+
     assert!(
         cluster.call(leader, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 7 })).is_ok()
     );
     assert!(cluster.call(leader, attach("a")).is_ok());
     cluster.advance(200);
+
     let ttl_request = Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: 7, keys: true });
     let query = |cluster: &mut Cluster| {
         let request_id = cluster.submit_as(follower, &alice(), ttl_request.clone());
@@ -230,6 +249,7 @@ fn forwarded_time_to_live_does_not_leak_unreadable_keys() {
             "{:?}",
             cluster.responses.get(&request_id)
         );
+
         let before = cluster.node(follower).member.applied().auth().revision();
         let response = cluster.call(leader, ttl_request.clone()).unwrap();
         let now = cluster.node(follower).member.applied().clone();
@@ -242,7 +262,9 @@ fn forwarded_time_to_live_does_not_leak_unreadable_keys() {
         let Response::LeaseTimeToLive(r) = response else { panic!("{response:?}") };
         (r.keys.len(), for_alice)
     };
+
     assert_eq!(query(&mut cluster), (1, Ok(())));
+
     // Partition the follower, so that it does not learn of the second key.
     cluster.isolated.insert(follower);
     assert!(cluster.call(leader, attach("b")).is_ok());
@@ -259,10 +281,12 @@ fn expiry_does_not_revoke_lease_regranted_in_unapplied_entries() {
     for id in [7, 8] {
         cluster.call(leader, grant(id, 2)).unwrap();
     }
+
     cluster.stalled.extend([1, 2, 3].into_iter().filter(|id| *id != leader));
     cluster.submit(leader, Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 }));
     let granted = [7, 8].map(|id| cluster.submit(leader, grant(id, 60)));
     cluster.advance(3000);
+
     cluster.stalled.clear();
     cluster.advance(500);
     assert_eq!(granted.map(|request_id| cluster.responses[&request_id].is_ok()), [true, false]);
@@ -284,14 +308,18 @@ fn with_slow_apply(fast_lease_keep_alive: bool) -> (Cluster, u64, Box<member::Ap
     let leader = cluster.leader();
     let grant = Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 3, id: 7 });
     assert!(cluster.call(leader, grant).is_ok());
+
     // Commit a put on the followers, then let the leader start its apply job and hold that back.
     cluster.stalled.insert(leader);
     cluster.submit(leader, put("slow"));
     cluster.stabilize();
     cluster.stalled.clear();
+
     let now_ms = cluster.now_ms;
     let node = cluster.node(leader);
-    node.wal_backlog.drain(..).for_each(|task| node.wal.execute(task).unwrap());
+    for task in node.wal_backlog.drain(..) {
+        node.wal.execute(task).unwrap();
+    }
     node.member.on_wal_synced(node.wal.sync().unwrap());
     let mut effects = node.member.step(now_ms).unwrap();
     let Some(Output::Apply(job)) = effects.outputs.pop() else { panic!("no apply job started") };
@@ -315,7 +343,8 @@ fn slow_apply_costs_neither_leadership_nor_a_lease_with_a_waiting_keepalive() {
     assert!(!cluster.responses.contains_key(&renewal));
     assert!(cluster.nodes.values().all(|node| node.member.leader() == MemberId(leader)));
 
-    let (now_ms, done) = (cluster.now_ms, Box::new(job.run().unwrap()));
+    let now_ms = cluster.now_ms;
+    let done = Box::new(job.run().unwrap());
     cluster.node(leader).member.handle(now_ms, Input::ApplyDone(done)).unwrap();
     cluster.stabilize();
     assert!(matches!(&cluster.responses[&renewal], Ok(Response::LeaseKeepAlive(r)) if r.ttl == 3));

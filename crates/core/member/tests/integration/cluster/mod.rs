@@ -24,10 +24,12 @@ fn initial_members_elect_leader_and_converge() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
+
     for (n, id) in [leader, others[0], others[1]].into_iter().cycle().take(30).enumerate() {
         cluster.put(id, &format!("k{n}"));
     }
     cluster.advance(200);
+
     assert_eq!(cluster.hashes().len(), 1);
     for node in cluster.nodes.values() {
         assert_eq!(node.member.applied().revision(), Revision(31));
@@ -48,6 +50,7 @@ fn follower_reads_see_acknowledged_writes() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
     let follower = if leader == 1 { 2 } else { 1 };
+
     let revision = cluster.put(leader, "k");
     let request_id = cluster.submit(follower, range("k", false));
     assert!(
@@ -55,13 +58,16 @@ fn follower_reads_see_acknowledged_writes() {
         "{:?}",
         cluster.responses
     );
+
     // A partitioned follower serves only serializable reads.
     cluster.isolated.insert(follower);
     let newer = cluster.put(leader, "k");
     let request_id = cluster.submit(follower, range("k", true));
     assert!(cluster.reads.remove(&request_id).is_some_and(|seen| seen < newer));
+
     let request_id = cluster.submit(follower, range("k", false));
     assert!(!cluster.reads.contains_key(&request_id));
+
     cluster.advance(400);
     cluster.isolated.clear();
     // The ReadIndex request was lost; wait for its retry.
@@ -81,19 +87,23 @@ fn reads_complete_when_read_index_is_slower_than_retry() {
     let leader = cluster.leader();
     let follower = if leader == 1 { 2 } else { 1 };
     let revision = cluster.put(leader, "k");
+
     cluster.read_index_delay_ms = 1500;
     let first = cluster.submit(follower, range("k", false));
     cluster.advance(1000);
+
     // The second read must wait for a ReadIndex request that was sent after it arrived.
     let newer = cluster.put(leader, "k");
     let second = cluster.submit(follower, range("k", false));
     cluster.advance(600);
+
     assert!(
         cluster.reads.remove(&first).is_some_and(|seen| seen >= revision),
         "{:?}",
         cluster.responses
     );
     assert!(!cluster.reads.contains_key(&second));
+
     cluster.advance(1000);
     assert!(
         cluster.reads.remove(&second).is_some_and(|seen| seen >= newer),
@@ -109,14 +119,17 @@ fn new_leader_has_all_acknowledged_writes() {
     for n in 0..5 {
         let leader = cluster.leader();
         revision = cluster.put(leader, &format!("k{n}"));
+
         cluster.isolated = BTreeSet::from([leader]);
         let next = cluster.leader();
         assert_ne!(leader, next);
         assert!(cluster.node(next).member.applied().revision() >= Revision(revision));
+
         cluster.restart(leader);
         cluster.isolated.clear();
         cluster.advance(500);
     }
+
     cluster.advance(500);
     assert_eq!(cluster.hashes().len(), 1);
     assert!(
@@ -128,12 +141,14 @@ fn new_leader_has_all_acknowledged_writes() {
 fn leader_does_not_acknowledge_writes_without_quorum() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
+
     cluster.isolated = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     let request_id = cluster.submit(leader, put("k"));
     assert!(
         !cluster.responses.contains_key(&request_id),
         "the write must not complete without a quorum"
     );
+
     cluster.isolated.clear();
     cluster.advance(300);
     assert!(cluster.responses[&request_id].is_ok());
@@ -143,15 +158,18 @@ fn leader_does_not_acknowledge_writes_without_quorum() {
 fn requests_wait_for_a_leader_unless_they_are_canceled() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
+
     cluster.isolated = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     let early = cluster.submit(leader, put("early"));
     cluster.advance(4 * TICK_MS * ELECTION_TICKS);
     assert!(cluster.node(leader).member.is_leaderless());
+
     let [write, read] =
         [put("k"), range("k", false)].map(|request| cluster.submit(leader, request));
     let update = Request::MemberUpdate(pb::MemberUpdateRequest { id: leader, peer_ur_ls: url(9) });
     let canceled =
         [put("canceled"), range("k", false), update].map(|request| cluster.submit(leader, request));
+
     cluster.node(leader).member.drop_canceled(|request_id| canceled.contains(request_id));
     cluster.advance(TICK_MS);
     assert!(canceled.iter().all(|request_id| cluster.responses[request_id].is_err()));
@@ -159,6 +177,7 @@ fn requests_wait_for_a_leader_unless_they_are_canceled() {
         !cluster.responses.contains_key(&early),
         "the earlier write should stay pending because it may still commit"
     );
+
     cluster.isolated.clear();
     cluster.leader();
     cluster.advance(8000);
@@ -167,12 +186,14 @@ fn requests_wait_for_a_leader_unless_they_are_canceled() {
         "{:?}",
         cluster.responses
     );
+
     let delete = Request::DeleteRange(pb::DeleteRangeRequest {
         key: "canceled".into(),
         ..Default::default()
     });
     assert!(matches!(cluster.call(leader, delete), Ok(Response::DeleteRange(r)) if r.deleted == 0));
     assert!(cluster.node(leader).member.applied().members().iter().all(|m| m.peer_ur_ls != url(9)));
+
     // The write submitted before the leader stepped down either committed, or was overwritten by a
     // new leader and timed out.
     assert!(
@@ -188,10 +209,12 @@ fn members_are_added_promoted_and_removed() {
     let leader = cluster.leader();
     cluster.advance(6000);
     cluster.connect_all();
+
     let add = |is_learner: bool, n: u64| {
         Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: url(n), is_learner })
     };
     let follower = if leader == 1 { 2 } else { 1 };
+
     let learner = match cluster.call(follower, add(true, 4)) {
         Ok(Response::MemberAdd(r)) => {
             assert_eq!(r.members.len(), 4);
@@ -200,12 +223,15 @@ fn members_are_added_promoted_and_removed() {
         other => panic!("{other:?}"),
     };
     assert!(learner.is_learner && learner.name.is_empty());
+
     // Advance the clock, because member IDs are derived from the peer URLs and the time in seconds.
     cluster.advance(1000);
     assert_eq!(cluster.call(leader, add(true, 5)).unwrap_err(), api::Error::TooManyLearners);
     assert_eq!(cluster.call(leader, add(false, 4)).unwrap_err(), api::Error::PeerURLExist);
+
     let promote = Request::MemberPromote(pb::MemberPromoteRequest { id: learner.id });
     assert_eq!(cluster.call(leader, promote.clone()).unwrap_err(), api::Error::LearnerNotReady);
+
     let disk = SimDisk::new(SimOptions { seed: 4, capacity: DISK_BYTES });
     let (member, wal) =
         boot(&disk, learner.id, &[], cluster.now_ms, cluster.catchup_entries).unwrap();
@@ -215,10 +241,12 @@ fn members_are_added_promoted_and_removed() {
     );
     cluster.advance(1000);
     assert_eq!(cluster.hashes().len(), 1);
+
     match cluster.call(leader, promote) {
         Ok(Response::MemberPromote(r)) => assert!(r.members.iter().all(|m| !m.is_learner)),
         other => panic!("{other:?}"),
     }
+
     cluster.advance(500);
     cluster.connect_all();
     let remove = Request::MemberRemove(pb::MemberRemoveRequest { id: follower });
@@ -237,6 +265,7 @@ fn membership_changes_that_risk_quorum_are_rejected() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
     cluster.advance(6000);
+
     // No peer connections have been reported, so the leader considers the cluster unhealthy.
     let add = Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: url(4), is_learner: false });
     assert_eq!(cluster.call(leader, add).unwrap_err(), api::Error::Unhealthy);
@@ -251,6 +280,7 @@ fn move_leader_transfers_to_requested_voter() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
     let next = if leader == 3 { 1 } else { 3 };
+
     let to = |target_id: u64| Request::MoveLeader(pb::MoveLeaderRequest { target_id });
     assert_eq!(cluster.call(next, to(next)).unwrap_err(), api::Error::NotLeader);
     assert_eq!(cluster.call(leader, to(99)).unwrap_err(), api::Error::BadLeaderTransferee);
@@ -268,6 +298,7 @@ fn proposals_during_transfer_reach_new_leader() {
         2 => [3, 1],
         _ => [1, 2],
     };
+
     let now = cluster.now_ms;
     let to_next = Request::MoveLeader(pb::MoveLeaderRequest { target_id: next });
     // Submit everything before any message is delivered, so that two proposals are sent to the
@@ -278,6 +309,7 @@ fn proposals_during_transfer_reach_new_leader() {
     }
     cluster.stabilize();
     cluster.advance(300);
+
     assert!(
         (101..=104).all(|request_id| matches!(cluster.responses.get(&request_id), Some(Ok(_)))),
         "{:?}",
@@ -291,6 +323,7 @@ fn proposals_during_failed_transfer_commit_on_old_leader() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
     let [next, third] = if leader == 1 { [2, 3] } else { [1, if leader == 2 { 3 } else { 2 }] };
+
     // Keep the transfer target unreachable until the transfer times out.
     cluster.isolated.insert(next);
     let waiting =
@@ -301,6 +334,7 @@ fn proposals_during_failed_transfer_commit_on_old_leader() {
         "{:?}",
         cluster.responses
     );
+
     cluster.advance(2 * TICK_MS * ELECTION_TICKS);
     assert!(
         puts.iter().all(|request_id| matches!(cluster.responses.get(request_id), Some(Ok(_)))),
@@ -320,6 +354,7 @@ fn downgrade_check_runs_at_configured_interval() {
         let versions = BTreeMap::from([(MemberId(3 - leader), Some("3.7.5".to_owned()))]);
         cluster.node(leader).member.peer_versions(&versions);
         cluster.stabilize();
+
         let enable = pb::DowngradeRequest {
             action: pb::downgrade_request::DowngradeAction::Enable as i32,
             version: "3.6".into(),
@@ -328,10 +363,12 @@ fn downgrade_check_runs_at_configured_interval() {
             cluster.call(leader, Request::Downgrade(enable)),
             Ok(Response::Downgrade(_))
         ));
+
         cluster.version_fetches = 0;
         cluster.advance(20_000);
         cluster.version_fetches
     };
+
     // An interval of 0 disables the downgrade check. The remaining fetches come from the cluster
     // version monitor, which runs every four seconds.
     let baseline = fetches_in_20_seconds(0);
@@ -347,6 +384,7 @@ fn storage_downgrade_waits_until_snapshot_covers_newer_entries() {
     {
         let mut cluster = Cluster::with_catchup_entries(1000, &[1, 2]);
         let leader = cluster.leader();
+
         let stored = |cluster: &mut Cluster| {
             cluster
                 .node(leader)
@@ -356,6 +394,7 @@ fn storage_downgrade_waits_until_snapshot_covers_newer_entries() {
             cluster.node(leader).member.applied().storage_version().map(str::to_owned)
         };
         assert_eq!(stored(&mut cluster).as_deref(), Some("3.7.0"));
+
         let request = pb::InternalRaftRequest {
             header: Some(pb::RequestHeader { id: 77, ..Default::default() }),
             downgrade_version_test: Some(pb::DowngradeVersionTestRequest {
@@ -371,6 +410,7 @@ fn storage_downgrade_waits_until_snapshot_covers_newer_entries() {
             entries,
             ..Default::default()
         });
+
         let action = pb::downgrade_request::DowngradeAction::Enable as i32;
         cluster
             .call(
@@ -379,6 +419,7 @@ fn storage_downgrade_waits_until_snapshot_covers_newer_entries() {
             )
             .unwrap();
         assert_eq!(stored(&mut cluster).as_deref(), Some(before_snapshot), "{entry_version}");
+
         cluster.run_jobs();
         cluster.advance(5000);
         assert_eq!(stored(&mut cluster).as_deref(), Some("3.6.0"), "{entry_version}");
@@ -392,17 +433,20 @@ fn lagging_member_does_not_validate_downgrade_from_stale_state() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
     let follower = if leader == 1 { 2 } else { 1 };
+
     let versions = [1, 2, 3]
         .into_iter()
         .filter(|id| *id != leader)
         .map(|id| (MemberId(id), Some("3.7.5".to_owned())));
     cluster.node(leader).member.peer_versions(&versions.collect());
     cluster.advance(200);
+
     let downgrade = |action: pb::downgrade_request::DowngradeAction| {
         Request::Downgrade(pb::DowngradeRequest { action: action as i32, version: "3.6".into() })
     };
     let validate = || downgrade(pb::downgrade_request::DowngradeAction::Validate);
     assert!(cluster.call(follower, validate()).is_ok());
+
     cluster.isolated.insert(follower);
     assert!(
         cluster.call(leader, downgrade(pb::downgrade_request::DowngradeAction::Enable)).is_ok()
@@ -413,9 +457,11 @@ fn lagging_member_does_not_validate_downgrade_from_stale_state() {
         "unexpected response from a partitioned follower: {:?}",
         cluster.responses[&request_id]
     );
+
     cluster.isolated.clear();
     cluster.advance(1000);
     assert_eq!(cluster.responses.remove(&request_id), Some(Err(api::Error::DowngradeInProcess)));
+
     let again = downgrade(pb::downgrade_request::DowngradeAction::Enable);
     assert_eq!(cluster.call(follower, again), Err(api::Error::DowngradeInProcess));
 }
@@ -427,17 +473,23 @@ fn failed_leader_can_be_removed_during_election() {
     let leader = cluster.leader();
     cluster.connect_all();
     cluster.advance(6000);
+
     // Give one follower an uncommitted entry.
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
-    (cluster.stalled, cluster.isolated) =
-        (BTreeSet::from([others[0]]), BTreeSet::from([others[1]]));
+    cluster.stalled = BTreeSet::from([others[0]]);
+    cluster.isolated = BTreeSet::from([others[1]]);
     cluster.submit(leader, put("tail"));
-    (cluster.stalled, cluster.isolated) = (BTreeSet::new(), BTreeSet::from([leader]));
+
+    cluster.stalled = BTreeSet::new();
+    cluster.isolated = BTreeSet::from([leader]);
+
     // Tick the followers until the election starts, without delivering messages.
     for _ in 0..4 * ELECTION_TICKS {
         cluster.now_ms += TICK_MS;
         let now_ms = cluster.now_ms;
-        others.iter().for_each(|id| cluster.node(*id).member.tick(now_ms));
+        for id in &others {
+            cluster.node(*id).member.tick(now_ms);
+        }
         if cluster.node(others[0]).member.leader() == MemberId::NONE {
             break;
         }
@@ -446,6 +498,7 @@ fn failed_leader_can_be_removed_during_election() {
         cluster.node(others[0]).member.leader() == MemberId::NONE
             && !cluster.node(others[0]).member.is_leaderless()
     );
+
     let request_id =
         cluster.submit(others[0], Request::MemberRemove(pb::MemberRemoveRequest { id: leader }));
     cluster.advance(500);
@@ -454,6 +507,7 @@ fn failed_leader_can_be_removed_during_election() {
         matches!(&response, Some(Ok(Response::MemberRemove(r))) if r.members.len() == 2),
         "{response:?}"
     );
+
     // Without a quorum, a membership change waits for a leader until it times out. Only one can
     // wait at a time, so try twice to check that the expired change does not block the next.
     let last = cluster.leader();
@@ -463,6 +517,7 @@ fn failed_leader_can_be_removed_during_election() {
             cluster.advance(TICK_MS);
         }
     }
+
     for _ in 0..2 {
         let request_id = cluster.submit(
             last,
@@ -481,10 +536,13 @@ fn failed_leader_can_be_removed_during_election() {
 fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
     let mut cluster = Cluster::new(&[]);
     cluster.max_unwritten_bytes = 100_000;
-    (1..=3).for_each(|id| cluster.add(id, &[1, 2, 3]));
+    for id in 1..=3 {
+        cluster.add(id, &[1, 2, 3]);
+    }
     let leader = cluster.leader();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     cluster.stalled.extend(&others);
+
     let last = |cluster: &mut Cluster| cluster.node(leader).member.raft().last_index();
     let big = || {
         Request::Put(pb::PutRequest {
@@ -493,6 +551,7 @@ fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
             ..Default::default()
         })
     };
+
     let before = last(&mut cluster);
     for n in 0..50 {
         cluster.submit(others[n % 2], big());
@@ -502,6 +561,7 @@ fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
         "{} proposals were accepted",
         last(&mut cluster) - before
     );
+
     cluster.stalled.clear();
     // Flush the backends, so that unflushed changes drop below `max_unwritten_bytes` and writes are
     // accepted again.
@@ -517,16 +577,21 @@ fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
 fn quota_error_is_returned_during_leadership_transfer() {
     let mut cluster = Cluster::new(&[]);
     cluster.quota_bytes = 200_000;
-    (1..=3).for_each(|id| cluster.add(id, &[1, 2, 3]));
+    for id in 1..=3 {
+        cluster.add(id, &[1, 2, 3]);
+    }
     let leader = cluster.leader();
     let target_id = if leader == 1 { 2 } else { 1 };
+
     cluster.connect_all();
     cluster.isolated.insert(target_id);
     cluster.submit(leader, Request::MoveLeader(pb::MoveLeaderRequest { target_id }));
+
     let big =
         pb::PutRequest { key: "k".into(), value: vec![7; 300_000].into(), ..Default::default() };
     let request_id = cluster.submit(leader, Request::Put(big));
     assert!(!cluster.responses.contains_key(&request_id), "{:?}", cluster.responses[&request_id]);
+
     cluster.isolated.clear();
     cluster.advance(2 * TICK_MS * ELECTION_TICKS);
     assert_eq!(cluster.responses.remove(&request_id), Some(Err(api::Error::NoSpace)));
@@ -537,9 +602,12 @@ fn quota_error_is_returned_during_leadership_transfer() {
 fn follower_that_catches_up_across_compactions_raises_no_alarm() {
     let mut cluster = Cluster::new(&[]);
     cluster.quota_bytes = 500_000;
-    (1..=3).for_each(|id| cluster.add(id, &[1, 2, 3]));
+    for id in 1..=3 {
+        cluster.add(id, &[1, 2, 3]);
+    }
     let leader = cluster.leader();
     let follower = leader % 3 + 1;
+
     cluster.isolated.insert(follower);
     for revision in 2..12 {
         let put = pb::PutRequest {
@@ -556,6 +624,7 @@ fn follower_that_catches_up_across_compactions_raises_no_alarm() {
             cluster.run_jobs();
         }
     }
+
     cluster.isolated.clear();
     cluster.advance(3 * TICK_MS);
     assert!(cluster.node(follower).member.stats().db_in_use > cluster.quota_bytes);
@@ -606,11 +675,13 @@ fn removed_leader_rejects_linearizable_reads() {
 /// Entries that no release of etcd can apply.
 fn invalid_entries() -> Vec<Entry> {
     use api::raft::{ConfChange, ConfChangeKind, EntryKind};
+
     let normal = |data: Vec<u8>| Entry { data: data.into(), ..Entry::default() };
     let change = |kind, node_id, context: String| {
         let data = ConfChange { id: 1, kind, node_id, context: context.into() }.encode().into();
         Entry { kind: EntryKind::ConfChange, data, ..Entry::default() }
     };
+
     let header = Some(pb::RequestHeader { id: 1, ..Default::default() });
     vec![
         normal(b"garbage".to_vec()),
@@ -643,13 +714,16 @@ fn invalid_entries_from_peers_never_reach_the_log() {
     for entry in invalid_entries() {
         cluster.put(leader, "k");
         let raft = cluster.node(leader).member.raft();
-        let (term, index) = (raft.basic_status().hard_state.term, raft.last_index());
+        let term = raft.basic_status().hard_state.term;
+        let index = raft.last_index();
+
         let proposal = Message {
             kind: MessageType::MsgProp,
             entries: vec![entry.clone()],
             ..Message::default()
         };
         cluster.deliver(Message { from: MemberId(follower), to: MemberId(leader), ..proposal });
+
         let entries = vec![Entry { term, index: index + 1, ..entry.clone() }];
         let append = Message {
             kind: MessageType::MsgApp,
@@ -665,6 +739,7 @@ fn invalid_entries_from_peers_never_reach_the_log() {
             commit: index + 1,
             ..append
         });
+
         cluster.stabilize();
         assert!(
             cluster.nodes.values().all(|node| node.member.raft().last_index() == index),
@@ -683,6 +758,7 @@ fn promotion_waits_one_election_timeout_for_started_learner() {
     };
     let id = added.member.unwrap().id;
     cluster.add(id, &[]);
+
     // Stall the learner's WAL. It still publishes its name and so counts as started, but it
     // acknowledges no entries.
     cluster.stalled.insert(id);
@@ -690,6 +766,7 @@ fn promotion_waits_one_election_timeout_for_started_learner() {
     for _ in 0..5 {
         cluster.put(leader, "unacknowledged");
     }
+
     let promote = Request::MemberPromote(pb::MemberPromoteRequest { id });
     let refused = cluster.submit(leader, promote.clone());
     cluster.advance(ELECTION_TICKS * TICK_MS);

@@ -28,10 +28,9 @@ fn delete_user(name: &str) -> Request {
 }
 
 fn change_password(name: &str) -> Request {
-    let (name, hashed_password) = (name.into(), NEW_HASH.into());
     Request::UserChangePassword(pb::AuthUserChangePasswordRequest {
-        name,
-        hashed_password,
+        name: name.into(),
+        hashed_password: NEW_HASH.into(),
         ..Default::default()
     })
 }
@@ -112,6 +111,7 @@ fn db_snapshot_revokes_same_tokens_as_skipped_entries() {
         (vec![DISABLE, ENABLE], [false, false]),
         ([unrelated, vec![DISABLE, ENABLE]].concat(), [false, false]),
     ];
+
     for (skipped, expected) in cases {
         let mut cluster = Cluster::with_catchup_entries(10, &[1, 2, 3]);
         let leader = cluster.leader();
@@ -119,17 +119,20 @@ fn db_snapshot_revokes_same_tokens_as_skipped_entries() {
         set_up(&mut cluster, leader);
         cluster.advance(200);
         let login = cluster.node(lagging).member.applied().auth().revision();
+
         cluster.isolated.insert(lagging);
         apply(&mut cluster, leader, skipped.clone());
         for n in 0..250 {
             cluster.put(leader, &format!("k{n}"));
         }
         cluster.advance(200);
+
         cluster.isolated.clear();
         for _ in 0..5 {
             cluster.advance(1000);
             cluster.run_jobs();
         }
+
         assert_eq!((cluster.snapshots, cluster.hashes().len()), (1, 1));
         let dropped = cluster.tokens_dropped.contains(&lagging);
         let auth = cluster.node(lagging).member.applied().auth();
@@ -144,12 +147,14 @@ fn jwt_admin_access_ends_on_password_change_but_survives_unrelated_changes() {
     let mut cluster = Cluster::new(&[1]);
     let leader = cluster.leader();
     set_up(&mut cluster, leader);
+
     let revision = Some(cluster.node(leader).member.applied().auth().revision());
     let call = |cluster: &mut Cluster, name: &str, request: Request| {
         let request_id = cluster.submit_as(leader, &client(name, revision, revision), request);
         cluster.responses.remove(&request_id).unwrap().map(drop)
     };
     let grant = || Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 0 });
+
     assert_eq!(call(&mut cluster, "root", add_role("one")), Ok(()));
     assert_eq!(call(&mut cluster, "alice", grant()), Ok(()));
     assert_eq!(call(&mut cluster, "root", delete_user("alice")), Ok(()));
@@ -169,6 +174,7 @@ fn watch_through(
     let leader = cluster.leader();
     set_up(&mut cluster, leader);
     apply(&mut cluster, leader, before.to_vec());
+
     let mut hub = Hub::new(Config {
         member_id: MemberId(1),
         cluster_id: ClusterId(1),
@@ -178,11 +184,15 @@ fn watch_through(
         progress_interval_ms: 1000,
         outbox_max: 16,
     });
-    let (mut access, stream, mut out) = (WatchAccess::default(), StreamId(1), Vec::new());
+    let mut access = WatchAccess::default();
+    let stream = StreamId(1);
+    let mut out = Vec::new();
+
     let auth = cluster.node(leader).member.applied().auth();
     hub.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut out);
     access.review(auth, &mut hub, &mut out);
     access.permitted(stream, &principal(auth.revision()));
+
     for key in ["a", "b"] {
         let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
         let request = pb::WatchRequest {
@@ -191,13 +201,15 @@ fn watch_through(
         hub.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut out);
     }
     out.clear();
+
     apply(&mut cluster, leader, changes.to_vec());
-    if let Some((_, reason)) =
-        access.review(cluster.node(leader).member.applied().auth(), &mut hub, &mut out).pop()
-    {
+    let auth = cluster.node(leader).member.applied().auth();
+    let mut ended = access.review(auth, &mut hub, &mut out);
+    if let Some((_, reason)) = ended.pop() {
         assert_eq!(hub.counts().watchers, 0);
         return Err(reason);
     }
+
     assert_eq!(hub.counts().watchers + out.len(), 2);
     let canceled = out.into_iter().map(|effect| match effect {
         Effect::Send { response, .. }
@@ -213,7 +225,10 @@ fn watch_through(
 #[test]
 fn watches_end_exactly_when_their_access_is_revoked() {
     let recreate = vec![delete_user("alice"), add_user("alice", HASH), grant_role("alice", "r")];
-    let (none, both, ended) = (Ok(vec![]), Ok(vec![0, 1]), Err(Error::InvalidAuthToken));
+    let none = Ok(vec![]);
+    let both = Ok(vec![0, 1]);
+    let ended = Err(Error::InvalidAuthToken);
+
     // Each case lists the auth changes, then the expected result for a client with a token and for
     // one with a certificate. A result is the canceled watch IDs, or the error that ends the
     // stream.
@@ -232,6 +247,7 @@ fn watches_end_exactly_when_their_access_is_revoked() {
         (vec![change_password("alice")], ended.clone(), none.clone()),
         (recreate, ended, none),
     ];
+
     for (changes, token, certificate) in cases {
         assert_eq!(
             watch_through(|now| client("alice", None, Some(now)), &[], &changes),
@@ -249,6 +265,7 @@ fn watches_end_exactly_when_their_access_is_revoked() {
             "{changes:?}"
         );
     }
+
     assert_eq!(
         watch_through(|_| Principal::Anonymous, &[DISABLE], &[ENABLE]),
         Err(Error::UserEmpty)

@@ -14,6 +14,7 @@ fn lagging_follower_receives_db_snapshot() {
         let leader = cluster.leader();
         let lagging = if leader == 1 { 2 } else { 1 };
         cluster.put(leader, "before");
+
         cluster.isolated.insert(lagging);
         for n in 0..3000 {
             cluster.put(leader, &format!("k{}", n % 50));
@@ -22,11 +23,13 @@ fn lagging_follower_receives_db_snapshot() {
         cluster.run_jobs();
         cluster.advance(6000);
         cluster.run_jobs();
+
         cluster.isolated.clear();
         cluster.advance(2000);
         cluster.run_jobs();
         cluster.advance(500);
         assert!(cluster.snapshots > 0, "no database snapshot was sent");
+
         // The first job compares the snapshot with the follower's own data.
         cluster.run_jobs();
         cluster.advance(500);
@@ -34,6 +37,7 @@ fn lagging_follower_receives_db_snapshot() {
             !cluster.node(lagging).jobs.is_empty(),
             "the snapshot should be installed by a background job"
         );
+
         if killed != Some("before install") {
             let puts = cluster.node(lagging).member.stats().counts.puts;
             cluster.run_jobs();
@@ -45,10 +49,12 @@ fn lagging_follower_receives_db_snapshot() {
         if killed.is_some() {
             cluster.restart(lagging);
         }
+
         let revision = cluster.put(leader, "after");
         cluster.advance(1500);
         assert_eq!(cluster.hashes().len(), 1);
         assert_eq!(cluster.node(lagging).member.applied().revision(), Revision(revision));
+
         cluster.restart(lagging);
         cluster.advance(1500);
         assert_eq!(cluster.node(lagging).member.applied().revision(), Revision(revision));
@@ -64,12 +70,15 @@ fn member_counts_toward_quorum_during_snapshot_install() {
         let leader = cluster.leader();
         let lagging = if leader == 1 { 2 } else { 1 };
         let other = 6 - leader - lagging;
+
         fall_behind(&mut cluster, leader, lagging);
         cluster.run_jobs();
+
         cluster.isolated.clear();
         cluster.advance(2000);
         cluster.run_jobs();
         cluster.advance(500);
+
         // The first job compares the snapshot with the follower's own data.
         cluster.run_jobs();
         cluster.advance(500);
@@ -77,11 +86,13 @@ fn member_counts_toward_quorum_during_snapshot_install() {
             cluster.snapshots > 0 && !cluster.node(lagging).jobs.is_empty(),
             "the snapshot should be received but not yet installed"
         );
+
         cluster.isolated.insert(if leader_dies { leader } else { other });
         cluster.advance(if leader_dies { 10_000 } else { 0 });
         let new_leader = if leader_dies { other } else { leader };
         let revision = cluster.put(new_leader, "meanwhile");
         assert!(!cluster.node(lagging).jobs.is_empty());
+
         cluster.isolated.clear();
         cluster.run_jobs();
         cluster.advance(3000);
@@ -102,6 +113,7 @@ fn make_member_3_lag(cluster: &mut Cluster) -> u64 {
     }
     cluster.advance(6000);
     cluster.run_jobs();
+
     cluster.isolated.clear();
     cluster.advance(2000);
     assert!(
@@ -118,11 +130,13 @@ fn make_member_3_lag(cluster: &mut Cluster) -> u64 {
 fn follower_catches_up_from_log_after_slow_snapshot() {
     let mut cluster = Cluster::with_catchup_entries(100, &[1, 2, 3]);
     let leader = make_member_3_lag(&mut cluster);
+
     for n in 0..500 {
         cluster.put(leader, &format!("meanwhile{n}"));
     }
     cluster.advance(300);
     cluster.run_jobs();
+
     // More writes arrive while the follower installs the snapshot.
     for n in 0..500 {
         cluster.put(leader, &format!("later{n}"));
@@ -130,6 +144,7 @@ fn follower_catches_up_from_log_after_slow_snapshot() {
     cluster.advance(RELEASE_DELAY_MS + 1000);
     cluster.run_jobs();
     cluster.advance(1000);
+
     assert_eq!((cluster.snapshots, cluster.hashes().len()), (1, 1));
     let storage = cluster.node(leader).member.raft().storage();
     assert!(
@@ -144,20 +159,24 @@ fn follower_catches_up_from_log_after_slow_snapshot() {
 fn removing_snapshot_recipient_resumes_log_compaction() {
     let mut cluster = Cluster::with_catchup_entries(100, &[1, 2, 3]);
     let leader = make_member_3_lag(&mut cluster);
+
     while let Some(job) = cluster.node(leader).jobs.pop_front() {
         let now_ms = cluster.now_ms;
         cluster.node(leader).member.on_flush_done(now_ms, job.run(&|_| ()).unwrap()).unwrap();
     }
     cluster.stabilize();
     assert_eq!(cluster.inflight_snapshots.len(), 1, "the snapshot should be in flight");
+
     cluster.connect_all();
     let removal = cluster.submit(leader, Request::MemberRemove(pb::MemberRemoveRequest { id: 3 }));
     cluster.advance(1000);
     assert!(cluster.responses.remove(&removal).is_some_and(|response| response.is_ok()));
+
     for n in 0..500 {
         cluster.put(leader, &format!("after{n}"));
     }
     cluster.advance(300);
+
     let storage = cluster.node(leader).member.raft().storage();
     assert!(
         storage.last_index() - storage.first_index() < 250,
@@ -176,10 +195,12 @@ fn fall_behind(cluster: &mut Cluster, leader: u64, lagging: u64) {
         cluster.node(lagging).jobs.is_empty() == cluster.stalled.contains(&lagging),
         "a flush job should start only once the WAL is synced"
     );
+
     cluster.isolated.insert(lagging);
     for n in 0..3000 {
         cluster.put(leader, &format!("k{}", n % 50));
     }
+
     // Run the pending flush jobs of all members except `lagging`, whose jobs are set aside. Those
     // jobs cover only the first 1000 entries, so the next flush is due immediately.
     let kept = std::mem::take(&mut cluster.node(lagging).jobs);
@@ -193,6 +214,7 @@ fn fall_behind(cluster: &mut Cluster, leader: u64, lagging: u64) {
 fn deliver_db_snapshot(cluster: &mut Cluster, lagging: u64) {
     let kept = std::mem::take(&mut cluster.node(lagging).jobs);
     cluster.run_jobs();
+
     cluster.isolated.clear();
     cluster.advance(2000);
     cluster.node(lagging).jobs.clear();
@@ -212,17 +234,20 @@ fn snapshot_install_and_pending_flush_do_not_deadlock() {
     for n in 0..2100 {
         cluster.put(leader, &format!("k{}", n % 50));
     }
+
     cluster.stalled.insert(lagging);
     // A second `.snap` file is due as soon as the first is written, and waits for the stalled WAL.
     cluster.run_jobs();
     fall_behind(&mut cluster, leader, lagging);
     deliver_db_snapshot(&mut cluster, lagging);
+
     cluster.stalled.clear();
     for _ in ["flush", "install"] {
         cluster.advance(2000);
         cluster.run_jobs();
     }
     cluster.advance(2000);
+
     let revision = cluster.put(leader, "after");
     cluster.advance(1500);
     assert_eq!(cluster.node(lagging).member.applied().revision(), Revision(revision));
@@ -235,21 +260,25 @@ fn replay_ignores_local_snapshot_superseded_by_leader() {
     let mut cluster = without_snapshot_check();
     let leader = cluster.leader();
     let lagging = if leader == 1 { 2 } else { 1 };
+
     fall_behind(&mut cluster, leader, lagging);
     deliver_db_snapshot(&mut cluster, lagging);
     assert!(
         !cluster.node(lagging).jobs.is_empty(),
         "the local snapshot should still be in progress"
     );
+
     cluster.run_jobs();
     assert!(
         !cluster.node(lagging).jobs.is_empty(),
         "the install job should follow the local snapshot"
     );
     cluster.run_jobs();
+
     let revision = cluster.put(leader, "after");
     cluster.advance(1500);
     assert_eq!(cluster.node(lagging).member.applied().revision(), Revision(revision));
+
     cluster.restart(lagging);
     cluster.advance(1500);
     assert_eq!(cluster.node(lagging).member.applied().revision(), Revision(revision));
@@ -264,23 +293,30 @@ fn startup_syncs_wal_before_installing_snapshot() {
         let mut cluster = Cluster::with_catchup_entries(10, &[1, 2, 3]);
         let leader = cluster.leader();
         let lagging = if leader == 1 { 2 } else { 1 };
+
         cluster.isolated.insert(lagging);
         for n in 0..300 {
             cluster.put(leader, &format!("k{}", n % 5));
         }
         cluster.advance(6000);
         cluster.run_jobs();
+
         cluster.isolated.clear();
         cluster.advance(2000);
         cluster.stalled.insert(lagging);
         cluster.run_jobs();
         assert!(cluster.snapshots > 0, "no database snapshot was sent");
+
         let Node { disk, mut wal, wal_backlog: held, .. } = cluster.nodes.remove(&lagging).unwrap();
-        held.into_iter().for_each(|task| wal.execute(task).unwrap());
+        for task in held {
+            wal.execute(task).unwrap();
+        }
+
         // Fail the sync, so that the record is written but not durable.
         disk.inject(disk::Fault::Sync { after: 0 });
         assert!(wal.sync().is_err());
         drop(wal);
+
         disk.crash_now();
         disk.reboot(disk::Crash::Keep);
         disk.inject(disk::Fault::Heal);
@@ -288,11 +324,13 @@ fn startup_syncs_wal_before_installing_snapshot() {
         let first = boot(&disk, lagging, &[], cluster.now_ms, 10);
         let crashed = disk.crashed();
         drop(first);
+
         disk.crash_now();
         disk.reboot(disk::Crash::Lose);
         if let Err(e) = boot(&disk, lagging, &[], cluster.now_ms, 10) {
             panic!("crashed after {operations} operations: {e}");
         }
+
         if !crashed {
             assert!(operations > 10, "startup should take more than 10 disk operations");
             return;
@@ -309,27 +347,27 @@ fn db_snapshot_ignored_by_raft_is_deleted() {
     let lagging = if leader == 1 { 2 } else { 1 };
     fall_behind(&mut cluster, leader, lagging);
     cluster.run_jobs();
+
     let (message, applied) = (0..20)
         .find_map(|_| {
             cluster.isolated.clear();
             cluster.advance(TICK_MS);
-            cluster.node(leader).jobs.pop_front().into_iter().for_each(|job| {
+            if let Some(job) = cluster.node(leader).jobs.pop_front() {
                 let now_ms = cluster.now_ms;
-                cluster
-                    .node(leader)
-                    .member
-                    .on_flush_done(now_ms, job.run(&|_| ()).unwrap())
-                    .unwrap();
-            });
+                let done = job.run(&|_| ()).unwrap();
+                cluster.node(leader).member.on_flush_done(now_ms, done).unwrap();
+            }
             cluster.stabilize();
             cluster.inflight_snapshots.pop()
         })
         .expect("a database snapshot is sent");
+
     let index = message.snapshot.as_ref().unwrap().metadata.index;
     let name = member::db_snapshot_name(index);
     let file_exists = |cluster: &mut Cluster| {
         cluster.node(lagging).disk.list().iter().any(|path| path.ends_with(&name))
     };
+
     save_db_snapshot(&cluster.node(lagging).disk, &message, &applied);
     let old = api::raft::Message { term: Term(1), ..message.clone() };
     assert!(file_exists(&mut cluster) && old.term < message.term);
@@ -337,10 +375,12 @@ fn db_snapshot_ignored_by_raft_is_deleted() {
     cluster.stabilize();
     cluster.run_jobs();
     assert!(!file_exists(&mut cluster), "the stale snapshot file should be deleted");
+
     // A repeated `MsgSnap` is ignored, because its file is gone.
     cluster.send(message.clone());
     cluster.stabilize();
     assert!(cluster.node(lagging).jobs.is_empty());
+
     save_db_snapshot(&cluster.node(lagging).disk, &message, &applied);
     cluster.send(message);
     cluster.stabilize();
