@@ -36,5 +36,6 @@ pub(super) fn check(config: &Config) -> Result<(), Error> {
         backup::parse_url(&config.restore_url)?;
         archive::names::parse_target(&config.restore_to)?;
     }
+
     Ok(())
 }

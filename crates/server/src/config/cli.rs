@@ -82,6 +82,7 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
     };
     let CommandLine { config, given, removed, mut config_file, mut logs, version, rest } = line;
     let mut loaded = LoadedConfig { config, logs: Vec::new(), failure: None };
+
     if let Some(extra) = rest.first() {
         loaded.failure = Some(LoadError::Verify(format!("{} is not a valid flag", quote(extra))));
         return Invocation::Run(Box::new(loaded));
@@ -89,21 +90,22 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
     if version {
         return Invocation::Version;
     }
+
     let variables: BTreeMap<&str, &str> =
         env.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
     if config_file.is_empty() {
         config_file = variables.get("ETCD_CONFIG_FILE").copied().unwrap_or_default().to_owned();
     }
+
     let result = if config_file.is_empty() {
         from_flags_and_env(&mut loaded.config, &given, &removed, &variables, &mut logs)
     } else {
         let result = from_file(&mut loaded.config, &config_file, &mut logs);
-        logs.extend(ignored_settings_warning(
-            given.iter().chain(removed.keys()).copied(),
-            &variables,
-        ));
+        let flags = given.iter().chain(removed.keys()).copied();
+        logs.extend(ignored_settings_warning(flags, &variables));
         result
     };
+
     loaded.failure = result.err();
     loaded.logs = logs;
     Invocation::Run(Box::new(loaded))
@@ -119,6 +121,7 @@ fn parse_args(args: &[String]) -> Result<CommandLine, ParseError> {
         version: false,
         rest: Vec::new(),
     };
+
     let mut scanner = Scanner::new(args);
     while let Some(name) = scanner.next_flag()? {
         let name = name.as_str();
@@ -131,12 +134,14 @@ fn parse_args(args: &[String]) -> Result<CommandLine, ParseError> {
             }
             _ => match Removed::lookup(name) {
                 Some(removed) => {
-                    line.removed.insert(removed.name, removed_value(removed, &mut scanner)?);
+                    let value = removed_value(removed, &mut scanner)?;
+                    line.removed.insert(removed.name, value);
                 }
                 None => parse_flag(&mut line, name, &mut scanner)?,
             },
         }
     }
+
     line.rest = scanner.rest().to_vec();
     Ok(line)
 }
@@ -148,6 +153,7 @@ fn parse_flag(
 ) -> Result<(), ParseError> {
     let flag = Flag::lookup(name).ok_or_else(|| ParseError::undefined(name))?;
     let text = if flag.is_bool() { scanner.bool_value()?.to_string() } else { scanner.value()? };
+
     flag.set(&mut line.config, &text).map_err(|reason| invalid_value(name, &text, &reason))?;
     line.given.insert(flag.name);
     Ok(())
@@ -161,12 +167,14 @@ fn removed_value(
     let name = removed.name;
     let text =
         if removed.is_bool() { scanner.bool_value()?.to_string() } else { scanner.value()? };
+
     if removed.is_unsupported(&text) {
         return Err(ParseError::Invalid(format!(
             "flag provided but not defined: -{name}\n{}",
             removed.advice()
         )));
     }
+
     removed.check(&text).map_err(|reason| invalid_value(name, &text, &reason))?;
     Ok(text)
 }
@@ -193,32 +201,32 @@ fn from_flags_and_env(
     variables: &BTreeMap<&str, &str>,
     logs: &mut Vec<LogRecord>,
 ) -> Result<(), LoadError> {
+    // A conflict between a flag and its variable takes precedence over an invalid variable.
     let mut used: BTreeSet<&'static str> = given.clone();
-    let result = from_env(config, given, variables, logs, &mut used);
+    let env_result = from_env(config, given, variables, logs, &mut used);
     check_env(given, variables, &used, logs)?;
-    result?;
+    env_result?;
+
     let mut sources = Sources::default();
     for name in &used {
-        sources.record(
-            name,
-            if given.contains(name) { format!("--{name}") } else { flag_to_env(name) },
-        );
+        let spelling = if given.contains(name) { format!("--{name}") } else { flag_to_env(name) };
+        sources.record(name, spelling);
     }
+
+    // A removed setting that cannot be applied is an error as a flag, but a warning as a variable.
     for old in REMOVED {
-        let variable = flag_to_env(old.name);
         if let Some(value) = removed.get(old.name) {
-            logs.push(
-                sources
-                    .apply_removed(config, old, &format!("--{}", old.name), value)
-                    .map_err(LoadError::Verify)?,
-            );
+            let applied = sources.apply_removed(config, old, &format!("--{}", old.name), value);
+            logs.push(applied.map_err(LoadError::Verify)?);
         }
+
+        let variable = flag_to_env(old.name);
         if let Some(value) = variables.get(variable.as_str()).filter(|value| !value.is_empty()) {
-            logs.push(
-                sources.apply_removed(config, old, &variable, value).unwrap_or_else(not_applied),
-            );
+            let applied = sources.apply_removed(config, old, &variable, value);
+            logs.push(applied.unwrap_or_else(not_applied));
         }
     }
+
     raise_timeouts(config, logs);
     warn_deprecated(config, |flag| used.contains(flag), logs);
     if config.discovery_fallback == "proxy" {
@@ -227,6 +235,7 @@ fn from_flags_and_env(
                 .into(),
         ));
     }
+
     // Like Go etcd, decide whether discovery is in use from the values of its settings rather than
     // their presence, so that a setting that is given but empty does not enable it.
     let uses_discovery = !config.discovery_srv.is_empty()
@@ -235,11 +244,13 @@ fn from_flags_and_env(
     if uses_discovery && !used.contains("initial-cluster") {
         config.initial_cluster.clear();
     }
+
     if used.contains("listen-client-urls") && !used.contains("advertise-client-urls") {
         // `--listen-client-urls` requires `--advertise-client-urls`. Clear the default so that
         // `validate` reports the missing flag.
         config.advertise_client_urls.clear();
     }
+
     defaults::fill(config, logs);
     Ok(())
 }
@@ -252,6 +263,7 @@ fn warn_deprecated(config: &Config, is_given: impl Fn(&str) -> bool, logs: &mut 
             logs.push(LogRecord::new(Level::Warn, text));
         }
     }
+
     if config.drops_v2_data() {
         let text =
             "this value of --v2-deprecation makes oxetcd discard any v2 keys in the data directory";
@@ -266,6 +278,7 @@ fn raise_timeouts(config: &mut Config, logs: &mut Vec<LogRecord>) {
         ("raft-read-timeout", &mut config.raft_read_timeout),
         ("raft-write-timeout", &mut config.raft_write_timeout),
     ];
+
     for (name, timeout) in timeouts {
         if *timeout < RAFT_TIMEOUT_MIN {
             *timeout = RAFT_TIMEOUT_MIN;
@@ -287,6 +300,7 @@ fn from_env(
 ) -> Result<(), LoadError> {
     let mut flags: Vec<&'static Flag> = FLAGS.iter().filter(|f| !f.name.is_empty()).collect();
     flags.sort_by_key(|f| f.name);
+
     let mut failure = None;
     for flag in flags {
         let variable = flag_to_env(flag.name);
@@ -294,6 +308,7 @@ fn from_env(
         if given.contains(flag.name) || value.is_empty() {
             continue;
         }
+
         used.insert(flag.name);
         match flag.set(config, value) {
             // Like Go etcd, report only the last of several invalid environment variables.
@@ -303,16 +318,18 @@ fn from_env(
             Ok(()) => {
                 let redacted = cli::redact_flag_value(flag.name, value);
                 let record =
-                    LogRecord::new(Level::Info, "recognized and used environment variable");
-                logs.push(
-                    record
+                    LogRecord::new(Level::Info, "recognized and used environment variable")
                         .with_str("variable-name", &variable)
-                        .with_str("variable-value", &redacted),
-                );
+                        .with_str("variable-value", &redacted);
+                logs.push(record);
             }
         }
     }
-    failure.map_or(Ok(()), |text| Err(LoadError::Verify(text)))
+
+    match failure {
+        Some(text) => Err(LoadError::Verify(text)),
+        None => Ok(()),
+    }
 }
 
 fn check_env(
@@ -325,6 +342,7 @@ fn check_env(
     let removed = REMOVED.iter().map(|removed| &removed.name);
     let known: BTreeSet<String> =
         used.iter().chain(IGNORED).chain(removed).copied().map(flag_to_env).collect();
+
     for (name, value) in variables {
         if shadowed.contains(*name) {
             return Err(LoadError::Conflict { variable: (*name).to_owned() });
@@ -332,6 +350,7 @@ fn check_env(
         if !name.starts_with("ETCD_") || known.contains(*name) {
             continue;
         }
+
         if *name == "ETCD_VERSION" {
             let record = LogRecord::new(Level::Warn, "cannot set special environment variable");
             logs.push(record.with_str("key", name).with_str("value", value));
@@ -342,6 +361,7 @@ fn check_env(
             logs.push(record.with_str("environment-variable", name));
         }
     }
+
     Ok(())
 }
 
@@ -352,37 +372,50 @@ fn ignored_settings_warning<'a>(
     variables: &BTreeMap<&str, &str>,
 ) -> Option<LogRecord> {
     let flags = flags.filter(|name| !matches!(*name, "raft-read-timeout" | "raft-write-timeout"));
+
     let names =
         FLAGS.iter().map(|flag| flag.name).chain(REMOVED.iter().map(|removed| removed.name));
     let is_set =
         |variable: &String| variables.get(variable.as_str()).is_some_and(|value| !value.is_empty());
-    let set = names.filter(|name| !name.is_empty()).map(flag_to_env).filter(is_set);
-    let ignored: Vec<String> = flags.map(|name| format!("--{name}")).chain(set).collect();
+    let set_variables = names.filter(|name| !name.is_empty()).map(flag_to_env).filter(is_set);
+
+    let ignored: Vec<String> = flags.map(|name| format!("--{name}")).chain(set_variables).collect();
+    if ignored.is_empty() {
+        return None;
+    }
+
     let message = "ignoring flags and environment variables because a configuration file is used; \
                    move them into it";
-    (!ignored.is_empty()).then(|| LogRecord::new(Level::Warn, message).with("ignored", ignored))
+    Some(LogRecord::new(Level::Warn, message).with("ignored", ignored))
 }
 
 fn from_file(config: &mut Config, path: &str, logs: &mut Vec<LogRecord>) -> Result<(), LoadError> {
     let text = "loaded server configuration, other configuration command line flags and \
                 environment variables will be ignored if provided";
     logs.push(LogRecord::new(Level::Info, text).with_str("path", path));
+
     // As in Go etcd, `--raft-read-timeout` and `--raft-write-timeout` apply even when a
     // configuration file replaces all other flags.
-    let (read, write) = (config.raft_read_timeout, config.raft_write_timeout);
-    *config = Config { raft_read_timeout: read, raft_write_timeout: write, ..Config::default() };
-    let bytes = std::fs::read_to_string(path).map_err(|e| {
+    *config = Config {
+        raft_read_timeout: config.raft_read_timeout,
+        raft_write_timeout: config.raft_write_timeout,
+        ..Config::default()
+    };
+
+    let contents = std::fs::read_to_string(path).map_err(|e| {
         // Go's error text names the operation that failed. If the path is a directory, `open`
         // succeeds and `read` fails.
         let operation = if e.kind() == std::io::ErrorKind::IsADirectory { "read" } else { "open" };
         LoadError::Verify(format!("{operation} {path}: {}", gocompat::format_os_error(&e)))
     })?;
-    let given = yaml::read_with_sources(&bytes, config, logs)?;
+    let given = yaml::read_with_sources(&contents, config, logs)?;
     warn_deprecated(config, |flag| given.contains(flag), logs);
+
     let uses_discovery = !config.discovery_srv.is_empty() || !config.discovery_endpoints.is_empty();
     if uses_discovery && config.initial_cluster == super::table::DEFAULT_INITIAL_CLUSTER {
         config.initial_cluster.clear();
     }
+
     defaults::fill(config, logs);
     Ok(())
 }

@@ -31,6 +31,7 @@ pub fn fill(config: &mut Config, logs: &mut Vec<LogRecord>) {
     if config.snapshot_catchup_entries == 0 {
         config.snapshot_catchup_entries = SNAPSHOT_CATCHUP_ENTRIES;
     }
+
     if config.max_request_bytes > REQUEST_BYTES_MAX {
         let record = LogRecord::new(
             Level::Warn,
@@ -41,14 +42,18 @@ pub fn fill(config: &mut Config, logs: &mut Vec<LogRecord>) {
         );
         config.max_request_bytes = REQUEST_BYTES_MAX;
     }
+
     config.raft_read_timeout = config.raft_read_timeout.max(RAFT_TIMEOUT_MIN);
     config.raft_write_timeout = config.raft_write_timeout.max(RAFT_TIMEOUT_MIN);
+
     if advertises_defaults(config) {
         match default_host() {
             Some(host) => advertise(config, &host.to_string(), logs),
             None => logs.push(LogRecord::new(Level::Info, "failed to detect default host")),
         }
     }
+
+    // This must follow the choice of the advertised peer URLs, which it copies.
     if config.name != DEFAULT_NAME && config.initial_cluster == DEFAULT_INITIAL_CLUSTER {
         config.initial_cluster = initial_cluster_of(config);
     }
@@ -85,16 +90,16 @@ fn advertises_defaults(config: &Config) -> bool {
 
 fn advertise(config: &mut Config, host: &str, logs: &mut Vec<LogRecord>) {
     if peers_need_host(config) {
-        config.initial_advertise_peer_urls =
-            vec![rehost(&config.initial_advertise_peer_urls[0], host, &config.listen_peer_urls[0])];
+        let url = rehost(&config.initial_advertise_peer_urls[0], host, &config.listen_peer_urls[0]);
+        config.initial_advertise_peer_urls = vec![url];
     }
     if clients_need_host(config) {
-        config.advertise_client_urls =
-            vec![rehost(&config.advertise_client_urls[0], host, &config.listen_client_urls[0])];
+        let url = rehost(&config.advertise_client_urls[0], host, &config.listen_client_urls[0]);
+        config.advertise_client_urls = vec![url];
     }
-    logs.push(
-        LogRecord::new(Level::Info, "detected default host for advertise").with_str("host", host),
-    );
+
+    let record = LogRecord::new(Level::Info, "detected default host for advertise");
+    logs.push(record.with_str("host", host));
 }
 
 /// Returns the advertised URL with `host` as its host and the port of the listen URL.
@@ -110,6 +115,7 @@ fn default_host() -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
     // This address is reserved for documentation. It is used only for the route lookup.
     socket.connect("192.0.2.1:9").ok()?;
+
     let ip = socket.local_addr().ok()?.ip();
     (!ip.is_unspecified()).then_some(ip)
 }
@@ -123,6 +129,7 @@ mod tests {
         let mut config = Config { name: "infra1".into(), ..Config::default() };
         fill(&mut config, &mut Vec::new());
         assert_eq!(config.initial_cluster, "infra1=http://localhost:2380");
+
         config = Config::default();
         fill(&mut config, &mut Vec::new());
         assert_eq!(config.initial_cluster, DEFAULT_INITIAL_CLUSTER);

@@ -80,7 +80,7 @@ impl fmt::Display for FeatureGates {
 impl Default for FeatureGates {
     fn default() -> Self {
         FeatureGates {
-            on: GATES.iter().map(|g| g.3).collect(),
+            on: GATES.iter().map(|(_, _, _, default)| *default).collect(),
             explicit: vec![false; GATES.len()],
             overrides: BTreeMap::new(),
         }
@@ -101,24 +101,20 @@ impl FeatureGates {
 
     /// Returns `(name, stage, enabled)` for `AllAlpha`, `AllBeta` and every gate.
     pub fn all(&self) -> impl Iterator<Item = (String, &'static str, bool)> {
-        let all_enabled = |stage| {
-            GATES
-                .iter()
-                .zip(&self.on)
-                .all(|((_, _, gate_stage, _), on)| *gate_stage != stage || *on)
+        let states = || GATES.iter().zip(&self.on);
+        let all_enabled =
+            |stage| states().all(|((_, _, gate_stage, _), on)| *gate_stage != stage || *on);
+        let any_changed = |stage| {
+            states().any(|((_, _, gate_stage, default), on)| *gate_stage == stage && default != on)
         };
         // All beta gates are on by default, which must not be reported as `AllBeta=true`.
-        let stage_enabled = |stage| {
-            all_enabled(stage)
-                && GATES.iter().zip(&self.on).any(|(gate, on)| gate.2 == stage && gate.3 != *on)
-        };
+        let stage_enabled = |stage| all_enabled(stage) && any_changed(stage);
+
         let stages = [("AllAlpha", Stage::Alpha), ("AllBeta", Stage::Beta)];
         let stages =
             stages.map(|(all, stage)| (all.to_owned(), stage.name(), stage_enabled(stage)));
-        let gates = GATES
-            .iter()
-            .zip(&self.on)
-            .map(|((_, gate, stage, _), on)| ((*gate).to_owned(), stage.name(), *on));
+        let gates =
+            states().map(|((_, gate, stage, _), on)| ((*gate).to_owned(), stage.name(), *on));
         stages.into_iter().chain(gates.collect::<Vec<_>>())
     }
 
@@ -144,9 +140,11 @@ impl FeatureGates {
             })?;
             settings.push((name, on));
         }
+
         if let Some((name, _)) = settings.iter().find(|(name, _)| !is_known(name)) {
             return Err(format!("unrecognized feature gate: {name}"));
         }
+
         for (name, on) in settings {
             self.apply(name, on);
         }
@@ -157,14 +155,17 @@ impl FeatureGates {
         if let Some(stage) = ["AllAlpha", "AllBeta"].into_iter().find(|stage| *stage == name) {
             self.overrides.insert(stage, on);
         }
+
         for (i, (_, known, stage, _)) in GATES.iter().enumerate() {
             if *known == name {
-                (self.on[i], self.explicit[i]) = (on, true);
+                self.on[i] = on;
+                self.explicit[i] = true;
                 self.overrides.insert(known, on);
             }
-            let staged =
+
+            let names_its_stage =
                 matches!((name, stage), ("AllAlpha", Stage::Alpha) | ("AllBeta", Stage::Beta));
-            if staged && !self.explicit[i] {
+            if names_its_stage && !self.explicit[i] {
                 self.on[i] = on;
                 self.overrides.insert(known, on);
             }
@@ -173,7 +174,7 @@ impl FeatureGates {
 }
 
 fn is_known(name: &str) -> bool {
-    matches!(name, "AllAlpha" | "AllBeta") || GATES.iter().any(|g| g.1 == name)
+    matches!(name, "AllAlpha" | "AllBeta") || GATES.iter().any(|(_, known, _, _)| *known == name)
 }
 
 /// Returns one `--help` line per feature gate.
@@ -185,6 +186,7 @@ pub fn help_lines() -> Vec<String> {
     lines.extend(GATES.iter().map(|(_, name, stage, default)| {
         format!("{name}=true|false ({} - default={default})", stage.name())
     }));
+
     lines
 }
 
@@ -197,15 +199,18 @@ mod tests {
         let mut gates = FeatureGates::default();
         gates.set("LeaseCheckpoint=false,AllAlpha=true").unwrap();
         assert!(!gates.enabled(Gate::LeaseCheckpoint) && gates.enabled(Gate::PriorityRequest));
+
         let overrides = "AllAlpha=true,CompactHashCheck=true,InitialCorruptCheck=true,\
                          LeaseCheckpoint=false,LeaseCheckpointPersist=true,PriorityRequest=true,\
                          SetMemberLocalAddr=true,StopGRPCServiceOnDefrag=true";
         assert_eq!(gates.to_string(), overrides);
+
         gates.set("AllBeta=false").unwrap();
         assert!(
             !gates.enabled(Gate::FastLeaseKeepAlive) && gates.enabled(Gate::PriorityRequest),
             "settings merge"
         );
+
         for (gate, _, _, default) in GATES {
             assert_eq!(FeatureGates::default().enabled(*gate), *default);
         }

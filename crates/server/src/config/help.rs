@@ -35,6 +35,7 @@ pub fn flags_help() -> String {
     for (section, heading) in Section::ALL {
         // Writing to a String can't fail.
         let _ = writeln!(out, "\n{heading}:");
+
         for flag in FLAGS.iter().filter(|f| f.section == *section && !f.name.is_empty()) {
             let _ = writeln!(out, "  --{}{}\n    {}", flag.name, shown_default(flag), flag.help);
             if flag.name == "feature-gates" {
@@ -44,6 +45,7 @@ pub fn flags_help() -> String {
             }
         }
     }
+
     out
 }
 

@@ -27,9 +27,13 @@ pub fn parse_urls_map(text: &str) -> Result<UrlsMap, String> {
     let mut members = UrlsMap::new();
     for pair in text.split(',').filter(|pair| !pair.is_empty()) {
         let (name, url) = pair.split_once('=').unwrap_or((pair, ""));
-        members.entry(name.to_owned()).or_default().push(Url::parse(url)?);
+        let urls = members.entry(name.to_owned()).or_default();
+        urls.push(Url::parse(url)?);
     }
-    members.values_mut().for_each(|urls| urls.sort());
+
+    for urls in members.values_mut() {
+        urls.sort();
+    }
     Ok(members)
 }
 
@@ -88,10 +92,13 @@ fn own_urls<'a>(config: &Config, members: &'a UrlsMap) -> Result<&'a [Url], Stri
 /// Returns Go etcd's message if a URL is duplicated.
 pub fn check_duplicate_urls(members: &UrlsMap) -> Result<(), String> {
     let mut seen = BTreeSet::new();
-    match members.values().flatten().all(|url| seen.insert(url.as_str())) {
-        true => Ok(()),
-        false => Err(format!("initial cluster {} has duplicate url", format_urls_map(members))),
+    for url in members.values().flatten() {
+        let is_new = seen.insert(url.as_str());
+        if !is_new {
+            return Err(format!("initial cluster {} has duplicate url", format_urls_map(members)));
+        }
     }
+    Ok(())
 }
 
 /// Returns the deadline for DNS lookups that start now.
@@ -112,7 +119,9 @@ pub fn check_urls_equal(a: &[Url], b: &[Url], deadline: Instant) -> Result<(), S
 pub fn has_wal(config: &Config) -> bool {
     let dir = config.wal_path().unwrap_or_else(|| config.data_path().join("member/wal"));
     let Ok(mut files) = std::fs::read_dir(dir) else { return false };
-    files.any(|file| file.is_ok_and(|f| f.path().extension().is_some_and(|kind| kind == "wal")))
+
+    let is_wal = |path: &std::path::Path| path.extension().is_some_and(|kind| kind == "wal");
+    files.any(|file| file.is_ok_and(|file| is_wal(&file.path())))
 }
 
 /// A function that resolves a URL's host to `ip:port`, formatted as in Go.
@@ -125,9 +134,8 @@ fn check_advertised_urls(
 ) -> Result<(), String> {
     let advertised = &config.initial_advertise_peer_urls;
     let Err(reason) = check_urls_equal_with(advertised, own, resolve) else { return Ok(()) };
+
     let name = &config.name;
-    // To match Go etcd's text, the errors below that contain `--initial-cluster=` follow it with
-    // the advertised URLs instead of that flag's real value.
     let difference = |of: &[Url], from: &[Url]| -> Vec<Url> {
         let mut difference: Vec<Url> =
             of.iter().filter(|url| !from.contains(url)).cloned().collect();
@@ -136,6 +144,9 @@ fn check_advertised_urls(
     };
     let format_pairs =
         |urls: &[Url]| urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
+
+    // To match Go etcd's text, the errors below that contain `--initial-cluster=` follow it with
+    // the advertised URLs instead of that flag's real value.
     let missing = difference(own, advertised);
     if !missing.is_empty() {
         return Err(format!(
@@ -144,6 +155,7 @@ fn check_advertised_urls(
             join_urls(advertised)
         ));
     }
+
     let missing = difference(advertised, own);
     if !missing.is_empty() {
         return Err(format!(
@@ -152,6 +164,7 @@ fn check_advertised_urls(
             format_pairs(advertised)
         ));
     }
+
     Err(format!(
         "failed to resolve {} to match --initial-cluster={} ({reason})",
         join_urls(advertised),
@@ -169,17 +182,22 @@ fn check_urls_equal_with(
         let list = |urls: &[Url]| quote_all(&urls.iter().map(Url::to_string).collect::<Vec<_>>());
         return Err(format!("len({}) != len({})", list(advertised), list(own)));
     }
+
     let endpoint = |url: &Url| (url.scheme, canonical(url), url.path.clone());
     if advertised.iter().map(endpoint).eq(own.iter().map(endpoint)) {
         return Ok(());
     }
-    let mut resolved = |urls: &[Url]| -> Result<Vec<Url>, String> {
+
+    // The URLs differ as written, but their hosts may resolve to the same addresses.
+    let mut resolve_all = |urls: &[Url]| -> Result<Vec<Url>, String> {
         let mut urls =
             urls.iter().map(|url| resolved(url, resolve)).collect::<Result<Vec<_>, _>>()?;
         urls.sort();
         Ok(urls)
     };
-    let (advertised, own) = (resolved(advertised)?, resolved(own)?);
+    let advertised = resolve_all(advertised)?;
+    let own = resolve_all(own)?;
+
     match advertised.iter().zip(&own).find(|(a, b)| endpoint(a) != endpoint(b)) {
         Some((a, b)) => {
             Err(format!("resolved urls: {} != {}", quote(a.as_str()), quote(b.as_str())))
@@ -206,6 +224,7 @@ fn resolved(url: &Url, resolve: &mut Resolve<'_>) -> Result<Url, String> {
     if url.socket_path().is_some() || url.host == "localhost" {
         return Ok(url.clone());
     }
+
     let address =
         resolve(url).map_err(|e| format!("failed to resolve {} ({e})", quote(url.as_str())))?;
     let resolved =
@@ -217,7 +236,8 @@ fn resolved(url: &Url, resolve: &mut Resolve<'_>) -> Result<Url, String> {
 /// Resolves a URL's host with the system resolver, retrying until `deadline`.
 fn resolve(url: &Url, deadline: Instant) -> Result<String, String> {
     loop {
-        let reason = match lookup(url, deadline.saturating_duration_since(Instant::now())) {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let reason = match lookup(url, timeout) {
             Ok(address) => {
                 tracing::info!(
                     url = url.as_str(),
@@ -229,6 +249,7 @@ fn resolve(url: &Url, deadline: Instant) -> Result<String, String> {
             }
             Err(reason) => reason,
         };
+
         tracing::warn!(
             url = url.as_str(),
             host = url.authority(),
@@ -236,6 +257,7 @@ fn resolve(url: &Url, deadline: Instant) -> Result<String, String> {
             error = reason,
             "failed to resolve URL Host"
         );
+
         if Instant::now() + RESOLVE_RETRY_INTERVAL >= deadline {
             return Err(reason);
         }
@@ -249,16 +271,20 @@ fn lookup(url: &Url, timeout: Duration) -> Result<SocketAddr, String> {
     if !url.has_port() {
         return Err(format!("address {}: invalid port", url.port_text().unwrap_or_default()));
     }
+
     let (sender, receiver) = mpsc::channel();
-    let (host, port) = (url.host.clone(), url.port);
+    let host = url.host.clone();
+    let port = url.port;
     let task = move || {
         let found =
             (gocompat::resolvable(&host), port).to_socket_addrs().map(|mut found| found.next());
         // Ignore a send error, which means that the caller timed out and no longer waits for the
         // lookup.
-        drop(sender.send(found));
+        let _ = sender.send(found);
     };
+
     std::thread::Builder::new().name("resolver".into()).spawn(task).map_err(|e| e.to_string())?;
+
     let host = &url.host;
     match receiver.recv_timeout(timeout) {
         Ok(Ok(Some(address))) => Ok(address),
@@ -343,6 +369,7 @@ mod tests {
         let url = Url::parse("http://name.invalid:1").unwrap();
         assert!(resolve(&url, Instant::now()).is_err());
         assert!(before.elapsed() < RESOLVE_TIMEOUT);
+
         assert_eq!(
             resolve(&Url::parse("http://127.0.0.1:7").unwrap(), before + RESOLVE_TIMEOUT),
             Ok("127.0.0.1:7".into())

@@ -34,8 +34,17 @@ static SPELLINGS: LazyLock<Vec<(String, &'static Flag)>> = LazyLock::new(|| {
     let other = FLAGS
         .iter()
         .flat_map(|flag| variants(flag).into_iter().map(move |path| (normalize(&path), flag)));
+
+    // The empty spelling comes from settings that lack a flag or a key, and must match nothing.
     let mut seen = std::collections::BTreeSet::from([String::new()]);
-    own.chain(other).filter(|(spelling, _)| seen.insert(spelling.clone())).collect()
+    let mut spellings = Vec::new();
+    for (spelling, flag) in own.chain(other) {
+        let is_new = seen.insert(spelling.clone());
+        if is_new {
+            spellings.push((spelling, flag));
+        }
+    }
+    spellings
 });
 
 /// Finds the setting that an unknown configuration file key was probably meant for. `path` is the
@@ -44,6 +53,7 @@ pub fn match_key(path: &str) -> KeyMatch {
     if path.len() > KEY_BYTES_MAX {
         return KeyMatch::Unknown(None);
     }
+
     let normal = normalize(path);
     if let Some(flag) = find_exact(&normal) {
         return KeyMatch::Setting(flag);
@@ -51,39 +61,52 @@ pub fn match_key(path: &str) -> KeyMatch {
     if let Some(removed) = REMOVED.iter().find(|removed| normalize(removed.name) == normal) {
         return KeyMatch::Removed(removed);
     }
-    let (section, leaf) = path
-        .rsplit_once('.')
-        .map_or((String::new(), path), |(above, leaf)| (normalize(above), leaf));
+
+    let (section, leaf) = match path.rsplit_once('.') {
+        Some((parents, leaf)) => (normalize(parents), leaf),
+        None => (String::new(), path),
+    };
     let by_leaf = find_exact(&normalize(leaf));
+
     // Accept a top-level setting that was indented into a `*-transport-security` section by
     // mistake. Client TLS settings are excluded, because in the peer section they may be meant for
     // either client or peer TLS.
     if let Some(flag) = by_leaf
-        .filter(|flag| section.ends_with("transportsecurity") && side(flag) != Some("client"))
+        && section.ends_with("transportsecurity")
+        && side(flag) != Some("client")
     {
         return KeyMatch::Setting(flag);
     }
+
     let mut ranked: Vec<_> = SPELLINGS
         .iter()
         .map(|(spelling, flag)| (edit_distance(&normal, spelling), *flag))
         .collect();
     ranked.sort_by_key(|(distance, _)| *distance);
-    let (least, nearest) = ranked[0];
-    let is_unique =
-        ranked.iter().all(|(distance, flag)| *distance > least || flag.id() == nearest.id());
-    let length = normalize(leaf).len();
+    let (least_distance, nearest) = ranked[0];
+    let is_unique = ranked
+        .iter()
+        .all(|(distance, flag)| *distance > least_distance || flag.id() == nearest.id());
+
     // Allow one typo per six letters and at most two, so that `game` is not taken for `name`.
-    if is_unique && least <= (length / 6).min(2) {
+    let length = normalize(leaf).len();
+    if is_unique && least_distance <= (length / 6).min(2) {
         return KeyMatch::Typo(nearest);
     }
-    KeyMatch::Unknown(by_leaf.or((least <= length.div_ceil(2)).then_some(nearest)))
+
+    let is_similar = least_distance <= length.div_ceil(2);
+    KeyMatch::Unknown(by_leaf.or(is_similar.then_some(nearest)))
 }
 
 /// Returns `client` or `peer` if `flag` configures TLS for only that kind of connection, and `None`
 /// for other settings.
 pub fn side(flag: &Flag) -> Option<&'static str> {
+    if flag.section != Section::Security {
+        return None;
+    }
+
     let is_of = |side: &&str| flag.key.starts_with(side) || flag.name.starts_with(side);
-    ["client", "peer"].into_iter().find(is_of).filter(|_| flag.section == Section::Security)
+    ["client", "peer"].into_iter().find(is_of)
 }
 
 fn find_exact(normal: &str) -> Option<&'static Flag> {
@@ -108,6 +131,7 @@ fn variants(flag: &Flag) -> Vec<String> {
             .flat_map(|leaf| sections.map(|section| format!("{section}.{leaf}")))
             .collect();
     }
+
     let Some(side) = side(flag) else { return Vec::new() };
     let leaves = match leaf {
         // The TLS settings without a file key are the certificate revocation lists. Go etcd still
@@ -117,37 +141,47 @@ fn variants(flag: &Flag) -> Vec<String> {
         "allowed-cn" => vec![leaf, "cert-allowed-cn"],
         _ => vec![leaf],
     };
+
     let mut paths: Vec<String> = leaves.iter().map(|leaf| format!("{side}-{leaf}")).collect();
     if side == "client" {
         // As on the command line, a TLS key without a `client-` or `peer-` prefix, such as
         // `cert-file`, applies to client connections.
         paths.extend(leaves.iter().map(|leaf| (*leaf).to_owned()));
     }
+
     for leaf in leaves.into_iter().chain([flag.name]).filter(|leaf| !leaf.is_empty()) {
         paths.extend([
             format!("{side}-transport-security.{leaf}"),
             format!("{side}-tls-info.{leaf}"),
         ]);
     }
+
     paths
 }
 
 /// Returns the number of insertions, deletions, substitutions and swaps of neighbors that turn `a`
 /// into `b`.
 fn edit_distance(a: &str, b: &str) -> usize {
-    let (a, b) = (a.as_bytes(), b.as_bytes());
+    let a = a.as_bytes();
+    let b = b.as_bytes();
+
+    // A swap looks two rows back, so only the last three rows of the matrix are kept.
     let mut rows: [Vec<usize>; 3] = std::array::from_fn(|_| (0..=b.len()).collect());
     for i in 1..=a.len() {
         rows.rotate_left(1);
         let [older, previous, row] = &mut rows;
         row[0] = i;
+
         for j in 1..=b.len() {
             let substitution = previous[j - 1] + usize::from(a[i - 1] != b[j - 1]);
             row[j] = substitution.min(previous[j] + 1).min(row[j - 1] + 1);
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
+
+            let is_swap = i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1];
+            if is_swap {
                 row[j] = row[j].min(older[j - 2] + 1);
             }
         }
     }
+
     rows[2][b.len()]
 }

@@ -105,7 +105,8 @@ impl Config {
     /// rounded up to seconds.
     pub fn min_lease_ttl(&self) -> i64 {
         let ticks = 3 * (self.election_timeout / self.heartbeat_interval) / 2;
-        i64::try_from((ticks * self.heartbeat_interval).div_ceil(1000)).unwrap_or(i64::MAX)
+        let ttl_ms = ticks * self.heartbeat_interval;
+        i64::try_from(ttl_ms.div_ceil(1000)).unwrap_or(i64::MAX)
     }
 
     /// Returns the policy set by `--auto-compaction-mode` and `--auto-compaction-retention`, or
@@ -114,20 +115,22 @@ impl Config {
     /// # Errors
     /// Returns Go etcd's message if the mode or the retention is invalid.
     pub fn auto_compaction(&self) -> Result<Option<member::Policy>, String> {
-        let periodic = self.is_periodic_compaction()?;
+        let is_periodic = self.is_periodic_compaction()?;
+
         let text = match self.auto_compaction_retention.as_str() {
             "" => "0",
             text => text,
         };
         let retention = match gocompat::parse_int(text, 10) {
-            Ok(hours) if periodic && hours >= 0 => hours.saturating_mul(HOUR_NS),
+            Ok(hours) if is_periodic && hours >= 0 => hours.saturating_mul(HOUR_NS),
             Ok(revisions) if revisions >= 0 => revisions,
             // A retention that is not a plain number is parsed as a duration, such as `5m`. In
             // revision mode, the duration in nanoseconds becomes the number of revisions to keep.
             _ => gocompat::parse_duration(text)
                 .map_err(|e| format!("error parsing CompactionRetention: {e}"))?,
         };
-        if periodic {
+
+        if is_periodic {
             let period_ms = u64::try_from(retention / 1_000_000).unwrap_or(0);
             return Ok((period_ms > 0).then_some(member::Policy::Periodic { period_ms }));
         }

@@ -156,14 +156,20 @@ impl Removed {
 
     fn set(&self, config: &mut Config, value: &str) -> Result<(), String> {
         let is_on = || gocompat::parse_bool(value).map_err(|e| e.flag_text().to_owned());
+
         match self.successor {
             Successor::Flag(name) => {
-                Flag::lookup(name).expect("a test checks every successor").set(config, value)?
+                let flag = Flag::lookup(name).expect("a test checks every successor");
+                flag.set(config, value)?;
             }
-            Successor::Gate(gate) => config.feature_gates.set(&format!("{gate:?}={}", is_on()?))?,
+            Successor::Gate(gate) => {
+                let setting = format!("{gate:?}={}", is_on()?);
+                config.feature_gates.set(&setting)?;
+            }
             Successor::Debug if is_on()? => config.log_level = "debug".into(),
             Successor::Debug | Successor::Obsolete(_) | Successor::Unsupported(_) => {}
         }
+
         Ok(())
     }
 }
@@ -207,17 +213,18 @@ impl Sources {
         id: &'static str,
         spelling: &str,
     ) -> Result<(), String> {
-        match self.0.get(id) {
-            Some(other) if changed != *config => Err(format!(
+        if let Some(other) = self.0.get(id)
+            && changed != *config
+        {
+            return Err(format!(
                 "{spelling} and {other} are the same setting but have different values; remove \
                  one of them"
-            )),
-            _ => {
-                self.0.entry(id).or_insert_with(|| spelling.to_owned());
-                *config = changed;
-                Ok(())
-            }
+            ));
         }
+
+        self.0.entry(id).or_insert_with(|| spelling.to_owned());
+        *config = changed;
+        Ok(())
     }
 
     /// Applies a removed flag to `config` and returns the warning to log. `spelling` is the flag,
@@ -234,14 +241,15 @@ impl Sources {
         value: &str,
     ) -> Result<LogRecord, String> {
         let mut changed = config.clone();
-        let set = removed.set(&mut changed, value);
-        set.map_err(|reason| {
+        removed.set(&mut changed, value).map_err(|reason| {
             format!("invalid value {} for {spelling}: {reason}", gocompat::quote(value))
         })?;
+
         let mut message = "setting was removed from etcd; applying its replacement";
         match removed.successor {
             Successor::Flag(name) => self.merge(config, changed, name, spelling)?,
             Successor::Gate(gate) => {
+                // Gates are not recorded one by one, so record this one to detect a conflict.
                 if config.feature_gates.is_explicit(gate) && !self.contains(removed.name) {
                     self.record(removed.name, format!("the feature gate {gate:?}"));
                 }
@@ -250,6 +258,7 @@ impl Sources {
             Successor::Debug if !self.contains("log-level") => *config = changed,
             _ => message = "setting was removed from etcd and is ignored",
         }
+
         Ok(LogRecord::new(Level::Warn, message)
             .with_str("setting", spelling)
             .with_str("hint", &removed.advice()))

@@ -362,6 +362,9 @@ impl Flag {
     /// Returns the message that Go's `flag` package or Go etcd gives for the invalid value.
     pub fn set(&self, config: &mut Config, text: &str) -> Result<(), String> {
         let number = |e: NumberError| e.flag_text().to_owned();
+        let parse_duration =
+            || gocompat::parse_duration(text).map_err(|_| "parse error".to_owned());
+
         match self.slot {
             Slot::Text(field) => *field(config) = text.to_owned(),
             Slot::Bool(field) => *field(config) = gocompat::parse_bool(text).map_err(number)?,
@@ -370,18 +373,11 @@ impl Flag {
             }
             Slot::Int(field) => *field(config) = gocompat::parse_int(text, 0).map_err(number)?,
             Slot::Uint32(field) => *field(config) = parse_uint32(text)?,
-            Slot::Duration(field) => {
-                *field(config) = gocompat::clamp(
-                    gocompat::parse_duration(text).map_err(|_| "parse error".to_owned())?,
-                );
-            }
-            Slot::Nanoseconds(field) => {
-                *field(config) =
-                    gocompat::parse_duration(text).map_err(|_| "parse error".to_owned())?;
-            }
+            Slot::Duration(field) => *field(config) = gocompat::clamp(parse_duration()?),
+            Slot::Nanoseconds(field) => *field(config) = parse_duration()?,
             Slot::List(field) => *field(config) = list(text),
             Slot::Set(field) => *field(config) = set(text),
-            Slot::Urls(field) if text.is_empty() => drop(field(config)),
+            Slot::Urls(_) if text.is_empty() => {}
             Slot::Urls(field) => *field(config) = Url::parse_list(text)?,
             Slot::Origins(field) => *field(config) = origins(text)?,
             Slot::State(field) => *field(config) = choice(text, &["new", "existing"])?,
@@ -394,6 +390,7 @@ impl Flag {
             }
             Slot::Gates(field) => field(config).set(text)?,
         }
+
         Ok(())
     }
 }
@@ -436,6 +433,7 @@ mod tests {
             assert_eq!(flag.set(&mut config, flag.default), Ok(()), "{}", flag.name);
             assert!(!flag.is_set(&config), "{}", flag.name);
         }
+
         assert_eq!(config, Config::default());
         assert_eq!(config.initial_cluster, DEFAULT_INITIAL_CLUSTER);
         assert_eq!(config.name, DEFAULT_NAME);

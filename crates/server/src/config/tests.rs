@@ -50,6 +50,7 @@ fn flags_follow_go_syntax() {
         ("c", "b", 16)
     );
     assert!(!config.pre_vote && config.strict_reconfig_check);
+
     assert!(matches!(load(&split_args("--version"), &[]), Invocation::Version));
     assert_eq!(load_and_validate("--version foo").unwrap_err(), "\"foo\" is not a valid flag");
     assert!(matches!(load(&split_args("--help"), &[]), Invocation::Help));
@@ -101,10 +102,12 @@ fn invalid_flags_return_go_errors() {
 fn flag_conflicts_with_its_env_var() {
     let l = loaded("--name=a", &[("ETCD_NAME", "b")]);
     assert_eq!(l.failure, Some(LoadError::Conflict { variable: "ETCD_NAME".into() }));
+
     let l =
         loaded("--name=a", &[("ETCD_DATA_DIR", "d"), ("ETCD_WAL_DIR", ""), ("ETCD_NONSENSE", "1")]);
     assert_eq!((l.failure, l.config.data_dir.as_str(), l.config.wal_dir.as_str()), (None, "d", ""));
     assert!(l.logs.iter().any(|n: &LogRecord| n.message == "unrecognized environment variable"));
+
     let l = loaded("", &[("ETCD_MAX_TXN_OPS", "x")]);
     assert_eq!(
         l.failure,
@@ -117,13 +120,16 @@ fn config_file_overrides_flags_and_env() {
     let dir = std::env::temp_dir().join(format!("oxetcd-config-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
     let path = dir.join("etcd.yaml");
+
     let text = "Name: from-file\nmax-txn-ops: 7\nlog-outputs: \
                 [stderr]\nwatch-progress-notify-interval: 5000000000\nunknown: 1\n";
     std::fs::write(&path, text).unwrap();
+
     let l =
         loaded(&format!("--name=a --config-file={}", path.display()), &[("ETCD_MAX_TXN_OPS", "9")]);
     assert_eq!((l.failure, l.config.name.as_str(), l.config.max_txn_ops), (None, "from-file", 7));
     assert_eq!(l.config.progress_interval(), Duration::from_secs(5));
+
     std::fs::write(&path, "grpc-keepalive-timeout: soon\n").unwrap();
     let l = loaded(&format!("--config-file={}", path.display()), &[]);
     assert!(
@@ -131,6 +137,7 @@ fn config_file_overrides_flags_and_env() {
         "{:?}",
         l.failure
     );
+
     std::fs::remove_dir_all(dir).unwrap();
 }
 
@@ -290,6 +297,7 @@ fn the_local_member_must_be_in_its_initial_cluster() {
     };
     let check = |line: &str| bootstrap(&load_and_validate(line).unwrap());
     let one = |name: &str| Ok(format!("{name}=http://localhost:2380"));
+
     assert_eq!(check(""), one("default"));
     assert_eq!(check("--name=x"), one("x"));
     assert_eq!(
@@ -301,6 +309,7 @@ fn the_local_member_must_be_in_its_initial_cluster() {
         "--initial-cluster has x=http://127.0.0.1:1 but missing from --initial-advertise-peer-urls=http://localhost:2380 (resolved urls: \"http://localhost:2380\" != \"http://127.0.0.1:1\")"
     );
     assert_eq!(check("--initial-cluster=default=http://localhost:2380,"), one("default"));
+
     for (line, text) in [
         (
             "--initial-cluster=",
@@ -318,10 +327,12 @@ fn the_local_member_must_be_in_its_initial_cluster() {
     ] {
         assert_eq!(check(line).unwrap_err(), text, "{line}");
     }
+
     let padded =
         Config { initial_cluster: " default = http://localhost:2380".into(), ..Config::default() };
     let text = "couldn't find local name \"default\" in the initial cluster configuration";
     assert_eq!(bootstrap(&padded).unwrap_err(), text, "whitespace in names is preserved");
+
     let several =
         check("--name=x --initial-cluster=x=http://localhost:2380,y=http://b:2,y=http://b:1")
             .unwrap();
@@ -339,6 +350,7 @@ fn defaults_match_go_etcd() {
     assert_eq!(config.min_lease_ttl(), 2);
     assert_eq!((config.quota_bytes(), config.compaction_batch()), (2 << 30, 1000));
     assert_eq!(config.auto_compaction(), Ok(None));
+
     let config =
         load_and_validate("--auto-compaction-retention=1 --quota-backend-bytes=-1").unwrap();
     assert_eq!(
@@ -414,10 +426,12 @@ fn log_settings_follow_flags_and_defaults() {
         [""],
         "an empty output is kept as a file name"
     );
+
     assert_eq!(
         settings("--log-level=loud"),
         Err(LoadError::Usage("unrecognized level: \"loud\"".into()))
     );
+
     let console = Settings {
         outputs: vec!["a".into(), "b".into()],
         rotation: None,
@@ -434,8 +448,10 @@ fn yaml_parsing_matches_go() {
         read_file(text, &mut config).map(|()| config)
     };
     let read_name = |text: &str| read(text).map(|config| config.name);
+
     assert_eq!(read_name("name: a\n---\nname: b\n"), Ok("a".into()));
     assert_eq!(read_name("---\nname: a\n...\n: [\n"), Ok("a".into()));
+
     for (text, expected) in [
         ("\tname: x", "found character that cannot start any token"),
         ("name: x\n\tpre-vote: true", "line 2: found a tab character that violates indentation"),
@@ -443,6 +459,7 @@ fn yaml_parsing_matches_go() {
         let expected = format!("error converting YAML to JSON: yaml: {expected}");
         assert_eq!(read_name(text), Err(LoadError::Verify(expected)), "{text:?}");
     }
+
     let config = read(
         "auto-compaction-retention: ''\nlog-level: ''\nlog-format: ''\nlog-outputs: \
          []\nauth-token: ''\ncors: ''\nhost-whitelist: ''\ncompact-hash-check-time: 5\n",
@@ -452,9 +469,11 @@ fn yaml_parsing_matches_go() {
     assert_eq!(log_settings(&config), Ok(Settings::default()));
     assert_eq!(validate(&config, &mut Vec::new()), Ok(()));
     assert_eq!(config.cors, ["*"]);
+
     let cors =
         "unexpected error setting up cors: URL scheme must be http, https, unix, or unixs: foo";
     assert_eq!(read_name("cors: foo"), Err(LoadError::Print(cors.into())));
+
     let negative = read("compact-hash-check-time: -1000000000\n").unwrap();
     let text = "--compact-hash-check-time must be >0 (set to -1s)";
     assert_eq!(validate(&negative, &mut Vec::new()).unwrap_err(), text);
@@ -506,6 +525,7 @@ fn flag_env_var_and_file_key_are_equivalent() {
         let (value, in_file) = non_default_value(flag);
         let mut expected = Config::default();
         flag.set(&mut expected, value).unwrap();
+
         // Ignore derived values: the initial cluster depends on discovery and the member name, and
         // setting the client listen URLs clears the advertised ones.
         let field = |config: &Config| {
@@ -516,9 +536,11 @@ fn flag_env_var_and_file_key_are_equivalent() {
             }
             config
         };
+
         if flag.name != "discovery-fallback" {
             assert_ne!(expected, Config::default(), "{}", flag.name);
         }
+
         if !flag.name.is_empty() {
             let by_flag = loaded(&format!("--{}={value}", flag.name), &[]);
             assert_eq!(
@@ -527,6 +549,7 @@ fn flag_env_var_and_file_key_are_equivalent() {
                 "--{}",
                 flag.name
             );
+
             let variable = flag_to_env(flag.name);
             let by_variable = loaded("", &[(&variable, value)]);
             assert_eq!(
@@ -535,6 +558,7 @@ fn flag_env_var_and_file_key_are_equivalent() {
                 "{variable}"
             );
         }
+
         if !flag.key.is_empty() {
             let keys: Vec<&str> = flag.key.split('.').collect();
             let nested =
@@ -542,6 +566,7 @@ fn flag_env_var_and_file_key_are_equivalent() {
                     _ if *key == keys[0] => format!("{key}: {inner}"),
                     _ => format!("{{{key}: {inner}}}"),
                 });
+
             std::fs::write(&path, &nested).unwrap();
             let by_file = loaded(&format!("--config-file={}", path.display()), &[]);
             assert_eq!(
@@ -551,6 +576,7 @@ fn flag_env_var_and_file_key_are_equivalent() {
             );
         }
     }
+
     std::fs::remove_file(path).unwrap();
 }
 
@@ -561,9 +587,11 @@ fn deprecated_and_obsolete_flags_log_warnings() {
         logs.map(|record| (record.level, record.message)).collect::<Vec<_>>()
     };
     let warns = |text: &str| vec![(Level::Warn, text.to_owned())];
+
     let snapshots = "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.";
     assert_eq!(logs_for("--max-snapshots=5", &[]), warns(snapshots));
     assert_eq!(logs_for("", &[("ETCD_MAX_SNAPSHOTS", "3")])[1..], warns(snapshots)[..]);
+
     let path = std::env::temp_dir().join(format!("oxetcd-deprecated-{}.yaml", std::process::id()));
     std::fs::write(&path, "max-snapshots: 5\n").unwrap();
     assert_eq!(
@@ -571,11 +599,13 @@ fn deprecated_and_obsolete_flags_log_warnings() {
         warns(snapshots)[..]
     );
     std::fs::remove_file(path).unwrap();
+
     let v2 = "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value \
               is enforced, ignoring user input.";
     assert_eq!(logs_for("--v2-deprecation=gone", &[]), warns(v2));
     let dropping = logs_for("--v2-deprecation=write-only-drop-data", &[]);
     assert!(dropping[0].1 == v2 && dropping[1].1.contains("discard any v2 keys"), "{dropping:?}");
+
     for ignored in table::IGNORED {
         assert_eq!(
             logs_for(&format!("--{ignored}"), &[]),
@@ -583,6 +613,7 @@ fn deprecated_and_obsolete_flags_log_warnings() {
             "{ignored}"
         );
     }
+
     let raised = "raft-read-timeout increased to minimum value: 5s";
     assert_eq!(logs_for("--raft-read-timeout=1s", &[]), [(Level::Info, raised.to_owned())]);
     assert_eq!(logs_for("", &[]), []);
@@ -593,6 +624,7 @@ fn deprecated_and_obsolete_flags_log_warnings() {
 fn from_yaml(name: &str, text: &str) -> LoadedConfig {
     let path = std::env::temp_dir().join(format!("oxetcd-{name}-{}.yaml", std::process::id()));
     std::fs::write(&path, text).unwrap();
+
     let loaded = loaded(&format!("--config-file={}", path.display()), &[]);
     std::fs::remove_file(path).unwrap();
     loaded
@@ -607,6 +639,7 @@ fn warnings(loaded: &LoadedConfig) -> Vec<String> {
         values.sort();
         values.join(" ").replace('"', "")
     };
+
     loaded.logs.iter().filter(|record| record.level == Level::Warn).map(fields).collect()
 }
 
@@ -626,7 +659,10 @@ fn removed_flags_take_effect_as_flags_variables_and_keys() {
                 (String::new(), "false", "''".into())
             }
         };
-        let (name, expected) = (removed.name, loaded(&current, &[]).config);
+
+        let name = removed.name;
+        let expected = loaded(&current, &[]).config;
+
         for old in [
             loaded(&format!("--{name}={value}"), &[]),
             loaded(&format!("--{name}={value} {current}"), &[]),
@@ -637,6 +673,7 @@ fn removed_flags_take_effect_as_flags_variables_and_keys() {
             assert_eq!(warnings(&old).len(), 1, "{name}: {:?}", old.logs);
         }
     }
+
     let line = "--experimental-initial-corrupt-check \
                 --experimental-watch-progress-notify-interval 5s --proxy off";
     let kubeadm = load_and_validate(line).unwrap();
@@ -644,6 +681,7 @@ fn removed_flags_take_effect_as_flags_variables_and_keys() {
         kubeadm.enabled(Gate::InitialCorruptCheck)
             && kubeadm.progress_interval() == Duration::from_secs(5)
     );
+
     // In etcd 3.5 and 3.6, the file key for `--experimental-snapshot-catchup-entries` is spelled
     // with `catch-up`, so that spelling must work too.
     assert_eq!(
@@ -661,6 +699,7 @@ fn old_and_new_spellings_must_agree() {
             format!("{both} are the same setting but have different values; remove one of them");
         assert_eq!(loaded.failure, Some(LoadError::Verify(text)));
     };
+
     conflict(
         loaded("--experimental-compaction-batch-limit=1 --compaction-batch-limit=2", &[]),
         "--experimental-compaction-batch-limit and --compaction-batch-limit",
@@ -679,6 +718,7 @@ fn old_and_new_spellings_must_agree() {
         ),
         "client-cert-auth and client-transport-security.client-cert-auth",
     );
+
     let stage = load_and_validate(
         "--experimental-initial-corrupt-check=false --feature-gates=AllAlpha=true",
     )
@@ -728,6 +768,7 @@ fn removed_features_name_their_replacement() {
         usage_error("--experimental-corrupt-check-time=x")
             .starts_with("invalid value \"x\" for flag -experimental-")
     );
+
     // Enabling the removed v2 API by environment variable or file key is only a warning, unlike by
     // flag, because Go etcd 3.7 ignores both and starts.
     for old in [loaded("", &[("ETCD_ENABLE_V2", "true")]), from_yaml("features", "enable-v2: true")]
@@ -744,10 +785,12 @@ fn every_flag_name_is_accepted_as_a_top_level_key() {
     for flag in table::FLAGS.iter().filter(|flag| !flag.name.is_empty()) {
         let (value, in_file) = non_default_value(flag);
         for key in [flag.name.to_owned(), flag_to_env(flag.name)] {
-            let (mut expected, mut config) = (Config::default(), Config::default());
+            let mut expected = Config::default();
             if key.eq_ignore_ascii_case(flag.key) || !is_never_guessed(flag) {
                 flag.set(&mut expected, value).unwrap();
             }
+
+            let mut config = Config::default();
             assert_eq!(read_file(&format!("{key}: {in_file}"), &mut config), Ok(()), "{key}");
             assert_eq!(config, expected, "{key}");
         }
@@ -756,7 +799,9 @@ fn every_flag_name_is_accepted_as_a_top_level_key() {
 
 #[test]
 fn misplaced_and_misspelled_keys_are_applied_with_a_warning() {
-    let (client, peer) = ("client-transport-security", "peer-transport-security");
+    let client = "client-transport-security";
+    let peer = "peer-transport-security";
+
     for (text, flag, applied_as) in [
         ("client-cert-auth: true", "--client-cert-auth", format!("{client}.client-cert-auth")),
         ("client-cert-auht: true", "--client-cert-auth", format!("{client}.client-cert-auth")),
@@ -833,6 +878,7 @@ fn security_settings_that_cannot_be_applied_prevent_the_start() {
             "{text}"
         );
     }
+
     let with_file = loaded(
         "--config-file=/dev/null --client-cert-auth",
         &[("ETCD_TRUSTED_CA_FILE", "a"), ("HOME", "b")],
@@ -845,9 +891,11 @@ fn a_misspelled_key_does_not_move_a_member_away_from_its_wal() {
     let dir = std::env::temp_dir().join(format!("oxetcd-moved-{}", std::process::id()));
     let text = format!("data-dir: {}\nwal_dir: elsewhere", dir.display());
     assert_eq!(from_yaml("moved", &text).config.wal_dir, "elsewhere");
+
     std::fs::create_dir_all(dir.join("member/wal")).unwrap();
     std::fs::write(dir.join("member/wal/0.wal"), "").unwrap();
     assert_eq!(from_yaml("moved", &text).config.wal_dir, "");
+
     std::fs::remove_dir_all(dir).unwrap();
 }
 
@@ -870,5 +918,6 @@ fn file_values_may_be_written_as_on_the_command_line() {
         assert_eq!((&file.failure, &file.config), (&None, &loaded(flag, &[]).config), "{text}");
         assert_eq!(warnings(&file).len(), 1, "{text}");
     }
+
     assert!(from_yaml("values", "initial-cluster-token: 010").failure.is_some());
 }

@@ -40,14 +40,18 @@ const SUITES: &[&str] = &[
 /// Fails if a version is unknown, the minimum exceeds the maximum, or cipher suites are set while
 /// only TLS 1.3 is enabled.
 pub fn check_versions(config: &Config) -> Result<(), String> {
-    let (min_name, max_name) = (&config.tls_min_version, &config.tls_max_version);
-    let (min, max) = (version(min_name)?, version(max_name)?);
+    let min_name = &config.tls_min_version;
+    let max_name = &config.tls_max_version;
+    let min = version(min_name)?;
+    let max = version(max_name)?;
+
     if max != 0 && min > max {
         return Err(format!("min version ({min_name}) is greater than max version ({max_name})"));
     }
     if min == TLS13 && !config.cipher_suites.is_empty() {
         return Err("cipher suites cannot be configured when only TLS1.3 is enabled".into());
     }
+
     Ok(())
 }
 

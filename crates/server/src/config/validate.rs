@@ -27,20 +27,26 @@ pub fn validate(config: &Config, logs: &mut Vec<LogRecord>) -> Result<(), String
         &config.listen_client_http_urls,
         &config.listen_metrics_urls,
     ];
-    listen_urls.into_iter().flatten().try_for_each(check_listen_url)?;
+    for url in listen_urls.into_iter().flatten() {
+        check_listen_url(url)?;
+    }
     check_advertised_urls(config)?;
+
     if !["new", "existing"].contains(&config.initial_cluster_state.as_str()) {
         return Err(format!("unexpected clusterState {}", quote(&config.initial_cluster_state)));
     }
     check_discovery(config)?;
     check_raft_timing(config)?;
+
     if config.advertise_client_urls.is_empty() {
         return Err("--advertise-client-urls is required when --listen-client-urls is set \
                     explicitly"
             .into());
     }
+
     config.is_periodic_compaction()?;
     check_tracing(config)?;
+
     if config.enabled(Gate::LeaseCheckpointPersist) && !config.enabled(Gate::LeaseCheckpoint) {
         return Err("enabling feature gate LeaseCheckpointPersist requires enabling feature gate \
                     LeaseCheckpoint"
@@ -50,13 +56,16 @@ pub fn validate(config: &Config, logs: &mut Vec<LogRecord>) -> Result<(), String
         let given = format_nanoseconds(config.compact_hash_check_time);
         return Err(format!("--compact-hash-check-time must be >0 (set to {given})"));
     }
+
     tls::check_versions(config)?;
+
     // The remaining checks come last because Go etcd finds these errors only during startup, after
     // validation. An invalid configuration thus yields the same first error.
     check_ports(config)?;
     config.auto_compaction()?;
     tls::check_cipher_suites(config)?;
     check_auth_token(&config.auth_token)?;
+
     if config.max_learners < 0 {
         return Err("membership: too many learner members in cluster".into());
     }
@@ -64,11 +73,13 @@ pub fn validate(config: &Config, logs: &mut Vec<LogRecord>) -> Result<(), String
         let given = config.background_cpu_percent;
         return Err(format!("--background-cpu-percent must be from 1 to 100 (set to {given})"));
     }
+
     check_automatic_membership(config)?;
     check_cargo_features(config)?;
     check_restore_point(config)?;
     #[cfg(feature = "backup")]
     super::backup::check(config).map_err(|e| e.to_string())?;
+
     add_warnings(config, logs);
     Ok(())
 }
@@ -86,15 +97,18 @@ pub fn log_settings(config: &Config) -> Result<Settings, LoadError> {
         "capnslog" => return reject("--logger=capnslog is removed in v3.5".into()),
         other => return reject(format!("unknown logger option {}", quote(other))),
     }
+
     let outputs = &config.log_outputs;
     if outputs.len() > 1 && outputs.iter().any(|o| o == DEFAULT_OUTPUT) {
         return reject("multi logoutput for \"default\" is not supported yet".into());
     }
+
     let rotation = if config.enable_log_rotation {
         Some(rotation(config).map_err(LoadError::Verify)?)
     } else {
         None
     };
+
     if outputs.len() > 1 && outputs.iter().any(|o| o == JOURNAL) {
         return reject(format!(
             "running with {JOURNAL} but other '--log-outputs' values ({}) are configured with \
@@ -102,6 +116,7 @@ pub fn log_settings(config: &Config) -> Result<Settings, LoadError> {
             quote_all(outputs)
         ));
     }
+
     let Some(level) = Level::parse(&config.log_level) else {
         return Err(LoadError::Usage(format!("unrecognized level: {}", quote(&config.log_level))));
     };
@@ -112,24 +127,27 @@ pub fn log_settings(config: &Config) -> Result<Settings, LoadError> {
             return reject(format!("unknown log format: {other}, supported values json, console"));
         }
     };
+
     let outputs = if outputs.is_empty() { vec![DEFAULT_OUTPUT.into()] } else { outputs.clone() };
     Ok(Settings { outputs, rotation, level, console })
 }
 
 /// Parses the log rotation settings, after checking that the outputs name a single file.
 fn rotation(config: &Config) -> Result<Rotation, String> {
-    let standard = |output: &&String| ["default", "stderr", "stdout"].contains(&output.as_str());
+    let is_standard = |output: &&String| ["default", "stderr", "stdout"].contains(&output.as_str());
     let outputs = if config.log_outputs.is_empty() {
         &vec![DEFAULT_OUTPUT.to_owned()]
     } else {
         &config.log_outputs
     };
-    let files = outputs.iter().filter(|output| !standard(output)).count();
+
+    let files = outputs.iter().filter(|output| !is_standard(output)).count();
     if files > 1 || (files == 0 && outputs.len() == 1) {
         return Err("--log-outputs requires a single file path when --log-rotate-config-json is \
                     defined"
             .into());
     }
+
     Rotation::parse(&config.log_rotation_config_json)
 }
 
@@ -155,6 +173,7 @@ fn check_listen_url(url: &Url) -> Result<(), String> {
 fn check_advertised_urls(config: &Config) -> Result<(), String> {
     let has_empty_host =
         |url: &&Url| matches!(url.scheme, Scheme::Http | Scheme::Https) && url.host.is_empty();
+
     if let Some(url) = config.initial_advertise_peer_urls.iter().find(has_empty_host) {
         return Err(format!(
             "--initial-advertise-peer-urls {} must be \"host:port\" (unexpected empty host \
@@ -169,6 +188,7 @@ fn check_advertised_urls(config: &Config) -> Result<(), String> {
             quote(join_urls(&config.advertise_client_urls))
         ));
     }
+
     Ok(())
 }
 
@@ -184,13 +204,16 @@ fn check_discovery(config: &Config) -> Result<(), String> {
                     \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\""
             .into());
     }
+
     if config.discovery_token.is_empty() != config.discovery_endpoints.is_empty() {
         return Err("both --discovery-token and --discovery-endpoints must be set".into());
     }
-    match config.discovery_endpoints.iter().any(|endpoint| endpoint.trim().is_empty()) {
-        true => Err("--discovery-endpoints must not contain empty endpoints".into()),
-        false => Ok(()),
+
+    if config.discovery_endpoints.iter().any(|endpoint| endpoint.trim().is_empty()) {
+        return Err("--discovery-endpoints must not contain empty endpoints".into());
     }
+
+    Ok(())
 }
 
 fn check_automatic_membership(config: &Config) -> Result<(), String> {
@@ -198,10 +221,12 @@ fn check_automatic_membership(config: &Config) -> Result<(), String> {
     if !config.join.is_empty() && uses_discovery {
         return Err("--join cannot be combined with discovery".into());
     }
+
     if config.autopilot_min_voters < 3 {
         let given = config.autopilot_min_voters;
         return Err(format!("--autopilot-min-voters must be at least 3 (set to {given})"));
     }
+
     match config.autopilot_remove_dead_after {
         Duration::ZERO => Ok(()),
         _ if !config.autopilot => Err("--autopilot-remove-dead-after requires --autopilot".into()),
@@ -246,10 +271,11 @@ fn check_restore_point(config: &Config) -> Result<(), String> {
 
 fn check_ports(config: &Config) -> Result<(), String> {
     let mut urls = config.listen_peer_urls.iter().chain(&config.listen_client_urls);
-    let invalid = urls.find(|u| u.socket_path().is_none() && !u.has_port());
-    invalid.map_or(Ok(()), |u| {
-        Err(format!("listen tcp: address {}: invalid port", u.port_text().unwrap_or_default()))
-    })
+    let Some(invalid) = urls.find(|url| url.socket_path().is_none() && !url.has_port()) else {
+        return Ok(());
+    };
+
+    Err(format!("listen tcp: address {}: invalid port", invalid.port_text().unwrap_or_default()))
 }
 
 /// Validates the syntax of `--auth-token`: `type[,option=value...]`. An empty value disables
@@ -257,29 +283,37 @@ fn check_ports(config: &Config) -> Result<(), String> {
 fn check_auth_token(text: &str) -> Result<(), String> {
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
+
     let mut options = std::collections::BTreeSet::new();
-    let well_formed = parts.all(|part| match part.split_once('=') {
-        Some((option, value)) => !value.contains('=') && options.insert(option),
-        None => false,
-    });
+    for part in parts {
+        let is_valid_and_new = match part.split_once('=') {
+            Some((option, value)) if !value.contains('=') => options.insert(option),
+            _ => false,
+        };
+        if !is_valid_and_new {
+            let text = "auth: invalid auth options: --auth-token options must be NAME=VALUE, each \
+                        name once";
+            return Err(text.into());
+        }
+    }
+
     match kind {
-        _ if !well_formed => Err(
-            "auth: invalid auth options: --auth-token options must be NAME=VALUE, each name once"
-                .into(),
-        ),
         "" | "simple" | "jwt" => Ok(()),
         _ => Err("auth: invalid auth options: the --auth-token type must be simple or jwt".into()),
     }
 }
 
 fn check_raft_timing(config: &Config) -> Result<(), String> {
-    let (heartbeat, election) = (config.heartbeat_interval, config.election_timeout);
+    let heartbeat = config.heartbeat_interval;
+    let election = config.election_timeout;
+
     if heartbeat == 0 {
         return Err("--heartbeat-interval must be >0 (set to 0ms)".into());
     }
     if election == 0 {
         return Err("--election-timeout must be >0 (set to 0ms)".into());
     }
+
     if heartbeat.saturating_mul(5) > election {
         return Err(format!(
             "--election-timeout[{election}ms] should be at least as 5 times as \
@@ -292,11 +326,13 @@ fn check_raft_timing(config: &Config) -> Result<(), String> {
              {MAX_ELECTION_MS}ms"
         ));
     }
+
     Ok(())
 }
 
 fn add_warnings(config: &Config, logs: &mut Vec<LogRecord>) {
     let mut warn = |text: &str| logs.push(LogRecord::new(Level::Warn, text));
+
     if config.listen_client_http_urls.is_empty() {
         warn(
             "Running http and grpc server on single port. This is not recommended for production.",
@@ -308,9 +344,11 @@ fn add_warnings(config: &Config, logs: &mut Vec<LogRecord>) {
              feature gate LeaseCheckpointPersist",
         );
     }
+
     if config.unsafe_no_fsync {
         warn("Running with --unsafe-no-fsync: a crash loses acknowledged writes");
     }
+
     if config.quota_backend_bytes > RECOMMENDED_QUOTA {
         warn("quota size exceeds the recommended maximum of 8 GiB");
     }
@@ -323,6 +361,7 @@ fn add_warnings(config: &Config, logs: &mut Vec<LogRecord>) {
             format_duration(config.progress_interval())
         ));
     }
+
     if config.data_dir.is_empty() {
         let record = LogRecord::new(Level::Warn, "'data-dir' was empty; using default");
         logs.push(record.with_str("data-dir", &config.data_path().display().to_string()));

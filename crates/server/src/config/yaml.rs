@@ -8,7 +8,7 @@
 use super::cli::LoadError;
 use super::has_wal;
 use super::keys::{self, KeyMatch};
-use super::removed::{Sources, Successor, not_applied};
+use super::removed::{Removed, Sources, Successor, not_applied};
 use super::table::{Config, FLAGS, Flag, Section, Slot};
 use super::yaml_lines;
 use crate::logging::{Level, LogRecord};
@@ -20,7 +20,8 @@ use serde_saphyr::DuplicateKeyPolicy;
 /// # Errors
 /// Returns the first error in the file, with Go etcd's message where one exists.
 pub fn read(text: &str, config: &mut Config) -> Result<(), LoadError> {
-    read_with_sources(text, config, &mut Vec::new()).map(drop)
+    read_with_sources(text, config, &mut Vec::new())?;
+    Ok(())
 }
 
 /// Applies the file's settings like [`read`], appends warnings to `logs`, and returns which
@@ -38,6 +39,7 @@ pub fn read_with_sources(
         legacy_octal_numbers: true,
         with_snippet: false,
     };
+
     let text = yaml_lines::first_document(text);
     if let Some((line, reason)) = yaml_lines::find_tab_indent(text) {
         let location = if line == 0 { String::new() } else { format!(" line {}:", line + 1) };
@@ -45,6 +47,7 @@ pub fn read_with_sources(
             "error converting YAML to JSON: yaml:{location} {reason}"
         )));
     }
+
     let document: Value = if text.trim().is_empty() {
         Value::Null
     } else {
@@ -53,15 +56,17 @@ pub fn read_with_sources(
             LoadError::Verify(format!("error converting YAML to JSON: yaml: line {line}: {e}"))
         })?
     };
+
     match document {
         Value::Null => Ok(Sources::default()),
         Value::Object(settings) => {
             let mut reader =
                 Reader { config, logs, sources: Sources::default(), unknown: Vec::new() };
             reader.known_keys(&settings, "")?;
-            reader.unknown_keys(
-                settings.get("peer-transport-security").is_some_and(Value::is_null),
-            )?;
+
+            let peer_section_is_empty =
+                settings.get("peer-transport-security").is_some_and(Value::is_null);
+            reader.unknown_keys(peer_section_is_empty)?;
             Ok(reader.sources)
         }
         other => Err(decode_error(&format!(
@@ -98,10 +103,13 @@ impl<'a> Reader<'a> {
             let child_prefix = format!("{path}.");
             let flag = FLAGS.iter().find(|flag| !flag.key.is_empty() && flag.key == path);
             let is_section = FLAGS.iter().any(|flag| flag.key.starts_with(&child_prefix));
+
             match (flag, value) {
                 (_, Value::Null) if flag.is_some() || is_section => {}
                 (Some(flag), _) => {
-                    self.logs.extend(lenient_setting(flag, value, self.config)?);
+                    let warning = lenient_setting(flag, value, self.config)?;
+                    self.logs.extend(warning);
+
                     // A key with an empty string, as in etcd's sample file, does not count as set,
                     // so it cannot conflict with another spelling of the same setting.
                     if value != "" {
@@ -123,6 +131,7 @@ impl<'a> Reader<'a> {
                 (None, _) => self.unknown.push((written, value)),
             }
         }
+
         Ok(())
     }
 
@@ -137,30 +146,10 @@ impl<'a> Reader<'a> {
         let is_risky = |flag: &Flag| {
             flag.section == Section::Unsafe || flag.name == "v2-deprecation" || moves_data(flag)
         };
+
         for (path, value) in std::mem::take(&mut self.unknown) {
             let record = match keys::match_key(&path) {
-                KeyMatch::Removed(removed) => {
-                    let mut text = flag_text(value).unwrap_or_else(|| value.to_string());
-                    let successor = match removed.successor {
-                        Successor::Flag(name) => Flag::lookup(name),
-                        _ => None,
-                    };
-                    if successor.is_some_and(|flag| self.is_placeholder(flag, value))
-                        || value.is_null()
-                    {
-                        ignored(&path, successor)
-                    } else {
-                        if value.is_number() && successor.is_some_and(Flag::is_duration) {
-                            text = format!(
-                                "{}ns",
-                                signed(value).map_or(text, |number| number.to_string())
-                            );
-                        }
-                        self.sources
-                            .apply_removed(self.config, removed, &path, &text)
-                            .unwrap_or_else(not_applied)
-                    }
-                }
+                KeyMatch::Removed(removed) => self.removed_key(&path, removed, value),
                 KeyMatch::Typo(flag) if self.sources.contains(flag.id()) => {
                     ignored(&path, Some(flag))
                 }
@@ -170,23 +159,47 @@ impl<'a> Reader<'a> {
                     ignored(&path, Some(flag))
                 }
                 KeyMatch::Setting(flag) | KeyMatch::Typo(flag) => {
-                    if peer_section_is_empty
+                    // The key may be meant for the empty peer section, if its indentation was lost.
+                    let is_ambiguous = peer_section_is_empty
                         && keys::side(flag) == Some("client")
-                        && !path.contains('.')
-                    {
+                        && !path.contains('.');
+                    if is_ambiguous {
                         return Err(LoadError::Verify(format!(
                             "{path} is at the top level and peer-transport-security is empty; \
                              indent the key under client-transport-security or \
                              peer-transport-security"
                         )));
                     }
+
                     self.misplaced(&path, flag, value)?
                 }
                 KeyMatch::Unknown(similar) => ignored(&path, similar),
             };
+
             self.logs.push(record);
         }
+
         Ok(())
+    }
+
+    /// Applies the file key `path`, which names a removed flag, and returns the warning to log.
+    fn removed_key(&mut self, path: &str, removed: &Removed, value: &Value) -> LogRecord {
+        let successor = match removed.successor {
+            Successor::Flag(name) => Flag::lookup(name),
+            _ => None,
+        };
+        if successor.is_some_and(|flag| self.is_placeholder(flag, value)) || value.is_null() {
+            return ignored(path, successor);
+        }
+
+        let mut text = flag_text(value).unwrap_or_else(|| value.to_string());
+        // The file gives a duration in nanoseconds, but the flag's syntax requires a unit.
+        if value.is_number() && successor.is_some_and(Flag::is_duration) {
+            let nanoseconds = signed(value).map_or(text, |number| number.to_string());
+            text = format!("{nanoseconds}ns");
+        }
+
+        self.sources.apply_removed(self.config, removed, path, &text).unwrap_or_else(not_applied)
     }
 
     /// Whether an unknown key's value is only a placeholder: null, or the default of a setting that
@@ -207,8 +220,10 @@ impl<'a> Reader<'a> {
         flag: &'static Flag,
         value: &Value,
     ) -> Result<LogRecord, LoadError> {
-        let mut changed = self.config.clone();
         let is_security = matches!(flag.section, Section::Security | Section::Auth);
+
+        // Set the value on a copy, so that it can still be rejected below.
+        let mut changed = self.config.clone();
         if lenient_setting(flag, value, &mut changed).is_err() {
             return match is_security {
                 true => Err(LoadError::Verify(format!(
@@ -218,6 +233,7 @@ impl<'a> Reader<'a> {
                 false => Ok(ignored(path, Some(flag))),
             };
         }
+
         // A trusted CA makes client certificates mandatory, which would override an explicit
         // `client-cert-auth: false`.
         let is_declined = match flag.name {
@@ -232,6 +248,7 @@ impl<'a> Reader<'a> {
         if is_declined {
             return Ok(ignored(path, Some(flag)));
         }
+
         if let Err(conflict) = self.sources.merge(self.config, changed, flag.id(), path) {
             return if is_security {
                 Err(LoadError::Verify(conflict))
@@ -239,6 +256,7 @@ impl<'a> Reader<'a> {
                 Ok(not_applied(conflict))
             };
         }
+
         let record = LogRecord::new(
             Level::Warn,
             "applying a configuration file key that Go etcd would ignore",
@@ -266,23 +284,28 @@ fn lenient_setting(
     config: &mut Config,
 ) -> Result<Option<LogRecord>, LoadError> {
     let Err(failure) = setting(flag, value, config) else { return Ok(None) };
+
     // The YAML parser turns an unquoted `010`, `1.10` or `no` into a number or boolean and loses
     // the original text, so reject such a value for a string setting like a name or password.
     let is_lossy = matches!(flag.slot, Slot::Text(_) | Slot::List(_) | Slot::Set(_))
         && (value.is_boolean() || (value.is_number() && flag.name != "auto-compaction-retention"));
     let is_map = value.is_object() && !matches!(flag.slot, Slot::Gates(_));
-    match flag_text(value).filter(|_| !is_lossy && !is_map).map(|text| flag.set(config, &text)) {
-        Some(Ok(())) => {
-            let record = LogRecord::new(
-                Level::Warn,
-                "accepting a configuration file value that Go etcd would reject",
-            );
-            Ok(Some(
-                record.with_str("key", flag.file_key()).with_str("expected-type", go_type(flag)),
-            ))
-        }
-        _ => Err(failure),
+    if is_lossy || is_map {
+        return Err(failure);
     }
+
+    let Some(text) = flag_text(value) else { return Err(failure) };
+    if flag.set(config, &text).is_err() {
+        return Err(failure);
+    }
+
+    let record = LogRecord::new(
+        Level::Warn,
+        "accepting a configuration file value that Go etcd would reject",
+    )
+    .with_str("key", flag.file_key())
+    .with_str("expected-type", go_type(flag));
+    Ok(Some(record))
 }
 
 /// Returns a value as it would be written on the command line: `[a, b]` is `a,b` and `{a: true}` is
@@ -302,25 +325,20 @@ fn flag_text(value: &Value) -> Option<String> {
 
 fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), LoadError> {
     let key = flag.key;
+    let wrong_type = || type_error(flag, value);
+
     match flag.slot {
-        Slot::Bool(field) => {
-            *field(config) = value.as_bool().ok_or_else(|| type_error(flag, value))?
-        }
-        Slot::Uint(field) => {
-            *field(config) = unsigned(value).ok_or_else(|| type_error(flag, value))?
-        }
+        Slot::Bool(field) => *field(config) = value.as_bool().ok_or_else(wrong_type)?,
+        Slot::Uint(field) => *field(config) = unsigned(value).ok_or_else(wrong_type)?,
         Slot::Uint32(field) => {
             let number = unsigned(value).and_then(|n| u32::try_from(n).ok());
-            *field(config) = number.ok_or_else(|| type_error(flag, value))?;
+            *field(config) = number.ok_or_else(wrong_type)?;
         }
-        Slot::Int(field) => {
-            *field(config) = signed(value).ok_or_else(|| type_error(flag, value))?
-        }
-        Slot::Nanoseconds(field) => {
-            *field(config) = signed(value).ok_or_else(|| type_error(flag, value))?
-        }
+        Slot::Int(field) => *field(config) = signed(value).ok_or_else(wrong_type)?,
+        Slot::Nanoseconds(field) => *field(config) = signed(value).ok_or_else(wrong_type)?,
         Slot::Duration(field) => {
-            *field(config) = gocompat::clamp(signed(value).ok_or_else(|| type_error(flag, value))?)
+            let nanoseconds = signed(value).ok_or_else(wrong_type)?;
+            *field(config) = gocompat::clamp(nanoseconds);
         }
         // Store these strings unchecked. `validate` rejects a bad `initial-cluster-state` later,
         // and a `v2-deprecation` from the file is never validated.
@@ -340,6 +358,7 @@ fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), LoadEr
             if text.is_empty() {
                 return Ok(());
             }
+
             // Go etcd's error for `advertise-client-urls` wrongly says `advertise-peer-urls`. Keep
             // the mistake because scripts match on the text.
             let shown = if key == "advertise-client-urls" { "advertise-peer-urls" } else { key };
@@ -348,6 +367,7 @@ fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), LoadEr
             })?;
         }
     }
+
     Ok(())
 }
 
@@ -377,19 +397,25 @@ fn signed(value: &Value) -> Option<i64> {
 
 /// Converts a float without a fractional part, such as `1e3`, to an integer.
 fn integral_float(value: &Value) -> Option<i128> {
-    let number = value.as_f64().filter(|_| value.is_f64())?;
-    (number.fract() == 0.0 && number.abs() < 9e15).then_some(number as i128)
+    if !value.is_f64() {
+        return None;
+    }
+
+    let number = value.as_f64()?;
+    let is_exact_integer = number.fract() == 0.0 && number.abs() < 9e15;
+    is_exact_integer.then_some(number as i128)
 }
 
 fn type_error(flag: &Flag, value: &Value) -> LoadError {
-    let go = go_type(flag);
-    let numeric = matches!(
+    let expected = go_type(flag);
+    let is_numeric = matches!(
         flag.slot,
         Slot::Uint(_) | Slot::Uint32(_) | Slot::Int(_) | Slot::Duration(_) | Slot::Nanoseconds(_)
     );
+
     match value {
-        Value::Number(n) if numeric => mismatch(flag.key, &format!("number {n}"), go),
-        other => mismatch(flag.key, &kind(other), go),
+        Value::Number(n) if is_numeric => mismatch(flag.key, &format!("number {n}"), expected),
+        other => mismatch(flag.key, &kind(other), expected),
     }
 }
 
@@ -419,12 +445,14 @@ fn go_struct_prefix(path: &str) -> &'static str {
     if let "client-transport-security" | "peer-transport-security" = top {
         return if path == top { "configYAML.configJSON." } else { "securityConfig.configJSON." };
     }
+
     if let Some(flag) = FLAGS.iter().find(|f| f.key == path)
         && (matches!(flag.slot, Slot::Urls(_) | Slot::Origins(_) | Slot::Gates(_))
             || path == "host-whitelist")
     {
         return "configYAML.configJSON.";
     }
+
     match path.rsplit_once('.').map(|(parent, _)| parent) {
         None => "configYAML.Config.",
         Some("socket-options") => "SocketOpts.Config.",

@@ -3,15 +3,20 @@
 
 /// Returns the first YAML document in `text`. The rest is ignored and need not be valid YAML.
 pub fn first_document(text: &str) -> &str {
-    let (mut started, mut offset) = (false, 0);
+    let mut has_started = false;
+    let mut offset = 0;
+
     for line in text.split_inclusive('\n') {
         let trimmed = line.trim_end();
-        if started && (is_marker(trimmed, "---") || is_marker(trimmed, "...")) {
+        if has_started && (is_marker(trimmed, "---") || is_marker(trimmed, "...")) {
             return &text[..offset];
         }
-        started |= !trimmed.is_empty() && !trimmed.starts_with(['#', '%']);
+
+        // Blank lines, comments and directives precede a document without starting it.
+        has_started |= !trimmed.is_empty() && !trimmed.starts_with(['#', '%']);
         offset += line.len();
     }
+
     text
 }
 
@@ -23,9 +28,12 @@ fn is_marker(line: &str, marker: &str) -> bool {
 /// Returns its zero-based index and Go's error message.
 pub fn find_tab_indent(text: &str) -> Option<(usize, &'static str)> {
     let mut scanner = Scanner::default();
-    text.lines()
-        .enumerate()
-        .find_map(|(n, line)| scanner.next_line(line).map(|message| (n, message)))
+    for (index, line) in text.lines().enumerate() {
+        if let Some(message) = scanner.next_line(line) {
+            return Some((index, message));
+        }
+    }
+    None
 }
 
 /// The YAML scanner state at the start of a line.
@@ -47,10 +55,14 @@ impl Scanner {
         if self.quote.is_none() && self.brackets == 0 {
             let content = line.trim_start_matches(' ');
             let indent = line.len() - content.len();
-            if self.block.is_some_and(|parent| content.is_empty() || indent > parent) {
+
+            let continues_block =
+                self.block.is_some_and(|parent| content.is_empty() || indent > parent);
+            if continues_block {
                 return None;
             }
             self.block = None;
+
             match self.plain {
                 _ if !content.starts_with('\t') => {}
                 Some(parent) if indent > parent => return None,
@@ -58,6 +70,7 @@ impl Scanner {
                 None => return Some("found character that cannot start any token"),
             }
         }
+
         self.advance(line);
         None
     }
@@ -68,20 +81,27 @@ impl Scanner {
         if !line.is_empty() {
             self.plain = None;
         }
+
         let mut token_starts = true;
         let mut previous = ' ';
         let mut chars = line.chars().peekable();
         while let Some(c) = chars.next() {
             if let Some(quote) = self.quote {
                 match c {
-                    '\\' if quote == '"' => drop(chars.next()),
-                    '\'' if quote == '\'' && chars.peek() == Some(&'\'') => drop(chars.next()),
+                    // Skip the second character of an escape sequence, which may be a quote.
+                    '\\' if quote == '"' => {
+                        chars.next();
+                    }
+                    '\'' if quote == '\'' && chars.peek() == Some(&'\'') => {
+                        chars.next();
+                    }
                     c if c == quote => self.quote = None,
                     _ => {}
                 }
                 previous = c;
                 continue;
             }
+
             let ends_word = chars.peek().is_none_or(|next| next.is_whitespace());
             match c {
                 ' ' | '\t' => {}
@@ -89,25 +109,35 @@ impl Scanner {
                     self.plain = None;
                     return;
                 }
-                '"' | '\'' if token_starts => (self.quote, token_starts) = (Some(c), false),
+                '"' | '\'' if token_starts => {
+                    self.quote = Some(c);
+                    token_starts = false;
+                }
                 '[' | '{' if token_starts || self.brackets > 0 => {
-                    (self.brackets, token_starts) = (self.brackets + 1, true)
+                    self.brackets += 1;
+                    token_starts = true;
                 }
                 ']' | '}' if self.brackets > 0 => {
-                    (self.brackets, token_starts) = (self.brackets - 1, false)
+                    self.brackets -= 1;
+                    token_starts = false;
                 }
                 ',' if self.brackets > 0 => token_starts = true,
                 '|' | '>' if token_starts && self.brackets == 0 => {
                     self.block = Some(indent);
                     return;
                 }
-                ':' if ends_word || self.brackets > 0 => (self.plain, token_starts) = (None, true),
+                ':' if ends_word || self.brackets > 0 => {
+                    self.plain = None;
+                    token_starts = true;
+                }
                 '-' | '?' if token_starts && ends_word => {}
                 _ if token_starts && self.brackets == 0 => {
-                    (self.plain, token_starts) = (Some(indent), false)
+                    self.plain = Some(indent);
+                    token_starts = false;
                 }
                 _ => {}
             }
+
             previous = c;
         }
     }
@@ -137,6 +167,7 @@ mod tests {
     fn tab_indentation_is_rejected() {
         const START: &str = "found character that cannot start any token";
         const CONTINUE: &str = "found a tab character that violates indentation";
+
         for (text, found) in [
             ("\tname: x", Some((0, START))),
             ("name: x\n\tpre-vote: true", Some((1, CONTINUE))),
