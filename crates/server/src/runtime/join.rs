@@ -73,10 +73,13 @@ pub fn finish<T>(config: &Config, changes: OwnChanges, member: &mut Member<T>) {
     if changes.added || is_rejoining || !config.join.is_empty() {
         member.promote_when_caught_up();
     }
+
     if changes.removed {
         member.record_action(Action::Rejoin);
     }
-    peer_urls::warn_of_mismatch(config, member.identity().member_id, &member.applied().members());
+
+    let id = member.identity().member_id;
+    peer_urls::warn_of_mismatch(config, id, &member.applied().members());
 }
 
 /// Resolves the bootstrap flags, contacting peers through `connector`. The result matters only for
@@ -106,9 +109,11 @@ fn with_existing_wal(config: &Config, joined: bool) -> Result<Bootstrap, String>
             "discovery token is ignored since cluster already initialized; valid logs are found"
         );
     }
+
     if joined {
         return Ok(Bootstrap::default());
     }
+
     if uses_discovery(config) || !config.discovery_srv.is_empty() {
         return Err(
             "an earlier start left an empty WAL, and cluster discovery only runs without a \
@@ -116,7 +121,9 @@ fn with_existing_wal(config: &Config, joined: bool) -> Result<Bootstrap, String>
                 .into(),
         );
     }
-    from_initial_members(config, &config::initial_members(config)?, &config.initial_cluster_token)
+
+    let urls_map = config::initial_members(config)?;
+    from_initial_members(config, &urls_map, &config.initial_cluster_token)
 }
 
 fn uses_discovery(config: &Config) -> bool {
@@ -127,34 +134,37 @@ fn uses_discovery(config: &Config) -> bool {
 /// only this member.
 fn configured_members(config: &Config) -> Result<UrlsMap, String> {
     if uses_discovery(config) {
-        return Ok(UrlsMap::from([(
-            config.name.clone(),
-            config.initial_advertise_peer_urls.clone(),
-        )]));
+        let local = (config.name.clone(), config.initial_advertise_peer_urls.clone());
+        return Ok(UrlsMap::from([local]));
     }
+
     if config.discovery_srv.is_empty() {
         return config::initial_members(config);
     }
+
     let failed = |e: String| format!("error setting up initial cluster: {e}");
     let urls_map = srv::initial_cluster(config, &srv::System)
         .and_then(|text| config::parse_urls_map(&text))
         .map_err(failed)?;
-    match urls_map.contains_key(&config.name) {
-        true => Ok(urls_map),
-        false => Err(failed(format!(
+    if !urls_map.contains_key(&config.name) {
+        return Err(failed(format!(
             "cannot find local etcd member {} in SRV records",
             gocompat::quote(&config.name)
-        ))),
+        )));
     }
+
+    Ok(urls_map)
 }
 
 fn bootstrap_new(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, String> {
     let urls_map = configured_members(config)?;
     config::verify_bootstrap(config, &urls_map)?;
+
     let (urls_map, token) = match uses_discovery(config) {
         true => (discover_members(config, &urls_map)?, &config.discovery_token),
         false => (urls_map, &config.initial_cluster_token),
     };
+
     let start = from_initial_members(config, &urls_map, token)?;
 
     let peers = RemotePeers::new(config, &urls_map, connector.clone())?;
@@ -164,6 +174,7 @@ fn bootstrap_new(config: &Config, connector: &Arc<dyn Connector>) -> Result<Boot
     };
 
     tracing::info!("a peer has restored data; joining it instead of starting an empty cluster");
+
     let remote = |member: InitialMember| MemberInfo {
         id: member.id,
         name: member.name,
@@ -171,7 +182,9 @@ fn bootstrap_new(config: &Config, connector: &Arc<dyn Connector>) -> Result<Boot
         ..MemberInfo::default()
     };
     let mut initial = start.initial;
-    let remotes = std::mem::take(&mut initial.members).into_iter().map(remote).collect();
+    let members = std::mem::take(&mut initial.members);
+    let remotes = members.into_iter().map(remote).collect();
+
     Ok(Bootstrap { initial, remotes, joined, ..Bootstrap::default() })
 }
 
@@ -180,10 +193,12 @@ fn discover_members(config: &Config, local: &UrlsMap) -> Result<UrlsMap, String>
     let token = &config.discovery_token;
     let id = from_initial_members(config, local, token)?.initial.id;
     let text = discovery::join(config, id.0, &config::format_urls_map(local))?;
+
     let urls_map = config::parse_urls_map(&text)?;
     config::check_duplicate_urls(&urls_map).map_err(|_| {
         format!("discovery cluster {} has duplicate url", config::format_urls_map(&urls_map))
     })?;
+
     Ok(urls_map)
 }
 
@@ -197,12 +212,13 @@ fn from_initial_members(
         InitialMember { id: member_id(&peer_urls, token, None), name: name.clone(), peer_urls }
     };
     let initial_members: Vec<InitialMember> = urls_map.iter().map(initial_member).collect();
-    let ids: Vec<MemberId> =
-        initial_members.iter().map(|initial_member| initial_member.id).collect();
+
+    let ids: Vec<MemberId> = initial_members.iter().map(|member| member.id).collect();
     let local = initial_members
         .iter()
-        .find(|initial_member| initial_member.name == config.name)
+        .find(|member| member.name == config.name)
         .ok_or("the local member is not in the initial cluster")?;
+
     let initial =
         InitialCluster { cluster_id: cluster_id(&ids), id: local.id, members: initial_members };
     Ok(Bootstrap { initial, ..Bootstrap::default() })
@@ -215,11 +231,13 @@ fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, St
     if uses_discovery(config) {
         return Err("discovery URL should not be set when joining existing initial cluster".into());
     }
+
     let peers = RemotePeers::new(config, &urls_map, connector.clone())?;
     let cluster = peers.cluster()?;
     let id = cluster.assign_ids(config, &urls_map)?;
     peers.check_versions(&cluster, id)?;
     cluster.check_learners(config)?;
+
     Ok(Bootstrap {
         initial: InitialCluster { cluster_id: cluster.id, id, members: Vec::new() },
         remotes: cluster.members,

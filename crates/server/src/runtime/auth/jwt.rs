@@ -106,21 +106,27 @@ impl Jwt {
         if !unknown.is_empty() {
             warn!(keys = ?unknown, "unknown JWT options");
         }
+
         let invalid = |reason: &str| {
             warn!(error = reason, "problem loading JWT options");
             INVALID_OPTIONS.to_owned()
         };
         let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
-        let ttl = option("ttl")
+
+        let ttl_ns = option("ttl")
             .map_or(Ok(TTL_DEFAULT_NS), gocompat::parse_duration)
             .map_err(|e| invalid(&e))?;
+
         let read = |path: &str| tls::read_file(path).map_err(|e| invalid(&e));
         let public = option("pub-key").map(read).transpose()?.filter(|key| !key.is_empty());
         let private = option("priv-key").map(read).transpose()?.filter(|key| !key.is_empty());
+
         let method = option("sign-method")
-            .and_then(|name| METHODS.iter().find(|method| method.name == name));
-        let method = method.ok_or_else(|| invalid("auth: invalid auth signature method"))?;
-        Jwt::with_keys(method, ttl / 1_000_000_000, private.as_deref(), public.as_deref())
+            .and_then(|name| METHODS.iter().find(|method| method.name == name))
+            .ok_or_else(|| invalid("auth: invalid auth signature method"))?;
+
+        let ttl_s = ttl_ns / 1_000_000_000;
+        Jwt::with_keys(method, ttl_s, private.as_deref(), public.as_deref())
     }
 
     fn with_keys(
@@ -137,6 +143,7 @@ impl Jwt {
             }
             (_, Some(public)) => public_key(method.kind, public)?,
         };
+
         let jwt = Jwt { method: method.name, ttl_s, signer, verifier };
         jwt.check_pair()?;
         Ok(jwt)
@@ -145,6 +152,7 @@ impl Jwt {
     /// Checks that the public and private keys match by signing and verifying a test message.
     fn check_pair(&self) -> Result<(), String> {
         let Some(signer) = &self.signer else { return Ok(()) };
+
         let probe = b"oxetcd";
         let signature = signer.sign(probe)?;
         if self.verifier.verifies(probe, &signature) { Ok(()) } else { Err(KEY_MISMATCH.into()) }
@@ -156,7 +164,8 @@ impl Jwt {
     /// There is no private key, or signing failed.
     pub fn sign(&self, user: &str, revision: u64, now_s: i64) -> Result<String, api::Error> {
         let exp = now_s.saturating_add(self.ttl_s);
-        self.sign_claims(&json!({"exp": exp, "revision": revision, "username": user}).to_string())
+        let claims = json!({"exp": exp, "revision": revision, "username": user});
+        self.sign_claims(&claims.to_string())
     }
 
     /// Returns a JWT with the given JSON claims.
@@ -167,6 +176,7 @@ impl Jwt {
         let verify_only =
             || api::Error::Other("auth: token signing attempted with verify-only key".into());
         let signer = self.signer.as_ref().ok_or_else(verify_only)?;
+
         let header = json!({"alg": self.method, "typ": "JWT"}).to_string();
         let signed = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
         let signature = signer.sign(signed.as_bytes()).map_err(|e| api::Error::Other(e.into()))?;
@@ -177,15 +187,20 @@ impl Jwt {
     pub fn user(&self, token: &str, now_s: i64) -> Option<User> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
+
         let header = decode_object(header)?;
         if header.get("alg")?.as_str()? != self.method {
             return None;
         }
-        if !self.verifier.verifies(signed.as_bytes(), &BASE64.decode(signature).ok()?) {
+
+        let signature = BASE64.decode(signature).ok()?;
+        if !self.verifier.verifies(signed.as_bytes(), &signature) {
             return None;
         }
+
         let claims = decode_object(claims)?;
         check_time_claims(&claims, now_s)?;
+
         let name = claims.get("username")?.as_str()?.to_owned();
         // Go decodes JSON numbers as floats. The cast saturates values that are out of range.
         let revision = claims.get("revision")?.as_f64()? as u64;
@@ -202,7 +217,8 @@ pub fn with_known_key() -> Jwt {
 }
 
 fn decode_object(text: &str) -> Option<serde_json::Map<String, Value>> {
-    serde_json::from_slice(&BASE64.decode(text).ok()?).ok()
+    let json = BASE64.decode(text).ok()?;
+    serde_json::from_slice(&json).ok()
 }
 
 /// Checks the optional `exp` and `nbf` claims at one-second resolution. Returns `None` if the token
@@ -212,10 +228,11 @@ fn check_time_claims(claims: &serde_json::Map<String, Value>, now_s: i64) -> Opt
         None => Some(None),
         Some(value) => value.as_f64().map(|seconds| Some(seconds.floor())),
     };
+
     let now = now_s as f64;
-    let expired = number("exp")?.is_some_and(|exp| now >= exp);
-    let early = number("nbf")?.is_some_and(|nbf| now < nbf);
-    (!expired && !early).then_some(())
+    let is_expired = number("exp")?.is_some_and(|exp| now >= exp);
+    let is_early = number("nbf")?.is_some_and(|nbf| now < nbf);
+    if is_expired || is_early { None } else { Some(()) }
 }
 
 /// Returns the contents of the first PEM block. Like golang-jwt, callers ignore its label and try
@@ -232,7 +249,8 @@ fn signer(kind: Kind, key: &[u8]) -> Result<Signer, String> {
     let signer = match kind {
         Kind::Hmac(algorithm) => Ok(Signer::Hmac(Arc::new(hmac::Key::new(algorithm, key)))),
         Kind::Rsa(scheme) => RsaPrivateKey::parse(&pem(key)?).and_then(|key| {
-            Ok(Signer::Rsa(key.ok_or("key is not a valid RSA private key")?, scheme))
+            let key = key.ok_or("key is not a valid RSA private key")?;
+            Ok(Signer::Rsa(key, scheme))
         }),
         Kind::Ec(algorithm, _) => EcdsaKeyPair::from_private_key_der(algorithm, &pem(key)?)
             .map(Signer::Ec)
@@ -241,6 +259,7 @@ fn signer(kind: Kind, key: &[u8]) -> Result<Signer, String> {
             .map(Signer::Ed)
             .map_err(|e| e.to_string()),
     };
+
     signer.map_err(|e| format!("auth: priv-key cannot be used with this sign-method: {e}"))
 }
 
@@ -250,7 +269,8 @@ fn public_key(kind: Kind, key: &[u8]) -> Result<Verifier, String> {
         // HMAC has no public key.
         Kind::Hmac(_) => Err(MISSING_KEY.into()),
         _ => {
-            parse_verifier(kind, PublicKey::parse(&pem(key)?).map_err(unusable_public_key)?.spki())
+            let key = PublicKey::parse(&pem(key)?).map_err(unusable_public_key)?;
+            parse_verifier(kind, key.spki())
         }
     }
 }
@@ -260,15 +280,16 @@ fn parse_verifier(kind: Kind, key: &[u8]) -> Result<Verifier, String> {
     let curve = |algorithm| {
         ParsedPublicKey::new(algorithm, key).map(Verifier::Curve).map_err(unusable_public_key)
     };
+
     match kind {
         Kind::Rsa(scheme) => {
             let key = PublicKey::parse(key).map_err(unusable_public_key)?;
             key.check_scheme(scheme).map_err(unusable_public_key)?;
+
             // golang-jwt signs with a salt as long as the hash, but accepts any length.
-            let scheme = if let Scheme::RsaPss(hash) = scheme {
-                Scheme::RsaPssAnySalt(hash)
-            } else {
-                scheme
+            let scheme = match scheme {
+                Scheme::RsaPss(hash) => Scheme::RsaPssAnySalt(hash),
+                other => other,
             };
             Ok(Verifier::Rsa(key, scheme))
         }
@@ -328,7 +349,9 @@ mod tests {
     }
 
     fn jwt(method: &str, private: Option<&str>, public: Option<&str>) -> Result<Jwt, String> {
-        let (private, public) = (private.map(file), public.map(file));
+        let private = private.map(file);
+        let public = public.map(file);
+
         let mut options = BTreeMap::from([("sign-method", method), ("ttl", "1m")]);
         options.extend(private.as_deref().map(|path| ("priv-key", path)));
         options.extend(public.as_deref().map(|path| ("pub-key", path)));
@@ -365,6 +388,7 @@ mod tests {
             let user =
                 Some(User { name: "al\"ice".into(), revision: Some(7), login_revision: Some(7) });
             let both = jwt(method, Some(private), public).unwrap();
+
             for reader in [
                 Some(&signer),
                 Some(&both),
@@ -373,6 +397,7 @@ mod tests {
                 let Some(reader) = reader else { continue };
                 assert_eq!(reader.user(&token, NOW + 59), user, "{method}");
                 assert_eq!(reader.user(&token, NOW + 60), None, "{method}");
+
                 let (signed, signature) = token.rsplit_once('.').unwrap();
                 assert_eq!(reader.user(&format!("{signed}.A{signature}"), NOW), None, "{method}");
                 assert_eq!(reader.user(&token.replacen('.', "..", 1), NOW), None, "{method}");
@@ -382,11 +407,10 @@ mod tests {
 
     #[test]
     fn token_with_other_algorithm_is_rejected() {
-        let (small, large) = (
-            jwt("RS256", Some("rsa.key"), None).unwrap(),
-            jwt("RS512", Some("rsa.key"), None).unwrap(),
-        );
+        let small = jwt("RS256", Some("rsa.key"), None).unwrap();
+        let large = jwt("RS512", Some("rsa.key"), None).unwrap();
         assert_eq!(large.user(&small.sign("root", 1, NOW).unwrap(), NOW), None);
+
         let none = format!(
             "{}.{}.",
             BASE64.encode(r#"{"alg":"none"}"#),
@@ -416,6 +440,7 @@ mod tests {
                 login_revision: Some(revision),
             })
         };
+
         assert_eq!(
             user(r#"{"username":"root","revision":3}"#),
             root(3),
@@ -423,6 +448,7 @@ mod tests {
         );
         assert_eq!(user(r#"{"username":"root","revision":3.9,"nbf":1800000000}"#), root(3));
         assert_eq!(user(r#"{"username":"root","revision":-1}"#), root(0));
+
         for claims in [
             "{}",
             "[]",
@@ -437,6 +463,7 @@ mod tests {
         ] {
             assert_eq!(user(claims), None, "{claims}");
         }
+
         for token in ["", ".", "..", "a.b.c", "....", "\u{e9}.\u{e9}.\u{e9}"] {
             assert_eq!(jwt.user(token, NOW), None, "{token}");
         }
@@ -458,6 +485,7 @@ mod tests {
             Jwt::new(&BTreeMap::from([("ttl", "x")])).err().as_deref(),
             Some(INVALID_OPTIONS)
         );
+
         let other = Ed25519KeyPair::generate().unwrap();
         let verifier = parse_verifier(Kind::Ed, other.public_key().as_ref()).unwrap();
         let pair = Jwt { verifier, ..jwt("EdDSA", Some("ed.key"), None).unwrap() };

@@ -87,15 +87,21 @@ impl Auth {
         if let Some(principal) = &caller.principal {
             return AuthOutcome::Resolved(principal.clone());
         }
+
         let Some(token) = &caller.token else {
             return AuthOutcome::Resolved(certificate_principal(caller));
         };
+
         let status = self.provider.check(token, self.clock.now_ms(), applied);
         match status {
             TokenStatus::NotYetApplied => return AuthOutcome::NotYetApplied,
-            TokenStatus::Invalid if applied.auth().is_enabled() => drop(invalid_token(token)),
+            TokenStatus::Invalid if applied.auth().is_enabled() => {
+                // Only the warning is needed here.
+                let _ = invalid_token(token);
+            }
             TokenStatus::Invalid | TokenStatus::Valid(_) => {}
         }
+
         AuthOutcome::Resolved(status.into_principal(token.clone()))
     }
 
@@ -117,7 +123,9 @@ impl Auth {
         if !applied.auth().is_enabled() {
             return principal;
         }
-        self.provider.check(token, self.clock.now_ms(), applied).into_principal(token.clone())
+
+        let status = self.provider.check(token, self.clock.now_ms(), applied);
+        status.into_principal(token.clone())
     }
 
     /// Authenticates the caller without waiting. A token that this member has not applied yet is
@@ -126,11 +134,12 @@ impl Auth {
         match self.try_authenticate(caller, applied) {
             AuthOutcome::Resolved(principal) => principal,
             AuthOutcome::NotYetApplied => {
-                let user = Err(caller
-                    .token
-                    .as_deref()
-                    .map_or(api::Error::InvalidAuthToken, invalid_token));
-                let client = Client { user, token: caller.token.clone() };
+                let error = match caller.token.as_deref() {
+                    Some(token) => invalid_token(token),
+                    None => api::Error::InvalidAuthToken,
+                };
+
+                let client = Client { user: Err(error), token: caller.token.clone() };
                 Principal::Client(Arc::new(client))
             }
         }
@@ -143,14 +152,18 @@ impl Auth {
         caller: &Caller,
         applied: impl Fn() -> Arc<Applied>,
     ) -> Principal {
-        let (deadline, mut backoff) = (Instant::now() + self.timeout, BACKOFF_MIN);
+        let deadline = Instant::now() + self.timeout;
+        let mut backoff = BACKOFF_MIN;
+
         while Instant::now() < deadline {
             if let AuthOutcome::Resolved(principal) = self.try_authenticate(caller, &applied()) {
                 return principal;
             }
+
             sleep(backoff).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }
+
         self.authenticate_now(caller, &applied())
     }
 }

@@ -34,21 +34,29 @@ impl PasswordPool {
     /// # Errors
     /// A thread could not be spawned.
     pub fn start(cost: u64) -> Result<PasswordPool, Fatal> {
-        let valid = u32::try_from(cost).ok().filter(|_| COSTS.contains(&cost));
-        if valid.is_none() {
-            warn!("given-cost" = cost, "use default bcrypt cost instead of the invalid given cost");
-        }
+        let cost = match u32::try_from(cost) {
+            Ok(valid) if COSTS.contains(&cost) => valid,
+            _ => {
+                warn!(
+                    "given-cost" = cost,
+                    "use default bcrypt cost instead of the invalid given cost"
+                );
+                COST_DEFAULT
+            }
+        };
+
         let (jobs, queue) = unbounded::<Job>();
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         for n in 0..threads {
             let queue = queue.clone();
-            spawn(&format!("password-{n}"), move || queue.iter().for_each(|job| job()))?;
+            spawn(&format!("password-{n}"), move || {
+                for job in &queue {
+                    job();
+                }
+            })?;
         }
-        Ok(PasswordPool {
-            jobs,
-            permits: Arc::new(Semaphore::new(2 * threads)),
-            cost: valid.unwrap_or(COST_DEFAULT),
-        })
+
+        Ok(PasswordPool { jobs, permits: Arc::new(Semaphore::new(2 * threads)), cost })
     }
 
     /// Runs `work` on the pool. Dropping the future cancels it if it has not started.
@@ -61,12 +69,15 @@ impl PasswordPool {
     ) -> Result<T, api::Error> {
         let (out, done) = oneshot::channel();
         let permit = self.permits.clone().acquire_owned().await;
+
         let job = move || {
+            // The job owns the permit, so that it still counts if its caller is canceled.
             let _permit = permit;
             if !out.is_closed() {
-                drop(out.send(work()));
+                let _ = out.send(work());
             }
         };
+
         self.jobs.send(Box::new(job)).map_err(|_| api::Error::Stopped)?;
         done.await.unwrap_or(Err(api::Error::Stopped))
     }
@@ -108,13 +119,16 @@ pub fn check_length(password: &str) -> Result<(), api::Error> {
 
 fn hash(password: &str, cost: u32) -> Result<String, api::Error> {
     use base64::Engine as _;
+
     check_length(password)?;
+
     let other = |e: String| api::Error::Other(e.into());
     let mut salt = [0; 16];
     getrandom::fill(&mut salt).map_err(|e| other(e.to_string()))?;
+
     let parts = bcrypt::hash_with_salt(password, cost, salt).map_err(|e| other(e.to_string()))?;
-    Ok(base64::engine::general_purpose::STANDARD
-        .encode(parts.format_for_version(bcrypt::Version::TwoA)))
+    let formatted = parts.format_for_version(bcrypt::Version::TwoA);
+    Ok(base64::engine::general_purpose::STANDARD.encode(formatted))
 }
 
 #[cfg(test)]
@@ -136,16 +150,19 @@ mod tests {
             String::from_utf8(base64::engine::general_purpose::STANDARD.decode(text).unwrap())
                 .unwrap()
         };
+
         let ours = decoded("secret");
         assert!(ours.starts_with("$2a$04$") && ours.len() == 60);
         assert!(
             bcrypt::verify("secret", &ours).unwrap() && !bcrypt::verify("Secret", &ours).unwrap()
         );
         assert_ne!(decoded("secret"), ours);
+
         for (theirs, letters) in GO_HASHES {
             let password = if letters == 0 { "secret".to_owned() } else { "p".repeat(letters) };
             assert!(bcrypt::verify(&password, theirs).unwrap(), "{theirs}");
         }
+
         let long = "p".repeat(72);
         assert!(bcrypt::verify(&long, &decoded(&long)).unwrap());
         assert!(hash(&"p".repeat(73), 4).is_err());
@@ -162,6 +179,7 @@ mod tests {
     async fn burst_of_jobs_waits_instead_of_failing() {
         let pool = PasswordPool::start(4).unwrap();
         let (release, blocked) = unbounded::<()>();
+
         let mut waiting = Vec::new();
         for _ in 0..2000 {
             let blocked = blocked.clone();
@@ -173,6 +191,7 @@ mod tests {
             );
             waiting.push(run);
         }
+
         let last = waiting.pop().unwrap();
         drop((waiting, release));
         assert_eq!(last.await, Ok(true));

@@ -35,15 +35,18 @@ impl Provider {
         match parts.next().unwrap_or_default() {
             "" => Ok(Provider::None),
             "jwt" => {
-                let options = parts.filter_map(|part| part.split_once('='));
-                let options =
-                    options.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+                let options = parts
+                    .filter_map(|part| part.split_once('='))
+                    .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                    .collect();
                 JwtKeys::new(options).map(Provider::Jwt)
             }
             _ => {
                 warn!("simple token is not cryptographically signed");
+
                 let ttl_s = if ttl_s == 0 { TTL_DEFAULT } else { ttl_s };
-                Ok(Provider::Simple(Mutex::new(Tokens::new(ttl_s.saturating_mul(1000)))))
+                let tokens = Tokens::new(ttl_s.saturating_mul(1000));
+                Ok(Provider::Simple(Mutex::new(tokens)))
             }
         }
     }
@@ -101,6 +104,7 @@ impl Provider {
             Provider::Jwt(signing) => Ok(Some(signing.current(now_ms))),
             Provider::None => Err(api::Error::AuthFailed),
         };
+
         move || match jwt? {
             None => Ok(response),
             Some(jwt) => {
@@ -115,12 +119,17 @@ impl Provider {
 fn random_prefix() -> Result<String, api::Error> {
     let mut prefix = String::with_capacity(PREFIX_LEN);
     let mut bytes = [0; 2 * PREFIX_LEN];
+
     while prefix.len() < PREFIX_LEN {
         getrandom::fill(&mut bytes).map_err(|e| api::Error::Other(e.to_string().into()))?;
+
+        // Discard byte values of 4 * 52 or more, which would favor the first letters.
         let unbiased = bytes.iter().map(|b| usize::from(*b)).filter(|n| *n < LETTERS.len() * 4);
-        let left = PREFIX_LEN - prefix.len();
-        prefix.extend(unbiased.take(left).map(|n| char::from(LETTERS[n % LETTERS.len()])));
+        let letters = unbiased.map(|n| char::from(LETTERS[n % LETTERS.len()]));
+        let missing = PREFIX_LEN - prefix.len();
+        prefix.extend(letters.take(missing));
     }
+
     Ok(prefix)
 }
 

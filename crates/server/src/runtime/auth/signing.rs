@@ -32,8 +32,8 @@ struct ReloadState {
 }
 
 fn read(options: &BTreeMap<String, String>) -> Result<Arc<Jwt>, String> {
-    Jwt::new(&options.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect())
-        .map(Arc::new)
+    let borrowed = options.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    Jwt::new(&borrowed).map(Arc::new)
 }
 
 fn stamps(options: &BTreeMap<String, String>) -> Vec<Stamp> {
@@ -53,11 +53,9 @@ impl JwtKeys {
         let stamps = stamps(&options);
         let stats = KeyFileStats { side: "token", ..KeyFileStats::default() };
         let jwt = ArcSwap::new(read(&options)?);
-        Ok(JwtKeys {
-            options,
-            jwt,
-            files: Mutex::new(ReloadState { last_check_ms: 0, stamps, last_error: None, stats }),
-        })
+
+        let files = ReloadState { last_check_ms: 0, stamps, last_error: None, stats };
+        Ok(JwtKeys { options, jwt, files: Mutex::new(files) })
     }
 
     /// Returns the most recent valid keys. File changes are noticed within `RELOAD_INTERVAL_MS`.
@@ -70,6 +68,7 @@ impl JwtKeys {
             files.last_check_ms = now_ms;
             self.reload_if_changed(&mut files);
         }
+
         self.jwt.load_full()
     }
 
@@ -84,14 +83,17 @@ impl JwtKeys {
         // Record the metadata before reading, so that the next check detects a concurrent write.
         let stamps = stamps(&self.options);
         let has_changed = stamps != files.stamps;
+
         // Retry after a failure even if the files are unchanged, because the read error may have
         // been transient.
         if !has_changed && files.last_error.is_none() {
             return;
         }
+
         files.stamps = stamps;
         let outcome = read(&self.options);
         files.stats.stale = outcome.is_err();
+
         match outcome {
             Ok(jwt) => {
                 self.jwt.store(jwt);
@@ -102,7 +104,9 @@ impl JwtKeys {
                 );
             }
             Err(error) => {
-                if has_changed || files.last_error.as_ref() != Some(&error) {
+                // Retries repeat the same failure, so report it only once.
+                let is_new_failure = has_changed || files.last_error.as_ref() != Some(&error);
+                if is_new_failure {
                     files.stats.failures += 1;
                     warn!(error, "failed to reload JWT keys; keeping the previous keys");
                 }
@@ -127,6 +131,7 @@ mod tests {
             std::fs::rename(dir.join("new"), dir.join(name)).unwrap();
             dir.join(name).display().to_string()
         };
+
         let options = [
             ("sign-method", "EdDSA".to_owned()),
             ("priv-key", put("ed.key", "key")),
@@ -136,20 +141,24 @@ mod tests {
             JwtKeys::new(options.map(|(name, value)| (name.to_owned(), value)).into()).unwrap();
         let old = signing.current(0).sign("root", 1, 0).unwrap();
         let is_valid = |token: &str, now_ms| signing.current(now_ms).user(token, 0).is_some();
+
         put("ed2.key", "key");
         assert!(is_valid(&old, RELOAD_INTERVAL_MS));
         let stats = signing.stats();
         assert_eq!((stats.reloads, stats.failures, stats.stale), (0, 1, true));
+
         put("ed2.pub", "pub");
         assert!(
             is_valid(&old, 2 * RELOAD_INTERVAL_MS - 1),
             "the reload interval has not elapsed yet"
         );
         assert!(!is_valid(&old, 2 * RELOAD_INTERVAL_MS));
+
         let new = signing.current(0).sign("root", 1, 0).unwrap();
         assert!(is_valid(&new, 0));
         let stats = signing.stats();
         assert_eq!((stats.reloads, stats.failures, stats.stale), (1, 1, false));
+
         std::fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -50,7 +50,8 @@ impl AutomaticJoin {
         joiner.former_members = member::join::former_members(&RealDisk::shared(), &layout)
             .map_err(|e| e.to_string())?;
 
-        let server = Arc::new(StartupServer::new(joiner.status().encode().into(), has_data));
+        let status = joiner.status().encode();
+        let server = Arc::new(StartupServer::new(status.into(), has_data));
         Ok(AutomaticJoin { joiner, urls_map, server })
     }
 
@@ -67,7 +68,9 @@ impl AutomaticJoin {
         let timeout = Duration::from_secs(1) + Duration::from_millis(config.election_timeout);
         let remote = RemotePeers::new(config, &urls_map, connector.clone())?;
         let client = remote.client(timeout, timeout);
-        if joiner.initial.as_ref().is_some_and(|initial| initial.members.len() == 1) {
+
+        let is_alone = joiner.initial.as_ref().is_some_and(|initial| initial.members.len() == 1);
+        if is_alone {
             // The flags name no peer. If the cluster has grown since, its members now dial this
             // port.
             sleep(timeout)?;
@@ -81,8 +84,10 @@ impl AutomaticJoin {
             urls.extend(joiner.former_members.iter().flatten().cloned());
             if let Some(initial) = &joiner.initial {
                 // The ID of a restored cluster does not follow from the flags.
-                urls.extend(server.callers((!joiner.restores).then_some(initial.cluster_id)));
+                let cluster_id = if joiner.restores { None } else { Some(initial.cluster_id) };
+                urls.extend(server.callers(cluster_id));
             }
+
             let states = remote.block_on(query_all(&client, urls));
             let step = joiner.next_step(&states);
 
@@ -90,6 +95,7 @@ impl AutomaticJoin {
                 let mut members = peers::infos(view.members.clone());
                 members.retain(|m| m.peer_urls != joiner.peer_urls);
                 let cluster = RemoteCluster { id: view.cluster_id, members };
+
                 remote.check_versions(&cluster, joiner.new_id)?;
                 is_compatible = true;
             }
@@ -112,6 +118,7 @@ impl AutomaticJoin {
                     if let Some(initial) = restored {
                         return Ok(Bootstrap { initial, ..Bootstrap::default() });
                     }
+
                     tracing::warn!(
                         "not restoring the backup yet, because it lists other members, which may \
                          have newer data. If they are permanently lost, use etcdctl backup restore, \
@@ -144,6 +151,7 @@ impl AutomaticJoin {
                     log.update(obstacle.to_string());
                 }
             }
+
             sleep(RETRY_INTERVAL)?;
         }
     }
@@ -192,7 +200,11 @@ struct StatusLog(Option<(String, Instant)>);
 
 impl StatusLog {
     fn update(&mut self, status: String) {
-        if self.0.as_ref().is_none_or(|(last, at)| *last != status || at.elapsed() > LOG_INTERVAL) {
+        let is_due = self.0.as_ref().is_none_or(|(last_status, logged_at)| {
+            *last_status != status || logged_at.elapsed() > LOG_INTERVAL
+        });
+
+        if is_due {
             tracing::warn!(status, "waiting to join the cluster");
             self.0 = Some((status, Instant::now()));
         }
@@ -201,18 +213,22 @@ impl StatusLog {
 
 fn new_joiner(config: &Config, urls_map: &UrlsMap) -> Result<Joiner, String> {
     let listed = urls_map.get(&config.name);
+
     // An unlisted member joins the listed ones. A list of one is rejected as in Go etcd, because
     // that one member would have no peer to ask before it bootstraps again on an empty disk.
     let is_initial = listed.is_some() || urls_map.len() < 2;
+
     let mut initial = None;
     if config.join.is_empty() && config.initial_cluster_state == "new" && is_initial {
         config::verify_bootstrap(config, urls_map)?;
-        initial =
-            Some(from_initial_members(config, urls_map, &config.initial_cluster_token)?.initial);
+        let bootstrap = from_initial_members(config, urls_map, &config.initial_cluster_token)?;
+        initial = Some(bootstrap.initial);
     }
+
     let peer_urls = url_strings(listed.unwrap_or(&config.initial_advertise_peer_urls));
     let seed =
         getrandom::u64().map_err(|e| format!("failed to get a random seed from the OS: {e}"))?;
+
     Ok(Joiner {
         new_id: api::identity::member_id(&peer_urls, "", Some(seed)),
         name: (config.name != DEFAULT_NAME).then(|| config.name.clone()),
@@ -228,30 +244,38 @@ fn new_joiner(config: &Config, urls_map: &UrlsMap) -> Result<Joiner, String> {
 /// Queries `urls`, and the peer URLs of all members that the responses list.
 async fn query_all(client: &PeerClient, mut urls: BTreeSet<String>) -> PeerStates {
     let task = |url: &String| {
-        let (client, url) = (client.clone(), url.clone());
+        let client = client.clone();
+        let url = url.clone();
         async move {
             let state = query(&client, &url).await;
             (url, state.unwrap_or_else(|e| PeerState::Unreachable(e.to_string())))
         }
     };
+
     let mut tasks: JoinSet<_> = urls.iter().map(task).collect();
     let mut states = PeerStates::new();
+
     while let Some(done) = tasks.join_next().await {
         let (url, state) = done.expect("queries are not canceled, and a panic exits the process");
+
         if let PeerState::Running(view) = &state {
             for listed in view.members.iter().flat_map(|m| &m.peer_ur_ls) {
-                if urls.insert(listed.clone()) {
+                let is_new = urls.insert(listed.clone());
+                if is_new {
                     tasks.spawn(task(listed));
                 }
             }
         }
+
         states.insert(url, state);
     }
+
     states
 }
 
 async fn query(client: &PeerClient, url: &str) -> Result<PeerState, PeerError> {
     let url = Url::parse(url)?;
+
     // The downgrade status is the only linearizable read that the peer port offers.
     let has_quorum = rafthttp::downgrade_enabled(client, &url).await.is_ok();
     let Some((cluster_id, members)) = rafthttp::members_if_joined(client, &url).await? else {
@@ -264,6 +288,7 @@ async fn query(client: &PeerClient, url: &str) -> Result<PeerState, PeerError> {
         Some(PeerStatus::Running(status)) => Some(status),
         Some(_) => return Err(format!("{url} has just restarted").into()),
     };
+
     Ok(PeerState::Running(ClusterView { cluster_id, members, has_quorum, status }))
 }
 
@@ -276,11 +301,16 @@ async fn propose(
     view: &ClusterView,
     states: &PeerStates,
 ) {
-    let has_quorum =
-        |url: &&String| matches!(states.get(*url), Some(PeerState::Running(v)) if v.has_quorum);
+    let has_quorum = |url: &&String| match states.get(*url) {
+        Some(PeerState::Running(peer_view)) => peer_view.has_quorum,
+        _ => false,
+    };
+
     for member in &view.members {
         let message = joiner.proposal(change, MemberId(member.id));
-        for url in member.peer_ur_ls.iter().filter(has_quorum).flat_map(|url| Url::parse(url)) {
+        let urls = member.peer_ur_ls.iter().filter(has_quorum).flat_map(|url| Url::parse(url));
+
+        for url in urls {
             match rafthttp::post_message(client, &url, view.cluster_id, &message).await {
                 Ok(()) => return,
                 Err(error) => tracing::warn!(%url, %error, "failed to propose a membership change"),

@@ -52,30 +52,33 @@ pub fn join(config: &Config, id: u64, local: &str) -> Result<String, String> {
             config.discovery_endpoints.join(",")
         )
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|e| failed(&e))?;
+
     info!("discovery-token" = config.discovery_token, "Bootstrapping cluster using v3 discovery.");
-    runtime
-        .block_on(async {
-            let client =
-                Client::connect(client_config(config)).await.map_err(DiscoveryError::Client)?;
-            let mut discovery = Discovery {
-                client,
-                request_timeout: config.discovery_request_timeout,
-                token: config.discovery_token.clone(),
-                own_key: member_key(&config.discovery_token, id),
-                failures: 0,
-            };
-            let lifecycle = crate::runtime::threads::lifecycle();
-            let stopped = client::Error::from_server_error(&api::Error::Stopped);
-            lifecycle
-                .unless_stopped(discovery.join(local))
-                .await
-                .ok_or(DiscoveryError::Client(stopped))?
-        })
-        .map_err(|error: DiscoveryError| failed(&error))
+    let outcome = runtime.block_on(async {
+        let client =
+            Client::connect(client_config(config)).await.map_err(DiscoveryError::Client)?;
+        let mut discovery = Discovery {
+            client,
+            request_timeout: config.discovery_request_timeout,
+            token: config.discovery_token.clone(),
+            own_key: member_key(&config.discovery_token, id),
+            failures: 0,
+        };
+
+        let lifecycle = crate::runtime::threads::lifecycle();
+        let stopped = client::Error::from_server_error(&api::Error::Stopped);
+        match lifecycle.unless_stopped(discovery.join(local)).await {
+            Some(outcome) => outcome,
+            None => Err(DiscoveryError::Client(stopped)),
+        }
+    });
+
+    outcome.map_err(|error| failed(&error))
 }
 
 fn client_config(config: &Config) -> client::Config {
@@ -85,18 +88,20 @@ fn client_config(config: &Config) -> client::Config {
         Some(both) if config.discovery_password.is_empty() => both,
         _ => (config.discovery_user.as_str(), config.discovery_password.as_str()),
     };
+    let has_credentials = !name.is_empty() && !password.is_empty();
+
     let default = client::Config::default();
     let positive_or = |bytes: i64, default| {
         usize::try_from(bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(default)
     };
+
     client::Config {
         endpoints: config.discovery_endpoints.clone(),
         tls: tls(config),
         dial_timeout: config.discovery_dial_timeout,
         keepalive_time: Some(config.discovery_keepalive_time),
         keepalive_timeout: config.discovery_keepalive_timeout,
-        user: (!name.is_empty() && !password.is_empty())
-            .then(|| (name.to_owned(), password.to_owned())),
+        user: has_credentials.then(|| (name.to_owned(), password.to_owned())),
         token: Some(config.discovery_auth_token.clone()).filter(|token| !token.is_empty()),
         send_bytes_max: positive_or(config.discovery_max_request_bytes, default.send_bytes_max),
         recv_bytes_max: positive_or(config.discovery_max_recv_bytes, default.recv_bytes_max),
@@ -115,8 +120,9 @@ fn tls(config: &Config) -> Option<tls::Settings> {
         server_name: Some(config.discovery_server_name.clone()).filter(|name| !name.is_empty()),
         ..tls::Settings::default()
     };
+
     let is_plaintext = settings == tls::Settings::default() && config.discovery_insecure_transport;
-    (!is_plaintext).then_some(settings)
+    if is_plaintext { None } else { Some(settings) }
 }
 
 fn members_prefix(token: &str) -> String {
@@ -140,6 +146,7 @@ impl Discovery {
     async fn join(&mut self, local: &str) -> Result<String, DiscoveryError> {
         self.check().await?;
         self.register(local).await;
+
         loop {
             let (mut registry, size, revision) = self.check().await?;
             match self.wait_for_others(&mut registry, size, revision).await {
@@ -157,6 +164,7 @@ impl Discovery {
     async fn back_off(&mut self, step: &str, error: &Error) {
         self.failures = (self.failures + 1).min(MAX_BACKOFF_EXPONENT);
         let wait = Duration::from_secs(1 << self.failures);
+
         warn!(reason = step, error = %error, backoff = ?wait, "retry connecting to discovery service");
         tokio::time::sleep(wait).await;
     }
@@ -177,6 +185,7 @@ impl Discovery {
 
     async fn fetch_registry(&self) -> Result<(Registry, usize, i64), DiscoveryError> {
         let size = self.size().await?;
+
         let prefix = members_prefix(&self.token);
         let request = pb::RangeRequest {
             range_end: prefix_end(&prefix).into(),
@@ -184,18 +193,24 @@ impl Discovery {
             ..pb::RangeRequest::default()
         };
         let response = self.client().send(request).await.map_err(DiscoveryError::Client)?;
+
         let mut registry = Registry::default();
-        response.kvs.iter().for_each(|kv| registry.add(kv));
+        for kv in &response.kvs {
+            registry.add(kv);
+        }
         if !registry.can_join(&self.own_key, size) {
             return Err(DiscoveryError::Permanent("discovery: cluster is full"));
         }
-        Ok((registry, size, response.header.map_or(0, |header| header.revision)))
+
+        let revision = response.header.map_or(0, |header| header.revision);
+        Ok((registry, size, revision))
     }
 
     async fn size(&self) -> Result<usize, DiscoveryError> {
         let key = format!("{PREFIX}/{}/_config/size", self.token);
         let request = pb::RangeRequest { key: key.into(), ..pb::RangeRequest::default() };
         let response = self.client().send(request).await.map_err(DiscoveryError::Client)?;
+
         let Some(kv) = response.kvs.first() else {
             return Err(DiscoveryError::Permanent("discovery: size key not found"));
         };
@@ -209,9 +224,11 @@ impl Discovery {
             value: local.to_owned().into(),
             ..pb::PutRequest::default()
         };
+
         while let Err(e) = self.client().send(request.clone()).await {
             self.back_off("register member itself", &e).await;
         }
+
         self.failures = 0;
         info!("memberKey" = key, "memberInfo" = local, "register member itself successfully");
     }
@@ -230,17 +247,23 @@ impl Discovery {
             ..pb::WatchCreateRequest::default()
         };
         let mut watch = self.client.watch_with(request);
+
         info!(
             "clusterSize" = size,
             "found-peers" = registry.members.len(),
             "waiting for peers from discovery service"
         );
+
         while registry.members.len() < size {
             let ended = || Error::WatchCanceled("the discovery service closed the watch".into());
             let response = watch.next().await?.ok_or_else(ended)?;
+
             let puts = response.events.iter().filter(|event| event.r#type() == EventType::Put);
-            puts.filter_map(|event| event.kv.as_ref()).for_each(|kv| registry.add(kv));
+            for kv in puts.filter_map(|event| event.kv.as_ref()) {
+                registry.add(kv);
+            }
         }
+
         info!(
             "clusterSize" = size,
             "found-peers" = registry.members.len(),
@@ -251,8 +274,9 @@ impl Discovery {
 }
 
 fn parse_size(value: &[u8]) -> Option<usize> {
-    let size = std::str::from_utf8(value).ok().and_then(|text| gocompat::parse_int(text, 10).ok());
-    size.and_then(|size| usize::try_from(size).ok()).filter(|size| *size > 0)
+    let text = std::str::from_utf8(value).ok()?;
+    let size = gocompat::parse_int(text, 10).ok()?;
+    usize::try_from(size).ok().filter(|size| *size > 0)
 }
 
 /// Computes the initial cluster from raw discovery service data, for fuzzing. `local` is this
@@ -266,8 +290,12 @@ pub fn parse_discovery_members(
     members: &[KeyValue],
 ) -> Result<String, String> {
     let size = parse_size(size).ok_or("discovery: size key is bad")?;
+
     let mut registry = Registry::default();
-    members.iter().for_each(|kv| registry.add(kv));
+    for kv in members {
+        registry.add(kv);
+    }
+
     match registry.can_join(local, size) {
         true => registry.initial_cluster(size).map_err(|e| e.to_string()),
         false => Err("discovery: cluster is full".into()),
@@ -293,17 +321,24 @@ struct Registry {
 impl Registry {
     fn add(&mut self, kv: &KeyValue) {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        let (key, value) = (text(&kv.key), text(&kv.value));
-        let message = if !value.contains('=') {
-            "invalid peer info returned from discovery service"
+        let key = text(&kv.key);
+        let value = text(&kv.value);
+
+        let rejection = if !value.contains('=') {
+            Some("invalid peer info returned from discovery service")
         } else if self.members.iter().any(|(_, known, _)| *known == key) {
-            "found duplicate peer from discovery service"
+            Some("found duplicate peer from discovery service")
         } else {
-            info!("memberKey" = key, "memberInfo" = value, "found peer from discovery service");
-            self.members.push((kv.create_revision, key, value));
-            return self.members.sort();
+            None
         };
-        warn!("memberKey" = key, "memberInfo" = value, "{message}");
+        if let Some(message) = rejection {
+            warn!("memberKey" = key, "memberInfo" = value, "{message}");
+            return;
+        }
+
+        info!("memberKey" = key, "memberInfo" = value, "found peer from discovery service");
+        self.members.push((kv.create_revision, key, value));
+        self.members.sort();
     }
 
     /// Returns whether the member with key `local` is, or can still become, one of the first `size`
@@ -315,6 +350,7 @@ impl Registry {
     fn initial_cluster(&self, size: usize) -> Result<String, DiscoveryError> {
         let initial_members: Vec<&str> =
             self.members.iter().take(size).map(|(.., value)| value.as_str()).collect();
+
         let text = initial_members.join(",");
         match crate::config::parse_urls_map(&text) {
             Ok(_) => Ok(text),
@@ -342,6 +378,7 @@ mod tests {
         let plain = client_config(&config);
         assert_eq!((plain.tls, plain.user, plain.token), (None, None, None));
         assert_eq!((plain.dial_timeout.as_secs(), plain.keepalive_timeout.as_secs()), (2, 6));
+
         let text = "discovery-config:\n  token: t\n  client:\n    endpoints: [a:1]\n    \
                     dial-timeout: 11000000000\n    keepalive-time: 12000000000\n    \
                     keepalive-timeout: 13000000000\n    max-request-bytes: 14\n    \
@@ -349,6 +386,7 @@ mod tests {
                     secure: {cert: c, key: kk, cacert: a, server-name: nn, \
                     insecure-skip-tls-verify: true}\n";
         crate::config::read_file(text, &mut config).unwrap();
+
         let actual = client_config(&config);
         assert_eq!(actual.endpoints, ["a:1"]);
         assert_eq!((actual.dial_timeout.as_secs(), actual.keepalive_timeout.as_secs()), (11, 13));
@@ -364,12 +402,14 @@ mod tests {
             ..tls::Settings::default()
         };
         assert_eq!(actual.tls, Some(expected));
+
         config = Config { discovery_insecure_transport: false, ..Config::default() };
         assert_eq!(
             client_config(&config).tls,
             Some(tls::Settings::default()),
             "TLS should be enabled even without certificate files"
         );
+
         config = Config { discovery_user: "u:p".into(), ..Config::default() };
         assert_eq!(client_config(&config).user, Some(("u".into(), "p".into())));
     }
@@ -386,6 +426,7 @@ mod tests {
         ] {
             registry.add(&kv(key, value, revision));
         }
+
         assert_eq!(registry.initial_cluster(2).unwrap(), "a=http://a:1,b=http://b:1,b=http://b:2");
         assert!(
             registry.can_join("a", 2) && registry.can_join("b", 2) && !registry.can_join("c", 2)
@@ -395,6 +436,7 @@ mod tests {
                 && registry.can_join("new", 4)
                 && !registry.can_join("new", 3)
         );
+
         registry.add(&kv("d", "d=nowhere", 10));
         assert!(matches!(
             registry.initial_cluster(4),

@@ -11,15 +11,18 @@ use std::collections::BTreeSet;
 pub fn warn_of_mismatch(config: &Config, id: MemberId, members: &[pb::Member]) {
     let Some(own) = members.iter().find(|m| MemberId(m.id) == id) else { return };
     let configured = url_strings(&config.initial_advertise_peer_urls);
+
     // Operators often drop the `--initial-*` flags after the first start.
     let is_unset =
         config.initial_advertise_peer_urls == Config::default().initial_advertise_peer_urls;
     if is_unset || BTreeSet::from_iter(&configured) == BTreeSet::from_iter(&own.peer_ur_ls) {
         return;
     }
+
     let configured = configured.join(",");
     let listed = config::initial_members(config).map_or(0, |members| members.len());
-    let hint = match members.len() == 1 && listed > 1 {
+    let is_alone_unexpectedly = members.len() == 1 && listed > 1;
+    let hint = match is_alone_unexpectedly {
         true => format!(
             "this member is alone in its cluster although --initial-cluster lists {listed} \
              members, as happens after a restore without --name. Stop all members and restore \
@@ -32,6 +35,7 @@ pub fn warn_of_mismatch(config: &Config, id: MemberId, members: &[pb::Member]) {
              update {id:x} --peer-urls={configured}`; otherwise correct the flag"
         ),
     };
+
     tracing::warn!(
         local_member_id = format!("{id:x}"),
         stored_peer_urls = own.peer_ur_ls.join(","),

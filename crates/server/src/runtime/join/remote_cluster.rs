@@ -33,13 +33,14 @@ impl RemoteCluster {
         initial: &InitialCluster,
     ) -> Result<Option<String>, String> {
         let own = self.members.iter().find(|m| m.id == initial.id);
-        let unstarted = self.members.iter().all(|m| m.client_urls.is_empty());
+        let is_unstarted = self.members.iter().all(|m| m.client_urls.is_empty());
+
         match own {
             Some(own) if !own.client_urls.is_empty() => {
                 Err(self.already_bootstrapped_error(own, config))
             }
             Some(_) if self.id == initial.cluster_id => Ok(None),
-            _ if unstarted => Ok(Some(format!(
+            _ if is_unstarted => Ok(Some(format!(
                 "{url} is bootstrapping cluster {:x}, but these flags bootstrap cluster {:x}: \
                  start all initial members with the same --initial-cluster and \
                  --initial-cluster-token, and with empty data directories. It reports: {self}",
@@ -88,10 +89,12 @@ impl RemoteCluster {
     /// Returns instructions for adding the local member to this cluster.
     fn join_instructions(&self, config: &Config) -> String {
         let own = url_strings(&config.initial_advertise_peer_urls);
-        let member = self.members.iter().find(|m| m.peer_urls == own);
-        let mut all: Vec<String> =
+        let is_added = self.members.iter().any(|m| m.peer_urls == own);
+
+        let mut initial_cluster: Vec<String> =
             self.members.iter().filter(|m| m.peer_urls != own).flat_map(named_urls).collect();
-        all.extend(own.iter().map(|url| format!("{}={url}", config.name)));
+        initial_cluster.extend(own.iter().map(|url| format!("{}={url}", config.name)));
+
         let add = format!(
             "run `etcdctl --endpoints={} member add {} --peer-urls={}`, then ",
             self.endpoints(),
@@ -100,8 +103,8 @@ impl RemoteCluster {
         );
         format!(
             "{}start it with --initial-cluster-state=existing --initial-cluster={}",
-            if member.is_some() { "" } else { &add },
-            all.join(",")
+            if is_added { "" } else { &add },
+            initial_cluster.join(",")
         )
     }
 
@@ -123,9 +126,11 @@ impl RemoteCluster {
                 self.join_instructions(config)
             )
         };
+
         if urls_map.len() != self.members.len() {
             return Err(invalid("member count is unequal".into()));
         }
+
         let deadline = config::resolve_deadline();
         let mut own = None;
         for member in &self.members {
@@ -137,6 +142,7 @@ impl RemoteCluster {
         let own = own.ok_or_else(|| {
             invalid("no member of the cluster has this member's peer URLs".into())
         })?;
+
         if !own.client_urls.is_empty() {
             tracing::warn!(
                 "local-member-id" = format!("{:x}", own.id),
@@ -145,6 +151,7 @@ impl RemoteCluster {
                  held can be lost; if the cluster has a quorum, remove this member and add it again instead"
             );
         }
+
         Ok(own.id)
     }
 
@@ -156,16 +163,17 @@ impl RemoteCluster {
         urls_map: &'n UrlsMap,
         deadline: Instant,
     ) -> Result<&'n str, String> {
-        let urls: Result<Vec<Url>, String> =
-            member.peer_urls.iter().map(|url| Url::parse(url)).collect();
-        let mut urls = urls?;
+        let mut urls: Vec<Url> =
+            member.peer_urls.iter().map(|url| Url::parse(url)).collect::<Result<_, String>>()?;
         urls.sort();
+
         // Try the configured members in order of member ID, as Go etcd does, so that a mismatch
         // reports the same "last resolver error".
         let mut locals: Vec<_> = urls_map.iter().collect();
         locals.sort_by_key(|(_, urls)| {
             member_id(&url_strings(urls), &config.initial_cluster_token, None)
         });
+
         let mut last_error = String::new();
         for (name, local) in locals {
             match config::check_urls_equal(&urls, local, deadline) {
@@ -173,6 +181,7 @@ impl RemoteCluster {
                 Err(reason) => last_error = reason,
             }
         }
+
         Err(format!(
             "PeerURLs: no match found for existing member ({:x}, [{}]), last resolver error \
              ({last_error})",
@@ -216,6 +225,7 @@ impl std::fmt::Display for RemoteCluster {
                 m.client_urls.join(" ")
             )
         };
+
         let members: Vec<String> = self.members.iter().map(member).collect();
         write!(f, "{{ClusterID:{:x} Members:[{}] RemovedMemberIDs:[]}}", self.id, members.join(" "))
     }
@@ -247,6 +257,7 @@ mod tests {
         let cluster = RemoteCluster { id: ClusterId(7), members: vec![a.clone()] };
         let url = Url::parse("http://127.0.0.1:1").unwrap();
         let initial = |cluster_id, id| InitialCluster { cluster_id, id, members: Vec::new() };
+
         let warning = cluster
             .check_bootstrap(&joiner(), &url, &initial(ClusterId(8), MemberId(0xb)))
             .unwrap()
@@ -254,6 +265,7 @@ mod tests {
         let command = "`etcdctl --endpoints=http://127.0.0.1:2 member add new --peer-urls=http://127.0.0.1:9`, then start \
                        it with --initial-cluster-state=existing --initial-cluster=a=http://127.0.0.1:1,new=http://127.0.0.1:9";
         assert!(warning.ends_with(command), "{warning}");
+
         // The member has already been added, so the hint omits `member add`.
         let mut added = cluster.clone();
         added.members.push(member(0xb, "", "http://127.0.0.1:9", ""));
@@ -262,11 +274,13 @@ mod tests {
             .unwrap()
             .unwrap();
         assert!(warning.contains(", and start it with"), "{warning}");
+
         // An initial member of the same cluster that starts late is accepted.
         assert_eq!(
             added.check_bootstrap(&joiner(), &url, &initial(ClusterId(7), MemberId(0xb))),
             Ok(None)
         );
+
         // A member that has run before is rejected.
         let error = cluster
             .check_bootstrap(&joiner(), &url, &initial(ClusterId(7), MemberId(0xa)))
@@ -285,10 +299,13 @@ mod tests {
         };
         let ids =
             |text: &str| cluster.assign_ids(&joiner(), &config::parse_urls_map(text).unwrap());
+
         assert_eq!(ids("other=http://127.0.0.1:1,new=http://127.0.0.1:9"), Ok(MemberId(0xb)));
         assert_eq!(ids("new=http://127.0.0.1:1,other=http://127.0.0.1:9"), Ok(MemberId(0xa)));
+
         let error = ids("new=http://127.0.0.1:9").unwrap_err();
         assert!(error.contains("RemovedMemberIDs:[]}: member count is unequal"), "{error}");
+
         let error = ids("a=http://127.0.0.1:1,new=http://127.0.0.1:8").unwrap_err();
         let text = "no match found for existing member (b, [http://127.0.0.1:9]), last resolver error (resolved urls: \
                     \"http://127.0.0.1:9\" != \"http://127.0.0.1:";

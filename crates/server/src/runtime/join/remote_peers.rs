@@ -47,10 +47,12 @@ impl<'a> RemotePeers<'a> {
         let others = urls_map.iter().filter(|(name, _)| **name != config.name);
         let mut urls: Vec<&Url> = others.flat_map(|(_, urls)| urls).collect();
         urls.sort();
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|e| e.to_string())?;
+
         Ok(RemotePeers { config, urls, connector, runtime })
     }
 
@@ -72,25 +74,30 @@ impl<'a> RemotePeers<'a> {
     pub fn check_bootstrap(&self, initial: &InitialCluster) -> Result<Vec<MemberStatus>, String> {
         let client = self.client(BOOTSTRAP_DIAL_TIMEOUT, MEMBERS_TIMEOUT);
         let mut tasks = JoinSet::new();
-        for (n, url) in self.urls.iter().enumerate() {
-            let (client, url) = (client.clone(), url.to_string());
+        for (position, url) in self.urls.iter().enumerate() {
+            let client = client.clone();
+            let url = url.to_string();
             let query = async move {
                 let cluster = fetch_cluster(&client, &url).await.ok()?;
-                Some((n, cluster, fetch_status(&client, &url).await))
+                let status = fetch_status(&client, &url).await;
+                Some((position, cluster, status))
             };
             tasks.spawn_on(query, self.runtime.handle());
         }
+
         let responses = self.runtime.block_on(tasks.join_all());
         let mut responses: Vec<_> = responses.into_iter().flatten().collect();
-        responses.sort_by_key(|(n, ..)| *n);
+        responses.sort_by_key(|(position, ..)| *position);
 
         let mut statuses = Vec::new();
-        for (n, cluster, status) in responses {
-            if let Some(hint) = cluster.check_bootstrap(self.config, self.urls[n], initial)? {
+        for (position, cluster, status) in responses {
+            let url = self.urls[position];
+            if let Some(hint) = cluster.check_bootstrap(self.config, url, initial)? {
                 tracing::warn!(hint, "an initial member belongs to a different cluster");
             }
             statuses.extend(status);
         }
+
         Ok(statuses)
     }
 
@@ -110,6 +117,7 @@ impl<'a> RemotePeers<'a> {
                 ),
             }
         }
+
         let text = "cannot fetch cluster info from peer urls: could not retrieve cluster \
                     information from the given URLs";
         Err(text.into())
@@ -127,10 +135,12 @@ impl<'a> RemotePeers<'a> {
         let client = self.client(timeout, timeout);
         let others: Vec<&MemberInfo> = cluster.members.iter().filter(|m| m.id != local).collect();
         let deadline = Instant::now() + timeout;
+
         loop {
             let versions = self.runtime.block_on(cluster_versions(&client, &others));
-            let downgrading = self.runtime.block_on(is_downgrading(&client, &others));
-            match compatible(&versions, downgrading) {
+            let has_downgrade = self.runtime.block_on(is_downgrading(&client, &others));
+
+            match compatible(&versions, has_downgrade) {
                 Err(Incompatible::Undecided) if Instant::now() < deadline => {
                     // Wrap `sleep` in an `async` block, because a tokio timer can only be created
                     // inside the runtime.
@@ -151,7 +161,8 @@ async fn fetch_cluster(client: &PeerClient, url: &str) -> Result<RemoteCluster, 
 
 async fn fetch_status(client: &PeerClient, url: &str) -> Option<MemberStatus> {
     let url = rafthttp::Url::parse(url).ok()?;
-    crate::runtime::forward::status(client, &url).await.ok()??.into_running()
+    let status = crate::runtime::forward::status(client, &url).await.ok()?;
+    status?.into_running()
 }
 
 /// Tries `query` on each of the member's peer URLs until it succeeds.
@@ -163,12 +174,15 @@ where
     F: Future<Output = Result<T, rafthttp::PeerError>>,
 {
     let mut last_error = "no peer URL".to_owned();
-    for url in rafthttp::Url::parse_list(member.peer_urls.iter().map(String::as_str))? {
+    let urls = rafthttp::Url::parse_list(member.peer_urls.iter().map(String::as_str))?;
+
+    for url in urls {
         match query(url).await {
             Ok(response) => return Ok(response),
             Err(e) => last_error = e.to_string(),
         }
     }
+
     Err(last_error)
 }
 
@@ -176,7 +190,8 @@ where
 async fn cluster_versions(client: &PeerClient, members: &[&MemberInfo]) -> Vec<(MemberId, String)> {
     let mut tasks = JoinSet::new();
     for member in members {
-        let (client, member) = (client.clone(), (*member).clone());
+        let client = client.clone();
+        let member = (*member).clone();
         tasks.spawn(async move {
             let query = |url| {
                 let client = client.clone();
@@ -185,6 +200,7 @@ async fn cluster_versions(client: &PeerClient, members: &[&MemberInfo]) -> Vec<(
             (member.id, query_member(&member, query).await)
         });
     }
+
     let mut versions = Vec::new();
     for (id, response) in tasks.join_all().await {
         match response {
@@ -196,6 +212,7 @@ async fn cluster_versions(client: &PeerClient, members: &[&MemberInfo]) -> Vec<(
             ),
         }
     }
+
     versions.sort();
     versions
 }
@@ -217,6 +234,7 @@ async fn is_downgrading(client: &PeerClient, members: &[&MemberInfo]) -> bool {
             }
         }
     }
+
     false
 }
 
@@ -241,6 +259,7 @@ impl Incompatible {
                 version::SERVER
             ),
         };
+
         format!("incompatible with current running cluster ({reason})")
     }
 }
@@ -253,10 +272,11 @@ fn compatible(reported: &[(MemberId, String)], downgrading: bool) -> Result<(), 
         Version::parse(version::MIN_CLUSTER).expect("the minimum version constant is valid");
     let next_minor = Version { minor: local.minor + 1, ..local };
     let (low, high) = if downgrading { (next_minor, next_minor) } else { (lowest, local) };
+
     let known: Vec<_> =
         reported.iter().filter_map(|(id, text)| Some((*id, Version::parse(text)?))).collect();
-    match known.iter().find(|(_, v)| *v < low || *v > high) {
-        Some((id, v)) => Err(Incompatible::OutOfRange(*id, v.to_string(), low, high)),
+    match known.iter().find(|(_, version)| *version < low || *version > high) {
+        Some((id, version)) => Err(Incompatible::OutOfRange(*id, version.to_string(), low, high)),
         None if known.is_empty() => Err(Incompatible::Undecided),
         None => Ok(()),
     }
@@ -278,6 +298,7 @@ mod tests {
         assert_eq!(compatible(&reports(&["3.5.0", "3.5.0"]), false), Ok(()));
         assert_eq!(compatible(&reports(&["not_decided"]), false), Err(Incompatible::Undecided));
         assert_eq!(compatible(&[], false), Err(Incompatible::Undecided));
+
         for (versions, downgrading, expected_id) in
             [(&["3.7.0", "3.8.0"][..], false, 2), (&["2.3.0"], false, 1), (&["3.7.0"], true, 1)]
         {
@@ -287,6 +308,7 @@ mod tests {
                 "{versions:?}: {result:?}"
             );
         }
+
         assert_eq!(compatible(&reports(&["3.8.0"]), true), Ok(()));
     }
 
@@ -313,10 +335,14 @@ mod tests {
             name: "peer".into(),
             client_urls: Vec::new(),
         };
+
         std::thread::spawn(move || serve_versions(&listener, &["not_decided", "3.7.0"]));
-        let (config, urls) = (Config::default(), UrlsMap::new());
+
+        let config = Config::default();
+        let urls = UrlsMap::new();
         let peers = RemotePeers::new(&config, &urls, Arc::new(rafthttp::Plain)).unwrap();
         let cluster = RemoteCluster { id: ClusterId(9), members: vec![member] };
+
         assert_eq!(peers.check_versions(&cluster, MemberId(1)), Ok(()));
     }
 }

@@ -31,6 +31,7 @@ impl Lookup for System {
         let found = (gocompat::resolvable(host), port)
             .to_socket_addrs()
             .map_err(|e| format!("lookup {host}: {e}"))?;
+
         // Prefer IPv4, as Go's `ResolveTCPAddr` does.
         let mut found: Vec<SocketAddr> = found.collect();
         found.sort_by_key(SocketAddr::is_ipv6);
@@ -47,7 +48,9 @@ pub fn initial_cluster(config: &Config, lookup: &dyn Lookup) -> Result<String, S
         "" => String::new(),
         name => format!("-{name}"),
     };
-    let (mut found, mut failures) = (Vec::new(), Vec::new());
+
+    let mut found = Vec::new();
+    let mut failures = Vec::new();
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let service = format!("{service}{suffix}");
         match members(config, lookup, scheme, &service) {
@@ -57,14 +60,19 @@ pub fn initial_cluster(config: &Config, lookup: &dyn Lookup) -> Result<String, S
             }
         }
     }
+
     let reason = failures.join("\n");
     if !failures.is_empty() {
         warn!(error = reason, "failed to resolve during SRV discovery");
     }
+
     if found.is_empty() {
         return Err(reason);
     }
-    found.iter().for_each(|node| info!(node, "got bootstrap from DNS for etcd-server"));
+
+    for node in &found {
+        info!(node, "got bootstrap from DNS for etcd-server");
+    }
     Ok(found.join(","))
 }
 
@@ -74,14 +82,18 @@ fn members(
     scheme: &str,
     service: &str,
 ) -> Result<Vec<String>, String> {
-    let mut own = Vec::new();
+    let mut own_addresses = Vec::new();
     for url in &config.initial_advertise_peer_urls {
-        own.push((lookup.address(&url.host, url.port)?, url));
+        let address = lookup.address(&url.host, url.port)?;
+        own_addresses.push((address, url));
     }
-    let (mut found, mut last_error, mut unnamed) = (Vec::new(), None, 0);
-    for Record { target, port, .. } in
-        lookup.records(&format!("_{service}._tcp.{}", config.discovery_srv))?
-    {
+
+    let records = lookup.records(&format!("_{service}._tcp.{}", config.discovery_srv))?;
+
+    let mut found = Vec::new();
+    let mut last_error = None;
+    let mut next_number = 0;
+    for Record { target, port, .. } in records {
         let address = match lookup.address(&target, port) {
             Ok(address) => address,
             Err(reason) => {
@@ -89,21 +101,29 @@ fn members(
                 continue;
             }
         };
-        let own =
-            own.iter().find(|(local_address, _)| *local_address == address).map(|(_, url)| *url);
-        let name = match own {
+
+        let own_url = own_addresses
+            .iter()
+            .find(|(own_address, _)| *own_address == address)
+            .map(|(_, url)| *url);
+        let name = match own_url {
             Some(_) => config.name.clone(),
             None => {
-                unnamed += 1;
-                format!("{}", unnamed - 1)
+                let name = next_number.to_string();
+                next_number += 1;
+                name
             }
         };
+
         let host = gocompat::join_host_port(target.trim_end_matches('.'), port);
-        match own.filter(|url| url.scheme_text() != scheme) {
-            Some(url) => last_error = Some(mismatch(scheme, &host, service, url)),
-            None => found.push(format!("{name}={scheme}://{host}")),
+        match own_url {
+            Some(url) if url.scheme_text() != scheme => {
+                last_error = Some(mismatch(scheme, &host, service, url));
+            }
+            _ => found.push(format!("{name}={scheme}://{host}")),
         }
     }
+
     match last_error {
         Some(reason) if found.is_empty() => Err(reason),
         _ => Ok(found),
@@ -167,6 +187,7 @@ mod tests {
         let found = initial_cluster(&config("http://a:2380"), &zone).unwrap();
         assert_eq!(found, "0=http://b:2380,me=http://a:2380,1=http://b:2381");
         assert_eq!(parse_urls_map(&found).unwrap().len(), 3);
+
         let named = Config { discovery_srv_name: "c1".into(), ..config("http://a:2380") };
         let zone = Zone(&[("_etcd-server-c1._tcp.x.org", &[("a.", 2380)])]);
         assert_eq!(initial_cluster(&named, &zone).unwrap(), "me=http://a:2380");
@@ -191,6 +212,7 @@ mod tests {
              _etcd-server-ssl._tcp.x.org: no such host\nerror querying DNS SRV records for \
              _etcd-server lookup _etcd-server._tcp.x.org: no such host"
         );
+
         let zone = Zone(&[("_etcd-server-ssl._tcp.x.org", &[("a.", 2)])]);
         let text = initial_cluster(&config("http://a:2"), &zone).unwrap_err();
         let mismatch = "bootstrap at https://a:2 from DNS for etcd-server-ssl has scheme mismatch with expected peer http://a:2";
