@@ -6,21 +6,24 @@ use std::path::Path;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    let check = std::env::args().nth(1).as_deref() == Some("--check");
+    let is_check_only = std::env::args().nth(1).as_deref() == Some("--check");
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let mut stale = false;
+
+    let mut has_stale_file = false;
     for (path, generate) in DOCUMENTS {
         let generated = generate();
         if std::fs::read_to_string(root.join(path)).ok().as_ref() == Some(&generated) {
             continue;
         }
-        if check {
+
+        if is_check_only {
             eprintln!("{path} is stale: run `cargo xtask docs`");
-            stale = true;
+            has_stale_file = true;
         } else if let Err(e) = std::fs::write(root.join(path), generated) {
             eprintln!("{path}: {e}");
-            stale = true;
+            has_stale_file = true;
         }
     }
-    if stale { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+
+    if has_stale_file { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }

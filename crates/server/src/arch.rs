@@ -31,10 +31,12 @@ pub fn check(arch: &str, variable: Option<&str>) -> Result<Option<LogRecord>, Lo
     if SUPPORTED.contains(&arch) {
         return Ok(None);
     }
+
     if variable == Some(arch) {
         let text = "running etcd on unsupported architecture since ETCD_UNSUPPORTED_ARCH is set";
         return Ok(Some(LogRecord::new(Level::Info, text).with_str("arch", arch)));
     }
+
     let text =
         "Refusing to run etcd on unsupported architecture since ETCD_UNSUPPORTED_ARCH is not set";
     Err(LogRecord::new(Level::Error, text).with_str("arch", arch))
@@ -49,8 +51,10 @@ mod tests {
         for arch in SUPPORTED {
             assert_eq!(check(arch, None), Ok(None));
         }
+
         let record = check("riscv64", Some("riscv64")).unwrap().unwrap();
         assert!(record.message.starts_with("running etcd on unsupported architecture"));
+
         for variable in [None, Some("arm"), Some("")] {
             let refused = check("riscv64", variable).unwrap_err();
             assert!(refused.message.starts_with("Refusing to run etcd"), "{variable:?}");

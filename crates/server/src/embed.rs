@@ -2,7 +2,6 @@
 #![warn(missing_docs)]
 
 use crate::config::{self, Config, Invocation, LoadError, Url};
-use crate::logging::LogRecord;
 use crate::runtime::{self, ExitReason, Host, Lifecycle, Phase};
 use client::Client;
 use std::collections::BTreeMap;
@@ -125,21 +124,26 @@ impl Builder {
     /// # Errors
     /// The configuration is invalid, or a port is in use.
     pub async fn start(self) -> Result<Server, Error> {
-        let temp_dir = self
-            .data_dir
-            .is_none()
-            .then(|| TempDir::with_prefix("oxetcd-"))
-            .transpose()
-            .map_err(|e| Error::Failed(format!("cannot create a temporary directory: {e}")))?;
+        let temp_dir = if self.data_dir.is_none() {
+            let dir = TempDir::with_prefix("oxetcd-")
+                .map_err(|e| Error::Failed(format!("cannot create a temporary directory: {e}")))?;
+            Some(dir)
+        } else {
+            None
+        };
         let data_dir = temp_dir.as_ref().map(|dir| dir.path().join("data")).or(self.data_dir);
         let config = load(self.flags, &data_dir.unwrap_or_default())?;
+
         let (sender, state) = watch::channel(State::default());
         let lifecycle = Lifecycle::default();
-        let (own, span) = (lifecycle.clone(), tracing::info_span!("etcd", name = config.name));
+        let thread_lifecycle = lifecycle.clone();
+        let span = tracing::info_span!("etcd", name = config.name);
         let thread = runtime::thread("etcd".into())
-            .spawn(move || span.in_scope(|| supervise(config, &own, sender)))
+            .spawn(move || span.in_scope(|| supervise(config, &thread_lifecycle, sender)))
             .map_err(|e| Error::Failed(format!("cannot start a thread: {e}")))?;
         let handle = Handle { lifecycle, state, thread: Some(thread), _temp_dir: temp_dir };
+
+        // The member reports its configuration, with the actual ports, once they are bound.
         let config = handle.wait_for(|state| state.config.clone()).await?;
         let client =
             Client::new(&client_config(&config)).map_err(|e| Error::Config(e.to_string()))?;
@@ -150,6 +154,7 @@ impl Builder {
 /// Parses and validates `flags` as the `etcd` program would.
 fn load(mut flags: BTreeMap<String, String>, data_dir: &Path) -> Result<Config, Error> {
     let invalid = |text: &str| Error::Config(text.into());
+
     if !flags.contains_key("config-file") {
         let data_dir =
             data_dir.to_str().ok_or(invalid("the data directory's path is not UTF-8"))?;
@@ -166,6 +171,7 @@ fn load(mut flags: BTreeMap<String, String>, data_dir: &Path) -> Result<Config, 
     } else if flags.len() > 1 || !data_dir.as_os_str().is_empty() {
         return Err(invalid("a configuration file cannot be combined with other settings"));
     }
+
     let args: Vec<String> = flags.iter().map(|(name, value)| format!("--{name}={value}")).collect();
     let mut loaded = match config::load(&args, &[]) {
         Invocation::Run(loaded) => loaded,
@@ -181,6 +187,7 @@ fn load(mut flags: BTreeMap<String, String>, data_dir: &Path) -> Result<Config, 
         Some(LoadError::Conflict { .. }) => return Err(invalid(LoadError::CONFLICT)),
         None => {}
     }
+
     // The `etcd` program does this too, except for a member with the default name.
     if !flags.contains_key("initial-cluster")
         && !flags.contains_key("config-file")
@@ -188,8 +195,12 @@ fn load(mut flags: BTreeMap<String, String>, data_dir: &Path) -> Result<Config, 
     {
         loaded.config.initial_cluster = own_entries(&loaded.config).join(",");
     }
+
     config::validate(&loaded.config, &mut loaded.logs).map_err(Error::Config)?;
-    loaded.logs.into_iter().for_each(LogRecord::log);
+    for record in loaded.logs {
+        record.log();
+    }
+
     Ok(loaded.config)
 }
 
@@ -200,7 +211,9 @@ fn own_entries(config: &Config) -> Vec<String> {
 
 /// Returns the settings for connecting to the member's own listener.
 fn client_config(config: &Config) -> client::Config {
+    // Prefer a listener without TLS.
     let url = config.listen_client_urls.iter().min_by_key(|url| url.is_tls());
+
     // As in Go etcd's gateway, the certificate is not verified, because the socket belongs to this
     // process and the certificate need not name its listen address.
     let tls = url.is_some_and(Url::is_tls).then(|| client::Tls {
@@ -211,6 +224,7 @@ fn client_config(config: &Config) -> client::Config {
         skip_verify: true,
         ..client::Tls::default()
     });
+
     client::Config {
         endpoints: url.iter().map(ToString::to_string).collect(),
         tls,
@@ -235,17 +249,20 @@ struct Reporter(watch::Sender<State>);
 
 impl Host for Reporter {
     fn on_bound(&self, config: &mut Config, client_ports: &[u16], peer_ports: &[u16]) {
-        let before = own_entries(config);
+        let old_entries = own_entries(config);
         set_ports(&mut config.listen_client_urls, client_ports);
         set_ports(&mut config.advertise_client_urls, client_ports);
         set_ports(&mut config.listen_peer_urls, peer_ports);
         set_ports(&mut config.initial_advertise_peer_urls, peer_ports);
-        let changed: BTreeMap<_, _> = before.into_iter().zip(own_entries(config)).collect();
+
+        // The member's own entries of the initial cluster must match its new peer URLs.
+        let changed: BTreeMap<_, _> = old_entries.into_iter().zip(own_entries(config)).collect();
         let entries = config
             .initial_cluster
             .split(',')
             .map(|entry| changed.get(entry).map_or(entry, String::as_str));
         config.initial_cluster = entries.collect::<Vec<_>>().join(",");
+
         self.0.send_modify(|state| state.config = Some(Arc::new(config.clone())));
     }
 
@@ -277,6 +294,7 @@ fn supervise(config: Config, lifecycle: &Lifecycle, state: watch::Sender<State>)
         Err(member::Fatal::Config(reason)) => Err(Error::Config(reason)),
         Ok(ExitReason::Failed(e)) | Err(e) => Err(Error::Failed(e.to_string())),
     };
+
     lifecycle.wait_for_threads();
     state.send_modify(|state| state.exit = Some(exit));
 }
@@ -292,12 +310,15 @@ struct Handle {
 impl Handle {
     /// Waits until `get` returns a value, or until the member exits with an error.
     async fn wait_for<T>(&self, get: impl Fn(&State) -> Option<T>) -> Result<T, Error> {
-        let mut state = self.state.clone();
+        let mut receiver = self.state.clone();
+
         let outcome = |state: &State| match &state.exit {
             Some(Err(e)) => Some(Err(e.clone())),
             _ => get(state).map(Ok),
         };
-        let state = state.wait_for(|state| outcome(state).is_some()).await.ok();
+
+        // The channel closes without an outcome only if the thread dies before it reports its exit.
+        let state = receiver.wait_for(|state| outcome(state).is_some()).await.ok();
         state
             .and_then(|state| outcome(&state))
             .unwrap_or_else(|| Err(Error::Failed("the etcd thread panicked".into())))
@@ -308,7 +329,10 @@ impl Drop for Handle {
     fn drop(&mut self) {
         // Do not wait for open requests, because their clients may run on the calling thread.
         self.lifecycle.advance(Phase::Closing);
-        drop(self.thread.take().map(JoinHandle::join));
+
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
     }
 }
 
@@ -350,9 +374,12 @@ impl Server {
     /// The member has stopped, for example because its data directory is in use or damaged.
     pub async fn ready(&self) -> Result<(), Error> {
         let joins = !self.config.join.is_empty();
-        self.handle
-            .wait_for(|state| (state.is_ready && !(joins && state.is_learner)).then_some(()))
-            .await
+        let is_ready = |state: &State| {
+            let awaits_promotion = joins && state.is_learner;
+            state.is_ready && !awaits_promotion
+        };
+
+        self.handle.wait_for(|state| is_ready(state).then_some(())).await
     }
 
     /// Returns a client of this member. It connects without TLS if possible. Otherwise it presents

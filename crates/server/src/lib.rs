@@ -31,10 +31,12 @@ pub mod systemd;
 pub fn doctest(
     example: impl AsyncFnOnce(client::Client) -> Result<(), Box<dyn std::error::Error>>,
 ) {
-    runtime::net::single_threaded().expect("failed to start a runtime").block_on(async {
+    let runtime = runtime::net::single_threaded().expect("failed to start a runtime");
+    runtime.block_on(async {
         let server = Server::temporary().await.expect("failed to start a server");
-        let finished =
-            tokio::time::timeout(std::time::Duration::from_secs(120), example(server.client()));
+
+        let timeout = std::time::Duration::from_secs(120);
+        let finished = tokio::time::timeout(timeout, example(server.client()));
         finished.await.expect("the example timed out").expect("the example failed");
     });
 }

@@ -31,16 +31,19 @@ pub fn bind(mut address: SocketAddr, reuse_port: bool) -> io::Result<TcpSocket> 
         _ if ip.is_unspecified() => (TcpSocket::new_v4()?, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
         _ => (TcpSocket::new_v4()?, ip),
     };
+
     // Go always sets `SO_REUSEADDR`, regardless of `--socket-reuse-address`, so that a restart need
     // not wait for `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
     if reuse_port {
         socket.set_reuseport(true)?;
     }
+
     // Accepted connections inherit the keepalive options.
     sockopt::set_socket_keepalive(&socket, true)?;
     sockopt::set_tcp_keepidle(&socket, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(&socket, KEEPALIVE_INTERVAL)?;
+
     // `set_ip` preserves the zone of an IPv6 address.
     address.set_ip(ip);
     socket.bind(address)?;
@@ -56,6 +59,7 @@ pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     let found: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await?.collect();
     let address = found.iter().find(|address| address.is_ipv4()).or(found.first());
     let address = address.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no such host"))?;
+
     bind(*address, false)?.listen(BACKLOG)
 }
 
@@ -69,6 +73,7 @@ mod tests {
         let listener = listen("127.0.0.1", 0).await.unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (accepted, _) = listener.accept().await.unwrap();
+
         assert!(sockopt::socket_keepalive(&accepted).unwrap());
         assert_eq!(sockopt::tcp_keepidle(&accepted).unwrap(), KEEPALIVE_IDLE);
         assert_eq!(sockopt::tcp_keepintvl(&accepted).unwrap(), KEEPALIVE_INTERVAL);

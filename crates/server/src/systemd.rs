@@ -23,7 +23,10 @@ fn notify(socket: &OsStr) -> io::Result<()> {
         Some(name) => platform::abstract_socket(name)?,
         None => SocketAddr::from_pathname(socket)?,
     };
-    UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(drop)
+
+    let sender = UnixDatagram::unbound()?;
+    sender.send_to_addr(b"READY=1", &address)?;
+    Ok(())
 }
 
 /// Notifies systemd that the gateway or gRPC proxy is ready, with Go etcd's log messages.
@@ -45,16 +48,19 @@ mod tests {
     fn notifies_path_and_abstract_sockets() {
         let name = format!("oxetcd-notify-{}", std::process::id());
         let file = std::env::temp_dir().join(&name);
+
         for (address, variable) in [
             (platform::abstract_socket(name.as_bytes()).unwrap(), format!("@{name}").into()),
             (SocketAddr::from_pathname(&file).unwrap(), file.clone().into_os_string()),
         ] {
             let systemd = UnixDatagram::bind_addr(&address).unwrap();
             notify(&variable).unwrap();
+
             let mut buffer = [0; 16];
             let len = systemd.recv(&mut buffer).unwrap();
             assert_eq!(&buffer[..len], b"READY=1", "{variable:?}");
         }
+
         std::fs::remove_file(&file).unwrap();
         assert!(notify(file.as_os_str()).is_err());
     }

@@ -31,17 +31,23 @@ fn resources() -> BTreeSet<String> {
 fn run(test: impl Future<Output = Outcome>) {
     static TURN: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let _turn = TURN.lock();
+
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     // The first tokio runtime opens a socket pair for good.
-    drop(runtime());
-    let (before, signals) = (resources(), caught_signals());
+    let first_runtime = runtime();
+    drop(first_runtime);
+    let before = resources();
+    let signals = caught_signals();
+
     runtime().block_on(async { tokio::time::timeout(TIMEOUT, test).await }).unwrap().unwrap();
+
     // A thread stays listed for a moment after it has finished its work.
     let deadline = Instant::now() + TIMEOUT;
     while let Some(left) = resources().difference(&before).next() {
         assert!(Instant::now() < deadline, "{left} was left behind");
         std::thread::yield_now();
     }
+
     assert_eq!(caught_signals(), signals);
     assert!(!tracing::dispatcher::has_been_set());
 }
@@ -83,9 +89,11 @@ fn temp_servers_are_independent_and_delete_their_data() {
         let (a, b) =
             tokio::try_join!(Server::temporary(), ready(Builder::temporary().name("default")))?;
         a.client().put("k", "v").await?;
+
         let dir = a.data_dir();
         drop(a);
         assert!(!dir.exists());
+
         assert_eq!(b.client().get("k").await?.count, 0);
         assert_eq!(b.client().member_list().await?.members[0].client_ur_ls, [b.client_url()]);
         Ok(())
@@ -105,6 +113,7 @@ fn removed_member_stops_without_the_others() {
         let b = ready(member("b").join(a.peer_url())).await?;
         let c = ready(member("c").join(a.peer_url())).await?;
         c.client().put("k", "v").await?;
+
         a.client().member_remove(c.client().status().await?.header.unwrap().member_id).await?;
         assert_eq!(c.stopped().await, Error::Removed);
         assert_eq!(b.client().delete("k").await?.deleted, 1);
@@ -128,6 +137,7 @@ fn failed_starts_are_errors() {
             let error = ready(builder).await.unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
+
         Ok(running.shutdown().await?)
     });
 }
@@ -157,10 +167,12 @@ fn member_that_never_becomes_ready_can_be_stopped() {
 fn disk_failure_stops_only_the_member() {
     run(async {
         let server = ready(Builder::temporary().flag("snapshot-count", 5)).await?;
+
         // The next raft snapshot cannot be written.
         std::fs::rename(server.data_dir().join("member/snap"), server.data_dir().join("moved"))?;
         let client = server.client();
         while client.put("k", "v").await.is_ok() {}
+
         assert!(matches!(server.stopped().await, Error::Failed(reason) if reason.contains("snap")));
         assert!(server.shutdown().await.is_err());
         Ok(())
@@ -197,18 +209,22 @@ fn failed_member_does_not_flush_its_backup() {
         let url = format!("file://{}", dir.path().display());
         let builder = Builder::temporary().flag("backup-url", url).flag("backup-interval", "1h");
         let server = ready(builder.flag("snapshot-count", 200)).await?;
+
         let objects = |kind| {
             let timelines = dir.path().read_dir().unwrap().flatten();
             timelines.flat_map(|timeline| timeline.path().join(kind).read_dir()).flatten().count()
         };
+
         // The first change file is uploaded at once, and the next one only after the interval.
         let client = server.client();
         while objects("changes") == 0 {
             client.put("k", "v").await?;
         }
+
         std::fs::rename(server.data_dir().join("member/snap"), server.data_dir().join("moved"))?;
         while client.put("k", "v").await.is_ok() {}
         server.stopped().await;
+
         assert!(objects("changes") <= 1);
         Ok(())
     });
@@ -239,6 +255,7 @@ fn usage_service_counts_traffic_and_requires_root() {
         anonymous.user_add("alice", "hunter2").await?;
         anonymous.user_grant_role("root", "root").await?;
         anonymous.auth_enable().await?;
+
         let login = |name: &str| {
             Client::connect(Config {
                 user: Some((name.into(), "hunter2".into())),
@@ -260,8 +277,10 @@ fn usage_service_counts_traffic_and_requires_root() {
             root.put(key, "hunter2...".repeat(1000)).await?;
         }
         watch.next_events().await?;
+
         let report = root.send(ActivityRequest {}).await?;
-        let (client, prefix) = (&report.clients[0], &report.prefixes[0]);
+        let client = &report.clients[0];
+        let prefix = &report.prefixes[0];
         assert_eq!(
             (&prefix.name[..], prefix.requests, prefix.received_bytes / 10_000),
             (&b"/a/b/"[..], 3, 3)

@@ -32,6 +32,7 @@ impl Journal {
                 gocompat::format_os_error(&e)
             )
         };
+
         open().map_err(format_error)
     }
 
@@ -41,12 +42,15 @@ impl Journal {
     /// Fails if journald is unreachable or the line does not fit in a datagram.
     pub fn send(&self, level: Level, caller: &str, line: &str) -> io::Result<()> {
         let package = caller.split('/').next().unwrap_or_default();
+
         let mut message = Vec::with_capacity(line.len() + 128);
         field(&mut message, "PRIORITY", priority(level));
         field(&mut message, "PACKAGE", package);
         field(&mut message, "SYSLOG_IDENTIFIER", IDENTIFIER);
         field(&mut message, "MESSAGE", line.trim_end_matches('\n'));
-        self.0.send(&message).map(drop)
+
+        self.0.send(&message)?;
+        Ok(())
     }
 }
 
@@ -59,6 +63,7 @@ fn field(message: &mut Vec<u8>, name: &str, value: &str) {
     } else {
         message.push(b'=');
     }
+
     message.extend_from_slice(value.as_bytes());
     message.push(b'\n');
 }
@@ -84,17 +89,21 @@ mod tests {
         let error = Journal::open(&path).unwrap_err();
         assert!(error.starts_with("can't find journal (dial unixgram /"), "{error}");
         assert!(error.ends_with(": connect: no such file or directory)"), "{error}");
+
         let systemd = UnixDatagram::bind(&path).unwrap();
         let journal = Journal::open(&path).unwrap();
         journal.send(Level::Warn, "driver/start.rs:7", "{\"msg\":\"x\"}\n").unwrap();
         journal.send(Level::Fatal, "main.rs:7", "a\nb\n").unwrap();
+
         let mut buffer = [0; 256];
         let len = systemd.recv(&mut buffer).unwrap();
         let text = "PRIORITY=4\nPACKAGE=driver\nSYSLOG_IDENTIFIER=etcd\nMESSAGE={\"msg\":\"x\"}\n";
         assert_eq!(std::str::from_utf8(&buffer[..len]), Ok(text));
+
         let len = systemd.recv(&mut buffer).unwrap();
         let text = b"PRIORITY=2\nPACKAGE=main.rs:7\nSYSLOG_IDENTIFIER=etcd\nMESSAGE\n\x03\0\0\0\0\0\0\0a\nb\n";
         assert_eq!(&buffer[..len], text);
+
         std::fs::remove_file(&path).unwrap();
     }
 }

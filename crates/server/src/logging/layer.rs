@@ -15,19 +15,22 @@ impl<S: Subscriber> Layer<S> for ZapLayer {
     fn enabled(&self, metadata: &tracing::Metadata<'_>, _: Context<'_, S>) -> bool {
         // Drop the internal events of networking libraries, which are not useful to operators.
         // Those of `object_store` can also contain credentials.
-        let ours = !["h2", "hyper", "tonic", "tower", "mio", "object_store", "reqwest"]
+        let is_internal = ["h2", "hyper", "tonic", "tower", "mio", "object_store", "reqwest"]
             .iter()
-            .any(|p| metadata.target().starts_with(p));
-        metadata.is_event() && ours && super::enabled(level(*metadata.level()))
+            .any(|library| metadata.target().starts_with(library));
+
+        metadata.is_event() && !is_internal && super::enabled(level(*metadata.level()))
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut line = Line::default();
         event.record(&mut line);
+
         let metadata = event.metadata();
-        let at = caller(metadata.file().unwrap_or_default(), metadata.line().unwrap_or_default());
-        if let Some(log) = LOGGER.get() {
-            log.write(level(*metadata.level()), &at, &line.message, line.fields);
+        let caller =
+            caller(metadata.file().unwrap_or_default(), metadata.line().unwrap_or_default());
+        if let Some(logger) = LOGGER.get() {
+            logger.write(level(*metadata.level()), &caller, &line.message, line.fields);
         }
     }
 }
@@ -62,12 +65,15 @@ impl Visit for Line {
             self.message = text;
             return;
         }
+
         // `tracing` has no list type, so parse the `Debug` output to log a JSON array as zap does.
-        let list = text
-            .starts_with('[')
-            .then(|| serde_json::from_str::<Vec<String>>(&text).ok())
-            .flatten();
-        self.put(field, list.map_or_else(|| text.into(), Value::from));
+        if text.starts_with('[')
+            && let Ok(list) = serde_json::from_str::<Vec<String>>(&text)
+        {
+            self.put(field, list.into());
+        } else {
+            self.put(field, text.into());
+        }
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {

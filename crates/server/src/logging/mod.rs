@@ -108,16 +108,15 @@ impl LogRecord {
     /// a `tracing` event.
     #[track_caller]
     pub fn log(self) {
-        let at = std::panic::Location::caller();
-        if let Some(log) = LOGGER.get() {
-            return log.write(
-                self.level,
-                &caller(at.file(), at.line()),
-                &self.message,
-                self.fields,
-            );
+        let location = std::panic::Location::caller();
+        if let Some(logger) = LOGGER.get() {
+            let caller = caller(location.file(), location.line());
+            logger.write(self.level, &caller, &self.message, self.fields);
+            return;
         }
-        let (message, fields) = (self.message, Value::Object(self.fields));
+
+        let message = self.message;
+        let fields = Value::Object(self.fields);
         match self.level {
             Level::Debug => tracing::debug!(%fields, "{message}"),
             Level::Info => tracing::info!(%fields, "{message}"),
@@ -179,11 +178,15 @@ impl Default for Settings {
 pub fn init(settings: &Settings) -> Result<(), String> {
     let sinks = sinks(&settings.outputs, settings.rotation.as_ref())?;
     let outputs = Mutex::new(Outputs { sinks, second: 0, counts: HashMap::new() });
-    if LOGGER.set(Logger { level: settings.level, console: settings.console, outputs }).is_ok() {
+    let logger = Logger { level: settings.level, console: settings.console, outputs };
+
+    let is_first = LOGGER.set(logger).is_ok();
+    if is_first {
         use tracing_subscriber::layer::SubscriberExt as _;
         let subscriber = tracing_subscriber::registry().with(ZapLayer);
         tracing::subscriber::set_global_default(subscriber).map_err(|e| e.to_string())?;
     }
+
     Ok(())
 }
 
@@ -198,10 +201,14 @@ impl Sink {
     /// line that the journal rejects goes to stderr.
     fn write(&mut self, level: Level, caller: &str, line: &str) {
         match self {
-            Sink::Bytes(sink) => drop(sink.write_all(line.as_bytes()).and_then(|()| sink.flush())),
+            Sink::Bytes(sink) => {
+                if sink.write_all(line.as_bytes()).is_ok() {
+                    let _ = sink.flush();
+                }
+            }
             Sink::Journal(journal) => {
                 if journal.send(level, caller, line).is_err() {
-                    drop(io::stderr().write_all(line.as_bytes()));
+                    let _ = io::stderr().write_all(line.as_bytes());
                 }
             }
         }
@@ -210,19 +217,24 @@ impl Sink {
 
 fn sinks(outputs: &[String], rotation: Option<&Rotation>) -> Result<Vec<Sink>, String> {
     if outputs == [JOURNAL] {
-        return Ok(vec![Sink::Journal(Journal::open(journal::SOCKET.as_ref())?)]);
+        let journal = Journal::open(journal::SOCKET.as_ref())?;
+        return Ok(vec![Sink::Journal(journal)]);
     }
+
     // As in Go etcd, `/dev/null` disables all other outputs too.
     if outputs.iter().any(|output| output == "/dev/null") {
         return Ok(vec![Sink::Bytes(Box::new(io::sink()))]);
     }
-    let (mut sinks, mut errors) = (Vec::new(), Vec::new());
+
+    let mut sinks = Vec::new();
+    let mut errors = Vec::new();
     for output in outputs {
         match sink(output, rotation) {
             Ok(sink) => sinks.push(Sink::Bytes(sink)),
             Err(error) => errors.push(format!("open sink {}: {error}", quote(output))),
         }
     }
+
     if errors.is_empty() { Ok(sinks) } else { Err(errors.join("; ")) }
 }
 
@@ -233,9 +245,12 @@ fn sink(output: &str, rotation: Option<&Rotation>) -> Result<Box<dyn Write + Sen
         path => output_path(path)?,
     };
     let failed = |e: io::Error| format!("open {path}: {}", gocompat::format_os_error(&e));
+
     if let Some(rotation) = rotation {
-        return Ok(Box::new(RotatingFile::open(path.as_ref(), rotation.clone()).map_err(failed)?));
+        let file = RotatingFile::open(path.as_ref(), rotation.clone()).map_err(failed)?;
+        return Ok(Box::new(file));
     }
+
     // As in zap, only the umask restricts the mode, so that a log shipper running as another user
     // can read the file.
     let file = OpenOptions::new().create(true).append(true).mode(0o666).open(path);
@@ -255,7 +270,7 @@ fn output_path(output: &str) -> Result<&str, String> {
 
 /// Formats a source location as `<directory>/<file>.rs:line`, like zap's short caller.
 fn caller(file: &str, line: u32) -> String {
-    let start = file.rmatch_indices('/').nth(1).map_or(0, |(at, _)| at + 1);
+    let start = file.rmatch_indices('/').nth(1).map_or(0, |(slash, _)| slash + 1);
     format!("{}:{line}", &file[start..])
 }
 
@@ -279,24 +294,31 @@ impl Logger {
         if level < self.level {
             return;
         }
+
         let now = jiff::Zoned::now();
         let Some(mut outputs) = self.outputs(level) else { return };
-        if !outputs.sample(now.timestamp().as_second(), level, message) {
+        let is_kept = outputs.sample(now.timestamp().as_second(), level, message);
+        if !is_kept {
             return;
         }
+
         let ts = timestamp(&now);
         let line = if self.console {
             console(level, &ts, caller, message, fields)
         } else {
             json(level, &ts, caller, message, fields)
         };
-        outputs.sinks.iter_mut().for_each(|sink| sink.write(level, caller, &line));
+
+        for sink in &mut outputs.sinks {
+            sink.write(level, caller, &line);
+        }
     }
 }
 
 pub fn timestamp(now: &jiff::Zoned) -> String {
-    let utc = now.offset() == jiff::tz::Offset::UTC;
-    now.strftime(if utc { "%Y-%m-%dT%H:%M:%S%.6fZ" } else { "%Y-%m-%dT%H:%M:%S%.6f%z" }).to_string()
+    let is_utc = now.offset() == jiff::tz::Offset::UTC;
+    let format = if is_utc { "%Y-%m-%dT%H:%M:%S%.6fZ" } else { "%Y-%m-%dT%H:%M:%S%.6f%z" };
+    now.strftime(format).to_string()
 }
 
 fn json(level: Level, ts: &str, caller: &str, message: &str, fields: Map<String, Value>) -> String {
@@ -304,6 +326,7 @@ fn json(level: Level, ts: &str, caller: &str, message: &str, fields: Map<String,
     line.push_str("{\"level\":\"");
     line.push_str(level.name());
     line.push('"');
+
     let head = [("ts", ts.into()), ("caller", caller.into()), ("msg", message.into())];
     let head = head.into_iter().map(|(k, v): (&str, Value)| (k.to_owned(), v));
     for (key, value) in head.chain(fields) {
@@ -312,6 +335,7 @@ fn json(level: Level, ts: &str, caller: &str, message: &str, fields: Map<String,
         line.push(':');
         line.push_str(&value.to_string());
     }
+
     line.push_str("}\n");
     line
 }
@@ -334,9 +358,12 @@ impl Outputs {
             self.second = second;
             self.counts.clear();
         }
+
         let mut hasher = DefaultHasher::new();
         (level as u8, message).hash(&mut hasher);
-        let count = self.counts.entry(hasher.finish() % SAMPLE_SLOTS).or_insert(0);
+        let slot = hasher.finish() % SAMPLE_SLOTS;
+
+        let count = self.counts.entry(slot).or_insert(0);
         *count += 1;
         *count <= SAMPLE_FIRST || (*count - SAMPLE_FIRST).is_multiple_of(SAMPLE_EVERY)
     }
@@ -352,6 +379,7 @@ mod tests {
         fields.insert("quota-size".into(), "2.1 GB\n".into());
         fields.insert("n".into(), 3.into());
         let line = json(Level::Warn, "T", "runtime/start.rs:7", "a \"text\"", fields);
+
         assert!(line.starts_with(
             "{\"level\":\"warn\",\"ts\":\"T\",\"caller\":\"runtime/start.rs:7\",\"msg\":\"a \
              \\\"text\\\"\","
@@ -375,6 +403,7 @@ mod tests {
         ] {
             assert_eq!(Level::parse(text), level, "{text:?}");
         }
+
         assert!(Level::Error < Level::DPanic && Level::DPanic < Level::Panic);
     }
 
@@ -384,6 +413,7 @@ mod tests {
             let outputs: Vec<String> = outputs.iter().map(|&o| o.to_owned()).collect();
             sinks(&outputs, None).err()
         };
+
         for (outputs, text) in [
             (&[""][..], "open sink \"\": open : no such file or directory"),
             (&["nodir/x"], "open sink \"nodir/x\": open nodir/x: no such file or directory"),
@@ -397,6 +427,7 @@ mod tests {
         ] {
             assert_eq!(error(outputs).as_deref(), Some(text), "{outputs:?}");
         }
+
         assert_eq!(error(&["nodir/x", "/dev/null"]), None, "/dev/null silences all");
         assert_eq!(error(&["default", "stdout"]), None);
         assert_eq!(output_path("file:///tmp/log"), Ok("/tmp/log"));
@@ -411,7 +442,14 @@ mod tests {
     #[test]
     fn sampling_keeps_first_100_then_every_100th() {
         let mut outputs = Outputs { sinks: Vec::new(), second: 0, counts: HashMap::new() };
-        let written = (0..1000).filter(|_| outputs.sample(1, Level::Info, "x")).count();
+
+        let mut written = 0;
+        for _ in 0..1000 {
+            if outputs.sample(1, Level::Info, "x") {
+                written += 1;
+            }
+        }
+
         assert_eq!(written, 100 + 9);
         assert!(outputs.sample(1, Level::Info, "y") && outputs.sample(2, Level::Info, "x"));
     }

@@ -57,12 +57,16 @@ impl Rotation {
                 ));
             }
         };
+
         let number = |key| number(&settings, key);
         let flag = |key| flag(&settings, key);
-        let megabytes = number("maxsize")?;
+        let megabytes = match number("maxsize")? {
+            0 => DEFAULT_MEGABYTES,
+            given => given,
+        };
+
         Ok(Rotation {
-            max_bytes: if megabytes == 0 { DEFAULT_MEGABYTES } else { megabytes }
-                .saturating_mul(MEGABYTE),
+            max_bytes: megabytes.saturating_mul(MEGABYTE),
             max_days: number("maxage")?,
             max_backups: usize::try_from(number("maxbackups")?).unwrap_or(usize::MAX),
             local_time: flag("localtime")?,
@@ -88,6 +92,7 @@ fn mismatch(key: &str, found: &str, expected: &str) -> String {
 /// Reads an integer setting. Returns 0 if it is missing or negative.
 fn number(settings: &Map<String, Value>, key: &str) -> Result<u64, String> {
     let Some(value) = value(settings, key) else { return Ok(0) };
+
     let found = || match value {
         Value::Number(n) => format!("number {n}"),
         other => json_kind(other),
@@ -120,11 +125,13 @@ impl RotatingFile {
     pub fn open(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
         let file = open_for_append(path, 0o600)?;
         let bytes = file.metadata()?.len();
+
         let (cleanup, requests) = channel();
         let cleaner = BackupCleaner { path: path.to_owned(), rotation: rotation.clone() };
         std::thread::Builder::new()
             .name("log-rotation".into())
             .spawn(move || cleaner.run(&requests))?;
+
         let rotating = RotatingFile { path: path.to_owned(), rotation, file, bytes, cleanup };
         // Clean up rotated files left by an earlier process.
         rotating.request_cleanup();
@@ -139,7 +146,9 @@ impl RotatingFile {
 
     fn rotate(&mut self) -> io::Result<()> {
         let mode = self.file.metadata()?.mode() & 0o777;
-        match fs::rename(&self.path, backup_name(&self.path, &self.rotation, &Zoned::now())) {
+        let backup = backup_name(&self.path, &self.rotation, &Zoned::now());
+
+        match fs::rename(&self.path, backup) {
             // The file or its directory was deleted. Create them again, as lumberjack does.
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 let dir = disk::parent_dir(&self.path);
@@ -147,6 +156,7 @@ impl RotatingFile {
             }
             result => result?,
         }
+
         self.file = open_for_append(&self.path, mode)?;
         self.bytes = 0;
         self.request_cleanup();
@@ -161,6 +171,7 @@ impl Write for RotatingFile {
         if self.bytes > 0 && self.bytes + line.len() as u64 > self.rotation.max_bytes {
             self.rotate()?;
         }
+
         self.file.write_all(line)?;
         self.bytes += line.len() as u64;
         Ok(line.len())
@@ -188,16 +199,18 @@ fn affixes(path: &Path) -> (String, String) {
 fn backup_name(path: &Path, rotation: &Rotation, now: &Zoned) -> PathBuf {
     let (prefix, suffix) = affixes(path);
     let zone = if rotation.local_time { now.time_zone().clone() } else { TimeZone::UTC };
-    let candidate = |after: i64| {
-        let at = now.timestamp() + SignedDuration::from_millis(after);
-        let time = at.to_zoned(zone.clone()).strftime(BACKUP_TIME_FORMAT).to_string();
+    let candidate = |offset_ms: i64| {
+        let timestamp = now.timestamp() + SignedDuration::from_millis(offset_ms);
+        let time = timestamp.to_zoned(zone.clone()).strftime(BACKUP_TIME_FORMAT).to_string();
         path.with_file_name(format!("{prefix}{time}{suffix}"))
     };
-    let taken = |name: &Path| {
+
+    let is_taken = |name: &Path| {
         let compressed = PathBuf::from(format!("{}{COMPRESSED}", name.display()));
         name.exists() || compressed.exists()
     };
-    (0..).map(candidate).find(|name| !taken(name)).expect("an unused backup name always exists")
+
+    (0..).map(candidate).find(|name| !is_taken(name)).expect("an unused backup name always exists")
 }
 
 /// A rotated log file.
@@ -219,15 +232,16 @@ impl BackupCleaner {
         while requests.recv().is_ok() {
             // One cleanup pass covers all queued requests.
             while requests.try_recv().is_ok() {}
+
             if let Err(e) = self.clean(Timestamp::now()) {
                 // Report to stderr, because logging this error could trigger another rotation.
                 // Ignore write errors, because a closed stderr must not stop the member.
-                drop(writeln!(
+                let _ = writeln!(
                     io::stderr(),
                     "etcd: failed to clean up rotated log files of {}: {}",
                     self.path.display(),
                     format_os_error(&e)
-                ));
+                );
             }
         }
     }
@@ -235,6 +249,7 @@ impl BackupCleaner {
     fn backups(&self) -> io::Result<Vec<Backup>> {
         let (prefix, suffix) = affixes(&self.path);
         let dir = disk::parent_dir(&self.path);
+
         let mut backups = Vec::new();
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
@@ -243,13 +258,15 @@ impl BackupCleaner {
                 Some(bare) => (bare.to_owned(), true),
                 None => (name, false),
             };
+
             let time = bare.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(&suffix));
-            if let Some(at) =
-                time.and_then(|time| civil::DateTime::strptime(BACKUP_TIME_FORMAT, time).ok())
+            if let Some(time) = time
+                && let Ok(at) = civil::DateTime::strptime(BACKUP_TIME_FORMAT, time)
             {
                 backups.push(Backup { at, path: entry.path(), compressed });
             }
         }
+
         // Sort newest first.
         backups.sort_by(|a, b| b.cmp(a));
         Ok(backups)
@@ -257,6 +274,7 @@ impl BackupCleaner {
 
     fn clean(&self, now: Timestamp) -> io::Result<()> {
         let mut kept = Vec::new();
+        // Count timestamps instead of files, because a backup can exist both plain and compressed.
         let mut times = BTreeSet::new();
         for backup in self.backups()? {
             times.insert(backup.at);
@@ -268,11 +286,13 @@ impl BackupCleaner {
                 kept.push(backup);
             }
         }
+
         if self.rotation.compress {
-            kept.iter()
-                .filter(|backup| !backup.compressed)
-                .try_for_each(|backup| compress(&backup.path))?;
+            for backup in kept.iter().filter(|backup| !backup.compressed) {
+                compress(&backup.path)?;
+            }
         }
+
         Ok(())
     }
 
@@ -280,10 +300,13 @@ impl BackupCleaner {
         if self.rotation.max_days == 0 {
             return false;
         }
+
         let zone = if self.rotation.local_time { TimeZone::system() } else { TimeZone::UTC };
         let days = i64::try_from(self.rotation.max_days).unwrap_or(i64::MAX);
-        let age = SignedDuration::from_hours(days.saturating_mul(24).min(1 << 40));
-        backup.at.to_zoned(zone).is_ok_and(|at| now.duration_since(at.timestamp()) > age)
+        let max_age = SignedDuration::from_hours(days.saturating_mul(24).min(1 << 40));
+
+        let Ok(rotated_at) = backup.at.to_zoned(zone) else { return false };
+        now.duration_since(rotated_at.timestamp()) > max_age
     }
 }
 
@@ -293,10 +316,12 @@ fn compress(path: &Path) -> io::Result<()> {
     let to = PathBuf::from(format!("{}{COMPRESSED}", path.display()));
     let mut from = File::open(path)?;
     let mode = from.metadata()?.mode() & 0o777;
+
     let file = OpenOptions::new().create(true).truncate(true).write(true).mode(mode).open(&to)?;
     let mut encoder = GzEncoder::new(file, Compression::default());
     io::copy(&mut from, &mut encoder)?;
     encoder.finish()?.sync_all()?;
+
     fs::remove_file(path)
 }
 
@@ -311,7 +336,7 @@ mod tests {
         fn new(name: &str) -> TempDir {
             let path =
                 std::env::temp_dir().join(format!("oxetcd-rotate-{name}-{}", std::process::id()));
-            drop(fs::remove_dir_all(&path));
+            let _ = fs::remove_dir_all(&path);
             fs::create_dir_all(&path).unwrap();
             TempDir(path)
         }
@@ -327,7 +352,7 @@ mod tests {
 
     impl Drop for TempDir {
         fn drop(&mut self) {
-            drop(fs::remove_dir_all(&self.0));
+            let _ = fs::remove_dir_all(&self.0);
         }
     }
 
@@ -348,6 +373,7 @@ mod tests {
         };
         assert_eq!(rotation(default), expected);
         assert_eq!(rotation("{}"), expected);
+
         let given = rotation(
             "{\"MaxSize\": 1, \"maxage\": 2, \"maxbackups\": 3, \"localtime\": true, \
              \"compress\": true, \"x\": 1}",
@@ -360,6 +386,7 @@ mod tests {
             compress: true,
         };
         assert_eq!(given, expected);
+
         for (text, message) in [
             (
                 "{\"maxsize\": \"x\"}",
@@ -379,6 +406,7 @@ mod tests {
         ] {
             assert_eq!(Rotation::parse(text).unwrap_err(), message);
         }
+
         assert!(
             Rotation::parse("{")
                 .unwrap_err()
@@ -392,9 +420,11 @@ mod tests {
         let path = dir.0.join("etcd.log");
         let mut log =
             RotatingFile::open(&path, Rotation { max_bytes: 25, ..rotation("{}") }).unwrap();
+
         for n in 0..10 {
             log.write_all(format!("line {n:04}\n").as_bytes()).unwrap();
         }
+
         let names = dir.names();
         assert_eq!(names.len(), 5, "{names:?}");
         let old = names.iter().filter(|name| *name != "etcd.log");
@@ -418,9 +448,11 @@ mod tests {
         for other in ["etcd-notes.log", "other-2026-01-01T00-00-00.000.log", "etcd.log"] {
             fs::write(dir.0.join(other), "x").unwrap();
         }
+
         let cleaner = |rotation| BackupCleaner { path: path.clone(), rotation };
         let now: Timestamp = "2026-01-06T00:00:00Z".parse().unwrap();
         cleaner(rotation("{\"maxbackups\": 3, \"compress\": true}")).clean(now).unwrap();
+
         let old = |day: u8, end: &str| format!("etcd-2026-01-0{day}T00-00-00.000.log{end}");
         let others = [
             "etcd-notes.log".to_owned(),
@@ -434,10 +466,12 @@ mod tests {
             assert_eq!(dir.names(), names);
         };
         expect(&[3, 4, 5]);
+
         let mut text = String::new();
         let file = File::open(dir.0.join(old(4, ".gz"))).unwrap();
         flate2::read::GzDecoder::new(file).read_to_string(&mut text).unwrap();
         assert_eq!(text, "day 4");
+
         cleaner(rotation("{\"maxage\": 2}")).clean(now).unwrap();
         expect(&[4, 5]);
     }
@@ -449,9 +483,11 @@ mod tests {
         let mut log =
             RotatingFile::open(&path, Rotation { max_bytes: 8, ..rotation("{}") }).unwrap();
         log.write_all(b"first\n").unwrap();
+
         fs::remove_file(&path).unwrap();
         log.write_all(b"second\n").unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "second\n");
+
         fs::remove_dir_all(&dir.0).unwrap();
         log.write_all(b"third\n").unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "third\n");
