@@ -48,6 +48,7 @@ impl Forwarder {
             .build()
             .map_err(|e| Fatal::Io(format!("cannot start the forwarder: {e}")))?;
         let client = new_client(connector);
+
         spawn("forwarder", move || {
             runtime.block_on(async move {
                 while let Some(job) = queue.recv().await {
@@ -55,13 +56,14 @@ impl Forwarder {
                 }
             });
         })?;
+
         Ok(Forwarder { jobs })
     }
 
     /// Starts an attempt to forward a request to the leader.
     pub fn forward(&self, attempt: ForwardAttempt) {
         // Sending cannot fail, because the thread runs as long as this handle exists.
-        drop(self.jobs.send(Job::Leader(Box::new(attempt))));
+        let _ = self.jobs.send(Job::Leader(Box::new(attempt)));
     }
 
     /// Starts to fetch the peers' statuses.
@@ -71,12 +73,13 @@ impl Forwarder {
 
     /// Starts to fetch the members' versions.
     pub fn fetch_versions(&self) {
-        drop(self.jobs.send(Job::Versions));
+        let _ = self.jobs.send(Job::Versions);
     }
 }
 
 fn new_client(connector: Arc<dyn Connector>) -> PeerClient {
-    let (dial_timeout, timeout) = (Duration::from_secs(1), Duration::from_secs(2));
+    let dial_timeout = Duration::from_secs(1);
+    let timeout = Duration::from_secs(2);
     PeerClient::new(connector, dial_timeout, timeout)
 }
 
@@ -89,7 +92,8 @@ async fn query_members<T: Send + 'static, F: Future<Output = Result<T, PeerError
 ) -> BTreeMap<MemberId, Option<T>> {
     let mut tasks = JoinSet::new();
     for member in members {
-        let (client, id) = (client.clone(), MemberId(member.id));
+        let client = client.clone();
+        let id = MemberId(member.id);
         tasks.spawn(async move {
             let urls =
                 Url::parse_list(member.peer_ur_ls.iter().map(String::as_str)).unwrap_or_default();
@@ -101,6 +105,7 @@ async fn query_members<T: Send + 'static, F: Future<Output = Result<T, PeerError
             (id, None)
         });
     }
+
     tasks.join_all().await.into_iter().collect()
 }
 
@@ -137,21 +142,25 @@ async fn statuses(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, Pe
 async fn run_job(job: Job, shared: Arc<Shared>, client: PeerClient, inbox: Inbox) {
     let input = match job {
         Job::Leader(attempt) => {
-            Input::Forwarded { id: attempt.id, result: forward(&shared, client, &attempt).await }
+            let result = forward(&shared, client, &attempt).await;
+            Input::Forwarded { id: attempt.id, result }
         }
         Job::Statuses => Input::Statuses(statuses(&shared, &client).await),
         Job::Versions => Input::Versions(versions(&shared, &client).await),
     };
+
     // Sending fails only if the member has stopped, in which case it no longer needs the result.
-    drop(inbox.send(input.into()));
+    let _ = inbox.send(input.into());
 }
 
 /// Tries each peer URL of the leader. Returns `None` if none of them serves the request.
 async fn forward(shared: &Shared, client: PeerClient, attempt: &ForwardAttempt) -> Option<Outcome> {
     let client = client.with_timeout(Duration::from_millis(attempt.timeout_ms));
-    let leader =
-        shared.applied.load().members().into_iter().find(|m| MemberId(m.id) == attempt.leader)?;
-    for url in Url::parse_list(leader.peer_ur_ls.iter().map(String::as_str)).ok()? {
+    let members = shared.applied.load().members();
+    let leader = members.into_iter().find(|member| MemberId(member.id) == attempt.leader)?;
+    let urls = Url::parse_list(leader.peer_ur_ls.iter().map(String::as_str)).ok()?;
+
+    for url in urls {
         match forward_once(shared, &client, &url, &attempt.principal, &attempt.request).await {
             Ok(response) => return Some(Ok(response)),
             Err(PeerError::Rejected(e)) => return Some(Err(e)),
@@ -173,19 +182,21 @@ async fn forward_once(
     // As in Go etcd, take the header before forwarding, so that a client that watches from its
     // revision misses no events.
     let header = Some(shared.applied.load().header());
+
     match request {
-        Request::LeaseKeepAlive(r) => {
-            let ttl = match rafthttp::renew_lease(client, url, LeaseId(r.id)).await {
+        Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }) => {
+            let ttl = match rafthttp::renew_lease(client, url, LeaseId(*id)).await {
                 // Report a missing lease as TTL 0, as the leader does for its own clients.
                 Err(PeerError::Rejected(api::Error::LeaseNotFound)) => 0,
                 other => other?,
             };
-            Ok(Response::LeaseKeepAlive(pb::LeaseKeepAliveResponse { header, id: r.id, ttl }))
+            Ok(Response::LeaseKeepAlive(pb::LeaseKeepAliveResponse { header, id: *id, ttl }))
         }
-        Request::LeaseTimeToLive(r) => {
+
+        Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys }) => {
             let not_found =
-                pb::LeaseTimeToLiveResponse { header, id: r.id, ttl: -1, ..Default::default() };
-            match rafthttp::lease_time_to_live(client, url, LeaseId(r.id), r.keys).await {
+                pb::LeaseTimeToLiveResponse { header, id: *id, ttl: -1, ..Default::default() };
+            match rafthttp::lease_time_to_live(client, url, LeaseId(*id), *keys).await {
                 Ok(lease) => Ok(Response::LeaseTimeToLive(pb::LeaseTimeToLiveResponse {
                     ttl: lease.ttl,
                     granted_ttl: lease.granted_ttl,
@@ -198,15 +209,14 @@ async fn forward_once(
                 Err(e) => Err(e),
             }
         }
-        Request::MemberPromote(r) => {
-            let members = rafthttp::promote(client, url, MemberId(r.id), principal.token())
-                .await?
-                .into_iter()
-                .map(member)
-                .collect();
+
+        Request::MemberPromote(pb::MemberPromoteRequest { id }) => {
+            let infos = rafthttp::promote(client, url, MemberId(*id), principal.token()).await?;
+            let members = infos.into_iter().map(member).collect();
             let header = header.map(|header| pb::ResponseHeader { revision: 0, ..header });
             Ok(Response::MemberPromote(pb::MemberPromoteResponse { header, members }))
         }
+
         other => Err(PeerError::Failed(format!("request type cannot be forwarded: {other:?}"))),
     }
 }

@@ -24,6 +24,7 @@ impl HeartbeatMonitor {
     pub fn observe(&mut self, messages: &[Message], now: Instant) {
         for message in messages.iter().filter(|message| message.kind == MessageType::MsgHeartbeat) {
             let Some(exceeded) = self.record(message, now) else { continue };
+
             metrics::HEARTBEAT_FAILURES.inc();
             warn!(
                 to = format!("{:x}", message.to),
@@ -39,9 +40,13 @@ impl HeartbeatMonitor {
     /// Records an outgoing heartbeat. If the previous one to the same peer in the same term was
     /// more than two heartbeat intervals ago, returns by how much that limit was exceeded.
     fn record(&mut self, message: &Message, now: Instant) -> Option<Duration> {
-        let (term, last) = self.last.insert(message.to, (message.term, now))?;
-        let exceeded = now.saturating_duration_since(last).checked_sub(2 * self.interval)?;
-        (term == message.term && !exceeded.is_zero()).then_some(exceeded)
+        let previous = self.last.insert(message.to, (message.term, now));
+        let (last_term, last_sent) = previous?;
+
+        let gap = now.saturating_duration_since(last_sent);
+        let exceeded = gap.checked_sub(2 * self.interval)?;
+        let is_late = last_term == message.term && !exceeded.is_zero();
+        is_late.then_some(exceeded)
     }
 }
 
@@ -52,12 +57,14 @@ mod tests {
     #[test]
     fn heartbeat_is_late_after_two_intervals_in_same_term() {
         let interval = Duration::from_millis(100);
-        let (begin, mut heartbeats) = (Instant::now(), HeartbeatMonitor::new(interval));
+        let begin = Instant::now();
+        let mut heartbeats = HeartbeatMonitor::new(interval);
         let mut late = |to, term, intervals| {
             let message =
                 Message { kind: MessageType::MsgHeartbeat, to, term, ..Message::default() };
             heartbeats.record(&message, begin + intervals * interval)
         };
+
         assert_eq!(late(MemberId(2), Term(1), 0), None);
         assert_eq!(late(MemberId(2), Term(1), 2), None);
         assert_eq!(

@@ -90,6 +90,7 @@ impl Feed {
     pub fn publish(&self, applied: &Applied, changes: Vec<Change>) {
         fence(Ordering::SeqCst);
         let subscribed = self.subscribed.load(Ordering::SeqCst);
+
         let update = self.state.borrow().publish(subscribed, Update::new(applied, changes));
         self.try_send(update);
     }
@@ -124,7 +125,7 @@ pub struct Streams {
 impl Streams {
     /// Wakes the hub, so that it notices that the member is closing.
     pub fn wake_hub(&self) {
-        drop(self.inbox.send(Message::Input(Input::Tick)));
+        let _ = self.inbox.send(Message::Input(Input::Tick));
     }
 
     /// Returns the streams that are furthest behind.
@@ -147,6 +148,7 @@ impl Streams {
         let (requests, inputs) = mpsc::channel(16);
         let (outputs, responses) = mpsc::channel(STREAM_CHANNEL);
         let taken = Arc::<AtomicUsize>::default();
+
         let client = Client { caller, name, shared };
         runtime.spawn(forward(self.inbox.clone(), stream, client, inputs, outputs, taken.clone()));
         grpc::WatchStream { requests, responses, taken }
@@ -165,16 +167,11 @@ impl Client {
     /// the stream is open.
     async fn principal(&self) -> Principal {
         while !self.shared.status.catch_up().await {}
-        match matches!(self.caller, Caller { token: None, common_name: None, principal: None, .. })
-        {
-            true => Principal::Anonymous,
-            false => {
-                self.shared
-                    .auth
-                    .authenticate(&self.caller, || self.shared.applied.load_full())
-                    .await
-            }
+
+        if let Caller { token: None, common_name: None, principal: None, .. } = self.caller {
+            return Principal::Anonymous;
         }
+        self.shared.auth.authenticate(&self.caller, || self.shared.applied.load_full()).await
     }
 }
 
@@ -190,7 +187,6 @@ async fn forward(
     // `dropped` completes when the hub drops the stream. This task must then exit, or its sender
     // would keep the response channel open.
     let (alive, mut dropped) = oneshot::channel();
-    let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
     let outbox = Outbox {
         client: client.name.clone(),
         responses,
@@ -199,33 +195,39 @@ async fn forward(
         overflow: VecDeque::new(),
         _alive: alive,
     };
-    if !send_to_hub(&inbox, Message::Open(stream, Box::new(outbox))).await {
+    let is_open = send_to_hub(&inbox, Message::Open(stream, Box::new(outbox))).await;
+    if !is_open {
         return;
     }
+
+    let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
     loop {
-        tokio::select! {
+        let request = tokio::select! {
             () = closed.closed() => break,
             _ = &mut dropped => return,
-            request = requests.recv() => match request {
-                Some(request) => {
-                    let Some(permit) = admit(&permits, &closed).await else { break };
-                    let principal = tokio::select! {
-                        () = closed.closed() => break,
-                        principal = client.principal() => principal,
-                    };
-                    let request = Box::new(StreamRequest { stream, principal, request, permit });
-                    if !send_to_hub(&inbox, Message::Input(Input::Request(request))).await {
-                        return;
-                    }
-                }
-                // The client half-closed the stream. Keep sending events until either side ends it.
-                None => tokio::select! {
-                    () = closed.closed() => break,
-                    _ = &mut dropped => return,
-                },
-            },
+            request = requests.recv() => request,
+        };
+        let Some(request) = request else {
+            // The client half-closed the stream. Keep sending events until either side ends it.
+            tokio::select! {
+                () = closed.closed() => break,
+                _ = &mut dropped => return,
+            }
+        };
+
+        let Some(permit) = admit(&permits, &closed).await else { break };
+        let principal = tokio::select! {
+            () = closed.closed() => break,
+            principal = client.principal() => principal,
+        };
+
+        let request = Box::new(StreamRequest { stream, principal, request, permit });
+        let is_sent = send_to_hub(&inbox, Message::Input(Input::Request(request))).await;
+        if !is_sent {
+            return;
         }
     }
+
     send_to_hub(&inbox, Message::Input(Input::Close(stream))).await;
 }
 
@@ -241,6 +243,7 @@ async fn admit(
         }
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
+
     permits.clone().acquire_owned().await.ok()
 }
 
@@ -290,7 +293,8 @@ impl Outbox {
                 // The client has disconnected, and a `Close` message will follow.
                 Err(mpsc::error::TrySendError::Closed(_)) => self.overflow.clear(),
                 Err(mpsc::error::TrySendError::Full(response)) => {
-                    return self.overflow.push_front(response);
+                    self.overflow.push_front(response);
+                    return;
                 }
             }
         }
@@ -324,7 +328,8 @@ pub struct Runner {
 pub fn channel() -> (Feed, Streams, Receiver<Message>) {
     let (inbox, inputs) = queue(INPUT_MAX);
     let feed = Feed { inbox: inbox.clone(), state: RefCell::default(), subscribed: Arc::default() };
-    (feed, Streams { inbox, next: Arc::new(AtomicU64::new(1)) }, inputs)
+    let streams = Streams { inbox, next: Arc::new(AtomicU64::new(1)) };
+    (feed, streams, inputs)
 }
 
 impl Runner {
@@ -359,14 +364,17 @@ impl Runner {
         let mut effects = Effects::default();
         while self.shared.lifecycle.phase() < super::Phase::Closing {
             let message = self.inputs.try_iter().next().or_else(|| self.wait_for_message());
+
             // Account for consumed responses first. An outbox that only appears full would make its
             // watchers unsynced.
-            let taken = self.give_credit(&mut effects);
+            let has_consumed = self.give_credit(&mut effects);
             for message in message.into_iter().chain(self.inputs.try_iter().take(BATCH_MAX)) {
                 self.handle(message, &mut effects);
             }
+
             self.poll_interval_ms =
-                if taken { 1 } else { (2 * self.poll_interval_ms).min(POLL_INTERVAL_MS) };
+                if has_consumed { 1 } else { (2 * self.poll_interval_ms).min(POLL_INTERVAL_MS) };
+
             // Rate-limit ticks, because each one visits all streams and there may be thousands.
             let now_ms = self.clock.now_ms();
             if now_ms >= self.last_tick_ms + POLL_INTERVAL_MS || self.outboxes.is_empty() {
@@ -380,12 +388,14 @@ impl Runner {
     /// Waits for the next message. Returns `None` when it is time to poll the streams.
     fn wait_for_message(&self) -> Option<Message> {
         let message = self.inputs.recv_timeout(self.poll_timeout()).ok()?;
+
         if let Message::Input(Input::Update(_)) = message {
-            match self.service.hub().only_waits_for_history() {
-                true => std::thread::sleep(BATCH_DELAY),
+            if self.service.hub().only_waits_for_history() {
+                std::thread::sleep(BATCH_DELAY);
+            } else {
                 // The writes behind this update also woke a network thread. If it shares this CPU,
                 // let it respond to the writers before watch events are fanned out.
-                false => std::thread::yield_now(),
+                std::thread::yield_now();
             }
         }
         Some(message)
@@ -393,13 +403,15 @@ impl Runner {
 
     fn update_metrics(&self) {
         let counts = self.service.hub().counts();
+
         let gauge = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
         metrics::WATCH_STREAMS.set(gauge(counts.streams));
         metrics::WATCHERS.set(gauge(counts.watchers));
         metrics::SLOW_WATCHERS.set(gauge(counts.slow));
         metrics::EVENTS.set(counts.events);
-        metrics::PENDING_EVENTS
-            .set(gauge(self.outboxes.values().map(|outbox| outbox.outstanding).sum()));
+
+        let pending = self.outboxes.values().map(|outbox| outbox.outstanding).sum();
+        metrics::PENDING_EVENTS.set(gauge(pending));
     }
 
     /// Returns how long to wait for input: briefly if an outbox may be full, and otherwise until
@@ -408,6 +420,7 @@ impl Runner {
         if self.outboxes.is_empty() {
             return NO_STREAMS_TIMEOUT;
         }
+
         // An outbox can be full by response count or by bytes, but only `Hub` tracks the bytes.
         // Reaching the byte limit makes watchers unsynced, so any unsynced watcher means that an
         // outbox may be full.
@@ -421,14 +434,13 @@ impl Runner {
     fn handle(&mut self, message: Message, effects: &mut Effects) {
         let input = match message {
             Message::Lagging(out) => {
-                let named =
-                    self.service.hub().lagging().into_iter().filter_map(|(stream, watcher)| {
-                        Some(LaggingWatcher {
-                            client: self.outboxes.get(&stream.0)?.client.clone(),
-                            ..watcher
-                        })
-                    });
-                return drop(out.send(named.collect()));
+                let lagging = self.service.hub().lagging();
+                let named = lagging.into_iter().filter_map(|(stream, watcher)| {
+                    let outbox = self.outboxes.get(&stream.0)?;
+                    Some(LaggingWatcher { client: outbox.client.clone(), ..watcher })
+                });
+                let _ = out.send(named.collect());
+                return;
             }
             Message::Open(stream, outbox) => {
                 self.outboxes.insert(stream.0, *outbox);
@@ -436,6 +448,7 @@ impl Runner {
             }
             Message::Input(input) => input,
         };
+
         if let Input::Close(stream) = &input {
             self.outboxes.remove(&stream.0);
         }
@@ -455,6 +468,7 @@ impl Runner {
         self.waiting.retain(|id| {
             let Some(outbox) = outboxes.get_mut(id) else { return false };
             outbox.flush();
+
             let taken = outbox.taken.swap(0, Ordering::Relaxed);
             if taken > 0 {
                 outbox.outstanding = outbox.outstanding.saturating_sub(taken);
@@ -462,16 +476,20 @@ impl Runner {
             }
             outbox.outstanding > 0
         });
+
         if credits.is_empty() {
             return false;
         }
+
         // Load the published state once for all credits. It must be reloaded only after a step that
         // subscribes to the `Feed`, and `Input::Credit` never does.
-        let (now_ms, applied) = (self.clock.now_ms(), self.shared.applied.load());
+        let now_ms = self.clock.now_ms();
+        let applied = self.shared.applied.load();
         for (stream, n) in credits {
             self.service.step(now_ms, &applied, Input::Credit { stream, n }, effects);
         }
         drop(applied);
+
         self.execute_effects(effects);
         true
     }
@@ -481,12 +499,14 @@ impl Runner {
             self.feed.subscribed.store(subscribed, Ordering::SeqCst);
             fence(Ordering::SeqCst);
         }
+
         for (stream, reason) in effects.revoked.drain(..) {
             if let Some(outbox) = self.outboxes.get_mut(&stream.0) {
                 outbox.send(WatchOutput::Revoked(reason), 1);
                 self.waiting.insert(stream.0);
             }
         }
+
         for effect in effects.hub.drain(..) {
             match effect {
                 Effect::Send { stream, response } => self.send(stream, response),
@@ -496,8 +516,9 @@ impl Runner {
                     // capacity. The queue stays bounded, because only one history read runs at a
                     // time.
                     let inbox = self.feed.inbox.clone();
-                    let reply =
-                        move |result| drop(inbox.send(Message::Input(Input::History(result))));
+                    let reply = move |result| {
+                        let _ = inbox.send(Message::Input(Input::History(result)));
+                    };
                     (self.hooks.read_history)(job, Box::new(reply));
                 }
                 Effect::WantPrev(on) => (self.hooks.capture_prev)(on),
@@ -507,15 +528,19 @@ impl Runner {
 
     fn send(&mut self, stream: StreamId, response: pb::WatchResponse) {
         let Some(outbox) = self.outboxes.get_mut(&stream.0) else { return };
+
         // Skip the `beforeSendWatchResponse` failpoint for create and cancel responses, because Go
         // etcd sends those on a path that does not reach it.
         let is_control = response.created || response.canceled;
         if !is_control {
             failpoint::point!("beforeSendWatchResponse");
         }
-        let (started, events) = (Instant::now(), response.events.len());
+
+        let started = Instant::now();
+        let events = response.events.len();
         outbox.send(WatchOutput::Response(response), 1);
         self.waiting.insert(stream.0);
+
         match events {
             0 if is_control => metrics::WATCH_CONTROL.observe_seconds(started.elapsed()),
             0 => metrics::WATCH_PROGRESS.observe_seconds(started.elapsed()),
@@ -530,9 +555,12 @@ impl Runner {
     fn send_burst(&mut self, stream: StreamId, burst: Burst) {
         let Some(outbox) = self.outboxes.get_mut(&stream.0) else { return };
         failpoint::point!("beforeSendWatchResponse");
-        let (started, count) = (Instant::now(), burst.count());
+
+        let started = Instant::now();
+        let count = burst.count();
         outbox.send(WatchOutput::Burst(burst), count);
         self.waiting.insert(stream.0);
+
         let took = started.elapsed().as_secs_f64();
         metrics::WATCH_SEND.observe(took);
         metrics::WATCH_SEND_PER_EVENT.observe(took / count.max(1) as f64);

@@ -33,9 +33,11 @@ impl DbSnapshotSink for Sink {
     }
 
     fn finish(self: Box<Self>) -> io::Result<()> {
-        let (bytes, sync_started) = (self.snapshot.written(), Instant::now());
+        let bytes = self.snapshot.written();
+        let sync_started = Instant::now();
         let synced = self.snapshot.sync()?;
         metrics::SNAP_DB_FSYNC.observe_seconds(sync_started.elapsed());
+
         let path = synced.commit()?;
         let size = gocompat::format_bytes(bytes);
         tracing::info!(path = %path.display(), bytes, size, "saved database snapshot to disk");

@@ -67,6 +67,7 @@ pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners,
     let runtime =
         single_threaded().map_err(|e| Fatal::Io(format!("cannot start the network: {e}")))?;
     let _entered = runtime.enter();
+
     let is_duplicate =
         |url: &&Url| config.listen_client_urls.iter().any(|other| same_address(url, other));
     if let Some(url) = config.listen_client_http_urls.iter().find(is_duplicate) {
@@ -75,13 +76,15 @@ pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners,
              {url}"
         )));
     }
+
     let mut listeners = Vec::new();
-    let (mut sockets, mut chosen_ports) = (Vec::new(), Vec::new());
-    let addresses = client_addresses(config);
-    for (urls, url, services) in addresses
+    let mut sockets = Vec::new();
+    let mut chosen_ports = Vec::new();
+    let groups = client_addresses(config);
+    let addresses = groups
         .iter()
-        .flat_map(|(urls, services)| distinct(urls).map(|url| (*urls, url, *services)))
-    {
+        .flat_map(|(urls, services)| distinct(urls).map(|url| (*urls, url, *services)));
+    for (urls, url, services) in addresses {
         let security = security(config, urls, (url, services), credentials)?;
         let (address, listener) = match url.socket_path() {
             Some(path) => {
@@ -91,13 +94,17 @@ pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners,
             }
             None => bind_tcp(url, config).map_err(|e| bind_failed("tcp", url.authority(), &e))?,
         };
-        if let (Listener::Tcp(listener), 0, Protocols::All | Protocols::Grpc) =
-            (&listener, url.port, services)
+
+        let serves_grpc = matches!(services, Protocols::All | Protocols::Grpc);
+        if let Listener::Tcp(listener) = &listener
+            && url.port == 0
+            && serves_grpc
         {
             chosen_ports.extend(listener.local_addr().map(|address| address.port()));
         }
         listeners.push((address, services, security, listener));
     }
+
     drop(_entered);
     Ok(Listeners { runtime, listeners, sockets, chosen_ports })
 }
@@ -125,18 +132,14 @@ fn security(
 ) -> Result<Security, Fatal> {
     let at_address = || urls.iter().filter(|other| same_address(url, other));
     let plain = at_address().find(|url| !url.is_tls());
+
     // A plaintext metrics listener next to TLS client listeners is normal, so it gets no warning.
-    let plain_clients = plain.filter(|_| services != Protocols::Metrics);
-    if let Some(url) =
-        plain_clients.filter(|_| !config.cert_file.is_empty() || !config.key_file.is_empty())
+    if let Some(url) = plain
+        && services != Protocols::Metrics
     {
-        warn!("client-url" = %url, "scheme is http or unix while key and cert files are present; ignoring key and cert files");
+        warn_ignored_client_tls(config, url);
     }
-    if let Some(url) = plain_clients.filter(|_| config.client_cert_auth) {
-        let text = "scheme is http or unix while --client-cert-auth is enabled; ignoring client \
-                    cert auth for this URL";
-        warn!("client-url" = %url, "{text}");
-    }
+
     let Some(encrypted) = at_address().find(|url| url.is_tls()) else { return Ok(Security::Plain) };
     let guard = match services {
         Protocols::Metrics => credentials.metrics_acceptor(config)?,
@@ -145,6 +148,19 @@ fn security(
         }
     };
     Ok(if plain.is_some() { Security::Either(guard) } else { Security::Tls(guard) })
+}
+
+/// Warns that client TLS settings are ignored for a plaintext URL.
+fn warn_ignored_client_tls(config: &Config, url: &Url) {
+    if !config.cert_file.is_empty() || !config.key_file.is_empty() {
+        warn!("client-url" = %url, "scheme is http or unix while key and cert files are present; ignoring key and cert files");
+    }
+
+    if config.client_cert_auth {
+        let text = "scheme is http or unix while --client-cert-auth is enabled; ignoring client \
+                    cert auth for this URL";
+        warn!("client-url" = %url, "{text}");
+    }
 }
 
 /// Returns each group of client and metrics URLs with the services that it offers.
@@ -186,6 +202,7 @@ pub fn listen_to_peers(config: &Config) -> Result<Vec<PeerListener<'_>>, Fatal> 
     let runtime =
         single_threaded().map_err(|e| Fatal::Io(format!("cannot start the network: {e}")))?;
     let _entered = runtime.enter();
+
     let listen = |url: &Url| match url.socket_path() {
         None => {
             let listener =
@@ -197,6 +214,7 @@ pub fn listen_to_peers(config: &Config) -> Result<Vec<PeerListener<'_>>, Fatal> 
             listener.map(PeerSocket::Unix).map_err(|e| bind_failed("unix", &path, &e))
         }
     };
+
     config
         .listen_peer_urls
         .iter()
@@ -222,19 +240,22 @@ pub fn reject_peers_during<T>(
 ) -> Result<T, Fatal> {
     let failed = |e: io::Error| Fatal::Io(format!("cannot start the network: {e}"));
     let runtime = single_threaded().map_err(failed)?;
+
     for listener in listeners {
         let _entered = runtime.enter();
         let joining = joining.cloned();
-        let acceptor: Arc<dyn rafthttp::Acceptor> = match joining.is_some() && listener.url.is_tls()
-        {
-            true => Arc::new(credentials.peer_acceptor(config, listener.url)?),
-            false => Arc::new(rafthttp::Plain),
+        let uses_tls = joining.is_some() && listener.url.is_tls();
+        let acceptor: Arc<dyn rafthttp::Acceptor> = if uses_tls {
+            Arc::new(credentials.peer_acceptor(config, listener.url)?)
+        } else {
+            Arc::new(rafthttp::Plain)
         };
         let reject = move |io: rafthttp::BoxedIo, remote| {
             if let Some(server) = &joining {
                 tokio::spawn(server.clone().serve(acceptor.clone(), io, remote));
             }
         };
+
         match &listener.socket {
             PeerSocket::Tcp(socket) => {
                 let socket = socket
@@ -243,7 +264,8 @@ pub fn reject_peers_during<T>(
                     .map_err(failed)?;
                 runtime.spawn(async move {
                     while let Ok((io, from)) = socket.accept().await {
-                        reject(Box::new(io), Some((from.ip().to_canonical(), from.port()).into()));
+                        let remote = (from.ip().to_canonical(), from.port()).into();
+                        reject(Box::new(io), Some(remote));
                     }
                 })
             }
@@ -257,12 +279,16 @@ pub fn reject_peers_during<T>(
             }
         };
     }
+
     let (working, done) = tokio::sync::oneshot::channel::<()>();
-    let closer = super::threads::spawn("peer-closer", move || drop(runtime.block_on(done)))?;
+    let closer = super::threads::spawn("peer-closer", move || {
+        let _ = runtime.block_on(done);
+    })?;
     let result = work();
+
     drop(working);
     // Ignore the join error, because a panic in the `peer-closer` thread has already been logged.
-    drop(closer.join());
+    let _ = closer.join();
     Ok(result)
 }
 
@@ -279,14 +305,15 @@ pub fn serve_peers(
     let failed = |e: io::Error| Fatal::Io(format!("cannot serve peers: {e}"));
     let transport =
         rafthttp::Transport::start(peer_settings(config, credentials), local).map_err(failed)?;
+
     for PeerListener { url, socket } in listeners {
-        let acceptor: Arc<dyn rafthttp::Acceptor> = match url.is_tls() {
-            true => Arc::new(credentials.peer_acceptor(config, url)?),
-            false => {
-                warn_ignored_peer_tls(config, url);
-                Arc::new(rafthttp::Plain)
-            }
+        let acceptor: Arc<dyn rafthttp::Acceptor> = if url.is_tls() {
+            Arc::new(credentials.peer_acceptor(config, url)?)
+        } else {
+            warn_ignored_peer_tls(config, url);
+            Arc::new(rafthttp::Plain)
         };
+
         let served = match socket {
             PeerSocket::Tcp(listener) => transport.listen(listener, acceptor),
             PeerSocket::Unix(listener) => transport.listen_unix(listener, acceptor),
@@ -302,6 +329,7 @@ fn warn_ignored_peer_tls(config: &Config, url: &Url) {
     if !config.peer_cert_file.is_empty() || !config.peer_key_file.is_empty() {
         warn!("peer-url" = %url, "scheme is HTTP while key and cert files are present; ignoring key and cert files");
     }
+
     if config.peer_client_cert_auth {
         let text = "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert \
                     auth for this URL";
@@ -351,11 +379,12 @@ fn tcp_socket(url: &Url, config: &Config) -> io::Result<TcpSocket> {
 
 /// Binds a Unix socket, first removing a stale socket file left by a crash.
 fn bind_unix(path: &str) -> io::Result<UnixListener> {
-    let leftover = std::fs::symlink_metadata(path).is_ok_and(|m| m.file_type().is_socket())
-        && std::os::unix::net::UnixStream::connect(path).is_err();
-    if leftover {
+    let is_socket = std::fs::symlink_metadata(path).is_ok_and(|m| m.file_type().is_socket());
+    let is_stale = is_socket && std::os::unix::net::UnixStream::connect(path).is_err();
+    if is_stale {
         std::fs::remove_file(path)?;
     }
+
     UnixListener::bind(path)
 }
 
@@ -386,6 +415,7 @@ fn log_client_listener(address: &str, services: Protocols, security: &Security) 
         Protocols::Grpc => "grpc",
         _ => "http",
     };
+
     if let Security::Plain | Security::Either(_) = security {
         info!(traffic, address, "serving client traffic insecurely; this is strongly discouraged!");
     }
@@ -406,12 +436,25 @@ fn init_profiling(config: &Config) -> bool {
     if config.enable_pprof {
         info!(path = "/debug/pprof", "pprof is enabled");
     }
+
     let served = config.enable_pprof || config.log_level == DEBUG;
     #[cfg(feature = "pprof")]
     if served && let Err(reason) = oxetcd_pprof::heap::start() {
         warn!(error = reason, "failed to enable heap profiling");
     }
     served
+}
+
+fn client_limits(config: &Config) -> Limits {
+    Limits {
+        max_request_bytes: usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX),
+        max_concurrent_streams: config.max_concurrent_streams,
+        keepalive_min_time: config.grpc_keepalive_min_time,
+        keepalive_interval: config.grpc_keepalive_interval,
+        keepalive_timeout: config.grpc_keepalive_timeout,
+        slow_call: config.warning_unary_request_duration,
+        election_timeout: Duration::from_millis(config.election_timeout),
+    }
 }
 
 /// Serves clients until the member stops, with one network thread and handler per reply receiver.
@@ -429,15 +472,8 @@ pub fn serve(
 ) -> Result<(), Fatal> {
     let lifecycle = super::threads::lifecycle();
     let failed = |e: io::Error| Fatal::Io(format!("cannot serve clients: {e}"));
-    let limits = Limits {
-        max_request_bytes: usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX),
-        max_concurrent_streams: config.max_concurrent_streams,
-        keepalive_min_time: config.grpc_keepalive_min_time,
-        keepalive_interval: config.grpc_keepalive_interval,
-        keepalive_timeout: config.grpc_keepalive_timeout,
-        slow_call: config.warning_unary_request_duration,
-        election_timeout: Duration::from_millis(config.election_timeout),
-    };
+    let limits = client_limits(config);
+
     if config.metrics == "extensive" {
         metrics::measure_latencies();
     }
@@ -451,24 +487,28 @@ pub fn serve(
         log_headers: std::env::var(GODEBUG).is_ok_and(|value| value.contains("http2debug=2")),
         tracer: spans,
     };
+
+    // Start the network threads, which serve the connections that this thread accepts.
     let (stop, stopped) = watch::channel(false);
     let mut conn_senders = Vec::new();
     let mut threads = Vec::new();
     for (worker, deliveries) in (0..).map(WorkerId).zip(reply_receivers) {
         let (conn_sender, conn_receiver) = mpsc::unbounded_channel();
         conn_senders.push(conn_sender);
+
         let handler = Arc::new(handler(worker));
         let diagnostics = diagnostics.clone();
-        let (stopped, web, runtime) =
-            (stopped.clone(), web.clone(), single_threaded().map_err(failed)?);
+        let stopped = stopped.clone();
+        let web = web.clone();
+        let runtime = single_threaded().map_err(failed)?;
         let lifecycle = lifecycle.clone();
+
         let work = move || {
-            runtime.spawn(lifecycle.clone().critical(reply_batcher::deliver(
-                deliveries,
-                handler.shared.clone(),
-                handler.readers.clone(),
-            )));
+            let deliver =
+                reply_batcher::deliver(deliveries, handler.shared.clone(), handler.readers.clone());
+            runtime.spawn(lifecycle.clone().critical(deliver));
             runtime.spawn(lifecycle.clone().critical(handler.clone().wake_core()));
+
             let serving = grpc::serve(conn_receiver, handler, limits, diagnostics, web, stopped);
             runtime.block_on(async {
                 tokio::select! {
@@ -479,12 +519,16 @@ pub fn serve(
             });
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         };
-        threads.push(super::threads::spawn(&format!("network-{}", worker.0), work)?);
+        let thread = super::threads::spawn(&format!("network-{}", worker.0), work)?;
+        threads.push(thread);
     }
+
+    // Accept connections until the member is stopping.
     let Listeners { runtime, listeners, sockets, .. } = listeners;
     let result = runtime.block_on(async {
         host.before_serving()?;
         let conn_senders: Arc<[_]> = conn_senders.into();
+
         // All listeners share one file descriptor budget.
         let slots = grpc::ConnectionLimit::shared(connections, listeners.len());
         for ((address, services, security, listener), slots) in listeners.into_iter().zip(slots) {
@@ -493,25 +537,33 @@ pub fn serve(
             } else {
                 log_client_listener(&address, services, &security);
             }
-            let (conn_senders, stopped) = (conn_senders.clone(), stopped.clone());
+
+            let conn_senders = conn_senders.clone();
+            let stopped = stopped.clone();
             tokio::spawn(async move {
-                if let Err(e) =
-                    grpc::accept(listener, (services, security), slots, &conn_senders, stopped)
-                        .await
-                {
+                let accept =
+                    grpc::accept(listener, (services, security), slots, &conn_senders, stopped);
+                if let Err(e) = accept.await {
                     warn!(error = %e, "stopped accepting client connections");
                 }
             });
         }
+
         lifecycle.reached(Phase::Draining).await;
         Ok(())
     });
+
+    // Let open requests finish, unless the member has failed.
     if lifecycle.phase() != Phase::Failed {
         super::events::closing(config);
         stop.send_replace(true);
     }
+
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-    sockets.iter().for_each(|path| remove_socket(path));
+    for path in &sockets {
+        remove_socket(path);
+    }
+
     for thread in threads {
         thread.join().map_err(|_| Fatal::Internal("a network thread panicked".into()))?;
     }
@@ -524,10 +576,12 @@ mod tests {
 
     #[test]
     fn peer_timeouts_follow_flags() {
-        let (read, write) = (Duration::from_secs(7), Duration::from_secs(9));
+        let read = Duration::from_secs(7);
+        let write = Duration::from_secs(9);
         let config =
             Config { raft_read_timeout: read, raft_write_timeout: write, ..Config::default() };
         let credentials = Credentials::open(&config).unwrap();
+
         assert_eq!(
             peer_settings(&config, &credentials).timeouts,
             rafthttp::Timeouts { read, write }

@@ -115,6 +115,7 @@ pub fn channel(
     let sender = Arc::new(sender);
     let waiting = Arc::<AtomicUsize>::default();
     let local_id = identity.member;
+
     let handler = PeerHandler {
         inputs: sender,
         to_validate,
@@ -128,26 +129,27 @@ pub fn channel(
         snap_dir,
         remotes: remotes.into(),
     };
+
     // The thread must not hold a sender to its own queue, or it would never exit.
-    let validator = PeerHandler { to_validate: unbounded().0, ..handler.clone() };
+    let (disconnected, _) = unbounded();
+    let validator = PeerHandler { to_validate: disconnected, ..handler.clone() };
     super::threads::spawn("peer-validate", move || {
         for (message, ack) in unvalidated {
             validator.validate_and_send(message, ack);
             validator.validating.fetch_sub(1, Ordering::SeqCst);
         }
     })?;
-    Ok((
-        handler,
-        Peers {
-            inputs,
-            waiting,
-            transport: None,
-            shared,
-            local_id,
-            known: BTreeMap::new(),
-            heartbeats,
-        },
-    ))
+
+    let peers = Peers {
+        inputs,
+        waiting,
+        transport: None,
+        shared,
+        local_id,
+        known: BTreeMap::new(),
+        heartbeats,
+    };
+    Ok((handler, peers))
 }
 
 impl Drop for Peers {
@@ -183,7 +185,9 @@ impl Peers {
     /// Sends raft messages to peers.
     pub fn send(&mut self, messages: Vec<Message>) {
         self.heartbeats.observe(&messages, Instant::now());
-        if let Some(transport) = self.transport.as_ref().filter(|_| !messages.is_empty()) {
+        if let Some(transport) = &self.transport
+            && !messages.is_empty()
+        {
             transport.send(messages);
         }
     }
@@ -191,15 +195,11 @@ impl Peers {
     /// Sends a `MsgSnap` with a database snapshot of `applied`, which must be the state that was
     /// flushed for it.
     pub fn send_snapshot(&self, message: Message, applied: &Applied) {
-        if let Some(transport) = &self.transport {
-            transport.send_snapshot(
-                message,
-                Arc::new(ScheduledSnapshot(
-                    self.shared.db_snapshots.open(|| applied.db_snapshot()),
-                    self.shared.clone(),
-                )),
-            );
-        }
+        let Some(transport) = &self.transport else { return };
+
+        let snapshot = self.shared.db_snapshots.open(|| applied.db_snapshot());
+        transport
+            .send_snapshot(message, Arc::new(ScheduledSnapshot(snapshot, self.shared.clone())));
     }
 
     /// Adds, updates and removes transport peers to match the membership in `applied`.
@@ -208,9 +208,11 @@ impl Peers {
         let members = applied.members().into_iter().filter(|m| MemberId(m.id) != self.local_id);
         let current: BTreeMap<MemberId, Vec<String>> =
             members.map(|m| (MemberId(m.id), m.peer_ur_ls)).collect();
+
         for id in self.known.keys().filter(|id| !current.contains_key(id)) {
             transport.remove_peer(*id);
         }
+
         for (id, urls) in &current {
             let outcome = match self.known.get(id) {
                 None => transport.add_peer(*id, urls),
@@ -229,16 +231,19 @@ impl Peers {
                 );
             }
         }
+
         self.known = current;
     }
 
     /// Returns the time at which each connected peer became active, on the runtime's clock.
     pub fn active_since_ms(&self, now_ms: u64) -> BTreeMap<MemberId, u64> {
         let Some(transport) = &self.transport else { return BTreeMap::new() };
+
         let now = Instant::now();
         let since = |id: &MemberId| {
-            let elapsed = now.saturating_duration_since(transport.active_since(*id)?).as_millis();
-            Some((*id, now_ms.saturating_sub(u64::try_from(elapsed).unwrap_or(u64::MAX))))
+            let elapsed = now.saturating_duration_since(transport.active_since(*id)?);
+            let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+            Some((*id, now_ms.saturating_sub(elapsed_ms)))
         };
         self.known.keys().filter_map(since).collect()
     }
@@ -250,37 +255,41 @@ impl PeerHandler {
     fn submit(&self, message: Message, ack: Option<Ack>) -> bool {
         let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
         let is_ordered = matches!(message.kind, MessageType::MsgApp | MessageType::MsgProp);
-        if is_ordered
-            && (bytes > INLINE_VALIDATION_MAX || self.validating.load(Ordering::SeqCst) > 0)
-        {
-            // Leave half of the queue to heartbeats and votes.
-            if self.validating.load(Ordering::SeqCst) >= MESSAGES_MAX / 2 {
-                self.waiting.fetch_sub(1, Ordering::Relaxed);
-                if let Some(ack) = ack {
-                    drop(ack.send(Err("raft message queue is full".into())));
-                }
-                return false;
-            }
-            self.validating.fetch_add(1, Ordering::SeqCst);
-            return self.to_validate.send((message, ack)).is_ok();
+        let is_large = bytes > INLINE_VALIDATION_MAX;
+        let uses_thread = is_ordered && (is_large || self.validating.load(Ordering::SeqCst) > 0);
+        if !uses_thread {
+            return self.validate_and_send(message, ack);
         }
-        self.validate_and_send(message, ack)
+
+        // Leave half of the queue to heartbeats and votes.
+        if self.validating.load(Ordering::SeqCst) >= MESSAGES_MAX / 2 {
+            self.waiting.fetch_sub(1, Ordering::Relaxed);
+            if let Some(ack) = ack {
+                let _ = ack.send(Err("raft message queue is full".into()));
+            }
+            return false;
+        }
+
+        self.validating.fetch_add(1, Ordering::SeqCst);
+        self.to_validate.send((message, ack)).is_ok()
     }
 
     fn validate_and_send(&self, message: Message, ack: Option<Ack>) -> bool {
         let message = Input::raft(message);
-        self.inputs.send(match ack {
+        let event = match ack {
             Some(ack) => PeerEvent::Process { message, ack },
             None => PeerEvent::Message(message),
-        })
+        };
+        self.inputs.send(event)
     }
 
     fn try_reserve(&self) -> bool {
-        let reserved = self.waiting.fetch_add(1, Ordering::Relaxed) < MESSAGES_MAX;
-        if !reserved {
+        let waiting_before = self.waiting.fetch_add(1, Ordering::Relaxed);
+        let is_reserved = waiting_before < MESSAGES_MAX;
+        if !is_reserved {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
         }
-        reserved
+        is_reserved
     }
 
     /// Returns whether `message` is a `MsgSnap` whose database file was not received. Installing it
@@ -288,16 +297,17 @@ impl PeerHandler {
     fn is_missing_db_snapshot(&self, message: &Message) -> bool {
         let index =
             message.snapshot.as_ref().map_or(LogIndex(0), |snapshot| snapshot.metadata.index);
-        let missing = message.kind == MessageType::MsgSnap
+        let is_missing = message.kind == MessageType::MsgSnap
             && !self.snap_dir.join(db_snapshot_name(index)).exists();
-        if missing {
+
+        if is_missing {
             tracing::warn!(
                 "from" = format!("{:x}", message.from),
                 index = index.0,
                 "dropped snapshot message because its database file is missing"
             );
         }
-        missing
+        is_missing
     }
 
     /// Sends a request to the core thread as root. `convert` maps the result to the peer's
@@ -318,8 +328,11 @@ impl PeerHandler {
     ) -> ReplyReceiver<T> {
         let (out, receiver) = oneshot::channel();
         // Ignore the send error if the peer has disconnected.
-        let responder = Responder::callback(move |outcome| drop(out.send(convert(outcome))));
+        let responder = Responder::callback(move |outcome| {
+            let _ = out.send(convert(outcome));
+        });
         let call = Call::new(responder, principal, request, self.shared.limits.max_txn_ops);
+
         match self.inbox.try_send(Input::Call(call).into()) {
             Ok(()) => {}
             Err(TrySendError::Full(call) | TrySendError::Disconnected(call)) => {
@@ -360,21 +373,27 @@ impl LocalMember for PeerHandler {
     }
 
     fn receive(&self, message: Message) -> bool {
-        !self.is_missing_db_snapshot(&message) && self.try_reserve() && self.submit(message, None)
+        if self.is_missing_db_snapshot(&message) {
+            return false;
+        }
+        if !self.try_reserve() {
+            return false;
+        }
+
+        self.submit(message, None)
     }
 
     fn process(&self, message: Message) -> ReplyReceiver<Result<(), String>> {
         let (ack, receiver) = oneshot::channel();
+
         if self.is_missing_db_snapshot(&message) {
-            drop(
-                ack.send(Err("snapshot messages must be sent to /raft/snapshot together with \
-                              their database"
-                    .into())),
-            );
+            let reason =
+                "snapshot messages must be sent to /raft/snapshot together with their database";
+            let _ = ack.send(Err(reason.into()));
         } else if self.try_reserve() {
             self.submit(message, Some(ack));
         } else {
-            drop(ack.send(Err("raft message queue is full".into())));
+            let _ = ack.send(Err("raft message queue is full".into()));
         }
         receiver
     }
@@ -418,30 +437,29 @@ impl LocalMember for PeerHandler {
             ..Caller::default()
         };
         let principal = self.shared.auth.authenticate_now(&caller, &self.shared.applied.load());
-        self.call_as(
-            principal,
-            Request::MemberPromote(pb::MemberPromoteRequest { id: id.0 }),
-            |outcome| match outcome? {
-                Response::MemberPromote(r) => Ok(infos(r.members)),
-                other => Err(unexpected(&other)),
-            },
-        )
+
+        let request = Request::MemberPromote(pb::MemberPromoteRequest { id: id.0 });
+        self.call_as(principal, request, |outcome| match outcome? {
+            Response::MemberPromote(r) => Ok(infos(r.members)),
+            other => Err(unexpected(&other)),
+        })
     }
 
     fn hash_kv(&self, revision: Revision) -> ReplyReceiver<Result<HashKv, api::Error>> {
         let (out, receiver) = oneshot::channel();
         let responder = Responder::callback(move |outcome: Outcome| {
             let result = outcome.and_then(|response| match response {
-                Response::HashKv(r) => Ok(HashKv {
-                    revision: r.header.map_or(Revision(0), |header| Revision(header.revision)),
-                    hash: r.hash,
-                    compact_revision: Revision(r.compact_revision),
-                    hash_revision: Revision(r.hash_revision),
+                Response::HashKv(hashed) => Ok(HashKv {
+                    revision: hashed.header.map_or(Revision(0), |header| Revision(header.revision)),
+                    hash: hashed.hash,
+                    compact_revision: Revision(hashed.compact_revision),
+                    hash_revision: Revision(hashed.hash_revision),
                 }),
                 other => Err(unexpected(&other)),
             });
-            drop(out.send(result));
+            let _ = out.send(result);
         });
+
         let request = Request::HashKv(pb::HashKvRequest { revision: revision.0 });
         self.readers.run(Job::Read { responder, principal: Principal::Member, request });
         receiver
@@ -470,20 +488,21 @@ impl LocalMember for PeerHandler {
         let shared = self.shared.clone();
         tokio::spawn(async move {
             let snapshot = snapshot.await.unwrap_or(Err(api::Error::RequestTooManyRequests));
-            drop(out.send(snapshot.map(|(db, _)| Arc::new(ScheduledSnapshot(db, shared)) as _)));
+            let source = snapshot.map(|(db, _)| Arc::new(ScheduledSnapshot(db, shared)) as _);
+            let _ = out.send(source);
         });
         receiver
     }
 
     fn renew_lease(&self, id: LeaseId) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
         failpoint::point!("beforeServeHTTPLeaseRenew");
-        self.call(Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: id.0 }), |outcome| {
-            match outcome {
-                Ok(Response::LeaseKeepAlive(r)) if r.ttl > 0 => Ok(r.ttl),
-                Ok(Response::LeaseKeepAlive(_)) => Err(ForwardedLeaseError::NotFound),
-                Ok(other) => Err(lease_error(&unexpected(&other))),
-                Err(e) => Err(lease_error(&e)),
-            }
+
+        let request = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: id.0 });
+        self.call(request, |outcome| match outcome {
+            Ok(Response::LeaseKeepAlive(r)) if r.ttl > 0 => Ok(r.ttl),
+            Ok(Response::LeaseKeepAlive(_)) => Err(ForwardedLeaseError::NotFound),
+            Ok(other) => Err(lease_error(&unexpected(&other))),
+            Err(e) => Err(lease_error(&e)),
         })
     }
 
@@ -493,35 +512,31 @@ impl LocalMember for PeerHandler {
         keys: bool,
     ) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
         failpoint::point!("beforeLookupWhenForwardLeaseTimeToLive");
-        self.call(
-            Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: id.0, keys }),
-            |outcome| match outcome {
-                Ok(Response::LeaseTimeToLive(r)) if r.ttl >= 0 => {
-                    Ok(LeaseInfo { ttl: r.ttl, granted_ttl: r.granted_ttl, keys: r.keys })
-                }
-                Ok(Response::LeaseTimeToLive(_)) => Err(ForwardedLeaseError::NotFound),
-                Ok(other) => Err(lease_error(&unexpected(&other))),
-                Err(e) => Err(lease_error(&e)),
-            },
-        )
+
+        let request = Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: id.0, keys });
+        self.call(request, |outcome| match outcome {
+            Ok(Response::LeaseTimeToLive(r)) if r.ttl >= 0 => {
+                Ok(LeaseInfo { ttl: r.ttl, granted_ttl: r.granted_ttl, keys: r.keys })
+            }
+            Ok(Response::LeaseTimeToLive(_)) => Err(ForwardedLeaseError::NotFound),
+            Ok(other) => Err(lease_error(&unexpected(&other))),
+            Err(e) => Err(lease_error(&e)),
+        })
     }
 
     fn downgrade_enabled(&self) -> ReplyReceiver<Result<bool, String>> {
         let shared = self.shared.clone();
-        self.call(
-            Request::MemberList(pb::MemberListRequest { linearizable: true }),
-            move |outcome| match outcome {
-                Ok(_) => Ok(shared.applied.load().downgrade().enabled),
-                Err(e) => Err(e.to_string()),
-            },
-        )
+        let request = Request::MemberList(pb::MemberListRequest { linearizable: true });
+        self.call(request, move |outcome| match outcome {
+            Ok(_) => Ok(shared.applied.load().downgrade().enabled),
+            Err(e) => Err(e.to_string()),
+        })
     }
 
     fn receive_db_snapshot(&self, message: &Message) -> io::Result<Box<dyn DbSnapshotSink>> {
-        let snapshot = message
-            .snapshot
-            .as_ref()
-            .ok_or_else(|| io::Error::other("the raft message carries no snapshot"))?;
+        let Some(snapshot) = &message.snapshot else {
+            return Err(io::Error::other("the raft message carries no snapshot"));
+        };
         self.snapshots.begin(snapshot.metadata.index).map(incoming::sink)
     }
 }
@@ -535,10 +550,13 @@ impl rafthttp::DbSnapshotSource for ScheduledSnapshot {
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> std::io::Result<()> {
-        self.1.scheduler.step(buffer.len());
-        self.0.read(offset, buffer).map_err(|e| match e {
+        let ScheduledSnapshot(snapshot, shared) = self;
+        shared.scheduler.step(buffer.len());
+
+        snapshot.read(offset, buffer).map_err(|e| match e {
             ReadError::Disk(e @ (store::Error::Damaged(_) | store::Error::Unreadable(_))) => {
-                io::Error::other(self.1.lifecycle.fail(e.into()).to_string())
+                let error = shared.lifecycle.fail(e.into());
+                io::Error::other(error.to_string())
             }
             e => io::Error::other(e.to_string()),
         })

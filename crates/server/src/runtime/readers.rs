@@ -84,7 +84,8 @@ impl Pool {
     /// Returns whether to reject a new read. A client that has none queued may exceed the limit.
     fn is_full(&self, flow: Flow) -> bool {
         let tasks = self.tasks.lock();
-        tasks.len() >= if tasks.contains(flow) { self.limit } else { 2 * self.limit }
+        let limit = if tasks.contains(flow) { self.limit } else { 2 * self.limit };
+        tasks.len() >= limit
     }
 }
 
@@ -125,6 +126,7 @@ impl Readers {
             Job::Read { responder, .. } => responder.flow(),
             _ => Flow::default(),
         };
+
         let pool = match job {
             // Watch history reads must not be dropped, so they bypass the limit. Only one is in
             // flight at a time.
@@ -138,11 +140,14 @@ impl Readers {
             Job::Read { request: Request::Range(_) | Request::MemberList(_), .. } => &self.keys,
             Job::Read { .. } | Job::Step(_) => &self.lists,
         };
+
         self.queue(pool, flow, Task::Job(job));
     }
 
     fn list(&self, range: pb::RangeRequest, waiter: Waiter) {
-        let flow = waiter.0.flow();
+        let (responder, _) = &waiter;
+        let flow = responder.flow();
+
         let joined = self.coalescer.lock().join(range, waiter);
         match joined {
             Ok(Some(range)) => self.queue(&self.lists, flow, Task::List(range)),
@@ -155,6 +160,7 @@ impl Readers {
         if !pool.is_full(flow) {
             return pool.push(flow, task);
         }
+
         let error = api::Error::RequestTooManyRequests;
         match task {
             Task::Job(job) => job.reject(error),
@@ -185,6 +191,7 @@ impl Readers {
         if self.hashes.is_full(Flow::default()) {
             return Err(api::Error::RequestTooManyRequests);
         }
+
         run_step(&self.hashes, Flow::default(), scan).await
     }
 
@@ -206,9 +213,10 @@ async fn run_step<T: Send + 'static>(
     let (out, result) = oneshot::channel();
     let job = Job::Step(Box::new(move |yield_hook| {
         if !out.is_closed() {
-            drop(out.send(step(yield_hook)));
+            let _ = out.send(step(yield_hook));
         }
     }));
+
     // Bypass the queue limit. The queue stays bounded, because each open RangeStream or
     // Snapshot stream queues at most one job at a time.
     pool.push(flow, Task::Job(job));
@@ -233,12 +241,17 @@ fn pool(
 ) -> Result<Pool, member::Fatal> {
     let (wakeups, waiting) = queue(usize::MAX);
     let tasks = Arc::new(Mutex::new(FairQueue::new(1)));
+
     for n in 0..threads {
-        let (shared, waiting, coalescer) = (shared.clone(), waiting.clone(), coalescer.clone());
+        let shared = shared.clone();
+        let waiting = waiting.clone();
+        let coalescer = coalescer.clone();
         let tasks = tasks.clone();
         spawn(&format!("{name}-{n}"), move || {
             super::memory::use_background_arena();
-            for task in waiting.iter().filter_map(|()| tasks.lock().pop()) {
+
+            for () in waiting.iter() {
+                let Some(task) = tasks.lock().pop() else { continue };
                 track_open_read(|| match task {
                     Task::Job(job) => run_job(&shared, job),
                     Task::List(range) => {
@@ -250,6 +263,7 @@ fn pool(
             }
         })?;
     }
+
     Ok(Pool { tasks, wakeups, limit: waiting_max })
 }
 
@@ -261,6 +275,7 @@ fn track_open_read(read: impl FnOnce()) {
 
 fn run_job(shared: &Shared, job: Job) {
     let yield_hook: YieldHook<'_> = &|bytes| shared.scheduler.step(bytes);
+
     match job {
         Job::Read { responder, principal, request } => {
             let applied = shared.applied.load_full();
@@ -271,8 +286,12 @@ fn run_job(shared: &Shared, job: Job) {
             let applied = shared.applied.load_full();
             let result: HistoryResult = match job.run_throttled(&*applied, yield_hook) {
                 Ok(result) => result,
-                Err(e) => return drop(shared.lifecycle.fail(e.into())),
+                Err(e) => {
+                    shared.lifecycle.fail(e.into());
+                    return;
+                }
             };
+
             reply(result);
             applied.drop_throttled(yield_hook);
         }
@@ -282,50 +301,56 @@ fn run_job(shared: &Shared, job: Job) {
 /// Executes `request` once and sends the result to all `waiters`.
 fn serve_read(shared: &Shared, applied: Arc<Applied>, mut waiters: Vec<Waiter>, request: &Request) {
     let yield_hook: YieldHook<'_> = &|bytes| shared.scheduler.step(bytes);
+
     // Skip canceled reads, so that they do not compete with their own retries.
     waiters.retain(|(responder, _)| !responder.is_canceled());
+
     let (responders, denied) = coalesce::authorize(waiters, request, &applied);
     for (responder, error) in denied {
         responder.respond(Err(error));
     }
-    if !responders.is_empty() {
-        let canceled = Cell::new(0);
-        let keep_going: CancelCheck<'_> = &|bytes| {
-            yield_hook(bytes);
-            canceled.set(
-                canceled.get()
-                    + responders[canceled.get()..]
-                        .iter()
-                        .take_while(|responder| responder.is_canceled())
-                        .count(),
-            );
-            canceled.get() < responders.len()
-        };
-        let started = Instant::now();
-        let in_parts = responders
-            .iter()
-            .all(|r| matches!(r, Responder::Unary { reads_ranges_in_parts: true, .. }));
-        let window_bytes = if in_parts { RANGE_WINDOW_BYTES } else { usize::MAX };
-        let outcome = read::run_encoded(&applied, request.clone(), window_bytes, keep_going)
-            .map_err(|e| match e {
-                Error::Refused(e) => e,
-                e => shared.lifecycle.fail(e.into()),
-            });
-        if let Ok(Response::LargeRange(range)) = &outcome
-            && let Some(rest) = &range.rest
-        {
-            shared.applied.register(rest.pin(), &applied);
-        }
-        for (n, (outcome, responder)) in
-            std::iter::repeat_n(outcome, responders.len()).zip(responders).enumerate()
-        {
-            if n > 0 {
-                yield_hook(RESPONSE_COST_BYTES);
-            }
-            observe(request, &outcome, (responder.started(), started), shared.limits.slow_apply);
-            responder.respond(outcome);
-        }
+    if responders.is_empty() {
+        return applied.drop_throttled(yield_hook);
     }
+
+    // The read stops once all responders are canceled. `canceled` counts those at the front of the
+    // list, so that they are not checked again.
+    let canceled = Cell::new(0);
+    let keep_going: CancelCheck<'_> = &|bytes| {
+        yield_hook(bytes);
+        let unchecked = &responders[canceled.get()..];
+        let newly_canceled =
+            unchecked.iter().take_while(|responder| responder.is_canceled()).count();
+        canceled.set(canceled.get() + newly_canceled);
+        canceled.get() < responders.len()
+    };
+
+    let started = Instant::now();
+    let in_parts = responders
+        .iter()
+        .all(|r| matches!(r, Responder::Unary { reads_ranges_in_parts: true, .. }));
+    let window_bytes = if in_parts { RANGE_WINDOW_BYTES } else { usize::MAX };
+    let outcome = match read::run_encoded(&applied, request.clone(), window_bytes, keep_going) {
+        Ok(response) => Ok(response),
+        Err(Error::Refused(e)) => Err(e),
+        Err(e) => Err(shared.lifecycle.fail(e.into())),
+    };
+
+    if let Ok(Response::LargeRange(range)) = &outcome
+        && let Some(rest) = &range.rest
+    {
+        shared.applied.register(rest.pin(), &applied);
+    }
+
+    let outcomes = std::iter::repeat_n(outcome, responders.len());
+    for (n, (outcome, responder)) in outcomes.zip(responders).enumerate() {
+        if n > 0 {
+            yield_hook(RESPONSE_COST_BYTES);
+        }
+        observe(request, &outcome, (responder.started(), started), shared.limits.slow_apply);
+        responder.respond(outcome);
+    }
+
     applied.drop_throttled(yield_hook);
 }
 
@@ -337,13 +362,10 @@ pub fn observe(
     slow: Duration,
 ) {
     if let Request::Range(_) | Request::Txn(_) = request {
-        slow::log_read(
-            request,
-            outcome.as_ref().map_err(ToString::to_string),
-            (received, started),
-            slow,
-        );
+        let outcome = outcome.as_ref().map_err(ToString::to_string);
+        slow::log_read(request, outcome, (received, started), slow);
     }
+
     match (request, outcome) {
         (Request::Range(_), _) => {
             metrics::RANGES.inc();

@@ -83,6 +83,7 @@ impl ReplyBatcher {
         else {
             return Some((responder, principal, request));
         };
+
         self.push(*worker, responder.flow(), Delivery::Read { responder, principal, request });
         None
     }
@@ -96,7 +97,8 @@ impl ReplyBatcher {
     pub fn flush(&mut self) {
         for (worker, batch) in self.workers.iter().zip(&mut self.batches) {
             if !batch.is_empty() {
-                drop(worker.send(std::mem::take(batch)));
+                let batch = std::mem::take(batch);
+                let _ = worker.send(batch);
             }
         }
     }
@@ -113,23 +115,32 @@ pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: R
                 trace::log_write(response, started, now);
             }
             // Ignore the error if the client has canceled the call.
-            drop(out.send(result));
+            let _ = out.send(result);
         }
         Delivery::Read { responder, principal, request } => {
             run_read(&shared, &readers, responder, principal, request)
         }
     };
+
     let mut backlog = FairQueue::new(CLIENT_QUANTUM);
     while let Some(batch) = deliveries.recv().await {
-        batch.into_iter().for_each(|(flow, delivery)| backlog.push(flow, delivery));
+        for (flow, delivery) in batch {
+            backlog.push(flow, delivery);
+        }
+
         loop {
             while let Ok(batch) = deliveries.try_recv() {
-                batch.into_iter().for_each(|(flow, delivery)| backlog.push(flow, delivery));
+                for (flow, delivery) in batch {
+                    backlog.push(flow, delivery);
+                }
             }
+
             let now = Instant::now();
-            std::iter::from_fn(|| backlog.pop())
-                .take(BATCH_MAX)
-                .for_each(|delivery| complete(delivery, now));
+            for _ in 0..BATCH_MAX {
+                let Some(delivery) = backlog.pop() else { break };
+                complete(delivery, now);
+            }
+
             if backlog.is_empty() {
                 break;
             }
@@ -148,20 +159,25 @@ pub fn run_read(
 ) {
     let started = Instant::now();
     shared.scheduler.record_request(started);
+
     if let Responder::RangeStream { out, .. } = responder {
         // A RangeStream performs its own reads and only needs the signal to start.
-        return drop(out.send(Ok(principal)));
+        let _ = out.send(Ok(principal));
+        return;
     }
+
     let applied = shared.applied.load();
     if let Err(e) = access::check_read(&principal, &request, &applied) {
         return responder.respond(Err(e));
     }
+
     let outcome = match read::try_inline(&applied, &request) {
         Some(Ok(response)) => Ok(response),
         Some(Err(store::Error::Refused(e))) => Err(e),
         Some(Err(e)) => Err(shared.lifecycle.fail(e.into())),
         None => return readers.run(Job::Read { responder, principal, request }),
     };
+
     observe(&request, &outcome, (responder.started(), started), shared.limits.slow_apply);
     responder.respond(outcome);
 }
@@ -184,10 +200,12 @@ mod tests {
             batcher.respond(responder, Err(api::Error::Other(n.to_string().into())));
             responses.push(response);
         }
+
         assert!(
             deliveries.iter_mut().all(|d| d.is_empty()),
             "nothing should be sent before the flush"
         );
+
         batcher.flush();
         let texts = |batch: Batch| -> Vec<String> {
             let text = |delivery| match delivery {
@@ -198,6 +216,7 @@ mod tests {
         };
         assert_eq!(texts(deliveries[0].try_recv().unwrap()), ["1"]);
         assert_eq!(texts(deliveries[1].try_recv().unwrap()), ["0", "2", "3"]);
+
         batcher.flush();
         assert!(deliveries.iter_mut().all(|d| d.is_empty()), "an empty batch is not sent");
     }
@@ -211,6 +230,7 @@ mod tests {
             worker: WorkerId(0),
         };
         let request = Request::Range(Default::default());
+
         assert!(
             batcher
                 .read(Responder::callback(drop), Principal::Anonymous, request.clone())

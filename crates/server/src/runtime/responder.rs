@@ -93,6 +93,7 @@ impl Responder {
     /// any number of them.
     pub async fn unless_abandoned<T>(&mut self, wait: impl Future<Output = T>) -> Option<T> {
         let Responder::Unary { out, .. } = self else { return Some(wait.await) };
+
         tokio::select! {
             result = wait => Some(result),
             () = out.closed() => None,
@@ -107,11 +108,19 @@ impl Responder {
     /// Sends the result to the caller. Does nothing if the caller has stopped waiting.
     pub fn respond(self, result: Result<Response, api::Error>) {
         match (self, result) {
-            (Responder::Unary { out, .. }, result) => drop(out.send(result)),
-            (Responder::Callback(then), result) => (then.0)(result),
-            (Responder::RangeStream { out, .. }, Err(e)) => drop(out.send(Err(e))),
-            (Responder::Snapshot(out), Err(e)) => drop(out.send(Err(e))),
-            (Responder::Backup(out), Err(e)) => drop(out.send(Err(e))),
+            (Responder::Unary { out, .. }, result) => {
+                let _ = out.send(result);
+            }
+            (Responder::Callback(Callback(callback)), result) => callback(result),
+            (Responder::RangeStream { out, .. }, Err(e)) => {
+                let _ = out.send(Err(e));
+            }
+            (Responder::Snapshot(out), Err(e)) => {
+                let _ = out.send(Err(e));
+            }
+            (Responder::Backup(out), Err(e)) => {
+                let _ = out.send(Err(e));
+            }
             (
                 Responder::RangeStream { .. } | Responder::Snapshot(_) | Responder::Backup(_),
                 Ok(_),

@@ -32,14 +32,17 @@ impl Credentials {
     /// # Errors
     /// A file is missing, or a certificate and key do not match.
     pub fn open(config: &Config) -> Result<Credentials, Fatal> {
-        let (clients, peers) = (client_settings(config)?, peer_settings(config)?);
+        let clients = client_settings(config)?;
+        let peers = peer_settings(config)?;
+
         let urls = [
             &config.listen_client_urls,
             &config.listen_client_http_urls,
             &config.listen_metrics_urls,
         ];
         let is_needed = urls.into_iter().flatten().any(Url::is_tls);
-        let clients = match (!clients.is_empty()).then(|| CertStore::open(clients)).transpose() {
+        let opened = if clients.is_empty() { Ok(None) } else { CertStore::open(clients).map(Some) };
+        let clients = match opened {
             // Do not fail on unusable client TLS files if no listener needs them, because Go etcd
             // does not even read them in that case.
             Err(error) if !is_needed => {
@@ -48,6 +51,7 @@ impl Credentials {
             }
             opened => opened.map_err(Fatal::Config)?,
         };
+
         let peers = CertStore::open(peers).map_err(Fatal::Config)?;
         let connector =
             Arc::new(rafthttp::PeerConnector::new(peers.clone(), local_address(config)));
@@ -57,7 +61,8 @@ impl Credentials {
     /// Returns expiry and reload metrics for the client and the peer TLS files. A side that has no
     /// certificate is omitted.
     pub fn stats(&self) -> Vec<KeyFileStats> {
-        let sets = self.clients.iter().map(|live| ("client", live)).chain([("peer", &self.peers)]);
+        let clients = self.clients.iter().map(|live| ("client", live));
+        let sides = clients.chain([("peer", &self.peers)]);
         let stats = |(side, live): (&'static str, &Arc<CertStore>)| KeyFileStats {
             side,
             days: live.expiries().into_iter().map(|expiry| (expiry.file, expiry.days)).collect(),
@@ -65,7 +70,8 @@ impl Credentials {
             failures: live.failures(),
             stale: live.reload_error().is_some(),
         };
-        sets.map(stats).filter(|stats| !stats.days.is_empty()).collect()
+
+        sides.map(stats).filter(|stats| !stats.days.is_empty()).collect()
     }
 
     /// Returns the TLS acceptor for client URL `url`.
@@ -79,6 +85,7 @@ impl Credentials {
                  with HTTPS scheme"
             ))
         };
+
         let live = self.clients.clone().ok_or_else(missing)?;
         let server = tls::Server::new(live, PROTOCOLS).map_err(Fatal::Config)?;
         Ok(TlsPolicy {
@@ -101,6 +108,7 @@ impl Credentials {
                     .into(),
             )
         };
+
         let live = self.clients.clone().ok_or_else(missing)?;
         let server = Arc::new(tls::Server::new(live, PROTOCOLS).map_err(Fatal::Config)?);
         let addresses = metrics_san_resolver(config);
@@ -167,14 +175,16 @@ fn local_address(config: &Config) -> Option<IpAddr> {
     if !config.enabled(Gate::SetMemberLocalAddr) {
         return None;
     }
+
     let urls = join_urls(&config.initial_advertise_peer_urls);
     info!(
         "advertise-peer-urls" = urls,
         "searching for a suitable member local address in AdvertisePeerURLs"
     );
-    let addresses =
+
+    let mut addresses =
         config.initial_advertise_peer_urls.iter().filter_map(|url| url.host.parse::<IpAddr>().ok());
-    let found = addresses.into_iter().find(|ip| !ip.is_loopback() && !ip.is_unspecified());
+    let found = addresses.find(|ip| !ip.is_loopback() && !ip.is_unspecified());
     match found {
         Some(ip) => info!("LocalAddr" = %ip, "setting member local address"),
         None => warn!(
@@ -182,6 +192,7 @@ fn local_address(config: &Config) -> Option<IpAddr> {
             "unable to set a member local address due to lack of suitable local addresses"
         ),
     }
+
     found
 }
 
@@ -198,27 +209,34 @@ fn client_settings(config: &Config) -> Result<Settings, Fatal> {
         allowed_hostnames: config.client_cert_allowed_hostname.clone(),
         ..common(config)
     };
-    if config.auto_tls && !settings.is_empty() {
+
+    if !config.auto_tls {
+        return Ok(settings);
+    }
+    if !settings.is_empty() {
         warn!("ignoring client auto TLS since certs given");
+        return Ok(settings);
     }
-    match config.auto_tls && settings.is_empty() {
-        true => {
-            let urls = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
-            // With `--auto-tls`, keep verifying client certificates if `--trusted-ca-file` is set.
-            // Go etcd ignores that CA, and so serves the clients that the operator meant to keep
-            // out.
-            let settings = if settings.trusted_ca.is_empty() {
-                without_verification(config, &settings, "client")
-            } else {
-                settings
-            };
-            with_self_signed(config, settings, "client", &urls)
-        }
-        false => Ok(settings),
-    }
+
+    // With `--auto-tls`, keep verifying client certificates if `--trusted-ca-file` is set. Go etcd
+    // ignores that CA, and so serves the clients that the operator meant to keep out.
+    let settings = if settings.trusted_ca.is_empty() {
+        without_verification(config, &settings, "client")
+    } else {
+        settings
+    };
+
+    let urls = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
+    with_self_signed(config, settings, "client", &urls)
 }
 
 fn peer_settings(config: &Config) -> Result<Settings, Fatal> {
+    // As in Go etcd, SRV discovery without a trusted CA verifies peer certificates against the
+    // discovery domain. This applies only to the first start, because members know each other's
+    // addresses afterward.
+    let verifies_domain = !config.discovery_srv.is_empty()
+        && config.peer_trusted_ca_file.is_empty()
+        && !crate::config::has_wal(config);
     let settings = Settings {
         cert: config.peer_cert_file.clone(),
         key: config.peer_key_file.clone(),
@@ -229,25 +247,20 @@ fn peer_settings(config: &Config) -> Result<Settings, Fatal> {
         client_cert_auth: config.peer_client_cert_auth,
         allowed_cns: config.peer_cert_allowed_cn.clone(),
         allowed_hostnames: config.peer_cert_allowed_hostname.clone(),
-        // As in Go etcd, SRV discovery without a trusted CA verifies peer certificates against the
-        // discovery domain. This applies only to the first start, because members know each other's
-        // addresses afterward.
-        server_name: Some(config.discovery_srv.clone()).filter(|domain| {
-            !domain.is_empty()
-                && config.peer_trusted_ca_file.is_empty()
-                && !crate::config::has_wal(config)
-        }),
+        server_name: verifies_domain.then(|| config.discovery_srv.clone()),
         ..common(config)
     };
-    if config.peer_auto_tls && !settings.is_empty() {
+
+    if !config.peer_auto_tls {
+        return Ok(settings);
+    }
+    if !settings.is_empty() {
         warn!("ignoring peer auto TLS since certs given");
+        return Ok(settings);
     }
-    let is_auto = config.peer_auto_tls && settings.is_empty();
-    let settings = if is_auto { without_verification(config, &settings, "peer") } else { settings };
-    match is_auto {
-        true => with_self_signed(config, settings, "peer", &config.listen_peer_urls),
-        false => Ok(settings),
-    }
+
+    let settings = without_verification(config, &settings, "peer");
+    with_self_signed(config, settings, "peer", &config.listen_peer_urls)
 }
 
 fn common(config: &Config) -> Settings {
@@ -262,16 +275,17 @@ fn common(config: &Config) -> Settings {
 /// Drops the settings that would verify the other side. Go etcd ignores them with `--auto-tls` and
 /// `--peer-auto-tls`, and members could never satisfy them with self-signed certificates.
 fn without_verification(config: &Config, settings: &Settings, endpoint: &str) -> Settings {
-    if settings.requires_client_cert()
+    let verifies_clients = settings.requires_client_cert()
         || !settings.allowed_cns.is_empty()
-        || !settings.allowed_hostnames.is_empty()
-    {
+        || !settings.allowed_hostnames.is_empty();
+    if verifies_clients {
         warn!(
             endpoint,
             "ignoring client certificate authentication because auto TLS is enabled; any client \
              can connect"
         );
     }
+
     common(config)
 }
 
@@ -285,9 +299,12 @@ fn with_self_signed(
 ) -> Result<Settings, Fatal> {
     let hosts: Vec<String> = urls.iter().map(|url| url.host.clone()).collect();
     let dir = config.data_path().join("fixtures").join(dir);
+
     let generated =
         self_signed_cert(&dir, &hosts, config.self_signed_cert_validity).map_err(Fatal::Config)?;
-    let (cert, key) = (generated.cert.display().to_string(), generated.key.display().to_string());
+
+    let cert = generated.cert.display().to_string();
+    let key = generated.key.display().to_string();
     Ok(Settings { cert, key, skip_verify: true, ..settings })
 }
 
@@ -305,8 +322,10 @@ mod tests {
             ..Config::default()
         };
         assert_eq!(local_address(&config), None);
+
         config.feature_gates.set("SetMemberLocalAddr=true").unwrap();
         assert_eq!(local_address(&config), Some([192, 0, 2, 7].into()));
+
         config.initial_advertise_peer_urls =
             Url::parse_list("http://127.0.0.1:1,http://0.0.0.0:1").unwrap();
         assert_eq!(local_address(&config), None);
@@ -328,6 +347,7 @@ mod tests {
              {security}\ncipher-suites: [h]\ntls-min-version: TLS1.2\ntls-max-version: TLS1.3\n"
         ));
         let config = Config { client_crl_file: "i".into(), peer_crl_file: "i".into(), ..config };
+
         let expected = Settings {
             cert: "a".into(),
             key: "b".into(),
@@ -343,6 +363,7 @@ mod tests {
             crl: "i".into(),
             ..Settings::default()
         };
+
         assert_eq!(client_settings(&config).unwrap(), expected);
         assert_eq!(peer_settings(&config).unwrap(), expected);
     }
@@ -351,8 +372,10 @@ mod tests {
     fn san_verification_is_enabled_unless_skipped() {
         let default = Config::default();
         assert!(peer_san_resolver(&default).is_some() && metrics_san_resolver(&default).is_some());
+
         let peers = read("peer-transport-security: {skip-client-san-verification: true}");
         assert!(peer_san_resolver(&peers).is_none() && metrics_san_resolver(&peers).is_some());
+
         let scrapers = read("client-transport-security: {skip-client-san-verification: true}");
         assert!(
             peer_san_resolver(&scrapers).is_some() && metrics_san_resolver(&scrapers).is_none()

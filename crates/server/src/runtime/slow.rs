@@ -19,16 +19,21 @@ pub fn log_read(
     if let Some(received) = received {
         trace::log_read(request, outcome.as_ref().ok().copied(), received, started);
     }
+
     if took <= threshold {
         return;
     }
+
     let (prefix, text) = match request {
         Request::Range(r) => ("read-only range ", grpc::range_text(r)),
         Request::Txn(r) => ("read-only txn ", grpc::txn_text(r)),
         _ => return,
     };
-    let response =
-        outcome.as_ref().map_or_else(|_| String::new(), |response| response_summary(response));
+    let response = match outcome {
+        Ok(response) => response_summary(response),
+        Err(_) => String::new(),
+    };
+
     warn_slow(prefix, &text, &response, outcome.err(), took, threshold);
     metrics::SLOW_APPLY.inc();
 }
@@ -42,6 +47,7 @@ pub fn log_entries(count: u64, index: LogIndex, per_entry: Duration, threshold: 
     } else {
         format!("entries {first} to {index} (average per entry)")
     };
+
     warn_slow("", &text, "", None, per_entry, threshold);
     metrics::SLOW_APPLY.add(count);
 }
@@ -54,8 +60,10 @@ fn warn_slow(
     took: Duration,
     threshold: Duration,
 ) {
-    let (took, threshold) = (gocompat::format_duration(took), gocompat::format_duration(threshold));
+    let took = gocompat::format_duration(took);
+    let threshold = gocompat::format_duration(threshold);
     let text = "apply request took too long";
+
     match error {
         None => warn!(took, "expected-duration" = threshold, prefix, request, response, "{text}"),
         Some(error) => {
@@ -66,18 +74,18 @@ fn warn_slow(
 
 fn response_summary(response: &Response) -> String {
     use prost::Message as _;
+
     match response {
-        Response::Range(r) => {
-            format!("range_response_count:{} size:{}", r.kvs.len(), r.encoded_len())
+        Response::Range(range) => {
+            format!("range_response_count:{} size:{}", range.kvs.len(), range.encoded_len())
         }
-        Response::LargeRange(r) => {
-            format!(
-                "range_response_count:{} size:{}",
-                r.pairs,
-                r.first.len() + r.rest.as_ref().map_or(0, store::RangeCursor::bytes_left)
-            )
+        Response::LargeRange(range) => {
+            let rest_bytes = range.rest.as_ref().map_or(0, store::RangeCursor::bytes_left);
+            format!("range_response_count:{} size:{}", range.pairs, range.first.len() + rest_bytes)
         }
-        Response::Txn(r) => format!("responses:{} size:{}", r.responses.len(), r.encoded_len()),
+        Response::Txn(txn) => {
+            format!("responses:{} size:{}", txn.responses.len(), txn.encoded_len())
+        }
         _ => String::new(),
     }
 }

@@ -62,12 +62,14 @@ impl Collector {
         if !config.enable_distributed_tracing {
             return Ok(None);
         }
+
         let address = &config.distributed_tracing_address;
         let failed = |reason: String| {
             Fatal::Config(format!("--distributed-tracing-address={address}: {reason}"))
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|e| failed(e.to_string()))?;
+
         let exporter = {
             let _entered = runtime.enter();
             let endpoint = Endpoint::from_shared(format!("http://{address}"))
@@ -82,11 +84,15 @@ impl Collector {
             inner: exporter.map_err(|e| failed(e.to_string()))?,
             failing: AtomicBool::new(false),
         };
+
         let (shutdown, shutdown_rx) = oneshot::channel::<()>();
         // The thread exits when the shutdown sender is dropped.
         let thread = super::threads::spawn("spans", move || {
-            runtime.block_on(async { drop(shutdown_rx.await) })
+            runtime.block_on(async {
+                let _ = shutdown_rx.await;
+            })
         })?;
+
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(exporter)
             .with_sampler(Sampler::ParentBased(Box::new(sampler(
@@ -95,6 +101,7 @@ impl Collector {
             .with_resource(resource(config))
             .build();
         let tracer = provider.tracer("oxetcd");
+
         debug!(
             address,
             "service-name" = config.distributed_tracing_service_name,
@@ -103,6 +110,7 @@ impl Collector {
             "distributed tracing enabled"
         );
         info!("distributed tracing setup enabled");
+
         let child_tracer = Arc::new(provider.tracer("go.etcd.io/etcd"));
         let tracer =
             Arc::new(Recorder { tracer, child_tracer, propagator: TraceContextPropagator::new() });
@@ -120,8 +128,12 @@ impl Drop for Collector {
         if let Err(e) = self.provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT) {
             warn!(error = %e, "failed to flush tracing spans at shutdown");
         }
-        drop(self.shutdown.take());
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+
+        self.shutdown = None;
+        let thread = self.thread.take();
+        if let Some(thread) = thread
+            && thread.join().is_err()
+        {
             warn!("the span exporter thread panicked");
         }
     }
@@ -150,8 +162,10 @@ impl Service<http::Uri> for Dialer {
     }
 
     fn call(&mut self, uri: http::Uri) -> Self::Future {
-        let authority =
-            format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(443));
+        let host = uri.host().unwrap_or_default();
+        let port = uri.port_u16().unwrap_or(443);
+        let authority = format!("{host}:{port}");
+
         Box::pin(async move {
             let stream = client::connect_tcp(&authority).await?;
             stream.set_nodelay(true)?;
@@ -195,8 +209,10 @@ impl CallTracer for Recorder {
     ) -> Option<Arc<dyn Span>> {
         let parent = self.propagator.extract_with_context(&Context::new(), &Headers(origin));
         let name = format!("{service}/{method}");
+
         let server = origin.server.map(|server| {
-            let (host, port) = (server.ip().to_string(), i64::from(server.port()));
+            let host = server.ip().to_string();
+            let port = i64::from(server.port());
             [KeyValue::new("server.address", host), KeyValue::new("server.port", port)]
         });
         let call =
@@ -204,9 +220,12 @@ impl CallTracer for Recorder {
         let builder = SpanBuilder::from_name(name)
             .with_kind(SpanKind::Server)
             .with_attributes(call.into_iter().chain(server.into_iter().flatten()));
+
         let span = self.tracer.build_with_context(builder, &parent);
-        span.is_recording()
-            .then(|| Arc::new(OpenSpan::new(span, &self.child_tracer)) as Arc<dyn Span>)
+        if !span.is_recording() {
+            return None;
+        }
+        Some(Arc::new(OpenSpan::new(span, &self.child_tracer)))
     }
 }
 
@@ -242,31 +261,30 @@ impl OpenSpan {
 
 impl Span for OpenSpan {
     fn child(&self, name: &'static str) -> Box<dyn Span> {
-        Box::new(OpenSpan::new(
-            self.child_tracer.start_with_context(name, &self.context),
-            &self.child_tracer,
-        ))
+        let span = self.child_tracer.start_with_context(name, &self.context);
+        Box::new(OpenSpan::new(span, &self.child_tracer))
     }
 
     fn set(&self, name: &'static str, value: Attribute) {
-        self.context.span().set_attribute(match value {
+        let attribute = match value {
             Attribute::Text(value) => KeyValue::new(name, value),
             Attribute::Int(value) => KeyValue::new(name, value),
             Attribute::Bool(value) => KeyValue::new(name, value),
-        });
+        };
+        self.context.span().set_attribute(attribute);
     }
 
     fn record_error(&self, message: &str) {
-        self.context
-            .span()
-            .add_event("exception", vec![KeyValue::new("exception.message", message.to_owned())]);
+        let attributes = vec![KeyValue::new("exception.message", message.to_owned())];
+        self.context.span().add_event("exception", attributes);
     }
 
     fn end(&self, code: Code, message: &str) {
         let span = self.context.span();
         span.set_attribute(KeyValue::new("rpc.response.status_code", code_name(code)));
+
         // Mark the span as failed only for server errors. The other codes indicate client errors.
-        if matches!(
+        let is_server_error = matches!(
             code,
             Code::Unknown
                 | Code::DeadlineExceeded
@@ -274,9 +292,11 @@ impl Span for OpenSpan {
                 | Code::Internal
                 | Code::Unavailable
                 | Code::DataLoss
-        ) {
+        );
+        if is_server_error {
             span.set_status(Status::error(format!("{message:.MESSAGE_MAX$}")));
         }
+
         span.end();
     }
 }
@@ -315,6 +335,7 @@ impl sdk::SpanExporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let spans = batch.len();
         let outcome = self.inner.export(batch).await;
+
         let failed_before = self.failing.swap(outcome.is_err(), Ordering::Relaxed);
         match &outcome {
             Err(e) if !failed_before => {
@@ -323,6 +344,7 @@ impl sdk::SpanExporter for LoggingExporter {
             Ok(()) if failed_before => info!("tracing span export recovered"),
             _ => {}
         }
+
         outcome
     }
 
@@ -346,6 +368,7 @@ mod tests {
     #[test]
     fn resource_and_sampler_follow_config() {
         assert!(Collector::from_config(&Config::default()).unwrap().is_none());
+
         let config = Config {
             distributed_tracing_service_name: "etcd-a".into(),
             distributed_tracing_instance_id: "m1".into(),
@@ -359,10 +382,12 @@ mod tests {
         };
         assert_eq!(attributes(&config), ["service.instance.id=m1", "service.name=etcd-a"]);
         assert_eq!(attributes(&Config::default()), ["service.name=etcd"]);
+
         assert!(matches!(sampler(0), Sampler::AlwaysOff));
         assert!(
             matches!(sampler(250_000), Sampler::TraceIdRatioBased(ratio) if (ratio - 0.25).abs() < 1e-9)
         );
+
         let bad = Config {
             enable_distributed_tracing: true,
             distributed_tracing_address: "a b".into(),

@@ -53,44 +53,44 @@ pub fn range(
             .map_err(|e| client_error(&shared, e))?;
         let request = Request::Range(request);
         access::check_read(&principal, &request, &applied)?;
+
         failpoint::point!("beforeRangeStreamChunk");
         let first = cursor
             .try_next_chunk_inline(&applied)
             .transpose()
             .map_err(|e| client_error(&shared, e))?;
-        let rest = (!cursor.is_done()).then(|| RangeReader {
-            shared,
-            principal: principal.long_lived(),
-            request,
-            cursor,
-            owner,
-            flow,
-        });
+
+        let rest = if cursor.is_done() {
+            None
+        } else {
+            let principal = principal.long_lived();
+            Some(RangeReader { shared, principal, request, cursor, owner, flow })
+        };
         let rest =
             stream::try_unfold((readers, rest, None), |(readers, reader, unsent)| async move {
                 // The stream is polled again, so the transport has taken the previously read
                 // messages. Stop counting their bytes as unsent.
                 drop::<Option<Unsent>>(unsent);
                 let Some(reader) = reader else { return Ok(None) };
+
                 // Spawn the read in a `JoinSet`, so that it is canceled if the stream is dropped.
                 let mut task = JoinSet::new();
                 task.spawn(reader.step_when_memory_allows(readers.clone()));
                 let Some(Ok(step)) = task.join_next().await else {
                     return Err(api::Error::Stopped);
                 };
+
                 let (chunks, reader, unsent) = step?;
-                Ok(Some((
-                    stream::iter(chunks.into_iter().map(Ok)),
-                    (readers, reader, Some(unsent)),
-                )))
+                let chunks = stream::iter(chunks.into_iter().map(Ok));
+                Ok(Some((chunks, (readers, reader, Some(unsent)))))
             });
-        Ok(futures_util::StreamExt::chain(stream::iter(first.map(Ok)), rest.try_flatten()))
+
+        let first = stream::iter(first.map(Ok));
+        Ok(futures_util::StreamExt::chain(first, rest.try_flatten()))
     };
-    Box::pin(
-        start
-            .try_flatten_stream()
-            .map_ok(|chunk| pb::RangeStreamResponse { range_response: Some(chunk) }),
-    )
+
+    let chunks = start.try_flatten_stream();
+    Box::pin(chunks.map_ok(|chunk| pb::RangeStreamResponse { range_response: Some(chunk) }))
 }
 
 /// The part of a RangeStream that is still to be read.
@@ -112,7 +112,9 @@ impl RangeReader {
         let permit = StreamStep::acquire(&self.owner).await;
         let (chunks, reader) =
             readers.range_step(self.flow, move |yield_hook| self.step(yield_hook)).await?;
-        let unsent = permit.finish(chunks.iter().map(pb::RangeResponse::encoded_len).sum());
+
+        let bytes = chunks.iter().map(pb::RangeResponse::encoded_len).sum();
+        let unsent = permit.finish(bytes);
         Ok((chunks, reader, unsent))
     }
 
@@ -122,20 +124,25 @@ impl RangeReader {
         mut self,
         yield_hook: YieldHook<'_>,
     ) -> Result<(Vec<pb::RangeResponse>, Option<RangeReader>), api::Error> {
-        let (mut chunks, mut bytes) = (Vec::new(), 0);
+        let mut chunks = Vec::new();
+        let mut bytes = 0;
         while bytes < RANGE_STEP_BYTES && !self.cursor.is_done() {
             failpoint::point!("beforeRangeStreamChunk");
             let applied = self.shared.applied.load_full();
             access::check_read(&self.principal, &self.request, &applied)?;
+
             let chunk = self
                 .cursor
                 .next_chunk(&applied, yield_hook)
                 .map_err(|e| client_error(&self.shared, e))?;
             applied.drop_throttled(yield_hook);
+
             bytes += chunk.as_ref().map_or(0, pb::RangeResponse::encoded_len);
             chunks.extend(chunk);
         }
-        Ok((chunks, (!self.cursor.is_done()).then_some(self)))
+
+        let rest = if self.cursor.is_done() { None } else { Some(self) };
+        Ok((chunks, rest))
     }
 }
 
@@ -152,43 +159,59 @@ pub fn range_rest(
 ) -> ChunkStream<Bytes> {
     let (sender, mut parts) = mpsc::channel(1);
     let flow = Flow { client: owner.id(), class: Class::Read };
+
     tokio::spawn(async move {
-        let (mut compactions, revision) = (shared.applied.compactions(), cursor.pin().revision());
-        let (mut buffered, mut unsent, mut is_compacted) = (Vec::new(), None, false);
+        let mut compactions = shared.applied.compactions();
+        let revision = cursor.pin().revision();
+        let mut buffered = Vec::new();
+        let mut unsent = None;
+        let mut is_compacted = false;
+
         while cursor.bytes_left() > 0 && !sender.is_closed() {
+            // Wait until the client can take a part, unless memory for all parts is reserved.
             if unsent.is_none() {
                 tokio::select! {
                     biased;
                     _ = compactions.wait_for(|compacted| *compacted > revision), if !is_compacted => {
-                        (unsent, is_compacted) = (Unsent::try_new(&owner, cursor.bytes_left()), true);
+                        unsent = Unsent::try_new(&owner, cursor.bytes_left());
+                        is_compacted = true;
                         continue;
                     }
                     slot = sender.reserve() => if slot.is_err() { return },
                 }
             }
+
             let shared = shared.clone();
             let read = readers.range_step(flow, move |yield_hook| {
                 let part = cursor.next_window(&shared.applied.load_full(), &|bytes| {
                     yield_hook(bytes);
                     true
                 });
-                Ok((part.map_err(|e| client_error(&shared, e))?, cursor))
+                let part = part.map_err(|e| client_error(&shared, e))?;
+                Ok((part, cursor))
             });
-            let part;
-            (part, cursor) = match read.await {
+            let (part, advanced) = match read.await {
                 Ok(read) => read,
-                Err(e) => return drop(sender.send(Err(e)).await),
+                Err(e) => {
+                    let _ = sender.send(Err(e)).await;
+                    return;
+                }
             };
-            match unsent {
-                Some(_) => buffered.push(part),
-                None => drop(sender.send(Ok(part)).await),
+            cursor = advanced;
+
+            if unsent.is_some() {
+                buffered.push(part);
+            } else {
+                let _ = sender.send(Ok(part)).await;
             }
         }
+
         drop(cursor);
         for part in buffered {
-            drop(sender.send(Ok(part)).await);
+            let _ = sender.send(Ok(part)).await;
         }
     });
+
     Box::pin(stream::poll_fn(move |cx| parts.poll_recv(cx)))
 }
 
@@ -210,7 +233,9 @@ pub fn snapshot(
     + 'static,
 ) -> ChunkStream<pb::SnapshotResponse> {
     let steps = opened.map_ok(|(principal, db_snapshot, version)| {
-        let (principal, digest, started) = (principal.long_lived(), Sha256::new(), Instant::now());
+        let principal = principal.long_lived();
+        let digest = Sha256::new();
+        let started = Instant::now();
         let log = SnapshotSave::start(db_snapshot.size(), &version);
         let reader = SnapshotReader {
             shared,
@@ -222,13 +247,16 @@ pub fn snapshot(
             started,
             log,
         };
+
         stream::try_unfold((readers, Some(reader)), |(readers, reader)| async move {
             let Some(reader) = reader else { return Ok(None) };
             let (messages, reader) =
                 readers.snapshot_step(move |yield_hook| reader.step(yield_hook)).await?;
-            Ok(Some((stream::iter(messages.into_iter().map(Ok)), (readers, reader))))
+            let messages = stream::iter(messages.into_iter().map(Ok));
+            Ok(Some((messages, (readers, reader))))
         })
     });
+
     Box::pin(steps.try_flatten_stream().try_flatten())
 }
 
@@ -253,19 +281,24 @@ impl SnapshotReader {
         yield_hook: YieldHook<'_>,
     ) -> Result<(Vec<pb::SnapshotResponse>, Option<SnapshotReader>), api::Error> {
         self.check_access(&self.shared.applied.load())?;
+
         let total = self.db_snapshot.size();
-        let mut buffer = vec![0; (total - self.sent).min(SNAPSHOT_STEP_BYTES as u64) as usize];
+        let step_bytes = (total - self.sent).min(SNAPSHOT_STEP_BYTES as u64);
+        let mut buffer = vec![0; step_bytes as usize];
         self.db_snapshot.read(self.sent, &mut buffer).map_err(|error| match error {
             ReadError::Aborted => {
                 api::Error::Coded(api::Code::Unavailable, error.to_string().into())
             }
             ReadError::Disk(e) => client_error(&self.shared, e),
         })?;
-        let (mut buffer, mut messages) = (Bytes::from(buffer), Vec::new());
+
+        let mut buffer = Bytes::from(buffer);
+        let mut messages = Vec::new();
         let message = |blob, remaining_bytes| {
             let version = self.version.clone();
             pb::SnapshotResponse { header: None, remaining_bytes, blob, version }
         };
+
         while !buffer.is_empty() {
             let blob = buffer.split_to(buffer.len().min(SNAPSHOT_MESSAGE_BYTES));
             self.digest.update(&blob);
@@ -273,16 +306,20 @@ impl SnapshotReader {
             self.sent += blob.len() as u64;
             messages.push(message(blob, total - self.sent));
         }
+
         if self.sent < total {
             return Ok((messages, Some(self)));
         }
-        messages.push(message(Bytes::copy_from_slice(&self.digest.finalize()), 0));
+
+        let checksum = Bytes::copy_from_slice(&self.digest.finalize());
+        messages.push(message(checksum, 0));
         self.log.finish();
         metrics::BACKEND_SNAPSHOT.observe_seconds(self.started.elapsed());
         Ok((messages, None))
     }
 
     fn check_access(&self, applied: &Applied) -> Result<(), api::Error> {
-        applied.auth().check_admin(&self.principal.claim(applied.auth())?)
+        let claim = self.principal.claim(applied.auth())?;
+        applied.auth().check_admin(&claim)
     }
 }

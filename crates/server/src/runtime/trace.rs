@@ -31,15 +31,18 @@ pub fn log_read(
     if !should_trace(received, ended) {
         return;
     }
+
     let (operation, is_serializable, mut detail) = match request {
-        Request::Range(r) => {
+        Request::Range(range) => {
             let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
-            let keys = format!("range_begin:{}; range_end:{}; ", text(&r.key), text(&r.range_end));
-            ("range", r.serializable, keys)
+            let begin = text(&range.key);
+            let end = text(&range.range_end);
+            ("range", range.serializable, format!("range_begin:{begin}; range_end:{end}; "))
         }
         Request::Txn(_) => ("transaction", false, "read_only:true; ".to_owned()),
         _ => return,
     };
+
     let pairs = match response {
         Some(Response::Range(r)) => Some(r.kvs.len()),
         Some(Response::LargeRange(r)) => Some(r.pairs),
@@ -49,9 +52,12 @@ pub fn log_read(
         // Writing to a String can't fail.
         let _ = write!(detail, "response_count:{pairs}; ");
     }
-    detail += &response.map_or_else(String::new, revision);
-    let first = if is_serializable { "waiting for a thread" } else { READ_INDEX_STEP };
-    log_trace(operation, &detail, received, &[(first, started), ("range keys", ended)]);
+    if let Some(response) = response {
+        detail += &revision(response);
+    }
+
+    let first_step = if is_serializable { "waiting for a thread" } else { READ_INDEX_STEP };
+    log_trace(operation, &detail, received, &[(first_step, started), ("range keys", ended)]);
 }
 
 /// Logs a trace if a write was slow.
@@ -59,6 +65,7 @@ pub fn log_write(response: &Response, received: Instant, ended: Instant) {
     if !should_trace(received, ended) {
         return;
     }
+
     let operation = match response {
         Response::Put(_) => "put",
         Response::DeleteRange(_) => "delete_range",
@@ -66,6 +73,7 @@ pub fn log_write(response: &Response, received: Instant, ended: Instant) {
         Response::Compact(_) => "compact",
         _ => return,
     };
+
     log_trace(operation, &revision(response), received, &[("process raft request", ended)]);
 }
 
@@ -79,19 +87,21 @@ fn revision(response: &Response) -> String {
         Response::Compact(r) => &r.header,
         _ => &None,
     };
-    header
-        .as_ref()
-        .map_or_else(String::new, |header| format!("response_revision:{}; ", header.revision))
+
+    let Some(header) = header else { return String::new() };
+    format!("response_revision:{}; ", header.revision)
 }
 
 /// Formats the steps of a request that took longer than `TRACE_THRESHOLD / (steps.len() + 1)`. Each
 /// step is given as its name and end time.
 fn long_steps(started: Instant, steps: &[(&str, Instant)]) -> Vec<String> {
     let share = TRACE_THRESHOLD / u32::try_from(steps.len() + 1).unwrap_or(u32::MAX);
+
     let mut before = started;
     let mut long = Vec::new();
     for (name, until) in steps {
-        let took = until.saturating_duration_since(std::mem::replace(&mut before, *until));
+        let took = until.saturating_duration_since(before);
+        before = *until;
         if took > share {
             long.push(format!("'{name}'  (duration: {})", gocompat::format_duration(took)));
         }
@@ -100,9 +110,11 @@ fn long_steps(started: Instant, steps: &[(&str, Instant)]) -> Vec<String> {
 }
 
 fn log_trace(operation: &str, detail: &str, started: Instant, steps: &[(&str, Instant)]) {
-    let (now, took) = (jiff::Zoned::now(), started.elapsed());
+    let now = jiff::Zoned::now();
+    let took = started.elapsed();
     let start = now.saturating_sub(jiff::SignedDuration::try_from(took).unwrap_or_default());
     let steps = long_steps(started, steps);
+
     LogRecord::new(Level::Info, "trace")
         .with("trace_id", NEXT_TRACE_ID.fetch_add(1, Ordering::Relaxed))
         .with_str("operation", operation)

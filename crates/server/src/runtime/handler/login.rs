@@ -14,33 +14,45 @@ use store::Applied;
 
 /// Verifies a name and password and returns a token. Starts over if the auth revision changed
 /// meanwhile, because the password may have changed.
-pub async fn login(handler: &Handler, r: pb::AuthenticateRequest) -> Result<Response, Error> {
+pub async fn login(handler: &Handler, request: pb::AuthenticateRequest) -> Result<Response, Error> {
     let auth = &handler.shared.auth;
     read_barrier(handler).await?;
+
     loop {
         let applied = handler.shared.applied.load_full();
-        let stored = stored_password(&applied, &r.name).inspect_err(|error| {
+        let stored = stored_password(&applied, &request.name).inspect_err(|error| {
             // Do not warn about `AuthNotEnabled`, because clients that have credentials always try
             // to log in, even while auth is disabled.
             if *error != Error::AuthNotEnabled {
-                tracing::warn!(user = r.name, %error, "invalid authentication was requested");
+                tracing::warn!(user = request.name, %error, "invalid authentication was requested");
             }
         })?;
-        if !auth.passwords.verify(r.password.clone(), stored).await? {
-            tracing::info!(user_name = r.name, "invalid password");
-            tracing::warn!(user = r.name, error = %Error::AuthFailed, "invalid authentication was requested");
+
+        let is_valid = auth.passwords.verify(request.password.clone(), stored).await?;
+        if !is_valid {
+            tracing::info!(user_name = request.name, "invalid password");
+            tracing::warn!(
+                user = request.name,
+                error = %Error::AuthFailed,
+                "invalid authentication was requested"
+            );
             return Err(Error::AuthFailed);
         }
-        let (name, simple_token) = (r.name.clone(), auth.provider.prefix()?);
-        let assign =
-            pb::InternalAuthenticateRequest { name, simple_token, password: String::new() };
-        let Response::TokenAssigned { response, auth_revision } =
-            handler.call_core(Principal::Anonymous, Request::AssignToken(assign)).await?
-        else {
+
+        let assign = pb::InternalAuthenticateRequest {
+            name: request.name.clone(),
+            simple_token: auth.provider.prefix()?,
+            password: String::new(),
+        };
+        let assigned =
+            handler.call_core(Principal::Anonymous, Request::AssignToken(assign)).await?;
+        let Response::TokenAssigned { response, auth_revision } = assigned else {
             return Err(Error::Other("internal error: unexpected response to a login".into()));
         };
-        let response =
-            auth.passwords.run(auth.issue_token(response, r.name.clone(), auth_revision)).await?;
+
+        let issue = auth.issue_token(response, request.name.clone(), auth_revision);
+        let response = auth.passwords.run(issue).await?;
+
         if applied.auth().revision() == handler.shared.applied.load().auth().revision() {
             return Ok(Response::Authenticate(response));
         }
@@ -73,7 +85,8 @@ pub async fn verify_locally(handler: &Handler, login: Login) -> Result<Principal
 /// call.
 async fn read_barrier(handler: &Handler) -> Result<(), Error> {
     let linearize = Request::MemberList(pb::MemberListRequest { linearizable: true });
-    handler.call_core(Principal::Member, linearize).await.map(drop)
+    handler.call_core(Principal::Member, linearize).await?;
+    Ok(())
 }
 
 /// Checks that the caller is an administrator before a new password is hashed, so that unauthorized
@@ -85,11 +98,13 @@ async fn read_barrier(handler: &Handler) -> Result<(), Error> {
 pub async fn may_change_users(handler: &Handler, principal: &Principal) -> Result<(), Error> {
     let check = || {
         let applied = handler.shared.applied.load_full();
-        applied.auth().check_admin(&principal.claim(applied.auth())?)
+        let claim = principal.claim(applied.auth())?;
+        applied.auth().check_admin(&claim)
     };
     if check().is_ok() {
         return Ok(());
     }
+
     // This member may not have applied the entry that made the caller an administrator yet.
     read_barrier(handler).await?;
     check()
@@ -99,20 +114,23 @@ fn stored_password(applied: &Applied, name: &str) -> Result<Bytes, Error> {
     if !applied.auth().is_enabled() {
         return Err(Error::AuthNotEnabled);
     }
+
     let user = applied.auth().user(name).ok_or(Error::AuthFailed)?;
-    match user.options.is_some_and(|options| options.no_password) {
-        true => Err(Error::Other(
+    if user.options.is_some_and(|options| options.no_password) {
+        return Err(Error::Other(
             "auth: authentication failed, password was given for no password user".into(),
-        )),
-        false => Ok(user.password.clone()),
+        ));
     }
+    Ok(user.password.clone())
 }
 
 /// Returns the new password in `request` that must be hashed, if any.
 pub fn new_password(request: &Request) -> Option<&str> {
     match request {
-        Request::UserAdd(r) => (!has_no_password(r)).then_some(r.password.as_str()),
-        Request::UserChangePassword(r) => (!r.password.is_empty()).then_some(r.password.as_str()),
+        Request::UserAdd(add) if !has_no_password(add) => Some(&add.password),
+        Request::UserChangePassword(change) if !change.password.is_empty() => {
+            Some(&change.password)
+        }
         _ => None,
     }
 }
@@ -125,16 +143,16 @@ fn has_no_password(r: &pb::AuthUserAddRequest) -> bool {
 /// user created with `no_password`.
 pub fn with_hash(request: Request, hashed: Option<String>) -> Request {
     match request {
-        Request::UserAdd(r) => Request::UserAdd(pb::AuthUserAddRequest {
+        Request::UserAdd(add) => Request::UserAdd(pb::AuthUserAddRequest {
             password: String::new(),
             hashed_password: hashed.unwrap_or_default(),
-            ..r
+            ..add
         }),
-        Request::UserChangePassword(r) => {
+        Request::UserChangePassword(change) => {
             Request::UserChangePassword(pb::AuthUserChangePasswordRequest {
                 password: String::new(),
-                hashed_password: hashed.unwrap_or(r.hashed_password),
-                ..r
+                hashed_password: hashed.unwrap_or(change.hashed_password),
+                ..change
             })
         }
         other => other,
@@ -160,6 +178,7 @@ mod tests {
         };
         let change =
             pb::AuthUserChangePasswordRequest { password: "secret".into(), ..Default::default() };
+
         for (request, hashed) in [
             (add(false), Some("secret")),
             (add(true), None),

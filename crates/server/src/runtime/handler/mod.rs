@@ -68,6 +68,7 @@ impl Handler {
     fn send(&self, responder: Responder, principal: Principal, request: Request) {
         let reserve = if responder.flow().class == Class::Control { CONTROL_RESERVE } else { 0 };
         let call = Call::new(responder, principal, request, self.shared.limits.max_txn_ops);
+
         match self.inbox.try_send_without_wake(Input::Call(call).into(), reserve) {
             Ok(true) => self.waker.notify_one(),
             Ok(false) => {}
@@ -82,15 +83,16 @@ impl Handler {
         if self.shared.status.is_caught_up() || !reads_local_state(&request) {
             return self.authenticate_and_dispatch(caller, responder, request);
         }
+
         let this = self.clone();
         tokio::spawn(async move {
-            let Some(caught_up) = responder.unless_abandoned(this.shared.status.catch_up()).await
-            else {
-                return;
-            };
-            match caught_up {
-                true => this.authenticate_and_dispatch(caller, responder, request),
-                false => responder.respond(Err(api::Error::Timeout)),
+            let catch_up = this.shared.status.catch_up();
+            let Some(is_caught_up) = responder.unless_abandoned(catch_up).await else { return };
+
+            if is_caught_up {
+                this.authenticate_and_dispatch(caller, responder, request);
+            } else {
+                responder.respond(Err(api::Error::Timeout));
             }
         });
     }
@@ -129,6 +131,7 @@ impl Handler {
                 request,
             );
         }
+
         match request {
             Request::UserAdd(_) | Request::UserChangePassword(_) => {
                 self.hash_password_and_send(responder, principal, request)
@@ -150,6 +153,7 @@ impl Handler {
         let Some(password) = login::new_password(&request).map(str::to_owned) else {
             return self.send(responder, principal, login::with_hash(request, None));
         };
+
         let handler = self.clone();
         tokio::spawn(async move {
             let hashed = async {
@@ -157,6 +161,7 @@ impl Handler {
                 login::may_change_users(&handler, &principal).await?;
                 handler.shared.auth.passwords.hash(password).await
             };
+
             let Some(hashed) = responder.unless_abandoned(hashed).await else { return };
             match hashed {
                 Ok(hashed) => {
@@ -210,7 +215,7 @@ impl Handler {
                 Ok(outcome) => outcome.unwrap_or(Err(api::Error::Stopped)),
                 Err(_) => Err(api::Error::Timeout),
             };
-            drop(out.send(outcome));
+            let _ = out.send(outcome);
         });
         response
     }
@@ -220,7 +225,9 @@ impl Handler {
         let handler = self.clone();
         tokio::spawn(async move {
             tokio::select! {
-                outcome = login::login(&handler, request) => drop(out.send(outcome)),
+                outcome = login::login(&handler, request) => {
+                    let _ = out.send(outcome);
+                }
                 // The client canceled the request.
                 () = out.closed() => {}
             }
@@ -237,6 +244,7 @@ impl grpc::MemberApi for Handler {
         if let Request::LeaseKeepAlive(_) = request {
             return self.keep_alive(caller, request);
         }
+
         let (out, response) = oneshot::channel();
         let responder = Responder::for_client(out, self.worker, &caller, &request);
         self.admit(caller, responder, request);
@@ -251,11 +259,9 @@ impl grpc::MemberApi for Handler {
     ) -> ChunkStream<pb::RangeStreamResponse> {
         let (out, admitted) = oneshot::channel();
         let flow = Flow { client: caller.connection, class: Class::Read };
-        self.admit(
-            caller,
-            Responder::RangeStream { out, worker: self.worker, flow },
-            Request::Range(request.clone()),
-        );
+        let responder = Responder::RangeStream { out, worker: self.worker, flow };
+        self.admit(caller, responder, Request::Range(request.clone()));
+
         streams::range(self.shared.clone(), self.readers.clone(), admitted, request, owner, flow)
     }
 
@@ -265,20 +271,21 @@ impl grpc::MemberApi for Handler {
 
     fn snapshot(&self, caller: Caller) -> ChunkStream<pb::SnapshotResponse> {
         let this = self.clone();
-        streams::snapshot(self.shared.clone(), self.readers.clone(), async move {
+        let opened = async move {
             if !this.shared.status.catch_up().await {
                 return Err(api::Error::Timeout);
             }
             let principal = this.authenticate(caller).await;
-            let (out, opened) = oneshot::channel();
-            this.dispatch(
-                Responder::Snapshot(out),
-                principal.clone(),
-                Request::Snapshot(pb::SnapshotRequest {}),
-            );
-            let (snapshot, version) = opened.await.unwrap_or(Err(api::Error::Stopped))?;
+
+            let (out, response) = oneshot::channel();
+            let request = Request::Snapshot(pb::SnapshotRequest {});
+            this.dispatch(Responder::Snapshot(out), principal.clone(), request);
+
+            let (snapshot, version) = response.await.unwrap_or(Err(api::Error::Stopped))?;
             Ok((principal, snapshot, version))
-        })
+        };
+
+        streams::snapshot(self.shared.clone(), self.readers.clone(), opened)
     }
 
     fn authenticate(&self, caller: Caller) -> BoxFuture<'static, Principal> {
@@ -293,8 +300,10 @@ impl grpc::MemberApi for Handler {
         let mut changes = shared.applied.watch_auth();
         let check = move || {
             let applied = shared.applied.load();
-            applied.auth().check(&principal.claim(applied.auth())?, &key, &[], AccessType::Write)
+            let claim = principal.claim(applied.auth())?;
+            applied.auth().check(&claim, &key, &[], AccessType::Write)
         };
+
         Box::pin(async move {
             loop {
                 if let Err(error) = check() {
@@ -358,6 +367,7 @@ impl grpc::MemberApi for Handler {
             serializable,
             ..Default::default()
         };
+
         self.dispatch(Responder::unary(out, self.worker), Principal::Member, Request::Range(range));
         response
     }
@@ -365,6 +375,7 @@ impl grpc::MemberApi for Handler {
     fn stats(&self) -> MemberStats {
         let applied = self.shared.applied.load();
         let status = self.shared.stats.lock().clone();
+
         // Counting all keys is cheap because the key index stores subtree counts.
         let all = pb::RangeRequest {
             key: Bytes::from_static(b"\0"),
@@ -373,6 +384,7 @@ impl grpc::MemberApi for Handler {
             ..Default::default()
         };
         let alarms = applied.alarms().into_iter();
+
         MemberStats {
             backup: *self.shared.backup.lock(),
             cluster_version: applied.cluster_version().map(str::to_owned),
@@ -414,8 +426,12 @@ fn normalize_peer_urls(mut request: Request) -> Result<Request, api::Error> {
         // Reject a port above 65535, although Go etcd accepts it, because a voter that cannot be
         // dialed may cost the cluster its quorum.
         let is_dialable = |url: &Url| url.socket_path().is_some() || url.has_port();
-        let parsed = Url::parse_all(&*urls).ok().filter(|parsed| parsed.iter().all(is_dialable));
-        *urls = parsed.ok_or(api::Error::MemberBadURLs)?.iter().map(Url::to_string).collect();
+        let parsed = Url::parse_all(&*urls).map_err(|_| api::Error::MemberBadURLs)?;
+        if !parsed.iter().all(is_dialable) {
+            return Err(api::Error::MemberBadURLs);
+        }
+
+        *urls = parsed.iter().map(Url::to_string).collect();
     }
     Ok(request)
 }
@@ -424,10 +440,10 @@ fn normalize_peer_urls(mut request: Request) -> Result<Request, api::Error> {
 pub fn versions(shared: &Shared) -> (String, String) {
     let applied = shared.applied.load();
     let or_else = |version: Option<&str>, unknown: &str| version.unwrap_or(unknown).to_owned();
-    (
-        or_else(applied.cluster_version(), "not_decided"),
-        or_else(applied.storage_version(), "unknown"),
-    )
+
+    let cluster = or_else(applied.cluster_version(), "not_decided");
+    let storage = or_else(applied.storage_version(), "unknown");
+    (cluster, storage)
 }
 
 #[cfg(test)]
@@ -438,15 +454,14 @@ mod tests {
     fn peer_urls_are_normalized_or_rejected() {
         let add = |urls: &[&str]| {
             let peer_ur_ls = urls.iter().map(|url| (*url).to_owned()).collect();
-            match normalize_peer_urls(Request::MemberAdd(pb::MemberAddRequest {
-                peer_ur_ls,
-                is_learner: false,
-            })) {
+            let request = pb::MemberAddRequest { peer_ur_ls, is_learner: false };
+            match normalize_peer_urls(Request::MemberAdd(request)) {
                 Ok(Request::MemberAdd(r)) => Ok(r.peer_ur_ls),
                 Ok(other) => panic!("{other:?}"),
                 Err(e) => Err(e),
             }
         };
+
         assert_eq!(
             add(&["http://b:2", " HTTP://a:1"]),
             Ok(vec!["http://a:1".into(), "http://b:2".into()])

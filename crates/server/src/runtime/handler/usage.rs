@@ -25,8 +25,10 @@ impl grpc::UsageApi for Handler {
             if !self.shared.status.catch_up().await {
                 return Err(Error::Timeout);
             }
+
             let applied = self.shared.applied.load();
-            applied.auth().check_admin(&principal.claim(applied.auth())?)?;
+            let claim = principal.claim(applied.auth())?;
+            applied.auth().check_admin(&claim)?;
             Ok(applied.header())
         })
     }
