@@ -13,14 +13,21 @@ use std::time::Instant;
 /// The thread could not be spawned.
 pub fn start(inbox: Inbox, lifecycle: Lifecycle) -> Result<Sender<Box<ApplyJob>>, Fatal> {
     let (sender, jobs) = queue::<Box<ApplyJob>>(1);
+
     spawn("apply", move || {
         for job in jobs.iter() {
             let started = Instant::now();
             match job.run() {
-                Ok(done) => drop(inbox.send(Message::Applied(Box::new(done), started.elapsed()))),
-                Err(e) => return drop(lifecycle.fail(e)),
+                Ok(done) => {
+                    let _ = inbox.send(Message::Applied(Box::new(done), started.elapsed()));
+                }
+                Err(e) => {
+                    lifecycle.fail(e);
+                    return;
+                }
             }
         }
     })?;
+
     Ok(sender)
 }

@@ -48,6 +48,7 @@ pub fn start(
         clock: Clock::start(),
     };
     host.set_status(Status::default());
+
     let origin = Origin {
         cluster_id: identity.cluster_id,
         is_external: false,
@@ -82,7 +83,8 @@ impl LocalMember {
         let call =
             Call::new(responder(out), Principal::Member, request, self.shared.limits.max_txn_ops);
         // If the core has stopped, this drops the responder, which ends the wait.
-        drop(self.inbox.send(Input::Call(call).into()));
+        let _ = self.inbox.send(Input::Call(call).into());
+
         let result = result.blocking_recv().unwrap_or(Err(api::Error::Stopped));
         result.map_err(|e| Error::Cluster(format!("cannot read the member's state: {e}")))
     }
@@ -129,11 +131,15 @@ impl Source for LocalMember {
     }
 
     fn confirm(&self) -> Result<Confirmation, Error> {
-        let at = Some(self.now());
+        let requested_at = self.now();
         let request = Request::MemberList(pb::MemberListRequest { linearizable: true });
-        self.call(request, |out| Responder::callback(|result| drop(out.send(result))))?;
+        self.call(request, |out| {
+            Responder::callback(|result| {
+                let _ = out.send(result);
+            })
+        })?;
 
-        Ok(Confirmation { point: self.shared.applied.load().point(), at })
+        Ok(Confirmation { point: self.shared.applied.load().point(), at: Some(requested_at) })
     }
 
     fn provenance(&self) -> Option<Provenance> {
@@ -241,11 +247,13 @@ struct Reader {
 
 impl io::Read for Reader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let len = (self.snapshot.size() - self.offset).min(buffer.len() as u64) as usize;
+        let remaining = self.snapshot.size() - self.offset;
+        let len = remaining.min(buffer.len() as u64) as usize;
         if len > 0 {
             let read = self.snapshot.read(self.offset, &mut buffer[..len]);
             read.map_err(|e| io::Error::other(e.to_string()))?;
         }
+
         self.offset += len as u64;
         Ok(len)
     }
@@ -316,7 +324,12 @@ pub fn restore(
     for error in &restored.warnings {
         warn!(error, "used other backup objects in place of a damaged one");
     }
-    let members = latest_members.map_or_else(|| restored.members(), Ok)?;
+
+    let members = match latest_members {
+        Some(members) => members,
+        None => restored.members()?,
+    };
+
     if must_wait(&members) {
         return Ok(None);
     }

@@ -62,15 +62,18 @@ impl Core {
     pub fn run(mut self) {
         let shared = self.shared.clone();
         let lifecycle = &shared.lifecycle;
+
         if let Err(e) = self.event_loop() {
             lifecycle.fail(e);
         }
+
         let backup = self.backup.take();
         if lifecycle.phase() == Phase::Failed {
             drop(self);
         } else if let Err(e) = self.close() {
             lifecycle.fail(e);
         }
+
         if let Some(backup) = backup {
             backup.close();
         }
@@ -83,11 +86,13 @@ impl Core {
         self.recorder.publish_status(&self.member, &self.shared.stats);
         let startup = self.member.take_effects();
         self.dispatch(self.clock.now_ms(), startup)?;
+
         while !self.member.is_stopped() {
             let now = self.receive_inputs()?;
             if self.shared.lifecycle.phase() == Phase::Failed {
                 break;
             }
+
             while self.step(now)? {}
             self.publish_status();
         }
@@ -100,6 +105,7 @@ impl Core {
         drop(peers);
         // Drop the inbox, so that further requests fail immediately.
         drop(inbox);
+
         let mut outputs = Vec::new();
         member.stop_and_verify(wal.into_writer()?, verify, &mut outputs)?;
         for output in outputs {
@@ -107,6 +113,7 @@ impl Core {
                 responder.respond(result);
             }
         }
+
         if verify.any() {
             info!("verification of state and data files successful at shutdown");
         }
@@ -117,7 +124,9 @@ impl Core {
     /// Returns the current time.
     fn receive_inputs(&mut self) -> Result<u64, Fatal> {
         let timer_ms = self.member.next_tick_ms().saturating_sub(self.clock.now_ms());
-        let wait = Duration::from_millis(if self.peers.prepare_to_wait() { timer_ms } else { 0 });
+        let may_wait = self.peers.prepare_to_wait();
+        let wait = Duration::from_millis(if may_wait { timer_ms } else { 0 });
+
         // Let network threads serve linearizable reads directly only while the core thread is
         // waiting for input. A core thread that is blocked on its disk must not appear to be
         // serving.
@@ -127,18 +136,25 @@ impl Core {
         if first.is_some() {
             self.shared.scheduler.record_request(Instant::now());
         }
+
         let now = self.clock.now_ms();
         if self.member.has_peers() && self.member.next_tick_ms() <= now {
-            self.member.handle(now, Input::ActivePeers(self.peers.active_since_ms(now)))?;
+            let active = self.peers.active_since_ms(now);
+            self.member.handle(now, Input::ActivePeers(active))?;
         }
+
         let events: Vec<PeerEvent> = self.peers.drain().take(BATCH_MAX).collect();
-        events.into_iter().try_for_each(|event| self.handle_peer_event(now, event))?;
+        for event in events {
+            self.handle_peer_event(now, event)?;
+        }
+
         for message in first.into_iter().chain(self.inbox.try_iter().take(BATCH_MAX)) {
             match message {
                 Message::Input(Input::Shutdown) => {
                     // Refresh the connected peers first, because a leader that shuts down transfers
                     // leadership to the voter that has been connected longest.
-                    self.member.handle(now, Input::ActivePeers(self.peers.active_since_ms(now)))?;
+                    let active = self.peers.active_since_ms(now);
+                    self.member.handle(now, Input::ActivePeers(active))?;
                     self.member.handle(now, Input::Shutdown)?;
                 }
                 Message::Input(input) => self.member.handle(now, input)?,
@@ -149,6 +165,7 @@ impl Core {
                 Message::Peers => {}
             }
         }
+
         Ok(now)
     }
 
@@ -158,7 +175,7 @@ impl Core {
             PeerEvent::Process { message, ack } => {
                 self.member.handle(now, message)?;
                 // Ignore the error if the sender has stopped waiting.
-                drop(ack.send(Ok(())));
+                let _ = ack.send(Ok(()));
             }
             PeerEvent::Unreachable(peer) => self.member.handle(now, Input::Unreachable(peer))?,
             PeerEvent::Snapshot { to, arrived } => {
@@ -172,11 +189,14 @@ impl Core {
     /// Schedules a shutdown after this member was removed from the cluster. As in Go etcd, a short
     /// delay lets its last messages reach the peers.
     fn on_removed(&self) {
-        if !self.shared.status.mark_removed() {
+        let is_first_report = self.shared.status.mark_removed();
+        if !is_first_report {
             return;
         }
+
         warn!(error = "the member has been permanently removed from the cluster", "server error");
         warn!("data-dir used by this member must be removed");
+
         let lifecycle = self.shared.lifecycle.clone();
         let stop = move || {
             lifecycle.sleep(REMOVED_WAIT);
@@ -192,8 +212,10 @@ impl Core {
     fn on_members_changed(&mut self) {
         let applied = self.member.applied().clone();
         self.peers.sync_members(&applied);
+
         self.shared.status.set_learner(self.member.is_learner());
         self.host.on_role(self.member.is_learner());
+
         if self.member.has_peers()
             && let Err(e) = self.wal.spawn_thread(&self.inbox_sender, &self.shared.lifecycle)
         {
@@ -204,10 +226,13 @@ impl Core {
     /// Steps the member and dispatches its effects. Returns whether the WAL was synced on this
     /// thread, in which case the next step can follow at once.
     fn step(&mut self, now: u64) -> Result<bool, Fatal> {
-        let (started, compacts) = (Instant::now(), self.member.compacts_at(now));
+        let started = Instant::now();
+        let compacts = self.member.compacts_at(now);
         let applies_inline = !self.member.has_peers();
+
         let effects = self.member.step(now)?;
         let took = started.elapsed();
+
         if applies_inline {
             self.recorder.record_apply(&self.member, took, self.shared.limits.slow_apply);
         }
@@ -216,15 +241,18 @@ impl Core {
             // Requests need this thread too, so it does not yield.
             self.shared.scheduler.charge(took, started + took);
         }
+
         self.dispatch(now, effects)
     }
 
     /// Carries out a step's effects. Returns whether the WAL was synced on this thread.
     fn dispatch(&mut self, now: u64, effects: Effects<Responder>) -> Result<bool, Fatal> {
         self.peers.send(effects.messages);
+
         // Update the health status before a client learns that its defragmentation has finished.
         self.update_health();
         self.deliver(effects.outputs);
+
         let Some(done) = self.wal.submit(effects.wal_tasks)? else { return Ok(false) };
         self.member.handle(now, Input::WalSynced(Box::new(done)))?;
         Ok(true)
@@ -246,8 +274,8 @@ impl Core {
     /// Updates the overall gRPC health status.
     fn update_health(&self) {
         let defragmenting = self.stop_grpc_on_defrag && self.member.is_defragmenting();
-        let healthy = !defragmenting;
-        if self.shared.status.set_healthy(healthy) {
+        let has_changed = self.shared.status.set_healthy(!defragmenting);
+        if has_changed {
             super::events::grpc_status_changed(defragmenting.then_some("defrag is active"));
         }
     }
@@ -255,43 +283,28 @@ impl Core {
     /// Dispatches the member's outputs. Responses go before watch events, because fanning events
     /// out to many watchers occupies the CPU and the network.
     fn deliver(&mut self, outputs: Vec<Output<Responder>>) {
-        let (mut published, mut changed) = (Vec::new(), false);
+        let mut published = Vec::new();
+        let mut have_members_changed = false;
+
         for output in outputs {
             match output {
                 Output::Reply { responder, result } => self.replies.respond(responder, result),
                 Output::Read { responder, principal, request } => {
                     let principal =
                         self.shared.auth.reauthenticate(principal, self.member.applied());
-                    if let Some((responder, principal, request)) =
-                        self.replies.read(responder, principal, request)
-                    {
+                    let unqueued = self.replies.read(responder, principal, request);
+                    if let Some((responder, principal, request)) = unqueued {
                         self.readers.run(Job::Read { responder, principal, request });
                     }
                 }
                 Output::Tokens(change) => self.shared.auth.apply_token_change(change),
                 Output::Apply(job) => {
                     if self.apply_jobs.send(job).is_err() {
-                        self.shared
-                            .lifecycle
-                            .fail(Fatal::Internal("the apply thread exited unexpectedly".into()));
+                        let error = Fatal::Internal("the apply thread exited unexpectedly".into());
+                        self.shared.lifecycle.fail(error);
                     }
                 }
-                Output::Snapshot { responder: Responder::Snapshot(out) } => {
-                    let applied = self.member.applied();
-                    let version = applied.storage_version().unwrap_or_default().to_owned();
-                    drop(out.send(Ok((
-                        self.shared.db_snapshots.open(|| applied.db_snapshot()),
-                        version,
-                    ))));
-                }
-                Output::Snapshot { responder: Responder::Backup(out) } => {
-                    let applied = self.member.applied();
-                    let snapshot = self.shared.db_snapshots.open(|| applied.db_snapshot());
-                    drop(out.send(Ok((snapshot, applied.db_snapshot_point()))));
-                }
-                Output::Snapshot { responder } => {
-                    responder.respond(Err(api::Error::Other("not a snapshot stream".into())))
-                }
+                Output::Snapshot { responder } => self.open_db_snapshot(responder),
                 Output::Published { applied, changes } => {
                     self.shared.applied.publish(applied.clone());
                     published.push((applied, changes));
@@ -303,21 +316,14 @@ impl Core {
                 }
                 Output::Flush(job) => {
                     if self.flush_jobs.send(job).is_err() {
-                        self.shared.lifecycle.fail(Fatal::Internal(
-                            "the backend flush thread exited unexpectedly".into(),
-                        ));
+                        let reason = "the backend flush thread exited unexpectedly";
+                        self.shared.lifecycle.fail(Fatal::Internal(reason.into()));
                     }
                 }
-                Output::Serving => {
-                    if self.shared.status.mark_caught_up() {
-                        info!("ready to serve client requests");
-                        self.host.on_role(self.member.is_learner());
-                        self.host.on_ready();
-                    }
-                }
+                Output::Serving => self.on_serving(),
                 Output::Note(text) => info!("{text}"),
                 Output::RaftLog(line) => super::events::raft(&line),
-                Output::MembersChanged => changed = true,
+                Output::MembersChanged => have_members_changed = true,
                 Output::SendSnapshot { message, applied } => {
                     self.peers.send_snapshot(message, &applied)
                 }
@@ -331,12 +337,44 @@ impl Core {
                 Output::Forward(attempt) => self.forwarder.forward(attempt),
             }
         }
+
         self.replies.flush();
         for (applied, changes) in published {
             self.hub.publish(&applied, changes);
         }
-        if changed {
+
+        if have_members_changed {
             self.on_members_changed();
         }
+    }
+
+    /// Opens a database snapshot of the applied state, and sends it to `responder`.
+    fn open_db_snapshot(&self, responder: Responder) {
+        let applied = self.member.applied();
+
+        match responder {
+            Responder::Snapshot(out) => {
+                let version = applied.storage_version().unwrap_or_default().to_owned();
+                let snapshot = self.shared.db_snapshots.open(|| applied.db_snapshot());
+                let _ = out.send(Ok((snapshot, version)));
+            }
+            Responder::Backup(out) => {
+                let snapshot = self.shared.db_snapshots.open(|| applied.db_snapshot());
+                let _ = out.send(Ok((snapshot, applied.db_snapshot_point())));
+            }
+            other => other.respond(Err(api::Error::Other("not a snapshot stream".into()))),
+        }
+    }
+
+    /// Announces that the member is ready, the first time that it has caught up.
+    fn on_serving(&self) {
+        let is_first_report = self.shared.status.mark_caught_up();
+        if !is_first_report {
+            return;
+        }
+
+        info!("ready to serve client requests");
+        self.host.on_role(self.member.is_learner());
+        self.host.on_ready();
     }
 }

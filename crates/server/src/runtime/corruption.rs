@@ -73,21 +73,48 @@ impl Checker {
             timeout = gocompat::format_duration(self.timeout),
             "starting initial corruption check"
         );
+
         let local = hash(applied, &|_| ())?;
         let responses = self.runtime.block_on(self.fetch_all(applied, local.revision));
-        let peer_hashes: BTreeMap<MemberId, PeerHash> =
-            responses.iter().filter_map(|(id, a)| Some((*id, (*a)?))).collect();
+        let peer_hashes = returned_hashes(&responses);
+        self.log_differences(applied, local, &peer_hashes);
+
+        let mismatched = mismatched_peers(local, &peer_hashes);
+        if !mismatched.is_empty() {
+            let ids: Vec<String> = mismatched.into_iter().map(hex).collect();
+            return Err(Fatal::Corrupt(format!(
+                "{} found data inconsistency with peers (at revision {}, with {}): determine \
+                 which member is corrupt, then remove it, clear its data directory and add it \
+                 again",
+                hex(self.member_id),
+                local.revision,
+                ids.join(", ")
+            )));
+        }
+
+        self.log_initial_result(local, &responses);
+        Ok(())
+    }
+
+    /// Logs each peer whose hash differs from `local`, whether or not the two are comparable.
+    fn log_differences(
+        &self,
+        applied: &Applied,
+        local: KvHash,
+        peer_hashes: &BTreeMap<MemberId, PeerHash>,
+    ) {
+        let local_member_id = hex(self.member_id);
         let members = applied.members();
+
         for (id, peer) in peer_hashes.iter().filter(|(_, peer)| peer.hash != local.hash) {
             let field = if peer.compact_revision == local.compact_revision {
                 "hash"
             } else {
                 "compact revision"
             };
-            let urls = members
-                .iter()
-                .find(|member| MemberId(member.id) == *id)
-                .map(|member| member.peer_ur_ls.clone());
+            let member = members.iter().find(|member| MemberId(member.id) == *id);
+            let urls = member.map(|member| member.peer_ur_ls.clone());
+
             warn!(
                 local_member_id,
                 local_member_revision = local.revision.0,
@@ -101,19 +128,13 @@ impl Checker {
                 "found different {field} values from remote peer"
             );
         }
-        let mismatched = mismatched_peers(local, &peer_hashes);
-        if !mismatched.is_empty() {
-            let ids: Vec<String> = mismatched.into_iter().map(hex).collect();
-            return Err(Fatal::Corrupt(format!(
-                "{} found data inconsistency with peers (at revision {}, with {}): determine \
-                 which member is corrupt, then remove it, clear its data directory and add it \
-                 again",
-                hex(self.member_id),
-                local.revision,
-                ids.join(", ")
-            )));
-        }
-        let (compared_peer_ids, skipped_peer_ids) = split_comparable(local, &responses);
+    }
+
+    /// Logs which peers an initial check that found no mismatch was able to compare.
+    fn log_initial_result(&self, local: KvHash, responses: &PeerHashes) {
+        let local_member_id = hex(self.member_id);
+        let (compared_peer_ids, skipped_peer_ids) = split_comparable(local, responses);
+
         if responses.is_empty() {
             info!(
                 local_member_id,
@@ -140,17 +161,18 @@ impl Checker {
                 "initial corruption checking passed; no corruption"
             );
         }
-        Ok(())
     }
 
     async fn fetch_all(&self, applied: &Applied, revision: Revision) -> PeerHashes {
-        let mut responses = PeerHashes::new();
-        for member in applied
+        let peers = applied
             .members()
             .into_iter()
-            .filter(|m| MemberId(m.id) != self.member_id && !m.peer_ur_ls.is_empty())
-        {
-            responses.insert(MemberId(member.id), self.fetch(&member.peer_ur_ls, revision).await);
+            .filter(|m| MemberId(m.id) != self.member_id && !m.peer_ur_ls.is_empty());
+
+        let mut responses = PeerHashes::new();
+        for peer in peers {
+            let response = self.fetch(&peer.peer_ur_ls, revision).await;
+            responses.insert(MemberId(peer.id), response);
         }
         responses
     }
@@ -169,20 +191,25 @@ impl Checker {
     }
 }
 
+/// Returns the hashes of the peers that returned one.
+fn returned_hashes(responses: &PeerHashes) -> BTreeMap<MemberId, PeerHash> {
+    responses.iter().filter_map(|(id, response)| Some((*id, (*response)?))).collect()
+}
+
 /// Returns the IDs of the peers whose hash is comparable with `local` because it has the same
 /// compact revision, and the IDs of the other peers.
 fn split_comparable(local: KvHash, responses: &PeerHashes) -> (Vec<String>, Vec<String>) {
-    let ids = |comparable: bool| {
-        let is_comparable = |peer: &Option<PeerHash>| {
-            peer.is_some_and(|p| p.compact_revision == local.compact_revision)
-        };
-        responses
-            .iter()
-            .filter(|(_, peer)| is_comparable(peer) == comparable)
-            .map(|(id, _)| hex(*id))
-            .collect()
-    };
-    (ids(true), ids(false))
+    let mut comparable = Vec::new();
+    let mut others = Vec::new();
+
+    for (id, peer) in responses {
+        if peer.is_some_and(|peer| peer.compact_revision == local.compact_revision) {
+            comparable.push(hex(*id));
+        } else {
+            others.push(hex(*id));
+        }
+    }
+    (comparable, others)
 }
 
 fn log_fetch_failure(member_id: MemberId, url: &Url, revision: Revision, e: &PeerError) {
@@ -194,6 +221,7 @@ fn log_fetch_failure(member_id: MemberId, url: &Url, revision: Revision, e: &Pee
         PeerError::Rejected(api::Error::ClusterIDMismatch) => "cluster ID mismatch",
         _ => "failed hash kv request",
     };
+
     warn!(local_member_id = hex(member_id), requested_revision = revision.0, remote_peer_endpoint = %url, error = %e, "{message}");
 }
 
@@ -230,10 +258,11 @@ pub fn start(
     let data = Some(config.corrupt_check_time).filter(|interval| !interval.is_zero());
     let interval = u64::try_from(config.compact_hash_check_time).unwrap_or(0);
     let compactions =
-        Some(Duration::from_nanos(interval)).filter(|_| config.enabled(Gate::CompactHashCheck));
+        config.enabled(Gate::CompactHashCheck).then_some(Duration::from_nanos(interval));
     if data.is_none() && compactions.is_none() {
         return Ok(());
     }
+
     if let Some(interval) = data {
         info!(
             local_member_id = hex(checker.member_id),
@@ -241,11 +270,14 @@ pub fn start(
             "enabled corruption checking"
         );
     }
-    let (shared, core) = (shared.clone(), core.clone());
+
+    let shared = shared.clone();
+    let core = core.clone();
     let run = move || {
         Monitor { checker, shared, core, checked: Revision(0) }.run(data, compactions);
     };
-    spawn("corruption", run).map(drop)
+    spawn("corruption", run)?;
+    Ok(())
 }
 
 impl Monitor {
@@ -254,16 +286,18 @@ impl Monitor {
     fn run(mut self, data: Option<Duration>, compactions: Option<Duration>) {
         let from_now =
             |interval: Option<Duration>| interval.map(|interval| Instant::now() + interval);
-        let (mut data_at, mut compactions_at) = (from_now(data), from_now(compactions));
+        let mut data_at = from_now(data);
+        let mut compactions_at = from_now(compactions);
+
         while let Some(next) = data_at.into_iter().chain(compactions_at).min() {
             let is_stopping = self.checker.runtime.block_on(async {
-                tokio::time::timeout_at(next, self.shared.lifecycle.reached(super::Phase::Draining))
-                    .await
-                    .is_ok()
+                let stopping = self.shared.lifecycle.reached(super::Phase::Draining);
+                tokio::time::timeout_at(next, stopping).await.is_ok()
             });
             if is_stopping {
                 return;
             }
+
             if Some(next) == data_at {
                 self.run_if_leader(Monitor::check_data);
                 data_at = from_now(data);
@@ -292,17 +326,19 @@ impl Monitor {
         let before = self.hash(&applied)?;
         let responses =
             self.checker.runtime.block_on(self.checker.fetch_all(&applied, before.revision));
+
         self.read_barrier()?;
         let applied = self.shared.applied.load_full();
-        let after = (self.hash(&applied)?, applied.revision());
-        let peer_hashes: BTreeMap<MemberId, PeerHash> =
-            responses.iter().filter_map(|(id, a)| Some((*id, (*a)?))).collect();
+        let after = self.hash(&applied)?;
+        let revision = applied.revision();
+
+        let peer_hashes = returned_hashes(&responses);
         if let Some((id, reason)) =
-            find_corrupt_member(self.checker.member_id, before, after, &peer_hashes)
+            find_corrupt_member(self.checker.member_id, before, (after, revision), &peer_hashes)
         {
             let peer = peer_hashes.get(&id);
             warn!(
-                leader_revision = after.1.0,
+                leader_revision = revision.0,
                 leader_compact_revision = before.compact_revision.0,
                 leader_hash = before.hash,
                 follower_revision = peer.map(|peer| peer.revision.0),
@@ -311,16 +347,20 @@ impl Monitor {
                 follower_peer_id = peer.map(|_| hex(id)),
                 "{reason}"
             );
+
             // Choose the member that the CORRUPT alarm names, which matters because operators wipe
             // it. Go etcd always names the follower. Here, if a quorum agrees on a hash, name the
             // members outside that quorum, which may include the leader.
             match compare_compaction(self.checker.member_id, before, &responses) {
                 HashComparison::Corrupt(minority) if minority != [MemberId::NONE] => {
-                    minority.into_iter().for_each(|id| self.alarm(id))
+                    for id in minority {
+                        self.alarm(id);
+                    }
                 }
                 _ => self.alarm(id),
             }
         }
+
         let (compared, skipped_peer_ids) = split_comparable(before, &responses);
         if !skipped_peer_ids.is_empty() {
             warn!(?skipped_peer_ids, "peer corruption check was not able to check all peers");
@@ -333,20 +373,14 @@ impl Monitor {
     /// the call.
     fn read_barrier(&self) -> Result<(), Fatal> {
         let (out, done) = oneshot::channel();
-        let responder = Responder::callback(move |outcome| drop(out.send(outcome.map(drop))));
+        let responder = Responder::callback(move |outcome| {
+            let _ = out.send(outcome.map(drop));
+        });
         let request = Request::MemberList(pb::MemberListRequest { linearizable: true });
+        let call = Call::new(responder, Principal::Member, request, self.shared.limits.max_txn_ops);
+
         let failed = |e: String| Fatal::Io(format!("linearizable read failed: {e}"));
-        self.core
-            .send(
-                Input::Call(Call::new(
-                    responder,
-                    Principal::Member,
-                    request,
-                    self.shared.limits.max_txn_ops,
-                ))
-                .into(),
-            )
-            .map_err(|e| failed(e.to_string()))?;
+        self.core.send(Input::Call(call).into()).map_err(|e| failed(e.to_string()))?;
         let outcome = self.checker.runtime.block_on(done).map_err(|e| failed(e.to_string()))?;
         outcome.map_err(|e| failed(e.to_string()))
     }
@@ -361,18 +395,22 @@ impl Monitor {
             .filter(|hash| hash.revision > self.checked)
             .collect();
         hashes.sort_unstable_by_key(|hash| std::cmp::Reverse(hash.revision));
+
         let leader_id = hex(self.checker.member_id);
         info!(
             local_member_id = leader_id,
             timeout = gocompat::format_duration(self.checker.timeout),
             "starting compact hash check"
         );
+
         let mut number_of_hashes_checked = 0_u64;
         for hash in hashes {
             let responses =
                 self.checker.runtime.block_on(self.checker.fetch_all(&applied, hash.revision));
-            let number_of_peers_checked = split_comparable(hash, &responses).0.len();
+            let (compared, _) = split_comparable(hash, &responses);
+            let number_of_peers_checked = compared.len();
             number_of_hashes_checked += 1;
+
             match compare_compaction(self.checker.member_id, hash, &responses) {
                 HashComparison::Unknown => warn!(
                     number_of_peers_checked,
@@ -381,6 +419,7 @@ impl Monitor {
                     "compactRevision" = hash.compact_revision.0,
                     "skipped revision in compaction hash check; was not able to check all peers"
                 ),
+
                 HashComparison::Same => {
                     if number_of_peers_checked > 0 {
                         info!(
@@ -393,6 +432,7 @@ impl Monitor {
                     self.checked = hash.revision;
                     break;
                 }
+
                 HashComparison::Corrupt(members) => {
                     let quorum_exist = members != [MemberId::NONE];
                     let unidentified = " but cannot identify the corrupted members, so \
@@ -407,11 +447,14 @@ impl Monitor {
                         "Detected compaction hash mismatch{}",
                         if quorum_exist { "" } else { unidentified }
                     );
-                    members.into_iter().for_each(|id| self.alarm(id));
+                    for id in members {
+                        self.alarm(id);
+                    }
                     break;
                 }
             }
         }
+
         info!(number_of_hashes_checked, "finished compaction hash check");
         Ok(())
     }
@@ -419,6 +462,6 @@ impl Monitor {
     /// Raises the CORRUPT alarm for `member`. Sending fails only during shutdown, so errors are
     /// ignored.
     fn alarm(&self, member: MemberId) {
-        drop(self.core.send(Input::Corrupt(member).into()));
+        let _ = self.core.send(Input::Corrupt(member).into());
     }
 }

@@ -114,6 +114,7 @@ pub fn run_spooler(snapshots: &DbSnapshots, quota: i64, db_in_use: impl Fn() -> 
         let timeout = if snapshots.open.lock().is_empty() { Duration::MAX } else { CHECK_INTERVAL };
         // A timeout leads to the same check as a wake-up.
         let _ = snapshots.woken.recv_timeout(timeout);
+
         let quota = u64::try_from(quota).unwrap_or(u64::MAX);
         let in_use = db_in_use().unsigned_abs();
         // Allow spool files to total twice the quota, so that two snapshots of a full database fit
@@ -122,6 +123,7 @@ pub fn run_spooler(snapshots: &DbSnapshots, quota: i64, db_in_use: impl Fn() -> 
             pinned: quota.saturating_sub(in_use) / HEADROOM_DIVISOR,
             spool: quota.saturating_mul(2),
         };
+
         snapshots.enforce(limits, Instant::now());
     }
 }
@@ -135,10 +137,11 @@ impl DbSnapshots {
 
     /// Opens a database snapshot. Each call of `source` must return the same state of the backend.
     pub fn open(&self, source: impl Fn() -> DbSnapshot) -> OutgoingSnapshot {
-        let (source, spare) = (Arc::new(source()), Some(source()));
-        let size = source.len();
+        let primary = Arc::new(source());
+        let spare = Some(source());
+        let size = primary.len();
         let state = State {
-            source: Some(source),
+            source: Some(primary),
             spare,
             spooled: 0,
             offset: 0,
@@ -146,6 +149,7 @@ impl DbSnapshots {
             finished: false,
         };
         let state = Arc::new(Mutex::new(state));
+
         self.open.lock().push(state.clone());
         wake(&self.wake);
         OutgoingSnapshot { state, size, wake: self.wake.clone() }
@@ -166,6 +170,7 @@ impl DbSnapshots {
     fn enforce(&self, limits: Limits, now: Instant) {
         let idle = |state: &Mutex<State>| now.saturating_duration_since(state.lock().last_read);
         let mut open = self.open.lock().clone();
+
         for state in &open {
             if state.lock().finished {
                 release(state);
@@ -173,22 +178,30 @@ impl DbSnapshots {
                 abort(state, "the receiver has not read any snapshot data for too long");
             }
         }
+
         // The most recently read snapshots get spool space first.
         open.sort_by_cached_key(|state| idle(state));
         for (position, state) in open.iter().enumerate() {
             let Some(source) = state.lock().source.clone() else { continue };
             let offset = state.lock().offset;
-            let (pinned, rest) = (source.pinned_bytes(), source.len() - offset);
+            let pinned = source.pinned_bytes();
+            let rest = source.len() - offset;
             drop(source);
             if pinned <= limits.pinned.min(rest.max(PINNED_MIN)) {
                 continue;
             }
+
             let fits = || {
-                open.iter().map(|state| state.lock().spooled).sum::<u64>() + rest <= limits.spool
+                let spooled: u64 = open.iter().map(|state| state.lock().spooled).sum();
+                spooled + rest <= limits.spool
             };
             let is_stalled = idle(state) >= STALLED;
+
+            // A snapshot that is being read may take the spool space of stalled ones, beginning
+            // with the one that has been idle longest.
             for other in open[position + 1..].iter().rev() {
-                if !is_stalled && !fits() && idle(other) >= STALLED && other.lock().spooled > 0 {
+                let needs_space = !is_stalled && !fits();
+                if needs_space && idle(other) >= STALLED && other.lock().spooled > 0 {
                     abort(
                         other,
                         "the receiver stalled, and another snapshot transfer needs its temporary \
@@ -196,8 +209,11 @@ impl DbSnapshots {
                     );
                 }
             }
-            if !(fits() && self.spool(state, offset, rest)) && is_stalled && pinned > limits.pinned
-            {
+
+            if fits() && self.spool(state, offset, rest) {
+                continue;
+            }
+            if is_stalled && pinned > limits.pinned {
                 abort(
                     state,
                     "the stalled transfer keeps too many database pages from being reused, and \
@@ -205,6 +221,7 @@ impl DbSnapshots {
                 );
             }
         }
+
         self.open.lock().retain(|state| state.lock().source.is_some());
     }
 
@@ -216,9 +233,12 @@ impl DbSnapshots {
         if !disk.available(&self.dir).is_ok_and(|available| available / 2 >= rest) {
             return false;
         }
-        let Some(mut source) = state.lock().spare.take() else { return false };
-        let path =
-            self.dir.join(format!("tmp.spool.{}", SPOOL_FILES.fetch_add(1, Ordering::Relaxed)));
+
+        let spare = state.lock().spare.take();
+        let Some(mut source) = spare else { return false };
+        let number = SPOOL_FILES.fetch_add(1, Ordering::Relaxed);
+        let path = self.dir.join(format!("tmp.spool.{number}"));
+
         // Not throttled, because the database file grows until the copy is complete.
         if let Err(error) = source.spill_to(&*disk, &path, offset, &|_| ()) {
             tracing::warn!(path = %path.display(), %error, "failed to copy database snapshot to a temporary file");
@@ -228,6 +248,7 @@ impl DbSnapshots {
             bytes = rest,
             "copied database snapshot to a temporary file for a slow receiver"
         );
+
         let mut state = state.lock();
         state.spooled = rest;
         let pages = state.source.replace(Arc::new(source));
@@ -250,10 +271,13 @@ fn abort(state: &Mutex<State>, reason: &str) {
 fn release(state: &Mutex<State>) {
     let mut state = state.lock();
     state.spooled = 0;
-    let handles = (state.source.take(), state.spare.take());
+    let source = state.source.take();
+    let spare = state.spare.take();
+
     // Closing a large unlinked file is slow, so it must not happen under the lock.
     drop(state);
-    drop(handles);
+    drop(source);
+    drop(spare);
 }
 
 impl OutgoingSnapshot {
@@ -269,8 +293,10 @@ impl OutgoingSnapshot {
     pub fn read(&self, offset: u64, buffer: &mut [u8]) -> Result<(), ReadError> {
         let source = self.state.lock().source.clone().ok_or(ReadError::Aborted)?;
         source.read_at(buffer, offset).map_err(|e| ReadError::Disk(e.into()))?;
+
         let mut state = self.state.lock();
-        (state.offset, state.last_read) = (offset + buffer.len() as u64, Instant::now());
+        state.offset = offset + buffer.len() as u64;
+        state.last_read = Instant::now();
         // Finish at the last byte instead of on drop, because a transfer to a peer keeps this
         // handle until the peer has stored the snapshot, which can take minutes.
         state.finished = state.offset == self.size;
@@ -300,6 +326,7 @@ mod tests {
     fn rewrite(db: &Db) {
         let mut tx = db.begin().unwrap();
         tx.create_bucket(b"key").unwrap();
+
         for n in 0..100 {
             tx.put(b"key", format!("{n:04}").into(), vec![0; 1000].into(), Fill::Half).unwrap();
         }
@@ -325,19 +352,29 @@ mod tests {
         let snapshot = snapshots.open(|| db.view().db_snapshot());
         let mut expected = vec![0; snapshot.size() as usize];
         db.view().db_snapshot().read_at(&mut expected, 0).unwrap();
+
         let mut read = vec![1; expected.len()];
         snapshot.read(0, &mut read[..10_000]).unwrap();
+
         rewrite(&db);
         snapshots.enforce(UNLIMITED, Instant::now());
         assert_eq!(is_spooled(&snapshot), Some(false));
+
         snapshots.enforce(Limits { pinned: 1000, ..UNLIMITED }, Instant::now());
         assert_eq!(is_spooled(&snapshot), Some(true));
-        (0..3).for_each(|_| rewrite(&db));
+
+        for _ in 0..3 {
+            rewrite(&db);
+        }
         let size = db.view().size();
-        (0..10).for_each(|_| rewrite(&db));
+        for _ in 0..10 {
+            rewrite(&db);
+        }
         assert_eq!(db.view().size(), size, "freed pages are reused");
+
         snapshot.read(10_000, &mut read[10_000..]).unwrap();
         assert!(read == expected);
+
         snapshots.enforce(UNLIMITED, Instant::now());
         assert_eq!(is_spooled(&snapshot), None, "a snapshot is released after its last byte");
     }
@@ -347,6 +384,7 @@ mod tests {
         let (db, snapshots) = setup();
         let stalled = [(); 2].map(|()| snapshots.open(|| db.view().db_snapshot()));
         let limits = Limits { pinned: 0, spool: stalled[0].size() };
+
         rewrite(&db);
         let now = Instant::now() + STALLED;
         snapshots.enforce(limits, now);
@@ -355,9 +393,13 @@ mod tests {
         assert_eq!(outcomes, [None, Some(true)], "only one snapshot should fit in the spool space");
 
         let active = [(); 2].map(|()| snapshots.open(|| db.view().db_snapshot()));
-        active.iter().for_each(|snapshot| snapshot.state.lock().last_read = now);
+        for snapshot in &active {
+            snapshot.state.lock().last_read = now;
+        }
+
         rewrite(&db);
         snapshots.enforce(Limits { spool: active[0].size(), ..limits }, now);
+
         assert!(
             stalled
                 .iter()
@@ -370,9 +412,12 @@ mod tests {
     fn idle_and_dropped_snapshots_are_released() {
         let (db, snapshots) = setup();
         let idle = snapshots.open(|| db.view().db_snapshot());
-        drop(snapshots.open(|| db.view().db_snapshot()));
+        let dropped = snapshots.open(|| db.view().db_snapshot());
+        drop(dropped);
+
         snapshots.enforce(UNLIMITED, Instant::now());
         assert_eq!(snapshots.open.lock().len(), 1);
+
         snapshots.enforce(UNLIMITED, Instant::now() + IDLE_MAX);
         assert!(snapshots.open.lock().is_empty() && is_spooled(&idle).is_none());
     }

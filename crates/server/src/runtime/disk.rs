@@ -70,12 +70,14 @@ impl FileKind {
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 fn slow_sync_warning(kind: FileKind, took: Duration) -> Option<LogRecord> {
-    let note = || {
-        LogRecord::new(Level::Warn, "slow fdatasync")
-            .with_str("took", &gocompat::format_duration(took))
-    };
-    (kind == FileKind::Wal && took > SLOW_SYNC)
-        .then(|| note().with_str("expected-duration", &gocompat::format_duration(SLOW_SYNC)))
+    if kind != FileKind::Wal || took <= SLOW_SYNC {
+        return None;
+    }
+
+    let warning = LogRecord::new(Level::Warn, "slow fdatasync")
+        .with_str("took", &gocompat::format_duration(took))
+        .with_str("expected-duration", &gocompat::format_duration(SLOW_SYNC));
+    Some(warning)
 }
 
 struct MeasuredFile {
@@ -95,8 +97,10 @@ impl MeasuredFile {
     }
 
     fn timed_sync(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let (outcome, took) = timed(self.kind.sync_histogram().filter(|_| self.syncs), sync);
+        let histogram = if self.syncs { self.kind.sync_histogram() } else { None };
+        let (outcome, took) = timed(histogram, sync);
         outcome?;
+
         if let Some(note) = slow_sync_warning(self.kind, took) {
             note.log();
         }
@@ -113,6 +117,7 @@ fn timed<T>(
     let started = Instant::now();
     let outcome = work();
     let took = started.elapsed();
+
     if let Some(histogram) = histogram {
         histogram.observe_seconds(took);
     }
@@ -178,8 +183,10 @@ impl File for MeasuredFile {
         if self.kind != FileKind::Wal {
             return self.file.write_at(buf, offset);
         }
+
         metrics::WAL_WRITE_BYTES.add(i64::try_from(buf.len()).unwrap_or(i64::MAX));
-        timed(Some(&metrics::WAL_WRITE), || self.file.write_at(buf, offset)).0
+        let (outcome, _) = timed(Some(&metrics::WAL_WRITE), || self.file.write_at(buf, offset));
+        outcome
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -203,10 +210,9 @@ impl File for MeasuredFile {
     }
 
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
-        timed((self.kind == FileKind::Wal).then_some(&metrics::WAL_WRITE), || {
-            self.file.write_zeros(offset, len)
-        })
-        .0
+        let histogram = (self.kind == FileKind::Wal).then_some(&*metrics::WAL_WRITE);
+        let (outcome, _) = timed(histogram, || self.file.write_zeros(offset, len));
+        outcome
     }
 
     fn evict(&self) {
@@ -242,7 +248,9 @@ mod tests {
 
     #[test]
     fn only_slow_wal_syncs_log_a_warning() {
-        let (second, more) = (Duration::from_secs(1), Duration::from_millis(1001));
+        let second = Duration::from_secs(1);
+        let more = Duration::from_millis(1001);
+
         assert!(
             slow_sync_warning(FileKind::Wal, more)
                 .is_some_and(|note| note.message == "slow fdatasync")

@@ -29,10 +29,12 @@ pub fn size_text(bytes: i64) -> String {
 /// Logs the first steps of a start. `initialized` is whether the member already has a WAL.
 pub fn starting(config: &Config, initialized: bool) {
     let data_dir = config.data_path().display().to_string();
-    match initialized {
-        true => info!(data_dir, dir_type = "member", "server has already been initialized"),
-        false => info!(data_dir, dir_type = "empty", "Initialize and start etcd server"),
+    if initialized {
+        info!(data_dir, dir_type = "member", "server has already been initialized");
+    } else {
+        info!(data_dir, dir_type = "empty", "Initialize and start etcd server");
     }
+
     info!(listen_peer_urls = ?urls(&config.listen_peer_urls), "configuring peer listeners");
     info!(listen_client_urls = ?urls(&config.listen_client_urls), "configuring client listeners");
 }
@@ -43,6 +45,7 @@ pub fn booted<T>(config: &Config, member: &Member<T>, took: Duration) {
     let path = layout.db.display().to_string();
     info!(path, took = gocompat::format_duration(took), "opened backend db");
     quota(config);
+
     let Identity { member_id, cluster_id } = member.identity();
     let version = member.applied().cluster_version().and_then(Version::parse);
     info!(
@@ -54,10 +57,11 @@ pub fn booted<T>(config: &Config, member: &Member<T>, took: Duration) {
         current_rev = member.applied().revision().0,
         "starting etcd server"
     );
+
     let interval = gocompat::format_duration(Duration::from_millis(member::PURGE_INTERVAL_MS));
-    for (dir, suffix, max) in
-        [(&layout.snap, "snap", config.max_snapshots), (&layout.wal, "wal", config.max_wals)]
-    {
+    let purged =
+        [(&layout.snap, "snap", config.max_snapshots), (&layout.wal, "wal", config.max_wals)];
+    for (dir, suffix, max) in purged {
         if max > 0 {
             info!(dir = %dir.display(), suffix, max, interval, "started to purge file");
         }
@@ -65,8 +69,10 @@ pub fn booted<T>(config: &Config, member: &Member<T>, took: Duration) {
 }
 
 fn quota(config: &Config) {
-    let (quota_name, quota_size_bytes) = ("v3-applier", config.quota_bytes());
+    let quota_name = "v3-applier";
+    let quota_size_bytes = config.quota_bytes();
     let quota_size = size_text(quota_size_bytes);
+
     if quota_size_bytes > RECOMMENDED_QUOTA_MAX {
         warn!(
             quota_name,
@@ -77,6 +83,7 @@ fn quota(config: &Config) {
             "quota exceeds the maximum value"
         );
     }
+
     match config.quota_backend_bytes {
         ..0 => info!(quota_name, quota_size_bytes, "disabled backend quota"),
         0 => info!(
@@ -91,6 +98,7 @@ pub fn serving(config: &Config, member_id: MemberId) {
     for url in &config.listen_peer_urls {
         info!(address = url.authority(), "serving peer traffic");
     }
+
     info!(
         local_member_id = hex(member_id),
         initial_advertise_peer_urls = ?urls(&config.initial_advertise_peer_urls),
@@ -183,19 +191,18 @@ impl SnapshotSave {
 
 impl Drop for SnapshotSave {
     fn drop(&mut self) {
-        let (total_bytes, storage_version) = (self.total_bytes, &self.storage_version);
-        let (size, took) = (
-            gocompat::format_bytes(total_bytes),
-            gocompat::format_duration(self.started.elapsed()),
-        );
-        match self.finished {
-            true => info!(
+        let total_bytes = self.total_bytes;
+        let storage_version = &self.storage_version;
+        let size = gocompat::format_bytes(total_bytes);
+        let took = gocompat::format_duration(self.started.elapsed());
+
+        if self.finished {
+            info!(
                 total_bytes,
                 size, took, storage_version, "successfully sent database snapshot to client"
-            ),
-            false => {
-                warn!(total_bytes, size, took, "failed to send database snapshot to client")
-            }
+            );
+        } else {
+            warn!(total_bytes, size, took, "failed to send database snapshot to client");
         }
     }
 }

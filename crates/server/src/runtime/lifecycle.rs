@@ -87,6 +87,7 @@ impl Drop for ThreadGuard {
             let name = thread.name().unwrap_or_default();
             self.0.fail(Fatal::Internal(format!("the {name} thread panicked")));
         }
+
         self.0.update(|state| state.threads -= 1);
     }
 }
@@ -112,7 +113,9 @@ impl Lifecycle {
     }
 
     pub(super) fn report_exit(&self, exit: Result<ExitReason, Fatal>) {
-        self.update(|state| _ = state.exit.get_or_insert(exit));
+        self.update(|state| {
+            state.exit.get_or_insert(exit);
+        });
     }
 
     /// Blocks until the member has stopped or failed.
@@ -129,7 +132,7 @@ impl Lifecycle {
     /// Completes when the member is in `phase` or a later one.
     pub(super) async fn reached(&self, phase: Phase) {
         // Waiting cannot fail, because `self` holds the sender.
-        drop(self.0.phase.subscribe().wait_for(|now| *now >= phase).await);
+        let _ = self.0.phase.subscribe().wait_for(|now| *now >= phase).await;
     }
 
     /// Returns a flag that is set when the member is in `phase` or a later one.
@@ -174,6 +177,7 @@ impl Lifecycle {
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.0.state.lock();
         change(&mut state);
+
         for (_, flag) in state.flags.iter().filter(|(phase, _)| self.phase() >= *phase) {
             flag.store(true, Ordering::Relaxed);
         }
@@ -194,8 +198,10 @@ mod tests {
             assert!(!threads::lifecycle().sleep(Duration::from_secs(3600)));
             threads::lifecycle().fail(Fatal::Internal("a consequence".into()));
         };
+
         threads::spawn_in(&lifecycle, "parent", work).unwrap();
         lifecycle.wait_for_threads();
+
         let Ok(ExitReason::Failed(error)) = lifecycle.take_exit() else { panic!("no failure") };
         assert_eq!(error.to_string(), "the child thread panicked");
     }

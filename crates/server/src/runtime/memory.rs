@@ -22,7 +22,9 @@ const HINT: &str = "raise the limit (ulimit -l unlimited, or systemd's LimitMEML
 /// The operating system refused although there is no limit.
 pub fn lock() -> Result<(), Fatal> {
     let limit = getrlimit(Resource::Memlock).current;
-    if let Some(bytes) = limit.filter(|_| !has_cap_ipc_lock()) {
+    if let Some(bytes) = limit
+        && !has_cap_ipc_lock()
+    {
         tracing::warn!(
             "limit-bytes" = bytes,
             hint = HINT,
@@ -30,6 +32,7 @@ pub fn lock() -> Result<(), Fatal> {
         );
         return Ok(());
     }
+
     match platform::lock_memory() {
         Err(e) if e.kind() == std::io::ErrorKind::Unsupported => {
             tracing::warn!(error = %e, "cannot lock memory; continuing without --memory-mlock");

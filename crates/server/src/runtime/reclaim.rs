@@ -61,12 +61,11 @@ impl Reclaimer {
         // Keep a large file open across the unlink, so that its space can be freed gradually. One
         // that is small, cannot be opened or is on a nearly full disk is freed by the file system
         // as usual.
-        let file = File::options()
-            .write(true)
-            .open(path)
-            .ok()
-            .filter(|file| size(file) > TRUNCATE_BYTES && !is_low_on_space(file));
+        let file = File::options().write(true).open(path).ok();
+        let file = file.filter(|file| size(file) > TRUNCATE_BYTES && !is_low_on_space(file));
+
         unlink()?;
+
         if let (Some(file), Some(dir)) = (file, path.parent()) {
             self.unsynced.lock().push((dir.to_owned(), file));
         }
@@ -77,7 +76,7 @@ impl Reclaimer {
     pub fn on_dir_synced(&self, dir: &Path) {
         for (_, file) in self.unsynced.lock().extract_if(.., |(parent, _)| parent == dir) {
             // If the thread has exited during shutdown, dropping the file frees it all at once.
-            drop(self.thread.send(file));
+            let _ = self.thread.send(file);
         }
     }
 }
@@ -89,16 +88,21 @@ fn size(file: &File) -> u64 {
 fn run(leftovers: &Receiver<File>) {
     let mut pending: Vec<(Instant, File)> = Vec::new();
     loop {
-        let next = match pending.is_empty() {
-            true => leftovers.recv().map_err(|_| RecvTimeoutError::Disconnected),
-            false => leftovers.recv_timeout(POLL_INTERVAL),
+        let next = if pending.is_empty() {
+            leftovers.recv().map_err(|_| RecvTimeoutError::Disconnected)
+        } else {
+            leftovers.recv_timeout(POLL_INTERVAL)
         };
         match next {
             Ok(file) => pending.push((Instant::now(), file)),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }
-        pending.retain(|(since, file)| !try_reclaim(file) && since.elapsed() < MAX_WAIT);
+
+        pending.retain(|(since, file)| {
+            let is_done = try_reclaim(file);
+            !is_done && since.elapsed() < MAX_WAIT
+        });
     }
 }
 
@@ -109,6 +113,7 @@ fn try_reclaim(file: &File) -> bool {
     if file.metadata().map_or(true, |m| m.nlink() > 0) {
         return true;
     }
+
     match platform::is_only_open_handle(file) {
         Ok(true) => truncate_gradually(file),
         Ok(false) => return false,
@@ -128,12 +133,16 @@ fn truncate_gradually(file: &File) {
     let mut remaining = size(file);
     while remaining > 0 && !is_low_on_space(file) {
         remaining = remaining.saturating_sub(TRUNCATE_BYTES);
+
         let started = Instant::now();
         // If truncation fails, closing the file frees the rest.
         if file.set_len(remaining).is_err() {
             return;
         }
-        if !super::threads::lifecycle().sleep(MIN_PAUSE.max(2 * started.elapsed())) {
+
+        let pause = MIN_PAUSE.max(2 * started.elapsed());
+        let is_running = super::threads::lifecycle().sleep(pause);
+        if !is_running {
             return;
         }
     }
@@ -166,16 +175,21 @@ mod tests {
 
     #[test]
     fn linked_or_open_file_is_not_truncated() {
-        let (path, backup) = (large_file("a"), large_file("b"));
+        let path = large_file("a");
+        let backup = large_file("b");
         fs::remove_file(&backup).expect("remove placeholder file");
         fs::hard_link(&path, &backup).expect("create hard link");
-        let (file, reader) = (open(&path), File::open(&path).expect("open file for reading"));
+        let file = open(&path);
+        let reader = File::open(&path).expect("open file for reading");
+
         fs::remove_file(&path).expect("remove file");
         assert!(try_reclaim(&file), "a hard-linked file should be left alone");
+
         fs::remove_file(&backup).expect("remove hard link");
         let waits = has_leases(&file);
         assert_eq!(try_reclaim(&file), !waits, "reclaiming should wait for the open reader");
         assert_eq!(size(&reader), 3 * TRUNCATE_BYTES);
+
         drop(reader);
         assert!(try_reclaim(&file));
         assert!(
@@ -196,15 +210,19 @@ mod tests {
     #[test]
     fn files_are_freed_after_directory_sync() {
         let reclaimer = Reclaimer::start().expect("start reclaimer thread");
-        let (path, next) = (large_file("old"), large_file("next"));
+        let path = large_file("old");
+        let next = large_file("next");
+
         reclaimer.unlink_with(&path, || fs::rename(&next, &path)).expect("replace file");
         reclaimer.unlink_with(&path, || fs::remove_file(&path)).expect("remove file");
         let missing = reclaimer
             .unlink_with(&path, || fs::remove_file(&path))
             .expect_err("the file was already removed");
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
+
         reclaimer.on_dir_synced(Path::new("elsewhere"));
         assert_eq!(open_deleted_files("-old"), 2);
+
         reclaimer.on_dir_synced(path.parent().expect("path has a parent directory"));
         let until = Instant::now() + Duration::from_secs(30);
         while open_deleted_files("-old") > 0 {

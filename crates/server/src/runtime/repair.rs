@@ -58,6 +58,7 @@ pub fn run(
     mut error: Fatal,
 ) -> Result<Outcome, Fatal> {
     warn!(reason = error.cause(), "this member cannot start; trying to repair it");
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -101,6 +102,7 @@ pub fn run(
                     warn!(status = obstacle, "waiting to repair this member");
                     logged = obstacle;
                 }
+
                 if !lifecycle.sleep(pause) {
                     return Ok(Outcome::Stopped);
                 }
@@ -112,9 +114,11 @@ pub fn run(
         let now_ms = boot.now_ms + elapsed_ms;
         let wall_ms = boot.wall_ms + elapsed_ms;
         error = match Member::boot(BootConfig { now_ms, wall_ms, ..boot.clone() }) {
-            Ok(mut booted) => {
-                actions.into_iter().for_each(|action| booted.0.record_action(action));
-                return Ok(Outcome::Booted(Box::new(booted)));
+            Ok((mut member, wal, warnings)) => {
+                for action in actions {
+                    member.record_action(action);
+                }
+                return Ok(Outcome::Booted(Box::new((member, wal, warnings))));
             }
             Err(e) if Repair::applies_to(&e) => e,
             Err(e) => return Err(e),
@@ -128,7 +132,8 @@ async fn query_all(client: &PeerClient, urls: BTreeSet<String>) -> Peers {
     for url in urls {
         let client = client.clone();
         tasks.spawn(async move {
-            let status = super::forward::status(&client, &Url::parse(&url).ok()?).await.ok()??;
+            let parsed = Url::parse(&url).ok()?;
+            let status = super::forward::status(&client, &parsed).await.ok()??;
             Some((url, status.into_running()?))
         });
     }
@@ -152,6 +157,7 @@ async fn replace_backend(
             Err(failure) => failures.push(format!("{url}: {failure}")),
         }
     }
+
     Ok(Err(failures.join("; ")))
 }
 
@@ -170,6 +176,7 @@ async fn download(
              so that the member rejoins under a new ID"
         ))
     };
+
     let url = match Url::parse(url) {
         Ok(url) => url,
         Err(e) => return Ok(Err(e)),
@@ -181,6 +188,7 @@ async fn download(
         written = file.write(part);
         written.is_ok()
     };
+
     let client = client.with_timeout(PART_TIMEOUT);
     if let Err(e) = rafthttp::database(&client, &url, request.encode(), write).await {
         file.abandon();
@@ -188,5 +196,6 @@ async fn download(
         return Ok(Err(e.to_string()));
     }
 
-    Ok(Ok(file.sync().map_err(cannot_save)?))
+    let database = file.sync().map_err(cannot_save)?;
+    Ok(Ok(database))
 }

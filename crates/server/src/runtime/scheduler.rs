@@ -50,12 +50,11 @@ fn nanos(time: Duration) -> u64 {
 impl Scheduler {
     /// Guarantees background work `percent` of `cpus` CPUs. Both must be at least 1.
     pub fn new(percent: u64, cpus: usize) -> Scheduler {
-        let (busy_until, spent_until) = Default::default();
         Scheduler {
             share_percent: percent * cpus as u64,
             start: Instant::now(),
-            busy_until,
-            spent_until,
+            busy_until: AtomicU64::new(0),
+            spent_until: AtomicU64::new(0),
         }
     }
 
@@ -71,13 +70,18 @@ impl Scheduler {
             return;
         }
         BYTES.set(0);
+
         let clock = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
         let cpu_time = Duration::try_from(clock).unwrap_or_default();
         if cpu_time < SLICE_START.get() + SLICE {
             return;
         }
+        let slice = cpu_time - SLICE_START.get();
+        SLICE_START.set(cpu_time);
+
         let now = Instant::now();
-        if self.charge(cpu_time - SLICE_START.replace(cpu_time), now) {
+        let should_yield = self.charge(slice, now);
+        if should_yield {
             std::thread::yield_now();
             metrics::BACKGROUND_YIELD.observe_seconds(now.elapsed());
         }
@@ -86,13 +90,19 @@ impl Scheduler {
     /// Counts a slice of `cpu_time` that ended at `now`. Returns whether requests should go first.
     pub fn charge(&self, cpu_time: Duration, now: Instant) -> bool {
         metrics::BACKGROUND_SLICE.observe_seconds(cpu_time);
-        let (now, window) = (nanos(now - self.start), nanos(WINDOW));
+
+        let now = nanos(now - self.start);
+        let window = nanos(WINDOW);
         let cost = nanos(cpu_time) * 100 / self.share_percent;
+
+        // Background work can neither save up nor overdraw its share by more than one window.
         let spend = |until: u64| (until.max(now.saturating_sub(window)) + cost).min(now + window);
         let (Ok(before) | Err(before)) =
             self.spent_until
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |until| Some(spend(until)));
-        spend(before) > now && now < self.busy_until.load(Ordering::Relaxed)
+
+        let has_used_share = spend(before) > now;
+        has_used_share && now < self.busy_until.load(Ordering::Relaxed)
     }
 }
 
@@ -114,6 +124,7 @@ mod tests {
                 now += yield_time;
             }
         }
+
         (SLICE * 1_002_000).as_micros() / (now - scheduler.start).as_micros()
     }
 

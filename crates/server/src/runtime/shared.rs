@@ -112,14 +112,16 @@ impl AppliedState {
     pub fn publish(&self, applied: Arc<Applied>) {
         let version = |applied: &Applied| (applied.auth().is_enabled(), applied.auth().revision());
         let auth_changed = version(&self.state.load()) != version(&applied);
-        let compacted = Some(applied.compact_revision())
-            .filter(|new| *new != self.state.load().compact_revision());
+        let compact_revision = applied.compact_revision();
+        let was_compacted = compact_revision != self.state.load().compact_revision();
+
         let mut pins = self.pins.lock();
         pins.before_publish(self.clock.now_ms(), &self.state.load(), &applied);
         self.state.store(applied);
         drop(pins);
-        if let Some(revision) = compacted {
-            self.compacted.send_replace(revision);
+
+        if was_compacted {
+            self.compacted.send_replace(compact_revision);
         }
         if auth_changed {
             self.auth_changed.send_replace(());

@@ -76,8 +76,9 @@ impl Drop for StopThreads {
         self.shared.lifecycle.advance(Phase::Closing);
         self.shared.db_snapshots.wake_spooler();
         self.streams.wake_hub();
+
         // The core thread may have exited already.
-        drop(self.inbox.send(member::Input::Shutdown.into()));
+        let _ = self.inbox.send(member::Input::Shutdown.into());
     }
 }
 
@@ -92,48 +93,49 @@ pub fn run(
     lifecycle: &Lifecycle,
     host: Arc<dyn Host>,
 ) -> Result<ExitReason, Fatal> {
-    let (layout, autopilot) = (Layout::new(&config.data_path(), None), config.autopilot);
+    let layout = Layout::new(&config.data_path(), None);
+    let autopilot = config.autopilot;
     let running = Arc::<Running>::default();
-    let (serving, own) = (running.clone(), lifecycle.clone());
+
     // Run the server on another thread and only wait on this one, so that a fatal error is noticed
     // even during a shutdown.
+    let acceptor_running = running.clone();
+    let acceptor_lifecycle = lifecycle.clone();
     spawn_in(lifecycle, "acceptor", move || {
-        own.report_exit(serve(&config, verify, &own, host, &serving))
+        let exit = serve(&config, verify, &acceptor_lifecycle, host, &acceptor_running);
+        acceptor_lifecycle.report_exit(exit);
     })?;
-    let e = match lifecycle.take_exit()? {
-        ExitReason::Failed(e) => e,
+    let fatal = match lifecycle.take_exit()? {
+        ExitReason::Failed(fatal) => fatal,
         exit => return Ok(exit),
     };
-    if let Fatal::Recovering(order, last) = e {
-        warn!(reason = %e, "stopping member to recover the cluster");
+
+    if let Fatal::Recovering(order, last) = fatal {
+        warn!(reason = %fatal, "stopping member to recover the cluster");
         let accepted =
             AcceptedOrder { order, last, wall_ms: wall_ms()?, process_id: std::process::id() };
         // The member restarts either way, and the operator sees that it was not recovered.
         if let Err(error) = accepted.save(&disk::RealDisk::shared(), &layout) {
             warn!(%error, "failed to save the order to recover");
         }
-        return Ok(ExitReason::NeedsRepair(e));
+        return Ok(ExitReason::NeedsRepair(fatal));
     }
 
     LogRecord::new(Level::Fatal, "stopping member after a fatal error")
-        .with_str("error", &e.to_string())
+        .with_str("error", &fatal.to_string())
         .with_str("backend-path", &layout.db.display().to_string())
         .log();
+
     if let Some(shared) = running.lock().take() {
         let applied = shared.applied.load_full();
-        match member::repair::quarantine(
-            &disk::RealDisk::shared(),
-            &layout,
-            &e,
-            &applied,
-            autopilot,
-        ) {
-            Ok(true) => return Ok(ExitReason::NeedsRepair(e)),
+        let disk = disk::RealDisk::shared();
+        match member::repair::quarantine(&disk, &layout, &fatal, &applied, autopilot) {
+            Ok(true) => return Ok(ExitReason::NeedsRepair(fatal)),
             Ok(false) => {}
             Err(error) => warn!(%error, "failed to quarantine the member"),
         }
     }
-    Ok(ExitReason::Failed(e))
+    Ok(ExitReason::Failed(fatal))
 }
 
 /// Starts all threads, accepts clients until the member stops, and stops the threads again.
@@ -159,6 +161,7 @@ fn serve(
     {
         order.execute(&boot_config(config, Ok(InitialCluster::default()), clock)?)?;
     }
+
     let had_wal = crate::config::has_wal(config);
     events::starting(config, had_wal);
     let listeners = net::bind_all(config, &credentials)?;
@@ -227,11 +230,12 @@ fn serve(
         progress_interval_ms: shared.limits.progress_interval_ms,
         outbox_max: hub::OUTBOX_MAX,
     };
-    let (hub_readers, hub_inbox) = (readers.clone(), inbox.clone());
+    let hub_readers = readers.clone();
+    let hub_inbox = inbox.clone();
     let hooks = hub::Hooks {
         read_history: Box::new(move |job, reply| hub_readers.run(Job::History { job, reply })),
         capture_prev: Box::new(move |on| {
-            drop(hub_inbox.send(member::Input::CapturePrev(on).into()))
+            let _ = hub_inbox.send(member::Input::CapturePrev(on).into());
         }),
     };
     let runner =
@@ -242,7 +246,8 @@ fn serve(
         db_snapshot::run_spooler(&spooler.db_snapshots, spooler.limits.quota, in_use)
     })?;
     spawn("watch-hub", move || runner.run())?;
-    let (flusher_inbox, flusher_shared) = (inbox.clone(), shared.clone());
+    let flusher_inbox = inbox.clone();
+    let flusher_shared = shared.clone();
     spawn("backend-writer", move || {
         super::flusher::run(&job_queue, &flusher_inbox, flusher_shared)
     })?;
@@ -312,10 +317,12 @@ fn serve(
     if lifecycle.phase() != Phase::Failed {
         *running.lock() = None;
     }
-    drop((collector, stop_threads));
+    drop(collector);
+    drop(stop_threads);
     core.join().map_err(|_| Fatal::Internal("the core thread panicked".into()))?;
-    let sockets = config.listen_peer_urls.iter().filter_map(Url::socket_path);
-    sockets.for_each(|path| net::remove_socket(path.as_ref()));
+    for path in config.listen_peer_urls.iter().filter_map(Url::socket_path) {
+        net::remove_socket(path.as_ref());
+    }
     if lifecycle.phase() != Phase::Failed {
         events::closed(config);
     }
@@ -359,6 +366,7 @@ fn start_member(
     let collector = Collector::from_config(config)?;
     super::summary::log(config, has_wal);
     let boot = BootConfig { joined: start.joined, ..boot_config(config, initial, clock)? };
+
     let booting = Instant::now();
     let (mut member, wal, warnings) = match Member::boot(boot.clone()) {
         Err(error) if config.autopilot && has_wal && Repair::applies_to(&error) => {
@@ -382,6 +390,7 @@ fn start_member(
     for warning in warnings {
         warn!("{warning}");
     }
+
     if let Some(cause) = security::peer_port_exposure(config)
         && member.applied().auth().is_enabled()
     {
@@ -430,6 +439,7 @@ fn resolve_cluster(
         Ok(automatic) => automatic,
         Err(reason) => return Ok(Err(reason)),
     };
+
     let server = automatic.server.clone();
     let run = || automatic.run(config, connector);
     net::reject_peers_during(config, credentials, peer_listeners, Some(&server), run)
@@ -460,10 +470,12 @@ fn boot_config(
     let layout = Layout::new(&data_dir, None);
     let wall_ms = wall_ms()?;
     let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
+
     // As in Go etcd, 0 selects the default for `--snapshot-count` and `--snapshot-catchup-entries`.
     let defaults = Config::default();
     let or_default = |given: u64, default: u64| if given == 0 { default } else { given };
     let snapshot_count = or_default(config.snapshot_count, defaults.snapshot_count);
+
     let random = || {
         getrandom::u64()
             .map_err(|e| Fatal::Io(format!("failed to get a random seed from the OS: {e}")))
@@ -545,6 +557,7 @@ fn tuning(config: &Config) -> Tuning {
     // keep running for that. An operator who has enabled them keeps that behavior.
     let has_go_checks =
         !config.corrupt_check_time.is_zero() || config.enabled(Gate::CompactHashCheck);
+
     Tuning {
         compares_digests: config.autopilot || !has_go_checks,
         is_peer_port_restricted: security::peer_port_exposure(config).is_none(),
@@ -623,6 +636,7 @@ mod tests {
             Tuning { idle_flushes: IDLE_FLUSHES, ..Tuning::default() }
         );
         assert_eq!((default.member.flush_interval_ms, default.wal_dir), (FLUSH_INTERVAL_MS, None));
+
         let boot = booted(
             "name: m1\ndata-dir: data\nwal-dir: log\nsnapshot-count: 11\nsnapshot-catchup-entries: 12\nmax-snapshots: 13\n\
              max-wals: 14\nmax-request-bytes: 15\nmax-txn-ops: 16\nquota-backend-bytes: 17\nheartbeat-interval: 18\n\
@@ -632,6 +646,7 @@ mod tests {
              auto-compaction-mode: revision\nauto-compaction-retention: '27'\nadvertise-client-urls: http://a:1\n\
              feature-gates: FastLeaseKeepAlive=false,PriorityRequest=true,LeaseCheckpoint=true,LeaseCheckpointPersist=true\n",
         );
+
         let member = boot.member;
         assert_eq!(
             (member.name.as_str(), boot.data_dir.to_str(), boot.wal_dir),
@@ -651,6 +666,7 @@ mod tests {
         assert_eq!(member.auto_compaction, Some(member::Policy::Revision { retention: 27 }));
         assert_eq!(member.client_urls, ["http://a:1"]);
         assert!(boot.force_new_cluster.is_some() && default.force_new_cluster.is_none());
+
         let tuning = Tuning {
             fast_lease_keep_alive: false,
             downgrade_check_ms: 25,

@@ -45,27 +45,34 @@ impl MetricsRecorder {
     /// equally among them. More than `limit` per entry is logged as slow.
     pub fn record_apply<T>(&mut self, member: &Member<T>, took: Duration, limit: Duration) {
         let counts = member.stats().counts;
-        let both = counts.applied.iter().flatten().zip(self.before.applied.iter().flatten());
-        let entries: u64 = both.map(|(now, before)| now - before).sum();
+        let counters = counts.applied.iter().flatten().zip(self.before.applied.iter().flatten());
+        let entries: u64 = counters.map(|(now, before)| now - before).sum();
         let took = took.as_secs_f64();
+
         if entries == 0 {
-            self.partial_apply_seconds += if member.is_mid_apply() { took } else { 0.0 };
+            if member.is_mid_apply() {
+                self.partial_apply_seconds += took;
+            }
             return;
         }
-        let per_entry = (took + std::mem::take(&mut self.partial_apply_seconds)) / entries as f64;
+
+        let earlier_seconds = std::mem::take(&mut self.partial_apply_seconds);
+        let per_entry = (took + earlier_seconds) / entries as f64;
         for (kind, (now, before)) in counts.applied.iter().zip(&self.before.applied).enumerate() {
             for (outcome, (now, before)) in now.iter().zip(before).enumerate() {
-                if let (true, Some(histogram)) =
-                    (now > before, metrics::APPLY.get_by_index(kind, outcome))
+                if let Some(histogram) = metrics::APPLY.get_by_index(kind, outcome)
+                    && now > before
                 {
                     histogram.observe_many(per_entry, now - before);
                 }
             }
         }
+
         let compact_requests = |counts: &Counts| counts.applied[Kind::Compaction as usize][0];
         if compact_requests(counts) > compact_requests(&self.before) {
             self.compaction_started.get_or_insert_with(Instant::now);
         }
+
         if per_entry > limit.as_secs_f64() {
             slow::log_entries(
                 entries,
@@ -74,6 +81,7 @@ impl MetricsRecorder {
                 limit,
             );
         }
+
         self.count(counts);
     }
 
@@ -81,14 +89,18 @@ impl MetricsRecorder {
     fn count_compactions(&mut self, stats: &MemberStats<'_>, hashes: &[store::KvHash]) {
         let counts = stats.counts;
         metrics::COMPACTION_KEYS.set(counts.compacted);
-        if std::mem::replace(&mut self.compactions, counts.compactions) == counts.compactions {
+        if self.compactions == counts.compactions {
             return;
         }
+        self.compactions = counts.compactions;
+
         // The start time is unknown for a compaction that was resumed after a restart.
-        let took = self.compaction_started.take().map(|started| started.elapsed());
+        let started = self.compaction_started.take();
+        let took = started.map(|started| started.elapsed());
         if let Some(took) = took {
             metrics::COMPACTION_TOTAL.observe(took.as_secs_f64() * 1000.0);
         }
+
         // Log the revision of the compaction that just finished. The store's compact revision
         // cannot be used, because it may already be that of a later, queued compaction.
         let compact_revision = counts.last_compaction;
@@ -105,6 +117,7 @@ impl MetricsRecorder {
             current_db_size_in_use = size_text(stats.db_in_use),
             "finished scheduled compaction"
         );
+
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         metrics::COMPACTION_LAST.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
     }
@@ -115,11 +128,13 @@ impl MetricsRecorder {
         metrics::TXNS.set(counts.txns);
         metrics::RANGES.add(counts.ranges - self.before.ranges);
         metrics::PUT_BYTES.set(counts.put_bytes.cast_signed());
+
         metrics::LEASE_GRANTED.set(counts.leases_granted);
         metrics::LEASE_REVOKED.set(counts.leases_revoked);
         if counts.leases_granted > self.before.leases_granted {
             metrics::LEASE_TTL.set(counts);
         }
+
         self.before = counts.clone();
     }
 
@@ -140,30 +155,40 @@ impl MetricsRecorder {
         metrics::FOREIGN_PEERS.set(stats.foreign_peers as i64);
         metrics::PEER_PORT_EXPOSED.set(stats.is_peer_port_exposed.into());
         metrics::PROMOTE_SUCCESSES.set(counters.promoted);
+
         for (reason, count) in stats.promote_failures {
             metrics::PROMOTE_FAILURES.with(&[reason]).set(*count);
         }
-        if self.actions.replace(counters.actions) != Some(counters.actions) {
+        if self.actions != Some(counters.actions) {
+            self.actions = Some(counters.actions);
             for (action, count) in counters.actions.by_label() {
                 metrics::AUTOMATIC_ACTIONS.with(&[action]).set(count);
             }
         }
+
         self.count_compactions(&stats, member.applied().compaction_hashes());
+
         let status = member.raft().basic_status();
         if status.leader != MemberId::NONE && status.leader != self.leader {
             metrics::LEADER_CHANGES.inc();
         }
         self.leader = status.leader;
+
         let mut shared_status = shared.lock();
-        (shared_status.db_size, shared_status.db_in_use) = (stats.db_size, stats.db_in_use);
+        shared_status.db_size = stats.db_size;
+        shared_status.db_in_use = stats.db_in_use;
         shared_status.pending = stats.pending;
+
         let raft = &mut shared_status.raft;
         raft.id = member.raft().id().0;
-        (raft.term, raft.vote, raft.commit) =
-            (status.hard_state.term.0, status.hard_state.vote.0, status.hard_state.commit.0);
-        (raft.applied, raft.lead, raft.transferee) =
-            (status.applied.0, status.leader.0, status.transferee.0);
+        raft.term = status.hard_state.term.0;
+        raft.vote = status.hard_state.vote.0;
+        raft.commit = status.hard_state.commit.0;
+        raft.applied = status.applied.0;
+        raft.lead = status.leader.0;
+        raft.transferee = status.transferee.0;
         raft.state = role(status.role);
+
         raft.progress.clear();
         if status.role == raft::Role::Leader {
             raft.progress.extend(member.raft().progress().map(|(id, progress)| Progress {

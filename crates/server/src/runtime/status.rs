@@ -58,8 +58,11 @@ impl Status {
 
     pub fn set_leader(&self, id: MemberId) {
         self.leader_id.store(id.0, Ordering::Relaxed);
+
+        let has_leader = id != MemberId::NONE;
         self.leader.send_if_modified(|known| {
-            std::mem::replace(known, id != MemberId::NONE) != (id != MemberId::NONE)
+            let had_leader = std::mem::replace(known, has_leader);
+            had_leader != has_leader
         });
     }
 
@@ -70,7 +73,10 @@ impl Status {
 
     /// Sets the overall gRPC health status, and returns whether it changed.
     pub fn set_healthy(&self, healthy: bool) -> bool {
-        self.healthy.send_if_modified(|was| std::mem::replace(was, healthy) != healthy)
+        self.healthy.send_if_modified(|current| {
+            let was_healthy = std::mem::replace(current, healthy);
+            was_healthy != healthy
+        })
     }
 
     pub fn is_learner(&self) -> bool {
@@ -118,7 +124,9 @@ impl Status {
     /// Go etcd serves no requests before that, which means never if there is no leader. Here, a
     /// member without a leader stops waiting one request timeout after the process started.
     pub async fn catch_up(&self) -> bool {
-        let (started, mut backoff) = (Instant::now(), auth::BACKOFF_MIN);
+        let started = Instant::now();
+        let mut backoff = auth::BACKOFF_MIN;
+
         while !self.caught_up.load(Ordering::Acquire) {
             if !*self.leader.borrow() && self.started.elapsed() >= self.timeout {
                 return true;
@@ -126,6 +134,7 @@ impl Status {
             if started.elapsed() >= self.timeout {
                 return false;
             }
+
             tokio::time::sleep(backoff).await;
             backoff = (backoff * 2).min(auth::BACKOFF_MAX);
         }

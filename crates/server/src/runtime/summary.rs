@@ -8,11 +8,12 @@ use std::time::Duration;
 
 /// Logs the startup configuration. `has_wal` is whether the member was already initialized.
 pub fn log(config: &Config, has_wal: bool) {
-    let note = LogRecord::new(Level::Info, "starting an etcd server");
-    [platform, paths, timing, addresses, limits, checks, discovery]
-        .iter()
-        .fold(note.with("member-initialized", has_wal), |note, part| part(note, config))
-        .log();
+    let mut note =
+        LogRecord::new(Level::Info, "starting an etcd server").with("member-initialized", has_wal);
+    for add_fields in [platform, paths, timing, addresses, limits, checks, discovery] {
+        note = add_fields(note, config);
+    }
+    note.log();
 }
 
 fn urls(urls: &[Url]) -> Vec<String> {
@@ -24,6 +25,7 @@ fn platform(note: LogRecord, _: &Config) -> LogRecord {
     // the number in the process's affinity mask (`max-cpu-available`).
     let within_quota = std::thread::available_parallelism().map_or(1, usize::from);
     let available = platform::affinity_cpus();
+
     note.with_str("etcd-version", api::version::SERVER)
         .with_str("go-os", platform::GOOS)
         .with_str("go-arch", crate::arch::current())
@@ -87,22 +89,25 @@ fn checks(note: LogRecord, config: &Config) -> LogRecord {
         Ok(None) | Err(_) => Duration::ZERO,
     };
     let retention = format_duration(retention);
-    note.with(
-        "initial-corrupt-check",
-        config.enabled(crate::config::gates::Gate::InitialCorruptCheck),
-    )
-    .with_str("corrupt-check-time-interval", &format_duration(config.corrupt_check_time))
-    .with_str("compact-check-time-interval", &format_nanoseconds(config.compact_hash_check_time))
-    .with_str("auto-compaction-mode", &config.auto_compaction_mode)
-    .with_str("auto-compaction-retention", &retention)
-    .with_str("auto-compaction-interval", &retention)
-    .with_str("downgrade-check-interval", &format_duration(config.downgrade_check_time))
+    let checks_at_start = config.enabled(crate::config::gates::Gate::InitialCorruptCheck);
+
+    note.with("initial-corrupt-check", checks_at_start)
+        .with_str("corrupt-check-time-interval", &format_duration(config.corrupt_check_time))
+        .with_str(
+            "compact-check-time-interval",
+            &format_nanoseconds(config.compact_hash_check_time),
+        )
+        .with_str("auto-compaction-mode", &config.auto_compaction_mode)
+        .with_str("auto-compaction-retention", &retention)
+        .with_str("auto-compaction-interval", &retention)
+        .with_str("downgrade-check-interval", &format_duration(config.downgrade_check_time))
 }
 
 fn discovery(note: LogRecord, config: &Config) -> LogRecord {
     // The discovery token is logged, as in Go etcd, although it allows joining the cluster. The
     // password is not logged.
     let user = config.discovery_user.split(':').next().unwrap_or_default();
+
     note.with_str("discovery-token", &config.discovery_token)
         .with_str("discovery-endpoints", &config.discovery_endpoints.join(","))
         .with_str("discovery-dial-timeout", &format_duration(config.discovery_dial_timeout))

@@ -38,11 +38,13 @@ pub fn spawn_in<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<JoinHandle<T>, Fatal> {
-    let (guard, span) = (lifecycle.add_thread(), tracing::Span::current());
+    let guard = lifecycle.add_thread();
+    let span = tracing::Span::current();
     let run = move || {
         let guard = guard;
         LIFECYCLE.set(guard.0.clone());
         span.in_scope(work)
     };
+
     thread(name.into()).spawn(run).map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))
 }

@@ -35,8 +35,11 @@ impl WalHandle {
     /// The thread could not be spawned.
     pub fn spawn_thread(&mut self, inbox: &Inbox, lifecycle: &Lifecycle) -> Result<(), Fatal> {
         let Some(writer) = self.inline.take() else { return Ok(()) };
+
         let (tasks, queue) = queue(usize::MAX);
-        let (inbox, lifecycle) = (inbox.clone(), lifecycle.clone());
+        let inbox = inbox.clone();
+        let lifecycle = lifecycle.clone();
+
         let thread = spawn("wal-writer", move || run(*writer, &queue, &inbox, &lifecycle))?;
         self.thread = Some(WalThread { tasks, thread });
         Ok(())
@@ -51,6 +54,7 @@ impl WalHandle {
         if tasks.is_empty() {
             return Ok(None);
         }
+
         if let Some(thread) = &self.thread {
             thread
                 .tasks
@@ -58,11 +62,14 @@ impl WalHandle {
                 .map_err(|_| Fatal::Internal("the WAL thread exited unexpectedly".into()))?;
             return Ok(None);
         }
-        let writer = self
-            .inline
-            .as_mut()
-            .ok_or_else(|| Fatal::Internal("the WAL writer is not running".into()))?;
-        tasks.into_iter().try_for_each(|task| writer.execute(task))?;
+
+        let Some(writer) = &mut self.inline else {
+            return Err(Fatal::Internal("the WAL writer is not running".into()));
+        };
+        for task in tasks {
+            writer.execute(task)?;
+        }
+
         let started = std::time::Instant::now();
         let done = writer.sync()?;
         let duration_ms = started.elapsed().as_micros().div_ceil(1000) as u64;
@@ -77,12 +84,10 @@ impl WalHandle {
         match (self.inline, self.thread) {
             (Some(writer), _) => Ok(*writer),
             (None, Some(WalThread { tasks, thread })) => {
+                // Closing the queue makes the thread return the writer.
                 drop(tasks);
-                thread
-                    .join()
-                    .ok()
-                    .flatten()
-                    .ok_or_else(|| Fatal::Internal("the WAL thread exited unexpectedly".into()))
+                let writer = thread.join().ok().flatten();
+                writer.ok_or_else(|| Fatal::Internal("the WAL thread exited unexpectedly".into()))
             }
             (None, None) => Err(Fatal::Internal("the WAL writer is not running".into())),
         }
@@ -98,10 +103,13 @@ fn run(
 ) -> Option<WalWriter> {
     while let Ok(first) = tasks.recv() {
         let mut batch = first.into_iter().chain(tasks.try_iter().flatten());
-        let done = batch.try_for_each(|task| writer.execute(task)).and_then(|()| writer.sync());
-        match done {
+        let written = batch.try_for_each(|task| writer.execute(task));
+
+        match written.and_then(|()| writer.sync()) {
             // If the core has stopped, discard the result but keep writing the queued tasks.
-            Ok(done) => drop(inbox.send(Input::WalSynced(Box::new(done)).into())),
+            Ok(done) => {
+                let _ = inbox.send(Input::WalSynced(Box::new(done)).into());
+            }
             Err(e) => {
                 lifecycle.fail(e);
                 return None;
