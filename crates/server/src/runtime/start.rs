@@ -7,8 +7,11 @@ use super::disk::measured;
 use super::forward::Forwarder;
 use super::handler::Handler;
 use super::heartbeats::HeartbeatMonitor;
+use super::inbox::Inbox;
 use super::lifecycle::{ExitReason, Host, Lifecycle, Phase};
+use super::peers::{PeerHandler, Peers};
 use super::readers::{Job, Readers};
+use super::responder::{Responder, WorkerId};
 use super::scheduler::Scheduler;
 use super::security::Credentials;
 use super::shared::{AppliedState, Limits, Shared};
@@ -21,13 +24,16 @@ use super::{core, db_snapshot, events, hub, join, net, peers, repair, reply_batc
 use crate::config::gates::Gate;
 use crate::config::{Config, Url};
 use crate::logging::{Level, LogRecord};
+use api::Identity;
 use crossbeam_channel::bounded;
 use member::repair::{AcceptedOrder, Repair};
 use member::{BootConfig, Fatal, InitialCluster, Joined, Layout, Member, Tuning, Verify};
 use parking_lot::Mutex;
 use queue::queue;
-use rafthttp::{MemberInfo, PeerIdentity, StartupServer};
+use rafthttp::{MemberInfo, PeerIdentity, StartupServer, Transport};
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 use tracing::{info, warn};
 
@@ -68,7 +74,7 @@ type Running = Mutex<Option<Arc<Shared>>>;
 struct StopThreads {
     shared: Arc<Shared>,
     streams: hub::Streams,
-    inbox: super::inbox::Inbox,
+    inbox: Inbox,
 }
 
 impl Drop for StopThreads {
@@ -139,6 +145,9 @@ pub fn run(
 }
 
 /// Starts all threads, accepts clients until the member stops, and stops the threads again.
+///
+/// The steps leave the files, sockets and queues in this function's variables, so that an error
+/// releases them in the reverse order of their creation.
 fn serve(
     config: &Config,
     verify: Verify,
@@ -146,6 +155,7 @@ fn serve(
     host: Arc<dyn Host>,
     running: &Running,
 ) -> Result<ExitReason, Fatal> {
+    // Prepare the process and the data directory.
     let clock = Clock::start();
     if config.memory_mlock {
         super::memory::lock()?;
@@ -153,137 +163,67 @@ fn serve(
     log_socket_options(config);
     let connections = net::connections_allowed()?;
     let credentials = Credentials::open(config)?;
-    let connector = &credentials.connector;
-    let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
-    member::repair::resume(&disk::RealDisk::shared(), &layout)?;
-    if let Some(order) =
-        AcceptedOrder::take(&disk::RealDisk::shared(), &layout, std::process::id())?
-    {
-        order.execute(&boot_config(config, Ok(InitialCluster::default()), clock)?)?;
-    }
+    resume_repair_and_recovery(config, clock)?;
 
+    // Bind the sockets.
     let had_wal = crate::config::has_wal(config);
     events::starting(config, had_wal);
     let listeners = net::bind_all(config, &credentials)?;
     let peer_listeners = net::listen_to_peers(config)?;
-    let mut bound = config.clone();
-    let peer_ports: Vec<u16> =
-        peer_listeners.iter().filter_map(net::PeerListener::chosen_port).collect();
-    host.on_bound(&mut bound, &listeners.chosen_ports, &peer_ports);
-    let config = &bound;
+    let config = &bound_config(config, &*host, &listeners, &peer_listeners);
+
+    // Open the member and check its data.
     let Some(started) = start_member(config, &credentials, &peer_listeners, clock, had_wal)? else {
         return Ok(ExitReason::Requested);
     };
     let Started { member, wal, remotes, collector, booting } = started;
-    if verify.any() {
-        member.verify(verify)?;
-        info!("verification of state and data files successful at startup");
-    }
     let identity = member.identity();
-    events::booted(config, &member, booting.elapsed());
-    let timeout = Duration::from_secs(5) + 2 * Duration::from_millis(config.election_timeout);
-    let checker = Checker::new(identity, connector.clone(), timeout)?;
-    if config.enabled(Gate::InitialCorruptCheck) && had_wal {
-        checker.check_before_start(member.applied())?;
-    }
+    let checker = check_member(config, verify, &credentials, &member, booting, had_wal)?;
 
-    let max_request_bytes = usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX);
-    let snap_dir = config.data_path().join("member/snap");
+    // Create the state and the queues that connect the threads.
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    let shared = Arc::new(Shared {
-        applied: AppliedState::new(member.applied().clone(), config.quota_bytes(), clock),
-        status: Status::new(&member, timeout),
-        lifecycle: lifecycle.clone(),
-        scheduler: Scheduler::new(config.background_cpu_percent, cpus),
-        auth: Auth::new(config, clock, timeout)?,
-
-        db_snapshots: db_snapshot::DbSnapshots::new(snap_dir.clone()),
-        credentials: credentials.clone(),
-        stats: Mutex::default(),
-        peer_status: Mutex::new(member.peer_status()),
-        backup: Mutex::default(),
-        usage: Arc::default(),
-        features: config.feature_gates.all().collect(),
-        limits: Limits {
-            timeout,
-            quota: config.quota_bytes(),
-            slow_apply: config.warning_apply_duration,
-            max_request_bytes,
-            max_txn_ops: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
-            progress_interval_ms: millis(config.progress_interval()),
-        },
-    });
+    let shared = shared_state(config, lifecycle, &credentials, &member, clock, cpus)?;
     *running.lock() = Some(shared.clone());
     let (inbox, messages) = queue(INBOX_MAX);
     let (jobs, job_queue) = bounded(2);
     let (feed, streams, hub_queue) = hub::channel();
     let stop_threads =
         StopThreads { shared: shared.clone(), streams: streams.clone(), inbox: inbox.clone() };
+
+    // Start the worker threads.
     let threads = cpus.clamp(*READER_THREADS.start(), *READER_THREADS.end());
     let readers = Readers::start(threads, &shared)?;
-    let hub_config = store::watch::Config {
-        member_id: identity.member_id,
-        cluster_id: identity.cluster_id,
-        revision: member.applied().revision(),
-        term: member.applied().term(),
-        max_request_bytes,
-        progress_interval_ms: shared.limits.progress_interval_ms,
-        outbox_max: hub::OUTBOX_MAX,
+    let wiring = Wiring {
+        config,
+        credentials: &credentials,
+        identity,
+        shared: &shared,
+        inbox: &inbox,
+        readers: &readers,
     };
-    let hub_readers = readers.clone();
-    let hub_inbox = inbox.clone();
-    let hooks = hub::Hooks {
-        read_history: Box::new(move |job, reply| hub_readers.run(Job::History { job, reply })),
-        capture_prev: Box::new(move |on| {
-            let _ = hub_inbox.send(member::Input::CapturePrev(on).into());
-        }),
-    };
-    let runner =
-        hub::Runner::new(hub_config, hub_queue, hooks, feed.clone(), shared.clone(), clock);
-    let spooler = shared.clone();
-    spawn("spooler", move || {
-        let in_use = || spooler.stats.lock().db_in_use;
-        db_snapshot::run_spooler(&spooler.db_snapshots, spooler.limits.quota, in_use)
-    })?;
-    spawn("watch-hub", move || runner.run())?;
-    let flusher_inbox = inbox.clone();
-    let flusher_shared = shared.clone();
-    spawn("backend-writer", move || {
-        super::flusher::run(&job_queue, &flusher_inbox, flusher_shared)
-    })?;
+    let watch_hub = wiring.watch_hub(&member, hub_queue, &feed, clock);
+    wiring.start_spooler()?;
+    spawn("watch-hub", move || watch_hub.run())?;
+    wiring.start_flusher(job_queue)?;
     let (replies, deliveries) = reply_batcher::channels(net::threads());
-    let peer_identity = PeerIdentity {
-        member: identity.member_id,
-        cluster: identity.cluster_id,
-        urls: join::url_strings(&config.initial_advertise_peer_urls),
-    };
-    let heartbeats = HeartbeatMonitor::new(Duration::from_millis(config.heartbeat_interval));
-    let (peer_handler, mut peers) = peers::channel(
-        inbox.clone(),
-        shared.clone(),
-        readers.clone(),
-        peer_identity,
-        snap_dir,
-        heartbeats,
-        &remotes,
-    )?;
-    let transport = net::serve_peers(config, &credentials, peer_listeners, Arc::new(peer_handler))?;
-    for remote in remotes.iter().filter(|m| m.id != identity.member_id) {
-        transport.add_remote(remote.id, &remote.peer_urls).map_err(Fatal::Config)?;
-    }
+
+    // Connect to the peers.
+    let (peer_handler, mut peers) = wiring.peer_channel(&remotes)?;
+    let transport = wiring.start_transport(peer_listeners, peer_handler, &remotes)?;
     peers.attach(transport.clone(), member.applied());
+
+    // Start the core thread and its helpers.
     let mut wal = WalHandle::new(wal);
     if member.has_peers() {
         wal.spawn_thread(&inbox, &shared.lifecycle)?;
     }
     corruption::start(config, checker, &shared, &inbox)?;
     let core = core::Core {
-        backup: super::backup::start(config, identity, &shared, &inbox)
-            .map_err(|e| Fatal::Config(e.to_string()))?,
+        backup: wiring.start_backup()?,
         member,
         wal,
         peers,
-        forwarder: Forwarder::start(shared.clone(), connector.clone(), inbox.clone())?,
+        forwarder: Forwarder::start(shared.clone(), credentials.connector.clone(), inbox.clone())?,
         apply_jobs: super::apply_thread::start(inbox.clone(), shared.lifecycle.clone())?,
         inbox_sender: inbox.clone(),
         inbox: messages,
@@ -302,36 +242,265 @@ fn serve(
     events::serving(config, identity.member_id);
     let core = spawn("core", move || core.run())?;
 
-    let handler = |worker| Handler {
-        inbox: inbox.clone(),
-        waker: Arc::default(),
-        streams: streams.clone(),
-        readers: readers.clone(),
-        shared: shared.clone(),
-        transport: transport.clone(),
-        identity,
-        worker,
-    };
+    // Serve clients until the member stops.
+    let handler = |worker| wiring.client_handler(worker, &streams, &transport);
     let spans = collector.as_ref().map(Collector::spans);
     net::serve(config, &*host, listeners, connections, handler, (deliveries, spans))?;
+
+    // Shut down.
     if lifecycle.phase() != Phase::Failed {
         *running.lock() = None;
     }
     drop(collector);
     drop(stop_threads);
+    finish_shutdown(config, &shared, core)
+}
+
+/// Continues an interrupted repair, and executes an order to recover that was accepted before the
+/// restart.
+fn resume_repair_and_recovery(config: &Config, clock: Clock) -> Result<(), Fatal> {
+    let disk = disk::RealDisk::shared();
+    let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
+    member::repair::resume(&disk, &layout)?;
+
+    let order = AcceptedOrder::take(&disk, &layout, std::process::id())?;
+    if let Some(order) = order {
+        let boot = boot_config(config, Ok(InitialCluster::default()), clock)?;
+        order.execute(&boot)?;
+    }
+    Ok(())
+}
+
+/// Reports the ports that the OS chose to `host`, and returns `config` with the host's changes.
+fn bound_config(
+    config: &Config,
+    host: &dyn Host,
+    listeners: &net::Listeners,
+    peer_listeners: &[net::PeerListener<'_>],
+) -> Config {
+    let mut bound = config.clone();
+    let peer_ports: Vec<u16> =
+        peer_listeners.iter().filter_map(net::PeerListener::chosen_port).collect();
+    host.on_bound(&mut bound, &listeners.chosen_ports, &peer_ports);
+    bound
+}
+
+/// Runs the enabled startup checks on a member that began to open its files at `booting`, and logs
+/// its boot. Returns the checker for the periodic corruption checks.
+fn check_member(
+    config: &Config,
+    verify: Verify,
+    credentials: &Credentials,
+    member: &Member<Responder>,
+    booting: Instant,
+    had_wal: bool,
+) -> Result<Checker, Fatal> {
+    if verify.any() {
+        member.verify(verify)?;
+        info!("verification of state and data files successful at startup");
+    }
+    events::booted(config, member, booting.elapsed());
+
+    let connector = credentials.connector.clone();
+    let checker = Checker::new(member.identity(), connector, request_timeout(config))?;
+    if config.enabled(Gate::InitialCorruptCheck) && had_wal {
+        checker.check_before_start(member.applied())?;
+    }
+    Ok(checker)
+}
+
+/// Creates the state that the member's threads share.
+fn shared_state(
+    config: &Config,
+    lifecycle: &Lifecycle,
+    credentials: &Credentials,
+    member: &Member<Responder>,
+    clock: Clock,
+    cpus: usize,
+) -> Result<Arc<Shared>, Fatal> {
+    let timeout = request_timeout(config);
+
+    Ok(Arc::new(Shared {
+        applied: AppliedState::new(member.applied().clone(), config.quota_bytes(), clock),
+        status: Status::new(member, timeout),
+        lifecycle: lifecycle.clone(),
+        scheduler: Scheduler::new(config.background_cpu_percent, cpus),
+        auth: Auth::new(config, clock, timeout)?,
+        db_snapshots: db_snapshot::DbSnapshots::new(snap_dir(config)),
+        credentials: credentials.clone(),
+        stats: Mutex::default(),
+        peer_status: Mutex::new(member.peer_status()),
+        backup: Mutex::default(),
+        usage: Arc::default(),
+        features: config.feature_gates.all().collect(),
+        limits: Limits {
+            timeout,
+            quota: config.quota_bytes(),
+            slow_apply: config.warning_apply_duration,
+            max_request_bytes: usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX),
+            max_txn_ops: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
+            progress_interval_ms: millis(config.progress_interval()),
+        },
+    }))
+}
+
+/// The settings and handles from which [`serve`] builds the member's components.
+struct Wiring<'a> {
+    config: &'a Config,
+    credentials: &'a Credentials,
+    identity: Identity,
+    shared: &'a Arc<Shared>,
+    inbox: &'a Inbox,
+    readers: &'a Readers,
+}
+
+impl Wiring<'_> {
+    /// Creates the watch hub, which starts at the member's applied revision.
+    fn watch_hub(
+        &self,
+        member: &Member<Responder>,
+        inputs: queue::Receiver<hub::Message>,
+        feed: &hub::Feed,
+        clock: Clock,
+    ) -> hub::Runner {
+        let config = store::watch::Config {
+            member_id: self.identity.member_id,
+            cluster_id: self.identity.cluster_id,
+            revision: member.applied().revision(),
+            term: member.applied().term(),
+            max_request_bytes: self.shared.limits.max_request_bytes,
+            progress_interval_ms: self.shared.limits.progress_interval_ms,
+            outbox_max: hub::OUTBOX_MAX,
+        };
+
+        let readers = self.readers.clone();
+        let inbox = self.inbox.clone();
+        let hooks = hub::Hooks {
+            read_history: Box::new(move |job, reply| readers.run(Job::History { job, reply })),
+            capture_prev: Box::new(move |on| {
+                let _ = inbox.send(member::Input::CapturePrev(on).into());
+            }),
+        };
+
+        hub::Runner::new(config, inputs, hooks, feed.clone(), self.shared.clone(), clock)
+    }
+
+    /// Starts the thread that bounds the space that outgoing database snapshots hold.
+    fn start_spooler(&self) -> Result<(), Fatal> {
+        let shared = self.shared.clone();
+        spawn("spooler", move || {
+            let in_use = || shared.stats.lock().db_in_use;
+            db_snapshot::run_spooler(&shared.db_snapshots, shared.limits.quota, in_use)
+        })?;
+        Ok(())
+    }
+
+    /// Starts the thread that runs the backend flush `jobs`.
+    fn start_flusher(
+        &self,
+        jobs: crossbeam_channel::Receiver<Box<member::FlushJob>>,
+    ) -> Result<(), Fatal> {
+        let inbox = self.inbox.clone();
+        let shared = self.shared.clone();
+        spawn("backend-writer", move || super::flusher::run(&jobs, &inbox, shared))?;
+        Ok(())
+    }
+
+    /// Creates both ends of the queue from the peer transport to the core thread.
+    fn peer_channel(&self, remotes: &[MemberInfo]) -> Result<(PeerHandler, Peers), Fatal> {
+        let identity = PeerIdentity {
+            member: self.identity.member_id,
+            cluster: self.identity.cluster_id,
+            urls: join::url_strings(&self.config.initial_advertise_peer_urls),
+        };
+        let heartbeats =
+            HeartbeatMonitor::new(Duration::from_millis(self.config.heartbeat_interval));
+
+        peers::channel(
+            self.inbox.clone(),
+            self.shared.clone(),
+            self.readers.clone(),
+            identity,
+            snap_dir(self.config),
+            heartbeats,
+            remotes,
+        )
+    }
+
+    /// Starts the peer transport on `listeners`, and adds the other members in `remotes` to it.
+    fn start_transport(
+        &self,
+        listeners: Vec<net::PeerListener<'_>>,
+        handler: PeerHandler,
+        remotes: &[MemberInfo],
+    ) -> Result<Transport, Fatal> {
+        let transport =
+            net::serve_peers(self.config, self.credentials, listeners, Arc::new(handler))?;
+
+        for remote in remotes.iter().filter(|remote| remote.id != self.identity.member_id) {
+            transport.add_remote(remote.id, &remote.peer_urls).map_err(Fatal::Config)?;
+        }
+        Ok(transport)
+    }
+
+    /// Starts the uploader if `--backup-url` is set.
+    fn start_backup(&self) -> Result<Option<super::backup::Service>, Fatal> {
+        super::backup::start(self.config, self.identity, self.shared, self.inbox)
+            .map_err(|e| Fatal::Config(e.to_string()))
+    }
+
+    /// Creates the handler for the client requests of network thread `worker`.
+    fn client_handler(
+        &self,
+        worker: WorkerId,
+        streams: &hub::Streams,
+        transport: &Transport,
+    ) -> Handler {
+        Handler {
+            inbox: self.inbox.clone(),
+            waker: Arc::default(),
+            streams: streams.clone(),
+            readers: self.readers.clone(),
+            shared: self.shared.clone(),
+            transport: transport.clone(),
+            identity: self.identity,
+            worker,
+        }
+    }
+}
+
+/// Waits for the core thread to exit, removes the peer socket files, and returns why the member
+/// has stopped.
+fn finish_shutdown(
+    config: &Config,
+    shared: &Shared,
+    core: JoinHandle<()>,
+) -> Result<ExitReason, Fatal> {
     core.join().map_err(|_| Fatal::Internal("the core thread panicked".into()))?;
+
     for path in config.listen_peer_urls.iter().filter_map(Url::socket_path) {
         net::remove_socket(path.as_ref());
     }
-    if lifecycle.phase() != Phase::Failed {
+    if shared.lifecycle.phase() != Phase::Failed {
         events::closed(config);
     }
+
     Ok(if shared.status.is_removed() { ExitReason::Removed } else { ExitReason::Requested })
+}
+
+/// Returns the server-side request timeout (etcd `ReqTimeout`).
+fn request_timeout(config: &Config) -> Duration {
+    Duration::from_secs(5) + 2 * Duration::from_millis(config.election_timeout)
+}
+
+/// Returns the directory that holds the backend and the snapshot files.
+fn snap_dir(config: &Config) -> PathBuf {
+    config.data_path().join("member/snap")
 }
 
 /// A member that has replayed its WAL, but does not run yet.
 struct Started {
-    member: Member<super::responder::Responder>,
+    member: Member<Responder>,
     wal: member::WalWriter,
     /// The member list of the cluster that it has just joined, if any.
     remotes: Vec<MemberInfo>,
