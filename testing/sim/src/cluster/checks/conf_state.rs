@@ -8,15 +8,15 @@ use api::raft::ConfState;
 /// # Errors
 /// Fails if the voters or learners differ.
 pub fn check(conf: &ConfState, members: &[pb::Member]) -> Result<(), String> {
-    let ids = |learners: bool| {
-        sorted(members.iter().filter(|m| m.is_learner == learners).map(|m| m.id).collect())
+    let listed = |is_learner: bool| {
+        sorted(members.iter().filter(|m| m.is_learner == is_learner).map(|m| m.id).collect())
     };
-    match sorted(conf.voters.iter().copied().map(u64::from).collect()) == ids(false)
-        && sorted(conf.learners.iter().copied().map(u64::from).collect()) == ids(true)
-    {
-        true => Ok(()),
-        false => Err(format!("member list {members:?} does not match ConfState {conf:?}")),
+    let configured = |ids: &[api::MemberId]| sorted(ids.iter().copied().map(u64::from).collect());
+
+    if configured(&conf.voters) != listed(false) || configured(&conf.learners) != listed(true) {
+        return Err(format!("member list {members:?} does not match ConfState {conf:?}"));
     }
+    Ok(())
 }
 
 fn sorted(mut ids: Vec<u64>) -> Vec<u64> {

@@ -54,39 +54,49 @@ pub fn check(
     let MemberHashes { revision, hash, compaction } = members[&own];
     let others = || members.iter().filter(|(id, _)| **id != own);
     let mut peers: BTreeMap<MemberId, PeerHash> =
-        others().map(|(id, h)| (*id, peer_hash(h.hash, h.revision))).collect();
+        others().map(|(id, member)| (*id, peer_hash(member.hash, member.revision))).collect();
     let suspects = |peers: &BTreeMap<MemberId, PeerHash>| {
         let by_leader =
             find_corrupt_member(own, hash, (hash, Revision(revision)), peers).map(|(id, _)| id);
         (by_leader, mismatched_peers(hash, peers))
     };
+
+    // With the real hashes, no member is reported.
     let found = suspects(&peers);
     if found != (None, Vec::new()) {
         return Err(format!("{own:x} wrongly reports {found:x?} as corrupt; hashes: {members:?}"));
     }
+
+    // With one hash altered, only that peer is reported.
     let nth = nth % peers.len().max(1);
     let Some((wrong, peer)) = peers.iter_mut().nth(nth) else { return Ok(()) };
     let wrong = *wrong;
     peer.hash ^= 1;
+
     let found = suspects(&peers);
-    if peers[&wrong].compact_revision == hash.compact_revision
-        && found != (Some(wrong), vec![wrong])
-    {
+    let is_comparable = peers[&wrong].compact_revision == hash.compact_revision;
+    if is_comparable && found != (Some(wrong), vec![wrong]) {
         return Err(format!(
             "{own:x} reports {found:x?} as corrupt, expected only {wrong:x}: {peers:?}"
         ));
     }
+
+    // Repeat both checks with the hashes that the latest compaction recorded.
     let Some(compaction) = compaction else { return Ok(()) };
-    let of_compaction =
-        |h: &MemberHashes| h.compaction.filter(|c| c.revision == compaction.revision);
+    let hash_of_compaction = |member: &MemberHashes| {
+        let recorded = member.compaction.filter(|hash| hash.revision == compaction.revision)?;
+        Some(peer_hash(recorded, member.revision))
+    };
     let mut peers: BTreeMap<MemberId, Option<PeerHash>> =
-        others().map(|(id, h)| (*id, of_compaction(h).map(|c| peer_hash(c, h.revision)))).collect();
+        others().map(|(id, member)| (*id, hash_of_compaction(member))).collect();
     if let HashComparison::Corrupt(found) = compare_compaction(own, compaction, &peers) {
         return Err(format!(
             "compaction hash check on {own:x} wrongly reports {found:x?} as corrupt: {members:?}"
         ));
     }
+
     check_incomparable(own, compaction, peers.clone(), wrong)?;
+
     let all_responded = peers.values().all(Option::is_some) && peers.len() > 1;
     if let Some(Some(peer)) = peers.get_mut(&wrong) {
         peer.hash ^= 1;
@@ -98,6 +108,7 @@ pub fn check(
             ));
         }
     }
+
     Ok(())
 }
 
@@ -114,6 +125,7 @@ fn check_incomparable(
         compact_revision: compaction.compact_revision - 1,
         ..compaction
     };
+
     for response in [None, Some(peer_hash(incomparable, compaction.revision.0))] {
         peers.insert(other, response);
         let found = compare_compaction(own, compaction, &peers);
@@ -134,17 +146,21 @@ impl World {
     /// # Errors
     /// Fails if any member, including the corrupted one, misses the mismatch.
     pub(in crate::cluster) fn check_corrupted_db(&mut self) -> Result<(), String> {
-        let (which, first) = (self.rng.next_u64(), self.rng.next_u64());
+        let member_choice = self.rng.next_u64();
+        let value_choice = self.rng.next_u64();
+
         let healthy: Vec<u64> =
             self.nodes.values().filter(|node| !node.corrupted).map(|node| node.id).collect();
         if healthy.len() < 2 {
             return Ok(());
         }
-        let id = healthy[(which % healthy.len() as u64) as usize];
+        let id = healthy[(member_choice % healthy.len() as u64) as usize];
+
         let model = self.history.newest().clone();
-        let Some(corrupted) = self.corrupt_value(id, &model, first)? else { return Ok(()) };
+        let Some(corrupted) = self.corrupt_value(id, &model, value_choice)? else { return Ok(()) };
         self.check_hashes_differ(id, &corrupted, &model)?;
         drop(corrupted);
+
         if self.plan.self_healing { self.check_divergence(id) } else { Ok(()) }
     }
 
@@ -154,21 +170,27 @@ impl World {
         corrupted: &Applied,
         model: &Model,
     ) -> Result<(), String> {
-        let at = corrupted.revision();
         // At the compaction revision, HashKV returns the hash stored during compaction, which
         // predates the corruption.
-        if at <= Revision(model.compacted)
-            || corrupted.compact_revision() != Revision(model.compacted)
-        {
+        let revision = corrupted.revision();
+        let compacted = Revision(model.compacted);
+        if revision <= compacted || corrupted.compact_revision() != compacted {
             return Ok(());
         }
-        let hash = |applied: &Applied| applied.hash_kv(at, &|_| ()).map_err(|e| e.to_string());
+
+        let hash =
+            |applied: &Applied| applied.hash_kv(revision, &|_| ()).map_err(|e| e.to_string());
         let mut hashes = BTreeMap::from([(MemberId(id), hash(corrupted)?)]);
         for other in self.nodes.keys().filter(|other| **other != id) {
-            hashes.insert(MemberId(*other), hash(&*self.visible(*other)?)?);
+            let visible = self.visible(*other)?;
+            hashes.insert(MemberId(*other), hash(&visible)?);
         }
+
         self.report.corrupted_db_checks += 1;
-        hashes.keys().try_for_each(|own| check_identified(*own, MemberId(id), &hashes))
+        for own in hashes.keys() {
+            check_identified(*own, MemberId(id), &hashes)?;
+        }
+        Ok(())
     }
 
     /// Corrupts a value in the database file of member `id`, restarts the member, and returns its
@@ -185,35 +207,44 @@ impl World {
         node.process = None;
         node.disk.crash_now();
         node.disk.reboot(Crash::Keep);
+
         let path = Path::new(DATABASE);
         let content = node.disk.read_whole(path).unwrap_or_default();
+
         let values = model.range_all().kvs.into_iter().map(|kv| kv.value);
         let mut values: Vec<Bytes> =
             values.filter(|value| value.len() >= VALUE_BYTES_MIN).collect();
         let from = (first % values.len().max(1) as u64) as usize;
         values.rotate_left(from);
-        let offsets = |value: &Bytes| -> Vec<usize> {
+
+        // Change the last byte of every copy of the first value that is found in the file.
+        let last_bytes = |value: &Bytes| -> Vec<usize> {
             let starts =
                 content.windows(value.len()).enumerate().filter(|(_, window)| window == value);
-            starts.map(|(at, _)| at + value.len() - 1).collect()
+            starts.map(|(start, _)| start + value.len() - 1).collect()
         };
-        let Some(offsets) = values.iter().map(offsets).find(|offsets| !offsets.is_empty()) else {
+        let Some(offsets) = values.iter().map(last_bytes).find(|offsets| !offsets.is_empty())
+        else {
             return Ok(None);
         };
-        for at in &offsets {
-            node.disk.corrupt(path, *at as u64, 1);
+        for offset in &offsets {
+            node.disk.corrupt(path, *offset as u64, 1);
         }
+
         // Remove the side files, as if another program had written the value.
         for path in [layout().checksums(), layout().checkpoint()] {
-            drop(node.disk.shared().remove_file(&path));
+            let _ = node.disk.shared().remove_file(&path);
         }
+
         node.boot(now_us, &mut self.rng, &self.plan)
             .map_err(|e| format!("{id:x} failed to start: {e}"))?;
         self.log_event(|| {
             format!("{id:x}: corrupted a value at database file offsets {offsets:?}")
         });
+
         let corrupted = self.visible(id)?;
-        Ok(verify::compare(model, &corrupted).is_err().then_some(corrupted))
+        let has_diverged = verify::compare(model, &corrupted).is_err();
+        Ok(has_diverged.then_some(corrupted))
     }
 }
 
@@ -228,13 +259,13 @@ fn check_identified(
     let others = hashes.iter().filter(|(id, _)| **id != own);
     let peers: BTreeMap<MemberId, PeerHash> =
         others.map(|(id, hash)| (*id, peer_hash(*hash, hash.revision.0))).collect();
+
     let expected = if own == wrong { peers.keys().copied().collect() } else { vec![wrong] };
     let by_leader = find_corrupt_member(own, hash, (hash, hash.revision), &peers).map(|(id, _)| id);
     let found = (by_leader, mismatched_peers(hash, &peers));
-    match found == (expected.first().copied(), expected) {
-        true => Ok(()),
-        false => {
-            Err(format!("{wrong:x} is corrupted, but {own:x} reports {found:x?}: {hashes:x?}"))
-        }
+
+    if found != (expected.first().copied(), expected) {
+        return Err(format!("{wrong:x} is corrupted, but {own:x} reports {found:x?}: {hashes:x?}"));
     }
+    Ok(())
 }

@@ -16,16 +16,17 @@ impl World {
         r: &pb::DowngradeRequest,
         result: &Outcome,
     ) -> Result<bool, String> {
-        let states =
-            pending.observed_index.max(pending.applied_index)..=self.visible(node)?.index().0;
-        let models: Vec<_> = states.filter_map(|index| self.history.model(index)).collect();
+        let first = pending.observed_index.max(pending.applied_index);
+        let last = self.visible(node)?.index().0;
+        let models: Vec<_> = (first..=last).filter_map(|index| self.history.model(index)).collect();
         let expected: Vec<_> =
             models.iter().map(|model| model.check_downgrade(&r.version)).collect();
         let seen = result.as_ref().map(drop).map_err(api::Error::clone);
+
         self.report.downgrade_checks += 1;
-        match expected.contains(&seen) {
-            true => Ok(seen.is_err()),
-            false => Err(format!("downgrade validation should return one of {expected:?}")),
+        if !expected.contains(&seen) {
+            return Err(format!("downgrade validation should return one of {expected:?}"));
         }
+        Ok(seen.is_err())
     }
 }

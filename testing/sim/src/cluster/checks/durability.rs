@@ -40,20 +40,22 @@ fn segments(disk: &SimDisk) -> impl Iterator<Item = PathBuf> + use<> {
 impl World {
     /// Checks that the acknowledged entry at `index` is durable on a majority of voters.
     pub(in crate::cluster) fn check_quorum(&mut self, index: u64) -> Result<(), String> {
-        let term = self.history.at(index).map_or(Term(0), |c| c.entry.term);
+        let term = self.history.at(index).map_or(Term(0), |committed| committed.entry.term);
         // The WAL of a removed member is no longer available, so assume that it had the entry.
-        let holds = |id: &&u64| match self.nodes.get(*id) {
+        let has_entry = |id: &&u64| match self.nodes.get(*id) {
             Some(node) => node.shadow.is_durable(index, term.0),
             None => self.retired.contains(*id),
         };
+        let has_majority =
+            |voters: &Vec<u64>| voters.iter().filter(has_entry).count() > voters.len() / 2;
+
         let voter_sets = self.history.voter_sets(index, self.plan.members);
         self.report.quorum_checks += 1;
-        match voter_sets.iter().any(|voters| voters.iter().filter(holds).count() > voters.len() / 2)
-        {
-            true => Ok(()),
-            false => Err(format!(
+        if !voter_sets.iter().any(has_majority) {
+            return Err(format!(
                 "entry {index} is not durable on a majority of any voter set in {voter_sets:x?}"
-            )),
+            ));
         }
+        Ok(())
     }
 }

@@ -13,13 +13,15 @@ pub fn check(applied: &Applied, history: &History) -> Result<KvHash, String> {
     let model =
         history.model(applied.index().0).ok_or("applied index is beyond the recorded history")?;
     let hash = applied.hash_kv(Revision(0), &|_| ()).map_err(|e| e.to_string())?;
-    if hash.compact_revision < Revision(model.compacted)
-        && hash.revision == Revision(model.compacted)
-    {
-        // At exactly the compaction revision, HashKV returns the hash stored by that compaction.
+
+    // At exactly the compaction revision, HashKV returns the hash stored by that compaction.
+    let compacted = Revision(model.compacted);
+    if hash.compact_revision < compacted && hash.revision == compacted {
         return Ok(hash);
     }
-    compare(model.hash_kv(model.revision), model.revision, hash).map(|()| hash)
+
+    compare(model.hash_kv(model.revision), model.revision, hash)?;
+    Ok(hash)
 }
 
 /// Checks HashKV at a past `revision` that is later than the last compaction.
@@ -32,8 +34,8 @@ pub fn check_at(applied: &Applied, revision: i64, expected: u32) -> Result<(), S
 }
 
 fn compare(expected: u32, revision: i64, hash: KvHash) -> Result<(), String> {
-    match hash.hash == expected && hash.revision == Revision(revision) {
-        true => Ok(()),
-        false => Err(format!("HashKV is {hash:?}, expected {expected:08x} at revision {revision}")),
+    if hash.hash != expected || hash.revision != Revision(revision) {
+        return Err(format!("HashKV is {hash:?}, expected {expected:08x} at revision {revision}"));
     }
+    Ok(())
 }

@@ -19,31 +19,35 @@ impl World {
     /// they match what other members applied.
     pub(in crate::cluster) fn record_applied(&mut self, id: u64, first: u64) -> Result<(), String> {
         let now_us = self.queue.now_us();
-        let (node, last) = (&self.nodes[&id], self.visible(id)?.index());
+        let node = &self.nodes[&id];
+        let last = self.visible(id)?.index();
         if last > LogIndex(node.shadow.synced()) {
             return Err(format!(
                 "{id:x} applied entry {last}, but its WAL is durable only up to {}",
                 node.shadow.synced()
             ));
         }
+
         for index in first..=last.0 {
             let node = &self.nodes[&id];
-            match node.shadow.entry(index) {
-                Some(entry) => {
-                    if self.history.record_applied(entry).map_err(|e| format!("{id:x}: {e}"))? {
-                        self.lease_checker.update(self.history.newest(), now_us).map_err(|e| {
-                            format!("{e}, by {:?}", self.history.at(index).map(|c| &c.entry))
-                        })?;
-                        self.check_min_history()?;
-                    }
+            let Some(entry) = node.shadow.entry(index) else {
+                let is_in_raft_snapshot =
+                    index <= node.shadow.base() && index <= self.history.last_index();
+                if is_in_raft_snapshot {
+                    continue;
                 }
-                // The entry is covered by a raft snapshot.
-                None if index <= node.shadow.base() && index <= self.history.last_index() => {}
-                None => {
-                    return Err(format!("{id:x} applied entry {index}, which is not in its WAL"));
-                }
+                return Err(format!("{id:x} applied entry {index}, which is not in its WAL"));
+            };
+
+            let is_new = self.history.record_applied(entry).map_err(|e| format!("{id:x}: {e}"))?;
+            if is_new {
+                self.lease_checker.update(self.history.newest(), now_us).map_err(|e| {
+                    format!("{e}, by {:?}", self.history.at(index).map(|c| &c.entry))
+                })?;
+                self.check_min_history()?;
             }
         }
+
         Ok(())
     }
 }

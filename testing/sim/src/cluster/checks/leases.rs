@@ -81,14 +81,19 @@ impl LeaseChecker {
         if message.kind != MessageType::MsgProp {
             return Ok(0);
         }
+
         let mut revocations = 0;
         for entry in message.entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
             let request = pb::InternalRaftRequest::decode(entry.data.clone())
                 .map_err(|e| format!("{entry:?}: {e}"))?;
             let Some(pb::LeaseRevokeRequest { id }) = request.lease_revoke else { continue };
-            if !self.forwarded.insert(request.header.map_or(0, |header| header.id)) {
+
+            let request_id = request.header.map_or(0, |header| header.id);
+            let is_first_hop = self.forwarded.insert(request_id);
+            if !is_first_hop {
                 continue;
             }
+
             if !is_requested(id) {
                 return Err(format!(
                     "{:x} sent {:x} an unrequested revocation of lease {id}",
@@ -97,6 +102,7 @@ impl LeaseChecker {
             }
             revocations += 1;
         }
+
         Ok(revocations)
     }
 
@@ -108,16 +114,20 @@ impl LeaseChecker {
         for id in model.lease_ids() {
             let Some((ttl, grant)) = model.lease(id) else { continue };
             let ttl_ms = ttl as u64 * 1000;
+
             // The lessor starts the TTL during a step, but the simulator sees the grant only when
             // that step ends.
             let requested_us =
                 self.requested_us.get(&id).copied().unwrap_or(now_us.saturating_sub(MAX_STEP_US));
             let new = LeaseClock { grant, ttl_ms, requested_us, renewed_us: now_us };
+
+            // A lease ID can be granted again, which starts a new clock.
             let clock = self.clocks.entry(id).or_insert(new);
             if clock.grant != grant {
                 *clock = new;
             }
         }
+
         let gone: Vec<i64> =
             self.clocks.keys().filter(|id| model.lease(**id).is_none()).copied().collect();
         for id in gone {
@@ -125,6 +135,7 @@ impl LeaseChecker {
             if self.is_revoking(id) {
                 continue;
             }
+
             self.expired += 1;
             let earliest_us = self.earliest_us(&clock);
             if now_us < earliest_us {
@@ -132,6 +143,7 @@ impl LeaseChecker {
                 return Err(format!("lease {id} was revoked {early_ms} ms too early: {clock:?}"));
             }
         }
+
         Ok(())
     }
 
@@ -142,8 +154,10 @@ impl LeaseChecker {
 
     /// Returns the earliest simulation time at which the lease may expire.
     fn earliest_us(&self, clock: &LeaseClock) -> u64 {
-        let since = self.jumps.iter().rev().take_while(|(at_us, _)| *at_us >= clock.requested_us);
-        let jumped_ms: u64 = since.map(|(_, by_ms)| by_ms).sum();
+        let recent_jumps =
+            self.jumps.iter().rev().take_while(|(at_us, _)| *at_us >= clock.requested_us);
+        let jumped_ms: u64 = recent_jumps.map(|(_, by_ms)| by_ms).sum();
+
         // Allow for clock drift, clock jumps, and 1 ms of rounding.
         let early_us = clock.ttl_ms * self.drift_ppm / 1000 + 1000 + jumped_ms * 1000;
         clock.requested_us + (clock.ttl_ms * 1000).saturating_sub(early_us)
@@ -167,10 +181,12 @@ impl LeaseChecker {
     /// faults since `quiet_us`.
     pub fn overdue(&self, quiet_us: u64, now_us: u64) -> Option<i64> {
         const GRACE_US: u64 = 5_000_000;
-        let end = |clock: &LeaseClock| {
-            let from = clock.renewed_us.max(quiet_us);
-            from + clock.ttl_ms * 1000 + clock.ttl_ms * self.drift_ppm / 500 + GRACE_US
+
+        let deadline_us = |clock: &LeaseClock| {
+            let from_us = clock.renewed_us.max(quiet_us);
+            let drift_us = clock.ttl_ms * self.drift_ppm / 500;
+            from_us + clock.ttl_ms * 1000 + drift_us + GRACE_US
         };
-        self.clocks.iter().find(|(_, clock)| end(clock) < now_us).map(|(id, _)| *id)
+        self.clocks.iter().find(|(_, clock)| deadline_us(clock) < now_us).map(|(id, _)| *id)
     }
 }

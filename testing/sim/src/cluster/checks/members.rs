@@ -26,6 +26,7 @@ impl World {
             Request::MemberPromote(r) => r.id,
             other => return Err(format!("{other:?} has no target member")),
         };
+
         // Accept any past state for a promotion. It is forwarded to the leader, which may apply the
         // learner's addition later than the forwarding member.
         let from = if matches!(pending.request, Request::MemberPromote(_)) {
@@ -33,10 +34,11 @@ impl World {
         } else {
             pending.applied_index
         };
+
         self.check_any_state(from..=self.history.last_index(), |model| {
             match model.members.is_learner(id) {
                 None => *e == api::Error::MemberNotFound,
-                Some(learner) => !learner && *e == api::Error::MemberNotLearner,
+                Some(is_learner) => !is_learner && *e == api::Error::MemberNotLearner,
             }
         })
     }
@@ -69,6 +71,7 @@ impl World {
             }
             Err(_) => return Err("unexpected error for this request".into()),
         };
+
         let outcome = result.as_ref().map(drop).map_err(api::Error::clone);
         if !self.history.has_conf_change(pending.history_index + 1, &outcome, members) {
             return Err(format!(
@@ -76,17 +79,13 @@ impl World {
                 pending.history_index
             ));
         }
+
         match result {
-            Ok(Response::MemberAdd(r)) => self.add_node(r.member.as_ref().map_or(0, |m| m.id)),
-            Ok(Response::MemberPromote(_)) => {
-                self.report.promoted += 1;
-                Ok(())
-            }
-            _ => {
-                self.report.peer_url_updates +=
-                    u64::from(matches!(result, Ok(Response::MemberUpdate(_))));
-                Ok(())
-            }
+            Ok(Response::MemberAdd(r)) => self.add_node(r.member.as_ref().map_or(0, |m| m.id))?,
+            Ok(Response::MemberPromote(_)) => self.report.promoted += 1,
+            Ok(Response::MemberUpdate(_)) => self.report.peer_url_updates += 1,
+            _ => {}
         }
+        Ok(())
     }
 }

@@ -35,20 +35,23 @@ impl Window<'_> {
         seen: Option<&api::Error>,
     ) -> Result<bool, String> {
         let mut refusals = BTreeSet::new();
-        let mut allowed = false;
+        let mut is_allowed = false;
         for model in self.states.clone().filter_map(|index| self.history.model(index)) {
             match model.check_admission(principal, request) {
-                Ok(()) => allowed = true,
+                Ok(()) => is_allowed = true,
                 Err(e) if Some(&e) == seen => return Ok(true),
-                Err(e) => drop(refusals.insert(e.to_string())),
+                Err(e) => {
+                    refusals.insert(e.to_string());
+                }
             }
         }
-        match allowed {
-            true => Ok(false),
-            false => {
-                Err(format!("{principal:?} was admitted, expected one of the errors {refusals:?}"))
-            }
+
+        if !is_allowed {
+            return Err(format!(
+                "{principal:?} was admitted, expected one of the errors {refusals:?}"
+            ));
         }
+        Ok(false)
     }
 
     /// Checks that the caller may read every key in `response`.
@@ -59,12 +62,13 @@ impl Window<'_> {
         let name = ops::user_name(principal);
         let models: Vec<_> =
             self.states.clone().filter_map(|index| self.history.model(index)).collect();
-        keys(response).into_iter().try_for_each(|key| {
-            match models.iter().any(|m| readable(&m.auth, name, &key)) {
-                true => Ok(()),
-                false => Err(leak(name, &key)),
+
+        for key in keys(response) {
+            if !models.iter().any(|model| readable(&model.auth, name, &key)) {
+                return Err(leak(name, &key));
             }
-        })
+        }
+        Ok(())
     }
 }
 
@@ -81,10 +85,10 @@ fn readable(auth: &Auth, name: &str, key: &Bytes) -> bool {
 /// # Errors
 /// Fails if auth is enabled and the user lacks read permission.
 pub fn check_key(auth: &Auth, name: &str, key: &Bytes) -> Result<(), String> {
-    match readable(auth, name, key) {
-        true => Ok(()),
-        false => Err(leak(name, key)),
+    if !readable(auth, name, key) {
+        return Err(leak(name, key));
     }
+    Ok(())
 }
 
 /// Checks that user `name` may read every key in `response`.
@@ -92,7 +96,10 @@ pub fn check_key(auth: &Auth, name: &str, key: &Bytes) -> Result<(), String> {
 /// # Errors
 /// Fails if auth is enabled and the user lacks read permission for a key.
 pub fn check_response(auth: &Auth, name: &str, response: &Response) -> Result<(), String> {
-    keys(response).iter().try_for_each(|key| check_key(auth, name, key))
+    for key in keys(response) {
+        check_key(auth, name, &key)?;
+    }
+    Ok(())
 }
 
 /// Returns all keys that `response` reveals.
@@ -131,6 +138,7 @@ mod tests {
         let delete =
             pb::DeleteRangeResponse { prev_kvs: vec![kv("deleted")], ..Default::default() };
         let range = pb::RangeResponse { kvs: vec![kv("read")], ..Default::default() };
+
         let op = |response| pb::ResponseOp { response: Some(response) };
         let nested = pb::TxnResponse {
             responses: vec![op(Part::ResponseDeleteRange(delete))],
@@ -141,6 +149,7 @@ mod tests {
             op(Part::ResponseRange(range)),
             op(Part::ResponseTxn(nested)),
         ];
+
         let found = keys(&Response::Txn(pb::TxnResponse { responses, ..Default::default() }));
         assert_eq!(found, ["put", "read", "deleted"].map(Bytes::from));
     }
@@ -152,6 +161,7 @@ mod tests {
             ..Auth::default()
         };
         assert!(check_key(&auth, "alice", &"k".into()).is_ok());
+
         auth.enabled = true;
         assert!(check_key(&auth, "alice", &"k".into()).is_err());
     }

@@ -41,43 +41,49 @@ impl RaftChecker {
         term: u64,
         wal: &ShadowWal,
     ) -> Result<(), String> {
-        self.acknowledgements +=
-            u64::from(message.kind == MessageType::MsgAppResp && !message.reject);
         match message.kind {
             MessageType::MsgApp | MessageType::MsgHeartbeat | MessageType::MsgSnap => {
                 self.record_leader(message)
             }
+
             MessageType::MsgVoteResp if !message.reject => {
                 let durable = wal.synced_ballot();
-                if durable.0 <= message.term.0 && durable != (message.term.0, message.to.0) {
+                let (durable_term, _) = durable;
+                let is_superseded = durable_term > message.term.0;
+                if !is_superseded && durable != (message.term.0, message.to.0) {
                     return Err(format!(
                         "{:x} sent a vote, but its durable vote is {durable:x?}: {message:?}",
                         message.from
                     ));
                 }
+
                 self.record_vote(message.term.0, message.from.0, message.to.0)
             }
-            MessageType::MsgAppResp
-                if !message.reject && wal.synced_ballot().0 < message.term.0 =>
-            {
-                Err(format!(
-                    "{:x} acknowledged an append, but its durable term is only {}: {message:?}",
-                    message.from,
-                    wal.synced_ballot().0
-                ))
+
+            MessageType::MsgAppResp if !message.reject => {
+                self.acknowledgements += 1;
+
+                let (durable_term, _) = wal.synced_ballot();
+                if durable_term < message.term.0 {
+                    return Err(format!(
+                        "{:x} acknowledged an append, but its durable term is only {durable_term}: \
+                         {message:?}",
+                        message.from
+                    ));
+                }
+
+                if message.term == Term(term) && message.index > LogIndex(wal.synced()) {
+                    return Err(format!(
+                        "{:x} acknowledged entry {}, but its WAL is durable only up to {}: \
+                         {message:?}",
+                        message.from,
+                        message.index,
+                        wal.synced()
+                    ));
+                }
+                Ok(())
             }
-            MessageType::MsgAppResp
-                if !message.reject
-                    && message.term == Term(term)
-                    && message.index > LogIndex(wal.synced()) =>
-            {
-                Err(format!(
-                    "{:x} acknowledged entry {}, but its WAL is durable only up to {}: {message:?}",
-                    message.from,
-                    message.index,
-                    wal.synced()
-                ))
-            }
+
             _ => Ok(()),
         }
     }
@@ -90,30 +96,41 @@ impl RaftChecker {
     /// such an entry (Raft paper, section 5.4.2).
     pub fn check_state(&mut self, id: u64, raft: &RawNode, applied: u64) -> Result<(), String> {
         let status = raft.basic_status();
-        let (term, commit) = (status.hard_state.term, status.hard_state.commit);
+        let term = status.hard_state.term;
+        let commit = status.hard_state.commit;
         if commit < LogIndex(applied) {
             return Err(format!(
                 "{id:x} applied entry {applied}, but its commit index is {commit}"
             ));
         }
+
         if status.role != Role::Leader {
             self.committed.remove(&id);
             return Ok(());
         }
-        let before =
-            self.committed.insert(id, (term.0, commit.0)).filter(|(led, _)| Term(*led) == term);
-        if before.is_none() {
+
+        // The commit index at the previous check, unless the member has only just become leader.
+        let previous = self.committed.insert(id, (term.0, commit.0));
+        let previous_commit =
+            previous.filter(|(led_term, _)| Term(*led_term) == term).map(|(_, commit)| commit);
+        if previous_commit.is_none() {
             self.check_leader_completeness(id, term.0, raft)?;
         }
-        self.decided.extend(raft.term(commit).map(|entry_term| (term.0, (commit.0, entry_term.0))));
-        let counted =
-            before.filter(|(_, before)| *before < commit.0).and_then(|_| raft.term(commit));
-        match counted.is_none_or(|entry_term| entry_term == term) {
-            true => Ok(()),
-            false => Err(format!(
-                "leader {id:x} of term {term} committed entry {commit} of older term {counted:?}"
-            )),
+
+        let commit_term = raft.term(commit);
+        if let Some(entry_term) = commit_term {
+            self.decided.insert(term.0, (commit.0, entry_term.0));
         }
+
+        // A leader advances its commit index by counting replicas.
+        let has_advanced = previous_commit.is_some_and(|previous| previous < commit.0);
+        if has_advanced && commit_term.is_some_and(|entry_term| entry_term != term) {
+            return Err(format!(
+                "leader {id:x} of term {term} committed entry {commit} of older term \
+                 {commit_term:?}"
+            ));
+        }
+        Ok(())
     }
 
     /// Returns the number of terms that had a leader.
@@ -135,40 +152,40 @@ impl RaftChecker {
         term: u64,
         raft: &RawNode,
     ) -> Result<(), String> {
-        let Some((index, entry_term)) = self.decided.range(..term).map(|(_, entry)| *entry).max()
-        else {
-            return Ok(());
-        };
+        let last_decided = self.decided.range(..term).map(|(_, entry)| *entry).max();
+        let Some((index, entry_term)) = last_decided else { return Ok(()) };
+
         self.completeness_checks += 1;
-        match index <= raft.last_index().0
-            && raft.term(LogIndex(index)).is_none_or(|own| own == Term(entry_term))
-        {
-            true => Ok(()),
-            false => Err(format!(
+        let has_entry = index <= raft.last_index().0
+            && raft.term(LogIndex(index)).is_none_or(|own| own == Term(entry_term));
+        if !has_entry {
+            return Err(format!(
                 "leader {id:x} of term {term} lacks committed entry {index} of term {entry_term}"
-            )),
+            ));
         }
+        Ok(())
     }
 
     fn record_leader(&mut self, message: &Message) -> Result<(), String> {
         let leader = *self.leaders.entry(message.term.0).or_insert(message.from.0);
-        match MemberId(leader) == message.from {
-            // A leader must have voted for itself.
-            true => self.record_vote(message.term.0, message.from.0, message.from.0),
-            false => Err(format!(
+        if MemberId(leader) != message.from {
+            return Err(format!(
                 "term {} has two leaders, {leader:x} and {:x}",
                 message.term, message.from
-            )),
+            ));
         }
+
+        // A leader must have voted for itself.
+        self.record_vote(message.term.0, message.from.0, message.from.0)
     }
 
     fn record_vote(&mut self, term: u64, voter: u64, voted_for: u64) -> Result<(), String> {
         let candidate = *self.votes.entry((term, voter)).or_insert(voted_for);
-        match candidate == voted_for {
-            true => Ok(()),
-            false => Err(format!(
+        if candidate != voted_for {
+            return Err(format!(
                 "{voter:x} votes twice in term {term}, for {candidate:x} and {voted_for:x}"
-            )),
+            ));
         }
+        Ok(())
     }
 }

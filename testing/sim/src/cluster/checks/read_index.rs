@@ -23,12 +23,13 @@ impl Confirmations {
     /// # Errors
     /// Fails if no majority has responded to a heartbeat since then.
     pub fn check(&self, sent_us: u64, voters: u64) -> Result<(), String> {
-        let with_leader = 1 + self.0.values().filter(|at_us| **at_us >= sent_us).count() as u64;
-        match with_leader > voters / 2 {
-            true => Ok(()),
-            false => Err(format!(
+        let responses = self.0.values().filter(|at_us| **at_us >= sent_us).count() as u64;
+        let with_leader = responses + 1;
+        if with_leader <= voters / 2 {
+            return Err(format!(
                 "a linearizable read was confirmed by only {with_leader} of {voters} voters"
-            )),
+            ));
         }
+        Ok(())
     }
 }

@@ -29,25 +29,24 @@ impl World {
             permissions::check_response(&model.auth, name, response)
                 .map_err(|e| format!("saw {response:?}: {e}"))?;
         }
+
         let expected = match (request, seen) {
-            (Request::HashKv(r), Ok(Response::HashKv(h)))
-                if r.revision > 0 && h.compact_revision < model.compacted =>
+            (Request::HashKv(hash_request), Ok(Response::HashKv(response)))
+                if hash_request.revision > 0 && response.compact_revision < model.compacted =>
             {
-                self.expected_compaction_hash(
-                    index,
-                    model.check_read(&pending.principal, request),
-                    r.revision,
-                    h,
-                )?
+                let allowed = model.check_read(&pending.principal, request);
+                self.expected_compaction_hash(index, allowed, hash_request.revision, response)?
             }
             _ => expected(model, &pending.principal, request, seen)?,
         };
+
         if *seen != expected {
             return Err(format!("got {seen:?}, expected {expected:?}"));
         }
         if let Some(other) = alternate_responses.iter().find(|other| seen.as_ref() != Ok(*other)) {
             return Err(format!("got {seen:?}, but another read path returned {other:?}"));
         }
+
         if matches!(pending.kind, CallKind::Read { linearizable: true }) {
             self.report.linearizable_reads += 1;
             if index < pending.observed_index {
@@ -58,6 +57,7 @@ impl World {
             }
             self.observed_index = self.observed_index.max(index);
         }
+
         Ok(())
     }
 
@@ -73,13 +73,15 @@ impl World {
         if let Err(e) = allowed {
             return Ok(Err(e));
         }
+
+        // Find the state just before the entry that compacted at `revision`.
         let compacted = |index: u64| self.history.model(index).map_or(-1, |model| model.compacted);
-        let before = (1..=index)
-            .rev()
-            .find(|at| compacted(*at) == revision && compacted(*at - 1) < revision);
-        let Some(model) = before.and_then(|at| self.history.model(at - 1)) else {
+        let is_compaction = |at: &u64| compacted(*at) == revision && compacted(*at - 1) < revision;
+        let compaction_index = (1..=index).rev().find(is_compaction);
+        let Some(model) = compaction_index.and_then(|at| self.history.model(at - 1)) else {
             return Ok(Err(api::Error::Compacted));
         };
+
         let hash = if model.has_hash_at(revision) { model.hash_kv(revision) } else { seen.hash };
         let response = pb::HashKvResponse {
             hash,
@@ -102,9 +104,11 @@ fn expected(
     if let Err(e) = model.check_read(principal, request) {
         return Ok(Err(e));
     }
+
     match (request, seen) {
         (Request::Range(r), _) => Ok(model.range(r).map(Response::Range)),
         (Request::Txn(r), _) => Ok(model.read_txn(r).map(Response::Txn)),
+
         (Request::MemberList(_), Ok(Response::MemberList(r)))
             if model.members.matches(&r.members) =>
         {
@@ -113,26 +117,33 @@ fn expected(
         (Request::MemberList(_), _) => {
             Err(format!("members are {seen:?}, the model has {:?}", model.members))
         }
-        (Request::HashKv(r), Ok(Response::HashKv(h))) => {
-            let at = if r.revision == 0 { model.revision } else { r.revision };
-            if at > model.revision {
+
+        (Request::HashKv(r), Ok(Response::HashKv(response))) => {
+            let revision = if r.revision == 0 { model.revision } else { r.revision };
+            if revision > model.revision {
                 return Ok(Err(api::Error::FutureRev));
             }
-            if at < model.compacted {
+            if revision < model.compacted {
                 return Ok(Err(api::Error::Compacted));
             }
-            let hash = if model.has_hash_at(at) { model.hash_kv(at) } else { h.hash };
-            Ok(Ok(Response::HashKv(pb::HashKvResponse { hash, hash_revision: at, ..*h })))
+
+            let hash =
+                if model.has_hash_at(revision) { model.hash_kv(revision) } else { response.hash };
+            let response = pb::HashKvResponse { hash, hash_revision: revision, ..*response };
+            Ok(Ok(Response::HashKv(response)))
         }
+
         // `Hash` covers the whole backend, including member-specific data, so the model cannot
         // predict it.
         (Request::Hash(_), Ok(Response::Hash(_))) => Ok(seen.clone()),
+
         (Request::HashKv(r), Err(_)) if r.revision > 0 && r.revision < model.compacted => {
             Ok(Err(api::Error::Compacted))
         }
         (Request::HashKv(r), Err(_)) if r.revision > model.revision => {
             Ok(Err(api::Error::FutureRev))
         }
+
         (other, _) => Err(format!("unexpected response to {other:?}: {seen:?}")),
     }
 }

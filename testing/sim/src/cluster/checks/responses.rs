@@ -46,13 +46,17 @@ impl World {
         if let CallKind::Member = kind {
             return self.check_member(pending, result);
         }
+
         let response = match result {
             Ok(response) => response,
             Err(e) if may_fail(kind, e, self.disk_may_fail(node)) => return Ok(()),
             Err(_) => return Err("unexpected error for this request".into()),
         };
+
         let states = pending.applied_index..=self.history.last_index();
-        Window { history: &self.history, states }.check_response(&pending.principal, response)?;
+        let window = Window { history: &self.history, states };
+        window.check_response(&pending.principal, response)?;
+
         match (kind, response) {
             (CallKind::KeepAlive { id, grant }, Response::LeaseKeepAlive(r)) => {
                 self.check_renewal(pending, *id, *grant, r.ttl)
@@ -63,10 +67,9 @@ impl World {
             (CallKind::Leases, Response::LeaseLeases(r)) => {
                 let mut ids: Vec<i64> = r.leases.iter().map(|lease| lease.id).collect();
                 ids.sort_unstable();
-                self.check_any_state(
-                    pending.applied_index..=self.visible(node)?.index().0,
-                    |model| model.lease_ids() == ids,
-                )
+
+                let states = pending.applied_index..=self.visible(node)?.index().0;
+                self.check_any_state(states, |model| model.lease_ids() == ids)
             }
             (CallKind::Status, Response::Status(r)) => {
                 self.check_status(pending, self.visible(node)?.index().0, r)
@@ -92,12 +95,13 @@ impl World {
         mut states: RangeInclusive<u64>,
         predicate: impl Fn(&Model) -> bool,
     ) -> Result<(), String> {
-        match states.any(|index| self.history.model(index).is_some_and(|model| predicate(model))) {
-            true => Ok(()),
-            false => Err("the response matches no model state from while the request was in \
-                          flight"
-                .into()),
+        let holds_at = |index| self.history.model(index).is_some_and(|model| predicate(model));
+        if !states.any(holds_at) {
+            return Err(
+                "the response matches no model state from while the request was in flight".into()
+            );
         }
+        Ok(())
     }
 
     pub(in crate::cluster) fn check_renewal(
@@ -110,10 +114,12 @@ impl World {
         if ttl <= 0 {
             return self.check_lease_gone(id, grant);
         }
+
         if let Some((_, grant)) = grant {
             self.lease_checker.renewed(id, grant, pending.sent_us, self.queue.now_us());
             self.report.renewed += 1;
         }
+
         let states = pending.history_index..=self.history.last_index();
         self.check_any_state(states, |model| {
             model.lease(id).is_some_and(|(granted, _)| granted == ttl)
@@ -130,9 +136,11 @@ impl World {
             let grant = self.history.model(pending.history_index).and_then(|model| model.lease(id));
             return self.check_lease_gone(id, grant);
         }
+
         let with_keys = matches!(pending.request, Request::LeaseTimeToLive(r) if r.keys);
         let mut keys = r.keys.clone();
         keys.sort_unstable();
+
         self.check_any_state(pending.history_index..=self.history.last_index(), |model| {
             let attached = if with_keys { model.attached(id) } else { Vec::new() };
             model.lease(id).is_some_and(|(granted, _)| granted == r.granted_ttl) && attached == keys
@@ -142,10 +150,10 @@ impl World {
     /// Checks that a lease reported as expired or missing may really have expired or been revoked.
     fn check_lease_gone(&self, id: i64, grant: Option<(i64, u64)>) -> Result<(), String> {
         let exists = grant.is_some() && self.history.newest().lease(id) == grant;
-        match exists && !self.lease_checker.may_be_gone(id, self.queue.now_us()) {
-            true => Err("a live lease was reported as expired".into()),
-            false => Ok(()),
+        if exists && !self.lease_checker.may_be_gone(id, self.queue.now_us()) {
+            return Err("a live lease was reported as expired".into());
         }
+        Ok(())
     }
 
     /// Checks that a status response matches the model at the applied index that the response
@@ -157,19 +165,24 @@ impl World {
         r: &pb::StatusResponse,
     ) -> Result<(), String> {
         let revision = r.header.as_ref().map_or(0, |header| header.revision);
+        // Besides the alarms, the errors include one for a missing leader.
         let alarm_count = r.errors.len() - usize::from(r.leader == 0);
         let downgrade =
             r.downgrade_info.clone().filter(|info| info.enabled).map(|info| info.target_version);
-        if !(pending.applied_index..=last.min(r.raft_index)).contains(&r.raft_applied_index) {
+
+        let possible_indexes = pending.applied_index..=last.min(r.raft_index);
+        if !possible_indexes.contains(&r.raft_applied_index) {
             return Err(format!(
                 "reported applied index is out of range: it was {} at request time and is {last} \
                  now",
                 pending.applied_index
             ));
         }
+
         self.check_any_state(r.raft_applied_index..=r.raft_applied_index, |model| {
-            (model.revision, model.alarms.len(), &model.downgrade)
-                == (revision, alarm_count, &downgrade)
+            model.revision == revision
+                && model.alarms.len() == alarm_count
+                && model.downgrade == downgrade
         })
     }
 }

@@ -17,6 +17,7 @@ pub fn check(applied: &Applied, history: &mut History) -> Result<(), String> {
         .ok_or(format!("applied index {index} is beyond the recorded history"))?
         .clone();
     verify::compare(&model, applied).map_err(|e| format!("after entry {index}: {e}"))?;
+
     let members = applied.members();
     conf_state::check(applied.conf_state(), &members)
         .map_err(|e| format!("after entry {index}: {e}"))?;
@@ -26,6 +27,7 @@ pub fn check(applied: &Applied, history: &mut History) -> Result<(), String> {
             model.members
         ));
     }
+
     let version = applied.cluster_version();
     let target = Some(applied.downgrade()).filter(|downgrade| downgrade.enabled);
     let seen = (version, target.map(|downgrade| downgrade.target_version.as_str()));
@@ -36,8 +38,8 @@ pub fn check(applied: &Applied, history: &mut History) -> Result<(), String> {
              {expected:?}"
         ));
     }
-    history.check_fingerprint(
-        index.0,
-        format!("{members:?}, cluster version {version:?}, downgrade {:?}", applied.downgrade()),
-    )
+
+    let fingerprint =
+        format!("{members:?}, cluster version {version:?}, downgrade {:?}", applied.downgrade());
+    history.check_fingerprint(index.0, fingerprint)
 }

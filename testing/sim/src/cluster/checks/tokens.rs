@@ -62,6 +62,7 @@ impl TokenChecker {
                 _ => {}
             }
         }
+
         for (user, token, is_valid) in &self.expected {
             match (self.tokens.check(token, 0, applied), is_valid) {
                 (TokenStatus::Valid(owner), true) if owner.name == *user => {}
@@ -73,8 +74,10 @@ impl TokenChecker {
                 }
             }
         }
-        if let Some((_, Response::TokenAssigned { response, .. })) =
-            auth_entry(history, (applied.index() + 1).0)
+
+        // Another member may already have issued the token of a login that is not applied here yet.
+        let next_entry = auth_entry(history, (applied.index() + 1).0);
+        if let Some((_, Response::TokenAssigned { response, .. })) = next_entry
             && self.tokens.check(&response.token, 0, applied) == TokenStatus::Invalid
         {
             return Err(format!("token {} of the next entry is rejected", response.token));

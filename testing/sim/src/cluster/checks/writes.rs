@@ -40,26 +40,30 @@ impl World {
         result: &Outcome,
     ) -> Result<(), String> {
         let visible = self.visible(node)?;
-        if result.as_ref().is_err_and(|e| op.is_refused_with(e))
-            || result.as_ref().is_err_and(is_refusal)
-        {
+
+        let is_refused = result.as_ref().is_err_and(|e| op.is_refused_with(e) || is_refusal(e));
+        if is_refused {
             self.report.refused += 1;
             return self.history.record_refusal(op);
         }
+
         // When the WAL is out of space, even requests that the quota does not count are rejected.
-        let over_quota = (self.plan.quota > 0 && op.uses_quota() || self.disk_may_be_full())
-            && *result == Err(api::Error::NoSpace);
-        self.report.refused_as_full += u64::from(over_quota && self.plan.quota == 0);
-        if over_quota || result.as_ref().is_err_and(is_ambiguous) {
+        let may_lack_space = (self.plan.quota > 0 && op.uses_quota()) || self.disk_may_be_full();
+        let is_out_of_space = may_lack_space && *result == Err(api::Error::NoSpace);
+        self.report.refused_as_full += u64::from(is_out_of_space && self.plan.quota == 0);
+        if is_out_of_space || result.as_ref().is_err_and(is_ambiguous) {
             self.report.ambiguous += 1;
             return Ok(());
         }
-        let range = pending.history_index + 1..=visible.index().0;
-        let auth_infos = self.possible_auth_infos(pending, visible.index().0);
+
+        let last = visible.index().0;
+        let range = pending.history_index + 1..=last;
+        let auth_infos = self.possible_auth_infos(pending, last);
         let ack =
             WriteAck { range, member: node, op: op.clone(), outcome: result.clone(), auth_infos };
-        let found = self.history.match_ack(ack);
-        let index = found.ok_or_else(|| self.describe_mismatch(pending, op, visible.index().0))?;
+        let matched_index = self.history.match_ack(ack);
+        let index = matched_index.ok_or_else(|| self.describe_mismatch(pending, op, last))?;
+
         self.check_response_permissions(pending, index, result)?;
         self.observed_index = self.observed_index.max(index);
         self.report.acknowledged += 1;
@@ -74,6 +78,7 @@ impl World {
         } else {
             &pending.principal
         };
+
         let models = (pending.applied_index..=last).filter_map(|index| self.history.model(index));
         let mut auth_infos: Vec<AuthInfo> =
             models.filter_map(|model| model.auth.auth_info(principal).ok()).collect();
@@ -82,11 +87,13 @@ impl World {
     }
 
     fn describe_mismatch(&self, pending: &PendingCall, op: &Op, last: u64) -> String {
-        let same = (pending.history_index + 1..=last).filter_map(|index| self.history.at(index));
-        let same: Vec<_> = same.filter(|c| c.op.as_ref() == Some(op)).collect();
+        let first = pending.history_index + 1;
+        let entries = (first..=last).filter_map(|index| self.history.at(index));
+        let same: Vec<_> = entries.filter(|entry| entry.op.as_ref() == Some(op)).collect();
+
         format!(
-            "no entry in {}..={last} matches the response; entries with the same request: {same:?}",
-            pending.history_index + 1
+            "no entry in {first}..={last} matches the response; entries with the same request: \
+             {same:?}"
         )
     }
 
@@ -99,8 +106,9 @@ impl World {
     ) -> Result<(), String> {
         let before = self.history.model(index - 1).ok_or("no model state precedes the entry")?;
         let name = ops::user_name(&pending.principal);
-        self.report.non_root_responses +=
-            u64::from(result.is_ok() && before.auth.enabled && name != "root");
+        let is_non_root = before.auth.enabled && name != "root";
+        self.report.non_root_responses += u64::from(result.is_ok() && is_non_root);
+
         match result {
             Ok(response) => permissions::check_response(&before.auth, name, response),
             Err(_) => Ok(()),
