@@ -99,6 +99,7 @@ impl World {
                 Process { incarnation, uploader, saved, running: Vec::new(), finished: Vec::new() };
             processes.insert(id, process);
         }
+
         processes.get_mut(&id).expect("the process was inserted")
     }
 
@@ -121,10 +122,13 @@ impl World {
         }
 
         let running = self.nodes.values().filter(|node| node.process.is_some());
-        for id in running.map(|node| node.id).collect::<Vec<_>>() {
+        let ids: Vec<u64> = running.map(|node| node.id).collect();
+        for id in ids {
             self.step_uploader(id)?;
 
-            for task in std::mem::take(&mut self.backup_process(id).running) {
+            // About half of the tasks stay in flight until a later step.
+            let tasks = std::mem::take(&mut self.backup_process(id).running);
+            for task in tasks {
                 if self.backups.rng.one_in(2) {
                     self.backup_process(id).running.push(task);
                 } else {
@@ -132,6 +136,7 @@ impl World {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -145,7 +150,9 @@ impl World {
         for (kind, result) in finished.drain(..).rev() {
             uploader.complete(now, kind, result);
         }
-        running.extend(std::iter::from_fn(|| uploader.poll(now)));
+        while let Some(task) = uploader.poll(now) {
+            running.push(task);
+        }
 
         for notice in uploader.take_notices() {
             match notice {
@@ -156,6 +163,7 @@ impl World {
                 _ => {}
             }
         }
+
         Ok(())
     }
 
@@ -171,6 +179,7 @@ impl World {
             database =
                 source::read_database(&applied).map(|db| source::database(db, point, period));
         }
+
         let source = Instant {
             now,
             confirmation: Confirmation { point: applied.point(), at: Some(now) },
@@ -187,8 +196,8 @@ impl World {
         let Backups { store, rng, down_until_ms, .. } = &mut self.backups;
         store.set_down(now.unix_ms < *down_until_ms);
         store.set_loses_responses(rng.one_in(20));
-        let result =
-            Worker { store: &**store, source: &source, keys: &WriteKeys::default() }.run(task);
+        let keys = WriteKeys::default();
+        let result = Worker { store: &**store, source: &source, keys: &keys }.run(task);
 
         if kind == TaskKind::Changes && self.backups.rng.one_in(30) {
             let back = self.backups.rng.below(20) as i64;
@@ -197,6 +206,7 @@ impl World {
             // The backup may not cover the revision.
             let _ = self.check_restore(target)?;
         }
+
         self.backup_process(id).finished.push((kind, result));
         Ok(())
     }
@@ -207,7 +217,8 @@ impl World {
         let request = Request { target, timeline: String::new(), keys: ReadKeys::default() };
         let disk = SimDisk::new(SimOptions { seed: 0, capacity: u64::MAX }).shared();
         let restored = Backup::open(self.backups.store.clone(), &Quiet).and_then(|backup| {
-            backup.restore(&request, backup.choose(&request)?, &disk, Path::new("/"), &Quiet)
+            let choice = backup.choose(&request)?;
+            backup.restore(&request, choice, &disk, Path::new("/"), &Quiet)
         });
         let restored = match restored {
             Ok(restored) => restored,
@@ -215,8 +226,10 @@ impl World {
         };
 
         let point = restored.choice.point;
-        let store = Store::open(disk, &restored.path, store_options(&self.plan));
-        let (state, _) = store.map_err(|e| format!("a restored backup is invalid: {e}"))?.publish();
+        let mut store = Store::open(disk, &restored.path, store_options(&self.plan))
+            .map_err(|e| format!("a restored backup is invalid: {e}"))?;
+        let (state, _) = store.publish();
+        drop(store);
 
         // A restore drops alarms, so change files leave them out.
         let model = self.history.model(point.position).ok_or("an unapplied entry was backed up")?;
@@ -242,6 +255,7 @@ impl World {
             }
             self.run_until(self.queue.now_us() + 1_000_000)?;
         }
+
         Err(format!("the backup does not reach index {wanted}: {reached:?}"))
     }
 }

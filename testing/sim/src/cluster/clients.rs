@@ -64,27 +64,23 @@ impl World {
     /// Sends a random client request to a random running member.
     pub(super) fn send_request(&mut self) -> Result<(), String> {
         let Some(node) = self.random_running_member() else { return Ok(()) };
-        let (defragments, db_snapshots) = (self.plan.defragments, self.plan.db_snapshots);
+        let defragments = self.plan.defragments;
+        let db_snapshots = self.plan.db_snapshots;
+
         match self.rng.below(100) {
-            n if n < defragments => {
+            roll if roll < defragments => {
                 let principal = self.random_principal(node);
-                self.call_as(
-                    node,
-                    principal,
-                    CallKind::Defragment,
-                    Request::Defragment(pb::DefragmentRequest {}),
-                )
+                let request = Request::Defragment(pb::DefragmentRequest {});
+                self.call_as(node, principal, CallKind::Defragment, request)
             }
-            n if n < defragments + db_snapshots => {
-                let from = self.visible(node)?.index();
+            roll if roll < defragments + db_snapshots => {
+                let from = self.visible(node)?.index().0;
                 let principal = self.random_principal(node);
-                self.call_as(
-                    node,
-                    principal,
-                    CallKind::Snapshot { from: from.0 },
-                    Request::Snapshot(pb::SnapshotRequest {}),
-                )
+                let request = Request::Snapshot(pb::SnapshotRequest {});
+                self.call_as(node, principal, CallKind::Snapshot { from }, request)
             }
+
+            // Rare requests, each with its own probability.
             _ if self.plan.move_watchers && self.rng.one_in(40) => {
                 self.move_watchers(node);
                 Ok(())
@@ -94,6 +90,8 @@ impl World {
             _ if self.plan.update_peer_urls && self.rng.one_in(60) => self.update_peer_url(node),
             _ if self.plan.auth && self.should_send_auth() => self.send_auth(node),
             _ if self.rng.one_in(40) => self.send_info_request(node),
+
+            // The ordinary workload.
             0..=59 => self.send_write(node),
             60..=81 => self.send_read(node),
             82..=84 => self.send_identical_lists(node),
@@ -105,21 +103,23 @@ impl World {
     fn random_running_member(&mut self) -> Option<u64> {
         let running: Vec<u64> =
             self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
-        (!running.is_empty()).then(|| running[self.rng.below(running.len() as u64) as usize])
+        if running.is_empty() {
+            return None;
+        }
+
+        Some(running[self.rng.below(running.len() as u64) as usize])
     }
 
     fn generate<R>(&mut self, member_id: u64, generate: impl FnOnce(&mut Generator<'_>) -> R) -> R {
         let model = self.history.newest().clone();
-        let (serial, plan) = (self.next_call, &self.plan);
-        let (ttl, big_values, auth) = (plan.ttl, plan.big_values, plan.auth);
         generate(&mut Generator {
             rng: &mut self.rng,
             model: &model,
-            serial,
+            serial: self.next_call,
             member_id,
-            ttl,
-            big_values,
-            auth,
+            ttl: self.plan.ttl,
+            big_values: self.plan.big_values,
+            auth: self.plan.auth,
         })
     }
 
@@ -134,12 +134,13 @@ impl World {
     /// Decides whether to send an auth request: often until auth is enabled, and occasionally
     /// afterward.
     fn should_send_auth(&mut self) -> bool {
-        let often = !self.history.newest().auth.enabled;
-        self.rng.one_in(if often { 4 } else { 25 })
+        let is_enabled = self.history.newest().auth.enabled;
+        self.rng.one_in(if is_enabled { 25 } else { 4 })
     }
 
     fn send_downgrade(&mut self, node: u64) -> Result<(), String> {
         use pb::downgrade_request::DowngradeAction;
+
         let request = self.generate(node, |generator| generator.downgrade());
         let principal = if self.rng.one_in(4) { self.random_principal(node) } else { ops::root() };
         let kind = match request.action() {
@@ -148,24 +149,23 @@ impl World {
                 CallKind::Write(Op::Downgrade(request.clone()))
             }
         };
+
         self.call_as(node, principal, kind, Request::Downgrade(request))
     }
 
     /// Activates the CORRUPT alarm, or deactivates it if it is active.
     fn toggle_corrupt_alarm(&mut self, node: u64) -> Result<(), String> {
         use pb::alarm_request::AlarmAction;
+
         let alarm = pb::AlarmType::Corrupt as i32;
-        let raised = self
-            .history
-            .newest()
-            .alarms
-            .iter()
-            .find(|(_, kind)| *kind == alarm)
-            .map(|(member, _)| *member);
-        let action = if raised.is_some() { AlarmAction::Deactivate } else { AlarmAction::Activate };
+        let alarms = &self.history.newest().alarms;
+        let raised_by = alarms.iter().find(|(_, kind)| *kind == alarm).map(|(member, _)| *member);
+        let action =
+            if raised_by.is_some() { AlarmAction::Deactivate } else { AlarmAction::Activate };
+
         let op = Op::Alarm(pb::AlarmRequest {
             action: action as i32,
-            member_id: raised.unwrap_or(node),
+            member_id: raised_by.unwrap_or(node),
             alarm,
         });
         self.call(node, CallKind::Write(op.clone()), op.request())
@@ -178,28 +178,34 @@ impl World {
 
     fn send_write(&mut self, node: u64) -> Result<(), String> {
         let mut op = self.generate(node, |generator| generator.op());
+
         // Let some alarms name a removed member, as if it had raised them just before its removal.
-        if let (Op::Alarm(alarm), Some(removed)) = (&mut op, self.retired.first())
+        if let Op::Alarm(alarm) = &mut op
+            && let Some(removed) = self.retired.first()
             && self.rng.one_in(2)
         {
             alarm.member_id = *removed;
         }
+
         // Leave compaction to autopilot if the quota will make it compact.
         if matches!(op, Op::Compact(_)) && self.plan.self_healing && self.plan.quota > 0 {
             return Ok(());
         }
+
         if let Op::Grant { id, .. } = &mut op
             && self.rng.one_in(4)
         {
             // ID 0 makes the member choose the lease ID.
             *id = 0;
         }
+
         let now_us = self.queue.now_us();
         match &op {
             Op::Grant { id, .. } => self.lease_checker.grant_requested(*id, now_us),
             Op::Revoke { id } => self.lease_checker.revocation_requested(*id),
             _ => {}
         }
+
         let kind = if op.is_read() {
             CallKind::Read { linearizable: true }
         } else {
@@ -213,6 +219,7 @@ impl World {
         let mut range = self.generate(node, |generator| generator.range_request());
         range.serializable = self.rng.one_in(4);
         let linearizable = !range.serializable;
+
         let principal = self.random_principal(node);
         self.call_as(node, principal, CallKind::Read { linearizable }, Request::Range(range))
     }
@@ -220,23 +227,17 @@ impl World {
     fn send_lease_request(&mut self, node: u64) -> Result<(), String> {
         let id = self.generate(node, |generator| generator.lease_or_unknown());
         let principal = self.random_principal(node);
+
         if self.rng.one_in(3) {
             let request = pb::LeaseTimeToLiveRequest { id, keys: self.rng.one_in(2) };
-            return self.call_as(
-                node,
-                principal,
-                CallKind::TimeToLive { id },
-                Request::LeaseTimeToLive(request),
-            );
+            let kind = CallKind::TimeToLive { id };
+            return self.call_as(node, principal, kind, Request::LeaseTimeToLive(request));
         }
+
         let grant = self.history.newest().lease(id);
         let kind = CallKind::KeepAlive { id, grant };
-        self.call_as(
-            node,
-            principal,
-            kind,
-            Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }),
-        )
+        let request = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
+        self.call_as(node, principal, kind, request)
     }
 
     /// Sends a Status, LeaseLeases, HashKV, Hash or MemberList request.
@@ -245,6 +246,7 @@ impl World {
         let revision =
             if self.rng.one_in(2) { (self.history.newest().revision - back).max(0) } else { 0 };
         let linearizable = self.rng.one_in(2);
+
         let (kind, request) = match self.rng.below(5) {
             0 => (CallKind::Status, Request::Status(pb::StatusRequest {})),
             1 => (CallKind::Leases, Request::LeaseLeases(pb::LeaseLeasesRequest {})),
@@ -258,6 +260,7 @@ impl World {
                 Request::MemberList(pb::MemberListRequest { linearizable }),
             ),
         };
+
         let principal = self.random_principal(node);
         self.call_as(node, principal, kind, request)
     }
@@ -268,14 +271,11 @@ impl World {
         if !self.plan.move_leader {
             return Ok(());
         }
+
         let principal = self.random_principal(node);
+        let request = Request::MoveLeader(pb::MoveLeaderRequest { target_id });
         self.report.transfers_requested += 1;
-        self.call_as(
-            node,
-            principal,
-            CallKind::MoveLeader,
-            Request::MoveLeader(pb::MoveLeaderRequest { target_id }),
-        )
+        self.call_as(node, principal, CallKind::MoveLeader, request)
     }
 
     /// Sends a request to `node` as the root user.
@@ -297,10 +297,12 @@ impl World {
     ) -> Result<(), String> {
         let id = self.next_call;
         self.next_call += 1;
+
         if let CallKind::Write(op) = &kind {
             self.history.record_request(op);
         }
         self.log_event(|| format!("{node:x}: request {id}: {request:?}, as {principal:?}"));
+
         let pending = PendingCall {
             kind,
             node,
@@ -315,15 +317,14 @@ impl World {
         self.calls.insert(id, pending);
         self.report.requests += 1;
 
-        let is_idle = self.nodes[&node]
-            .process
-            .as_ref()
-            .is_some_and(|p| !p.busy && p.member.can_skip_read_index());
+        let process = self.nodes[&node].process.as_ref();
+        let is_idle = process.is_some_and(|p| !p.busy && p.member.can_skip_read_index());
         if can_read_directly(&principal, &request, is_idle) {
-            self.report.idle_reads +=
-                u64::from(matches!(&request, Request::Range(r) if !r.serializable));
+            let is_linearizable = matches!(&request, Request::Range(r) if !r.serializable);
+            self.report.idle_reads += u64::from(is_linearizable);
             return self.begin_read(node, id, &principal, &request);
         }
+
         let call = Call::new(Responder::Client(id), principal, request, ops::TXN_OPS_MAX);
         self.enqueue(node, Input::Call(call));
         Ok(())
@@ -339,23 +340,30 @@ impl World {
         let Some(pending) = self.calls.remove(&id) else {
             return Err(format!("response to unknown request {id}"));
         };
+
         if let Ok(response) = &mut result {
             normalize(response);
         }
         self.trace.mix_debug(&(id, &result));
         self.log_event(|| format!("{node:x}: response {id}: {result:?}"));
-        let outcome = match (self.rejected_at_admission(node, &pending, &result), &pending.kind) {
-            (Ok(true), _) => Ok(()),
-            (Ok(false), CallKind::Write(op)) => self.check_write(node, &pending, op, &result),
-            (Ok(false), kind) => self.check_other(node, &pending, kind, &result),
-            (Err(e), _) => Err(e),
+
+        let check_result = match self.rejected_at_admission(node, &pending, &result) {
+            Ok(true) => Ok(()),
+            Ok(false) => match &pending.kind {
+                CallKind::Write(op) => self.check_write(node, &pending, op, &result),
+                kind => self.check_other(node, &pending, kind, &result),
+            },
+            Err(e) => Err(e),
         };
+
+        // A revocation with an unknown outcome may still be applied.
         if let CallKind::Write(Op::Revoke { id }) = pending.kind
             && !result.as_ref().is_err_and(is_ambiguous)
         {
             self.lease_checker.revocation_completed(id);
         }
-        outcome.map_err(|e| format!("{id} {pending:?} returned {result:?}: {e}"))
+
+        check_result.map_err(|e| format!("{id} {pending:?} returned {result:?}: {e}"))
     }
 
     /// Returns whether the request was correctly rejected before being proposed. Fails if it should
@@ -368,22 +376,27 @@ impl World {
     ) -> Result<bool, String> {
         // As in Go etcd, the space and duplicate-key checks run before the permission check, so
         // even an unauthorized caller may get their errors.
-        let full =
-            (self.plan.quota > 0 || self.disk_may_be_full()) && *result == Err(api::Error::NoSpace);
-        let twice = *result == Err(api::Error::DuplicateKey);
-        if full || twice || result.as_ref().is_err_and(|e| is_refusal(e) || is_ambiguous(e)) {
+        let may_be_full = self.plan.quota > 0 || self.disk_may_be_full();
+        let is_full = may_be_full && *result == Err(api::Error::NoSpace);
+        let has_duplicate_key = *result == Err(api::Error::DuplicateKey);
+        if is_full || has_duplicate_key {
             return Ok(false);
         }
+        if result.as_ref().is_err_and(|e| is_refusal(e) || is_ambiguous(e)) {
+            return Ok(false);
+        }
+
         let states = pending.applied_index..=self.visible(node)?.index().0;
         let window = Window { history: &self.history, states };
-        let refused =
+        let is_forbidden =
             window.check_admission(&pending.principal, &pending.request, result.as_ref().err())?;
-        self.report.forbidden_at_admission += u64::from(refused);
+        self.report.forbidden_at_admission += u64::from(is_forbidden);
+
         match &pending.request {
-            Request::Downgrade(r) if !refused && !r.version.is_empty() => {
-                self.check_downgrade(node, pending, r, result)
+            Request::Downgrade(request) if !is_forbidden && !request.version.is_empty() => {
+                self.check_downgrade(node, pending, request, result)
             }
-            _ => Ok(refused),
+            _ => Ok(is_forbidden),
         }
     }
 
@@ -391,8 +404,8 @@ impl World {
     /// snapshots and hashes require root.
     pub(super) fn check_admitted(&self, node: u64, pending: &PendingCall) -> Result<(), String> {
         let states = pending.applied_index..=self.visible(node)?.index().0;
-        Window { history: &self.history, states }
-            .check_admission(&pending.principal, &pending.request, None)
-            .map(drop)
+        let window = Window { history: &self.history, states };
+        window.check_admission(&pending.principal, &pending.request, None)?;
+        Ok(())
     }
 }

@@ -30,11 +30,13 @@ impl World {
         let CallKind::Snapshot { from } = pending.kind else {
             return Err(format!("unexpected database snapshot in response to {pending:?}"));
         };
+
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let incarnation = node.incarnation;
         let process = node.process.as_mut().expect("the member is running");
         let snapshot = process.visible.db_snapshot();
         process.db_snapshots.push(DbSnapshotTransfer { call, snapshot, bytes: Vec::new(), from });
+
         self.queue.schedule(1000, Event::DbSnapshotChunk(id, incarnation));
         Ok(())
     }
@@ -43,19 +45,20 @@ impl World {
     /// copies the unsent bytes to a temporary file and continues from there, as the server does for
     /// slow clients.
     pub(super) fn send_chunk(&mut self, id: u64) -> Result<(), String> {
-        let moves = self.rng.one_in(4);
+        let should_spill = self.rng.one_in(4);
         let pause = self.rng.below(2_000_000);
+
         let node = self.nodes.get_mut(&id).expect("the member is running");
-        let (incarnation, disk) = (node.incarnation, node.disk.shared());
-        let Some(mut transfer) =
-            node.process.as_mut().and_then(|process| process.db_snapshots.pop())
-        else {
-            return Ok(());
-        };
-        let (len, at) = (transfer.snapshot.len(), transfer.bytes.len() as u64);
-        if moves && !transfer.snapshot.is_spilled() {
+        let incarnation = node.incarnation;
+        let disk = node.disk.shared();
+        let Some(process) = &mut node.process else { return Ok(()) };
+        let Some(mut transfer) = process.db_snapshots.pop() else { return Ok(()) };
+        let len = transfer.snapshot.len();
+        let offset = transfer.bytes.len() as u64;
+
+        if should_spill && !transfer.snapshot.is_spilled() {
             let path = PathBuf::from(format!("/data/member/snap/tmp.image.{}", transfer.call));
-            match transfer.snapshot.spill_to(&*disk, &path, at, &|_| ()) {
+            match transfer.snapshot.spill_to(&*disk, &path, offset, &|_| ()) {
                 Ok(()) => self.report.copied_db_snapshots += 1,
                 Err(e) if node.disk.crashed() => {
                     return self.on_fatal_error(id, &Fatal::Io(e.to_string()));
@@ -64,24 +67,21 @@ impl World {
                 Err(_) => {}
             }
         }
-        let mut chunk = vec![0; (len / 3 + 1).min(len - at) as usize];
-        if let Err(e) = transfer.snapshot.read_at(&mut chunk, at) {
+
+        let chunk_len = (len / 3 + 1).min(len - offset);
+        let mut chunk = vec![0; chunk_len as usize];
+        if let Err(e) = transfer.snapshot.read_at(&mut chunk, offset) {
             return self.on_fatal_error(id, &Fatal::Io(e.to_string()));
         }
         transfer.bytes.extend(chunk);
-        match transfer.bytes.len() as u64 == len {
-            true => self.check_db_snapshot(id, &transfer),
-            false => {
-                let process = self
-                    .nodes
-                    .get_mut(&id)
-                    .and_then(|node| node.process.as_mut())
-                    .expect("the member is running");
-                process.db_snapshots.push(transfer);
-                self.queue.schedule(pause, Event::DbSnapshotChunk(id, incarnation));
-                Ok(())
-            }
+
+        if transfer.bytes.len() as u64 == len {
+            return self.check_db_snapshot(id, &transfer);
         }
+
+        process.db_snapshots.push(transfer);
+        self.queue.schedule(pause, Event::DbSnapshotChunk(id, incarnation));
+        Ok(())
     }
 
     fn check_db_snapshot(&mut self, id: u64, transfer: &DbSnapshotTransfer) -> Result<(), String> {
@@ -91,12 +91,14 @@ impl World {
             format!("{id:x}: snapshot {} of entry {index} is complete", transfer.call)
         });
         self.report.client_db_snapshots += 1;
+
         if index < LogIndex(transfer.from) {
             return Err(format!(
                 "database snapshot {} is at index {index}, expected at least {}",
                 transfer.call, transfer.from
             ));
         }
+
         let model = self
             .history
             .model(index.0)

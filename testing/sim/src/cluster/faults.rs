@@ -27,8 +27,8 @@ const JUMP_MS: u64 = 20_000;
 /// Returns whether the file has checksums: WAL segments, `.snap` files, and the database (meta
 /// pages only).
 fn has_checksums(path: &Path) -> bool {
-    let ends = |ext: &str| path.extension().is_some_and(|e| e == ext);
-    ends("wal") || ends("snap") || path.ends_with("db")
+    let has_extension = |extension: &str| path.extension().is_some_and(|e| e == extension);
+    has_extension("wal") || has_extension("snap") || path.ends_with("db")
 }
 
 /// Returns whether offset `at` of the database file is in the used part of a meta page. Other pages
@@ -45,22 +45,52 @@ fn term(node: &Node) -> u64 {
         .map_or(0, |process| process.member.raft().basic_status().hard_state.term.0)
 }
 
+/// Checks that the files of a rebooted machine kept their raft snapshot and a consistent index of
+/// at least `known_index`. Returns the consistent index.
+fn check_files(node: &Node, known_index: u64) -> Result<u64, String> {
+    let id = node.id;
+
+    let recorded =
+        files::check_go_compatible(&node.disk.shared()).map_err(|e| format!("{id:x}: {e}"))?;
+    if recorded < node.snapshot_index {
+        return Err(format!(
+            "{id:x}: the WAL lost raft snapshot {}; its latest is {recorded}",
+            node.snapshot_index
+        ));
+    }
+
+    let stored_index = match files::stored_index(&node.disk.shared()) {
+        Ok(index) => index,
+        // The member crashed while the database file was being created.
+        Err(_) if known_index == 0 => 0,
+        Err(e) => return Err(format!("{id:x}: {e}")),
+    };
+    index::check_order(known_index, stored_index)
+        .map_err(|e| format!("{id:x}, in its backend: {e}"))?;
+    Ok(stored_index)
+}
+
 impl World {
     /// Injects a random fault and schedules the next one.
     pub(super) fn inject_fault(&mut self) -> Result<(), String> {
         if self.liveness_phase || self.plan.faults.is_empty() {
             return Ok(());
         }
+
         let pause = self.rng.below(2 * self.plan.fault_every_us);
         self.queue.schedule(pause, Event::Fault);
+
         let fault = self.plan.faults[self.rng.below(self.plan.faults.len() as u64) as usize];
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
-        let any = ids[self.rng.below(ids.len() as u64) as usize];
-        let leader =
-            self.current_leader().filter(|_| self.plan.target_leaders && self.rng.one_in(2));
-        let id = leader.unwrap_or(any);
+        let random_id = ids[self.rng.below(ids.len() as u64) as usize];
+        let id = match self.current_leader() {
+            Some(leader) if self.plan.target_leaders && self.rng.one_in(2) => leader,
+            _ => random_id,
+        };
+
         *self.report.faults.entry(fault).or_default() += 1;
         self.log_event(|| format!("fault {fault:?} ({id:x})"));
+
         match fault {
             Fault::Kill => self.crash(id, Crash::Keep),
             Fault::Power => {
@@ -70,7 +100,9 @@ impl World {
             Fault::Blackout => {
                 let crash = self.random_crash_mode();
                 self.note_blackout(crash);
-                ids.into_iter().for_each(|id| self.crash(id, crash));
+                for id in ids {
+                    self.crash(id, crash);
+                }
             }
             Fault::Pause => self.pause(id),
             Fault::Split | Fault::Isolate | Fault::OneWay => self.partition(fault, id, &ids),
@@ -82,16 +114,17 @@ impl World {
             Fault::Flip => self.flip_byte(),
             Fault::Jump => self.jump_clock(id),
         }
+
         Ok(())
     }
 
     /// Counts a cluster-wide power loss if every member loses unsynced entries. `Crash::Random` is
     /// not counted, because its losses are unknown.
     fn note_blackout(&mut self, crash: Crash) {
-        let loses =
+        let has_unsynced =
             |node: &Node| node.process.is_some() && node.shadow.synced() < node.shadow.last();
-        self.report.lossy_blackouts +=
-            u64::from(crash == Crash::Lose && self.nodes.values().all(loses));
+        let is_lossy = crash == Crash::Lose && self.nodes.values().all(has_unsynced);
+        self.report.lossy_blackouts += u64::from(is_lossy);
     }
 
     /// Returns whether the cluster can survive the permanent loss of member `id`.
@@ -100,14 +133,15 @@ impl World {
     /// restarts without it needs votes from the old configuration. All other members must therefore
     /// have flushed the latest change (found by seeds 11617 and 15015).
     fn is_dispensable(&self, id: u64) -> bool {
-        let members = &self.members.1;
-        let keeps = |id: u64| {
+        let (_, members) = &self.members;
+        let has_flushed_change = |id: u64| {
             self.nodes
                 .get(&id)
                 .is_some_and(|node| node.flushed_index >= self.history.last_conf_change())
         };
-        members.iter().filter(|m| !m.is_learner).count() >= 3
-            && members.iter().all(|m| m.id == id || keeps(m.id))
+
+        let voters = members.iter().filter(|m| !m.is_learner).count();
+        voters >= 3 && members.iter().all(|m| m.id == id || has_flushed_change(m.id))
     }
 
     /// Corrupts a few checksummed bytes in one file, whether or not the member is running. All
@@ -115,38 +149,48 @@ impl World {
     fn corrupt_file(&mut self, id: u64) {
         let corrupted = self.nodes.values().find(|node| node.corrupted).map(|node| node.id);
         let id = corrupted.unwrap_or(id);
-        let allowed = corrupted.is_some() || self.is_dispensable(id);
-        let (file_choice, at, xor, bytes) =
-            (self.rng.next_u64(), self.rng.next_u64(), self.rng.next_u64(), 1 + self.rng.below(3));
-        let Some(node) = self.nodes.get_mut(&id).filter(|_| allowed) else { return };
+        let is_allowed = corrupted.is_some() || self.is_dispensable(id);
+
+        let file_choice = self.rng.next_u64();
+        let offset_choice = self.rng.next_u64();
+        let xor_choice = self.rng.next_u64();
+        let byte_count = 1 + self.rng.below(3);
+
+        if !is_allowed {
+            return;
+        }
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+
+        // Choose the file.
         let files: Vec<_> =
             node.disk.list().into_iter().filter(|path| has_checksums(path)).collect();
         if files.is_empty() {
             return;
         }
         let path = &files[(file_choice % files.len() as u64) as usize];
+        let is_database = path.ends_with("db");
+
+        // Choose the bytes.
         let content = node.disk.read_whole(path).unwrap_or_default();
-        let database = path.ends_with("db");
-        let candidates: Vec<usize> = (0..content.len())
-            .filter(
-                |at| if database { in_meta(*at, self.plan.page_size) } else { content[*at] != 0 },
-            )
-            .collect();
+        let is_candidate = |offset: &usize| {
+            if is_database { in_meta(*offset, self.plan.page_size) } else { content[*offset] != 0 }
+        };
+        let candidates: Vec<usize> = (0..content.len()).filter(is_candidate).collect();
         if candidates.is_empty() {
             return;
         }
-        let first = (at % candidates.len() as u64) as usize;
-        let xor = 1 + (xor % 255) as u8;
+        let first = (offset_choice % candidates.len() as u64) as usize;
         let offsets: Vec<usize> =
-            candidates[first..].iter().take(bytes as usize).copied().collect();
-        for at in &offsets {
-            node.corrupted |= node.disk.corrupt(path, *at as u64, xor);
+            candidates[first..].iter().take(byte_count as usize).copied().collect();
+
+        // The mask is never zero, so that every chosen byte changes.
+        let xor = 1 + (xor_choice % 255) as u8;
+        for offset in &offsets {
+            node.corrupted |= node.disk.corrupt(path, *offset as u64, xor);
         }
-        let kind = if database {
-            2
-        } else {
-            usize::from(path.extension().is_some_and(|ext| ext == "snap"))
-        };
+
+        let is_snap_file = path.extension().is_some_and(|ext| ext == "snap");
+        let kind = if is_database { 2 } else { usize::from(is_snap_file) };
         self.report.corrupted_files[kind] += 1;
         self.log_event(|| format!("{id:x}: corrupted bytes {offsets:?} of {}", path.display()));
     }
@@ -166,10 +210,9 @@ impl World {
     }
 
     fn pause(&mut self, id: u64) {
-        let (until, node) =
-            (self.queue.now_us() + self.fault_duration_us(), self.nodes.get_mut(&id));
-        if let Some(node) = node {
-            node.paused_until_us = until;
+        let until_us = self.queue.now_us() + self.fault_duration_us();
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.paused_until_us = until_us;
             self.report.paused_leaders += u64::from(node.leader() == id);
         }
     }
@@ -177,7 +220,9 @@ impl World {
     /// Moves the member's clock forward. No protocol can keep leases from expiring early then, so
     /// the lease checker is notified.
     fn jump_clock(&mut self, id: u64) {
-        let (now_us, by_ms) = (self.queue.now_us(), 1 + self.rng.below(JUMP_MS));
+        let now_us = self.queue.now_us();
+        let by_ms = 1 + self.rng.below(JUMP_MS);
+
         if let Some(node) = self.nodes.get_mut(&id) {
             node.jumped_ms += by_ms;
             self.lease_checker.jumped(now_us, by_ms);
@@ -186,10 +231,10 @@ impl World {
     }
 
     fn slow_disk(&mut self, id: u64) {
-        let until = self.queue.now_us() + self.fault_duration_us();
-        let by = 10_000 + self.rng.below(3_000_000);
+        let until_us = self.queue.now_us() + self.fault_duration_us();
+        let max_delay_us = 10_000 + self.rng.below(3_000_000);
         if let Some(node) = self.nodes.get_mut(&id) {
-            node.slow = (by, until);
+            node.slow = (max_delay_us, until_us);
         }
     }
 
@@ -197,9 +242,11 @@ impl World {
         let after = self.rng.below(60);
         let kind = self.rng.below(4);
         let sector = self.rng.next_u64();
+
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_some()) else {
             return;
         };
+
         node.armed = true;
         match kind {
             0 => node.disk.inject(disk::Fault::Sync { after }),
@@ -221,10 +268,12 @@ impl World {
     /// Members check for free space before a flush, so half of these faults are delayed until just
     /// after that check.
     fn full_disk(&mut self, id: u64) {
-        let (duration_us, left) = (self.fault_duration_us(), self.rng.below(64 << 10));
-        let later = self.rng.one_in(2);
+        let duration_us = self.fault_duration_us();
+        let left = self.rng.below(64 << 10);
+        let is_delayed = self.rng.one_in(2);
+
         match self.nodes.get_mut(&id) {
-            Some(node) if later => node.pending_full_disk = Some((left, duration_us)),
+            Some(node) if is_delayed => node.pending_full_disk = Some((left, duration_us)),
             Some(node) if node.process.is_some() => self.fill_disk(id, left, duration_us),
             _ => {}
         }
@@ -235,24 +284,34 @@ impl World {
         let node = self.nodes.get_mut(&id).expect("the member is running");
         node.armed = true;
         node.disk.inject(disk::Fault::Full(left));
+
         self.queue.schedule(duration_us, Event::FreeDiskSpace(id));
     }
 
     fn partition(&mut self, fault: Fault, id: u64, ids: &[u64]) {
-        let (now_us, duration_us) = (self.queue.now_us(), self.fault_duration_us());
+        let now_us = self.queue.now_us();
+        let duration_us = self.fault_duration_us();
         // A one-way partition blocks either all inbound or all outbound messages of the member.
         let block_inbound = self.rng.one_in(2);
-        let side: Vec<bool> = ids
-            .iter()
-            .map(|other| *other == id || fault == Fault::Split && self.rng.one_in(2))
-            .collect();
-        for (a, in_a) in ids.iter().zip(&side) {
-            for (b, in_b) in ids.iter().zip(&side) {
-                if in_a != in_b && (fault != Fault::OneWay || *in_a != block_inbound) {
-                    self.net.cut(*a, *b, now_us, now_us + duration_us);
+
+        // Member `id` is always inside the partition. In a split, other members may join it.
+        let mut inside = Vec::with_capacity(ids.len());
+        for other in ids {
+            let is_inside = *other == id || (fault == Fault::Split && self.rng.one_in(2));
+            inside.push(is_inside);
+        }
+
+        for (from, is_from_inside) in ids.iter().zip(&inside) {
+            for (to, is_to_inside) in ids.iter().zip(&inside) {
+                let crosses_partition = is_from_inside != is_to_inside;
+                let is_direction_blocked =
+                    fault != Fault::OneWay || *is_from_inside != block_inbound;
+                if crosses_partition && is_direction_blocked {
+                    self.net.cut(*from, *to, now_us, now_us + duration_us);
                 }
             }
         }
+
         self.queue.schedule(duration_us, Event::RestoreLinks);
     }
 
@@ -261,8 +320,10 @@ impl World {
         if others.is_empty() {
             return;
         }
+
         let other = others[self.rng.below(others.len() as u64) as usize];
         self.net.break_streams(id, other, self.queue.now_us());
+
         self.enqueue(id, Input::Unreachable(MemberId(other)));
         self.enqueue(other, Input::Unreachable(MemberId(id)));
     }
@@ -275,14 +336,18 @@ impl World {
         if node.explains_damage(&text) && !node.disk.crashed() {
             return self.quarantine(id, &Fatal::Damaged(text));
         }
-        let has_reason = node.armed && DISK_ERRORS.iter().any(|failure| text.contains(failure));
-        if !has_reason && !node.corrupted && !node.disk.crashed() {
+
+        let is_disk_fault = node.armed && DISK_ERRORS.iter().any(|failure| text.contains(failure));
+        let is_explained = is_disk_fault || node.corrupted || node.disk.crashed();
+        if !is_explained {
             return Err(format!("{id:x} stopped although no fault was injected: {e}"));
         }
-        self.report.corruptions_detected +=
-            u64::from(node.corrupted && !node.armed && !node.disk.crashed());
+
+        let is_corruption = node.corrupted && !node.armed && !node.disk.crashed();
+        self.report.corruptions_detected += u64::from(is_corruption);
         self.log_event(|| format!("{id:x}: stopped: {e}"));
         self.report.fatal_errors += 1;
+
         let crash = self.random_crash_mode();
         self.crash(id, crash);
         Ok(())
@@ -290,37 +355,47 @@ impl World {
 
     /// Crashes the member's process and schedules its restart.
     pub(super) fn crash(&mut self, id: u64, crash: Crash) {
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_some()) else {
-            return;
-        };
-        let mut process = node.process.take().expect("the member is running");
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(mut process) = node.process.take() else { return };
+
         // A backend job normally runs within a single event. Run part of it now to simulate a crash
         // in the middle.
-        if let Some(job) = process.job.take().filter(|_| !node.disk.crashed()) {
+        if let Some(job) = process.job.take()
+            && !node.disk.crashed()
+        {
             node.disk.crash_after(self.rng.below(JOB_OPERATIONS));
             let failure = job.run(&|_| ()).err();
-            let interrupted = failure.is_some() && node.disk.crashed();
+
+            let is_interrupted = failure.is_some() && node.disk.crashed();
+            let has_fault = is_interrupted || node.armed || node.corrupted || node.damaged;
             assert!(
-                failure.is_none() || interrupted || node.armed || node.corrupted || node.damaged,
+                failure.is_none() || has_fault,
                 "{id:x}: job failed without a fault: {failure:?}"
             );
-            self.report.interrupted_jobs += u64::from(interrupted);
-            self.report.crashes_in_defrag +=
-                u64::from(interrupted && process.job_kind == Some(JobKind::Defragment));
+
+            let is_defrag = process.job_kind == Some(JobKind::Defragment);
+            self.report.interrupted_jobs += u64::from(is_interrupted);
+            self.report.crashes_in_defrag += u64::from(is_interrupted && is_defrag);
         }
+
+        // Count the situations that the crash interrupts.
+        let is_compacting = process.member.is_compacting();
+        let model = self.history.model(process.visible.index().0);
+        let latest_events = model.map(|model| model.events(model.revision));
+        let is_deletion =
+            latest_events.is_some_and(|events| events.iter().any(|event| event.delete));
         self.report.crashes_before_apply += u64::from(process.has_unapplied());
-        self.report.crashes_in_compaction += u64::from(process.member.is_compacting());
-        let newest =
-            self.history.model(process.visible.index().0).map(|model| model.events(model.revision));
-        let is_deletion = newest.is_some_and(|newest| newest.iter().any(|event| event.delete));
-        self.report.crashes_compacting_deletes +=
-            u64::from(process.member.is_compacting() && is_deletion);
+        self.report.crashes_in_compaction += u64::from(is_compacting);
+        self.report.crashes_compacting_deletes += u64::from(is_compacting && is_deletion);
         self.report.crashes_with_alarm += u64::from(!self.history.newest().alarms.is_empty());
         self.report.crashes_before_sync += u64::from(node.shadow.synced() < node.shadow.last());
-        self.report.crashes_in_install += u64::from(std::mem::take(&mut node.install_pending));
+        self.report.crashes_in_install += u64::from(node.install_pending);
+
+        node.install_pending = false;
         node.disk.crash_now();
         self.calls.retain(|_, pending| pending.node != id);
         self.log_event(|| format!("{id:x}: crashes, {crash:?}"));
+
         let downtime = self.fault_duration_us();
         self.queue.schedule(downtime, Event::Restart(id, crash));
         self.report.crashes += 1;
@@ -332,49 +407,42 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_none()) else {
             return Ok(());
         };
+
         node.disk.reboot(crash);
         node.disk.inject(disk::Fault::Heal);
         self.report.stranded_wals += u64::from(durability::check_wal(&node.disk).is_err());
-        let mut stored = 0;
+
         // Skip the file checks for members with injected corruption: if the latest meta page is
         // damaged, the backend falls back to the previous commit, so its consistent index may
         // decrease.
+        let mut stored_index = 0;
         if !node.corrupted && !node.damaged {
-            let recorded = files::check_go_compatible(&node.disk.shared())
-                .map_err(|e| format!("{id:x}: {e}"))?;
-            if recorded < node.snapshot_index {
-                return Err(format!(
-                    "{id:x}: the WAL lost raft snapshot {}; its latest is {recorded}",
-                    node.snapshot_index
-                ));
-            }
-            let before = node.flushed_index.max(node.startup_index);
-            stored = match files::stored_index(&node.disk.shared()) {
-                Ok(index) => index,
-                // The member crashed while the database file was being created.
-                Err(_) if before == 0 => 0,
-                Err(e) => return Err(format!("{id:x}: {e}")),
-            };
-            index::check_order(before, stored)
-                .map_err(|e| format!("{id:x}, in its backend: {e}"))?;
+            let known_index = node.flushed_index.max(node.startup_index);
+            stored_index = check_files(node, known_index)?;
+
             self.report.crashes_after_unconfirmed_flush +=
                 u64::from(node.unconfirmed_flush && crash != Crash::Keep);
-            node.unconfirmed_flush = crash == Crash::Keep && stored > before;
+            node.unconfirmed_flush = crash == Crash::Keep && stored_index > known_index;
         }
+
         node.armed = false;
-        let faulty = !self.liveness_phase && self.plan.faults.contains(&Fault::BadDisk);
-        if faulty && self.rng.below(CLEAN_BOOT_ONE_IN) > 0 {
+        let has_bad_disks = !self.liveness_phase && self.plan.faults.contains(&Fault::BadDisk);
+        if has_bad_disks && self.rng.below(CLEAN_BOOT_ONE_IN) > 0 {
             node.armed = true;
             node.disk.crash_after(self.rng.below(40));
         }
+
         match node.boot(now_us, &mut self.rng, &self.plan) {
             Ok(effects) => {
-                node.startup_index = stored;
+                node.startup_index = stored_index;
                 node.repair = None;
                 node.download = None;
+
                 self.leases_reset_us = self.queue.now_us();
                 self.log_event(|| format!("{id:x}: started"));
+
                 self.report.corruptions_survived += u64::from(self.nodes[&id].corrupted);
+
                 let incarnation = self.nodes[&id].incarnation;
                 self.on_started(id)?;
                 if self.is_running(id, incarnation) {
@@ -386,7 +454,9 @@ impl World {
             Err(e) if node.disk.crashed() => {
                 self.log_event(|| format!("{id:x}: crashed during startup: {e}"));
                 self.report.crashes += 1;
-                let (crash, downtime) = (self.random_crash_mode(), self.fault_duration_us());
+
+                let crash = self.random_crash_mode();
+                let downtime = self.fault_duration_us();
                 self.queue.schedule(downtime, Event::Restart(id, crash));
                 Ok(())
             }
@@ -406,28 +476,36 @@ impl World {
     fn on_started(&mut self, id: u64) -> Result<(), String> {
         let node = self.nodes.get_mut(&id).expect("the member just started");
         let found = node.recovered_wal();
+
         // A member whose WAL was corrupted may lack entries if it knows that it has lost them.
         let floor = node.process.as_ref().map(|process| process.member.provenance().vote_floor);
         let knows_loss = floor.is_some_and(|floor| floor.index.0 >= node.shadow.synced());
-        if !(node.corrupted && knows_loss) {
+        let may_lack_entries = node.corrupted && knows_loss;
+        if !may_lack_entries {
             node.shadow.check_recovered(&found).map_err(|e| format!("{id:x}: {e}"))?;
         }
+
         durability::check_wal(&node.disk).map_err(|e| format!("{id:x} after restart: {e}"))?;
         durability::check_segment_names(&node.disk)
             .map_err(|e| format!("{id:x} after restart: {e}"))?;
         node.shadow = found;
+
         self.record_applied(id, 1)?;
-        let (applied, flushed_index) = (self.visible(id)?, self.nodes[&id].flushed_index);
+        let applied = self.visible(id)?;
+        let flushed_index = self.nodes[&id].flushed_index;
         self.report.restart_index_checks += u64::from(flushed_index > 0);
+
         // The consistent index may decrease on a member with injected corruption: if the latest
         // meta page is damaged, the backend falls back to the previous commit.
         if !self.nodes[&id].corrupted {
             index::check_order(flushed_index, applied.index().0)
                 .map_err(|e| format!("{id:x} after restart: {e}"))?;
         }
+
         if let Err(e) = super::checks::state::check(&applied, &mut self.history) {
             return self.on_state_error(id, e);
         }
+
         self.open_streams(id);
         Ok(())
     }

@@ -114,7 +114,8 @@ impl History {
     }
 
     pub fn at(&self, index: u64) -> Option<&Committed> {
-        self.log.get(usize::try_from(index.checked_sub(1)?).ok()?)
+        let position = usize::try_from(index.checked_sub(1)?).ok()?;
+        self.log.get(position)
     }
 
     /// Records that a member applied `entry`, and returns true if it is the first member to do so.
@@ -124,13 +125,13 @@ impl History {
     /// applied.
     pub fn record_applied(&mut self, entry: &Entry) -> Result<bool, String> {
         if let Some(known) = self.at(entry.index.0) {
-            return match known.entry == *entry {
-                true => Ok(false),
-                false => Err(format!(
+            if known.entry != *entry {
+                return Err(format!(
                     "state machine safety violated: applied {entry:?} instead of {:?}",
                     known.entry
-                )),
-            };
+                ));
+            }
+            return Ok(false);
         }
         if entry.index != LogIndex(self.last_index() + 1) {
             return Err(format!(
@@ -138,10 +139,14 @@ impl History {
                 self.last_index()
             ));
         }
+
         let Decoded { id, auth_info, op, cluster_version, lease_checkpoints } = decode(entry)?;
         self.lease_checkpoints += lease_checkpoints;
-        if id != 0 && !self.ids.insert(id) {
-            return Err(format!("the request {id:x} is applied a second time, by {entry:?}"));
+        if id != 0 {
+            let is_new = self.ids.insert(id);
+            if !is_new {
+                return Err(format!("the request {id:x} is applied a second time, by {entry:?}"));
+            }
         }
         if let Some(op) = &op {
             self.resolve(op)?;
@@ -149,12 +154,14 @@ impl History {
         if entry.kind != EntryKind::Normal {
             self.last_conf_change = entry.index.0;
         }
+
+        // Derive the model state after the entry.
         let mut model = Model::clone(self.newest());
         if cluster_version.is_some() {
             model.cluster_version = cluster_version;
         }
         let outcome = op.as_ref().map(|op| model.apply_as(op, &auth_info, entry.index.0));
-        let changed = match entry.kind {
+        let conf_change_result = match entry.kind {
             EntryKind::ConfChange => {
                 let change = ConfChange::decode(entry.data.clone())
                     .map_err(|e| format!("{entry:?}: {e:?}"))?;
@@ -162,6 +169,7 @@ impl History {
             }
             EntryKind::Normal | EntryKind::ConfChangeV2 => None,
         };
+
         self.models.push(Rc::new(model));
         self.log.push(Committed {
             entry: entry.clone(),
@@ -169,7 +177,7 @@ impl History {
             op,
             auth_info,
             outcome,
-            conf_change_result: changed,
+            conf_change_result,
             ack: None,
         });
         Ok(true)
@@ -178,16 +186,17 @@ impl History {
     /// Adds the statistics derived from the log to `report`.
     pub fn collect_stats(&self, report: &mut Report) {
         report.lease_checkpoints = self.lease_checkpoints;
-        for ((committed, before), model) in self.log.iter().zip(&self.models).zip(&self.models[1..])
-        {
-            let ok = committed.outcome.as_ref().is_some_and(Result::is_ok);
+
+        let transitions = self.models.iter().zip(&self.models[1..]);
+        for (committed, (before, model)) in self.log.iter().zip(transitions) {
+            let is_version_raised =
+                before.cluster_version.is_some() && model.cluster_version > before.cluster_version;
             report.versions_lowered += u64::from(model.cluster_version < before.cluster_version);
-            report.versions_raised += u64::from(
-                before.cluster_version.is_some() && model.cluster_version > before.cluster_version,
-            );
+            report.versions_raised += u64::from(is_version_raised);
             report.downgrades += u64::from(model.downgrade.is_some() && before.downgrade.is_none());
             report.auth_changes += u64::from(model.auth.revision > before.auth.revision);
             report.auth_enabled += u64::from(model.auth.enabled && !before.auth.enabled);
+
             match committed.outcome {
                 Some(Err(api::Error::PermissionDenied | api::Error::UserEmpty)) => {
                     report.forbidden_at_apply += 1
@@ -196,26 +205,30 @@ impl History {
                 Some(Err(api::Error::Corrupt)) => report.refused_as_corrupt += 1,
                 _ => {}
             }
+
+            let is_ok = committed.outcome.as_ref().is_some_and(Result::is_ok);
             match &committed.op {
-                Some(Op::Txn(r)) => {
-                    report.failed_txns += u64::from(!ok);
+                Some(Op::Txn(txn)) => {
+                    report.failed_txns += u64::from(!is_ok);
                     report.compacted_txns +=
                         u64::from(committed.outcome == Some(Err(api::Error::Compacted)));
                     report.future_txns +=
                         u64::from(committed.outcome == Some(Err(api::Error::FutureRev)));
-                    report.swaps += u64::from(has_swapped(r, committed.outcome.as_ref()));
+                    report.swaps += u64::from(has_swapped(txn, committed.outcome.as_ref()));
                     report.rewritten +=
                         u64::from(model.revision > before.revision && rewrites(model));
-                    report.nested_txns += u64::from(ops::is_nested(r));
+                    report.nested_txns += u64::from(ops::is_nested(txn));
                 }
-                Some(Op::Compact(r)) if ok => {
+                Some(Op::Compact(compaction)) if is_ok => {
+                    let is_requested = self.compactions.contains(&compaction.revision);
+                    let is_deletion =
+                        model.events(compaction.revision).iter().any(|event| event.delete);
                     report.compactions += 1;
-                    report.auto_compactions += u64::from(!self.compactions.contains(&r.revision));
-                    let deletes = model.events(r.revision).iter().any(|h| h.delete);
-                    report.compacted_deletes += u64::from(deletes);
+                    report.auto_compactions += u64::from(!is_requested);
+                    report.compacted_deletes += u64::from(is_deletion);
                 }
-                Some(Op::Alarm(r))
-                    if r.action == pb::alarm_request::AlarmAction::Activate as i32 =>
+                Some(Op::Alarm(alarm))
+                    if alarm.action == pb::alarm_request::AlarmAction::Activate as i32 =>
                 {
                     report.alarms += 1
                 }
@@ -226,8 +239,9 @@ impl History {
 
     /// Returns the revision of the newest entry if it is a compaction that no client requested.
     pub fn unrequested_compaction(&self) -> Option<i64> {
-        let Some(Op::Compact(r)) = &self.log.last()?.op else { return None };
-        Some(r.revision).filter(|revision| !self.compactions.contains(revision))
+        let Some(Op::Compact(compaction)) = &self.log.last()?.op else { return None };
+        let is_requested = self.compactions.contains(&compaction.revision);
+        (!is_requested).then_some(compaction.revision)
     }
 
     /// Records that a client sent `op`.
@@ -235,7 +249,10 @@ impl History {
         if let Op::Compact(r) = op {
             self.compactions.insert(r.revision);
         }
-        tags(op).into_iter().for_each(|tag| *self.outstanding.entry(tag).or_default() += 1);
+
+        for tag in tags(op) {
+            *self.outstanding.entry(tag).or_default() += 1;
+        }
     }
 
     /// Records that `op` was reported to its client as not proposed.
@@ -271,6 +288,7 @@ impl History {
             |at: &u64| self.at(*at).is_some_and(|committed| committed.conf_change_result.is_some());
         let changes =
             (initial_members + 1..=index).rev().filter(is_change).take(UNAPPLIED_CHANGES_MAX);
+
         let states = std::iter::once(index).chain(changes.map(|at| at - 1));
         states.filter_map(|at| self.model(at)).map(|model| model.members.voters()).collect()
     }
@@ -282,12 +300,12 @@ impl History {
     /// Fails if a different fingerprint was reported earlier.
     pub fn check_fingerprint(&mut self, index: u64, fingerprint: String) -> Result<(), String> {
         let known = self.fingerprints.entry(index).or_insert_with(|| fingerprint.clone());
-        match *known == fingerprint {
-            true => Ok(()),
-            false => {
-                Err(format!("members disagree after entry {index}: {known} versus {fingerprint}"))
-            }
+        if *known != fingerprint {
+            return Err(format!(
+                "members disagree after entry {index}: {known} versus {fingerprint}"
+            ));
         }
+        Ok(())
     }
 
     /// Returns whether a membership change at or after index `from` had this outcome and, if it
@@ -298,11 +316,13 @@ impl History {
         outcome: &Result<(), api::Error>,
         members: &[pb::Member],
     ) -> bool {
-        let changes = (from..=self.last_index()).filter(|index| {
+        let has_outcome = |index: &u64| {
             self.at(*index)
                 .is_some_and(|committed| committed.conf_change_result.as_ref() == Some(outcome))
-        });
-        changes
+        };
+
+        (from..=self.last_index())
+            .filter(has_outcome)
             .filter_map(|index| self.model(index))
             .any(|model| outcome.is_err() || model.members.matches(members))
     }
@@ -314,23 +334,27 @@ impl History {
         if let Some(free) = self.find_unmatched(&ack) {
             return self.assign(free, ack);
         }
-        let taken = ack.range.clone().filter(|index| self.matches_entry(*index, &ack));
-        let (index, other) = taken.into_iter().find_map(|index| {
+
+        // Find a matching entry whose response also fits another, still unmatched entry.
+        let mut taken = ack.range.clone().filter(|index| self.matches_entry(*index, &ack));
+        let (index, alternative) = taken.find_map(|index| {
             let former = self.at(index)?.ack.as_ref()?;
             Some((index, self.find_unmatched(former)?))
         })?;
+
         let former = self.log[index as usize - 1].ack.take()?;
-        self.assign(other, former)?;
+        self.assign(alternative, former)?;
         self.assign(index, ack)
     }
 
     fn matches_entry(&self, index: u64, ack: &WriteAck) -> bool {
-        self.at(index).is_some_and(|found| {
-            found.id >> 48 == ack.member & 0xffff
-                && found.op.as_ref().is_some_and(|op| matches_request(op, &ack.op))
-                && found.outcome.as_ref() == Some(&ack.outcome)
-                && ack.auth_infos.contains(&found.auth_info)
-        })
+        let Some(found) = self.at(index) else { return false };
+
+        let is_from_member = found.id >> 48 == ack.member & 0xffff;
+        is_from_member
+            && found.op.as_ref().is_some_and(|op| matches_request(op, &ack.op))
+            && found.outcome.as_ref() == Some(&ack.outcome)
+            && ack.auth_infos.contains(&found.auth_info)
     }
 
     fn find_unmatched(&self, ack: &WriteAck) -> Option<u64> {
@@ -341,7 +365,8 @@ impl History {
     }
 
     fn assign(&mut self, index: u64, ack: WriteAck) -> Option<u64> {
-        self.log.get_mut((index as usize).checked_sub(1)?)?.ack = Some(ack);
+        let position = (index as usize).checked_sub(1)?;
+        self.log.get_mut(position)?.ack = Some(ack);
         Some(index)
     }
 }
@@ -349,14 +374,15 @@ impl History {
 /// Returns whether the transaction compared a value for equality and succeeded.
 fn has_swapped(r: &pb::TxnRequest, outcome: Option<&Outcome>) -> bool {
     let is_value = |c: &pb::Compare| matches!(c.target_union, Some(TargetUnion::Value(_)));
-    let expects = r.compare.iter().any(|c| is_value(c) && c.result() == CompareResult::Equal);
-    expects && matches!(outcome, Some(Ok(Response::Txn(r))) if r.succeeded)
+    let expects_value = r.compare.iter().any(|c| is_value(c) && c.result() == CompareResult::Equal);
+    expects_value && matches!(outcome, Some(Ok(Response::Txn(response))) if response.succeeded)
 }
 
 /// Returns whether the latest revision changes the same key twice.
 fn rewrites(model: &Model) -> bool {
     let events = model.events(model.revision);
-    events.iter().map(|h| &h.kv.key).collect::<BTreeSet<_>>().len() < events.len()
+    let keys: BTreeSet<_> = events.iter().map(|event| &event.kv.key).collect();
+    keys.len() < events.len()
 }
 
 /// A part of a request by which the request is recognized in the log.
@@ -383,19 +409,22 @@ fn value(r: &pb::PutRequest) -> Option<Tag> {
 
 /// Returns the values of all puts in a transaction, in both branches.
 fn values(r: &pb::TxnRequest) -> BTreeSet<Tag> {
-    let of = |op: &pb::RequestOp| match &op.request {
+    let values_of = |op: &pb::RequestOp| match &op.request {
         Some(TxnOp::RequestPut(r)) => value(r).into_iter().collect(),
         Some(TxnOp::RequestTxn(r)) => values(r),
         Some(TxnOp::RequestRange(_) | TxnOp::RequestDeleteRange(_)) | None => BTreeSet::new(),
     };
-    r.success.iter().chain(&r.failure).flat_map(of).collect()
+
+    r.success.iter().chain(&r.failure).flat_map(values_of).collect()
 }
 
 /// Returns whether the logged `op` is the `requested` one. A grant with ID 0 matches any lease ID,
 /// because the member chooses it.
 fn matches_request(op: &Op, requested: &Op) -> bool {
-    let same_ttl = matches!((op, requested), (Op::Grant { ttl, .. }, Op::Grant { id: 0, ttl: requested }) if ttl == requested);
-    same_ttl || op == requested
+    match (op, requested) {
+        (Op::Grant { ttl, .. }, Op::Grant { id: 0, ttl: requested_ttl }) => ttl == requested_ttl,
+        _ => op == requested,
+    }
 }
 
 /// The request decoded from a log entry.
@@ -413,53 +442,59 @@ fn decode(entry: &Entry) -> Result<Decoded, String> {
     if entry.kind != EntryKind::Normal || entry.data.is_empty() {
         return Ok(Decoded::default());
     }
-    let r = pb::InternalRaftRequest::decode(entry.data.clone())
+
+    let request = pb::InternalRaftRequest::decode(entry.data.clone())
         .map_err(|e| format!("{entry:?}: {e}"))?;
-    let header = r.header.clone().unwrap_or_default();
-    let id = if header.id == 0 { r.id } else { header.id };
+    let header = request.header.clone().unwrap_or_default();
+    let id = if header.id == 0 { request.id } else { header.id };
     let auth_info = AuthInfo { user: header.username, revision: header.auth_revision };
-    let checkpoints = r.lease_checkpoint.unwrap_or_default().checkpoints;
+
+    let checkpoints = request.lease_checkpoint.unwrap_or_default().checkpoints;
     let lease_checkpoints =
         checkpoints.iter().filter(|checkpoint| checkpoint.remaining_ttl > 0).count() as u64;
-    let op = r
+
+    let op = request
         .put
         .map(Op::Put)
-        .or(r.delete_range.map(Op::Delete))
-        .or(r.txn.map(Op::Txn))
-        .or(r.compaction.map(Op::Compact))
-        .or(r.lease_grant.map(|g| Op::Grant { id: g.id, ttl: g.ttl }))
-        .or(r.lease_revoke.map(|r| Op::Revoke { id: r.id }))
-        .or(r.alarm.map(Op::Alarm));
-    let auth = r
+        .or(request.delete_range.map(Op::Delete))
+        .or(request.txn.map(Op::Txn))
+        .or(request.compaction.map(Op::Compact))
+        .or(request.lease_grant.map(|grant| Op::Grant { id: grant.id, ttl: grant.ttl }))
+        .or(request.lease_revoke.map(|revoke| Op::Revoke { id: revoke.id }))
+        .or(request.alarm.map(Op::Alarm));
+
+    let auth = request
         .authenticate
         .map(Request::AssignToken)
-        .or(r.auth_enable.map(Request::AuthEnable))
-        .or(r.auth_disable.map(Request::AuthDisable))
-        .or(r.auth_status.map(Request::AuthStatus))
-        .or(r.auth_user_add.map(Request::UserAdd))
-        .or(r.auth_user_get.map(Request::UserGet))
-        .or(r.auth_user_list.map(Request::UserList))
-        .or(r.auth_user_delete.map(Request::UserDelete))
-        .or(r.auth_user_change_password.map(Request::UserChangePassword))
-        .or(r.auth_user_grant_role.map(Request::UserGrantRole))
-        .or(r.auth_user_revoke_role.map(Request::UserRevokeRole))
-        .or(r.auth_role_add.map(Request::RoleAdd))
-        .or(r.auth_role_get.map(Request::RoleGet))
-        .or(r.auth_role_list.map(Request::RoleList))
-        .or(r.auth_role_delete.map(Request::RoleDelete))
-        .or(r.auth_role_grant_permission.map(Request::RoleGrantPermission))
-        .or(r.auth_role_revoke_permission.map(Request::RoleRevokePermission));
-    let downgrade = r.downgrade_info_set.map(|r| {
+        .or(request.auth_enable.map(Request::AuthEnable))
+        .or(request.auth_disable.map(Request::AuthDisable))
+        .or(request.auth_status.map(Request::AuthStatus))
+        .or(request.auth_user_add.map(Request::UserAdd))
+        .or(request.auth_user_get.map(Request::UserGet))
+        .or(request.auth_user_list.map(Request::UserList))
+        .or(request.auth_user_delete.map(Request::UserDelete))
+        .or(request.auth_user_change_password.map(Request::UserChangePassword))
+        .or(request.auth_user_grant_role.map(Request::UserGrantRole))
+        .or(request.auth_user_revoke_role.map(Request::UserRevokeRole))
+        .or(request.auth_role_add.map(Request::RoleAdd))
+        .or(request.auth_role_get.map(Request::RoleGet))
+        .or(request.auth_role_list.map(Request::RoleList))
+        .or(request.auth_role_delete.map(Request::RoleDelete))
+        .or(request.auth_role_grant_permission.map(Request::RoleGrantPermission))
+        .or(request.auth_role_revoke_permission.map(Request::RoleRevokePermission));
+
+    let downgrade = request.downgrade_info_set.map(|info| {
         use pb::downgrade_request::DowngradeAction;
-        let action = if r.enabled { DowngradeAction::Enable } else { DowngradeAction::Cancel };
-        Op::Downgrade(pb::DowngradeRequest { action: action as i32, version: r.ver })
+        let action = if info.enabled { DowngradeAction::Enable } else { DowngradeAction::Cancel };
+        Op::Downgrade(pb::DowngradeRequest { action: action as i32, version: info.ver })
     });
+
     let op = op.or(auth.map(|request| Op::Auth(Box::new(request)))).or(downgrade);
     Ok(Decoded {
         id,
         auth_info,
         op,
-        cluster_version: r.cluster_version_set.map(|r| r.ver),
+        cluster_version: request.cluster_version_set.map(|set| set.ver),
         lease_checkpoints,
     })
 }

@@ -52,21 +52,28 @@ enum Stage {
 
 impl Transfer {
     fn step(&mut self, receiver: &SnapshotReceiver) -> io::Result<()> {
-        self.stage = match std::mem::replace(&mut self.stage, Stage::Done) {
+        let stage = std::mem::replace(&mut self.stage, Stage::Done);
+
+        self.stage = match stage {
             Stage::Connected => Stage::Writing(receiver.begin(LogIndex(self.index))?),
             Stage::Writing(mut file) => {
                 let rest = &self.database[file.written() as usize..];
-                let chunk = rest.chunks(self.database.len().div_ceil(CHUNKS)).next();
-                match chunk.map(|chunk| file.write(chunk)) {
-                    Some(Ok(())) => Stage::Writing(file),
-                    Some(Err(e)) => {
+                let chunk_len = self.database.len().div_ceil(CHUNKS);
+
+                if let Some(chunk) = rest.chunks(chunk_len).next() {
+                    if let Err(e) = file.write(chunk) {
                         file.abandon();
                         return Err(e);
                     }
-                    None => Stage::Synced(file.sync()?),
+                    Stage::Writing(file)
+                } else {
+                    Stage::Synced(file.sync()?)
                 }
             }
-            Stage::Synced(file) => file.commit().map(|_| Stage::Done)?,
+            Stage::Synced(file) => {
+                file.commit()?;
+                Stage::Done
+            }
             Stage::Done => unreachable!("a finished transfer is not scheduled"),
         };
         Ok(())
@@ -85,6 +92,7 @@ impl World {
         let metadata = &mut message.snapshot.as_mut().ok_or("MsgSnap has no snapshot")?.metadata;
         metadata.index -= u64::from(is_ahead);
         let index = metadata.index;
+
         let may_be_invalid =
             is_ahead || self.nodes.get(&message.from.0).is_none_or(|sender| sender.corrupted);
         let transfer =
@@ -105,21 +113,25 @@ impl World {
             self.report_snapshot_status(&transfer.message, false);
             return Ok(());
         }
+
         let node = &self.nodes[&id];
-        let crashes = !self.liveness_phase
-            && self.plan.faults.contains(&Fault::Power)
-            && self.rng.one_in(CRASH_ONE_IN);
-        if crashes {
+        let may_lose_power = !self.liveness_phase && self.plan.faults.contains(&Fault::Power);
+        let should_crash = may_lose_power && self.rng.one_in(CRASH_ONE_IN);
+        if should_crash {
             // A step changes the disk at most twice. Crash before, between or after the changes.
             node.disk.crash_after(self.rng.below(3));
         }
-        let result = transfer.step(&node.process.as_ref().expect("the member is running").receiver);
+
+        let process = node.process.as_ref().expect("the member is running");
+        let result = transfer.step(&process.receiver);
         let may_fail = transfer.may_be_invalid || node.armed || node.disk.crashed();
         let index = transfer.index;
+
         match result {
-            _ if crashes => {
+            _ if should_crash => {
                 let mode = self.random_crash_mode();
                 self.crash(id, mode);
+                // The process is gone, so this reports the failure to the sender.
                 return self.advance_transfer(id, incarnation, transfer);
             }
             Ok(()) if matches!(transfer.stage, Stage::Done) => {
@@ -142,10 +154,12 @@ impl World {
 
     fn finish_transfer(&mut self, id: u64, message: Message) {
         self.report_snapshot_status(&message, true);
+
         let node = self.nodes.get_mut(&id).expect("the member is running");
         self.report.db_snapshots += 1;
         self.report.overlapping_db_snapshots += u64::from(node.install_pending);
         node.install_pending = true;
+
         self.enqueue(id, Input::raft(message));
     }
 }

@@ -58,21 +58,29 @@ impl World {
     pub(super) fn run_joiners(&mut self) -> Result<(), String> {
         let pause = 100_000 + self.rng.below(400_000);
         self.queue.schedule(pause, Event::Joiners);
+
         if self.members.1.is_empty() {
             return Ok(());
         }
+
         self.reconcile()?;
         if !self.liveness_phase && self.rng.one_in(4) {
             self.lose_member();
         }
+
         let alive = self.nodes.keys().filter(|id| !self.joiners.lost.contains(id)).count();
-        if alive + self.joiners.waiting.len() < self.plan.members as usize {
+        let is_short_of_machines = alive + self.joiners.waiting.len() < self.plan.members as usize;
+        if is_short_of_machines {
             let url = format!("http://machine{}:2380", self.queue.now_us());
             self.start_joiner(vec![url], None);
         }
-        for joiner in std::mem::take(&mut self.joiners.waiting) {
+
+        // A joiner that must keep waiting is put back by `step_joiner`.
+        let waiting = std::mem::take(&mut self.joiners.waiting);
+        for joiner in waiting {
             self.step_joiner(joiner)?;
         }
+
         Ok(())
     }
 
@@ -80,7 +88,8 @@ impl World {
     pub(super) fn is_membership_complete(&self) -> bool {
         let is_intact =
             |m: &pb::Member| has_started(m) && !m.is_learner && !self.joiners.lost.contains(&m.id);
-        self.members.1.len() == self.plan.members as usize && self.members.1.iter().all(is_intact)
+        let (_, members) = &self.members;
+        members.len() == self.plan.members as usize && members.iter().all(is_intact)
     }
 
     /// Destroys the data of as many members as the cluster tolerates, or fewer. Some of their
@@ -90,14 +99,20 @@ impl World {
         if !self.is_membership_complete() || !self.nodes.values().all(knows_members) {
             return;
         }
+
         let mut members = self.members.1.clone();
-        for _ in 0..=self.rng.below((self.plan.members - 1) / 2) {
-            let member = members.swap_remove(self.rng.below(members.len() as u64) as usize);
+        let tolerated = (self.plan.members - 1) / 2;
+        let losses = 1 + self.rng.below(tolerated);
+        for _ in 0..losses {
+            let position = self.rng.below(members.len() as u64) as usize;
+            let member = members.swap_remove(position);
             self.log_event(|| format!("{:x}: loses its disk", member.id));
             self.crash(member.id, Crash::Lose);
             self.joiners.lost.insert(member.id);
+
             if !self.rng.one_in(3) {
-                let (cluster_id, id) = (ClusterId(CLUSTER_ID), MemberId(member.id));
+                let cluster_id = ClusterId(CLUSTER_ID);
+                let id = MemberId(member.id);
                 let members = self.nodes[&member.id].initial_members.clone();
                 let initial =
                     (!members.is_empty()).then_some(InitialCluster { cluster_id, id, members });
@@ -125,6 +140,7 @@ impl World {
         if self.rng.one_in(10) {
             joiner.new_id = MemberId(self.rng.next_u64() | 1);
         }
+
         let states = self.query_peers(&joiner);
         match joiner.next_step(&states) {
             Step::Bootstrap(initial) | Step::Restore(initial) => {
@@ -136,15 +152,19 @@ impl World {
             Step::Start(id, ..) => return self.add_node(id.0),
             Step::Propose(change, view) => {
                 let to = view.members[self.rng.below(view.members.len() as u64) as usize].id;
-                let (message, now_us) =
-                    (joiner.proposal(&change, MemberId(to)), self.queue.now_us());
-                for at_us in self.net.transmit(&mut self.rng, now_us, (message.from.0, to), false) {
+                let message = joiner.proposal(&change, MemberId(to));
+
+                let now_us = self.queue.now_us();
+                let arrivals =
+                    self.net.transmit(&mut self.rng, now_us, (message.from.0, to), false);
+                for at_us in arrivals {
                     let packet = Box::new(Packet::Raft(message.clone(), now_us));
                     self.queue.schedule(at_us - now_us, Event::Arrive(to, packet));
                 }
             }
             Step::Wait(_) => {}
         }
+
         self.joiners.waiting.push(joiner);
         Ok(())
     }
@@ -154,19 +174,23 @@ impl World {
         let mut states = PeerStates::new();
         for member in &self.members.1 {
             let process = self.nodes.get(&member.id).and_then(|node| node.process.as_ref());
-            let state = match process.filter(|_| self.liveness_phase || !self.rng.one_in(3)) {
-                Some(process) => PeerState::Running(ClusterView {
+            let state = if let Some(process) = process
+                && (self.liveness_phase || !self.rng.one_in(3))
+            {
+                PeerState::Running(ClusterView {
                     cluster_id: ClusterId(CLUSTER_ID),
                     members: process.visible.members(),
                     // This stands in for the linearizable read, which has its own checks.
                     has_quorum: process.member.leader() != MemberId::NONE
                         && process.visible.index().0 >= self.joiners.changed_index,
                     status: Some(Box::new(process.member.peer_status())),
-                }),
-                None => PeerState::Unreachable("simulated failure".into()),
+                })
+            } else {
+                PeerState::Unreachable("simulated failure".into())
             };
             states.insert(member.peer_ur_ls[0].clone(), state);
         }
+
         states.insert(joiner.peer_urls[0].clone(), PeerState::Empty);
         states
     }
@@ -181,18 +205,24 @@ impl World {
         if !self.plan.self_managed || self.members.1 == after {
             return Ok(());
         }
+
         let now_us = self.queue.now_us();
         self.joiners.changed_index = index;
         for learner in after.iter().filter(|m| m.is_learner) {
             self.joiners.added_us.entry(learner.id).or_insert(now_us);
         }
+
         let voters = after.iter().filter(|m| !m.is_learner).count();
         for old in &self.members.1 {
             let id = old.id;
+            let is_healthy =
+                self.plan.faults.is_empty() && has_started(old) && !self.joiners.lost.contains(&id);
+
             match after.iter().find(|m| m.id == id) {
                 Some(new) if old.is_learner && !new.is_learner => {
                     let age_us = now_us - self.joiners.added_us[&id];
-                    if !has_started(new) || !promotes_itself(id) && age_us < STABLE_US {
+                    let is_leader_too_early = !promotes_itself(id) && age_us < STABLE_US;
+                    if !has_started(new) || is_leader_too_early {
                         return Err(format!("{new:?} was promoted too early, after {age_us} µs"));
                     }
                     self.report.promoted_automatically += 1;
@@ -202,15 +232,11 @@ impl World {
                 None if !old.is_learner && voters < Autopilot::default().min_voters => {
                     return Err(format!("removing dead member {id:x} left {voters} voters"));
                 }
-                None if self.plan.faults.is_empty()
-                    && has_started(old)
-                    && !self.joiners.lost.contains(&id) =>
-                {
-                    return Err(format!("healthy member {id:x} was removed"));
-                }
+                None if is_healthy => return Err(format!("healthy member {id:x} was removed")),
                 None => self.report.dead_removed += 1,
             }
         }
+
         Ok(())
     }
 }

@@ -48,45 +48,53 @@ impl World {
             let next = self.queue.now_us() + SECOND_US / 2;
             self.run_until(next)?;
         }
+
         self.run_liveness_phase()?;
         if self.plan.self_healing {
             // No client reads now, so mostly scrubbing has to find this damage.
             self.flip_byte();
             self.converge(self.queue.now_us() + CONVERGE_TIMEOUT_US)?;
         }
+
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.crash(id, Crash::Lose));
+        for id in ids {
+            self.crash(id, Crash::Lose);
+        }
         self.run_liveness_phase()?;
+
         self.wait_for_lease_expiry()?;
         self.check_backups()?;
         self.check_corrupted_db()?;
+
         self.collect_stats();
         Ok(self.report)
     }
 
     fn collect_stats(&mut self) {
         let streams = self.nodes.values().filter_map(|node| node.streams.as_ref());
-        (self.report.watch_events, self.report.gaps) =
-            streams.clone().fold((0, 0), |(events, gaps), s| (events + s.delivered, gaps + s.gaps));
+        self.report.watch_events = streams.clone().map(|s| s.delivered).sum();
+        self.report.gaps = streams.clone().map(|s| s.gaps).sum();
         self.report.forbidden_watches = streams.clone().map(|s| s.forbidden).sum();
         self.report.compacted_watches = streams.clone().map(|s| s.compacted).sum();
         self.report.fragments = streams.clone().map(|s| s.fragments).sum();
         self.report.progress_notifications =
             streams.clone().map(|s| s.progress_notifications).sum();
         self.report.full_outboxes = streams.clone().map(|s| s.full_outboxes).sum();
-        self.report.watches = streams.fold(Default::default(), |sum, s| {
-            std::array::from_fn(|n| sum[n] + s.option_counts[n])
-        });
+        self.report.watches =
+            std::array::from_fn(|option| streams.clone().map(|s| s.option_counts[option]).sum());
+
         self.report.network = self.net.stats;
         self.report.drifting =
             self.nodes.values().filter(|node| node.drift_ppm != 0).count() as u64;
         self.report.members = self.nodes.len() as u64;
         self.report.simulated_us = self.queue.now_us();
         self.report.entries = self.history.last_index();
+
         self.report.leaders = self.raft_checker.leaders();
         self.report.votes = self.raft_checker.votes();
         self.report.acknowledgements = self.raft_checker.acknowledgements;
         self.report.completeness_checks = self.raft_checker.completeness_checks;
+
         self.history.collect_stats(&mut self.report);
         self.report.expired = self.lease_checker.expired;
         self.report.trace = self.trace.hash.0;
@@ -98,18 +106,26 @@ impl World {
         self.liveness_since_us = now_us;
         self.probes = Probes::default();
         self.log_event(|| "liveness phase begins".into());
+
         self.net.heal(now_us);
         for node in self.nodes.values_mut() {
             node.disk.inject(disk::Fault::Heal);
-            (node.paused_until_us, node.slow, node.pending_full_disk) = (0, (0, 0), None);
+            node.paused_until_us = 0;
+            node.slow = (0, 0);
+            node.pending_full_disk = None;
         }
+
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
-        ids.iter().for_each(|id| self.schedule_wake(*id, now_us));
-        let expired = self.lease_checker.expired;
+        for id in ids {
+            self.schedule_wake(id, now_us);
+        }
+
+        let expired_before = self.lease_checker.expired;
         self.converge(now_us + CONVERGE_TIMEOUT_US)?;
         // Count the leases that expired in this phase. `check_all` reports any that should have
         // expired but did not.
-        self.report.lease_expiry_checks += self.lease_checker.expired - expired;
+        self.report.lease_expiry_checks += self.lease_checker.expired - expired_before;
+
         self.check_all()
     }
 
@@ -121,17 +137,18 @@ impl World {
             let next = self.queue.now_us() + SECOND_US;
             self.run_until(next)?;
             self.reconcile()?;
-            let probed = self.calls.is_empty() && self.probe_all()?;
+
+            let is_probed = self.calls.is_empty() && self.probe_all()?;
             // Run for at least 20 seconds, so that expired leases are revoked.
-            let long = self.queue.now_us() > begin_us + 20 * SECOND_US;
-            if long
-                && probed
+            let has_run_long_enough = self.queue.now_us() > begin_us + 20 * SECOND_US;
+            let is_idle = has_run_long_enough
+                && is_probed
                 && self.is_converged()
-                && self.pending_upkeep().is_none()
-                && self.drain_streams()?
-            {
+                && self.pending_upkeep().is_none();
+            if is_idle && self.drain_streams()? {
                 return Ok(());
             }
+
             if self.queue.now_us() > until_us {
                 return Err(self.describe_stall());
             }
@@ -143,14 +160,17 @@ impl World {
     fn probe_all(&mut self) -> Result<bool, String> {
         let voters: Vec<u64> =
             self.members.1.iter().filter(|m| !m.is_learner).map(|m| m.id).collect();
+
         let completed = [self.report.acknowledged, self.report.reads, self.report.renewed];
-        if let Some(wanted) = self.probes.wanted {
-            self.probes.round +=
-                usize::from(completed.iter().zip(wanted).all(|(n, wanted)| *n >= wanted));
+        if let Some(wanted) = self.probes.wanted
+            && completed.iter().zip(wanted).all(|(count, wanted)| *count >= wanted)
+        {
+            self.probes.round += 1;
         }
+
         // There may be no lease if the grants failed for lack of space.
         let lease = self.history.newest().long_lease(MINUTE_S as i64);
-        let each = match self.probes.round {
+        let per_voter = match self.probes.round {
             0 => [0; 3],
             1 => [1, 1, u64::from(lease.is_some())],
             2 if self.disk_may_be_full() => {
@@ -160,14 +180,16 @@ impl World {
             2 => [1, 0, 0],
             _ => return Ok(true),
         };
-        self.probes.wanted =
-            Some(std::array::from_fn(|n| completed[n] + each[n] * voters.len() as u64));
+        let wanted = std::array::from_fn(|n| completed[n] + per_voter[n] * voters.len() as u64);
+        self.probes.wanted = Some(wanted);
+
         for id in voters {
-            let running = self.nodes.get(&id).is_some_and(|node| node.process.is_some());
-            if running {
+            let is_running = self.nodes.get(&id).is_some_and(|node| node.process.is_some());
+            if is_running {
                 self.probe(id, lease)?;
             }
         }
+
         Ok(false)
     }
 
@@ -184,6 +206,7 @@ impl World {
             let op = crate::ops::Op::Grant { id: 0, ttl: PROBE_TTL_S };
             return self.call(id, CallKind::Write(op.clone()), op.request());
         }
+
         // A put needs space, so it must succeed only if neither a quota nor an alarm can reject it.
         if self.probes.round == 2 && self.plan.quota == 0 && !self.plan.corrupt {
             // Use a unique value, so that this put is not mistaken for one that another member
@@ -194,25 +217,19 @@ impl World {
             let op = crate::ops::Op::Put(request);
             return self.call(id, CallKind::Write(op.clone()), op.request());
         }
+
         // Use a delete as the write probe, because it goes through the raft log even while an alarm
         // is active.
         let request = pb::DeleteRangeRequest { key: "probe".into(), ..Default::default() };
         let op = crate::ops::Op::Delete(request);
         self.call(id, CallKind::Write(op.clone()), op.request())?;
+
         let request = pb::RangeRequest { key: "probe".into(), ..Default::default() };
         self.call(id, CallKind::Read { linearizable: true }, Request::Range(request))?;
-        match lease {
-            Some(lease) => {
-                let kind =
-                    CallKind::KeepAlive { id: lease, grant: self.history.newest().lease(lease) };
-                self.call(
-                    id,
-                    kind,
-                    Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: lease }),
-                )
-            }
-            None => Ok(()),
-        }
+
+        let Some(lease) = lease else { return Ok(()) };
+        let kind = CallKind::KeepAlive { id: lease, grant: self.history.newest().lease(lease) };
+        self.call(id, kind, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: lease }))
     }
 
     /// Returns whether no request is pending and every member has applied the whole history, so
@@ -220,16 +237,18 @@ impl World {
     /// depend on their progress.
     fn is_converged(&self) -> bool {
         let last = self.history.last_index();
-        let up = |id: u64| {
+        let is_caught_up = |id: u64| {
             let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
             process.is_some_and(|process| {
                 process.visible.index() == LogIndex(last) && !process.member.is_compacting()
             })
         };
+
+        let (_, members) = &self.members;
         self.calls.is_empty()
-            && !self.members.1.is_empty()
+            && !members.is_empty()
             && (!self.plan.self_managed || self.is_membership_complete())
-            && self.members.1.iter().all(|m| up(m.id))
+            && members.iter().all(|m| is_caught_up(m.id))
     }
 
     fn describe_stall(&self) -> String {
@@ -243,6 +262,7 @@ impl World {
                 process.inbox.len()
             ),
         };
+
         let states: Vec<String> = self.nodes.values().map(state).collect();
         let waiting: Vec<_> = self.calls.values().take(2).collect();
         let members = &self.members;
@@ -256,49 +276,66 @@ impl World {
 
     /// Delivers outstanding events to all watchers. Returns true if all watch streams are idle.
     fn drain_streams(&mut self) -> Result<bool, String> {
-        let (now_us, model) = (self.queue.now_us(), self.history.newest().clone());
-        let mut quiet = true;
+        let now_us = self.queue.now_us();
+        let model = self.history.newest().clone();
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
+
+        let mut are_all_idle = true;
         for id in ids {
             self.read_history(id)?;
             let state = self.published_state(id)?;
+
             let Some(node) = self.nodes.get_mut(&id) else { continue };
             let now_ms = node.clock_ms(now_us);
             if let Some(streams) = &mut node.streams {
-                quiet &=
+                let is_idle =
                     streams.drain(&model, now_ms, &state).map_err(|e| format!("{id:x}: {e}"))?;
+                are_all_idle &= is_idle;
             }
             self.capture_prev(id);
         }
-        Ok(quiet)
+
+        Ok(are_all_idle)
     }
 
     fn check_all(&mut self) -> Result<(), String> {
         let model = self.history.newest().clone();
-        let old: Vec<_> =
-            self.random_revisions(&model).into_iter().map(|at| (at, model.hash_kv(at))).collect();
+        let revisions = self.random_revisions(&model);
+        let old_hashes: Vec<_> =
+            revisions.into_iter().map(|revision| (revision, model.hash_kv(revision))).collect();
+
+        // Compare each member with the model.
         let mut member_hashes: BTreeMap<MemberId, _> = BTreeMap::new();
+
         for node in self.nodes.values() {
             let visible = self.visible(node.id)?;
             let with_member_id = |e: String| format!("{:x}: {e}", node.id);
             state::check(&visible, &mut self.history).map_err(with_member_id)?;
+
             let hash = hashes::check(&visible, &self.history).map_err(with_member_id)?;
             let compaction = visible.compaction_hashes().last().copied();
             member_hashes.insert(
                 MemberId(node.id),
                 corruption::MemberHashes { revision: visible.revision().0, hash, compaction },
             );
-            old.iter()
-                .try_for_each(|(at, hash)| hashes::check_at(&visible, *at, *hash))
-                .map_err(with_member_id)?;
-            self.report.hashes += 1 + old.len() as u64;
+
+            for (revision, expected) in &old_hashes {
+                hashes::check_at(&visible, *revision, *expected).map_err(with_member_id)?;
+            }
+            self.report.hashes += 1 + old_hashes.len() as u64;
+
             if let Some(streams) = &node.streams {
                 streams.check_all_delivered(&model).map_err(with_member_id)?;
             }
         }
+
+        // Compare the members with each other.
         let nth = self.rng.below(member_hashes.len() as u64) as usize;
-        member_hashes.keys().try_for_each(|own| corruption::check(*own, &member_hashes, nth))?;
+        for own in member_hashes.keys() {
+            corruption::check(*own, &member_hashes, nth)?;
+        }
         self.report.hash_comparisons += member_hashes.len() as u64 - 1;
+
         self.check_leases()
     }
 
@@ -316,13 +353,16 @@ impl World {
     /// In some runs, extends the liveness phase until one-minute leases must have expired, and
     /// checks that they did.
     fn wait_for_lease_expiry(&mut self) -> Result<(), String> {
-        if self.plan.ttl.1 != MINUTE_S || !self.rng.one_in(4) {
+        let (_, max_ttl) = self.plan.ttl;
+        if max_ttl != MINUTE_S || !self.rng.one_in(4) {
             return Ok(());
         }
-        let (until_us, expired) =
-            (self.queue.now_us() + (MINUTE_S + 10) * SECOND_US, self.lease_checker.expired);
+
+        let until_us = self.queue.now_us() + (MINUTE_S + 10) * SECOND_US;
+        let expired_before = self.lease_checker.expired;
         self.run_until(until_us)?;
-        self.report.lease_expiry_checks += self.lease_checker.expired - expired;
+        self.report.lease_expiry_checks += self.lease_checker.expired - expired_before;
+
         self.check_leases()
     }
 
@@ -330,7 +370,7 @@ impl World {
     /// HashKV.
     fn random_revisions(&mut self, model: &Model) -> Vec<i64> {
         let first = model.compacted.max(0) + 1;
-        let n = (model.revision - first).max(0) as u64;
-        (0..OLD_HASHES.min(n)).map(|_| first + self.rng.below(n) as i64).collect()
+        let count = (model.revision - first).max(0) as u64;
+        (0..OLD_HASHES.min(count)).map(|_| first + self.rng.below(count) as i64).collect()
     }
 }

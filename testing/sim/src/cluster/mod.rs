@@ -274,8 +274,13 @@ impl Totals {
     pub fn add(&mut self, report: &Report) {
         self.seeds += 1;
         self.traces.mix(&[report.trace]);
+
         for (name, value) in report.stats() {
-            self.stats.entry(name).or_default().extend((value > 0).then_some(value));
+            // The entry is created even for a zero, so that every statistic is listed.
+            let values = self.stats.entry(name).or_default();
+            if value > 0 {
+                values.push(value);
+            }
         }
     }
 }
@@ -289,17 +294,18 @@ impl std::fmt::Display for Totals {
             "{:<width$}  {:>14} {:>12} {:>14}",
             "statistic", "total", "% of seeds", "nonzero median"
         )?;
+
         for (name, values) in &self.stats {
+            let total: u64 = values.iter().sum();
             let share = values.len() as f64 * 100.0 / self.seeds as f64;
+
             let mut sorted = values.clone();
             sorted.sort_unstable();
             let median = sorted.get(sorted.len() / 2).unwrap_or(&0);
-            writeln!(
-                f,
-                "{name:<width$}  {:>14} {share:>12.1} {median:>14}",
-                values.iter().sum::<u64>()
-            )?;
+
+            writeln!(f, "{name:<width$}  {total:>14} {share:>12.1} {median:>14}")?;
         }
+
         writeln!(f, "combined trace hash of all seeds: {:016x}", self.traces.0)
     }
 }
@@ -436,11 +442,15 @@ impl Report {
             ("messages on a slow link", self.network.slow),
             ("watch response fragments", self.fragments),
         ];
+
         let faults = FAULTS.map(|fault| {
-            (format!("fault {fault:?}"), self.faults.get(&fault).copied().unwrap_or(0))
+            let count = self.faults.get(&fault).copied().unwrap_or(0);
+            (format!("fault {fault:?}"), count)
         });
+
         let watches =
             WATCH_OPTIONS.iter().zip(self.watches).map(|((name, _), value)| (*name, value));
+
         named.into_iter().chain(watches).map(|(name, value)| (name.to_owned(), value)).chain(faults)
     }
 }
@@ -508,16 +518,19 @@ impl Trace {
 
     fn log(&mut self, now_us: u64, message: impl FnOnce() -> String) {
         self.mix(&[now_us]);
+
         let mut tail = self.tail.borrow_mut();
         tail.line_count += 1;
         tail.now_us = now_us;
         if !self.verbose && tail.keep == 0 {
             return;
         }
+
         let line = format!("{:>12.3} ms  {:.600}", now_us as f64 / 1000.0, message());
         if self.verbose {
             println!("{line}");
         }
+
         if tail.lines.len() == tail.keep {
             tail.lines.pop_front();
         }
@@ -537,7 +550,8 @@ pub fn run(seed: u64, verbose: bool) -> Result<Report, String> {
 
 /// Returns whether the cluster generated from `seed` has users and roles.
 pub fn has_users(seed: u64) -> bool {
-    plan::Plan::random(&mut crate::rng::Rng::new(seed ^ world::SALT)).auth
+    let mut rng = crate::rng::Rng::new(seed ^ world::SALT);
+    plan::Plan::random(&mut rng).auth
 }
 
 /// Like [`run`], but lets `configure` modify the generated plan first.

@@ -78,8 +78,14 @@ impl Net {
 
     /// Disables message faults and ends all partitions.
     pub fn heal(&mut self, now_us: u64) {
-        (self.lost, self.duplicated, self.late, self.reorder) = (0, 0, 0, false);
-        self.cut.values_mut().for_each(|until_us| *until_us = now_us);
+        self.lost = 0;
+        self.duplicated = 0;
+        self.late = 0;
+        self.reorder = false;
+
+        for until_us in self.cut.values_mut() {
+            *until_us = now_us;
+        }
         self.restore_links(now_us);
     }
 
@@ -106,9 +112,9 @@ impl Net {
 
     /// Returns whether the link's stream broke while a message sent at `sent_us` was in flight.
     pub fn is_lost(&mut self, link: (u64, u64), sent_us: u64) -> bool {
-        let lost = self.broken_us.get(&link).is_some_and(|broken_us| sent_us <= *broken_us);
-        self.stats.broken += u64::from(lost);
-        lost
+        let is_lost = self.broken_us.get(&link).is_some_and(|broken_us| sent_us <= *broken_us);
+        self.stats.broken += u64::from(is_lost);
+        is_lost
     }
 
     pub fn is_cut(&self, from: u64, to: u64) -> bool {
@@ -118,8 +124,12 @@ impl Net {
     /// Returns the time since which `a` and `b` have been connected in both directions, or `None`
     /// if they are not.
     pub fn connected_since_us(&self, a: u64, b: u64) -> Option<u64> {
-        let since = |link: (u64, u64)| self.changed_us.get(&link).copied().unwrap_or(0);
-        (!self.is_cut(a, b) && !self.is_cut(b, a)).then(|| since((a, b)).max(since((b, a))))
+        if self.is_cut(a, b) || self.is_cut(b, a) {
+            return None;
+        }
+
+        let changed_us = |link: (u64, u64)| self.changed_us.get(&link).copied().unwrap_or(0);
+        Some(changed_us((a, b)).max(changed_us((b, a))))
     }
 
     /// Decides if and when a message arrives. If `once` is set, the message uses a connection
@@ -139,28 +149,40 @@ impl Net {
             self.stats.lost += 1;
             return Vec::new();
         }
-        let copies = if !once && rng.below(1000) < self.duplicated { 2 } else { 1 };
+
+        let is_duplicated = !once && rng.below(1000) < self.duplicated;
+        let copies = if is_duplicated { 2 } else { 1 };
         self.stats.duplicated += copies - 1;
         let mut arrivals: Arrivals = (0..copies).map(|_| self.arrival(rng, now_us, link)).collect();
-        if !once && self.late > 0 && rng.below(1000) < self.late {
+
+        let is_late = !once && self.late > 0 && rng.below(1000) < self.late;
+        if is_late {
             self.stats.late += 1;
             arrivals[0] += rng.below(LATE_US);
         }
+
         arrivals
     }
 
     fn arrival(&mut self, rng: &mut Rng, now_us: u64, link: (u64, u64)) -> u64 {
-        let (low, high) = self.delay_us;
-        let slow = self.slow == Some(link) || self.slow == Some((link.1, link.0));
-        self.stats.slow += u64::from(slow);
-        let at = now_us + (low + rng.below(high - low + 1)) * if slow { self.slow_link } else { 1 };
-        let last = self.last_us.entry(link).or_default();
+        let (from, to) = link;
+        let is_slow = self.slow == Some((from, to)) || self.slow == Some((to, from));
+        self.stats.slow += u64::from(is_slow);
+
+        let (min_us, max_us) = self.delay_us;
+        let delay_us = min_us + rng.below(max_us - min_us + 1);
+        let slowdown = if is_slow { self.slow_link } else { 1 };
+        let at_us = now_us + delay_us * slowdown;
+
+        let last_us = self.last_us.entry(link).or_default();
         if self.reorder {
-            self.stats.reordered += u64::from(at < *last);
-            *last = at.max(*last);
-            return at;
+            self.stats.reordered += u64::from(at_us < *last_us);
+            *last_us = at_us.max(*last_us);
+            return at_us;
         }
-        *last = at.max(*last + 1);
-        *last
+
+        // Without reordering, a message arrives after the previous one on its link.
+        *last_us = at_us.max(*last_us + 1);
+        *last_us
     }
 }

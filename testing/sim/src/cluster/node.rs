@@ -195,8 +195,9 @@ impl Node {
 
     /// Converts simulation time to this machine's clock, in milliseconds.
     pub fn clock_ms(&self, now_us: u64) -> u64 {
-        let off = now_us as i64 / 1_000_000 * self.drift_ppm;
-        (now_us as i64 + off) as u64 / 1000 + self.jumped_ms
+        let drift_us = now_us as i64 / 1_000_000 * self.drift_ppm;
+        let clock_us = (now_us as i64 + drift_us) as u64;
+        clock_us / 1000 + self.jumped_ms
     }
 
     /// Returns the delay in microseconds until this machine's clock reaches `at_ms`, ignoring
@@ -213,17 +214,21 @@ impl Node {
         let mut config = self.boot_config(now_us, rng, plan);
         // As in Go etcd, request IDs derive from the start time. Keep start times unique, or IDs
         // would repeat.
-        while !self.started_ms.insert(config.wall_ms) {
+        while self.started_ms.contains(&config.wall_ms) {
             config.wall_ms += 1;
         }
+        self.started_ms.insert(config.wall_ms);
+
         let (mut member, wal, _warnings) = Member::boot(config)?;
         if plan.self_managed && super::joiners::promotes_itself(self.id) {
             member.promote_when_caught_up();
         }
+
         let mut effects = member.take_effects();
         // Drop the intermediate states of WAL replay, because clients only see the state after
         // startup.
         effects.outputs.retain(|output| !matches!(output, Output::Published { .. }));
+
         let visible = member.applied().clone();
         self.incarnation += 1;
         self.process = Some(Process {
@@ -244,6 +249,7 @@ impl Node {
             wake_us: None,
             started_us: now_us,
         });
+
         Ok(effects)
     }
 
@@ -255,20 +261,21 @@ impl Node {
     /// Returns the entries, term and vote that the process recovered from its WAL.
     pub fn recovered_wal(&self) -> ShadowWal {
         let Some(process) = &self.process else { return ShadowWal::default() };
+
         let storage = process.member.raft().storage();
-        let (first, last) = (storage.first_index(), storage.last_index());
-        let state = process.member.raft().basic_status().hard_state;
-        ShadowWal::recovered(
-            (first - 1).0,
-            storage.entries(first, last + 1, u64::MAX),
-            (state.term.0, state.vote.0),
-        )
+        let first = storage.first_index();
+        let last = storage.last_index();
+        let hard_state = process.member.raft().basic_status().hard_state;
+        let entries = storage.entries(first, last + 1, u64::MAX);
+
+        ShadowWal::recovered((first - 1).0, entries, (hard_state.term.0, hard_state.vote.0))
     }
 
     pub fn boot_config(&self, now_us: u64, rng: &mut Rng, plan: &Plan) -> BootConfig {
         let now_ms = self.clock_ms(now_us);
-        let off_ms =
+        let skew_ms =
             if plan.wall_clock_skew_ms > 0 { rng.below(plan.wall_clock_skew_ms) } else { 0 };
+
         BootConfig {
             disk: self.disk.shared(),
             data_dir: "/data".into(),
@@ -291,11 +298,19 @@ impl Node {
             joined: Default::default(),
             force_new_cluster: None,
             now_ms,
-            wall_ms: 1_700_000_000_000 + now_ms + off_ms - plan.wall_clock_skew_ms / 2,
+            wall_ms: 1_700_000_000_000 + now_ms + skew_ms - plan.wall_clock_skew_ms / 2,
         }
     }
 
     fn member_config(&self, rng: &mut Rng, plan: &Plan) -> Config {
+        let has_autopilot = plan.self_healing || plan.self_managed;
+        let autopilot = has_autopilot.then(|| member::Autopilot {
+            min_history_ms: super::checks::upkeep::MIN_HISTORY_MS,
+            remove_dead_after_ms: plan.self_managed.then_some(super::joiners::REMOVE_DEAD_AFTER_MS),
+            ..Default::default()
+        });
+        let (stall_bytes, stall_entries) = plan.stall;
+
         Config {
             name: format!("m{:x}", self.id),
             client_urls: vec![format!("http://10.0.0.{}:2379", self.id & 0xff)],
@@ -326,17 +341,11 @@ impl Node {
                 scrub_interval_ms: Some(5000),
                 compare_interval_ms: 1000,
                 is_peer_port_restricted: true,
-                stall_bytes: plan.stall.0,
-                stall_entries: plan.stall.1,
+                stall_bytes,
+                stall_entries,
                 snapshot_bytes: 64 << 10,
-                batch_entries: plan.stall.1.div_ceil(2),
-                autopilot: (plan.self_healing || plan.self_managed).then(|| member::Autopilot {
-                    min_history_ms: super::checks::upkeep::MIN_HISTORY_MS,
-                    remove_dead_after_ms: plan
-                        .self_managed
-                        .then_some(super::joiners::REMOVE_DEAD_AFTER_MS),
-                    ..Default::default()
-                }),
+                batch_entries: stall_entries.div_ceil(2),
+                autopilot,
                 ..Tuning::default()
             },
             flush_bytes: plan.flush_bytes,
@@ -369,15 +378,12 @@ impl Process {
     /// # Errors
     /// Fails if the disk failed or the state is corrupt.
     pub fn step(&mut self, now_ms: u64, active: BTreeMap<u64, u64>) -> Result<Effects, Fatal> {
-        self.member.handle(
-            now_ms,
-            Input::ActivePeers(
-                active.into_iter().map(|(id, since)| (MemberId(id), since)).collect(),
-            ),
-        )?;
+        let peers = active.into_iter().map(|(id, since)| (MemberId(id), since)).collect();
+        self.member.handle(now_ms, Input::ActivePeers(peers))?;
         for input in self.inbox.drain(..) {
             self.member.handle(now_ms, input)?;
         }
+
         self.member.step(now_ms)
     }
 }

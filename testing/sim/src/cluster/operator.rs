@@ -23,27 +23,34 @@ impl World {
         if self.liveness_phase || !self.plan.reconfigure {
             return Ok(());
         }
+
         let pause = 500_000 + self.rng.below(4_000_000);
         self.queue.schedule(pause, Event::Operate);
+
         if self.rng.one_in(2) {
             self.reconcile()?;
         }
-        let ids: Vec<u64> =
+
+        let running: Vec<u64> =
             self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
-        if ids.is_empty() {
+        if running.is_empty() {
             return Ok(());
         }
-        let at = ids[self.rng.below(ids.len() as u64) as usize];
-        let members = &self.members.1;
+        let receiver = running[self.rng.below(running.len() as u64) as usize];
+
+        let (_, members) = &self.members;
         let learner = members.iter().find(|m| m.is_learner).map(|m| m.id);
         // Limit a cluster that may shrink to one voter to two members, so that removals often leave
         // a single voter.
         let members_max = if self.plan.shrink_to_one { 2 } else { MEMBERS_MAX };
+        let can_shrink = members.len() > 2 || (members.len() == 2 && self.plan.shrink_to_one);
+
         let request = match (self.rng.below(3), learner) {
             (0, Some(id)) => Request::MemberPromote(pb::MemberPromoteRequest { id }),
             (0..=1, _) if members.len() < members_max => self.member_add_request(),
-            _ if members.len() > 2 || members.len() == 2 && self.plan.shrink_to_one => {
+            _ if can_shrink => {
                 let target = &members[self.rng.below(members.len() as u64) as usize];
+
                 // Do not normally remove one of two voters. If the remaining voter crashes before
                 // it learns that the removal is committed, it needs the removed member's vote
                 // forever. This is inherent in the protocol and also affects Go etcd.
@@ -52,65 +59,66 @@ impl World {
                 if voters <= voters_min && !target.is_learner {
                     return Ok(());
                 }
+
                 Request::MemberRemove(pb::MemberRemoveRequest { id: target.id })
             }
             _ => return Ok(()),
         };
-        self.call(at, CallKind::Member, request)
+
+        self.call(receiver, CallKind::Member, request)
     }
 
     /// Sends a MemberUpdate request to member `at`. Some requests deliberately use an unknown
     /// member ID or a peer URL that is taken.
     pub(super) fn update_peer_url(&mut self, at: u64) -> Result<(), String> {
-        let members = &self.members.1;
-        let Some(member) = members.get(self.rng.below(members.len() as u64) as usize) else {
-            return Ok(());
-        };
-        let taken = members.first().map(|m| m.peer_ur_ls.clone()).unwrap_or_default();
+        let (_, members) = &self.members;
+        let position = self.rng.below(members.len() as u64) as usize;
+        let Some(member) = members.get(position) else { return Ok(()) };
+
+        let taken_urls = members.first().map(|m| m.peer_ur_ls.clone()).unwrap_or_default();
         let id = if self.rng.one_in(8) { member.id ^ 2 } else { member.id };
-        let peer_ur_ls = if self.rng.one_in(4) { taken } else { vec![self.new_url()] };
-        self.call(
-            at,
-            CallKind::Member,
-            Request::MemberUpdate(pb::MemberUpdateRequest { id, peer_ur_ls }),
-        )
+        let peer_ur_ls = if self.rng.one_in(4) { taken_urls } else { vec![self.new_url()] };
+
+        let request = Request::MemberUpdate(pb::MemberUpdateRequest { id, peer_ur_ls });
+        self.call(at, CallKind::Member, request)
     }
 
     /// Performs the next step of replacing a member with corrupted data, as described in
     /// docs/operations: remove it, then add a new member.
     pub(super) fn replace(&mut self, id: u64) -> Result<(), String> {
-        let ids: Vec<u64> =
-            self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
-        let is_member = self.members.1.iter().any(|m| m.id == id);
-        let wanted = self.plan.members as usize;
-        if is_member || self.members.1.len() < wanted {
-            self.queue.schedule(2_000_000, Event::Replace(id));
-        } else {
+        let (_, members) = &self.members;
+        let is_member = members.iter().any(|m| m.id == id);
+        let is_replaced = !is_member && members.len() >= self.plan.members as usize;
+        if is_replaced {
             self.report.replaced += 1;
             return self.reconcile();
         }
-        if ids.is_empty() {
+        self.queue.schedule(2_000_000, Event::Replace(id));
+
+        let running: Vec<u64> =
+            self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
+        if running.is_empty() {
             return Ok(());
         }
-        let at = ids[self.rng.below(ids.len() as u64) as usize];
+        let receiver = running[self.rng.below(running.len() as u64) as usize];
+
         if is_member {
-            return self.call(
-                at,
-                CallKind::Member,
-                Request::MemberRemove(pb::MemberRemoveRequest { id }),
-            );
+            let request = Request::MemberRemove(pb::MemberRemoveRequest { id });
+            return self.call(receiver, CallKind::Member, request);
         }
+
         self.reconcile()?;
-        // Member `at`, chosen to receive the request, may have been removed and just stopped by
+        // The member chosen to receive the request may have been removed and just stopped by
         // `reconcile`. The next attempt then picks another member.
-        if self.visible(at).is_err() {
+        if self.visible(receiver).is_err() {
             return Ok(());
         }
+
         let mut request = self.member_add_request();
-        if let Request::MemberAdd(r) = &mut request {
-            r.is_learner = false;
+        if let Request::MemberAdd(add) = &mut request {
+            add.is_learner = false;
         }
-        self.call(at, CallKind::Member, request)
+        self.call(receiver, CallKind::Member, request)
     }
 
     fn member_add_request(&mut self) -> Request {
@@ -128,11 +136,14 @@ impl World {
         if self.nodes.contains_key(&id) || self.retired.contains(&id) {
             return Ok(());
         }
+
         self.report.joined += 1;
         self.log_event(|| format!("{id:x}: joins"));
+
         let node = Node::new(id, Vec::new(), &mut self.rng, &self.plan);
         node.disk.crash_now();
         self.nodes.insert(id, node);
+
         let delay = self.rng.below(2_000_000);
         self.queue.schedule(delay, Event::Restart(id, Crash::Keep));
         Ok(())
@@ -144,25 +155,33 @@ impl World {
         if members.is_empty() {
             return Ok(());
         }
+
         let is_removed = |id: &u64| !members.contains(id) && !self.exiting.contains(id);
         let removed: Vec<u64> = self.nodes.keys().copied().filter(is_removed).collect();
         // A new member is listed even before it learns of its own addition, so any unlisted member
         // has been removed.
-        removed.into_iter().for_each(|id| self.retire(id));
+        for id in removed {
+            self.retire(id);
+        }
+
         let ready = self.members.1.iter().filter(|m| !self.joiners.is_waiting(m));
         let ready: Vec<u64> = ready.map(|m| m.id).collect();
-        ready.into_iter().try_for_each(|id| self.add_node(id))
+        for id in ready {
+            self.add_node(id)?;
+        }
+        Ok(())
     }
 
     /// Moves the watch clients of a removed member to other members, if the plan lets watchers
     /// move.
     fn reassign_watchers(&mut self, from: u64, streams: Option<Streams>) {
-        let runs = |node: &&Node| node.process.is_some() && node.streams.is_some();
-        let others: Vec<u64> = self.nodes.values().filter(runs).map(|node| node.id).collect();
-        let Some(mut streams) = streams.filter(|_| self.plan.move_watchers && !others.is_empty())
-        else {
+        let can_serve = |node: &&Node| node.process.is_some() && node.streams.is_some();
+        let others: Vec<u64> = self.nodes.values().filter(can_serve).map(|node| node.id).collect();
+        let Some(mut streams) = streams else { return };
+        if !self.plan.move_watchers || others.is_empty() {
             return;
-        };
+        }
+
         while let Some(client) = streams.detach_client(&mut self.rng) {
             let to = others[self.rng.below(others.len() as u64) as usize];
             self.attach_client(from, to, client);
@@ -172,22 +191,27 @@ impl World {
     /// Schedules the exit of member `id`, which has applied its own removal. As in the server, it
     /// keeps serving clients and peers until then.
     pub(super) fn begin_exit(&mut self, id: u64) {
-        if self.exiting.insert(id) {
-            let voters = self.members.1.iter().filter(|m| !m.is_learner).count();
-            self.report.leaders_removed_from_pairs +=
-                u64::from(voters == 1 && self.nodes[&id].leader() == id);
-            self.queue.schedule(EXIT_DELAY_US, Event::Exit(id));
+        let is_new = self.exiting.insert(id);
+        if !is_new {
+            return;
         }
+
+        let voters = self.members.1.iter().filter(|m| !m.is_learner).count();
+        let was_leader_of_pair = voters == 1 && self.nodes[&id].leader() == id;
+        self.report.leaders_removed_from_pairs += u64::from(was_leader_of_pair);
+
+        self.queue.schedule(EXIT_DELAY_US, Event::Exit(id));
     }
 
     /// Permanently shuts down the machine of a removed member.
     pub(super) fn retire(&mut self, id: u64) {
-        if let Some(mut node) = self.nodes.remove(&id) {
-            self.reassign_watchers(id, node.streams.take());
-            self.log_event(|| format!("{id:x}: is retired"));
-            self.retired.insert(id);
-            self.calls.retain(|_, pending| pending.node != id);
-            self.report.retired += 1;
-        }
+        let Some(mut node) = self.nodes.remove(&id) else { return };
+        let streams = node.streams.take();
+        self.reassign_watchers(id, streams);
+
+        self.log_event(|| format!("{id:x}: is retired"));
+        self.retired.insert(id);
+        self.calls.retain(|_, pending| pending.node != id);
+        self.report.retired += 1;
     }
 }

@@ -155,9 +155,15 @@ impl Plan {
         // Newer options use a separate generator, so that adding one does not change the rest of an
         // existing seed's plan.
         let mut extra_rng = Rng::new(rng.clone().next_u64());
-        let later = [Fault::FullDisk, Fault::Rot, Fault::Jump, Fault::Flip];
-        let faults =
-            FAULTS.into_iter().filter(|fault| !later.contains(fault) && rng.one_in(3)).collect();
+
+        let drawn_later = [Fault::FullDisk, Fault::Rot, Fault::Jump, Fault::Flip];
+        let mut faults = Vec::new();
+        for fault in FAULTS {
+            if !drawn_later.contains(&fault) && rng.one_in(3) {
+                faults.push(fault);
+            }
+        }
+
         let mut plan = Plan {
             members: [1, 3, 3, 3, 4, 5, 5][rng.below(7) as usize],
             faults,
@@ -214,6 +220,7 @@ impl Plan {
             self_healing: false,
             backups: false,
         };
+
         // A corrupted member gets replaced, which could lose the quorum if other membership changes
         // ran concurrently.
         if extra_rng.one_in(4) && plan.members >= 3 && !plan.reconfigure {
@@ -222,6 +229,7 @@ impl Plan {
         if extra_rng.one_in(6) {
             plan.faults.push(Fault::Jump);
         }
+
         plan.wall_clock_skew_ms = [0, 0, 0, 3_600_000][extra_rng.below(4) as usize];
         if extra_rng.one_in(6) {
             plan.unflushed_bytes = plan.flush_bytes * (1 + extra_rng.below(4) as usize);
@@ -230,11 +238,13 @@ impl Plan {
         plan.page_size = [4096, 4096, 1024, 16_384][extra_rng.below(4) as usize];
         plan.outbox = [OUTBOX_MAX, OUTBOX_MAX, 1, 10][extra_rng.below(4) as usize];
         plan.slow_link = if extra_rng.one_in(4) { 10 } else { 1 };
+
         plan.auto_compaction_ms =
             if extra_rng.one_in(4) { 1000 + extra_rng.below(9000) } else { 0 };
         // Never combine the CORRUPT alarm with auto-compaction. As in Go etcd, a compaction that
         // the alarm rejects is retried forever, so the cluster would never become idle.
         plan.corrupt = extra_rng.one_in(3) && plan.ttl.0 >= 500 && plan.auto_compaction_ms == 0;
+
         plan.late = if extra_rng.one_in(2) && plan.reorder { 1 + extra_rng.below(20) } else { 0 };
         if extra_rng.one_in(4) {
             plan.faults.push(Fault::FullDisk);
@@ -242,6 +252,7 @@ impl Plan {
         plan.keys_per_step = [usize::MAX, 1, 2, 5][extra_rng.below(4) as usize];
         plan.misdelivered = if extra_rng.one_in(8) { 1 + extra_rng.below(50) } else { 0 };
         plan.segment_bytes = [8 << 10, 16 << 10, 16 << 10, 64 << 10][extra_rng.below(4) as usize];
+
         if extra_rng.one_in(25) {
             plan.allow_shrinking_to_one();
         }
@@ -249,34 +260,43 @@ impl Plan {
             plan.stall = (plan.flush_bytes, 1 + extra_rng.below(8));
         }
         plan.slow_apply_us = [1_000, 30_000, 30_000, 2_500_000][extra_rng.below(4) as usize];
+
         let has_operator =
             plan.reconfigure || plan.update_peer_urls || plan.faults.contains(&Fault::Rot);
         plan.self_managed = extra_rng.one_in(2) && plan.members >= 3 && !has_operator;
+
         // A member that cannot write its checksums, and is then damaged and restarted, has two
         // faults. Checksums are only meant to detect one.
         let breaks_files =
             |fault: &Fault| matches!(fault, Fault::BadDisk | Fault::FullDisk | Fault::Rot);
-        if plan.members >= 3
+        let can_self_heal = plan.members >= 3
             && !plan.reconfigure
             && !plan.self_managed
-            && !plan.faults.iter().any(breaks_files)
-        {
+            && !plan.faults.iter().any(breaks_files);
+        if can_self_heal {
             plan.self_healing = true;
             plan.faults.push(Fault::Flip);
             if extra_rng.one_in(3) {
                 plan.quota = 100_000 + extra_rng.below(200_000) as i64;
             }
         }
+
         plan
     }
 
     /// Starts with two voters and lets the operator remove either, on a network that loses nothing.
     pub fn allow_shrinking_to_one(&mut self) {
-        (self.members, self.reconfigure, self.shrink_to_one) = (2, true, true);
+        self.members = 2;
+        self.reconfigure = true;
+        self.shrink_to_one = true;
         self.self_managed = false;
+
         self.faults.clear();
         self.self_healing = false;
-        (self.lost, self.late, self.slow_link) = (0, 0, 1);
+        self.lost = 0;
+        self.late = 0;
+        self.slow_link = 1;
+
         // Space out the requests so that the workload outlasts the first five seconds, during which
         // members refuse membership changes.
         self.request_every_us = 40_000;

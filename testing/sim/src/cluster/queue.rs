@@ -31,17 +31,15 @@ impl<E> Queue<E> {
     /// Removes the next event due by `until_us` and advances the clock to it. If there is none,
     /// advances the clock to `until_us`.
     pub fn pop_until(&mut self, until_us: u64) -> Option<E> {
-        let next = self.events.first_entry().filter(|next| next.key().0 <= until_us);
-        match next {
-            Some(next) => {
-                let ((at_us, _), event) = next.remove_entry();
-                self.now_us = at_us;
-                Some(event)
-            }
-            None => {
-                self.now_us = self.now_us.max(until_us);
-                None
-            }
+        if let Some(next) = self.events.first_entry()
+            && let (at_us, _) = *next.key()
+            && at_us <= until_us
+        {
+            self.now_us = at_us;
+            return Some(next.remove());
         }
+
+        self.now_us = self.now_us.max(until_us);
+        None
     }
 }

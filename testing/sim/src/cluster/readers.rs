@@ -70,9 +70,10 @@ impl World {
     /// Sends the same range request to member `id` from several clients at once, each with its own
     /// credentials, to exercise read coalescing.
     pub(super) fn send_identical_lists(&mut self, id: u64) -> Result<(), String> {
-        for _ in 0..2 + self.rng.below(2) {
-            let (principal, kind) =
-                (self.random_principal(id), CallKind::Read { linearizable: true });
+        let clients = 2 + self.rng.below(2);
+        for _ in 0..clients {
+            let principal = self.random_principal(id);
+            let kind = CallKind::Read { linearizable: true };
             self.call_as(id, principal, kind, Request::Range(popular_list()))?;
         }
         Ok(())
@@ -90,16 +91,18 @@ impl World {
             return Err(format!("read for unknown request {call}"));
         };
         self.check_admitted(id, &pending)?;
+
         // Skip the quorum check after a membership change, because the leader's current voter set
         // is not known here.
-        if matches!(pending.kind, CallKind::Read { linearizable: true })
-            && self.history.last_conf_change() <= self.plan.members
-        {
+        let is_linearizable = matches!(pending.kind, CallKind::Read { linearizable: true });
+        let has_initial_members = self.history.last_conf_change() <= self.plan.members;
+        if is_linearizable && has_initial_members {
             self.report.confirmed_reads += u64::from(self.plan.members > 1);
             self.confirmations
                 .check(pending.sent_us, self.plan.members)
                 .map_err(|e| format!("{id:x}: {e}"))?;
         }
+
         let waiter = ((call, pending), principal.clone());
         if let Request::Range(range) = request
             && coalesce::is_list(range)
@@ -112,8 +115,10 @@ impl World {
             }
             return Ok(());
         }
-        let (waiters, state) = (vec![waiter], self.visible(id)?);
-        self.run_read(id, call, RunningRead { waiters, request: request.clone(), state })
+
+        let state = self.visible(id)?;
+        let read = RunningRead { waiters: vec![waiter], request: request.clone(), state };
+        self.run_read(id, call, read)
     }
 
     fn readers(&mut self, id: u64) -> &mut Readers {
@@ -129,15 +134,13 @@ impl World {
 
     /// Starts a queued read or completes a running one.
     pub(super) fn advance_read(&mut self, id: u64, call: u64) -> Result<(), String> {
-        match self.readers(id).reads.remove(&call).expect("the read is pending") {
+        let read = self.readers(id).reads.remove(&call).expect("the read is pending");
+        match read {
             Read::Queued(range) => {
                 let visible = self.visible(id)?;
                 let (waiters, state) = self.readers(id).coalescer.start(&range, || visible);
-                self.run_read(
-                    id,
-                    call,
-                    RunningRead { waiters, request: Request::Range(range), state },
-                )
+                let read = RunningRead { waiters, request: Request::Range(range), state };
+                self.run_read(id, call, read)
             }
             Read::Running(read) => self.finish_read(id, *read),
         }
@@ -147,6 +150,7 @@ impl World {
         if !self.rng.one_in(SLOW_ONE_IN) {
             return self.finish_read(id, read);
         }
+
         self.delay_read(id, call, Read::Running(Box::new(read)), SLOW_US);
         Ok(())
     }
@@ -154,6 +158,7 @@ impl World {
     /// Executes a read once on its pinned state, and checks the result for each caller.
     fn finish_read(&mut self, id: u64, read: RunningRead) -> Result<(), String> {
         let RunningRead { waiters, request, state } = read;
+
         let (permitted, denied) = coalesce::authorize(waiters, &request, &state);
         for (caller, error) in denied {
             self.on_read_result(id, caller, &request, &state, &Err(error), &[])?;
@@ -161,6 +166,7 @@ impl World {
         if permitted.is_empty() {
             return Ok(());
         }
+
         let (seen, alternate_responses) = match run_read_paths(&state, &request) {
             Ok((response, alternate_responses)) => (Ok(response), alternate_responses),
             Err(store::Error::Refused(e)) => (Err(e), Vec::new()),
@@ -170,6 +176,7 @@ impl World {
                 return self.on_fatal_error(id, &Fatal::Io(e));
             }
         };
+
         for caller in permitted {
             self.on_read_result(id, caller, &request, &state, &seen, &alternate_responses)?;
         }
@@ -191,13 +198,17 @@ impl World {
             .model(state.index().0)
             .ok_or("applied index is beyond the recorded history")?
             .clone();
+
         self.trace.mix_debug(&(call, seen));
         self.log_event(|| format!("{id:x}: read {call} at {}: {seen:?}", state.index()));
-        let unflushed = state.index() > LogIndex(self.nodes[&id].flushed_index);
-        let deleted = model.events(model.revision).iter().any(|event| event.delete);
-        self.report.reads_of_deletions += u64::from(unflushed && deleted);
+
+        let is_unflushed = state.index() > LogIndex(self.nodes[&id].flushed_index);
+        let is_deletion = model.events(model.revision).iter().any(|event| event.delete);
+        self.report.reads_of_deletions += u64::from(is_unflushed && is_deletion);
         self.count_read(request, seen, alternate_responses.len());
-        let (index, principal) = (state.index(), &pending.principal);
+
+        let index = state.index();
+        let principal = &pending.principal;
         self.check_read(&pending, request, &model, index.0, seen, alternate_responses)
             .map_err(|e| format!("read {call} {request:?} at {index} as {principal:?}: {e}"))
     }
@@ -207,6 +218,7 @@ impl World {
         self.report.alternate_responses += alternate_responses as u64;
         self.report.forbidden_reads += u64::from(*seen == Err(api::Error::PermissionDenied));
         self.report.old_auth_revisions += u64::from(*seen == Err(api::Error::AuthOldRevision));
+
         match request {
             Request::Range(r) => {
                 self.report.sorted += u64::from(r.sort_order != 0 || r.sort_target != 0);
@@ -227,28 +239,28 @@ fn run_read_paths(
 ) -> Result<(Response, Vec<Response>), store::Error> {
     let primary = read::run(state, request.clone(), &|_| true)?;
     let quick = read::try_inline(state, request).transpose()?;
+
+    // RangeStream supports only the default or ascending key order, and no revision filters.
+    let is_streamable = |r: &pb::RangeRequest| {
+        let is_in_key_order = r.sort_order == 0 || (r.sort_order == 1 && r.sort_target == 0);
+        is_in_key_order && !is_filtered(r)
+    };
     let streamed = match request {
-        // RangeStream supports only the default or ascending key order, and no revision filters.
-        Request::Range(r)
-            if (r.sort_order == 0 || (r.sort_order, r.sort_target) == (1, 0))
-                && !is_filtered(r) =>
-        {
-            Some(collect_range_stream(state, r)?)
-        }
+        Request::Range(range) if is_streamable(range) => Some(collect_range_stream(state, range)?),
         _ => None,
     };
+
     let windowed = match read::run_encoded(state, request.clone(), WINDOW_BYTES, &|_| true)? {
         Response::LargeRange(range) => Some(collect_windows(state, *range)?),
         _ => None,
     };
+
     let normalized = |mut response| {
         normalize(&mut response);
         response
     };
-    Ok((
-        normalized(primary),
-        quick.into_iter().chain(streamed).chain(windowed).map(normalized).collect(),
-    ))
+    let alternates = quick.into_iter().chain(streamed).chain(windowed);
+    Ok((normalized(primary), alternates.map(normalized).collect()))
 }
 
 /// Runs a RangeStream and merges its chunks, as a client would.
@@ -271,9 +283,12 @@ fn collect_windows(
     mut range: store::EncodedRange,
 ) -> Result<Response, store::Error> {
     let mut wire = range.first.to_vec();
-    while let Some(rest) = range.rest.as_mut().filter(|rest| rest.bytes_left() > 0) {
+    while let Some(rest) = &mut range.rest
+        && rest.bytes_left() > 0
+    {
         wire.extend(rest.next_window(state, &|_| true)?);
     }
+
     let decoded = prost::Message::decode(&wire[..]).map_err(|e| store::Error::Fatal(e.to_string()));
     decoded.map(Response::Range)
 }

@@ -44,25 +44,30 @@ impl World {
         if !self.plan.self_healing {
             return;
         }
+
         let page_size = self.plan.page_size as usize;
-        let Some(node) = self.nodes.values_mut().next().filter(|node| node.process.is_some())
-        else {
+        let Some(node) = self.nodes.values_mut().next() else { return };
+        if node.process.is_none() {
             return;
-        };
-        let [db, checksums] = [layout().db, layout().checksums()]
-            .map(|path| node.disk.read_whole(&path).unwrap_or_default());
+        }
+
+        let db = node.disk.read_whole(&layout().db).unwrap_or_default();
+        let checksums = node.disk.read_whole(&layout().checksums()).unwrap_or_default();
+
         // A database from the leader has no checksum file before its first commit, so damage and a
         // crash at that time would be found only by the comparison with peers.
         let is_saved = |slot: usize| {
-            checksums.get(512 * slot..512 * slot + META_BYTES)
-                == Some(&db[page_size * slot..][..META_BYTES])
+            let saved_meta = checksums.get(512 * slot..512 * slot + META_BYTES);
+            saved_meta == Some(&db[page_size * slot..][..META_BYTES])
         };
         if !(is_saved(0) && is_saved(1)) {
             return;
         }
+
         let used: Vec<usize> = (2 * page_size..db.len()).filter(|at| db[*at] != 0).collect();
-        let at = used[self.rng.below(used.len() as u64) as usize];
-        node.damaged |= node.disk.corrupt(&layout().db, at as u64, 1 << self.rng.below(8));
+        let offset = used[self.rng.below(used.len() as u64) as usize];
+        let xor = 1 << self.rng.below(8);
+        node.damaged |= node.disk.corrupt(&layout().db, offset as u64, xor);
     }
 
     /// Returns the status at the URL of each peer that member `id` can reach.
@@ -83,7 +88,9 @@ impl World {
                     member.and_then(|member| self.joiners.status_at(member))
                 }
             };
-            statuses.extend(status.map(|status| (MemberId(*peer), status)));
+            if let Some(status) = status {
+                statuses.insert(MemberId(*peer), status);
+            }
         }
         statuses
     }
@@ -97,10 +104,13 @@ impl World {
     /// Stops a member because of `error`, as the server does when its data is bad.
     pub(super) fn quarantine(&mut self, id: u64, error: &Fatal) -> Result<(), String> {
         self.log_event(|| format!("{id:x}: stopped: {error}"));
+
         let disk = self.nodes[&id].disk.shared();
-        let restarts =
-            member::repair::quarantine(&disk, &layout(), error, &*self.visible(id)?, true);
-        self.report.quarantined += u64::from(restarts.map_err(|e| e.to_string())?);
+        let will_restart =
+            member::repair::quarantine(&disk, &layout(), error, &*self.visible(id)?, true)
+                .map_err(|e| e.to_string())?;
+        self.report.quarantined += u64::from(will_restart);
+
         let crash = self.random_crash_mode();
         self.crash(id, crash);
         Ok(())
@@ -119,10 +129,12 @@ impl World {
             node.repair = Some(Repair::new(boot, 0, secret, true));
         }
 
-        match node.download.take() {
+        let download = node.download.take();
+        match download {
             Some(download) => self.install_database(id, &download, error)?,
             None => self.request_database(id, error)?,
         }
+
         self.nodes[&id].disk.crash_now();
         Ok(())
     }
@@ -133,10 +145,12 @@ impl World {
 
         let node = &self.nodes[&id];
         let responder = Responder::Resync { from: id, incarnation: node.incarnation };
-        match node.repair.as_ref().expect("the repair has begun").next_step(0, error, &peers) {
+        let repair = node.repair.as_ref().expect("the repair has begun");
+        match repair.next_step(0, error, &peers) {
             Ok(RepairStep::Download(request, sources)) => {
+                let (_, source) = &sources[0];
                 let input = Input::DatabaseRequest { responder, request };
-                self.send_once(id, sources[0].1.id().0, Packet::Local(0, input));
+                self.send_once(id, source.id().0, Packet::Local(0, input));
             }
             Ok(RepairStep::Wait(obstacle)) => self.log_event(|| format!("{id:x}: {obstacle}")),
             Err(_) if node.disk.crashed() => {}
@@ -171,7 +185,8 @@ impl World {
         let install = || -> Result<(), Box<dyn std::error::Error>> {
             let mut file = repair.download()?;
             file.write(database)?;
-            Ok(repair.finish(file.sync()?, source, error)?)
+            let synced = file.sync()?;
+            Ok(repair.finish(synced, source, error)?)
         };
         match install() {
             Ok(()) => {
@@ -205,6 +220,7 @@ impl World {
         let options = super::node::store_options(&self.plan);
         let index = crate::db_snapshot::open(&database, options)?.index();
         let source = self.process(from).member.peer_status();
+
         if let Some(node) = self.nodes.get_mut(&to).filter(|node| node.incarnation == incarnation) {
             node.download = Some(Download { source, index, database });
         }
@@ -214,17 +230,22 @@ impl World {
     /// Checks that member `wrong`, which has just started with a modified value, stops at its next
     /// comparison and is repaired, and that no other member stops.
     pub(super) fn check_divergence(&mut self, wrong: u64) -> Result<(), String> {
-        let own = self.visible(wrong)?.digests();
+        let own_digests = self.visible(wrong)?.digests();
         let peers = self.peer_statuses(wrong).into_values().filter_map(PeerStatus::into_running);
         let peers = Vec::from_iter(peers);
-        if !own.keys().any(|index| peers.iter().all(|peer| peer.digests.contains_key(index))) {
+        let is_comparable = |index| peers.iter().all(|peer| peer.digests.contains_key(index));
+        if !own_digests.keys().any(is_comparable) {
             return Ok(());
         }
+
         let mut stopped = Vec::new();
         for id in Vec::from_iter(self.nodes.keys().copied()) {
             let input = Input::Statuses(self.peer_statuses(id));
-            stopped.extend(self.process(id).member.handle(0, input).err().map(|e| (id, e)));
+            if let Err(e) = self.process(id).member.handle(0, input) {
+                stopped.push((id, e));
+            }
         }
+
         match &stopped[..] {
             [(id, error)] if *id == wrong => self.quarantine(wrong, error)?,
             _ => {
@@ -233,6 +254,7 @@ impl World {
                 ));
             }
         }
+
         self.nodes.get_mut(&wrong).expect("the node exists").damaged = true;
         self.report.divergences += 1;
         self.run_liveness_phase()

@@ -29,13 +29,23 @@ enum Override {
 type Simplification = (&'static str, fn(&mut Plan));
 
 const SIMPLIFICATIONS: [Simplification; 17] = [
-    ("same-members", |plan| (plan.reconfigure, plan.self_managed) = (false, false)),
+    ("same-members", |plan| {
+        plan.reconfigure = false;
+        plan.self_managed = false;
+    }),
     ("no-unflushed-limit", |plan| plan.unflushed_bytes = usize::MAX),
     ("no-leader-transfers", |plan| plan.move_leader = false),
     ("no-defragment", |plan| plan.defragments = 0),
     ("no-client-snapshots", |plan| plan.db_snapshots = 0),
-    ("reliable-network", |plan| (plan.lost, plan.duplicated, plan.misdelivered) = (0, 0, 0)),
-    ("in-order", |plan| (plan.reorder, plan.late) = (false, 0)),
+    ("reliable-network", |plan| {
+        plan.lost = 0;
+        plan.duplicated = 0;
+        plan.misdelivered = 0;
+    }),
+    ("in-order", |plan| {
+        plan.reorder = false;
+        plan.late = 0;
+    }),
     ("no-clock-drift", |plan| plan.drift_ppm = 0),
     ("no-clock-skew", |plan| plan.wall_clock_skew_ms = 0),
     ("no-watches", |plan| plan.streams = 0),
@@ -44,15 +54,23 @@ const SIMPLIFICATIONS: [Simplification; 17] = [
     ("same-addresses", |plan| plan.update_peer_urls = false),
     ("default-page-size", |plan| plan.page_size = 4096),
     ("large-outboxes", |plan| plan.outbox = crate::streams::OUTBOX_MAX),
-    ("fast-links", |plan| (plan.delay_us, plan.slow_link) = ((50, 200), 1)),
-    ("fast-disks", |plan| (plan.sync_us, plan.job_delay_us) = ((50, 300), 10_000)),
+    ("fast-links", |plan| {
+        plan.delay_us = (50, 200);
+        plan.slow_link = 1;
+    }),
+    ("fast-disks", |plan| {
+        plan.sync_us = (50, 300);
+        plan.job_delay_us = 10_000;
+    }),
 ];
 
 impl Override {
     fn apply(&self, plan: &mut Plan) {
         match self {
             Override::Scenario(name) => {
-                SCENARIOS.iter().filter(|s| s.name == *name).for_each(|s| (s.configure)(plan))
+                for scenario in SCENARIOS.iter().filter(|scenario| scenario.name == *name) {
+                    (scenario.configure)(plan);
+                }
             }
             Override::Requests(requests) => plan.requests = *requests,
             Override::Members(members) => {
@@ -71,6 +89,7 @@ impl Override {
 
     fn parse(text: &str) -> Result<Override, String> {
         let number = |text: &str| text.parse().map_err(|e| format!("{text}: {e}"));
+
         if let Some(requests) = text.strip_prefix("requests=") {
             return Ok(Override::Requests(number(requests)?));
         }
@@ -81,6 +100,7 @@ impl Override {
             let known = FAULTS.into_iter().find(|known| format!("{known:?}") == fault);
             return known.map(Override::Without).ok_or(format!("unknown fault {fault}"));
         }
+
         if let Some(scenario) = SCENARIOS.iter().find(|scenario| scenario.name == text) {
             return Ok(Override::Scenario(scenario.name));
         }
@@ -119,19 +139,21 @@ impl std::str::FromStr for Repro {
             let word = words.next().ok_or(format!("--repro must begin with {expected}"))?;
             word.parse().map_err(|e| format!("{word}: {e}"))
         };
-        let (seed, run_seed) = (number("a plan seed")?, number("a plan seed and a run seed")?);
-        Ok(Repro {
-            seed,
-            run_seed,
-            overrides: words.map(Override::parse).collect::<Result<_, _>>()?,
-        })
+
+        let seed = number("a plan seed")?;
+        let run_seed = number("a plan seed and a run seed")?;
+        let overrides = words.map(Override::parse).collect::<Result<_, _>>()?;
+        Ok(Repro { seed, run_seed, overrides })
     }
 }
 
 impl std::fmt::Display for Repro {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} {}", self.seed, self.run_seed)?;
-        self.overrides.iter().try_for_each(|change| write!(f, " {change}"))
+        for change in &self.overrides {
+            write!(f, " {change}")?;
+        }
+        Ok(())
     }
 }
 
@@ -156,8 +178,11 @@ impl Repro {
 
     /// Returns the seed's plan with the overrides applied.
     fn plan(&self) -> Plan {
-        let mut plan = Plan::random(&mut Rng::new(self.seed ^ super::world::SALT));
-        self.overrides.iter().for_each(|change| change.apply(&mut plan));
+        let mut rng = Rng::new(self.seed ^ super::world::SALT);
+        let mut plan = Plan::random(&mut rng);
+        for change in &self.overrides {
+            change.apply(&mut plan);
+        }
         plan
     }
 
@@ -166,16 +191,17 @@ impl Repro {
     /// # Errors
     /// Returns a description of the failed check.
     pub fn run(&self, verbose: bool) -> Result<super::Report, String> {
-        run_traced(self.run_seed, Trace::new(verbose, Rc::default()), |plan| *plan = self.plan())
+        let trace = Trace::new(verbose, Rc::default());
+        run_traced(self.run_seed, trace, |plan| *plan = self.plan())
     }
 
     /// Runs the reproducer and returns its failure with the last `keep` trace lines, or `None` if
     /// it passes.
     fn capture_failure(&self, keep: usize) -> Option<Failure> {
         let tail = Rc::new(RefCell::new(Tail { keep, ..Tail::default() }));
-        let error =
-            run_traced(self.run_seed, Trace::new(false, tail.clone()), |plan| *plan = self.plan())
-                .err()?;
+        let trace = Trace::new(false, tail.clone());
+        let error = run_traced(self.run_seed, trace, |plan| *plan = self.plan()).err()?;
+
         let tail = std::mem::take(&mut *tail.borrow_mut());
         Some(Failure {
             error,
@@ -205,26 +231,33 @@ pub struct Shrunk {
 pub fn shrink(repro: Repro, keep: usize, mut should_stop: impl FnMut() -> bool) -> Option<Shrunk> {
     let mut best = repro;
     let first = best.capture_failure(0)?;
-    let check = error_signature(&first.error);
+    let signature = error_signature(&first.error);
+
     let mut line_count = first.line_count;
-    let mut better = true;
-    while std::mem::take(&mut better) {
+    let mut has_improved = true;
+    while has_improved {
+        has_improved = false;
+
         for change in candidates(&best.plan(), &best.overrides) {
             for run_seed in run_seeds(best.run_seed) {
                 if should_stop() {
                     return finish(best, keep, &first);
                 }
+
                 let tried = Repro { run_seed, ..with_override(&best, &change) };
-                let failure = tried.capture_failure(0).filter(|failure| {
-                    failure.line_count < line_count && error_signature(&failure.error) == check
-                });
-                if let Some(failure) = failure {
-                    (best, line_count, better) = (tried, failure.line_count, true);
+                let Some(failure) = tried.capture_failure(0) else { continue };
+
+                // Accept only a shorter run that fails the same check.
+                if failure.line_count < line_count && error_signature(&failure.error) == signature {
+                    best = tried;
+                    line_count = failure.line_count;
+                    has_improved = true;
                     break;
                 }
             }
         }
     }
+
     finish(best, keep, &first)
 }
 
@@ -248,9 +281,12 @@ fn run_seeds(first: u64) -> impl Iterator<Item = u64> {
 /// kind.
 fn with_override(repro: &Repro, change: &Override) -> Repro {
     let kind = std::mem::discriminant(change);
-    let replaced = matches!(change, Override::Requests(_) | Override::Members(_));
+    let is_numeric = matches!(change, Override::Requests(_) | Override::Members(_));
+
     let mut overrides = repro.overrides.clone();
-    overrides.retain(|old| !replaced || std::mem::discriminant(old) != kind);
+    if is_numeric {
+        overrides.retain(|old| std::mem::discriminant(old) != kind);
+    }
     overrides.push(change.clone());
     Repro { overrides, ..repro.clone() }
 }
@@ -264,6 +300,7 @@ fn candidates(plan: &Plan, overrides: &[Override]) -> Vec<Override> {
     let members = [1, 3].into_iter().filter(|n| *n < plan.members).map(Override::Members);
     let faults = plan.faults.iter().map(|fault| Override::Without(*fault));
     let simplifications = SIMPLIFICATIONS.iter().map(|(name, _)| Override::Simplify(name));
+
     requests
         .chain(members)
         .chain(faults)
@@ -275,8 +312,8 @@ fn candidates(plan: &Plan, overrides: &[Override]) -> Vec<Override> {
 /// Identifies the check that produced `error` by its first five words, skipping words with digits
 /// because they vary between runs.
 fn error_signature(error: &str) -> String {
-    let differs = |word: &&str| word.contains(|c: char| c.is_ascii_digit());
-    let words = error.split_whitespace().filter(|word| !differs(word));
+    let has_digit = |word: &&str| word.contains(|c: char| c.is_ascii_digit());
+    let words = error.split_whitespace().filter(|word| !has_digit(word));
     words.take(5).collect::<Vec<_>>().join(" ")
 }
 
@@ -289,9 +326,11 @@ mod tests {
         let text = "42 1000045 requests=31 members=3 without=Kill in-order";
         let repro: Repro = text.parse().unwrap();
         assert_eq!(repro.to_string(), text);
+
         let plan = repro.plan();
         assert_eq!((plan.requests, plan.members, plan.reorder), (31, 3, false));
         assert!(!plan.faults.contains(&Fault::Kill));
+
         for bad in ["", "42", "x 1", "1 1 requests=x", "1 1 without=Rain", "1 1 loud"] {
             assert!(bad.parse::<Repro>().is_err(), "{bad}");
         }
@@ -299,7 +338,9 @@ mod tests {
 
     #[test]
     fn error_signature_ignores_numbers() {
-        let (a, b) = ("5f1d: entry 41 was applied twice", "77aa1: entry 9 was applied twice");
+        let a = "5f1d: entry 41 was applied twice";
+        let b = "77aa1: entry 9 was applied twice";
+
         assert_eq!(error_signature(a), error_signature(b));
         assert_ne!(error_signature(a), error_signature("entry 41 is lost"));
     }

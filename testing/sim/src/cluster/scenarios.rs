@@ -42,13 +42,26 @@ fn baseline(plan: &mut Plan) {
     plan.fault_every_us = 1_000_000;
     plan.max_fault_us = 3_000_000;
     plan.request_every_us = 10_000;
-    (plan.reconfigure, plan.shrink_to_one, plan.self_managed) = (false, false, false);
+
+    plan.reconfigure = false;
+    plan.shrink_to_one = false;
+    plan.self_managed = false;
     plan.move_leader = false;
     plan.self_healing = false;
-    (plan.quota, plan.auto_compaction_ms, plan.corrupt) = (0, 0, false);
-    (plan.auth, plan.downgrade, plan.move_watchers, plan.update_peer_urls) =
-        (false, false, false, false);
-    (plan.slow_link, plan.late, plan.misdelivered) = (1, 0, 0);
+
+    plan.quota = 0;
+    plan.auto_compaction_ms = 0;
+    plan.corrupt = false;
+
+    plan.auth = false;
+    plan.downgrade = false;
+    plan.move_watchers = false;
+    plan.update_peer_urls = false;
+
+    plan.slow_link = 1;
+    plan.late = 0;
+    plan.misdelivered = 0;
+
     plan.segment_bytes = 16 << 10;
     plan.members = plan.members.max(3);
     plan.snapshot_count = 10;
@@ -146,7 +159,9 @@ pub const SCENARIOS: &[Scenario] = &[
         bug: "revocations were checked by some members, not by others",
         configure: |plan| {
             with_faults(plan, &[Fault::Isolate, Fault::Pause, Fault::Kill]);
-            (plan.auth, plan.move_watchers, plan.streams) = (true, true, 3);
+            plan.auth = true;
+            plan.move_watchers = true;
+            plan.streams = 3;
             plan.ttl = (1, 6);
             plan.requests = 3000;
         },
@@ -231,7 +246,8 @@ pub const SCENARIOS: &[Scenario] = &[
             plan.fault_every_us = 5_000_000;
             plan.max_fault_us = 6_000_000;
             plan.delay_us = (500, 5_000);
-            (plan.reorder, plan.late) = (true, 10);
+            plan.reorder = true;
+            plan.late = 10;
             plan.request_every_us = 10_000;
             plan.requests = 4000;
         },
@@ -278,7 +294,8 @@ pub const SCENARIOS: &[Scenario] = &[
             with_faults(plan, &[Fault::Power, Fault::Power, Fault::BadDisk, Fault::Rot]);
             plan.max_fault_us = 500_000;
             plan.sync_us = (1_000, 60_000);
-            (plan.big_values, plan.segment_bytes) = (true, 8 << 10);
+            plan.big_values = true;
+            plan.segment_bytes = 8 << 10;
         },
         trigger_count: |report| report.crashes_before_sync.min(report.corrupted_files[0]),
     },
@@ -317,7 +334,8 @@ pub const SCENARIOS: &[Scenario] = &[
         bug: "progress notifications preceded their events, and were never sent to idle watchers",
         configure: |plan| {
             baseline(plan);
-            (plan.streams, plan.outbox) = (4, 1);
+            plan.streams = 4;
+            plan.outbox = 1;
         },
         trigger_count: |report| report.progress_notifications.min(report.gaps),
     },
@@ -335,7 +353,9 @@ pub const SCENARIOS: &[Scenario] = &[
         bug: "watchers were canceled twice or lost",
         configure: |plan| {
             with_faults(plan, &[Fault::Kill]);
-            (plan.streams, plan.move_watchers, plan.outbox) = (8, true, 10);
+            plan.streams = 8;
+            plan.move_watchers = true;
+            plan.outbox = 10;
         },
         trigger_count: |report| report.moved_watchers.min(report.compacted_watches),
     },
@@ -344,7 +364,9 @@ pub const SCENARIOS: &[Scenario] = &[
         bug: "events for slow watchers filled the memory",
         configure: |plan| {
             baseline(plan);
-            (plan.streams, plan.outbox, plan.big_values) = (2, 1, true);
+            plan.streams = 2;
+            plan.outbox = 1;
+            plan.big_values = true;
         },
         trigger_count: |report| report.full_outboxes,
     },
@@ -355,7 +377,8 @@ pub const SCENARIOS: &[Scenario] = &[
             with_faults(plan, &[Fault::Pause, Fault::OneWay]);
             plan.move_leader = true;
             plan.duplicated = 50;
-            (plan.reorder, plan.late) = (true, 100);
+            plan.reorder = true;
+            plan.late = 100;
         },
         trigger_count: |report| report.paused_leaders.min(report.leaders - 1),
     },
@@ -376,7 +399,8 @@ pub const SCENARIOS: &[Scenario] = &[
         bug: "promotions were lost in crashes and snapshots; the two membership stores diverged",
         configure: |plan| {
             with_faults(plan, &[Fault::Kill, Fault::Power, Fault::Isolate]);
-            (plan.reconfigure, plan.update_peer_urls) = (true, true);
+            plan.reconfigure = true;
+            plan.update_peer_urls = true;
             plan.fault_every_us = 5_000_000;
             plan.max_fault_us = 1_000_000;
             plan.request_every_us = 40_000;
@@ -446,7 +470,8 @@ pub const SCENARIOS: &[Scenario] = &[
         bug: "HashKV differed between members with identical data",
         configure: |plan| {
             lagging_followers(plan);
-            (plan.requests, plan.compaction_batch) = (2000, 1);
+            plan.requests = 2000;
+            plan.compaction_batch = 1;
         },
         trigger_count: |report| report.hashes.min(report.compactions).min(report.installed),
     },

@@ -39,11 +39,16 @@ impl ShadowWal {
         if message.term != Term(0) {
             self.ballot = (message.term.0, message.vote.0);
         }
+
         if let Some(snapshot) = &message.snapshot {
             let index = snapshot.metadata.index.0;
-            (self.base, self.last, self.synced) = (index, index, self.synced.min(index));
+            self.base = index;
+            self.last = index;
+            self.synced = self.synced.min(index);
             self.entries.clear();
         }
+
+        // The new entries replace any conflicting suffix, and are not durable yet.
         let Some(first) = message.entries.first() else { return };
         self.entries.split_off(&first.index.0);
         self.entries.extend(message.entries.iter().map(|e| (e.index.0, e.clone())));
@@ -59,7 +64,8 @@ impl ShadowWal {
     }
 
     pub fn sync(&mut self) {
-        (self.synced, self.synced_ballot) = (self.last, self.ballot);
+        self.synced = self.last;
+        self.synced_ballot = self.ballot;
     }
 
     /// Returns the last index covered by a raft snapshot.
@@ -102,13 +108,17 @@ impl ShadowWal {
                 self.synced, found.last
             ));
         }
-        let ((term, vote), (found_term, found_vote)) = (self.synced_ballot, found.ballot);
-        if found_term < term || found_term == term && vote != 0 && found_vote != vote {
+
+        let (term, vote) = self.synced_ballot;
+        let (found_term, found_vote) = found.ballot;
+        let has_lost_vote = found_term == term && vote != 0 && found_vote != vote;
+        if found_term < term || has_lost_vote {
             return Err(format!(
                 "durable term and vote {:?} were recovered as {:?}",
                 self.synced_ballot, found.ballot
             ));
         }
+
         for (index, entry) in self.entries.range(..=self.synced) {
             match found.entries.get(index) {
                 Some(other) if other == entry => {}
@@ -116,6 +126,7 @@ impl ShadowWal {
                 other => return Err(format!("durable entry {entry:?} was recovered as {other:?}")),
             }
         }
+
         Ok(())
     }
 }

@@ -143,11 +143,13 @@ impl World {
         let mut rng = Rng::new(seed ^ SALT);
         let mut plan = Plan::random(&mut rng);
         configure(&mut plan);
+
         // Without page checksums to detect it, a member with damaged data would upload that data.
         plan.backups =
             seed % 3 == 1 && !plan.self_healing && !plan.faults.contains(&super::Fault::Rot);
+
         let net = Net::new(&plan);
-        let clocks = LeaseChecker::new(plan.drift_ppm);
+        let lease_checker = LeaseChecker::new(plan.drift_ppm);
         let mut world = World {
             rng,
             plan,
@@ -163,7 +165,7 @@ impl World {
             raft_checker: RaftChecker::default(),
             confirmations: Confirmations::default(),
             leases_reset_us: 0,
-            lease_checker: clocks,
+            lease_checker,
             calls: BTreeMap::new(),
             next_call: 1,
             observed_index: 0,
@@ -174,6 +176,7 @@ impl World {
             report: Report::default(),
             trace,
         };
+
         world.bootstrap();
         world
     }
@@ -182,25 +185,35 @@ impl World {
     fn bootstrap(&mut self) {
         let plan = self.plan.clone();
         self.log_event(|| format!("{plan:?}"));
+
         // Use large, unordered IDs like real ones. Peer URLs derive from the IDs and must be
         // unique, because a member with a duplicate URL would be rejected (found by seed 9545).
         let mut urls = BTreeSet::new();
-        let ids = std::iter::repeat_with(|| self.rng.next_u64() | 1)
-            .filter(|id| urls.insert(peer_url(*id)));
-        let ids: Vec<u64> = ids.take(plan.members as usize).collect();
+        let mut ids = Vec::new();
+        while ids.len() < plan.members as usize {
+            let id = self.rng.next_u64() | 1;
+            let is_unique = urls.insert(peer_url(id));
+            if is_unique {
+                ids.push(id);
+            }
+        }
         let initial_members: Vec<_> = ids.iter().map(|id| initial_member(*id)).collect();
-        if let [a, b, ..] = ids[..]
+
+        if let [first, second, ..] = ids[..]
             && plan.slow_link > 1
         {
-            self.net.slow_down(a, b);
+            self.net.slow_down(first, second);
         }
+
         for id in ids {
             let node = Node::new(id, initial_members.clone(), &mut self.rng, &plan);
             node.disk.crash_now();
             self.nodes.insert(id, node);
+
             let delay = self.rng.below(500_000);
             self.queue.schedule(delay, Event::Restart(id, Crash::Keep));
         }
+
         self.queue.schedule(2_000_000, Event::ClientRequest);
         self.queue.schedule(3_000_000, Event::Fault);
         self.queue.schedule(4_000_000, Event::Operate);
@@ -222,6 +235,7 @@ impl World {
                     "possible livelock: exceeded {EVENTS_MAX} events; the next is {event:?}"
                 ));
             }
+
             self.handle_event(event)?;
             self.run_backups()?;
         }
@@ -238,9 +252,10 @@ impl World {
             Event::Synced(id, incarnation) if self.is_running(id, incarnation) => self.sync_wal(id),
             Event::Flush(id, incarnation) if self.is_running(id, incarnation) => self.run_flush(id),
             Event::FlushDone(id, incarnation, done) if self.is_running(id, incarnation) => {
-                match done.is_disk_full() {
-                    true => self.job_refused(id),
-                    false => self.job_done(id),
+                if done.is_disk_full() {
+                    self.job_refused(id);
+                } else {
+                    self.job_done(id);
                 }
                 self.enqueue(id, Input::FlushDone(done));
                 Ok(())
@@ -253,6 +268,8 @@ impl World {
             }
             Event::Watch(id, incarnation) if self.is_running(id, incarnation) => self.watch(id),
             Event::Apply(id, incarnation) if self.is_running(id, incarnation) => self.run_apply(id),
+
+            // The process for which the event was scheduled has exited.
             Event::Wake(..)
             | Event::Apply(..)
             | Event::StepDone(..)
@@ -262,12 +279,14 @@ impl World {
             | Event::DbSnapshotChunk(..)
             | Event::Read(..)
             | Event::Watch(..) => Ok(()),
+
             Event::Transfer(id, incarnation, transfer) => {
                 self.advance_transfer(id, incarnation, transfer)
             }
             Event::Arrive(id, packet) => self.arrive(id, *packet),
             Event::Restart(id, _) if self.joiners.lost.contains(&id) => Ok(()),
             Event::Restart(id, crash) => self.restart(id, crash),
+
             Event::ClientRequest if self.liveness_phase => Ok(()),
             Event::ClientRequest => {
                 let pause = self.rng.below(2 * self.plan.request_every_us);
@@ -314,6 +333,7 @@ impl World {
         let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else {
             return;
         };
+
         process.inbox.push_back(input);
         self.schedule_wake(id, now_us);
     }
@@ -323,9 +343,11 @@ impl World {
     pub(super) fn schedule_wake(&mut self, id: u64, at_us: u64) {
         let now_us = self.queue.now_us();
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let (incarnation, at_us) = (node.incarnation, at_us.max(node.paused_until_us));
+        let incarnation = node.incarnation;
+        let at_us = at_us.max(node.paused_until_us);
         let Some(process) = &mut node.process else { return };
-        if !process.busy && process.wake_us.is_none_or(|planned| planned > at_us) {
+
+        if !process.busy && process.wake_us.is_none_or(|planned_us| planned_us > at_us) {
             process.wake_us = Some(at_us);
             self.queue.schedule(at_us - now_us, Event::Wake(id, incarnation));
         }
@@ -335,28 +357,35 @@ impl World {
         let now_us = self.queue.now_us();
         let active = self.active_peers(id);
         let node = self.nodes.get_mut(&id).expect("the member is running");
-        let (now_ms, incarnation, paused_us) =
-            (node.clock_ms(now_us), node.incarnation, node.paused_until_us);
-        let crashed = node.disk.crashed();
+        let now_ms = node.clock_ms(now_us);
+        let incarnation = node.incarnation;
+        let paused_until_us = node.paused_until_us;
+        let has_lost_power = node.disk.crashed();
         let process = node.process.as_mut().expect("the member is running");
+
+        // Events cannot be canceled, so ignore a wake-up that has been superseded.
         if process.busy || process.wake_us != Some(now_us) {
             return Ok(());
         }
         process.wake_us = None;
-        if paused_us > now_us {
-            self.schedule_wake(id, paused_us);
+
+        if paused_until_us > now_us {
+            self.schedule_wake(id, paused_until_us);
             return Ok(());
         }
-        if crashed {
+
+        if has_lost_power {
             return self.on_fatal_error(id, &Fatal::Io("simulated power loss".into()));
         }
+
         match process.step(now_ms, active) {
             Ok(effects) => {
                 process.busy = true;
                 self.report.steps_during_apply += u64::from(process.member.is_mid_apply());
-                let cost =
-                    if self.rng.one_in(50) { self.rng.below(30_000) } else { self.rng.below(100) };
-                self.queue.schedule(cost, Event::StepDone(id, incarnation, Box::new(effects)));
+
+                let is_slow = self.rng.one_in(50);
+                let cost_us = self.rng.below(if is_slow { 30_000 } else { 100 });
+                self.queue.schedule(cost_us, Event::StepDone(id, incarnation, Box::new(effects)));
                 Ok(())
             }
             Err(e) => self.on_fatal_error(id, &e),
@@ -367,13 +396,15 @@ impl World {
     /// clock.
     fn active_peers(&self, id: u64) -> BTreeMap<u64, u64> {
         let own = &self.nodes[&id];
-        let started = |node: &Node| node.process.as_ref().map(|process| process.started_us);
-        let since = |peer: &Node| {
-            let connected = self.net.connected_since_us(id, peer.id)?;
-            Some(connected.max(started(peer)?).max(started(own)?))
+        let started_us = |node: &Node| node.process.as_ref().map(|process| process.started_us);
+        let active_since_ms = |peer: &Node| {
+            let connected_us = self.net.connected_since_us(id, peer.id)?;
+            let both_started_us = started_us(peer)?.max(started_us(own)?);
+            Some(own.clock_ms(connected_us.max(both_started_us)))
         };
+
         let peers = self.nodes.values().filter(|peer| peer.id != id);
-        peers.filter_map(|peer| Some((peer.id, own.clock_ms(since(peer)?)))).collect()
+        peers.filter_map(|peer| Some((peer.id, active_since_ms(peer)?))).collect()
     }
 
     /// Checks the effects of a completed step and makes them visible.
@@ -385,80 +416,100 @@ impl World {
             .get_mut(&id)
             .and_then(|node| node.process.as_mut())
             .expect("the member is running");
+
         process.busy = false;
         process.queued.extend(effects.wal_tasks);
+
         let term = process.member.raft().basic_status().hard_state.term;
-        self.raft_checker.check_state(
-            id,
-            process.member.raft(),
-            process.member.applied().index().0,
-        )?;
-        let leaders = self.raft_checker.leaders();
+        let applied_index = process.member.applied().index();
+        self.raft_checker.check_state(id, process.member.raft(), applied_index.0)?;
+
+        // The raft checker learns of a new leader only when that leader sends a message.
+        let leaders_before = self.raft_checker.leaders();
         for message in effects.messages {
-            self.raft_checker.check_sent(&message, term.0, &self.nodes[&id].shadow)?;
-            self.confirmations.sent(&message, now_us);
-            let own = || self.calls.values().filter(|pending| pending.node == id);
-            let is_requested = |lease| {
-                own().any(
-                    |pending| matches!(pending.request, Request::LeaseRevoke(r) if r.id == lease),
-                )
-            };
-            self.report.revocations_forwarded +=
-                self.lease_checker.check_sent(&message, is_requested)?;
-            self.send(message);
+            self.check_and_send(id, term.0, message)?;
         }
-        if self.raft_checker.leaders() > leaders {
+        if self.raft_checker.leaders() > leaders_before {
             self.leases_reset_us = now_us;
             self.note_election(id);
             self.log_event(|| format!("{id:x}: became leader at term {term}"));
         }
+
         self.write_wal(id)?;
+
+        // Delivering an output can crash the member, which discards the remaining outputs.
         for output in effects.outputs {
             if self.is_running(id, incarnation) {
                 self.deliver(id, output)?;
             }
         }
+
         if !self.is_running(id, incarnation) {
             return Ok(());
         }
+
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let process = node.process.as_ref().expect("the member is running");
         if let Some(streams) = &mut node.streams {
             streams.resync(&process.visible);
         }
-        let next_us = match process.inbox.is_empty() {
-            true => now_us + node.delay_until_us(process.member.next_tick_ms(), now_us),
-            false => now_us,
+
+        let next_us = if process.inbox.is_empty() {
+            now_us + node.delay_until_us(process.member.next_tick_ms(), now_us)
+        } else {
+            now_us
         };
         self.schedule_wake(id, next_us);
         Ok(())
     }
 
+    /// Checks a raft message from member `id`, whose current term is `term`, and sends it.
+    fn check_and_send(&mut self, id: u64, term: u64, message: Message) -> Result<(), String> {
+        self.raft_checker.check_sent(&message, term, &self.nodes[&id].shadow)?;
+        self.confirmations.sent(&message, self.queue.now_us());
+
+        let is_requested = |lease| {
+            let mut own_calls = self.calls.values().filter(|pending| pending.node == id);
+            own_calls
+                .any(|pending| matches!(pending.request, Request::LeaseRevoke(r) if r.id == lease))
+        };
+        let revocations = self.lease_checker.check_sent(&message, is_requested)?;
+        self.report.revocations_forwarded += revocations;
+
+        self.send(message);
+        Ok(())
+    }
+
     fn note_election(&mut self, id: u64) {
-        let (now_us, lease_us) = (self.queue.now_us(), self.plan.ttl.0 * 1_000_000);
+        let now_us = self.queue.now_us();
+        let lease_us = self.plan.ttl.0 * 1_000_000;
         let is_paused_leader = |node: &&Node| {
             node.id != id && node.leader() == node.id && node.paused_until_us > now_us + lease_us
         };
         self.report.deposed_while_paused +=
             self.nodes.values().filter(is_paused_leader).count() as u64;
-        let raft =
-            self.nodes[&id].process.as_ref().expect("the new leader is running").member.raft();
+
         // Count leaders elected with uncommitted entries from earlier terms. The `+ 1` excludes the
         // entry that the new leader has just appended.
-        self.report.elected_with_uncommitted +=
-            u64::from(raft.basic_status().hard_state.commit + 1 < raft.last_index());
+        let process = self.nodes[&id].process.as_ref().expect("the new leader is running");
+        let raft = process.member.raft();
+        let has_uncommitted = raft.basic_status().hard_state.commit + 1 < raft.last_index();
+        self.report.elected_with_uncommitted += u64::from(has_uncommitted);
     }
 
     fn send(&mut self, message: Message) {
-        let (now_us, link) = (self.queue.now_us(), (message.from.0, message.to.0));
-        if !self.nodes.contains_key(&message.to.0) {
+        let now_us = self.queue.now_us();
+        let from = message.from.0;
+        let to = message.to.0;
+        if !self.nodes.contains_key(&to) {
             return;
         }
+
         let Message { index, log_term, commit, ref entries, .. } = message;
         let fields = [
             message.kind as u64,
-            link.0,
-            link.1,
+            from,
+            to,
             message.term.0,
             index.0,
             log_term.0,
@@ -466,24 +517,22 @@ impl World {
             entries.len() as u64,
         ];
         self.trace.mix(&fields);
+
         // Proposals are sent on a stream, which never duplicates messages.
         let once = message.kind == MessageType::MsgProp;
-        let arrivals = self.net.transmit(&mut self.rng, now_us, link, once);
+        let arrivals = self.net.transmit(&mut self.rng, now_us, (from, to), once);
         if arrivals.is_empty() && self.rng.one_in(2) {
-            self.schedule_arrival(
-                1000,
-                link.0,
-                Packet::Local(0, Input::Unreachable(MemberId(link.1))),
-            );
+            let unreachable = Packet::Local(0, Input::Unreachable(MemberId(to)));
+            self.schedule_arrival(1000, from, unreachable);
         }
+
         for at_us in arrivals {
             self.report.messages += 1;
-            self.schedule_arrival(at_us - now_us, link.1, Packet::Raft(message.clone(), now_us));
+            self.schedule_arrival(at_us - now_us, to, Packet::Raft(message.clone(), now_us));
         }
-        if !self.liveness_phase
-            && self.plan.misdelivered > 0
-            && self.rng.below(1000) < self.plan.misdelivered
-        {
+
+        let may_misdeliver = !self.liveness_phase && self.plan.misdelivered > 0;
+        if may_misdeliver && self.rng.below(1000) < self.plan.misdelivered {
             self.misdeliver(message);
         }
     }
@@ -491,19 +540,12 @@ impl World {
     /// Also delivers the message to a third member, as if that member had taken over the
     /// recipient's address.
     fn misdeliver(&mut self, message: Message) {
-        if let Some(other) = self
-            .nodes
-            .keys()
-            .copied()
-            .find(|id| ![message.from, message.to].contains(&MemberId(*id)))
-        {
-            self.report.misdelivered += 1;
-            self.schedule_arrival(
-                self.plan.delay_us.0,
-                other,
-                Packet::Raft(message, self.queue.now_us()),
-            );
-        }
+        let is_third_member = |id: &u64| ![message.from, message.to].contains(&MemberId(*id));
+        let Some(other) = self.nodes.keys().copied().find(is_third_member) else { return };
+
+        self.report.misdelivered += 1;
+        let packet = Packet::Raft(message, self.queue.now_us());
+        self.schedule_arrival(self.plan.delay_us.0, other, packet);
     }
 
     /// Schedules `packet` to arrive at member `to` after `delay_us`.
@@ -516,16 +558,17 @@ impl World {
         let Some(process) = &node.process else {
             return self.undeliverable(id, packet);
         };
+
         match packet {
             Packet::Raft(ref message, sent_us)
                 if self.net.is_lost((message.from.0, id), sent_us) => {}
             Packet::Raft(..) if process.inbox.len() >= INBOX_MAX => {}
             Packet::Raft(message, _) => self.enqueue(id, Input::raft(message)),
             // The forwarding member has already authorized the client.
-            Packet::Request(responder, request) => self.enqueue(
-                id,
-                Input::Call(Call::new(responder, Principal::Member, request, TXN_OPS_MAX)),
-            ),
+            Packet::Request(responder, request) => {
+                let call = Call::new(responder, Principal::Member, request, TXN_OPS_MAX);
+                self.enqueue(id, Input::Call(call));
+            }
             Packet::Local(incarnation, input)
                 if incarnation == 0 || incarnation == node.incarnation =>
             {
@@ -536,6 +579,7 @@ impl World {
                 return self.receive_db_snapshot(id, message, db_snapshot.into());
             }
         }
+
         Ok(())
     }
 
@@ -543,11 +587,8 @@ impl World {
     fn undeliverable(&mut self, id: u64, packet: Packet) -> Result<(), String> {
         match packet {
             Packet::Raft(message, _) if self.rng.one_in(2) => {
-                self.schedule_arrival(
-                    1000,
-                    message.from.0,
-                    Packet::Local(0, Input::Unreachable(MemberId(id))),
-                );
+                let unreachable = Packet::Local(0, Input::Unreachable(MemberId(id)));
+                self.schedule_arrival(1000, message.from.0, unreachable);
             }
             Packet::DbSnapshot(message, _) => self.report_snapshot_status(&message, false),
             _ => {}
@@ -556,13 +597,9 @@ impl World {
     }
 
     pub(super) fn report_snapshot_status(&mut self, message: &Message, arrived: bool) {
-        let (from, to) = (message.from, message.to);
-        let delay = 1 + self.rng.below(5000);
-        self.schedule_arrival(
-            delay,
-            from.0,
-            Packet::Local(0, Input::SnapshotStatus { to, arrived }),
-        );
+        let status = Input::SnapshotStatus { to: message.to, arrived };
+        let delay_us = 1 + self.rng.below(5000);
+        self.schedule_arrival(delay_us, message.from.0, Packet::Local(0, status));
     }
 
     // ---- WAL writer and flush thread ----
@@ -576,6 +613,7 @@ impl World {
         if process.writing || process.queued.is_empty() {
             return Ok(());
         }
+
         for task in std::mem::take(&mut process.queued) {
             let syncs = matches!(task, WalTask::SyncAll);
             node.shadow.record(&task);
@@ -586,65 +624,71 @@ impl World {
                 node.shadow.sync();
             }
         }
+
         process.writing = true;
-        let (synced, last) = (node.shadow.synced(), node.shadow.last());
+        let synced = node.shadow.synced();
+        let last = node.shadow.last();
         self.trace
             .log(now_us, || format!("{id:x}: WAL written up to {last}, durable up to {synced}"));
-        let (low, high) = self.plan.sync_us;
-        let cost = low + self.rng.below(high - low + 1);
-        let delay = self.disk_delay(id);
-        self.report.slow_syncs += u64::from(delay > 0);
-        self.queue.schedule(cost + delay, Event::Synced(id, incarnation));
+
+        let (min_us, max_us) = self.plan.sync_us;
+        let cost_us = min_us + self.rng.below(max_us - min_us + 1);
+        let delay_us = self.disk_delay(id);
+        self.report.slow_syncs += u64::from(delay_us > 0);
+        self.queue.schedule(cost_us + delay_us, Event::Synced(id, incarnation));
         Ok(())
     }
 
     /// Returns a random extra latency in microseconds if the member's disk is currently slow, and 0
     /// otherwise.
     fn disk_delay(&mut self, id: u64) -> u64 {
-        let (most, until_us) = self.nodes[&id].slow;
-        if until_us > self.queue.now_us() { self.rng.below(most) } else { 0 }
+        let (max_delay_us, until_us) = self.nodes[&id].slow;
+        if until_us > self.queue.now_us() { self.rng.below(max_delay_us) } else { 0 }
     }
 
     fn sync_wal(&mut self, id: u64) -> Result<(), String> {
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let process = node.process.as_mut().expect("the member is running");
         process.writing = false;
-        match process.wal.sync() {
-            Ok(done) => {
-                node.shadow.sync();
-                let received = done.received_snapshot.as_ref().map(|metadata| metadata.index);
-                node.snapshot_index = node
-                    .snapshot_index
-                    .max(done.recorded_snapshot.max(received).unwrap_or(LogIndex(0)).0);
-                let last = node.shadow.last();
-                self.trace.log(self.queue.now_us(), || format!("{id:x}: WAL durable up to {last}"));
-                self.enqueue(id, Input::WalSynced(Box::new(done)));
-                self.write_wal(id)
-            }
-            Err(e) => self.on_fatal_error(id, &e),
-        }
+
+        let done = match process.wal.sync() {
+            Ok(done) => done,
+            Err(e) => return self.on_fatal_error(id, &e),
+        };
+
+        node.shadow.sync();
+        let received = done.received_snapshot.as_ref().map(|metadata| metadata.index);
+        let snapshot_index = done.recorded_snapshot.max(received).unwrap_or(LogIndex(0));
+        node.snapshot_index = node.snapshot_index.max(snapshot_index.0);
+
+        let last = node.shadow.last();
+        self.trace.log(self.queue.now_us(), || format!("{id:x}: WAL durable up to {last}"));
+
+        self.enqueue(id, Input::WalSynced(Box::new(done)));
+        self.write_wal(id)
     }
 
     fn run_flush(&mut self, id: u64) -> Result<(), String> {
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let incarnation = node.incarnation;
-        let Some(job) = node.process.as_mut().and_then(|process| process.job.take()) else {
-            return Ok(());
-        };
+        let Some(process) = &mut node.process else { return Ok(()) };
+        let Some(job) = process.job.take() else { return Ok(()) };
+
         if let Some((left, duration_us)) = node.pending_full_disk.take() {
             self.fill_disk(id, left, duration_us);
         }
-        match job.run(&|_| ()) {
-            Ok(done) => {
-                let (cost, delay) = (self.rng.below(50_000), self.disk_delay(id));
-                self.report.flushes += 1;
-                self.report.slow_jobs += u64::from(delay > 0);
-                self.queue
-                    .schedule(cost + delay, Event::FlushDone(id, incarnation, Box::new(done)));
-                Ok(())
-            }
-            Err(e) => self.on_fatal_error(id, &e),
-        }
+
+        let done = match job.run(&|_| ()) {
+            Ok(done) => done,
+            Err(e) => return self.on_fatal_error(id, &e),
+        };
+
+        let cost_us = self.rng.below(50_000);
+        let delay_us = self.disk_delay(id);
+        self.report.flushes += 1;
+        self.report.slow_jobs += u64::from(delay_us > 0);
+        self.queue.schedule(cost_us + delay_us, Event::FlushDone(id, incarnation, Box::new(done)));
+        Ok(())
     }
 
     // ---- Handling of member outputs ----
@@ -660,60 +704,43 @@ impl World {
             } => {
                 // The peer protocol reports errors with an unknown outcome, such as timeouts, as a
                 // failure to reach the leader (`None`).
-                let result =
-                    Some(result).filter(|result| !result.as_ref().is_err_and(is_ambiguous));
-                self.send_once(
-                    id,
-                    from,
-                    Packet::Local(incarnation, Input::Forwarded { id: call, result }),
-                );
+                let is_outcome_unknown = result.as_ref().is_err_and(is_ambiguous);
+                let result = if is_outcome_unknown { None } else { Some(result) };
+
+                let response = Input::Forwarded { id: call, result };
+                self.send_once(id, from, Packet::Local(incarnation, response));
                 Ok(())
             }
             Output::Read { responder: Responder::Client(call), principal, request } => {
                 self.begin_read(id, call, &principal, &request)
             }
             Output::Read { .. } => Err("a read was forwarded".into()),
+
             Output::Published { applied, changes } => {
                 let first = self.visible(id)?.index() + 1;
                 self.publish(id, &applied)?;
-                if let Some(process) =
-                    self.nodes.get_mut(&id).and_then(|node| node.process.as_mut())
-                {
+
+                let node = self.nodes.get_mut(&id).expect("the member is running");
+                if let Some(process) = &mut node.process {
                     process
                         .tokens
                         .check(&self.history, first.0, &applied)
                         .map_err(|e| format!("{id:x}: {e}"))?;
                 }
-                if let Some(streams) =
-                    &mut self.nodes.get_mut(&id).expect("the member is running").streams
-                {
+                if let Some(streams) = &mut node.streams {
                     streams.publish(&applied, changes);
                 }
                 Ok(())
             }
-            Output::Replaced { applied } => {
-                self.process(id).tokens.on_state_replaced();
-                let node = &self.nodes[&id];
-                let before =
-                    node.process.as_ref().expect("the member is running").visible.auth().revision();
-                self.report.installs_changing_auth +=
-                    u64::from(before != applied.auth().revision());
-                self.report.installs_with_watchers +=
-                    u64::from(node.streams.as_ref().is_some_and(|s| s.watchers() > 0));
-                self.publish(id, &applied)?;
-                if let Some(streams) =
-                    &mut self.nodes.get_mut(&id).expect("the member is running").streams
-                {
-                    streams.on_state_replaced(&applied);
-                }
-                Ok(())
-            }
+            Output::Replaced { applied } => self.on_state_replaced(id, &applied),
+
             Output::Flush(job) => self.begin_flush(id, job),
             Output::Captured { leader_term, deltas } => {
                 self.record_deltas(id, leader_term, deltas);
                 Ok(())
             }
             Output::SendSnapshot { message, applied } => self.send_db_snapshot(&message, &applied),
+
             Output::FetchVersions => {
                 self.fetch_peer_versions(id);
                 Ok(())
@@ -722,11 +749,13 @@ impl World {
                 self.fetch_statuses(id);
                 Ok(())
             }
+
             // The damaged member repeats a request that was refused.
             Output::Reply { responder: Responder::Resync { .. }, .. } => Ok(()),
             Output::Snapshot { responder: Responder::Resync { from, incarnation } } => {
                 self.send_database(id, from, incarnation)
             }
+
             Output::Forward(attempt) => {
                 self.forward(id, attempt);
                 Ok(())
@@ -736,6 +765,7 @@ impl World {
                 self.process(id).tokens.apply(change);
                 Ok(())
             }
+
             Output::Removed => {
                 self.log_event(|| format!("{id:x}: was removed"));
                 self.begin_exit(id);
@@ -745,6 +775,7 @@ impl World {
                 self.log_event(|| format!("{id:x}: {text}"));
                 Ok(())
             }
+
             Output::Snapshot { responder: Responder::Client(call) } => {
                 self.begin_db_snapshot(id, call)
             }
@@ -753,25 +784,51 @@ impl World {
         }
     }
 
+    /// Makes the state from an installed database snapshot visible to readers and watchers.
+    fn on_state_replaced(&mut self, id: u64, applied: &Arc<Applied>) -> Result<(), String> {
+        self.process(id).tokens.on_state_replaced();
+
+        let node = &self.nodes[&id];
+        let process = node.process.as_ref().expect("the member is running");
+        let changes_auth = process.visible.auth().revision() != applied.auth().revision();
+        let has_watchers = node.streams.as_ref().is_some_and(|streams| streams.watchers() > 0);
+        self.report.installs_changing_auth += u64::from(changes_auth);
+        self.report.installs_with_watchers += u64::from(has_watchers);
+
+        self.publish(id, applied)?;
+
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        if let Some(streams) = &mut node.streams {
+            streams.on_state_replaced(applied);
+        }
+        Ok(())
+    }
+
     /// Makes a member's new state visible and checks it against the model.
     pub(super) fn publish(&mut self, id: u64, applied: &Arc<Applied>) -> Result<(), String> {
         let now_us = self.queue.now_us();
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let process = node.process.as_mut().expect("the member is running");
+
         let first = process.visible.index() + 1;
         index::check_order((first - 1).0, applied.index().0).map_err(|e| format!("{id:x}: {e}"))?;
         process.visible = applied.clone();
+
         self.record_applied(id, first.0)?;
         self.report.states += 1;
         if let Err(e) = state::check(applied, &mut self.history) {
             return self.on_state_error(id, e);
         }
-        if applied.index() > LogIndex(self.members.0) {
+
+        let index = applied.index();
+        let (members_index, _) = self.members;
+        if index > LogIndex(members_index) {
             let members = applied.members();
-            self.check_automatic_changes(applied.index().0, &members)?;
-            self.members = (applied.index().0, members);
+            self.check_automatic_changes(index.0, &members)?;
+            self.members = (index.0, members);
         }
-        let (index, revision) = (applied.index(), applied.revision());
+
+        let revision = applied.revision();
         self.trace.mix(&[now_us, id, index.0, revision.0 as u64]);
         self.log_event(|| format!("{id:x}: is at entry {index}, revision {revision}"));
         Ok(())
@@ -781,10 +838,13 @@ impl World {
     /// failure, and fails the run otherwise.
     pub(super) fn on_state_error(&mut self, id: u64, e: String) -> Result<(), String> {
         let node = &self.nodes[&id];
-        match node.disk.crashed() || e.contains(disk::BAD_SECTOR) || node.explains_damage(&e) {
-            true => self.on_fatal_error(id, &Fatal::Io(e)),
-            false => Err(format!("{id:x}: {e}")),
+        let is_explained =
+            node.disk.crashed() || e.contains(disk::BAD_SECTOR) || node.explains_damage(&e);
+        if !is_explained {
+            return Err(format!("{id:x}: {e}"));
         }
+
+        self.on_fatal_error(id, &Fatal::Io(e))
     }
 
     fn begin_flush(&mut self, id: u64, job: Box<member::FlushJob>) -> Result<(), String> {
@@ -792,18 +852,22 @@ impl World {
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let incarnation = node.incarnation;
         let process = node.process.as_mut().expect("the member is running");
+
         let kind = job.kind();
         node.flushing_index = job.index().0;
-        if process.job.replace(job).is_some() {
+        let pending_job = process.job.replace(job);
+        if pending_job.is_some() {
             return Err(format!("{id:x}: a flush started while another was pending"));
         }
         process.job_kind = Some(kind);
+
         // Count a database snapshot install that starts right after a defragmentation ends, because
         // it probably had to wait for that defragmentation.
         let waited = |(kind, at_us)| kind == JobKind::Defragment && now_us - at_us < MAX_STEP_US;
         if kind == JobKind::Install && node.last_job.is_some_and(waited) {
             self.report.installed_after_defragmenting += 1;
         }
+
         let delay = self.rng.below(self.plan.job_delay_us);
         self.queue.schedule(delay, Event::Flush(id, incarnation));
         Ok(())
@@ -812,8 +876,9 @@ impl World {
     /// Records that a backend job failed because the disk was full.
     fn job_refused(&mut self, id: u64) {
         self.report.flushes_refused += 1;
-        if let Some(process) = &mut self.nodes.get_mut(&id).expect("the member is running").process
-        {
+
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        if let Some(process) = &mut node.process {
             process.job_kind = None;
         }
     }
@@ -822,9 +887,9 @@ impl World {
     fn job_done(&mut self, id: u64) {
         let now_us = self.queue.now_us();
         let node = self.nodes.get_mut(&id).expect("the member is running");
-        let Some(kind) = node.process.as_mut().and_then(|process| process.job_kind.take()) else {
-            return;
-        };
+        let Some(process) = &mut node.process else { return };
+        let Some(kind) = process.job_kind.take() else { return };
+
         node.flushed_index = node.flushed_index.max(node.flushing_index);
         match kind {
             JobKind::Flush => {}
@@ -834,25 +899,28 @@ impl World {
                 self.report.installed += 1;
             }
         }
+
         node.last_job = Some((kind, now_us));
     }
 
     fn send_db_snapshot(&mut self, message: &Message, applied: &Applied) -> Result<(), String> {
+        let from = message.from.0;
+        let to = message.to.0;
+
         let db_snapshot = applied.db_snapshot();
-        let mut bytes =
-            vec![0; usize::try_from(db_snapshot.len()).expect("the database fits in memory")];
+        let len = usize::try_from(db_snapshot.len()).expect("the database fits in memory");
+        let mut bytes = vec![0; len];
         if let Err(e) = db_snapshot.read_at(&mut bytes, 0) {
-            return self.on_fatal_error(message.from.0, &Fatal::Io(e.to_string()));
+            return self.on_fatal_error(from, &Fatal::Io(e.to_string()));
         }
-        let (now_us, link) = (self.queue.now_us(), (message.from.0, message.to.0));
-        let pause = self.rng.below(300_000);
-        match self.net.transmit(&mut self.rng, now_us + pause, link, true).first() {
-            Some(at_us) if self.nodes.contains_key(&link.1) => {
-                self.schedule_arrival(
-                    at_us - now_us,
-                    link.1,
-                    Packet::DbSnapshot(message.clone(), bytes),
-                );
+
+        let now_us = self.queue.now_us();
+        let pause_us = self.rng.below(300_000);
+        let arrivals = self.net.transmit(&mut self.rng, now_us + pause_us, (from, to), true);
+        match arrivals.first() {
+            Some(at_us) if self.nodes.contains_key(&to) => {
+                let packet = Packet::DbSnapshot(message.clone(), bytes);
+                self.schedule_arrival(at_us - now_us, to, packet);
             }
             _ => self.report_snapshot_status(message, false),
         }
@@ -862,7 +930,8 @@ impl World {
     /// Sends a packet on a dedicated connection, where it may be lost but is never duplicated.
     pub(super) fn send_once(&mut self, from: u64, to: u64, packet: Packet) {
         let now_us = self.queue.now_us();
-        if let Some(at_us) = self.net.transmit(&mut self.rng, now_us, (from, to), true).first() {
+        let arrivals = self.net.transmit(&mut self.rng, now_us, (from, to), true);
+        if let Some(at_us) = arrivals.first() {
             self.schedule_arrival(at_us - now_us, to, packet);
         }
     }
@@ -871,8 +940,10 @@ impl World {
     fn forward(&mut self, from: u64, attempt: ForwardAttempt) {
         let ForwardAttempt { id, leader, request, timeout_ms, .. } = attempt;
         let incarnation = self.nodes[&from].incarnation;
+
         let request = Packet::Request(Responder::Forwarded { from, incarnation, id }, request);
         self.send_once(from, leader.0, request);
+
         let timed_out = Packet::Local(incarnation, Input::Forwarded { id, result: None });
         self.schedule_arrival(timeout_ms * 1000, from, timed_out);
     }
@@ -886,9 +957,11 @@ impl World {
 
     /// Passes a job to the simulated apply thread, which occasionally takes a long time.
     fn begin_apply(&mut self, id: u64, job: Box<ApplyJob>) -> Result<(), String> {
-        if self.process(id).apply_job.replace(job).is_some() {
+        let running_job = self.process(id).apply_job.replace(job);
+        if running_job.is_some() {
             return Err(format!("{id:x}: an apply job started while another was running"));
         }
+
         let is_slow = !self.liveness_phase && self.rng.one_in(200);
         let duration = self.rng.below(if is_slow { self.plan.slow_apply_us } else { 200 });
         self.queue.schedule(duration, Event::Apply(id, self.nodes[&id].incarnation));
@@ -896,7 +969,8 @@ impl World {
     }
 
     fn run_apply(&mut self, id: u64) -> Result<(), String> {
-        match self.process(id).apply_job.take().expect("each job has one event").run() {
+        let job = self.process(id).apply_job.take().expect("each job has one event");
+        match job.run() {
             Ok(done) => self.enqueue(id, Input::ApplyDone(Box::new(done))),
             Err(e) => return self.on_fatal_error(id, &e),
         }
@@ -905,15 +979,18 @@ impl World {
 
     /// Returns whether `peer` runs and member `id` can exchange requests with it.
     pub(super) fn is_reachable(&self, id: u64, peer: u64) -> bool {
-        let runs = self.nodes.get(&peer).is_some_and(|node| node.process.is_some());
-        runs && !self.net.is_cut(id, peer) && !self.net.is_cut(peer, id)
+        let is_running = self.nodes.get(&peer).is_some_and(|node| node.process.is_some());
+        is_running && !self.net.is_cut(id, peer) && !self.net.is_cut(peer, id)
     }
 
     fn fetch_peer_versions(&mut self, id: u64) {
-        let version = |m: &pb::Member| {
-            (MemberId(m.id), self.is_reachable(id, m.id).then(|| "3.7.5".to_owned()))
+        let version_of = |peer: &pb::Member| {
+            let version = self.is_reachable(id, peer.id).then(|| "3.7.5".to_owned());
+            (MemberId(peer.id), version)
         };
-        let versions = self.members.1.iter().filter(|m| m.id != id).map(version).collect();
+        let (_, members) = &self.members;
+        let versions = members.iter().filter(|m| m.id != id).map(version_of).collect();
+
         let incarnation = self.nodes[&id].incarnation;
         let delay = self.rng.below(20_000);
         self.schedule_arrival(delay, id, Packet::Local(incarnation, Input::Versions(versions)));
@@ -922,27 +999,30 @@ impl World {
     // ---- watch streams ----
 
     fn watch(&mut self, id: u64) -> Result<(), String> {
-        let (now_us, plan) = (self.queue.now_us(), &self.plan);
+        let now_us = self.queue.now_us();
         let model = self.history.newest().clone();
         let state = self.published_state(id)?;
         let node = self.nodes.get_mut(&id).expect("the member is running");
-        let (incarnation, now_ms, paused) =
-            (node.incarnation, node.clock_ms(now_us), node.paused_until_us > now_us);
-        let pause = 1 + self.rng.below(4 * plan.request_every_us);
-        self.queue.schedule(pause, Event::Watch(id, incarnation));
-        let Some(streams) = node.streams.as_mut().filter(|_| !paused) else { return Ok(()) };
+        let now_ms = node.clock_ms(now_us);
+
+        let pause_us = 1 + self.rng.below(4 * self.plan.request_every_us);
+        self.queue.schedule(pause_us, Event::Watch(id, node.incarnation));
+
+        if node.paused_until_us > now_us {
+            return Ok(());
+        }
+        let Some(streams) = &mut node.streams else { return Ok(()) };
+
         match self.rng.below(6) {
             0 if !self.liveness_phase => {
-                let (serial, ttl, auth) = (self.next_call, plan.ttl, plan.auth);
-                let rng = &mut self.rng;
                 let mut generator = crate::ops::Generator {
-                    rng,
+                    rng: &mut self.rng,
                     model: &model,
-                    serial,
+                    serial: self.next_call,
                     member_id: id,
-                    ttl,
+                    ttl: self.plan.ttl,
                     big_values: false,
-                    auth,
+                    auth: self.plan.auth,
                 };
                 streams.act(&mut generator);
             }
@@ -953,6 +1033,7 @@ impl World {
                 streams.pump(n, now_ms, &state);
             }
         }
+
         self.capture_prev(id);
         Ok(())
     }
@@ -971,11 +1052,9 @@ impl World {
     pub(super) fn read_history(&mut self, id: u64) -> Result<(), String> {
         let visible = self.visible(id)?;
         let streams = self.nodes.get_mut(&id).and_then(|node| node.streams.as_mut());
-        let Some((streams, job)) =
-            streams.and_then(|streams| streams.take_job().map(|job| (streams, job)))
-        else {
-            return Ok(());
-        };
+        let Some(streams) = streams else { return Ok(()) };
+        let Some(job) = streams.take_job() else { return Ok(()) };
+
         match job.run(&*visible) {
             Ok(result) => {
                 streams.history(result);
@@ -987,28 +1066,30 @@ impl World {
 
     pub(super) fn capture_prev(&mut self, id: u64) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        if let (Some(streams), Some(process)) = (&mut node.streams, &mut node.process)
-            && let Some(on) = streams.want_prev.take()
-        {
+        let Some(streams) = &mut node.streams else { return };
+        let Some(process) = &mut node.process else { return };
+
+        if let Some(on) = streams.want_prev.take() {
             process.inbox.push_back(Input::CapturePrev(on));
         }
     }
 
     /// Moves a random watch client from another member, running or not, to member `to`.
     pub(super) fn move_watchers(&mut self, to: u64) {
-        let from: Vec<u64> = self
+        let candidates: Vec<u64> = self
             .nodes
             .values()
-            .filter(|n| n.id != to && n.streams.is_some())
-            .map(|n| n.id)
+            .filter(|node| node.id != to && node.streams.is_some())
+            .map(|node| node.id)
             .collect();
-        if from.is_empty() {
+        if candidates.is_empty() {
             return;
         }
-        let from = from[self.rng.below(from.len() as u64) as usize];
-        let rng = &mut self.rng;
+
+        let from = candidates[self.rng.below(candidates.len() as u64) as usize];
         let streams = self.nodes.get_mut(&from).and_then(|node| node.streams.as_mut());
-        if let Some(client) = streams.and_then(|streams| streams.detach_client(rng)) {
+        let Some(streams) = streams else { return };
+        if let Some(client) = streams.detach_client(&mut self.rng) {
             self.attach_client(from, to, client);
         }
     }
@@ -1018,6 +1099,7 @@ impl World {
         self.log_event(|| {
             format!("a client with {watchers} watchers moves from {from:x} to {to:x}")
         });
+
         let node = self.nodes.get_mut(&to).expect("the member is running");
         if let Some(streams) = &mut node.streams {
             streams.attach_client(client);
@@ -1027,17 +1109,20 @@ impl World {
 
     /// Opens or reopens a member's watch streams after it starts.
     pub(super) fn open_streams(&mut self, id: u64) {
-        let (streams, outbox) = (self.plan.streams, self.plan.outbox);
+        let Plan { streams: stream_count, outbox, .. } = self.plan;
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let incarnation = node.incarnation;
         let process = node.process.as_ref().expect("the member is running");
+
         match &mut node.streams {
             Some(streams) => streams.restart(&process.visible),
             None => {
-                node.streams = Some(Streams::new(&mut self.rng, streams, outbox, &process.visible))
+                let streams = Streams::new(&mut self.rng, stream_count, outbox, &process.visible);
+                node.streams = Some(streams);
             }
         }
-        if streams > 0 {
+
+        if stream_count > 0 {
             self.queue.schedule(1000, Event::Watch(id, incarnation));
         }
     }
@@ -1052,6 +1137,8 @@ mod tests {
         // With 1,000 random IDs, some share the low 16 bits from which peer URLs are derived.
         let world =
             World::new(1, Trace::new(false, Default::default()), |plan| plan.members = 1000);
-        assert_eq!(world.nodes.keys().map(|id| peer_url(*id)).collect::<BTreeSet<_>>().len(), 1000);
+
+        let urls: BTreeSet<_> = world.nodes.keys().map(|id| peer_url(*id)).collect();
+        assert_eq!(urls.len(), 1000);
     }
 }
