@@ -16,12 +16,14 @@ pub fn open(bytes: &[u8], options: store::Options) -> Result<Arc<Applied>, Strin
     let disk = SimDisk::new(SimOptions { seed: 0, capacity: u64::MAX });
     let path = Path::new("/db");
     let wrap = |e: &dyn std::fmt::Display| format!("failed to open the database snapshot: {e}");
+
     let file = disk.shared().open(path, OpenOptions::create()).map_err(|e| wrap(&e))?;
     file.write_at(bytes, 0).map_err(|e| wrap(&e))?;
     drop(file);
 
     let mut store = Store::open(disk.shared(), path, options).map_err(|e| wrap(&e))?;
-    Ok(store.publish().0)
+    let (applied, _) = store.publish();
+    Ok(applied)
 }
 
 /// Checks that a database snapshot's state and HashKV match the model.
@@ -31,18 +33,19 @@ pub fn open(bytes: &[u8], options: store::Options) -> Result<Arc<Applied>, Strin
 pub fn check(applied: &Applied, model: &Model) -> Result<(), String> {
     verify::compare(model, applied)
         .map_err(|e| format!("database snapshot differs from the model: {e}"))?;
+
     if model.is_empty() {
         return Ok(());
     }
+
     let hash = applied
         .hash_kv(Revision(0), &|_| ())
         .map_err(|e| format!("failed to hash the database snapshot: {e}"))?
         .hash;
-    match hash == model.hash_kv(model.revision) {
-        true => Ok(()),
-        false => Err(format!(
-            "database snapshot has HashKV {hash:08x}, expected {:08x}",
-            model.hash_kv(model.revision)
-        )),
+    let expected = model.hash_kv(model.revision);
+    if hash != expected {
+        return Err(format!("database snapshot has HashKV {hash:08x}, expected {expected:08x}"));
     }
+
+    Ok(())
 }

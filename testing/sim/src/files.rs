@@ -20,20 +20,25 @@ pub fn check_go_compatible(disk: &SharedDisk) -> Result<u64, String> {
 }
 
 fn recover_like_go(disk: &SharedDisk) -> Result<u64, WalError> {
-    let (wal_dir, snap_dir) = (Path::new("/data/member/wal"), Path::new("/data/member/snap"));
+    let wal_dir = Path::new("/data/member/wal");
+    let snap_dir = Path::new("/data/member/snap");
     if !wal::exists(disk, wal_dir)? {
         return Ok(0);
     }
+
     let recorded = wal::valid_snapshots(disk, wal_dir)?;
     let snapshotter = Snapshotter::new(disk.clone(), snap_dir);
     let names = snapshotter.list()?;
-    let readable = names
+
+    // Find the newest readable `.snap` file that the WAL records.
+    let mut readable = names
         .iter()
         .filter_map(|name| snapshotter.load(name).ok())
         .map(|snapshot| snapshot.metadata);
-    let newest = readable
-        .filter_map(|m| recorded.iter().find(|r| (r.index, r.term) == (m.index, m.term)))
-        .next();
+    let newest = readable.find_map(|file| {
+        recorded.iter().find(|record| (record.index, record.term) == (file.index, file.term))
+    });
+
     Wal::read_only(disk, wal_dir, newest.unwrap_or(&WalSnapshot::default()))?;
     Ok(recorded.last().map_or(0, |snapshot| snapshot.index.0))
 }
@@ -56,6 +61,7 @@ pub fn with_checkpoint(options: store::Options, variant: usize) -> store::Option
         slice_bytes: 256 << (variant % 5),
         min_free_bytes: 256 << 10,
     };
+
     store::Options {
         checkpoint: (!variant.is_multiple_of(4)).then_some(checkpoint),
         checksums: Some("/data/member/db.checksums".into()),

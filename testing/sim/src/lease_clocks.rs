@@ -28,32 +28,30 @@ pub struct LeaseClocks(BTreeMap<i64, LeaseClock>);
 impl LeaseClocks {
     /// Starts tracking newly granted leases in `model` and drops revoked ones.
     pub fn update(&mut self, model: &Model, now_ms: u64) {
-        self.0.retain(|id, c| model.lease(*id).is_some_and(|(_, grant)| grant == c.grant));
+        // A different grant number means that the ID was reused for a new lease.
+        self.0.retain(|id, clock| model.lease(*id).is_some_and(|(_, grant)| grant == clock.grant));
+
         for id in model.lease_ids() {
             let Some((ttl, grant)) = model.lease(id) else { continue };
             let ttl_ms = ttl as u64 * 1000;
-            let at = now_ms + ttl_ms;
-            self.0.entry(id).or_insert(LeaseClock {
-                grant,
-                ttl_ms,
-                earliest_ms: at,
-                latest_ms: at,
-            });
+            let expiry_ms = now_ms + ttl_ms;
+            let clock = LeaseClock { grant, ttl_ms, earliest_ms: expiry_ms, latest_ms: expiry_ms };
+            self.0.entry(id).or_insert(clock);
         }
     }
 
     /// Records that a renewal was requested. It may take effect from now on.
     pub fn renewal_requested(&mut self, id: i64, now_ms: u64) {
-        if let Some(c) = self.0.get_mut(&id) {
-            c.latest_ms = c.latest_ms.max(now_ms + c.ttl_ms);
+        if let Some(clock) = self.0.get_mut(&id) {
+            clock.latest_ms = clock.latest_ms.max(now_ms + clock.ttl_ms);
         }
     }
 
     /// Records that the renewal requested at `sent_ms` was acknowledged at `now_ms`.
     pub fn renewed(&mut self, id: i64, sent_ms: u64, now_ms: u64) {
-        if let Some(c) = self.0.get_mut(&id) {
-            c.earliest_ms = sent_ms + c.ttl_ms;
-            c.latest_ms = c.latest_ms.max(now_ms + c.ttl_ms);
+        if let Some(clock) = self.0.get_mut(&id) {
+            clock.earliest_ms = sent_ms + clock.ttl_ms;
+            clock.latest_ms = clock.latest_ms.max(now_ms + clock.ttl_ms);
         }
     }
 
@@ -63,26 +61,30 @@ impl LeaseClocks {
     /// `checkpointed_ms` is the time the previous leader was last active, or `None` if lease
     /// checkpoints are disabled.
     pub fn elected(&mut self, now_ms: u64, extend_ms: u64, checkpointed_ms: Option<u64>) {
-        for c in self.0.values_mut() {
-            let left = checkpointed_ms
-                .map_or(u64::MAX, |at| c.latest_ms.saturating_sub(at) + CHECKPOINT_WITHIN_MS);
-            c.latest_ms = now_ms + left.min(c.ttl_ms) + extend_ms;
+        for clock in self.0.values_mut() {
+            let remaining_ms = match checkpointed_ms {
+                Some(active_ms) => clock.latest_ms.saturating_sub(active_ms) + CHECKPOINT_WITHIN_MS,
+                None => u64::MAX,
+            };
+            clock.latest_ms = now_ms + remaining_ms.min(clock.ttl_ms) + extend_ms;
         }
     }
 
     pub fn may_expire(&self, id: i64, now_ms: u64) -> bool {
-        self.0.get(&id).is_some_and(|c| c.earliest_ms <= now_ms)
+        self.0.get(&id).is_some_and(|clock| clock.earliest_ms <= now_ms)
     }
 
     /// Returns the ID of a lease that should have been revoked by `now_ms`, if any.
     pub fn overdue(&self, now_ms: u64) -> Option<i64> {
-        self.0.iter().find(|(_, c)| c.latest_ms + REVOKED_WITHIN_MS <= now_ms).map(|(id, _)| *id)
+        let is_overdue = |clock: &LeaseClock| clock.latest_ms + REVOKED_WITHIN_MS <= now_ms;
+        self.0.iter().find(|(_, clock)| is_overdue(clock)).map(|(id, _)| *id)
     }
 
     /// Returns the minimum and maximum remaining TTL that may be reported for the lease, in whole
     /// seconds.
     pub fn ttl_bounds(&self, id: i64, now_ms: u64) -> Option<(i64, i64)> {
-        let left = |at: u64| (at as i64 - now_ms as i64) / 1000;
-        self.0.get(&id).map(|c| (left(c.earliest_ms), left(c.latest_ms)))
+        let clock = self.0.get(&id)?;
+        let seconds_until = |time_ms: u64| (time_ms as i64 - now_ms as i64) / 1000;
+        Some((seconds_until(clock.earliest_ms), seconds_until(clock.latest_ms)))
     }
 }

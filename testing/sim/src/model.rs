@@ -112,14 +112,15 @@ impl Model {
         auth_info: &AuthInfo,
         index: u64,
     ) -> Result<Response, api::Error> {
-        if op.is_blocked_by_corrupt_alarm()
-            && self.alarms.iter().any(|(_, kind)| *kind == pb::AlarmType::Corrupt as i32)
-        {
+        let is_corrupt_alarm = |(_, kind): &(u64, i32)| *kind == pb::AlarmType::Corrupt as i32;
+        if op.is_blocked_by_corrupt_alarm() && self.alarms.iter().any(is_corrupt_alarm) {
             return Err(api::Error::Corrupt);
         }
         if op.uses_quota() && self.has_nospace_alarm() {
             return Err(api::Error::NoSpace);
         }
+
+        // Check permissions. Auth requests check their own.
         match op {
             Op::Put(r) => self.check_put_permission(auth_info, r)?,
             Op::Delete(r) => self.check_delete(auth_info, r)?,
@@ -128,15 +129,16 @@ impl Model {
             Op::Auth(r) => return self.apply_auth(r, auth_info, index),
             Op::Grant { .. } | Op::Compact(_) | Op::Alarm(_) | Op::Downgrade(_) => {}
         }
+
         match op {
             Op::Put(r) => {
                 self.check_put(r)?;
-                let mut response = self.write(|w| w.put(r));
+                let mut response = self.write(|txn| txn.put(r));
                 response.header = self.header();
                 Ok(Response::Put(response))
             }
             Op::Delete(r) => {
-                let mut response = self.write(|w| w.delete(r));
+                let mut response = self.write(|txn| txn.delete(r));
                 response.header = self.header();
                 Ok(Response::DeleteRange(response))
             }
@@ -145,9 +147,11 @@ impl Model {
                 if self.leases.contains_key(id) {
                     return Err(api::Error::LeaseExist);
                 }
+
                 let ttl = (*ttl).max(MIN_LEASE_TTL);
                 self.grants += 1;
                 self.leases.insert(*id, (ttl, self.grants));
+
                 let header = self.header();
                 Ok(Response::LeaseGrant(pb::LeaseGrantResponse {
                     header,
@@ -167,7 +171,7 @@ impl Model {
             Op::Alarm(r) => Ok(Response::Alarm(self.alarm(r))),
             Op::Auth(_) => unreachable!("auth requests are handled above"),
             Op::Downgrade(r) => {
-                self.downgrade = (!r.version.is_empty()).then(|| r.version.clone());
+                self.downgrade = if r.version.is_empty() { None } else { Some(r.version.clone()) };
                 Ok(Response::Downgrade(pb::DowngradeResponse::default()))
             }
         }
@@ -184,11 +188,15 @@ impl Model {
             .as_deref()
             .and_then(minor)
             .ok_or(api::Error::ClusterVersionUnavailable)?;
-        match (target + 1 == current, &self.downgrade) {
-            (false, _) => Err(api::Error::InvalidDowngradeTargetVersion),
-            (true, Some(_)) => Err(api::Error::DowngradeInProcess),
-            (true, None) => Ok(()),
+
+        if target + 1 != current {
+            return Err(api::Error::InvalidDowngradeTargetVersion);
         }
+        if self.downgrade.is_some() {
+            return Err(api::Error::DowngradeInProcess);
+        }
+
+        Ok(())
     }
 
     fn header(&self) -> Option<pb::ResponseHeader> {
@@ -204,11 +212,14 @@ impl Model {
         let main = self.revision + 1;
         let mut txn = WriteTxn { model: self, main, events: Vec::new() };
         let result = change(&mut txn);
+
+        // A transaction that changes nothing does not create a revision.
         let events = txn.events;
         if !events.is_empty() {
             self.revision = main;
             self.history.push(Rc::new(events));
         }
+
         result
     }
 
@@ -216,16 +227,24 @@ impl Model {
         if r.lease != 0 && !self.leases.contains_key(&r.lease) {
             return Err(api::Error::LeaseNotFound);
         }
-        if (r.ignore_value || r.ignore_lease) && !self.live.contains_key(&r.key) {
+
+        let needs_existing_key = r.ignore_value || r.ignore_lease;
+        if needs_existing_key && !self.live.contains_key(&r.key) {
             return Err(api::Error::KeyNotFound);
         }
+
         Ok(())
     }
 
     fn revoke(&mut self, id: i64) -> Result<(), api::Error> {
         let keys = self.attached(id);
         self.leases.remove(&id).ok_or(api::Error::LeaseNotFound)?;
-        self.write(|w| keys.iter().for_each(|key| drop(w.delete_key(key))));
+
+        self.write(|txn| {
+            for key in &keys {
+                txn.delete_key(key);
+            }
+        });
         Ok(())
     }
 
@@ -241,31 +260,43 @@ impl Model {
         if revision > self.revision {
             return Err(api::Error::FutureRev);
         }
+
         self.compacted = revision;
         self.compactions.push(revision);
+
+        // Of the records up to `revision`, keep only each key's newest. If that is a tombstone,
+        // keep it only if it is at exactly `revision`.
         let newest = self.newest_at(revision);
-        self.records.retain(|r| {
-            let is_newest = newest.get(&r.key) == Some(&(r.main, r.sub));
-            r.main > revision || is_newest && (r.kv.is_some() || r.main == revision)
+        self.records.retain(|record| {
+            let is_newest = newest.get(&record.key) == Some(&(record.main, record.sub));
+            let is_older_tombstone = record.kv.is_none() && record.main < revision;
+            record.main > revision || (is_newest && !is_older_tombstone)
         });
+
         Ok(())
     }
 
     fn alarm(&mut self, r: &pb::AlarmRequest) -> pb::AlarmResponse {
         use pb::alarm_request::AlarmAction;
+
         let target = (r.member_id, r.alarm);
-        let none = r.alarm == pb::AlarmType::None as i32;
+        let is_type_none = r.alarm == pb::AlarmType::None as i32;
         let found: Vec<(u64, i32)> = match r.action() {
             AlarmAction::Get => {
-                self.alarms.iter().filter(|a| none || a.1 == r.alarm).copied().collect()
+                let is_requested = |(_, kind): &(u64, i32)| is_type_none || *kind == r.alarm;
+                self.alarms.iter().copied().filter(is_requested).collect()
             }
-            AlarmAction::Activate if none => Vec::new(),
+            AlarmAction::Activate if is_type_none => Vec::new(),
             AlarmAction::Activate => {
                 self.alarms.insert(target);
                 vec![target]
             }
-            AlarmAction::Deactivate => self.alarms.take(&target).into_iter().collect(),
+            AlarmAction::Deactivate => {
+                let was_active = self.alarms.remove(&target);
+                if was_active { vec![target] } else { Vec::new() }
+            }
         };
+
         let alarms = found
             .into_iter()
             .map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm })
@@ -275,8 +306,9 @@ impl Model {
 
     /// Returns the `(main, sub)` revision of each key's latest change at or before `revision`.
     fn newest_at(&self, revision: i64) -> BTreeMap<Bytes, (i64, i64)> {
-        let old = self.records.iter().filter(|r| r.main <= revision);
-        old.map(|r| (r.key.clone(), (r.main, r.sub))).collect()
+        // Records are in revision order, so a key's later changes replace its earlier ones.
+        let records = self.records.iter().filter(|record| record.main <= revision);
+        records.map(|record| (record.key.clone(), (record.main, record.sub))).collect()
     }
 
     fn keys_in(&self, key: &Bytes, end: &Bytes) -> Vec<Bytes> {
@@ -286,12 +318,13 @@ impl Model {
     /// Returns all key-value pairs as of `revision`.
     fn at(&self, revision: i64) -> Vec<KeyValue> {
         let mut state = BTreeMap::new();
-        for r in self.records.iter().filter(|r| r.main <= revision) {
-            match &r.kv {
-                Some(kv) => drop(state.insert(r.key.clone(), kv.clone())),
-                None => drop(state.remove(&r.key)),
-            }
+        for record in self.records.iter().filter(|record| record.main <= revision) {
+            match &record.kv {
+                Some(kv) => state.insert(record.key.clone(), kv.clone()),
+                None => state.remove(&record.key),
+            };
         }
+
         state.into_values().collect()
     }
 
@@ -313,8 +346,8 @@ impl Model {
 
     /// Returns the lease with the longest granted TTL, if that is at least `ttl` seconds.
     pub fn long_lease(&self, ttl: i64) -> Option<i64> {
-        let longest = self.leases.iter().max_by_key(|(_, (granted, _))| *granted);
-        longest.filter(|(_, (granted, _))| *granted >= ttl).map(|(id, _)| *id)
+        let (id, (granted, _)) = self.leases.iter().max_by_key(|(_, (granted, _))| *granted)?;
+        (*granted >= ttl).then_some(*id)
     }
 
     pub fn lease_ids(&self) -> Vec<i64> {
@@ -334,10 +367,13 @@ impl Model {
     /// `event` must be borrowed from this model. It is compared by address, since two deletions of
     /// a key in one revision are otherwise equal.
     pub fn may_be_compacted(&self, event: &KeyEvent) -> bool {
-        let KeyEvent { kv, .. } = event;
-        let last = || self.events(kv.mod_revision).iter().rfind(|other| other.kv.key == kv.key);
-        self.compactions.contains(&kv.mod_revision)
-            && !last().is_some_and(|last| std::ptr::eq(last, event))
+        let kv = &event.kv;
+        if !self.compactions.contains(&kv.mod_revision) {
+            return false;
+        }
+
+        let last = self.events(kv.mod_revision).iter().rfind(|other| other.kv.key == kv.key);
+        !last.is_some_and(|last| std::ptr::eq(last, event))
     }
 
     pub fn value(&self, key: &Bytes) -> Option<Bytes> {
@@ -350,35 +386,49 @@ impl Model {
 
     /// Returns the events of `revision`, or an empty slice if it is outside `2..=self.revision`.
     pub fn events(&self, revision: i64) -> &[KeyEvent] {
-        let at = usize::try_from(revision - 2).ok();
-        at.and_then(|at| self.history.get(at)).map_or(&[], |h| h.as_slice())
+        let Ok(position) = usize::try_from(revision - 2) else { return &[] };
+        self.history.get(position).map_or(&[], |events| events.as_slice())
     }
 }
 
 impl WriteTxn<'_> {
     fn put(&mut self, r: &pb::PutRequest) -> pb::PutResponse {
         let old = self.model.live.get(&r.key).cloned();
+        let value = match &old {
+            Some(old) if r.ignore_value => old.value.clone(),
+            _ => r.value.clone(),
+        };
+        let lease = match &old {
+            Some(old) if r.ignore_lease => old.lease,
+            _ => r.lease,
+        };
         let kv = KeyValue {
             key: r.key.clone(),
             create_revision: old.as_ref().map_or(self.main, |kv| kv.create_revision),
             mod_revision: self.main,
             version: old.as_ref().map_or(0, |kv| kv.version) + 1,
-            value: old
-                .as_ref()
-                .filter(|_| r.ignore_value)
-                .map_or(r.value.clone(), |kv| kv.value.clone()),
-            lease: old.as_ref().filter(|_| r.ignore_lease).map_or(r.lease, |kv| kv.lease),
+            value,
+            lease,
         };
+
         self.model.live.insert(r.key.clone(), kv.clone());
         self.record(&r.key, Some(kv.clone()));
+
         let prev = self.prev_kv(old.clone());
         self.events.push(KeyEvent { delete: false, kv, prev });
-        pb::PutResponse { header: None, prev_kv: old.filter(|_| r.prev_kv) }
+
+        pb::PutResponse { header: None, prev_kv: if r.prev_kv { old } else { None } }
     }
 
     fn delete(&mut self, r: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
         let keys = self.model.keys_in(&r.key, &r.range_end);
-        let old: Vec<KeyValue> = keys.iter().filter_map(|key| self.delete_key(key)).collect();
+        let mut old = Vec::new();
+        for key in &keys {
+            if let Some(kv) = self.delete_key(key) {
+                old.push(kv);
+            }
+        }
+
         let deleted = old.len() as i64;
         pb::DeleteRangeResponse {
             header: None,
@@ -390,9 +440,11 @@ impl WriteTxn<'_> {
     fn delete_key(&mut self, key: &Bytes) -> Option<KeyValue> {
         let old = self.model.live.remove(key);
         self.record(key, None);
+
         let kv = KeyValue { key: key.clone(), mod_revision: self.main, ..KeyValue::default() };
         let prev = self.prev_kv(old.clone());
         self.events.push(KeyEvent { delete: true, kv, prev });
+
         old
     }
 
@@ -433,12 +485,15 @@ mod tests {
         let put = |k: &'static str| Op::Put(pb::PutRequest { key: k.into(), ..Default::default() });
         let compact = |revision| Op::Compact(pb::CompactionRequest { revision, physical: false });
         let delete = Op::Delete(pb::DeleteRangeRequest { key: "b".into(), ..Default::default() });
+
         for op in [put("a"), put("a"), put("b"), delete] {
             m.apply(&op).unwrap();
         }
         assert_eq!(m.revision, 5);
+
         m.apply(&compact(5)).unwrap();
         assert_eq!(m.records.len(), 2);
+
         assert_eq!(m.apply(&compact(5)), Err(api::Error::Compacted));
         assert_eq!(m.apply(&compact(9)), Err(api::Error::FutureRev));
         assert_eq!(m.events(5)[0].prev.as_ref().unwrap().mod_revision, 4);

@@ -138,8 +138,10 @@ pub struct Generator<'a> {
 
 impl Generator<'_> {
     pub fn op(&mut self) -> Op {
-        let full = self.model.has_nospace_alarm();
-        match self.rng.below(if full { 44 } else { 40 }) {
+        // The extra choices all deactivate the alarm, so that writes resume sooner.
+        let choices = if self.model.has_nospace_alarm() { 44 } else { 40 };
+
+        match self.rng.below(choices) {
             0..=14 => Op::Put(self.put_request()),
             15..=19 => Op::Delete(self.delete_request()),
             20..=28 => Op::Txn(self.txn_request()),
@@ -159,14 +161,17 @@ impl Generator<'_> {
     /// Generates a downgrade request, most often with the only valid target version.
     pub fn downgrade(&mut self) -> pb::DowngradeRequest {
         use pb::downgrade_request::DowngradeAction;
+
         let action = match self.rng.below(4) {
             0 => DowngradeAction::Validate,
             1..=2 => DowngradeAction::Enable,
             _ => DowngradeAction::Cancel,
         };
-        let version =
-            ["3.6.0", "3.6.0", "3.6.0", "3.5.0", "3.7.0", "x"][self.rng.below(6) as usize];
+
+        let versions = ["3.6.0", "3.6.0", "3.6.0", "3.5.0", "3.7.0", "x"];
+        let version = versions[self.rng.below(6) as usize];
         let version = if action == DowngradeAction::Cancel { "" } else { version };
+
         pb::DowngradeRequest { action: action as i32, version: version.into() }
     }
 
@@ -176,12 +181,15 @@ impl Generator<'_> {
 
     /// Generates a `(key, range_end)` pair for a single key, a bounded range or an unbounded range.
     pub fn span(&mut self) -> (Bytes, Bytes) {
-        let (key, end) = (self.key(), self.end());
-        match self.auth && end.len() > 1 && end <= key {
-            true if end == key => (key, Bytes::new()),
-            true => (end, key),
-            false => (key, end),
+        let key = self.key();
+        let end = self.end();
+
+        let is_empty_or_inverted = end.len() > 1 && end <= key;
+        if self.auth && is_empty_or_inverted {
+            return if end == key { (key, Bytes::new()) } else { (end, key) };
         }
+
+        (key, end)
     }
 
     fn end(&mut self) -> Bytes {
@@ -206,8 +214,10 @@ impl Generator<'_> {
             1..=4 => 6000,
             _ => 1 + self.rng.below(40),
         };
+
+        let filler = b'a' + self.rng.below(26) as u8;
         let mut value = format!("{}:", self.serial).into_bytes();
-        value.resize(value.len() + size as usize, b'a' + self.rng.below(26) as u8);
+        value.resize(value.len() + size as usize, filler);
         value.into()
     }
 
@@ -221,6 +231,7 @@ impl Generator<'_> {
         if leases.is_empty() || self.rng.one_in(10) {
             return 1 + self.rng.below(self.serial) as i64;
         }
+
         leases[self.rng.below(leases.len() as u64) as usize]
     }
 
@@ -239,9 +250,11 @@ impl Generator<'_> {
     }
 
     fn put_to(&mut self, key: Bytes) -> pb::PutRequest {
-        let (ignore_value, ignore_lease) = (self.rng.one_in(12), self.rng.one_in(12));
+        let ignore_value = self.rng.one_in(12);
+        let ignore_lease = self.rng.one_in(12);
         let value = if ignore_value { Bytes::new() } else { self.value() };
         let lease = if ignore_lease { 0 } else { self.lease() };
+
         pb::PutRequest {
             key,
             value,
@@ -262,6 +275,7 @@ impl Generator<'_> {
         // Occasionally request a future revision.
         let ahead = if self.rng.one_in(12) { 40 } else { 0 };
         let revision = (self.model.revision + ahead - back).max(1);
+
         Op::Compact(pb::CompactionRequest { revision, physical: self.rng.one_in(3) })
     }
 
@@ -274,22 +288,24 @@ impl Generator<'_> {
     }
 
     pub fn range_request(&mut self) -> pb::RangeRequest {
-        let old = self.rng.one_in(3);
+        let is_historical = self.rng.one_in(3);
         let back = self.rng.below(40) as i64;
         let (key, range_end) = if self.rng.one_in(3) {
             (Bytes::from_static(&[0]), Bytes::from_static(&[0]))
         } else {
             self.span()
         };
+
         let mut request = pb::RangeRequest {
             key,
             range_end,
-            revision: if old { (self.model.revision - back).max(0) } else { 0 },
+            revision: if is_historical { (self.model.revision - back).max(0) } else { 0 },
             limit: if self.rng.one_in(3) { self.rng.below(4) as i64 } else { 0 },
             count_only: self.rng.one_in(6),
             keys_only: self.rng.one_in(6),
             ..pb::RangeRequest::default()
         };
+
         self.add_sort_and_filters(&mut request);
         request
     }
@@ -303,14 +319,21 @@ impl Generator<'_> {
     /// Occasionally adds a sort order and revision filters to the request.
     fn add_sort_and_filters(&self, r: &mut pb::RangeRequest) {
         let mut rng = self.fork_rng();
+
         if rng.one_in(3) {
-            (r.sort_order, r.sort_target) = (rng.below(3) as i32, rng.below(5) as i32);
+            r.sort_order = rng.below(3) as i32;
+            r.sort_target = rng.below(5) as i32;
         }
+
         if rng.one_in(4) {
-            let now = self.model.revision;
-            let mut near = || if rng.one_in(2) { (now - rng.below(40) as i64).max(0) } else { 0 };
-            (r.min_mod_revision, r.max_mod_revision) = (near(), near());
-            (r.min_create_revision, r.max_create_revision) = (near(), near());
+            let current = self.model.revision;
+            let mut recent_or_unset =
+                || if rng.one_in(2) { (current - rng.below(40) as i64).max(0) } else { 0 };
+
+            r.min_mod_revision = recent_or_unset();
+            r.max_mod_revision = recent_or_unset();
+            r.min_create_revision = recent_or_unset();
+            r.max_create_revision = recent_or_unset();
         }
     }
 
@@ -322,9 +345,13 @@ impl Generator<'_> {
 
     fn any_txn(&mut self) -> pb::TxnRequest {
         let mut keys: Vec<Bytes> = (0..KEYS).map(|n| Bytes::from(format!("k{n:02}"))).collect();
-        for at in (1..keys.len()).rev() {
-            keys.swap(at, self.rng.below(at as u64 + 1) as usize);
+
+        // Shuffle the keys (Fisher-Yates).
+        for position in (1..keys.len()).rev() {
+            let other = self.rng.below(position as u64 + 1) as usize;
+            keys.swap(position, other);
         }
+
         self.txn_of(&mut keys, 2)
     }
 
@@ -333,22 +360,36 @@ impl Generator<'_> {
     fn txn_of(&mut self, keys: &mut Vec<Bytes>, depth: u32) -> pb::TxnRequest {
         let compares = self.rng.below(3);
         let compare = (0..compares).map(|_| self.compare()).collect();
-        let mut others = keys.clone();
-        let (success, failure) = (self.branch(keys, depth), self.branch(&mut others, depth));
-        keys.truncate(others.len());
+
+        let mut failure_keys = keys.clone();
+        let success = self.branch(keys, depth);
+        let failure = self.branch(&mut failure_keys, depth);
+
+        // Leave only the keys that neither branch has used.
+        keys.truncate(failure_keys.len());
+
         pb::TxnRequest { compare, success, failure }
     }
 
     fn branch(&mut self, keys: &mut Vec<Bytes>, depth: u32) -> Vec<pb::RequestOp> {
-        let n = self.rng.below(4);
-        let ops = (0..n).filter_map(|_| match self.rng.below(8) {
-            0..=3 => keys.pop().map(|key| TxnOp::RequestPut(self.put_to(key))),
-            4 => Some(TxnOp::RequestDeleteRange(self.delete_request())),
-            5..=6 => Some(TxnOp::RequestRange(self.range_in_txn())),
-            _ if depth > 0 => Some(TxnOp::RequestTxn(self.txn_of(keys, depth - 1))),
-            _ => None,
-        });
-        ops.map(|op| pb::RequestOp { request: Some(op) }).collect()
+        let attempts = self.rng.below(4);
+
+        let mut ops = Vec::new();
+        for _ in 0..attempts {
+            let op = match self.rng.below(8) {
+                0..=3 => {
+                    let Some(key) = keys.pop() else { continue };
+                    TxnOp::RequestPut(self.put_to(key))
+                }
+                4 => TxnOp::RequestDeleteRange(self.delete_request()),
+                5..=6 => TxnOp::RequestRange(self.range_in_txn()),
+                _ if depth > 0 => TxnOp::RequestTxn(self.txn_of(keys, depth - 1)),
+                _ => continue,
+            };
+            ops.push(pb::RequestOp { request: Some(op) });
+        }
+
+        ops
     }
 
     /// Generates a range for a transaction, occasionally at a future revision.
@@ -367,25 +408,29 @@ impl Generator<'_> {
             2 => CompareResult::Less,
             _ => CompareResult::NotEqual,
         };
-        let near = (self.model.revision - self.rng.below(20) as i64).max(0);
-        let (target, union) = match self.rng.below(5) {
+
+        let recent = (self.model.revision - self.rng.below(20) as i64).max(0);
+        let (target, mut union) = match self.rng.below(5) {
             0 => (CompareTarget::Version, TargetUnion::Version(self.rng.below(3) as i64)),
-            1 => (
-                CompareTarget::Create,
-                TargetUnion::CreateRevision(if self.rng.one_in(2) { 0 } else { near }),
-            ),
-            2 => (CompareTarget::Mod, TargetUnion::ModRevision(near)),
+            1 => {
+                let revision = if self.rng.one_in(2) { 0 } else { recent };
+                (CompareTarget::Create, TargetUnion::CreateRevision(revision))
+            }
+            2 => (CompareTarget::Mod, TargetUnion::ModRevision(recent)),
             3 => (CompareTarget::Lease, TargetUnion::Lease(self.lease())),
             _ => (CompareTarget::Value, TargetUnion::Value(self.value())),
         };
-        let (key, range_end) = self.span();
-        let same =
-            self.model.value(&key).filter(|_| target == CompareTarget::Value && self.rng.one_in(2));
-        let (union, range_end) = match same {
-            // Compare with the key's current value, as a compare-and-swap does.
-            Some(value) => (TargetUnion::Value(value), Bytes::new()),
-            None => (union, range_end),
-        };
+        let (key, mut range_end) = self.span();
+
+        // Sometimes compare with the key's current value, as a compare-and-swap does.
+        if let Some(value) = self.model.value(&key)
+            && target == CompareTarget::Value
+            && self.rng.one_in(2)
+        {
+            union = TargetUnion::Value(value);
+            range_end = Bytes::new();
+        }
+
         pb::Compare {
             result: result as i32,
             target: target as i32,

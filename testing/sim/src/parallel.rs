@@ -28,27 +28,40 @@ pub fn for_each_ordered<I: Copy + Send, T: Send>(
 ) {
     let items = Mutex::new(items.enumerate());
     let next = || items.lock().unwrap_or_else(PoisonError::into_inner).next();
+
     thread::scope(|scope| {
-        let (results, arrived) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         for _ in 0..threads.max(1) {
-            let (results, next, run) = (results.clone(), &next, &run);
-            // The receiver is dropped when `on_result` stops early, which ends this loop.
+            let sender = sender.clone();
+            let next = &next;
+            let run = &run;
             let worker = move || {
-                while let Some((at, item)) = next()
-                    && results.send((at, item, run(item))).is_ok()
-                {}
+                while let Some((position, item)) = next() {
+                    let result = run(item);
+
+                    // The receiver is dropped when `on_result` stops early.
+                    if sender.send((position, item, result)).is_err() {
+                        break;
+                    }
+                }
             };
+
             thread::Builder::new()
                 .stack_size(STACK_BYTES)
                 .spawn_scoped(scope, worker)
                 .expect("failed to spawn a worker thread");
         }
-        drop(results);
-        let (mut early, mut due) = (BTreeMap::new(), 0);
-        for (at, item, result) in arrived {
-            early.insert(at, (item, result));
-            while let Some((item, result)) = early.remove(&due) {
-                due += 1;
+
+        // The receiver waits for more results until every sender is dropped.
+        drop(sender);
+
+        // Hold back each result until all earlier ones have been reported.
+        let mut buffered = BTreeMap::new();
+        let mut next_position = 0;
+        for (position, item, result) in receiver {
+            buffered.insert(position, (item, result));
+            while let Some((item, result)) = buffered.remove(&next_position) {
+                next_position += 1;
                 if on_result(item, result).is_break() {
                     return;
                 }
@@ -72,6 +85,7 @@ pub fn find_map<I: Copy + Send, T: Send>(
             ControlFlow::Break(())
         }
     });
+
     found
 }
 
@@ -90,11 +104,13 @@ mod tests {
             }
             n * n
         };
+
         let mut seen = Vec::new();
         for_each_ordered(2, 0..100, run, |n, square| {
             seen.push((n, square));
             ControlFlow::Continue(())
         });
+
         assert_eq!(seen, (0..100).map(|n| (n, n * n)).collect::<Vec<_>>());
     }
 

@@ -137,13 +137,13 @@ pub struct Streams {
 }
 
 fn new_service(applied: &Applied, progress_interval_ms: u64) -> WatchService<()> {
-    let (header, max_request_bytes) = (applied.header(), 1 << 10);
+    let header = applied.header();
     WatchService::new(Config {
         member_id: MemberId(header.member_id),
         cluster_id: ClusterId(header.cluster_id),
         revision: applied.revision(),
         term: applied.term(),
-        max_request_bytes,
+        max_request_bytes: 1 << 10,
         progress_interval_ms,
         outbox_max: OUTBOX_MAX,
     })
@@ -183,6 +183,7 @@ impl Streams {
             compacted: 0,
             forbidden: 0,
         };
+
         for _ in 0..clients {
             let slowness = [1, 1, 2, 30][rng.below(4) as usize];
             streams.clients.push(Client {
@@ -200,25 +201,38 @@ impl Streams {
                 slowness,
             });
         }
-        (0..streams.clients.len()).for_each(|at| streams.connect(at));
+
+        for client_index in 0..streams.clients.len() {
+            streams.connect(client_index);
+        }
+
         streams
     }
 
     /// Creates a new hub after a member restart and reconnects every client.
     pub fn restart(&mut self, applied: &Applied) {
         self.service = new_service(applied, self.progress_interval_ms);
-        (self.feed, self.subscribed, self.revision) =
-            (Feed::default(), false, applied.revision().0);
+        self.feed = Feed::default();
+        self.subscribed = false;
+        self.revision = applied.revision().0;
+
         self.inbox.clear();
-        (self.unsent, self.job, self.want_prev) = (None, None, None);
-        (0..self.clients.len()).for_each(|at| self.connect(at));
+        self.unsent = None;
+        self.job = None;
+        self.want_prev = None;
+
+        for client_index in 0..self.clients.len() {
+            self.connect(client_index);
+        }
     }
 
     /// Opens a new stream for the client and resumes its watchers from their next revision.
-    fn connect(&mut self, at: usize) {
+    fn connect(&mut self, client_index: usize) {
         self.next_stream += 1;
         let stream = StreamId(self.next_stream);
-        let client = &mut self.clients[at];
+
+        // Discard the state of the previous stream.
+        let client = &mut self.clients[client_index];
         client.stream = stream;
         client.requests.clear();
         client.responses.clear();
@@ -227,38 +241,51 @@ impl Streams {
         client.canceling.clear();
         client.progress = None;
         client.permissions.clear();
+
         client.requests.push_back(Input::Open(stream));
-        let lost = std::mem::take(&mut client.creating).into_iter().map(|(spec, _)| spec);
-        let resumed = std::mem::take(&mut client.watchers).into_values().map(|w| {
-            let request = pb::WatchCreateRequest { start_revision: w.cursor, ..w.spec.request };
+
+        // Recreate the established watchers, then repeat the create requests without a response.
+        let creating = std::mem::take(&mut client.creating);
+        let watchers = std::mem::take(&mut client.watchers);
+        let lost = creating.into_iter().map(|(spec, _)| spec);
+        let resumed = watchers.into_values().map(|watcher| {
+            let request =
+                pb::WatchCreateRequest { start_revision: watcher.cursor, ..watcher.spec.request };
             Spec { request }
         });
+
         let specs: Vec<Spec> = resumed.chain(lost).collect();
         for mut spec in specs {
             spec.request.watch_id = 0;
-            self.create(at, spec);
+            self.create(client_index, spec);
         }
     }
 
-    fn create(&mut self, at: usize, spec: Spec) {
-        self.request(at, RequestUnion::CreateRequest(spec.request.clone()));
-        self.clients[at].creating.push_back((spec, self.revision));
+    fn create(&mut self, client_index: usize, spec: Spec) {
+        self.request(client_index, RequestUnion::CreateRequest(spec.request.clone()));
+        self.clients[client_index].creating.push_back((spec, self.revision));
     }
 
-    fn request(&mut self, at: usize, union: RequestUnion) {
-        let client = &mut self.clients[at];
-        let request = pb::WatchRequest { request_union: Some(union) };
-        let (stream, principal) = (client.stream, client.principal.clone());
-        let request = StreamRequest { stream, principal, request, permit: () };
+    fn request(&mut self, client_index: usize, union: RequestUnion) {
+        let client = &mut self.clients[client_index];
+        let request = StreamRequest {
+            stream: client.stream,
+            principal: client.principal.clone(),
+            request: pb::WatchRequest { request_union: Some(union) },
+            permit: (),
+        };
         client.requests.push_back(Input::Request(Box::new(request)));
     }
 
     /// Disconnects a random client and returns it with its watchers, so that it can move to another
     /// member.
     pub fn detach_client(&mut self, rng: &mut Rng) -> Option<Client> {
-        let clients = self.clients.len() as u64;
-        let client =
-            (clients > 0).then(|| self.clients.swap_remove(rng.below(clients) as usize))?;
+        if self.clients.is_empty() {
+            return None;
+        }
+
+        let position = rng.below(self.clients.len() as u64) as usize;
+        let client = self.clients.swap_remove(position);
         self.inbox.push_back(Input::Close(client.stream));
         Some(client)
     }
@@ -275,6 +302,7 @@ impl Streams {
     /// watch hub later, so that watch requests can overtake them.
     pub fn publish(&mut self, applied: &Applied, changes: Vec<Change>) {
         self.send_update();
+
         self.revision = applied.revision().0;
         self.unsent = Some(Update::new(applied, changes));
     }
@@ -284,6 +312,7 @@ impl Streams {
         if self.feed.has_gap() {
             self.send_update();
         }
+
         if let Some(update) = self.feed.resync(applied) {
             self.try_send(update);
         }
@@ -298,18 +327,18 @@ impl Streams {
     }
 
     fn send_update(&mut self) {
-        if let Some(update) = self.unsent.take()
-            && let Some(update) = self.feed.publish(self.subscribed, update)
-        {
-            self.try_send(update);
-            self.gaps += u64::from(self.feed.has_gap());
-        }
+        let Some(update) = self.unsent.take() else { return };
+        let Some(update) = self.feed.publish(self.subscribed, update) else { return };
+
+        self.try_send(update);
+        self.gaps += u64::from(self.feed.has_gap());
     }
 
     fn try_send(&mut self, update: Update) {
-        match self.inbox.len() < self.capacity {
-            true => self.inbox.push_back(Input::Update(update)),
-            false => self.feed.mark_gap(),
+        if self.inbox.len() < self.capacity {
+            self.inbox.push_back(Input::Update(update));
+        } else {
+            self.feed.mark_gap();
         }
     }
 
@@ -321,6 +350,8 @@ impl Streams {
         if !n.is_multiple_of(2) {
             self.send_update();
         }
+
+        // Requests that do not fit in the inbox stay in flight.
         for client in &mut self.clients {
             while self.inbox.len() < self.capacity
                 && let Some(input) = client.requests.pop_front()
@@ -328,19 +359,25 @@ impl Streams {
                 self.inbox.push_back(input);
             }
         }
+
         for _ in 0..n {
             let Some(input) = self.inbox.pop_front() else { break };
             self.step(now_ms, state, input);
         }
-        for at in 0..self.clients.len() {
-            let client = &mut self.clients[at];
-            let free =
-                client.outstanding.len().saturating_sub(client.responses.len() + self.withheld);
-            let (stream, taken) = (client.stream, client.outstanding.drain(..free).sum());
-            if taken > 0 {
-                self.step(now_ms, state, Input::Credit { stream, n: taken });
+
+        // Return credit for the batches that clients have read, except for the withheld slots.
+        for client_index in 0..self.clients.len() {
+            let client = &mut self.clients[client_index];
+            let occupied_slots = client.responses.len() + self.withheld;
+            let freed_slots = client.outstanding.len().saturating_sub(occupied_slots);
+            let credit = client.outstanding.drain(..freed_slots).sum();
+
+            if credit > 0 {
+                let stream = client.stream;
+                self.step(now_ms, state, Input::Credit { stream, n: credit });
             }
         }
+
         self.step(now_ms, state, Input::Tick);
         self.send_update();
     }
@@ -348,22 +385,27 @@ impl Streams {
     fn step(&mut self, now_ms: u64, state: &PublishedState, input: Input<()>) {
         let mut effects = Effects::default();
         self.service.step(now_ms, &state.applied, input, &mut effects);
-        self.subscribed = effects.subscribe.unwrap_or(self.subscribed);
+
+        if let Some(subscribe) = effects.subscribe {
+            self.subscribed = subscribe;
+        }
+
         for (stream, _) in effects.revoked {
-            if let Some(at) = self.clients.iter().position(|client| client.stream == stream) {
-                self.disconnect(at);
+            if let Some(client_index) =
+                self.clients.iter().position(|client| client.stream == stream)
+            {
+                self.disconnect(client_index);
             }
         }
+
         for effect in effects.hub {
             match effect {
                 Effect::Send { stream, response } => self.send(stream, vec![response], state),
                 Effect::SendBurst { stream, burst } => {
-                    let slots = self
-                        .clients
-                        .iter()
-                        .find(|c| c.stream == stream)
-                        .map_or(0, |c| c.outstanding.len());
+                    let client = self.clients.iter().find(|client| client.stream == stream);
+                    let slots = client.map_or(0, |client| client.outstanding.len());
                     assert!(slots < OUTBOX_MAX, "the hub sent events to a full outbox");
+
                     self.full_outboxes += u64::from(slots + 1 == OUTBOX_MAX);
                     self.send(stream, burst.responses().collect(), state);
                 }
@@ -385,40 +427,46 @@ impl Streams {
         responses: Vec<pb::WatchResponse>,
         state: &PublishedState,
     ) {
-        let Some(at) = self.clients.iter().position(|c| c.stream == stream) else { return };
-        let client = &mut self.clients[at];
+        let Some(client_index) = self.clients.iter().position(|c| c.stream == stream) else {
+            return;
+        };
+        let client = &mut self.clients[client_index];
+
+        // Authorize the create request now, because the auth state may change before the client
+        // reads the response.
         if responses.iter().any(|response| response.created)
             && let Some((spec, _)) = client.creating.get(client.permissions.len())
         {
             client.permissions.push_back(state.authorize(&client.principal, &spec.request));
         }
+
+        // No event may carry a key that the client is no longer allowed to read.
         let principal = client.principal.long_lived();
-        for kv in responses
-            .iter()
-            .flat_map(|response| &response.events)
-            .filter_map(|event| event.kv.as_ref())
-        {
-            let key = pb::WatchCreateRequest { key: kv.key.clone(), ..Default::default() };
-            if let Err(e) = state.authorize(&principal, &key).expected {
+        let events = responses.iter().flat_map(|response| &response.events);
+        for kv in events.filter_map(|event| event.kv.as_ref()) {
+            let request = pb::WatchCreateRequest { key: kv.key.clone(), ..Default::default() };
+            if let Err(e) = state.authorize(&principal, &request).expected {
                 self.leak = Some(format!(
                     "watch stream {}: {kv:?} was sent after a revocation ({e})",
                     stream.0
                 ));
             }
         }
+
         if client.responses.len() >= CHANNEL_CAPACITY {
-            return self.disconnect(at);
+            return self.disconnect(client_index);
         }
+
         client.outstanding.push_back(responses.len());
         client.responses.push_back(responses);
     }
 
     /// Closes the client's stream without a final response, and reconnects the client.
-    fn disconnect(&mut self, at: usize) {
+    fn disconnect(&mut self, client_index: usize) {
         // `Close` is queued for the watch hub like any input, but even if the inbox is full,
         // because the production runtime would wait for a free slot instead of dropping it.
-        self.inbox.push_back(Input::Close(self.clients[at].stream));
-        self.connect(at);
+        self.inbox.push_back(Input::Close(self.clients[client_index].stream));
+        self.connect(client_index);
     }
 
     /// Takes the hub's pending history read, which the caller must run on the latest state.
@@ -437,76 +485,93 @@ impl Streams {
         if self.clients.is_empty() {
             return;
         }
-        let at = generator.rng.below(self.clients.len() as u64) as usize;
-        let client = &self.clients[at];
+
+        let client_index = generator.rng.below(self.clients.len() as u64) as usize;
+        let client = &self.clients[client_index];
+
         match generator.rng.below(20) {
             0..=9 if client.watchers.len() + client.creating.len() < WATCHERS_MAX => {
                 let spec = random_spec(generator);
-                self.create(at, spec);
+                self.create(client_index, spec);
             }
-            0..=12 => self.request(at, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
+            0..=12 => self
+                .request(client_index, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
             13..=18 => {
+                // The extra ID exercises the cancellation of an unknown watcher.
                 let ids: Vec<i64> =
                     client.watchers.keys().chain(&client.ended).copied().chain([99]).collect();
                 let watch_id = ids[generator.rng.below(ids.len() as u64) as usize];
-                self.clients[at].canceling.push(watch_id);
-                self.request(at, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+
+                self.clients[client_index].canceling.push(watch_id);
+                self.request(
+                    client_index,
+                    RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }),
+                );
             }
             _ => {
                 if generator.auth {
-                    self.clients[at].principal = generator.principal();
+                    self.clients[client_index].principal = generator.principal();
                 }
-                self.disconnect(at);
+                self.disconnect(client_index);
             }
         }
     }
 
     /// Gives each client a chance, depending on its speed, to read and check its pending responses.
     pub fn read(&mut self, rng: &mut Rng, model: &Model) -> Result<(), String> {
-        for at in 0..self.clients.len() {
-            if rng.one_in(self.clients[at].slowness) {
-                self.read_all(at, model)?;
+        for client_index in 0..self.clients.len() {
+            if rng.one_in(self.clients[client_index].slowness) {
+                self.read_all(client_index, model)?;
             }
         }
+
         Ok(())
     }
 
-    fn read_all(&mut self, at: usize, model: &Model) -> Result<(), String> {
+    fn read_all(&mut self, client_index: usize, model: &Model) -> Result<(), String> {
         if let Some(leak) = self.leak.take() {
             return Err(leak);
         }
-        for response in std::mem::take(&mut self.clients[at].responses).into_iter().flatten() {
-            let stream = self.clients[at].stream;
-            self.handle_response(at, response, model)
+
+        let batches = std::mem::take(&mut self.clients[client_index].responses);
+        for response in batches.into_iter().flatten() {
+            let stream = self.clients[client_index].stream;
+            self.handle_response(client_index, response, model)
                 .map_err(|e| format!("watch stream {}: {e}", stream.0))?;
         }
+
         Ok(())
     }
 
     fn handle_response(
         &mut self,
-        at: usize,
+        client_index: usize,
         response: pb::WatchResponse,
         model: &Model,
     ) -> Result<(), String> {
-        let client = &mut self.clients[at];
+        let client = &mut self.clients[client_index];
         let id = response.watch_id;
+
         if response.created {
             self.forbidden += u64::from(client.is_forbidden());
-            if let Some((spec, _)) = client.creating.front().filter(|_| !response.canceled) {
-                self.option_counts
-                    .iter_mut()
-                    .zip(WATCH_OPTIONS)
-                    .for_each(|(n, (_, uses_option))| *n += u64::from(uses_option(&spec.request)));
+            if !response.canceled
+                && let Some((spec, _)) = client.creating.front()
+            {
+                for (count, (_, uses_option)) in self.option_counts.iter_mut().zip(WATCH_OPTIONS) {
+                    *count += u64::from(uses_option(&spec.request));
+                }
             }
             return client.created(response, model);
         }
+
         if response.canceled {
-            return self.canceled(at, &response, model);
+            return self.canceled(client_index, &response, model);
         }
+
         self.delivered += response.events.len() as u64;
         self.progress_notifications += u64::from(response.events.is_empty());
         self.fragments += u64::from(response.fragment);
+
         let revision = response.header.as_ref().map_or(0, |h| h.revision);
         match client.watchers.get_mut(&id) {
             Some(watcher) if response.events.is_empty() => {
@@ -514,9 +579,15 @@ impl Streams {
                 watcher.progress(revision, model)
             }
             Some(watcher) => watcher.deliver(response, model),
+            // The response to a progress request applies to every watcher of the stream.
             None if id == -1 && response.events.is_empty() => {
-                client.progress = client.progress.map(|_| true);
-                client.watchers.values_mut().try_for_each(|w| w.progress(revision, model))
+                if let Some(has_arrived) = &mut client.progress {
+                    *has_arrived = true;
+                }
+                for watcher in client.watchers.values_mut() {
+                    watcher.progress(revision, model)?;
+                }
+                Ok(())
             }
             None => Err(format!("{response:?} for an unknown watcher")),
         }
@@ -524,12 +595,13 @@ impl Streams {
 
     fn canceled(
         &mut self,
-        at: usize,
+        client_index: usize,
         response: &pb::WatchResponse,
         model: &Model,
     ) -> Result<(), String> {
-        let client = &mut self.clients[at];
+        let client = &mut self.clients[client_index];
         let id = response.watch_id;
+
         if response.cancel_reason.ends_with(api::Error::PermissionDenied.message()) {
             // The watcher was canceled because its user lost read permission. Recreate it to check
             // that the new request is denied too, unless the permission has been granted again.
@@ -537,36 +609,51 @@ impl Streams {
                 .watchers
                 .remove(&id)
                 .ok_or(format!("{response:?} for an unknown watcher"))?;
+
             let request = pb::WatchCreateRequest {
                 start_revision: watcher.cursor,
                 watch_id: 0,
                 ..watcher.spec.request
             };
-            self.create(at, Spec { request });
+            self.create(client_index, Spec { request });
             return Ok(());
         }
+
+        // Without a compact revision, this must be the response to a cancel request.
         if response.compact_revision == 0 {
-            let pending = client.canceling.iter().position(|pending| *pending == id);
-            let pending = pending.ok_or(format!("unrequested cancellation: {response:?}"))?;
-            client.canceling.remove(pending);
+            let position = client.canceling.iter().position(|pending| *pending == id);
+            let position = position.ok_or(format!("unrequested cancellation: {response:?}"))?;
+            client.canceling.remove(position);
+
+            let was_active = client.watchers.remove(&id).is_some();
+            if was_active {
+                return Ok(());
+            }
+
             // The server may already have canceled this watcher.
-            return match client.watchers.remove(&id).is_some() || client.ended.remove(&id) {
-                true => Ok(()),
-                false => Err(format!("{response:?} for an unknown watcher")),
-            };
+            let had_ended = client.ended.remove(&id);
+            if had_ended {
+                return Ok(());
+            }
+
+            return Err(format!("{response:?} for an unknown watcher"));
         }
+
+        // The watcher's next revision was compacted. Resume it from the compact revision.
         let watcher =
             client.watchers.remove(&id).ok_or(format!("{response:?} for an unknown watcher"))?;
         watcher.compacted(response, model)?;
         client.ended.insert(id);
+
         // Do not count watchers whose start revision was already compacted when they were created.
         self.compacted += u64::from(response.compact_revision > watcher.compacted_at_creation);
+
         let request = pb::WatchCreateRequest {
             start_revision: response.compact_revision,
             watch_id: 0,
             ..watcher.spec.request
         };
-        self.create(at, Spec { request });
+        self.create(client_index, Spec { request });
         Ok(())
     }
 
@@ -579,39 +666,42 @@ impl Streams {
         state: &PublishedState,
     ) -> Result<bool, String> {
         self.withheld = 0;
-        for at in 0..self.clients.len() {
-            self.request_progress(at, model);
+        for client_index in 0..self.clients.len() {
+            self.request_progress(client_index, model);
         }
+
         // Loop because the watch hub learns only in the next `pump` that clients have read their
         // responses, and may then send more (found by seed 13079).
         loop {
             self.pump(usize::MAX, now_ms, state);
-            for at in 0..self.clients.len() {
-                self.read_all(at, model)?;
+            for client_index in 0..self.clients.len() {
+                self.read_all(client_index, model)?;
             }
             if self.clients.iter().all(|client| client.outstanding.is_empty()) {
                 break;
             }
         }
-        let notified = self.idle_watchers_notified(model, now_ms)?;
-        let quiet = |c: &Client| {
-            let notified = c.progress != Some(false) || !c.expects_progress(model);
-            c.requests.is_empty() && c.responses.is_empty() && c.creating.is_empty() && notified
+
+        let all_notified = self.idle_watchers_notified(model, now_ms)?;
+        let is_hub_idle = self.inbox.is_empty() && self.job.is_none() && !self.feed.has_gap();
+        let is_client_idle = |client: &Client| {
+            let awaits_progress = client.progress == Some(false) && client.expects_progress(model);
+            client.requests.is_empty()
+                && client.responses.is_empty()
+                && client.creating.is_empty()
+                && !awaits_progress
         };
-        Ok(notified
-            && self.inbox.is_empty()
-            && self.job.is_none()
-            && !self.feed.has_gap()
-            && self.clients.iter().all(quiet))
+
+        Ok(all_notified && is_hub_idle && self.clients.iter().all(is_client_idle))
     }
 
     /// Sends a progress request unless the client already got a response. It may need repeating,
     /// because the hub responds only when all of the stream's watchers have started and are synced.
-    fn request_progress(&mut self, at: usize, model: &Model) {
-        let client = &mut self.clients[at];
+    fn request_progress(&mut self, client_index: usize, model: &Model) {
+        let client = &mut self.clients[client_index];
         if client.progress != Some(true) && client.expects_progress(model) {
             client.progress = Some(false);
-            self.request(at, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+            self.request(client_index, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         }
     }
 
@@ -621,15 +711,18 @@ impl Streams {
     fn idle_watchers_notified(&mut self, model: &Model, now_ms: u64) -> Result<bool, String> {
         let jitter_ms = self.progress_interval_ms / 10;
         let within_ms = 2 * (self.progress_interval_ms + jitter_ms + MAX_TICK_INTERVAL_MS);
-        let mut all = true;
+
+        let mut all_notified = true;
         for client in &mut self.clients {
             for (id, watcher) in &mut client.watchers {
-                let awaits = watcher.awaits_progress(model, now_ms, within_ms);
-                all &= !awaits
+                let is_waiting = watcher
+                    .awaits_progress(model, now_ms, within_ms)
                     .map_err(|e| format!("watcher {id} of stream {}: {e}", client.stream.0))?;
+                all_notified &= !is_waiting;
             }
         }
-        Ok(all)
+
+        Ok(all_notified)
     }
 
     pub fn check_all_delivered(&self, model: &Model) -> Result<(), String> {
@@ -643,6 +736,7 @@ impl Streams {
                 }
             }
         }
+
         Ok(())
     }
 }
@@ -672,40 +766,49 @@ impl Client {
         let Some(permission) = self.permissions.pop_front() else {
             return Err(format!("{response:?} arrived before the request was authorized"));
         };
-        let name = ops::user_name(&self.principal).to_owned();
+
+        let id = response.watch_id;
         let refused = permission.expected.is_err()
             || spec.is_refused(|id| self.watchers.contains_key(&id) || self.ended.contains(&id));
-        match response.canceled {
-            true if refused && response.watch_id == -1 && !response.cancel_reason.is_empty() => {
-                Ok(())
-            }
-            false if !refused && !self.watchers.contains_key(&response.watch_id) => {
-                // `Watcher` rejects events up to the header's revision, so this ensures that a
-                // watch created after a Put returned never receives that Put's event.
-                let revision = response.header.as_ref().map_or(0, |header| header.revision);
-                if spec.request.start_revision == 0 && revision < published {
-                    return Err(format!(
-                        "a watch requested after revision {published} starts at revision {}",
-                        revision + 1
-                    ));
-                }
-                let id = response.watch_id;
-                if spec.request.watch_id != 0 && spec.request.watch_id != id {
-                    return Err(format!("{spec:?} was assigned the wrong watch ID {id}"));
-                }
-                self.watchers
-                    .insert(id, Watcher::created(spec, &response, model, (name, permission.auth))?);
-                Ok(())
-            }
-            _ => Err(format!(
+        let is_expected = if response.canceled {
+            refused && id == -1 && !response.cancel_reason.is_empty()
+        } else {
+            !refused && !self.watchers.contains_key(&id)
+        };
+        if !is_expected {
+            return Err(format!(
                 "unexpected response to {spec:?}: {response:?} (rejection expected: {refused})"
-            )),
+            ));
         }
+
+        if response.canceled {
+            return Ok(());
+        }
+
+        // `Watcher` rejects events up to the header's revision, so this ensures that a watch
+        // created after a Put returned never receives that Put's event.
+        let revision = response.header.as_ref().map_or(0, |header| header.revision);
+        if spec.request.start_revision == 0 && revision < published {
+            return Err(format!(
+                "a watch requested after revision {published} starts at revision {}",
+                revision + 1
+            ));
+        }
+
+        if spec.request.watch_id != 0 && spec.request.watch_id != id {
+            return Err(format!("{spec:?} was assigned the wrong watch ID {id}"));
+        }
+
+        let name = ops::user_name(&self.principal).to_owned();
+        let watcher = Watcher::created(spec, &response, model, (name, permission.auth))?;
+        self.watchers.insert(id, watcher);
+        Ok(())
     }
 }
 
 fn random_spec(generator: &mut Generator<'_>) -> Spec {
     use pb::watch_create_request::FilterType;
+
     let (key, range_end) = generator.span();
     let mut request = pb::WatchCreateRequest {
         key,
@@ -716,20 +819,27 @@ fn random_spec(generator: &mut Generator<'_>) -> Spec {
         watch_id: if generator.rng.one_in(6) { 1 + generator.rng.below(5) as i64 } else { 0 },
         ..pb::WatchCreateRequest::default()
     };
+
+    // Half of the watchers watch all keys.
     if generator.rng.one_in(2) {
-        (request.key, request.range_end) = (Bytes::new(), Bytes::from_static(&[0]));
+        request.key = Bytes::new();
+        request.range_end = Bytes::from_static(&[0]);
     }
+
     request.filters = match generator.rng.below(8) {
         0 => vec![FilterType::Noput as i32],
         1 => vec![FilterType::Nodelete as i32],
         _ => Vec::new(),
     };
-    let now = generator.model.revision;
+
+    // Start at the next revision, in the past, in the future, or near the compact revision.
+    let current = generator.model.revision;
     request.start_revision = match generator.rng.below(10) {
         0..=3 => 0,
-        4..=7 => (now - generator.rng.below(60) as i64).max(1),
-        8 => now + 1 + generator.rng.below(6) as i64,
+        4..=7 => (current - generator.rng.below(60) as i64).max(1),
+        8 => current + 1 + generator.rng.below(6) as i64,
         _ => (generator.model.compacted - generator.rng.below(3) as i64).max(-1),
     };
+
     Spec { request }
 }

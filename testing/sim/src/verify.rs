@@ -83,6 +83,7 @@ pub fn find_execution(
 ) -> Result<(Model, usize), String> {
     let mut search = Search { observed, pending, reasons: Vec::new() };
     let execution = Execution { model: model.clone(), late_alarm: false };
+
     match search.explore(execution, 0) {
         Some(found) => Ok(found),
         None => Err(search.reasons.join("; or: ")),
@@ -90,47 +91,57 @@ pub fn find_execution(
 }
 
 impl Search<'_> {
-    fn explore(&mut self, execution: Execution, at: usize) -> Option<(Model, usize)> {
-        let is_acknowledged = |a: &PendingOp| matches!(a.reply, Some(Ok(_)));
-        if at == self.pending.len()
-            || self.observed.crashed && !self.pending[at..].iter().any(is_acknowledged)
-        {
-            match self.finish(execution.clone(), at == self.pending.len()) {
-                Ok(model) => return Some((model, at)),
-                Err(reason) => self.fail(at, reason),
+    fn explore(&mut self, execution: Execution, position: usize) -> Option<(Model, usize)> {
+        // Try to end the execution here. A crash may have lost the remaining operations, unless
+        // one of them was acknowledged.
+        let is_acknowledged = |pending: &PendingOp| matches!(pending.reply, Some(Ok(_)));
+        let is_complete = position == self.pending.len();
+        let may_end = is_complete
+            || (self.observed.crashed && !self.pending[position..].iter().any(is_acknowledged));
+        if may_end {
+            match self.finish(execution.clone(), is_complete) {
+                Ok(model) => return Some((model, position)),
+                Err(reason) => self.fail(position, reason),
             }
         }
-        let pending = self.pending.get(at)?;
+
+        // Assume that the next operation was applied.
+        let pending = self.pending.get(position)?;
         match self.applied(execution.clone(), pending) {
             Ok(next) => {
-                if let Some(found) = self.explore(next, at + 1) {
+                if let Some(found) = self.explore(next, position + 1) {
                     return Some(found);
                 }
             }
-            Err(reason) => self.fail(at, reason),
+            Err(reason) => self.fail(position, reason),
         }
+
+        // Assume that it was rejected.
         let refused = [
             self.refused_for_space(execution.clone(), pending),
             self.refused_without_effect(execution, pending),
         ];
-        refused.into_iter().flatten().find_map(|execution| self.explore(execution, at + 1))
+        refused.into_iter().flatten().find_map(|execution| self.explore(execution, position + 1))
     }
 
-    fn fail(&mut self, at: usize, reason: String) {
+    fn fail(&mut self, position: usize, reason: String) {
         if self.reasons.len() < REASONS_MAX {
-            self.reasons.push(format!("after {at} of {} operations: {reason}", self.pending.len()));
+            self.reasons
+                .push(format!("after {position} of {} operations: {reason}", self.pending.len()));
         }
     }
 
     /// Applies `pending` to the candidate execution's model. Fails if the result contradicts the
     /// observed response or published events.
     fn applied(&self, mut execution: Execution, pending: &PendingOp) -> Result<Execution, String> {
-        let before = execution.model.revision;
+        let revision_before = execution.model.revision;
         let outcome = execution.model.apply(&pending.op);
         self.check_response(pending, &outcome, &mut execution)?;
-        if execution.model.revision > before {
+
+        if execution.model.revision > revision_before {
             self.check_change(&execution.model, &format!("{:?}", pending.op))?;
         }
+
         Ok(execution)
     }
 
@@ -140,9 +151,10 @@ impl Search<'_> {
         outcome: &Outcome,
         execution: &mut Execution,
     ) -> Result<(), String> {
-        let physical = matches!(&pending.op, Op::Compact(r) if r.physical);
+        // A physical compaction responds only after it has deleted the old revisions.
+        let is_physical = matches!(&pending.op, Op::Compact(r) if r.physical);
         let mut reply = match &pending.reply {
-            None if self.observed.crashed || physical => return Ok(()),
+            None if self.observed.crashed || is_physical => return Ok(()),
             None => {
                 return Err(format!(
                     "request {} {:?} got no response",
@@ -151,26 +163,31 @@ impl Search<'_> {
             }
             Some(reply) => reply.clone(),
         };
+
         if reply == Err(api::Error::Timeout)
             && self.observed.now_ms >= pending.sent_ms + self.observed.timeout_ms
         {
             return Ok(());
         }
-        let over_quota = self.observed.quota && pending.op.uses_quota() && outcome.is_ok();
-        if over_quota && reply == Err(api::Error::NoSpace) {
+
+        // An operation that exceeds the quota when it is applied takes effect, but still fails.
+        let may_exceed_quota = self.observed.quota && pending.op.uses_quota() && outcome.is_ok();
+        if may_exceed_quota && reply == Err(api::Error::NoSpace) {
             execution.late_alarm = true;
             return Ok(());
         }
+
         if let Ok(response) = &mut reply {
             normalize(response);
         }
-        match reply == *outcome {
-            true => Ok(()),
-            false => Err(format!(
+        if reply != *outcome {
+            return Err(format!(
                 "request {} {:?} returned {reply:?}, expected {outcome:?}",
                 pending.call_id, pending.op
-            )),
+            ));
         }
+
+        Ok(())
     }
 
     /// Returns the candidate execution in which the quota check rejected `pending` and raised a
@@ -185,6 +202,7 @@ impl Search<'_> {
         if !self.observed.quota || !pending.op.uses_quota() || !reply_fits {
             return None;
         }
+
         execution.model.alarms.insert(self.nospace());
         Some(execution)
     }
@@ -198,15 +216,17 @@ impl Search<'_> {
     ) -> Option<Execution> {
         // On a full disk, operations exempt from the quota, such as deletes, may still use a
         // reserved part of the last WAL segment. They are rejected only once that is full too.
-        let full = self.observed.disk_full && (pending.op.uses_quota() || pending.wal_full);
-        let possible = match &pending.reply {
-            None => self.observed.crashed && (full || self.observed.backpressure),
-            Some(Err(api::Error::NoSpace)) => full,
+        let is_full = self.observed.disk_full && (pending.op.uses_quota() || pending.wal_full);
+
+        let is_possible = match &pending.reply {
+            None => self.observed.crashed && (is_full || self.observed.backpressure),
+            Some(Err(api::Error::NoSpace)) => is_full,
             Some(Err(api::Error::RequestTooManyRequests)) => self.observed.backpressure,
             Some(Err(e)) => pending.op.is_refused_with(e),
             Some(Ok(_)) => false,
         };
-        possible.then_some(execution)
+
+        is_possible.then_some(execution)
     }
 
     fn nospace(&self) -> (u64, i32) {
@@ -222,29 +242,30 @@ impl Search<'_> {
                 self.observed.applied.revision()
             ));
         }
+
         if self.observed.crashed && revision <= self.observed.applied.compact_revision().0 {
             // A revision recovered after a crash may already be compacted, so its events cannot be
             // compared.
             return Ok(());
         }
+
         let Some(change) = self.observed.changes.get(&revision) else {
             return Err(format!(
                 "{description} creates revision {revision}, which was not published"
             ));
         };
+
         let expected = model.events(revision);
-        let same = change.events.len() == expected.len()
-            && change
-                .events
-                .iter()
-                .zip(expected)
-                .all(|(event, expected_event)| is_same(event, expected_event));
-        match same {
-            true => Ok(()),
-            false => Err(format!(
+        let mut pairs = change.events.iter().zip(expected);
+        let events_match = change.events.len() == expected.len()
+            && pairs.all(|(event, expected_event)| is_same(event, expected_event));
+        if !events_match {
+            return Err(format!(
                 "{description} should produce {expected:?}, but {change:?} was published"
-            )),
+            ));
         }
+
+        Ok(())
     }
 
     /// Checks that the candidate execution's model equals the member's state. If `all` pending
@@ -252,32 +273,37 @@ impl Search<'_> {
     /// lease expiries.
     fn finish(&self, mut execution: Execution, all: bool) -> Result<Model, String> {
         let applied = self.observed.applied;
+
         if all {
             while Revision(execution.model.revision) < applied.revision() {
                 execution.model = self.expire_next(&execution.model)?;
             }
-            for id in execution
-                .model
-                .lease_ids()
-                .into_iter()
-                .filter(|id| applied.lease(LeaseId(*id)).is_none())
-            {
-                if execution.model.attached(id).is_empty() {
+
+            // The expiry of a lease without keys creates no revision.
+            for id in execution.model.lease_ids() {
+                let is_gone = applied.lease(LeaseId(id)).is_none();
+                if is_gone && execution.model.attached(id).is_empty() {
                     execution.model = self.expire(&execution.model, id)?;
                 }
             }
         }
+
         if execution.late_alarm {
             execution.model.alarms.insert(self.nospace());
         }
+
         if self.observed.crashed && self.observed.quota {
             // The alarm raised by an operation that exceeded the quota may or may not have survived
             // the crash.
-            let alarmed = applied.alarms().iter().any(|a| (a.member_id, a.alarm) == self.nospace());
-            if alarmed {
+            let has_alarm = applied
+                .alarms()
+                .iter()
+                .any(|alarm| (alarm.member_id, alarm.alarm) == self.nospace());
+            if has_alarm {
                 execution.model.alarms.insert(self.nospace());
             }
         }
+
         compare(&execution.model, applied)?;
         Ok(execution.model)
     }
@@ -285,15 +311,18 @@ impl Search<'_> {
     fn expire_next(&self, model: &Model) -> Result<Model, String> {
         let mut reason =
             format!("revision {} was published, but no request explains it", model.revision + 1);
+
         for id in model.lease_ids().into_iter().filter(|id| !model.attached(*id).is_empty()) {
-            match self
-                .expire(model, id)
-                .and_then(|m| self.check_change(&m, "an expiry").map(|()| m))
-            {
+            let candidate = self.expire(model, id).and_then(|next| {
+                self.check_change(&next, "an expiry")?;
+                Ok(next)
+            });
+            match candidate {
                 Ok(next) => return Ok(next),
                 Err(e) => reason = format!("{reason}; lease {id}: {e}"),
             }
         }
+
         Err(reason)
     }
 
@@ -302,6 +331,7 @@ impl Search<'_> {
             let left = self.observed.clocks.ttl_bounds(id, self.observed.now_ms);
             return Err(format!("lease {id} would be revoked early: {left:?} seconds are left"));
         }
+
         let mut next = model.clone();
         next.apply(&Op::Revoke { id }).map_err(|e| e.to_string())?;
         Ok(next)
@@ -309,14 +339,14 @@ impl Search<'_> {
 }
 
 fn is_same(event: &Event, expected_event: &KeyEvent) -> bool {
-    let prev = match event.prev() {
+    let prev_matches = match event.prev() {
         Prev::Unknown => true,
         Prev::None => expected_event.prev.is_none(),
         Prev::Some(kv) => expected_event.prev.as_ref() == Some(kv),
     };
-    matches!(event, Event::Delete { .. }) == expected_event.delete
-        && **event.kv() == expected_event.kv
-        && prev
+    let is_delete = matches!(event, Event::Delete { .. });
+
+    is_delete == expected_event.delete && **event.kv() == expected_event.kv && prev_matches
 }
 
 fn text(name: &bytes::Bytes) -> String {
@@ -328,23 +358,26 @@ fn text(name: &bytes::Bytes) -> String {
 /// # Errors
 /// Describes the first difference.
 pub fn compare(model: &Model, applied: &Applied) -> Result<(), String> {
-    let seen = (applied.revision(), applied.compact_revision());
-    if seen != (Revision(model.revision), Revision(model.compacted)) {
+    let revision = applied.revision();
+    let compacted = applied.compact_revision();
+    if revision != Revision(model.revision) || compacted != Revision(model.compacted) {
         let expected = (model.revision, model.compacted);
         return Err(format!(
-            "the member is at revision {} (compacted {}), the model {expected:?}",
-            seen.0, seen.1
+            "the member is at revision {revision} (compacted {compacted}), the model {expected:?}"
         ));
     }
+
     let leases: BTreeMap<_, _> =
-        applied.leases().map(|(id, l)| (id.0, (l.ttl(), l.keys()))).collect();
+        applied.leases().map(|(id, lease)| (id.0, (lease.ttl(), lease.keys()))).collect();
     if leases != model.leases() {
         return Err(format!("leases are {leases:?}, the model has {:?}", model.leases()));
     }
-    let alarms = applied.alarms().iter().map(|a| (a.member_id, a.alarm)).collect();
+
+    let alarms = applied.alarms().iter().map(|alarm| (alarm.member_id, alarm.alarm)).collect();
     if model.alarms != alarms {
         return Err(format!("alarms are {alarms:?}, the model has {:?}", model.alarms));
     }
+
     let auth = applied.auth();
     let user = |user: &authpb::User| {
         let no_password = user.options.is_some_and(|options| options.no_password);
@@ -360,12 +393,15 @@ pub fn compare(model: &Model, applied: &Applied) -> Result<(), String> {
     if seen != *model.auth {
         return Err(format!("users and roles are {seen:?}, the model has {:?}", model.auth));
     }
+
     let everything =
         pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
-    let mut seen = Response::Range(applied.range(&everything).map_err(|e| e.to_string())?);
+    let range = applied.range(&everything).map_err(|e| e.to_string())?;
+    let mut seen = Response::Range(range);
     normalize(&mut seen);
-    match seen == Response::Range(model.range_all()) {
-        true => Ok(()),
-        false => Err(format!("the state is {seen:?}, the model has {:?}", model.range_all())),
+    if seen != Response::Range(model.range_all()) {
+        return Err(format!("the state is {seen:?}, the model has {:?}", model.range_all()));
     }
+
+    Ok(())
 }

@@ -49,20 +49,25 @@ pub struct Watcher {
 
 impl Spec {
     fn wants(&self, delete: bool, key: &Bytes) -> bool {
+        let request = &self.request;
         let filter = if delete { FilterType::Nodelete } else { FilterType::Noput };
-        let r = &self.request;
-        let from = if r.key.is_empty() { Bytes::from_static(&[0]) } else { r.key.clone() };
-        !r.filters.contains(&(filter as i32)) && covers(&from, &r.range_end, key)
+        let is_filtered = request.filters.contains(&(filter as i32));
+
+        let start =
+            if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key.clone() };
+        !is_filtered && covers(&start, &request.range_end, key)
     }
 
     /// Returns whether etcd rejects the request as invalid. `taken` returns whether a watch ID is
     /// in use.
     pub fn is_refused(&self, taken: impl Fn(i64) -> bool) -> bool {
-        let r = &self.request;
-        let ranged = !r.range_end.is_empty() && r.range_end.as_ref() != [0];
-        r.start_revision < 0
-            || ranged && r.key >= r.range_end
-            || r.watch_id != 0 && taken(r.watch_id)
+        let request = &self.request;
+        let is_bounded = !request.range_end.is_empty() && request.range_end.as_ref() != [0];
+        let is_empty_range = is_bounded && request.key >= request.range_end;
+
+        request.start_revision < 0
+            || is_empty_range
+            || (request.watch_id != 0 && taken(request.watch_id))
     }
 }
 
@@ -81,13 +86,13 @@ impl Watcher {
                 model.revision
             ));
         }
+
         let start = spec.request.start_revision;
-        let (cursor, compacted_at_creation) =
-            (if start == 0 { revision + 1 } else { start }, model.compacted);
+        let cursor = if start == 0 { revision + 1 } else { start };
         Ok(Watcher {
             cursor,
             spec,
-            compacted_at_creation,
+            compacted_at_creation: model.compacted,
             parts: Vec::new(),
             credentials,
             idle: Idle::Unknown,
@@ -97,24 +102,27 @@ impl Watcher {
     /// Returns the first revision up to `revision` with an event that the watcher has yet to
     /// receive.
     pub fn first_undelivered(&self, model: &Model, revision: i64) -> Option<i64> {
-        let mut revisions = self.cursor.max(2)..=revision.min(model.revision);
-        revisions.find(|r| {
-            model
-                .events(*r)
-                .iter()
-                .any(|h| self.spec.wants(h.delete, &h.kv.key) && !model.may_be_compacted(h))
-        })
+        let is_required = |event: &KeyEvent| {
+            self.spec.wants(event.delete, &event.kv.key) && !model.may_be_compacted(event)
+        };
+
+        let first = self.cursor.max(2);
+        let last = revision.min(model.revision);
+        (first..=last).find(|revision| model.events(*revision).iter().any(is_required))
     }
 
     /// Checks that a response contains exactly the next expected events, and advances the cursor.
     pub fn deliver(&mut self, response: pb::WatchResponse, model: &Model) -> Result<(), String> {
-        let header = response.header.as_ref().map_or(0, |h| h.revision);
+        // A fragmented response is checked as a whole when its last fragment arrives.
         self.parts.extend(response.events);
         if response.fragment {
             return Ok(());
         }
         let events = std::mem::take(&mut self.parts);
-        let last = events.last().and_then(|e| e.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
+
+        let header = response.header.as_ref().map_or(0, |header| header.revision);
+        let last =
+            events.last().and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
         if last < self.cursor || header < last || header > model.revision {
             return Err(format!(
                 "got events up to revision {last} with header revision {header}; next expected is \
@@ -122,24 +130,30 @@ impl Watcher {
                 self.cursor
             ));
         }
-        let history = (self.cursor..=last).flat_map(|revision| model.events(revision));
+
         // Match in reverse, because compaction never removes the later of two identical events.
-        let mut expected = history.filter(|h| self.spec.wants(h.delete, &h.kv.key)).rev();
+        let history = (self.cursor..=last).flat_map(|revision| model.events(revision));
+        let mut remaining =
+            history.filter(|event| self.spec.wants(event.delete, &event.kv.key)).rev();
         for event in events.iter().rev() {
-            let is_match =
-                |h: &&KeyEvent| event.kv.as_ref() == Some(&h.kv) || !model.may_be_compacted(h);
-            let Some(h) = expected.find(is_match) else {
+            // Skip expected events only if compaction may have removed them.
+            let is_match = |expected: &&KeyEvent| {
+                event.kv.as_ref() == Some(&expected.kv) || !model.may_be_compacted(expected)
+            };
+            let Some(expected) = remaining.find(is_match) else {
                 return Err(format!("unexpected or out-of-order event {event:?}"));
             };
-            permissions::check_key(&self.credentials.1, &self.credentials.0, &h.kv.key)?;
-            self.check_event(event, h.delete, &h.kv, h.prev.as_ref(), model)?;
+
+            let (user, auth) = &self.credentials;
+            permissions::check_key(auth, user, &expected.kv.key)?;
+            self.check_event(event, expected.delete, &expected.kv, expected.prev.as_ref(), model)?;
         }
-        match expected.find(|h| !model.may_be_compacted(h)) {
-            None => self.cursor = last + 1,
-            Some(missing) => {
-                return Err(format!("{missing:?} is missing in a response up to revision {last}"));
-            }
+
+        if let Some(missing) = remaining.find(|event| !model.may_be_compacted(event)) {
+            return Err(format!("{missing:?} is missing in a response up to revision {last}"));
         }
+
+        self.cursor = last + 1;
         Ok(())
     }
 
@@ -151,20 +165,21 @@ impl Watcher {
         prev: Option<&mvccpb::KeyValue>,
         model: &Model,
     ) -> Result<(), String> {
-        if (event.r#type() == mvccpb::event::EventType::Delete) != delete
-            || event.kv.as_ref() != Some(kv)
-        {
+        let is_delete = event.r#type() == mvccpb::event::EventType::Delete;
+        if is_delete != delete || event.kv.as_ref() != Some(kv) {
             return Err(format!("received {event:?}, expected {kv:?} (delete: {delete})"));
         }
-        let wanted = prev.filter(|_| self.spec.request.prev_kv);
-        let compacted = event.prev_kv.is_none() && model.compacted >= kv.mod_revision;
-        match event.prev_kv.as_ref() == wanted || compacted {
-            true => Ok(()),
-            false => Err(format!(
+
+        let wanted = if self.spec.request.prev_kv { prev } else { None };
+        let is_prev_compacted = event.prev_kv.is_none() && model.compacted >= kv.mod_revision;
+        if event.prev_kv.as_ref() != wanted && !is_prev_compacted {
+            return Err(format!(
                 "received prev_kv {:?}, expected {wanted:?} ({event:?})",
                 event.prev_kv
-            )),
+            ));
         }
+
+        Ok(())
     }
 
     /// Checks a progress notification: all events up to `revision` must have been delivered.
@@ -175,12 +190,14 @@ impl Watcher {
                 model.revision
             ));
         }
+
         if let Some(undelivered) = self.first_undelivered(model, revision) {
             return Err(format!(
                 "progress notification for revision {revision} preceded the events of \
                  {undelivered}"
             ));
         }
+
         self.cursor = self.cursor.max(revision + 1);
         Ok(())
     }
@@ -211,17 +228,18 @@ impl Watcher {
         if !self.spec.request.progress_notify || !self.has_started(model) {
             return Ok(false);
         }
+
         match self.idle {
             Idle::Notified => Ok(false),
             Idle::Since { revision, until_ms } if revision == model.revision => {
-                match now_ms <= until_ms {
-                    true => Ok(true),
-                    false => Err(format!(
-                        "no progress notification in {within_ms} ms, idle since revision \
-                         {revision}"
-                    )),
+                if now_ms > until_ms {
+                    return Err(format!(
+                        "no progress notification in {within_ms} ms, idle since revision {revision}"
+                    ));
                 }
+                Ok(true)
             }
+            // Start the wait, or restart it because the revision has advanced.
             Idle::Unknown | Idle::Since { .. } => {
                 self.idle = Idle::Since { revision: model.revision, until_ms: now_ms + within_ms };
                 Ok(true)
@@ -231,22 +249,21 @@ impl Watcher {
 
     /// Checks a response that cancels the watcher because its next revision was compacted.
     pub fn compacted(&self, response: &pb::WatchResponse, model: &Model) -> Result<(), String> {
-        let (at, header) =
-            (response.compact_revision, response.header.as_ref().map_or(0, |h| h.revision));
-        match at > self.cursor
-            && at <= model.compacted
-            && header == 0
-            && response.cancel_reason.is_empty()
-        {
-            true => Ok(()),
-            false => {
-                let (cursor, compacted) = (self.cursor, model.compacted);
-                Err(format!(
-                    "invalid cancellation {response:?}: next revision {cursor}, compacted at \
-                     {compacted}"
-                ))
-            }
+        let cursor = self.cursor;
+        let compacted = model.compacted;
+        let header_revision = response.header.as_ref().map_or(0, |header| header.revision);
+
+        let is_justified =
+            response.compact_revision > cursor && response.compact_revision <= compacted;
+        let is_well_formed = header_revision == 0 && response.cancel_reason.is_empty();
+        if !is_justified || !is_well_formed {
+            return Err(format!(
+                "invalid cancellation {response:?}: next revision {cursor}, compacted at \
+                 {compacted}"
+            ));
         }
+
+        Ok(())
     }
 }
 
@@ -270,6 +287,7 @@ mod tests {
             Request::RequestDeleteRange(all),
         ];
         let success = ops.map(|request| pb::RequestOp { request: Some(request) }).to_vec();
+
         let mut model = Model::default();
         for op in [
             Op::Put(put("a")),
@@ -279,6 +297,7 @@ mod tests {
         ] {
             model.apply(&op).unwrap();
         }
+
         let accepts = |end: &'static str, deleted: &[&'static str]| {
             let request = pb::WatchCreateRequest {
                 key: "a".into(),
@@ -290,6 +309,7 @@ mod tests {
             let mut response = pb::WatchResponse { header, ..Default::default() };
             let mut watcher =
                 Watcher::created(Spec { request }, &response, &model, Default::default()).unwrap();
+
             response.events.extend(deleted.iter().map(|key| mvccpb::Event {
                 r#type: mvccpb::event::EventType::Delete as i32,
                 kv: Some(mvccpb::KeyValue {
@@ -299,8 +319,10 @@ mod tests {
                 }),
                 prev_kv: None,
             }));
+
             watcher.deliver(response, &model).is_ok()
         };
+
         assert!(accepts("z", &["b", "a"]) && accepts("z", &["a", "b", "a"]) && accepts("", &["a"]));
         assert!(
             !accepts("z", &["a", "b"]) && !accepts("z", &["a"]) && !accepts("", &["a", "a", "a"])

@@ -217,9 +217,11 @@ pub fn run_with_crash(
     world.plan.faults = false;
     world.plan.streams = world.plan.streams.min(1);
     world.plan.big_values = false;
+
     world.crash_mode = Some(crash);
     world.crash_at = at;
     world.arm_sweep();
+
     world.start_crashing()?;
     world.run(steps)
 }
@@ -228,6 +230,7 @@ impl World {
     fn new(seed: u64, verbose: bool) -> World {
         let mut rng = Rng::new(seed);
         let disk = SimDisk::new(SimOptions { seed: rng.next_u64(), capacity: u64::MAX });
+
         World {
             plan: Plan::random(&mut rng),
             rng,
@@ -265,8 +268,10 @@ impl World {
             self.step()?;
         }
         self.run_liveness_phase()?;
+
         self.crash(Crash::Lose)?;
         self.run_liveness_phase()?;
+
         if let Some(streams) = &self.streams {
             self.report.events = streams.delivered;
             self.report.gaps = streams.gaps;
@@ -279,9 +284,10 @@ impl World {
     fn log_event(&mut self, message: impl FnOnce() -> String) {
         let text = message();
         for byte in text.bytes() {
-            self.report.trace =
-                (self.report.trace ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+            self.report.trace ^= u64::from(byte);
+            self.report.trace = self.report.trace.wrapping_mul(0x0100_0000_01b3);
         }
+
         if self.verbose {
             println!("{:>8} ms  {:.400}", self.now_ms, text);
         }
@@ -313,18 +319,22 @@ impl World {
     }
 
     fn random_crash_mode(&mut self) -> Crash {
-        self.crash_mode.unwrap_or_else(|| {
-            [Crash::Lose, Crash::Random, Crash::Keep][self.rng.below(3) as usize]
-        })
+        if let Some(mode) = self.crash_mode {
+            return mode;
+        }
+
+        [Crash::Lose, Crash::Random, Crash::Keep][self.rng.below(3) as usize]
     }
 
     /// Schedules a fault in one of the next disk operations. It surfaces as a fatal error in a
     /// later step.
     fn inject_disk_fault(&mut self) -> Result<(), String> {
         let after = self.rng.below(40);
+
         // Update `wal_full_ms` first. The new fault may free disk space, but the member keeps
         // rejecting writes until it next checks for space.
         self.wal_may_be_full(0);
+
         match self.rng.below(4) {
             0 => self.disk.inject(Fault::Sync { after }),
             1 => self.disk.inject(Fault::Write { after }),
@@ -334,7 +344,9 @@ impl World {
             }
             _ => self.disk.crash_after(after),
         }
-        (self.armed, self.fault_injected) = (true, true);
+
+        self.armed = true;
+        self.fault_injected = true;
         self.log_event(|| format!("the disk will fail after {after} operations"));
         Ok(())
     }
@@ -357,6 +369,7 @@ impl World {
         if !self.armed && !self.disk.crashed() {
             return Err(format!("the member stopped although no fault was injected: {e}"));
         }
+
         self.log_event(|| format!("the member stopped: {e}"));
         let crash = self.random_crash_mode();
         self.crash(crash)
@@ -368,6 +381,7 @@ impl World {
         if self.disk_full && self.is_wal_full(bytes) {
             self.wal_full_ms = Some(self.now_ms);
         }
+
         self.wal_full_ms.is_some_and(|at_ms| self.now_ms <= at_ms + TICK_MS)
     }
 
@@ -377,31 +391,46 @@ impl World {
         let wal_dir = Path::new("/data/member/wal");
         let files: Vec<_> =
             self.disk.list().into_iter().filter(|path| path.starts_with(wal_dir)).collect();
-        let newest = |end: &str| {
-            let path = files.iter().rfind(|path| path.extension().is_some_and(|ext| ext == end));
+        let read_newest = |extension: &str| {
+            let path =
+                files.iter().rfind(|path| path.extension().is_some_and(|ext| ext == extension));
             path.and_then(|path| self.disk.read_whole(path)).unwrap_or_default()
         };
+
         // A next WAL segment is available if the preallocated `.tmp` file has its full size, or if
         // the disk has space for one.
-        let has_next = newest("tmp").len() as u64 >= SEGMENT_BYTES
+        let has_next = read_newest("tmp").len() as u64 >= SEGMENT_BYTES
             || self.disk.shared().available(wal_dir).is_ok_and(|bytes| bytes >= SEGMENT_BYTES);
-        let content = newest("wal");
+
+        // The unwritten part of a preallocated segment is zero.
+        let content = read_newest("wal");
         let written = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
         let pending: u64 = self.pending.iter().map(|pending| pending.op.log_bytes()).sum();
+
         !has_next && written + pending + bytes + RESERVED_BYTES > SEGMENT_BYTES
     }
 
     /// Runs the pending backend job, or reports a completed job to the member.
     fn advance_job(&mut self) -> Result<(), String> {
-        let outcome = match (self.done.take(), self.job.take(), &mut self.member) {
+        let done = self.done.take();
+        let job = self.job.take();
+
+        let outcome = match (done, job, &mut self.member) {
             (Some(done), _, Some(member)) => {
                 let outcome = member.handle(self.now_ms, Input::FlushDone(Box::new(done)));
                 self.log_event(|| "flush".into());
                 outcome
             }
-            (None, Some(job), _) => job.run(&|_| ()).map(|done| self.done = Some(done)),
+            (None, Some(job), _) => match job.run(&|_| ()) {
+                Ok(done) => {
+                    self.done = Some(done);
+                    Ok(())
+                }
+                Err(e) => Err(e),
+            },
             _ => Ok(()),
         };
+
         match outcome {
             Ok(()) => self.step_member(),
             Err(e) => self.on_fatal_error(&e),
@@ -410,37 +439,41 @@ impl World {
 
     /// Performs one random action of the watch hub, its history reader or its clients.
     fn watch(&mut self) -> Result<(), String> {
-        let (action, now_ms) = (self.rng.below(6), self.now_ms);
-        let n = 1 + self.rng.below(8) as usize;
-        let serial = self.next_call_id;
+        let action = self.rng.below(6);
+        let max_inputs = 1 + self.rng.below(8) as usize;
+
         let Some(state) = self.published_state() else { return Ok(()) };
         let Some(streams) = &mut self.streams else { return Ok(()) };
+
         match action {
             0..=1 => {
                 let mut generator = Generator {
                     rng: &mut self.rng,
                     model: &self.model,
-                    serial,
+                    serial: self.next_call_id,
                     member_id: MEMBER_ID,
                     ttl: self.plan.ttl,
                     big_values: false,
                     auth: false,
                 };
                 streams.act(&mut generator);
-                streams.pump(n, now_ms, &state);
+                streams.pump(max_inputs, self.now_ms, &state);
             }
             2 => streams.read(&mut self.rng, &self.model)?,
             3 => return self.read_history(),
-            _ => streams.pump(n, now_ms, &state),
+            _ => streams.pump(max_inputs, self.now_ms, &state),
         }
+
         self.capture_prev();
+
         let (events, gaps) = self.streams.as_ref().map_or((0, 0), |s| (s.delivered, s.gaps));
         self.log_event(|| format!("watch: {events} events, {gaps} gaps"));
         Ok(())
     }
 
     fn published_state(&self) -> Option<PublishedState> {
-        Some(PublishedState { applied: self.member.as_ref()?.applied().clone(), model: None })
+        let member = self.member.as_ref()?;
+        Some(PublishedState { applied: member.applied().clone(), model: None })
     }
 
     /// Runs the read of past events that the watch hub requested for its unsynced watchers, if any,
@@ -448,9 +481,11 @@ impl World {
     fn read_history(&mut self) -> Result<(), String> {
         let Some(job) = self.streams.as_mut().and_then(Streams::take_job) else { return Ok(()) };
         let Some(member) = &self.member else { return Err("the member is not running".into()) };
+
         match job.run(&**member.applied()) {
             Ok(result) => {
-                self.streams.as_mut().expect("the job came from these streams").history(result);
+                let streams = self.streams.as_mut().expect("the job came from these streams");
+                streams.history(result);
                 Ok(())
             }
             Err(e) => self.on_fatal_error(&Fatal::Io(e.to_string())),
@@ -458,9 +493,10 @@ impl World {
     }
 
     fn capture_prev(&mut self) {
-        if let (Some(streams), Some(member)) = (&mut self.streams, &mut self.member)
-            && let Some(on) = streams.want_prev.take()
-        {
+        let Some(streams) = &mut self.streams else { return };
+        let Some(member) = &mut self.member else { return };
+
+        if let Some(on) = streams.want_prev.take() {
             member.handle(self.now_ms, Input::CapturePrev(on)).expect("this input does no I/O");
         }
     }
@@ -468,8 +504,8 @@ impl World {
     /// Returns whether a compaction is in progress, or other work is due within
     /// `COMPACTION_PAUSE_MS`.
     fn is_busy(&self) -> bool {
-        self.member.as_ref().is_some_and(|m| {
-            m.is_compacting() || m.next_tick_ms() <= self.now_ms + COMPACTION_PAUSE_MS
+        self.member.as_ref().is_some_and(|member| {
+            member.is_compacting() || member.next_tick_ms() <= self.now_ms + COMPACTION_PAUSE_MS
         })
     }
 
@@ -482,29 +518,30 @@ impl World {
             self.disk.inject(Fault::Heal);
             self.armed = false;
         }
+
         for round in 0.. {
-            let busy = self.is_busy();
-            self.now_ms += if busy { COMPACTION_PAUSE_MS } else { 230 };
+            let is_busy = self.is_busy();
+            self.now_ms += if is_busy { COMPACTION_PAUSE_MS } else { 230 };
+
             self.step_member()?;
             self.advance_job()?;
             self.poll_snapshots_and_pins()?;
             self.read_history()?;
+
             let quiet = match (self.published_state(), &mut self.streams) {
                 (Some(state), Some(streams)) => streams.drain(&self.model, self.now_ms, &state)?,
                 (_, streams) => streams.is_none(),
             };
             self.capture_prev();
-            let completed =
+
+            let are_requests_done =
                 self.pending.is_empty() && self.calls.is_empty() && self.db_snapshots.is_empty();
-            if round >= 20
-                && !busy
-                && quiet
-                && completed
-                && self.job.is_none()
-                && self.done.is_none()
-            {
+            let is_backend_idle = self.job.is_none() && self.done.is_none();
+            let is_idle = !is_busy && quiet && are_requests_done && is_backend_idle;
+            if round >= 20 && is_idle {
                 break;
             }
+
             if round > 4000 {
                 let waiting = self.calls.values().next();
                 return Err(format!(
@@ -512,6 +549,7 @@ impl World {
                 ));
             }
         }
+
         self.disk_full = false;
         if let Some(streams) = &self.streams {
             streams.check_all_delivered(&self.model)?;

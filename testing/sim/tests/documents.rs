@@ -30,34 +30,42 @@ fn check_reference(root: &Path, reference: &str) {
         );
     } else if let Some((tests, file)) = reference.split_once(" in `") {
         let file = file.trim_end().trim_end_matches('`');
-        quoted(tests)
-            .for_each(|name| assert!(has_test(root, file, name), "{file} has no test {name}"));
+        for name in quoted(tests) {
+            assert!(has_test(root, file, name), "{file} has no test {name}");
+        }
     }
 }
 
 /// Checks the references in the last column of a table row.
 fn check_row(root: &Path, row: &str) {
     let references = row.trim_end_matches('|').rsplit('|').next().expect("a row has columns");
-    references.split(';').for_each(|reference| check_reference(root, reference));
+    for reference in references.split(';') {
+        check_reference(root, reference);
+    }
 }
 
 #[test]
 fn bugs_found_by_seeds_list_existing_regression_tests() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let text = std::fs::read_to_string(root.join("docs/TESTING.md")).unwrap();
+
     let (_, after) =
         text.split_once("### Regression tests").expect("docs/TESTING.md has this heading");
-    let section = after.split_once("\n### ").expect("another section follows").0;
+    let (section, _) = after.split_once("\n### ").expect("another section follows");
     let rows: Vec<&str> =
         section.lines().filter(|line| line.starts_with("| ") && line.contains('`')).collect();
+
     assert!(rows.len() > 9, "{rows:?}");
-    rows.into_iter().for_each(|row| check_row(&root, row));
+    for row in rows {
+        check_row(&root, row);
+    }
 }
 
 #[test]
 fn known_bugs_and_scenarios_are_documented() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let text = std::fs::read_to_string(root.join("docs/TESTING.md")).unwrap();
+
     for n in 1..=27 {
         let start = format!("| T{n} |");
         let row = text
@@ -66,6 +74,7 @@ fn known_bugs_and_scenarios_are_documented() {
             .unwrap_or_else(|| panic!("T{n} has no row"));
         check_row(&root, row);
     }
+
     for scenario in sim::cluster::SCENARIOS {
         assert!(text.contains(&format!("`{}`", scenario.name)), "{} has no row", scenario.name);
     }

@@ -91,6 +91,7 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+
     let failed = match args {
         Args { crash_at: Some((at, mode)), .. } => replay(&args, at, mode),
         Args { sweep: true, .. } => sweep(&args),
@@ -102,6 +103,7 @@ fn main() -> ExitCode {
         Args { backups: true, .. } => run_episodes(&args, "--backups", sim::backup::run),
         _ => run_seeds(&args),
     };
+
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -114,29 +116,37 @@ fn for_each_seed<T: Send>(
     run: impl Fn(u64) -> T + Sync,
     mut on_result: impl FnMut(u64, T) -> bool,
 ) -> u64 {
-    let (started, mut failed) = (Instant::now(), 0);
+    let started = Instant::now();
     let seeds = args.seeds.clone().filter(|seed| !args.users || sim::cluster::has_users(*seed));
     let seeds = seeds.take_while(|_| started.elapsed() < args.limit);
+
+    let mut failed = 0;
     parallel::for_each_ordered(args.jobs, seeds, run, |seed, result| {
         let passed = on_result(seed, result);
         failed += u64::from(!passed);
         if passed || args.keep_going { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
+
     failed
 }
 
 fn run_seeds(args: &Args) -> u64 {
     let steps = args.steps.unwrap_or(400);
-    let run = |seed| match (
-        sim::world::run(seed, steps, args.verbose),
-        sim::world::run(seed, steps, false),
-    ) {
-        (Ok(a), Ok(b)) if a == b => Ok(a),
-        (Ok(a), Ok(b)) => Err(format!("runs differ: {a:?} and {b:?}")),
-        (Err(a), Err(b)) if a != b => Err(format!("runs differ: {a} and {b}")),
-        (Err(e), _) | (_, Err(e)) => Err(e),
+
+    // Check determinism: both runs of a seed must give the same result.
+    let run = |seed| {
+        let first = sim::world::run(seed, steps, args.verbose);
+        let second = sim::world::run(seed, steps, false);
+        match (first, second) {
+            (Ok(a), Ok(b)) if a == b => Ok(a),
+            (Ok(a), Ok(b)) => Err(format!("runs differ: {a:?} and {b:?}")),
+            (Err(a), Err(b)) if a != b => Err(format!("runs differ: {a} and {b}")),
+            (Err(e), _) | (_, Err(e)) => Err(e),
+        }
     };
-    let (mut done, mut total) = (0, sim::world::Report::default());
+
+    let mut done = 0;
+    let mut total = sim::world::Report::default();
     let failed = for_each_seed(args, run, |seed, result| {
         match &result {
             Ok(report) => {
@@ -150,6 +160,7 @@ fn run_seeds(args: &Args) -> u64 {
         }
         result.is_ok()
     });
+
     println!("{done} seeds, each run twice: {total}");
     println!("{done} passed, {failed} failed");
     failed + too_few(done, args)
@@ -159,28 +170,37 @@ fn run_seeds(args: &Args) -> u64 {
 /// reports. Only random seeds are tried, because the `SCENARIOS` are tailored to known bugs.
 fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
     // The active mutant is thread-local, so each worker must enable it.
-    let on = || failpoint::mutant::switch_to(Some(name)).expect("the name comes from MUTANTS");
+    let enable_mutant =
+        || failpoint::mutant::switch_to(Some(name)).expect("the name comes from MUTANTS");
+
+    // Some mutants belong to a simulation other than the cluster simulation.
     let special: [(&str, &[&str], RunEpisodes); 2] = [
         ("disaster", sim::disaster::MUTANTS, sim::disaster::run),
         ("backup", sim::backup::MUTANTS, sim::backup::run),
     ];
     if let Some((mode, _, run)) = special.iter().find(|(_, mutants, _)| mutants.contains(&name)) {
         let (seed, error) = parallel::find_map(args.jobs, args.seeds.clone(), |seed| {
-            on();
+            enable_mutant();
             run(seed, args.verbose).err()
         })?;
         return Some((format!("{mode} seed {seed}"), error.replace('\n', " ")));
     }
 
     let (seed, error) = parallel::find_map(args.jobs, args.seeds.clone(), |seed| {
-        on();
+        enable_mutant();
         sim::cluster::run(seed, args.verbose).err()
     })?;
-    on();
+
+    enable_mutant();
     let shrunk = shrink(Repro::from_seed(seed), args.shrink_timeout.unwrap_or_default());
     failpoint::mutant::switch_to(None).expect("disabling mutants cannot fail");
-    let lines = shrunk.map(|s| format!(", {} events, {} after shrinking", s.lines.0, s.lines.1));
-    Some((format!("seed {seed}{}", lines.unwrap_or_default()), error))
+
+    let mut detected_by = format!("seed {seed}");
+    if let Some(shrunk) = shrunk {
+        let (events_before, events_after) = shrunk.lines;
+        detected_by += &format!(", {events_before} events, {events_after} after shrinking");
+    }
+    Some((detected_by, error))
 }
 
 /// Prints the first seed that detects each mutant, and returns the number of undetected mutants.
@@ -196,23 +216,25 @@ fn mutants(args: &Args) -> u64 {
     // Mutants are expected to cause panics. Silence them, because each is reported as the seed's
     // error.
     std::panic::set_hook(Box::new(|_| ()));
+
     let chosen: Vec<_> =
         failpoint::mutant::MUTANTS.iter().filter(|(name, _)| args.is_selected(name)).collect();
+
     let mut missed = u64::from(chosen.is_empty());
     for (name, description) in chosen {
         match detect_mutant(args, name) {
-            Some((by, error)) => {
-                println!("| `{name}` | {description} | {by} | {:.120} |", error.replace('|', "/"))
+            Some((detected_by, error)) => {
+                let error = error.replace('|', "/");
+                println!("| `{name}` | {description} | {detected_by} | {error:.120} |");
             }
             None => {
                 missed += 1;
-                println!(
-                    "| `{name}` | {description} | not detected in {} seeds | |",
-                    args.seeds.end - args.seeds.start
-                );
+                let seeds = args.seeds.end - args.seeds.start;
+                println!("| `{name}` | {description} | not detected in {seeds} seeds | |");
             }
         }
     }
+
     missed
 }
 
@@ -221,69 +243,68 @@ fn mutants(args: &Args) -> u64 {
 fn run_scenarios(args: &Args) -> u64 {
     let chosen: Vec<_> =
         sim::cluster::SCENARIOS.iter().filter(|scenario| args.is_selected(scenario.name)).collect();
+
     let mut failed = u64::from(chosen.is_empty());
     for scenario in chosen {
+        let run = |seed| scenario.run(seed, args.verbose);
+
         let mut triggered = 0;
-        parallel::for_each_ordered(
-            args.jobs,
-            args.seeds.clone(),
-            |seed| scenario.run(seed, args.verbose),
-            |seed, result| {
-                match result {
-                    Ok(times) => triggered += times,
-                    Err(error) => {
-                        failed += 1;
-                        let replay_args =
-                            format!("--scenarios --only {} --seeds {seed}", scenario.name);
-                        report_failure(
-                            &format!("{}, seed {seed}", scenario.name),
-                            &error,
-                            &replay_args,
-                        );
-                        shrink(
-                            Repro::from_scenario(scenario, seed),
-                            args.shrink_timeout.unwrap_or(SHRINK_TIMEOUT),
-                        );
-                    }
+        parallel::for_each_ordered(args.jobs, args.seeds.clone(), run, |seed, result| {
+            match result {
+                Ok(times) => triggered += times,
+                Err(error) => {
+                    failed += 1;
+
+                    let description = format!("{}, seed {seed}", scenario.name);
+                    let replay_args =
+                        format!("--scenarios --only {} --seeds {seed}", scenario.name);
+                    report_failure(&description, &error, &replay_args);
+
+                    let repro = Repro::from_scenario(scenario, seed);
+                    shrink(repro, args.shrink_timeout.unwrap_or(SHRINK_TIMEOUT));
                 }
-                ControlFlow::Continue(())
-            },
-        );
+            }
+            ControlFlow::Continue(())
+        });
+
         println!("| `{}` | {} | {triggered} |", scenario.name, scenario.bug);
         if triggered == 0 {
             failed += 1;
             eprintln!("{}: the scenario's trigger condition never occurred", scenario.name);
         }
     }
+
     failed
 }
 
 fn run_clusters(args: &Args) -> u64 {
     let run = |seed| {
         let first = sim::cluster::run(seed, args.verbose);
+
         // Check determinism: a second run of the same seed must give the same result.
-        match (seed % RERUN_EVERY == 0).then(|| sim::cluster::run(seed, false)) {
-            Some(second) if second != first => {
-                Err(format!("runs differ: {first:?} and {second:?}"))
+        if seed % RERUN_EVERY == 0 {
+            let second = sim::cluster::run(seed, false);
+            if second != first {
+                return Err(format!("runs differ: {first:?} and {second:?}"));
             }
-            _ => first,
         }
+
+        first
     };
+
     let mut totals = sim::cluster::Totals::default();
     let failed = for_each_seed(args, run, |seed, result| {
         match &result {
             Ok(report) => totals.add(report),
             Err(error) => {
-                report_failure(
-                    &format!("seed {seed}"),
-                    error,
-                    &format!("--cluster --seeds {seed}..{}", seed + 1),
-                );
+                let replay_args = format!("--cluster --seeds {seed}..{}", seed + 1);
+                report_failure(&format!("seed {seed}"), error, &replay_args);
                 shrink(Repro::from_seed(seed), args.shrink_timeout.unwrap_or(SHRINK_TIMEOUT));
             }
         }
         result.is_ok()
     });
+
     println!("{totals}");
     println!("{} passed, {failed} failed", totals.seeds);
     failed + too_few(totals.seeds, args)
@@ -335,16 +356,16 @@ fn report_failure(description: &str, error: &str, replay_args: &str) {
 /// Returns the git commit of the working directory, noting any uncommitted changes.
 fn commit() -> String {
     let git = |args: &[&str]| {
-        let output = std::process::Command::new("git")
-            .args(args)
-            .output()
-            .ok()
-            .filter(|o| o.status.success())?;
+        let output = std::process::Command::new("git").args(args).output().ok()?;
+        if !output.status.success() {
+            return None;
+        }
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
-    let changed = git(&["status", "--porcelain"]).is_some_and(|status| !status.is_empty());
-    let known = git(&["rev-parse", "HEAD"]).unwrap_or_else(|| "unknown".into());
-    known + if changed { ", with uncommitted changes" } else { "" }
+
+    let has_changes = git(&["status", "--porcelain"]).is_some_and(|status| !status.is_empty());
+    let head = git(&["rev-parse", "HEAD"]).unwrap_or_else(|| "unknown".into());
+    head + if has_changes { ", with uncommitted changes" } else { "" }
 }
 
 /// Shrinks a failing run for up to `timeout` and prints the smallest reproducer found.
@@ -352,26 +373,35 @@ fn shrink(repro: Repro, timeout: Duration) -> Option<sim::cluster::Shrunk> {
     if timeout.is_zero() {
         return None;
     }
+
     // Silence panics, which would otherwise be printed for every failing attempt.
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| ()));
+
     let started = Instant::now();
     let shrunk = sim::cluster::shrink(repro, TAIL_LINES, || started.elapsed() >= timeout);
     std::panic::set_hook(hook);
+
     let shrunk = shrunk?;
     eprintln!("last events of the smallest reproducer:");
-    shrunk.last.iter().for_each(|line| eprintln!("{line}"));
+    for line in &shrunk.last {
+        eprintln!("{line}");
+    }
+
+    let (events_before, events_after) = shrunk.lines;
+    let (before_us, after_us) = shrunk.duration_us;
     let seconds = |us: u64| us as f64 / 1e6;
     eprintln!(
         "{}\n{} events instead of {}, {:.1} simulated seconds instead of {:.1}\nreplay: cargo run \
          --profile sim -p oxetcd-sim -- --repro '{}' --verbose",
         shrunk.error,
-        shrunk.lines.1,
-        shrunk.lines.0,
-        seconds(shrunk.duration_us.1),
-        seconds(shrunk.duration_us.0),
+        events_after,
+        events_before,
+        seconds(after_us),
+        seconds(before_us),
         shrunk.repro
     );
+
     Some(shrunk)
 }
 
@@ -390,25 +420,27 @@ fn run_repro(repro: &Repro, verbose: bool) -> u64 {
 
 fn sweep(args: &Args) -> u64 {
     let steps = args.steps.unwrap_or(60);
-    let (mut runs, mut operations, mut done) = (0, 0, 0);
-    let failed = for_each_seed(
-        args,
-        |seed| sim::sweep::run(seed, steps, args.stride),
-        |seed, result| {
-            match &result {
-                Ok(report) => {
-                    (done, runs, operations) =
-                        (done + 1, runs + report.runs, operations + report.operations)
-                }
-                Err(error) => {
-                    let replay_args =
-                        format!("--crash-at OP:MODE --seeds {seed}..{} --steps {steps}", seed + 1);
-                    report_failure(&format!("sweep of seed {seed}"), error, &replay_args);
-                }
+    let run = |seed| sim::sweep::run(seed, steps, args.stride);
+
+    let mut done = 0;
+    let mut runs = 0;
+    let mut operations = 0;
+    let failed = for_each_seed(args, run, |seed, result| {
+        match &result {
+            Ok(report) => {
+                done += 1;
+                runs += report.runs;
+                operations += report.operations;
             }
-            result.is_ok()
-        },
-    );
+            Err(error) => {
+                let replay_args =
+                    format!("--crash-at OP:MODE --seeds {seed}..{} --steps {steps}", seed + 1);
+                report_failure(&format!("sweep of seed {seed}"), error, &replay_args);
+            }
+        }
+        result.is_ok()
+    });
+
     println!(
         "{done} seeds swept: {operations} disk operations, {runs} runs with an injected crash"
     );
@@ -417,11 +449,11 @@ fn sweep(args: &Args) -> u64 {
 
 /// Returns 1 (a failure) if fewer seeds ran than `--at-least` requires, and 0 otherwise.
 fn too_few(done: u64, args: &Args) -> u64 {
-    let few = done < args.at_least;
-    if few {
+    let is_too_few = done < args.at_least;
+    if is_too_few {
         eprintln!("sim: only {done} seeds ran, but --at-least requires {}", args.at_least);
     }
-    u64::from(few)
+    u64::from(is_too_few)
 }
 
 fn replay(args: &Args, at: u64, mode: disk::Crash) -> u64 {
@@ -460,6 +492,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
         shrink_timeout: None,
         repro: None,
     };
+
     while let Some(flag) = args.next() {
         let mut value = || args.next().ok_or(format!("{flag} needs a value"));
         match flag.as_str() {
@@ -470,7 +503,10 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
             "--cluster" => parsed.cluster = true,
             "--disasters" => parsed.disasters = true,
             "--backups" => parsed.backups = true,
-            "--sweep" => (parsed.sweep, parsed.seeds) = (true, range(&value()?)?),
+            "--sweep" => {
+                parsed.seeds = range(&value()?)?;
+                parsed.sweep = true;
+            }
             "--crash-at" => parsed.crash_at = Some(crash(&value()?)?),
             "--steps" => parsed.steps = Some(number(&value()?)?),
             "--stride" => parsed.stride = number(&value()?)?,
@@ -485,8 +521,12 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
             other => return Err(format!("unknown flag {other}")),
         }
     }
+
     // Use one thread with `--verbose`, because interleaved traces are unreadable.
-    parsed.jobs = if parsed.verbose { 1 } else { parsed.jobs };
+    if parsed.verbose {
+        parsed.jobs = 1;
+    }
+
     Ok(parsed)
 }
 
@@ -505,6 +545,7 @@ fn crash(text: &str) -> Result<(u64, disk::Crash), String> {
         "keep" => disk::Crash::Keep,
         other => return Err(format!("unknown mode {other}")),
     };
+
     Ok((number(at)?, mode))
 }
 

@@ -78,10 +78,10 @@ impl Auth {
     fn require_user(&self, principal: &Principal) -> Result<AuthInfo, Error> {
         let auth_info = self.auth_info(principal)?;
         if self.enabled && matches!(principal, Principal::Anonymous) {
-            Err(Error::UserEmpty)
-        } else {
-            Ok(auth_info)
+            return Err(Error::UserEmpty);
         }
+
+        Ok(auth_info)
     }
 
     fn is_root(&self, name: &str) -> bool {
@@ -102,16 +102,18 @@ impl Auth {
         if !self.enabled {
             return Ok(());
         }
+
         if auth_info.revision == 0 {
             return Err(Error::UserEmpty);
         }
         if auth_info.revision < self.revision {
             return Err(Error::AuthOldRevision);
         }
-        match self.is_permitted(&auth_info.user, key, end, access) {
-            true => Ok(()),
-            false => Err(Error::PermissionDenied),
+
+        if !self.is_permitted(&auth_info.user, key, end, access) {
+            return Err(Error::PermissionDenied);
         }
+        Ok(())
     }
 
     /// Returns whether user `name` has the given access to the key or range. The auth revision is
@@ -121,36 +123,46 @@ impl Auth {
         if self.is_root(name) {
             return true;
         }
+
         let granted = user.roles.iter().filter_map(|role| self.roles.get(role)).flatten();
         let excluded = if access == Access::Read { Type::Write } else { Type::Read };
         let granted: Vec<&Permission> =
             granted.filter(|p| p.perm_type != excluded as i32).collect();
+
         if end.is_empty() {
             return granted.iter().any(|p| covers(&p.key, &p.range_end, key));
         }
+
         // Walk through adjacent or overlapping permissions until the range is covered or there is a
         // gap.
-        let mut at = key.clone();
+        let mut cursor = key.clone();
         loop {
-            let reach = granted
-                .iter()
-                .filter(|p| covers(&p.key, &p.range_end, &at))
-                .map(|p| exclusive_end(p));
-            let Some(reach) = reach.max_by(|a, b| order(a).cmp(&order(b))) else { return false };
-            match (end.as_ref(), &reach) {
-                (_, None) => return true,
-                ([0], Some(_)) => {}
-                (end, Some(reach)) if *reach >= end => return true,
-                _ => {}
+            let covering = granted.iter().filter(|p| covers(&p.key, &p.range_end, &cursor));
+            let furthest =
+                covering.map(|p| exclusive_end(p)).max_by(|a, b| order(a).cmp(&order(b)));
+            let reach = match furthest {
+                // No permission covers the cursor.
+                None => return false,
+                // A permission without an upper bound covers the rest of the range.
+                Some(None) => return true,
+                Some(Some(reach)) => reach,
+            };
+
+            let is_bounded = end.as_ref() != [0];
+            if is_bounded && reach >= *end {
+                return true;
             }
-            at = reach.expect("an unbounded end returns above");
+            cursor = reach;
         }
     }
 
     /// Requires the root role unless `own` is set, which means that the caller is querying their
     /// own user or role.
     fn check_admin_or_own(&self, auth_info: &AuthInfo, own: bool) -> AuthResult {
-        self.check_admin(auth_info).or_else(|e| if own { Ok(()) } else { Err(e) })
+        if own {
+            return Ok(());
+        }
+        self.check_admin(auth_info)
     }
 
     fn user(&mut self, name: &str) -> Result<&mut User, Error> {
@@ -179,6 +191,7 @@ impl Model {
         if !auth.enabled {
             return Ok(());
         }
+
         let require_user = || auth.require_user(principal);
         match request {
             // Reads are authorized later, against the state that serves them.
@@ -195,9 +208,10 @@ impl Model {
             Request::LeaseTimeToLive(_) | Request::Status(_) => require_user().map(drop),
             Request::LeaseLeases(_) => {
                 let auth_info = require_user()?;
-                self.lease_ids()
-                    .into_iter()
-                    .try_for_each(|id| self.check_lease(&auth_info, id, Access::Read))
+                for id in self.lease_ids() {
+                    self.check_lease(&auth_info, id, Access::Read)?;
+                }
+                Ok(())
             }
             Request::Compact(_)
             | Request::Alarm(_)
@@ -223,6 +237,7 @@ impl Model {
         if let Request::MemberList(_) = request {
             return self.auth.require_user(principal).map(drop);
         }
+
         let auth_info = self.auth.auth_info(principal)?;
         match request {
             // Hash requests are authorized only when the member receives them (see
@@ -232,16 +247,19 @@ impl Model {
             Request::Txn(r) => self.check_txn(&auth_info, r)?,
             _ => {}
         }
-        match [0, self.auth.revision].contains(&auth_info.revision) {
-            true => Ok(()),
-            false => Err(Error::AuthOldRevision),
+
+        let is_stale = auth_info.revision != 0 && auth_info.revision != self.auth.revision;
+        if is_stale {
+            return Err(Error::AuthOldRevision);
         }
+        Ok(())
     }
 
     /// Checks whether the caller may create the watch in this state.
     pub fn check_watch(&self, principal: &Principal, r: &pb::WatchCreateRequest) -> AuthResult {
         let key = if r.key.is_empty() { Bytes::from_static(&[0]) } else { r.key.clone() };
-        self.auth.check(&self.auth.auth_info(principal)?, &key, &r.range_end, Access::Read)
+        let auth_info = self.auth.auth_info(principal)?;
+        self.auth.check(&auth_info, &key, &r.range_end, Access::Read)
     }
 
     pub(super) fn check_put_permission(
@@ -252,10 +270,9 @@ impl Model {
         self.auth.check(auth_info, &r.key, &Bytes::new(), Access::Write)?;
         self.check_lease(auth_info, r.lease, Access::Write)?;
         if r.prev_kv {
-            self.auth.check(auth_info, &r.key, &Bytes::new(), Access::Read)
-        } else {
-            Ok(())
+            self.auth.check(auth_info, &r.key, &Bytes::new(), Access::Read)?;
         }
+        Ok(())
     }
 
     pub(super) fn check_delete(
@@ -265,35 +282,43 @@ impl Model {
     ) -> AuthResult {
         self.auth.check(auth_info, &r.key, &r.range_end, Access::Write)?;
         if r.prev_kv {
-            self.auth.check(auth_info, &r.key, &r.range_end, Access::Read)
-        } else {
-            Ok(())
+            self.auth.check(auth_info, &r.key, &r.range_end, Access::Read)?;
         }
+        Ok(())
     }
 
     pub(super) fn check_txn(&self, auth_info: &AuthInfo, r: &pb::TxnRequest) -> AuthResult {
         use pb::request_op::Request as Op;
-        r.compare
-            .iter()
-            .try_for_each(|c| self.auth.check(auth_info, &c.key, &c.range_end, Access::Read))?;
-        r.success.iter().chain(&r.failure).try_for_each(|op| match &op.request {
-            Some(Op::RequestRange(r)) => {
-                self.auth.check(auth_info, &r.key, &r.range_end, Access::Read)
+
+        for compare in &r.compare {
+            self.auth.check(auth_info, &compare.key, &compare.range_end, Access::Read)?;
+        }
+
+        // Both branches need permission, whichever of them runs.
+        for op in r.success.iter().chain(&r.failure) {
+            match &op.request {
+                Some(Op::RequestRange(r)) => {
+                    self.auth.check(auth_info, &r.key, &r.range_end, Access::Read)?;
+                }
+                Some(Op::RequestPut(r)) => self.check_put_permission(auth_info, r)?,
+                Some(Op::RequestDeleteRange(r)) => self.check_delete(auth_info, r)?,
+                Some(Op::RequestTxn(r)) => self.check_txn(auth_info, r)?,
+                None => {}
             }
-            Some(Op::RequestPut(r)) => self.check_put_permission(auth_info, r),
-            Some(Op::RequestDeleteRange(r)) => self.check_delete(auth_info, r),
-            Some(Op::RequestTxn(r)) => self.check_txn(auth_info, r),
-            None => Ok(()),
-        })
+        }
+
+        Ok(())
     }
 
     pub(super) fn check_lease(&self, auth_info: &AuthInfo, id: i64, access: Access) -> AuthResult {
         if self.auth.check_admin(auth_info).is_ok() || !self.leases.contains_key(&id) {
             return Ok(());
         }
-        self.attached(id)
-            .iter()
-            .try_for_each(|key| self.auth.check(auth_info, key, &Bytes::new(), access))
+
+        for key in &self.attached(id) {
+            self.auth.check(auth_info, key, &Bytes::new(), access)?;
+        }
+        Ok(())
     }
 
     /// Applies an auth request, which is the log entry at `index`.
@@ -313,9 +338,11 @@ impl Model {
         if !allows_non_admin {
             self.auth.check_admin(auth_info)?;
         }
+
         let header = self.header();
         let before = self.auth.clone();
         let auth = Rc::make_mut(&mut self.auth);
+
         let response = match request {
             Request::AssignToken(r) => {
                 if !auth.enabled {
@@ -324,6 +351,7 @@ impl Model {
                 if auth.users.get(&r.name).is_none_or(|user| user.no_password) {
                     return Err(Error::AuthFailed);
                 }
+
                 let token = format!("{}.{}", r.simple_token, index - 1);
                 let response = pb::AuthenticateResponse { header, token };
                 return Ok(Response::TokenAssigned { response, auth_revision: auth.revision });
@@ -331,21 +359,23 @@ impl Model {
             Request::AuthEnable(_) => {
                 if !auth.enabled {
                     let root = auth.users.get("root").ok_or(Error::RootUserNotExist)?;
-                    auth.enabled = root.roles.contains("root");
+                    if !root.roles.contains("root") {
+                        return Err(Error::RootRoleNotExist);
+                    }
+                    auth.enabled = true;
                 }
-                match auth.enabled {
-                    true => return Ok(Response::AuthEnable(pb::AuthEnableResponse { header })),
-                    false => return Err(Error::RootRoleNotExist),
-                }
+
+                return Ok(Response::AuthEnable(pb::AuthEnableResponse { header }));
             }
             Request::AuthDisable(_) => {
                 auth.enabled = false;
                 Response::AuthDisable(pb::AuthDisableResponse { header })
             }
-            Request::AuthStatus(_) => {
-                let (enabled, auth_revision) = (auth.enabled, auth.revision);
-                Response::AuthStatus(pb::AuthStatusResponse { header, enabled, auth_revision })
-            }
+            Request::AuthStatus(_) => Response::AuthStatus(pb::AuthStatusResponse {
+                header,
+                enabled: auth.enabled,
+                auth_revision: auth.revision,
+            }),
             Request::UserAdd(r) => {
                 auth.add_user(r)?;
                 Response::UserAdd(pb::AuthUserAddResponse { header })
@@ -363,6 +393,7 @@ impl Model {
                 if auth.enabled && r.name == "root" {
                     return Err(Error::InvalidAuthMgmt);
                 }
+
                 auth.users.remove(&r.name).ok_or(Error::UserNotFound)?;
                 Response::UserDelete(pb::AuthUserDeleteResponse { header })
             }
@@ -373,6 +404,7 @@ impl Model {
                 } else {
                     stored_password(&r.hashed_password)
                 };
+
                 // The auth revision advances even if the password is unchanged.
                 auth.revision += 1;
                 return Ok(Response::UserChangePassword(pb::AuthUserChangePasswordResponse {
@@ -380,21 +412,26 @@ impl Model {
                 }));
             }
             Request::UserGrantRole(r) => {
-                let known = r.role == "root" || auth.roles.contains_key(&r.role);
+                let role_exists = r.role == "root" || auth.roles.contains_key(&r.role);
                 let user = auth.user(&r.user)?;
-                if !known {
+                if !role_exists {
                     return Err(Error::RoleNotFound);
                 }
+
                 user.roles.insert(r.role.clone());
                 Response::UserGrantRole(pb::AuthUserGrantRoleResponse { header })
             }
             Request::UserRevokeRole(r) => {
-                if auth.enabled && (r.name.as_str(), r.role.as_str()) == ("root", "root") {
+                if auth.enabled && r.name == "root" && r.role == "root" {
                     return Err(Error::InvalidAuthMgmt);
                 }
-                if !auth.user(&r.name)?.roles.remove(&r.role) {
+
+                let user = auth.user(&r.name)?;
+                let was_granted = user.roles.remove(&r.role);
+                if !was_granted {
                     return Err(Error::RoleNotGranted);
                 }
+
                 Response::UserRevokeRole(pb::AuthUserRevokeRoleResponse { header })
             }
             Request::RoleAdd(r) => {
@@ -404,15 +441,15 @@ impl Model {
                 if auth.roles.contains_key(&r.name) {
                     return Err(Error::RoleAlreadyExist);
                 }
+
                 auth.roles.insert(r.name.clone(), Vec::new());
                 Response::RoleAdd(pb::AuthRoleAddResponse { header })
             }
             Request::RoleGet(r) => {
-                let held = auth
-                    .users
-                    .get(&auth_info.user)
-                    .is_some_and(|user| user.roles.contains(&r.role));
-                auth.check_admin_or_own(auth_info, held)?;
+                let caller = auth.users.get(&auth_info.user);
+                let holds_role = caller.is_some_and(|user| user.roles.contains(&r.role));
+                auth.check_admin_or_own(auth_info, holds_role)?;
+
                 let granted = auth.roles.get(&r.role).ok_or(Error::RoleNotFound)?;
                 let all = Permission {
                     perm_type: Type::Readwrite as i32,
@@ -430,12 +467,16 @@ impl Model {
                 if auth.enabled && r.role == "root" {
                     return Err(Error::InvalidAuthMgmt);
                 }
+
                 auth.roles.remove(&r.role).ok_or(Error::RoleNotFound)?;
-                auth.users.values_mut().for_each(|user| user.roles.retain(|role| *role != r.role));
+                for user in auth.users.values_mut() {
+                    user.roles.retain(|role| *role != r.role);
+                }
                 Response::RoleDelete(pb::AuthRoleDeleteResponse { header })
             }
             Request::RoleGrantPermission(r) => {
                 auth.grant(r)?;
+
                 // The auth revision advances even if the permission was already granted.
                 auth.revision += 1;
                 return Ok(Response::RoleGrantPermission(pb::AuthRoleGrantPermissionResponse {
@@ -444,16 +485,22 @@ impl Model {
             }
             Request::RoleRevokePermission(r) => {
                 let granted = auth.roles.get_mut(&r.role).ok_or(Error::RoleNotFound)?;
-                let at =
-                    granted.iter().position(|p| (&p.key, &p.range_end) == (&r.key, &r.range_end));
-                granted.remove(at.ok_or(Error::PermissionNotGranted)?);
+                let position = granted
+                    .iter()
+                    .position(|p| p.key == r.key && p.range_end == r.range_end)
+                    .ok_or(Error::PermissionNotGranted)?;
+
+                granted.remove(position);
                 Response::RoleRevokePermission(pb::AuthRoleRevokePermissionResponse { header })
             }
             other => unreachable!("{other:?} is not an auth request"),
         };
+
         // Auth requests that did not return early above advance the auth revision only if they
         // changed the auth state.
-        auth.revision += u64::from(*auth != *before);
+        if *auth != *before {
+            auth.revision += 1;
+        }
         Ok(response)
     }
 }
@@ -466,6 +513,7 @@ impl Auth {
         if self.users.contains_key(&r.name) {
             return Err(Error::UserAlreadyExist);
         }
+
         let no_password = r.options.is_some_and(|options| options.no_password);
         let password = if no_password { Bytes::new() } else { stored_password(&r.hashed_password) };
         self.users.insert(r.name.clone(), User { password, no_password, roles: BTreeSet::new() });
@@ -476,15 +524,17 @@ impl Auth {
     /// suffices because simulated clients use one range end per key.
     fn grant(&mut self, r: &pb::AuthRoleGrantPermissionRequest) -> AuthResult {
         let new = r.perm.clone().ok_or(Error::PermissionNotGiven)?;
-        let ends =
+        let has_valid_end =
             new.range_end.is_empty() || new.range_end.as_ref() == [0] || new.range_end > new.key;
-        if new.key.is_empty() || !ends {
+        if new.key.is_empty() || !has_valid_end {
             return Err(Error::InvalidAuthMgmt);
         }
+
         let granted = self.roles.get_mut(&r.name).ok_or(Error::RoleNotFound)?;
         granted.retain(|p| p.key != new.key);
-        let at = granted.partition_point(|p| p.key < new.key);
-        granted.insert(at, new);
+        let position = granted.partition_point(|p| p.key < new.key);
+        granted.insert(position, new);
+
         Ok(())
     }
 }
@@ -509,9 +559,11 @@ mod tests {
         ];
         auth.roles.insert("r".into(), granted);
         auth.users.insert("u".into(), User { roles: ["r".to_owned()].into(), ..User::default() });
+
         let may = |key: &'static str, end: &'static str| {
             auth.is_permitted("u", &key.into(), &end.into(), Access::Read)
         };
+
         assert!(
             may("a", "e")
                 && may("b", "d")

@@ -9,33 +9,43 @@ impl Model {
     /// Computes HashKV at an uncompacted revision, following Go etcd's
     /// `server/storage/mvcc/hash.go`.
     pub fn hash_kv(&self, revision: i64) -> u32 {
-        let mut hash = crc32c_update(0, b"key");
-        let records = || self.records.iter().filter(|r| r.main <= revision);
+        let records = || self.records.iter().filter(|record| record.main <= revision);
+
         // Equivalent of Go etcd's `index.Keep(revision)`: the latest revision of every key that
         // existed then. Records up to the compact revision are hashed only if they are in this set,
         // or if the set is empty.
         let newest: BTreeSet<_> = self.newest_at(revision).into_values().collect();
-        let lived = records().filter(|r| r.kv.is_some()).map(|r| (r.main, r.sub));
-        let keep: BTreeSet<_> = lived.filter(|at| newest.contains(at)).collect();
-        for r in records() {
-            let old = r.main <= self.compacted;
-            let dropped = old && !keep.is_empty() && !keep.contains(&(r.main, r.sub));
-            if dropped || r.kv.is_none() && r.main == self.compacted {
+        let puts = records().filter(|record| record.kv.is_some());
+        let put_revisions = puts.map(|record| (record.main, record.sub));
+        let keep: BTreeSet<_> = put_revisions.filter(|put| newest.contains(put)).collect();
+
+        let mut hash = crc32c_update(0, b"key");
+        for record in records() {
+            let is_tombstone = record.kv.is_none();
+            let is_old = record.main <= self.compacted;
+            let is_dropped =
+                is_old && !keep.is_empty() && !keep.contains(&(record.main, record.sub));
+            if is_dropped || (is_tombstone && record.main == self.compacted) {
                 continue;
             }
+
+            // Encode the record as the backend's `key` bucket stores it.
             let mut key = Vec::with_capacity(18);
-            key.extend_from_slice(&r.main.to_be_bytes());
+            key.extend_from_slice(&record.main.to_be_bytes());
             key.push(b'_');
-            key.extend_from_slice(&r.sub.to_be_bytes());
-            if r.kv.is_none() {
+            key.extend_from_slice(&record.sub.to_be_bytes());
+            if is_tombstone {
                 key.push(b't');
             }
-            let value =
-                r.kv.clone()
-                    .unwrap_or_else(|| KeyValue { key: r.key.clone(), ..KeyValue::default() });
+            let value = match &record.kv {
+                Some(kv) => kv.clone(),
+                None => KeyValue { key: record.key.clone(), ..KeyValue::default() },
+            };
+
             hash = crc32c_update(hash, &key);
             hash = crc32c_update(hash, &value.encode_to_vec());
         }
+
         hash
     }
 }

@@ -24,10 +24,13 @@ pub struct Members {
 impl Members {
     /// Returns whether a member list from a response matches the model.
     pub fn matches(&self, listed: &[pb::Member]) -> bool {
-        let same = |(m, (id, own)): (&pb::Member, (&u64, &Member))| {
-            m.id == *id && m.peer_ur_ls == [own.url.as_str()] && m.is_learner == own.learner
+        let is_same = |(member, (id, modeled)): (&pb::Member, (&u64, &Member))| {
+            member.id == *id
+                && member.peer_ur_ls == [modeled.url.as_str()]
+                && member.is_learner == modeled.learner
         };
-        listed.len() == self.present.len() && listed.iter().zip(&self.present).all(same)
+
+        listed.len() == self.present.len() && listed.iter().zip(&self.present).all(is_same)
     }
 
     /// Returns whether member `id` is a learner, or `None` if there is no such member.
@@ -45,22 +48,29 @@ impl Members {
     /// Returns etcd's error for an invalid change, and leaves the membership unchanged.
     pub fn apply(&mut self, change: &ConfChange) -> Result<(), api::Error> {
         use ConfChangeKind as Kind;
-        let (id, context) = (change.node_id.0, String::from_utf8_lossy(&change.context));
+
+        let id = change.node_id.0;
+        let context = String::from_utf8_lossy(&change.context);
         let url = after(&context, r#""peerURLs":[""#).to_owned();
-        let taken = !url.is_empty()
+        let is_promotion = context.contains(r#""isPromote":true"#);
+
+        let is_url_taken = !url.is_empty()
             && self.present.iter().any(|(other, member)| *other != id && member.url == url);
         let learners = self.present.values().filter(|member| member.learner).count();
-        let only_voter = self.voters() == [id];
-        let promotes = context.contains(r#""isPromote":true"#);
+        let is_only_voter = self.voters() == [id];
+
+        // If a change is invalid for several reasons, the order of the arms decides the error.
         match (change.kind, self.present.get_mut(&id)) {
             _ if self.removed.contains(&id) => return Err(api::Error::MemberNotFound),
-            (_, None) if promotes => return Err(api::Error::MemberNotFound),
-            (_, Some(member)) if promotes => match member.learner {
-                true => member.learner = false,
-                false => return Err(api::Error::MemberNotLearner),
-            },
+            (_, None) if is_promotion => return Err(api::Error::MemberNotFound),
+            (_, Some(member)) if is_promotion => {
+                if !member.learner {
+                    return Err(api::Error::MemberNotLearner);
+                }
+                member.learner = false;
+            }
             (Kind::AddNode | Kind::AddLearnerNode, Some(_)) => return Err(api::Error::MemberExist),
-            (Kind::RemoveNode, Some(_)) if only_voter => {
+            (Kind::RemoveNode, Some(_)) if is_only_voter => {
                 return Err(api::Error::MemberNotEnoughStarted);
             }
             (Kind::RemoveNode, Some(_)) => {
@@ -68,7 +78,7 @@ impl Members {
                 self.removed.insert(id);
             }
             (Kind::UpdateNode | Kind::RemoveNode, None) => return Err(api::Error::MemberNotFound),
-            _ if taken => return Err(api::Error::PeerURLExist),
+            _ if is_url_taken => return Err(api::Error::PeerURLExist),
             (Kind::UpdateNode, Some(member)) => member.url = url,
             (Kind::AddLearnerNode, None) if learners >= MAX_LEARNERS => {
                 return Err(api::Error::TooManyLearners);
@@ -77,6 +87,7 @@ impl Members {
                 self.present.insert(id, Member { url, learner: kind == Kind::AddLearnerNode });
             }
         }
+
         Ok(())
     }
 }
@@ -99,29 +110,32 @@ mod tests {
     #[test]
     fn membership_changes_follow_etcd_rules() {
         use ConfChangeKind as Kind;
-        let (a, b) = (
-            r#"{"id":1,"peerURLs":["http://a:1"],"name":"a"}"#,
-            r#"{"id":2,"peerURLs":["http://b:1"]}"#,
-        );
+
+        let a = r#"{"id":1,"peerURLs":["http://a:1"],"name":"a"}"#;
+        let b = r#"{"id":2,"peerURLs":["http://b:1"]}"#;
         let mut members = Members::default();
+
         assert_eq!(members.apply(&change(Kind::AddNode, 1, a)), Ok(()));
         assert_eq!(
             members.apply(&change(Kind::AddLearnerNode, 2, a)),
             Err(api::Error::PeerURLExist)
         );
         assert_eq!(members.apply(&change(Kind::AddLearnerNode, 2, b)), Ok(()));
+
         assert_eq!(members.apply(&change(Kind::UpdateNode, 2, a)), Err(api::Error::PeerURLExist));
         assert_eq!(
             members.apply(&change(Kind::UpdateNode, 2, r#"{"id":2,"peerURLs":["http://c:1"]}"#)),
             Ok(())
         );
         assert_eq!(members.present[&2], Member { url: "http://c:1".into(), learner: true });
+
         let promotion = r#"{"id":2,"peerURLs":null,"isPromote":true}"#;
         assert_eq!(members.apply(&change(Kind::AddNode, 2, promotion)), Ok(()));
         assert_eq!(
             members.apply(&change(Kind::AddNode, 2, promotion)),
             Err(api::Error::MemberNotLearner)
         );
+
         assert_eq!(members.apply(&change(Kind::RemoveNode, 2, "")), Ok(()));
         assert_eq!(members.apply(&change(Kind::AddNode, 2, b)), Err(api::Error::MemberNotFound));
         assert_eq!(members.present.len(), 1);

@@ -16,6 +16,7 @@ impl Model {
         if r.revision > 0 && r.revision < self.compacted {
             return Err(api::Error::Compacted);
         }
+
         let all = if r.revision <= 0 {
             self.live.values().cloned().collect()
         } else {
@@ -23,6 +24,7 @@ impl Model {
         };
         let mut kvs: Vec<KeyValue> =
             all.into_iter().filter(|kv| covers(&r.key, &r.range_end, &kv.key)).collect();
+
         let count = kvs.len() as i64;
         if r.count_only {
             return Ok(pb::RangeResponse {
@@ -32,23 +34,32 @@ impl Model {
                 count,
             });
         }
+
         let limit = if r.limit > 0 { r.limit as usize } else { usize::MAX };
         // Without a sort order or filters, Go etcd fetches only `limit + 1` keys and sorts just
         // those, whatever the sort target.
         if r.sort_order() == SortOrder::None && !is_filtered(r) {
             kvs.truncate(limit.saturating_add(1));
         }
+
         kvs.retain(|kv| passes(r, kv));
         kvs.sort_by(|a, b| order(r, a, b));
+
         let more = kvs.len() > limit;
         kvs.truncate(limit);
+
         if r.keys_only {
-            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
             // Since etcd 3.7, keys-only ranges are served from the key index, which has no lease
             // IDs, unless they sort by value.
-            let indexed = r.sort_target() != SortTarget::Value;
-            kvs.iter_mut().filter(|_| indexed).for_each(|kv| kv.lease = 0);
+            let is_from_index = r.sort_target() != SortTarget::Value;
+            for kv in &mut kvs {
+                kv.value = Bytes::new();
+                if is_from_index {
+                    kv.lease = 0;
+                }
+            }
         }
+
         Ok(pb::RangeResponse { header: self.header(), kvs, more, count })
     }
 }
@@ -59,9 +70,12 @@ pub fn is_filtered(r: &pb::RangeRequest) -> bool {
 }
 
 fn passes(r: &pb::RangeRequest, kv: &KeyValue) -> bool {
-    let from = kv.mod_revision >= r.min_mod_revision && kv.create_revision >= r.min_create_revision;
-    let to = |revision: i64, max: i64| max == 0 || revision <= max;
-    from && to(kv.mod_revision, r.max_mod_revision) && to(kv.create_revision, r.max_create_revision)
+    // A maximum of 0 means no limit.
+    let is_within =
+        |revision: i64, min: i64, max: i64| revision >= min && (max == 0 || revision <= max);
+
+    is_within(kv.mod_revision, r.min_mod_revision, r.max_mod_revision)
+        && is_within(kv.create_revision, r.min_create_revision, r.max_create_revision)
 }
 
 fn order(r: &pb::RangeRequest, a: &KeyValue, b: &KeyValue) -> Ordering {
@@ -72,5 +86,6 @@ fn order(r: &pb::RangeRequest, a: &KeyValue, b: &KeyValue) -> Ordering {
         SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
         SortTarget::Value => a.value.cmp(&b.value),
     };
+
     if r.sort_order() == SortOrder::Descend { ascending.reverse() } else { ascending }
 }

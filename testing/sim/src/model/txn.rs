@@ -34,30 +34,47 @@ impl<'r> WriteSet<'r> {
     /// key error.
     fn from_ops(ops: &'r [pb::RequestOp]) -> Option<WriteSet<'r>> {
         let requests = || ops.iter().filter_map(|op| op.request.as_ref());
-        let deletes = requests()
-            .filter_map(|op| if let Request::RequestDeleteRange(r) = op { Some(r) } else { None });
-        let mut all = WriteSet { puts: Vec::new(), deletes: deletes.collect() };
-        for r in
-            requests().filter_map(|op| if let Request::RequestTxn(r) = op { Some(r) } else { None })
-        {
-            let (then, other) = (WriteSet::from_ops(&r.success)?, WriteSet::from_ops(&r.failure)?);
+        let mut all = WriteSet::default();
+
+        // Collect the deletes first, because they also conflict with puts that precede them.
+        for op in requests() {
+            if let Request::RequestDeleteRange(r) = op {
+                all.deletes.push(r);
+            }
+        }
+
+        for op in requests() {
+            let Request::RequestTxn(r) = op else { continue };
+            let success = WriteSet::from_ops(&r.success)?;
+            let failure = WriteSet::from_ops(&r.failure)?;
+
             // Only one branch of a nested transaction runs, so a key that both branches put is not
             // a duplicate.
-            let only_there = other.puts.iter().filter(|key| !then.puts.contains(key));
-            then.puts.iter().chain(only_there).try_for_each(|key| all.put(key))?;
-            all.deletes.extend(then.deletes.iter().chain(&other.deletes));
+            let only_in_failure = failure.puts.iter().filter(|key| !success.puts.contains(key));
+            for key in success.puts.iter().chain(only_in_failure) {
+                all.put(key)?;
+            }
+            all.deletes.extend(success.deletes.iter().chain(&failure.deletes));
         }
-        let mut puts = requests()
-            .filter_map(|op| if let Request::RequestPut(r) = op { Some(&r.key) } else { None });
-        puts.try_for_each(|key| all.put(key))?;
+
+        for op in requests() {
+            if let Request::RequestPut(r) = op {
+                all.put(&r.key)?;
+            }
+        }
+
         Some(all)
     }
 
     fn put(&mut self, key: &'r Bytes) -> Option<()> {
         // etcd's duplicate key check never detects an overlap with an unbounded delete.
         let mut deletes = self.deletes.iter().filter(|r| r.range_end.as_ref() != [0]);
-        let free = !self.puts.contains(&key) && !deletes.any(|r| covers(&r.key, &r.range_end, key));
-        free.then(|| self.puts.push(key))
+        if self.puts.contains(&key) || deletes.any(|r| covers(&r.key, &r.range_end, key)) {
+            return None;
+        }
+
+        self.puts.push(key);
+        Some(())
     }
 }
 
@@ -71,9 +88,11 @@ impl Model {
         if has_duplicate_key(r) {
             return Err(api::Error::DuplicateKey);
         }
+
         let path = self.choose(r);
         self.check_path(r, &path, &mut Vec::new())?;
-        let mut response = self.write(|w| w.txn(r, &path));
+
+        let mut response = self.write(|txn| txn.txn(r, &path));
         response.header = self.header();
         Ok(response)
     }
@@ -86,10 +105,12 @@ impl Model {
     fn choose(&self, r: &pb::TxnRequest) -> Path {
         let succeeded = r.compare.iter().all(|c| self.compare(c));
         let mut path = Path { succeeded, nested: Vec::new() };
-        let nested = path
-            .ops(r)
-            .filter_map(|op| if let Request::RequestTxn(r) = op { Some(r) } else { None });
-        path.nested = nested.map(|r| self.choose(r)).collect();
+
+        let nested = path.ops(r).filter_map(|op| match op {
+            Request::RequestTxn(nested) => Some(self.choose(nested)),
+            _ => None,
+        });
+        path.nested = nested.collect();
         path
     }
 
@@ -115,46 +136,52 @@ impl Model {
                 }
                 Request::RequestPut(r) => {
                     self.check_put(r)?;
-                    let keeps = r.ignore_value || r.ignore_lease;
-                    if keeps
-                        && deleted
-                            .iter()
-                            .any(|deleted| covers(&deleted.key, &deleted.range_end, &r.key))
-                    {
+
+                    let needs_existing_key = r.ignore_value || r.ignore_lease;
+                    let deletes_key = |delete: &&pb::DeleteRangeRequest| {
+                        covers(&delete.key, &delete.range_end, &r.key)
+                    };
+                    if needs_existing_key && deleted.iter().any(deletes_key) {
                         return Err(api::Error::KeyNotFound);
                     }
                 }
                 Request::RequestTxn(r) => {
-                    self.check_path(r, nested.next().expect("each nested txn has a path"), deleted)?
+                    let nested_path = nested.next().expect("each nested txn has a path");
+                    self.check_path(r, nested_path, deleted)?;
                 }
                 Request::RequestDeleteRange(r) => deleted.push(r),
                 Request::RequestRange(_) => {}
             }
         }
+
         Ok(())
     }
 
     /// Evaluates a comparison, which every key in its range must satisfy. For a missing key, value
     /// comparisons fail and numeric fields are 0.
     fn compare(&self, c: &pb::Compare) -> bool {
-        let inside: Vec<_> =
+        let in_range: Vec<_> =
             self.live.values().filter(|kv| covers(&c.key, &c.range_end, &kv.key)).collect();
-        if inside.is_empty() {
+        if in_range.is_empty() {
             return match c.target() {
                 CompareTarget::Value => false,
                 _ => holds(c.result(), 0.cmp(&operand(c))),
             };
         }
-        inside.iter().all(|kv| {
+
+        in_range.iter().all(|kv| {
             let order = match c.target() {
                 CompareTarget::Version => kv.version.cmp(&operand(c)),
                 CompareTarget::Create => kv.create_revision.cmp(&operand(c)),
                 CompareTarget::Mod => kv.mod_revision.cmp(&operand(c)),
                 CompareTarget::Lease => kv.lease.cmp(&operand(c)),
-                CompareTarget::Value => kv.value.as_ref().cmp(match &c.target_union {
-                    Some(TargetUnion::Value(value)) => value.as_ref(),
-                    _ => &[],
-                }),
+                CompareTarget::Value => {
+                    let expected: &[u8] = match &c.target_union {
+                        Some(TargetUnion::Value(value)) => value.as_ref(),
+                        _ => &[],
+                    };
+                    kv.value.as_ref().cmp(expected)
+                }
             };
             holds(c.result(), order)
         })
@@ -189,12 +216,14 @@ impl WriteTxn<'_> {
                 Request::RequestRange(r) => Response::ResponseRange(self.range(r)),
                 Request::RequestPut(r) => Response::ResponsePut(self.put(r)),
                 Request::RequestDeleteRange(r) => Response::ResponseDeleteRange(self.delete(r)),
-                Request::RequestTxn(r) => Response::ResponseTxn(
-                    self.txn(r, nested.next().expect("each nested txn has a path")),
-                ),
+                Request::RequestTxn(r) => {
+                    let nested_path = nested.next().expect("each nested txn has a path");
+                    Response::ResponseTxn(self.txn(r, nested_path))
+                }
             };
             responses.push(pb::ResponseOp { response: Some(response) });
         }
+
         pb::TxnResponse { header: None, succeeded: path.succeeded, responses }
     }
 
@@ -210,10 +239,11 @@ impl WriteTxn<'_> {
 /// removes nested headers.
 pub fn normalize(response: &mut member::Response) {
     let keep = |header: &mut Option<pb::ResponseHeader>| {
-        *header = header
-            .take()
-            .map(|h| pb::ResponseHeader { revision: h.revision, ..Default::default() });
+        if let Some(header) = header {
+            *header = pb::ResponseHeader { revision: header.revision, ..Default::default() };
+        }
     };
+
     match response {
         member::Response::Put(r) => keep(&mut r.header),
         member::Response::DeleteRange(r) => keep(&mut r.header),
@@ -284,8 +314,11 @@ mod tests {
     }
 
     fn delete(key: &'static str, end: &'static str) -> Request {
-        let (key, range_end) = (key.into(), end.into());
-        Request::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false })
+        Request::RequestDeleteRange(pb::DeleteRangeRequest {
+            key: key.into(),
+            range_end: end.into(),
+            prev_kv: false,
+        })
     }
 
     fn nested(ops: Vec<Request>) -> Request {
@@ -299,6 +332,7 @@ mod tests {
         assert!(refused(vec![put("b"), delete("a", "c")]));
         assert!(refused(vec![nested(vec![delete("b", "")]), put("b")]));
         assert!(refused(vec![nested(vec![put("b")]), nested(vec![put("b")])]));
+
         assert!(
             !refused(vec![nested(vec![put("b")]), nested(vec![delete("b", "")])]),
             "a delete in a later nested txn is not a conflict"
@@ -307,6 +341,7 @@ mod tests {
             !refused(vec![delete("a", "\0"), put("b")]),
             "an unbounded delete is not a conflict"
         );
+
         let both = pb::TxnRequest { failure: txn(vec![put("b")]).success, ..txn(vec![put("b")]) };
         assert!(
             !has_duplicate_key(&both) && !refused(vec![Request::RequestTxn(both)]),
@@ -319,12 +354,15 @@ mod tests {
         let mut model = Model::default();
         let old = pb::PutRequest { key: "b".into(), value: "old".into(), ..Default::default() };
         model.apply(&Op::Put(old.clone())).unwrap();
+
         let keep =
             Request::RequestPut(pb::PutRequest { value: Bytes::new(), ignore_value: true, ..old });
         assert_eq!(model.txn(&txn(vec![delete("a", "\0"), keep])), Err(api::Error::KeyNotFound));
+
         model.txn(&txn(vec![nested(vec![put("b")]), nested(vec![delete("b", "")])])).unwrap();
         let previous = model.events(3).iter().map(|h| h.prev.as_ref().unwrap().value.clone());
         assert_eq!(previous.collect::<Vec<_>>(), ["old", "old"]);
+
         model.txn(&txn(vec![put("b")])).unwrap();
         model.txn(&txn(vec![delete("a", "\0"), put("b")])).unwrap();
         let put = &model.events(5)[1];

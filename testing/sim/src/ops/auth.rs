@@ -49,18 +49,22 @@ pub fn user_name(principal: &Principal) -> &str {
 impl Generator<'_> {
     /// Generates the credentials for a request.
     pub fn principal(&mut self) -> Principal {
-        let auth = self.model.auth.revision;
+        let auth_revision = self.model.auth.revision;
+
         match self.rng.below(40) {
             0 => Principal::Anonymous,
             1 => client(Err(api::Error::InvalidAuthToken)),
             2..=15 => root(),
-            n => {
+            choice => {
                 let name = self.one_of(&USERS);
-                let revision = match n {
+                let revision = match choice {
                     // Simulate a JWT with an old or the latest auth revision. The latest may be
                     // ahead of the receiving member.
-                    16..=18 => Some(auth.saturating_sub(1 + self.rng.below(3)).max(1)),
-                    19..=25 => Some(auth),
+                    16..=18 => {
+                        let behind = 1 + self.rng.below(3);
+                        Some(auth_revision.saturating_sub(behind).max(1))
+                    }
+                    19..=25 => Some(auth_revision),
                     _ => None,
                 };
                 client(Ok(User { name, revision, login_revision: None }))
@@ -84,38 +88,39 @@ impl Generator<'_> {
     /// or `None` if setup is complete.
     pub fn next_setup_request(&mut self) -> Option<Request> {
         let auth: &Auth = &self.model.auth;
-        let user = USERS.iter().find(|name| !auth.users.contains_key(**name));
-        let role = ROLES[1..].iter().find(|name| !auth.roles.contains_key(**name));
+
+        let missing_user = USERS.iter().find(|name| !auth.users.contains_key(**name));
+        if let Some(&name) = missing_user {
+            return Some(self.add_user(name.to_owned()));
+        }
+
+        let missing_role = ROLES[1..].iter().find(|name| !auth.roles.contains_key(**name));
+        if let Some(&name) = missing_role {
+            return Some(Request::RoleAdd(pb::AuthRoleAddRequest { name: name.to_owned() }));
+        }
+
         let incomplete_role =
             auth.roles.iter().find(|(name, granted)| *name != "root" && granted.len() < 2);
+        if let Some((name, _)) = incomplete_role {
+            return Some(self.grant(name.clone()));
+        }
+
         let roleless_user = auth.users.iter().find(|(_, user)| user.roles.is_empty());
-        let (user, role) =
-            (user.map(|name| (*name).to_owned()), role.map(|name| (*name).to_owned()));
-        let (incomplete_role, roleless_user) = (
-            incomplete_role.map(|(name, _)| name.clone()),
-            roleless_user.map(|(name, _)| name.clone()),
-        );
-        let enabled = auth.enabled;
-        if let Some(name) = user {
-            return Some(self.add_user(name));
-        }
-        if let Some(name) = role {
-            return Some(Request::RoleAdd(pb::AuthRoleAddRequest { name }));
-        }
-        if let Some(name) = incomplete_role {
-            return Some(self.grant(name));
-        }
-        if let Some(user) = roleless_user {
+        if let Some((name, _)) = roleless_user {
+            let user = name.clone();
             let role = if user == "root" { "root".to_owned() } else { self.one_of(&ROLES[1..]) };
             return Some(Request::UserGrantRole(pb::AuthUserGrantRoleRequest { user, role }));
         }
-        (!enabled).then_some(Request::AuthEnable(pb::AuthEnableRequest {}))
+
+        (!auth.enabled).then_some(Request::AuthEnable(pb::AuthEnableRequest {}))
     }
 
     fn add_user(&mut self, name: String) -> Request {
         let no_password = self.rng.one_in(4);
         let hashed_password = if no_password { String::new() } else { self.password() };
-        let options = (no_password || self.rng.one_in(2)).then_some(UserAddOptions { no_password });
+        let has_options = no_password || self.rng.one_in(2);
+        let options = has_options.then_some(UserAddOptions { no_password });
+
         Request::UserAdd(pb::AuthUserAddRequest {
             name,
             password: String::new(),
@@ -125,7 +130,8 @@ impl Generator<'_> {
     }
 
     fn password(&mut self) -> String {
-        PASSWORDS[self.rng.below(PASSWORDS.len() as u64) as usize].0.to_owned()
+        let (encoded, _) = PASSWORDS[self.rng.below(PASSWORDS.len() as u64) as usize];
+        encoded.to_owned()
     }
 
     fn range(&mut self) -> (Bytes, Bytes) {
@@ -137,15 +143,22 @@ impl Generator<'_> {
     fn grant(&mut self, name: String) -> Request {
         let (key, range_end) = self.range();
         let perm_type = self.rng.below(3) as i32;
-        let perm = (!self.rng.one_in(20)).then_some(Permission { perm_type, key, range_end });
+        let omits_permission = self.rng.one_in(20);
+
+        let perm = (!omits_permission).then_some(Permission { perm_type, key, range_end });
         Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name, perm })
     }
 
     /// Generates an arbitrary auth request, occasionally with an empty user or role name.
     fn auth_request(&mut self) -> Request {
-        let blank = self.rng.one_in(30);
-        let (name, role) = (self.one_of(&USERS), self.one_of(&ROLES));
-        let (name, role) = if blank { (String::new(), String::new()) } else { (name, role) };
+        let has_empty_names = self.rng.one_in(30);
+        let mut name = self.one_of(&USERS);
+        let mut role = self.one_of(&ROLES);
+        if has_empty_names {
+            name.clear();
+            role.clear();
+        }
+
         match self.rng.below(40) {
             0..=2 => self.add_user(name),
             3 => Request::UserDelete(pb::AuthUserDeleteRequest { name }),

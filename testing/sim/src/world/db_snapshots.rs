@@ -41,9 +41,11 @@ impl World {
                 self.frozen.revision
             ));
         }
-        let snapshot =
-            self.member.as_ref().ok_or("the member is not running")?.applied().db_snapshot();
+
+        let member = self.member.as_ref().ok_or("the member is not running")?;
+        let snapshot = member.applied().db_snapshot();
         self.log_event(|| format!("snapshot {call_id}: {} bytes", snapshot.len()));
+
         self.db_snapshots.push(DbSnapshotTransfer {
             snapshot,
             bytes: Vec::new(),
@@ -53,13 +55,16 @@ impl World {
     }
 
     pub(super) fn pin(&mut self) -> Result<(), String> {
-        let applied = self.member.as_ref().ok_or("the member is not running")?.applied().clone();
+        let member = self.member.as_ref().ok_or("the member is not running")?;
+        let applied = member.applied().clone();
+
         // The member's applied state matches `self.model` here, because neither includes proposals
         // that are not yet applied.
         self.pins.push(Pin { applied, model: self.model.clone() });
         if self.pins.len() > PINS_MAX {
             self.pins.remove(0);
         }
+
         Ok(())
     }
 
@@ -73,11 +78,12 @@ impl World {
                 Ok(true) => self.check_db_snapshot(transfer)?,
             }
         }
+
         let range = self.generator().range_request();
         let Some(pin) = self.pins.first() else { return Ok(()) };
         let seen = match pin.applied.range(&range) {
-            Ok(r) => {
-                let mut response = Response::Range(r);
+            Ok(response) => {
+                let mut response = Response::Range(response);
                 normalize(&mut response);
                 Ok(response)
             }
@@ -88,22 +94,27 @@ impl World {
                 return self.on_fatal_error(&Fatal::Io(e));
             }
         };
+
         let expected = pin.model.range(&range).map(Response::Range);
-        match seen == expected {
-            true => Ok(()),
-            false => {
-                Err(format!("{range:?} on a pinned state returned {seen:?}, expected {expected:?}"))
-            }
+        if seen != expected {
+            return Err(format!(
+                "{range:?} on a pinned state returned {seen:?}, expected {expected:?}"
+            ));
         }
+
+        Ok(())
     }
 
     /// Reads the next chunk of a database snapshot. Returns true when the transfer is complete.
     fn stream(&mut self, transfer: &mut DbSnapshotTransfer) -> Result<bool, String> {
-        let (len, from) = (transfer.snapshot.len(), transfer.bytes.len() as u64);
-        let chunk_len = (len / 3 + 1).min(len - from);
+        let len = transfer.snapshot.len();
+        let offset = transfer.bytes.len() as u64;
+        let chunk_len = (len / 3 + 1).min(len - offset);
+
         let mut buffer = vec![0; chunk_len as usize];
-        transfer.snapshot.read_at(&mut buffer, from).map_err(|e| e.to_string())?;
+        transfer.snapshot.read_at(&mut buffer, offset).map_err(|e| e.to_string())?;
         transfer.bytes.extend(buffer);
+
         Ok(transfer.bytes.len() as u64 == len)
     }
 
@@ -113,7 +124,9 @@ impl World {
         let DbSnapshotTransfer { bytes, model, .. } = transfer;
         self.report.db_snapshots += 1;
         self.log_event(|| format!("snapshot of revision {} is complete", model.revision));
-        db_snapshot::check(&*db_snapshot::open(&bytes, self.store_options())?, &model)
+
+        let applied = db_snapshot::open(&bytes, self.store_options())?;
+        db_snapshot::check(&applied, &model)
     }
 
     /// Checks HashKV at the current revision. `idle` is true if no compaction is in progress.
@@ -123,35 +136,40 @@ impl World {
         if self.model.is_empty() && !idle {
             return Ok(());
         }
+
         let member = self.member.as_ref().ok_or("the member is not running")?;
         let hash = match member.applied().hash_kv(Revision(0), &|_| ()) {
             Ok(hash) => hash,
             Err(e) => return self.on_fatal_error(&Fatal::Io(e.to_string())),
         };
-        if hash.revision != Revision(self.model.revision)
-            || hash.compact_revision > Revision(self.model.compacted)
-        {
+
+        let revision = Revision(self.model.revision);
+        let compacted = Revision(self.model.compacted);
+        if hash.revision != revision || hash.compact_revision > compacted {
             return Err(format!(
                 "HashKV returned {hash:?}, but the model is at revision {}",
                 self.model.revision
             ));
         }
-        if hash.compact_revision < Revision(self.model.compacted) {
+
+        if hash.compact_revision < compacted {
             // At exactly the compaction revision, HashKV returns the hash stored by that
             // compaction.
-            return match hash.revision == Revision(self.model.compacted) {
-                true => Ok(()),
-                false => Err(format!(
+            if hash.revision != compacted {
+                return Err(format!(
                     "HashKV returned {hash:?}, but the compact revision is {}",
                     self.model.compacted
-                )),
-            };
+                ));
+            }
+            return Ok(());
         }
+
         let expected = self.model.hash_kv(self.model.revision);
         self.log_event(|| format!("hash {:08x}", hash.hash));
-        match hash.hash == expected {
-            true => Ok(()),
-            false => Err(format!("HashKV is {:08x}, expected {expected:08x}", hash.hash)),
+        if hash.hash != expected {
+            return Err(format!("HashKV is {:08x}, expected {expected:08x}", hash.hash));
         }
+
+        Ok(())
     }
 }

@@ -44,35 +44,46 @@ impl World {
     pub(super) fn crash(&mut self, crash: Crash) -> Result<(), String> {
         self.report.crashes += 1;
         self.log_event(|| format!("crash {crash:?}"));
-        (self.member, self.wal) = (None, None);
-        (self.job, self.done) = (None, None);
+
+        // Everything that the process held in memory is lost.
+        self.member = None;
+        self.wal = None;
+        self.job = None;
+        self.done = None;
         self.db_snapshots.clear();
         self.pins.clear();
         self.calls.clear();
+
         self.disk.crash_now();
         self.now_ms += self.rng.below(self.plan.downtime_ms + 1);
         self.reboot(crash)
     }
 
     fn reboot(&mut self, mut crash: Crash) -> Result<(), String> {
-        let crashes = if self.plan.faults && self.rng.one_in(3) {
+        let boot_crashes = if self.plan.faults && self.rng.one_in(3) {
             self.rng.below(BOOT_CRASHES_MAX + 1)
         } else {
             0
         };
+
         for attempt in 0.. {
             if self.crash_at == Some(self.disk.operations()) {
                 // The crash scheduled by `crash_at` has just occurred, so do not schedule it again.
                 self.crash_at = None;
             }
+
             self.disk.reboot(crash);
             self.disk.inject(Fault::Heal);
             files::check_go_compatible(&self.disk.shared())?;
-            if attempt < crashes {
+
+            if attempt < boot_crashes {
                 self.disk.crash_after(self.rng.below(30));
+                self.armed = true;
+            } else {
+                self.armed = self.arm_sweep();
             }
-            self.armed = attempt < crashes || self.arm_sweep();
             self.fault_injected = self.armed;
+
             match self.boot() {
                 Ok(()) => break,
                 Err(e) if self.disk.crashed() => {
@@ -84,6 +95,7 @@ impl World {
                 Err(e) => return Err(format!("the member failed to restart: {e}")),
             }
         }
+
         self.on_started()
     }
 
@@ -95,7 +107,9 @@ impl World {
             Some(left) => self.disk.crash_after(left),
             None => self.crash_at = None,
         }
-        (self.armed, self.fault_injected) = (left.is_some(), left.is_some());
+
+        self.armed = left.is_some();
+        self.fault_injected = left.is_some();
         self.armed
     }
 
@@ -103,7 +117,9 @@ impl World {
         let boot = self.boot_config();
         let (member, wal, _warnings) = Member::boot(boot).map_err(|e| e.to_string())?;
         member.verify(member::Verify { files: true, state: true }).map_err(|e| e.to_string())?;
-        (self.member, self.wal) = (Some(member), Some(wal));
+
+        self.member = Some(member);
+        self.wal = Some(wal);
         Ok(())
     }
 
@@ -114,13 +130,18 @@ impl World {
         let applied = member.applied().clone();
         let mut outputs = Vec::new();
         member.take_outputs(&mut outputs);
-        let first = (self.model.revision + 1).max((applied.compact_revision() + 1).0);
+
+        // Read the recovered revisions that the model lacks, except for compacted ones.
+        let first_uncompacted = applied.compact_revision() + 1;
+        let first = (self.model.revision + 1).max(first_uncompacted.0);
         let changes = match applied.changes_since(Revision(first)) {
-            Ok(changes) => changes.into_iter().map(|c| (c.revision.0, c)).collect(),
+            Ok(changes) => changes.into_iter().map(|change| (change.revision.0, change)).collect(),
             // Reading the recovered changes fails if another injected crash has hit the disk since
             // startup.
             Err(e) => return self.on_fatal_error(&member::Fatal::Io(e.to_string())),
         };
+
+        // Find out which of the pending operations survived.
         let observed = Observation {
             applied: &applied,
             changes,
@@ -142,33 +163,41 @@ impl World {
                 return self.on_fatal_error(&member::Fatal::Io(e));
             }
             Err(e) => {
-                let (acknowledged, n) = (self.model.revision, pending.len());
+                let acknowledged = self.model.revision;
+                let count = pending.len();
                 let summary =
-                    format!("revision {acknowledged} acknowledged, {n} operations pending");
+                    format!("revision {acknowledged} acknowledged, {count} operations pending");
                 return Err(format!(
                     "no valid execution explains the state after the crash ({summary}): {e}"
                 ));
             }
         };
-        (self.disk_full, self.wal_full_ms) = (false, None);
+
+        self.disk_full = false;
+        self.wal_full_ms = None;
         self.model = model;
         self.log_event(|| format!("{survived} of {} pending operations survived", pending.len()));
+
+        // The restarted member elects itself, which extends the leases.
         self.clocks.update(&self.model, self.now_ms);
-        let checkpointed_ms = Some(self.last_step_ms).filter(|_| self.plan.lease_checkpoint);
+        let checkpointed_ms = self.plan.lease_checkpoint.then_some(self.last_step_ms);
         self.clocks.elected(self.now_ms, TICK_MS * ELECTION_TICKS, checkpointed_ms);
         self.last_step_ms = self.now_ms;
+
         match &mut self.streams {
             Some(streams) => streams.restart(&applied),
             None => {
-                self.streams =
-                    Some(Streams::new(&mut self.rng, self.plan.streams, OUTBOX_MAX, &applied))
+                let streams = Streams::new(&mut self.rng, self.plan.streams, OUTBOX_MAX, &applied);
+                self.streams = Some(streams);
             }
         }
+
         for output in outputs {
             if !matches!(output, Output::Reply { .. }) {
                 self.deliver(output)?;
             }
         }
+
         self.check_hash(false)?;
         self.now_ms += 1;
         self.step_member()
@@ -219,6 +248,7 @@ impl World {
             flush_interval_ms: self.plan.flush_ms,
             max_unwritten_bytes: self.plan.unflushed_bytes,
         };
+
         BootConfig {
             disk: self.disk.shared(),
             data_dir: "/data".into(),

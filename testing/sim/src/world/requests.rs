@@ -47,8 +47,9 @@ pub(super) enum Call {
 
 impl World {
     fn new_call_id(&mut self) -> u64 {
+        let call_id = self.next_call_id;
         self.next_call_id += 1;
-        self.next_call_id - 1
+        call_id
     }
 
     fn call(&mut self, call_id: u64, request: Request) -> Result<(), String> {
@@ -62,23 +63,28 @@ impl World {
         let op = self.generator().op();
         let call_id = self.new_call_id();
         self.log_event(|| format!("request {call_id}: {op:?}"));
+
         let wal_full = self.wal_may_be_full(op.log_bytes());
         self.call(call_id, op.request())?;
+
         let sent_ms = self.now_ms;
-        match op.is_read() {
-            true => drop(self.calls.insert(call_id, Call::Read { sent_ms })),
-            false => {
-                self.pending.push_back(PendingOp { call_id, op, sent_ms, wal_full, reply: None })
-            }
+        if op.is_read() {
+            self.calls.insert(call_id, Call::Read { sent_ms });
+        } else {
+            self.pending.push_back(PendingOp { call_id, op, sent_ms, wal_full, reply: None });
         }
+
+        // Step only sometimes, so that one step can handle several requests.
         if self.rng.one_in(3) { self.step_member() } else { Ok(()) }
     }
 
     pub(super) fn send_read(&mut self) -> Result<(), String> {
         let mut range = self.generator().range_request();
         range.serializable = self.rng.one_in(4);
+
         let call_id = self.new_call_id();
         self.log_event(|| format!("request {call_id}: {range:?}"));
+
         let request = Request::Range(range);
         self.calls.insert(call_id, Call::Read { sent_ms: self.now_ms });
         self.call(call_id, request)?;
@@ -87,7 +93,9 @@ impl World {
 
     pub(super) fn send_lease_request(&mut self) -> Result<(), String> {
         let id = self.generator().lease_or_unknown();
-        let (call_id, sent_ms) = (self.new_call_id(), self.now_ms);
+        let call_id = self.new_call_id();
+        let sent_ms = self.now_ms;
+
         let (request, call) = match self.rng.below(8) {
             0..=4 => {
                 // Remember the current grant, so that this renewal is not credited to a later lease
@@ -100,8 +108,8 @@ impl World {
             5..=6 => {
                 let keys = self.rng.one_in(2);
                 let request = Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys });
-                let (before, left) =
-                    (self.lease_and_keys(id, keys), self.clocks.ttl_bounds(id, sent_ms));
+                let before = self.lease_and_keys(id, keys);
+                let left = self.clocks.ttl_bounds(id, sent_ms);
                 (request, Call::TimeToLive { id, keys, before, left, sent_ms })
             }
             _ => {
@@ -109,18 +117,19 @@ impl World {
                 (Request::LeaseLeases(pb::LeaseLeasesRequest {}), Call::Leases { ids })
             }
         };
+
         self.log_event(|| format!("request {call_id}: {call:?}"));
         self.calls.insert(call_id, call);
         self.call(call_id, request)?;
+
         if self.rng.one_in(2) { self.step_member() } else { Ok(()) }
     }
 
     /// Returns the lease's granted TTL and, if `keys` is set, its attached keys.
     fn lease_and_keys(&self, id: i64, keys: bool) -> (Option<i64>, Vec<Bytes>) {
-        (
-            self.model.lease(id).map(|(ttl, _)| ttl),
-            if keys { self.model.attached(id) } else { Vec::new() },
-        )
+        let granted_ttl = self.model.lease(id).map(|(ttl, _)| ttl);
+        let attached = if keys { self.model.attached(id) } else { Vec::new() };
+        (granted_ttl, attached)
     }
 
     pub(super) fn send_maintenance(&mut self) -> Result<(), String> {
@@ -145,6 +154,7 @@ impl World {
             6 => self.check_hash(false)?,
             _ => self.pin()?,
         }
+
         self.step_member()
     }
 
@@ -155,11 +165,13 @@ impl World {
             return Err(format!("read for unknown request {call_id}"));
         };
         let Some(member) = &self.member else { return Err("the member is not running".into()) };
+
         let expected = match &request {
             Request::Range(r) => self.model.range(r).map(Response::Range),
             Request::Txn(r) => self.model.clone().apply(&Op::Txn(r.clone())),
             other => return Err(format!("{other:?} is not a read")),
         };
+
         let seen = match read::run(member.applied(), request.clone(), &|_| true) {
             Ok(mut response) => {
                 normalize(&mut response);
@@ -172,14 +184,16 @@ impl World {
                 return self.on_fatal_error(&member::Fatal::Io(e));
             }
         };
+
         self.report.reads += 1;
         self.log_event(|| format!("read {call_id}: {seen:?}"));
-        match seen == expected {
-            true => Ok(()),
-            false => {
-                Err(format!("read {call_id} {request:?} returned {seen:?}, expected {expected:?}"))
-            }
+
+        if seen != expected {
+            return Err(format!(
+                "read {call_id} {request:?} returned {seen:?}, expected {expected:?}"
+            ));
         }
+        Ok(())
     }
 
     pub(super) fn check_call(&mut self, call: &Call, result: &Outcome) -> Result<(), String> {
@@ -189,6 +203,7 @@ impl World {
             {
                 Ok(())
             }
+
             (Call::KeepAlive { id, grant, sent_ms }, Ok(Response::LeaseKeepAlive(r))) => {
                 self.check_keep_alive(*id, *grant, *sent_ms, r)
             }
@@ -197,48 +212,56 @@ impl World {
             {
                 Ok(())
             }
+
             // Like a linearizable read, a LeaseTimeToLive response may reflect the state at request
             // time or a newer one.
             (
                 Call::TimeToLive { id, keys, before, left, sent_ms },
                 Ok(Response::LeaseTimeToLive(r)),
             ) => {
-                let seen =
-                    ((r.ttl >= 0 || r.granted_ttl > 0).then_some(r.granted_ttl), r.keys.clone());
-                let known = seen == *before || seen == self.lease_and_keys(*id, *keys);
-                let passed = (self.now_ms - sent_ms).div_ceil(1000) as i64;
-                let then = left.map(|(low, high)| low - passed..=high);
+                let exists = r.ttl >= 0 || r.granted_ttl > 0;
+                let seen = (exists.then_some(r.granted_ttl), r.keys.clone());
+                let is_known_state = seen == *before || seen == self.lease_and_keys(*id, *keys);
+
                 // A renewal that is still pending may have just taken effect.
-                if self.calls.values().any(
-                    |call| matches!(call, Call::KeepAlive { id: renewed, .. } if renewed == id),
-                ) {
+                let is_renewal = |call: &Call| match call {
+                    Call::KeepAlive { id: renewed, .. } => renewed == id,
+                    _ => false,
+                };
+                if self.calls.values().any(is_renewal) {
                     self.clocks.renewal_requested(*id, self.now_ms);
                 }
-                let now = self.clocks.ttl_bounds(*id, self.now_ms).map(|(low, high)| low..=high);
-                let bounds: Vec<_> = then.into_iter().chain(now).collect();
-                let valid = known
-                    && (seen.0.is_none() || bounds.iter().any(|bounds| bounds.contains(&r.ttl)));
-                ensure(valid, "the lease's TTL or keys do not match the model")
+
+                let elapsed_seconds = (self.now_ms - sent_ms).div_ceil(1000) as i64;
+                let bounds_then = left.map(|(low, high)| low - elapsed_seconds..=high);
+                let bounds_now =
+                    self.clocks.ttl_bounds(*id, self.now_ms).map(|(low, high)| low..=high);
+                let is_ttl_in_bounds =
+                    bounds_then.iter().chain(&bounds_now).any(|bounds| bounds.contains(&r.ttl));
+
+                let is_valid = is_known_state && (!exists || is_ttl_in_bounds);
+                ensure(is_valid, "the lease's TTL or keys do not match the model")
             }
             (Call::TimeToLive { sent_ms, .. }, Err(api::Error::Timeout))
                 if self.now_ms >= sent_ms + TIMEOUT_MS =>
             {
                 Ok(())
             }
+
             (Call::Leases { ids }, Ok(Response::LeaseLeases(r))) => {
-                let mut seen: Vec<i64> = r.leases.iter().map(|l| l.id).collect();
+                let mut seen: Vec<i64> = r.leases.iter().map(|lease| lease.id).collect();
                 seen.sort_unstable();
                 ensure(seen == *ids, "the lease list does not match the model")
             }
+
             (Call::Status { errors }, Ok(Response::Status(r))) => {
-                let valid = r.errors.len() == *errors
+                let is_valid = r.errors.len() == *errors
                     && r.leader == MEMBER_ID
-                    && r.raft_applied_index <= r.raft_index;
-                ensure(
-                    valid && r.db_size_in_use <= r.db_size,
-                    "the status does not match the member's state",
-                )
+                    && r.raft_applied_index <= r.raft_index
+                    && r.db_size_in_use <= r.db_size;
+                ensure(is_valid, "the status does not match the member's state")
             }
+
             (Call::Defragment, Ok(Response::Defragment(_))) => {
                 self.report.defragmented += 1;
                 Ok(())
@@ -246,13 +269,16 @@ impl World {
             (Call::Defragment, Err(_)) => {
                 ensure(self.fault_injected, "defragmentation failed although no fault was injected")
             }
+
             (Call::Snapshot { .. }, Err(api::Error::Other(_))) => {
                 ensure(self.disk_full, "database snapshot failed although the disk is not full")
             }
+
             (
                 Call::Physical { revision },
                 Ok(Response::Compact(_)) | Err(api::Error::Compacted),
             ) => ensure(*revision <= self.model.compacted, "nothing was compacted"),
+
             _ => Err("unexpected response for this request".into()),
         }
     }
@@ -264,20 +290,22 @@ impl World {
         sent_ms: u64,
         r: &pb::LeaseKeepAliveResponse,
     ) -> Result<(), String> {
-        let now = self.model.lease(id);
+        let is_same_grant = self.model.lease(id) == grant;
+
         if r.ttl <= 0 {
             // A TTL of 0 is valid only if the lease does not exist, or has expired and is about to
             // be revoked.
-            let gone = grant.is_none() || now != grant || self.clocks.may_expire(id, self.now_ms);
-            return ensure(gone && r.id == id, "a live lease was reported as expired");
+            let may_be_gone =
+                grant.is_none() || !is_same_grant || self.clocks.may_expire(id, self.now_ms);
+            return ensure(may_be_gone && r.id == id, "a live lease was reported as expired");
         }
-        if now == grant {
+
+        if is_same_grant {
             self.clocks.renewed(id, sent_ms, self.now_ms);
         }
-        ensure(
-            grant.is_some_and(|(ttl, _)| ttl == r.ttl),
-            "the renewed lease does not exist or has a different TTL",
-        )
+
+        let has_granted_ttl = grant.is_some_and(|(ttl, _)| ttl == r.ttl);
+        ensure(has_granted_ttl, "the renewed lease does not exist or has a different TTL")
     }
 }
 

@@ -17,11 +17,11 @@ impl World {
             // defragmentation error.
             return self.on_fatal_error(&Fatal::Io("simulated power loss".into()));
         }
-        let now = self.now_ms;
+
         let (Some(member), Some(wal)) = (&mut self.member, &mut self.wal) else {
             return Err("the member is not running".into());
         };
-        match step_with_inline_wal(member, wal, now) {
+        match step_with_inline_wal(member, wal, self.now_ms) {
             Ok(outputs) => self.check_outputs(outputs),
             Err(e) => self.on_fatal_error(&e),
         }
@@ -31,6 +31,8 @@ impl World {
         let Some(member) = &mut self.member else { return Err("the member is not running".into()) };
         let newest = member.applied().clone();
         let changes = self.match_responses(&mut outputs)?;
+
+        // Advance the model by an execution that explains the responses and the member's state.
         let observed = Observation {
             applied: &newest,
             changes,
@@ -44,7 +46,7 @@ impl World {
             timeout_ms: TIMEOUT_MS,
         };
         let pending: Vec<_> = self.pending.drain(..).collect();
-        let before = self.model.lease_ids();
+        let leases_before = self.model.lease_ids();
         self.model = match verify::find_execution(&self.model, &pending, &observed) {
             Ok((model, _)) => model,
             // The member's state cannot be read because the disk crashed. Keep the pending
@@ -56,8 +58,10 @@ impl World {
             }
             Err(e) => return Err(e),
         };
-        self.report.expired +=
-            before.iter().filter(|id| self.model.lease(**id).is_none()).count() as u64;
+
+        let ended_leases = leases_before.iter().filter(|id| self.model.lease(**id).is_none());
+        self.report.expired += ended_leases.count() as u64;
+
         self.clocks.update(&self.model, self.now_ms);
         self.last_step_ms = self.now_ms;
         if let Some(id) = self.clocks.overdue(self.now_ms) {
@@ -66,15 +70,18 @@ impl World {
                 self.clocks.ttl_bounds(id, self.now_ms)
             ));
         }
+
         for op in pending {
             self.complete_op(op);
         }
         for output in outputs {
             self.deliver(output)?;
         }
+
         if let (Some(streams), Some(member)) = (&mut self.streams, &self.member) {
             streams.resync(member.applied());
         }
+
         Ok(())
     }
 
@@ -86,23 +93,27 @@ impl World {
     ) -> Result<BTreeMap<i64, Change>, String> {
         let mut changes = BTreeMap::new();
         let mut published = self.model.revision;
+
+        // Put back every output except the responses to pending operations.
         for output in std::mem::take(outputs) {
             match output {
                 Output::Published { ref applied, changes: ref new } => {
                     published = published.max(applied.revision().0);
-                    changes.extend(new.iter().map(|c| (c.revision.0, c.clone())));
+                    changes.extend(new.iter().map(|change| (change.revision.0, change.clone())));
                     outputs.push(output);
                 }
                 Output::Reply { responder: call_id, result } => {
-                    if let Some(revision) =
-                        result.as_ref().ok().and_then(header_revision).filter(|r| *r > published)
+                    if let Ok(response) = &result
+                        && let Some(revision) = header_revision(response)
+                        && revision > published
                     {
                         return Err(format!(
                             "request {call_id} returned revision {revision}, but only {published} \
                              is published"
                         ));
                     }
-                    match self.pending.iter_mut().find(|a| a.call_id == call_id) {
+
+                    match self.pending.iter_mut().find(|pending| pending.call_id == call_id) {
                         Some(pending) if pending.reply.is_none() => pending.reply = Some(result),
                         Some(_) => return Err(format!("request {call_id} got two responses")),
                         None => outputs.push(Output::Reply { responder: call_id, result }),
@@ -111,6 +122,7 @@ impl World {
                 _ => outputs.push(output),
             }
         }
+
         Ok(changes)
     }
 
@@ -126,7 +138,8 @@ impl World {
                 self.calls.insert(call_id, Call::Physical { revision: r.revision });
             }
         }
-        let reply = pending.reply.map(|r| r.map(|_| ()));
+
+        let reply = pending.reply.map(|outcome| outcome.map(|_| ()));
         self.log_event(|| format!("response {call_id}: {reply:?}"));
     }
 
@@ -144,6 +157,7 @@ impl World {
                 if self.job.is_some() || self.done.is_some() {
                     return Err("a flush started while another was pending".into());
                 }
+
                 self.job = Some(job);
                 self.frozen = self.model.clone();
                 Ok(())
@@ -171,6 +185,7 @@ impl World {
         let Some(call) = self.calls.remove(&call_id) else {
             return Err(format!("response to unknown request {call_id}"));
         };
+
         self.log_event(|| format!("response {call_id}: {result:?}"));
         self.check_call(&call, &result)
             .map_err(|e| format!("{call_id} {call:?} returned {result:?}: {e}"))
@@ -204,7 +219,11 @@ fn step_with_inline_wal(
         if effects.wal_tasks.is_empty() {
             return Ok(outputs);
         }
-        effects.wal_tasks.into_iter().try_for_each(|task| wal.execute(task))?;
-        member.handle(now_ms, Input::WalSynced(Box::new(wal.sync()?)))?;
+
+        for task in effects.wal_tasks {
+            wal.execute(task)?;
+        }
+        let synced = wal.sync()?;
+        member.handle(now_ms, Input::WalSynced(Box::new(synced)))?;
     }
 }
