@@ -63,33 +63,41 @@ impl HistoryJob {
         history: &dyn History,
         yield_hook: YieldHook<'_>,
     ) -> Result<HistoryResult, Error> {
-        let (revision, compact_revision) = (history.revision(), history.compact_revision());
+        let revision = history.revision();
+        let compact_revision = history.compact_revision();
         let from = self.from.max(compact_revision);
-        let (mut events, mut unfiltered) = (Encoder::default(), Vec::new());
+
+        let mut events = Encoder::default();
+        let mut unfiltered = Vec::new();
         let mut visit = |event: Event| {
             yield_hook(event.kv().key.len() + event.kv().value.len());
+
             let is_match = self.filter.matches(&event);
             if self.uniform && !is_match {
                 return Ok(());
             }
+
             let event = if self.prev { with_prev(history, event, yield_hook)? } else { event };
             if is_match {
-                events.push(
-                    &self
-                        .filter
-                        .event_to_pb(&event)
-                        .expect("previous values are loaded if the filter requests them"),
-                );
+                let message = self
+                    .filter
+                    .event_to_pb(&event)
+                    .expect("previous values are loaded if the filter requests them");
+                events.push(&message);
             }
-            unfiltered.extend((!self.uniform).then_some(event));
+            if !self.uniform {
+                unfiltered.push(event);
+            }
             Ok(())
         };
+
         let covered = match from <= revision {
             true => history.scan(from, revision, REVISIONS_PER_READ, BYTES_PER_READ, &mut visit)?,
             false => revision,
         };
-        let (changes, events) =
-            (Change::group_by_revision(&unfiltered, yield_hook), events.finish());
+
+        let changes = Change::group_by_revision(&unfiltered, yield_hook);
+        let events = events.finish();
         let HistoryJob { watchers, filter, .. } = self;
         Ok(HistoryResult { watchers, changes, events, filter, covered, revision, compact_revision })
     }
@@ -104,16 +112,18 @@ fn with_prev(
     if *event.prev() != Prev::Unknown {
         return Ok(event);
     }
-    let created = matches!(event, Event::Put { .. }) && kv.create_revision == kv.mod_revision;
+
     // Like Go etcd, report no previous value for a put that created the key, even if the same txn
     // deleted an earlier version.
-    let prev = match created {
-        true => Prev::None,
-        false => {
-            history.value_at(&kv.key, Revision(kv.mod_revision - 1))?.map_or(Prev::None, Prev::Some)
-        }
+    let is_created = matches!(event, Event::Put { .. }) && kv.create_revision == kv.mod_revision;
+    let prev = if is_created {
+        Prev::None
+    } else {
+        let before = history.value_at(&kv.key, Revision(kv.mod_revision - 1))?;
+        before.map_or(Prev::None, Prev::Some)
     };
     yield_hook(PREV_LOOKUP_COST);
+
     Ok(match event {
         Event::Put { kv, .. } => Event::Put { kv, prev },
         Event::Delete { kv, .. } => Event::Delete { kv, prev },

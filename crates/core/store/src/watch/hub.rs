@@ -211,6 +211,7 @@ impl Hub {
         let mut slowest: Vec<_> = self.unsynced.slowest().collect();
         slowest.sort_unstable();
         slowest.truncate(api::usage::ROWS_MAX);
+
         slowest
             .into_iter()
             .filter_map(|((next, (stream, id)), watchers, is_blocked)| {
@@ -234,7 +235,8 @@ impl Hub {
                 let interval = self.config.progress_interval_ms.saturating_add(jitter_ms);
                 // If the stream ID is being reused, close the old stream first.
                 self.close(stream, out);
-                self.streams.insert(stream, Stream::new(now_ms, interval, self.config.outbox_max));
+                let state = Stream::new(now_ms, interval, self.config.outbox_max);
+                self.streams.insert(stream, state);
             }
             Input::Close { stream } => self.close(stream, out),
             Input::Request { stream, request, permitted } => {
@@ -246,13 +248,14 @@ impl Hub {
             Input::Resync { revision, term } => self.resync(revision, term),
             Input::HistoryRead(result) => self.catch_up(&result, out),
             Input::Credit { stream, n } => {
-                if let Some(s) = self.streams.get_mut(&stream) {
-                    s.dequeue(n);
-                    self.unsynced.set_has_capacity(stream, s.has_capacity());
+                if let Some(state) = self.streams.get_mut(&stream) {
+                    state.dequeue(n);
+                    self.unsynced.set_has_capacity(stream, state.has_capacity());
                 }
             }
             Input::Tick { now_ms } => self.tick(now_ms, out),
         }
+
         self.read_history(out);
     }
 
@@ -264,10 +267,14 @@ impl Hub {
         check: impl Fn(&[u8], &[u8]) -> Result<(), api::Error>,
         out: &mut Vec<Effect>,
     ) {
-        let watchers = self.streams.get(&stream).into_iter().flat_map(|s| &s.watchers);
-        let denied: Vec<_> = watchers
-            .filter_map(|(id, w)| Some((*id, check(&w.filter.key, &w.filter.end).err()?)))
-            .collect();
+        let Some(state) = self.streams.get(&stream) else { return };
+        let mut denied = Vec::new();
+        for (id, watcher) in &state.watchers {
+            if let Err(error) = check(&watcher.filter.key, &watcher.filter.end) {
+                denied.push((*id, error));
+            }
+        }
+
         for (watch_id, error) in denied {
             self.remove(stream, watch_id, out);
             let response = pb::WatchResponse {
@@ -304,13 +311,13 @@ impl Hub {
         bytes: usize,
         out: &mut Vec<Effect>,
     ) {
-        if let Some(s) = self.streams.get_mut(&stream) {
-            s.enqueue(bytes);
-            if !s.has_capacity() {
-                self.unsynced.set_has_capacity(stream, false);
-            }
-            out.push(Effect::Send { stream, response });
+        let Some(state) = self.streams.get_mut(&stream) else { return };
+
+        state.enqueue(bytes);
+        if !state.has_capacity() {
+            self.unsynced.set_has_capacity(stream, false);
         }
+        out.push(Effect::Send { stream, response });
     }
 
     // ---- requests ----
@@ -353,35 +360,43 @@ impl Hub {
             return Err(api::Error::Compacted.to_string());
         }
         permitted.map_err(|e| cancel_reason(&e))?;
+
         let key = if r.key.is_empty() {
             Bytes::from_static(&[0])
         } else {
             Bytes::copy_from_slice(&r.key)
         };
         let end = Bytes::copy_from_slice(&r.range_end);
-        if !end.is_empty() && end.as_ref() != [0] && key >= end {
+        let is_bounded_range = !end.is_empty() && end.as_ref() != [0];
+        if is_bounded_range && key >= end {
             return Err("mvcc: watcher range is empty".into());
         }
-        let (revision, header) = (self.revision, Some(self.header(self.revision)));
-        let Some(s) = self.streams.get_mut(&stream) else { return Ok(()) };
-        if r.watch_id != 0 && s.is_id_in_use(r.watch_id) {
+
+        let Some(state) = self.streams.get_mut(&stream) else { return Ok(()) };
+        if r.watch_id != 0 && state.is_id_in_use(r.watch_id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
-        let id = if r.watch_id == 0 { s.allocate_id() } else { r.watch_id };
-        let synced = r.start_revision == 0 || Revision(r.start_revision) > revision;
-        let next = if r.start_revision == 0 { revision + 1 } else { Revision(r.start_revision) };
+
+        let id = if r.watch_id == 0 { state.allocate_id() } else { r.watch_id };
+        let start = Revision(r.start_revision);
+        let is_synced = r.start_revision == 0 || start > self.revision;
+        let next = if r.start_revision == 0 { self.revision + 1 } else { start };
+
         self.index.insert(&key, &end, (stream, id));
         self.watchers += 1;
-        s.watchers.insert(id, Watcher::new(r, key, end, next, synced));
-        if !synced {
+        state.watchers.insert(id, Watcher::new(r, key, end, next, is_synced));
+        if !is_synced {
             self.unsynced.insert((next, (stream, id)));
         }
+
         if r.prev_kv {
             self.prev_watchers += 1;
             if self.prev_watchers == 1 {
                 out.push(Effect::WantPrev(true));
             }
         }
+
+        let header = Some(self.header(self.revision));
         let response =
             pb::WatchResponse { header, watch_id: id, created: true, ..Default::default() };
         self.send(stream, response, out);
@@ -389,44 +404,50 @@ impl Hub {
     }
 
     fn cancel(&mut self, stream: StreamId, id: i64, out: &mut Vec<Effect>) {
-        let known = self.remove(stream, id, out)
-            || self.streams.get_mut(&stream).is_some_and(|s| s.compacted.remove(&id));
-        if known {
-            let response = pb::WatchResponse {
-                header: Some(self.header(self.revision)),
-                watch_id: id,
-                canceled: true,
-                ..Default::default()
-            };
-            self.send(stream, response, out);
+        let mut is_known = self.remove(stream, id, out);
+        if !is_known && let Some(state) = self.streams.get_mut(&stream) {
+            is_known = state.compacted.remove(&id);
         }
+        if !is_known {
+            return;
+        }
+
+        let response = pb::WatchResponse {
+            header: Some(self.header(self.revision)),
+            watch_id: id,
+            canceled: true,
+            ..Default::default()
+        };
+        self.send(stream, response, out);
     }
 
     fn remove(&mut self, stream: StreamId, id: i64, out: &mut Vec<Effect>) -> bool {
-        let Some(w) = self.streams.get_mut(&stream).and_then(|s| s.watchers.remove(&id)) else {
-            return false;
-        };
-        self.index.remove(&w.filter.key, &w.filter.end, (stream, id));
+        let Some(state) = self.streams.get_mut(&stream) else { return false };
+        let Some(watcher) = state.watchers.remove(&id) else { return false };
+
+        self.index.remove(&watcher.filter.key, &watcher.filter.end, (stream, id));
         self.watchers -= 1;
-        self.unsynced.remove((w.next, (stream, id)));
-        if w.filter.prev_kv {
+        self.unsynced.remove((watcher.next, (stream, id)));
+
+        if watcher.filter.prev_kv {
             self.prev_watchers -= 1;
             if self.prev_watchers == 0 {
                 out.push(Effect::WantPrev(false));
             }
         }
+
         true
     }
 
     fn close(&mut self, stream: StreamId, out: &mut Vec<Effect>) {
-        let ids: Vec<i64> = self
-            .streams
-            .get(&stream)
-            .map(|s| s.watchers.keys().copied().collect())
-            .unwrap_or_default();
+        let ids: Vec<i64> = match self.streams.get(&stream) {
+            Some(state) => state.watchers.keys().copied().collect(),
+            None => Vec::new(),
+        };
         for id in ids {
             self.remove(stream, id, out);
         }
+
         self.streams.remove(&stream);
         self.unsynced.set_has_capacity(stream, true);
     }
@@ -435,26 +456,30 @@ impl Hub {
     /// its outbox is not full.
     fn progress(&mut self, stream: StreamId, out: &mut Vec<Effect>) {
         let revision = self.revision;
-        let Some(s) = self.streams.get(&stream) else { return };
-        if s.has_capacity()
-            && !s.watchers.is_empty()
-            && s.watchers.values().all(|w| w.is_synced_at(revision))
-        {
-            let response = pb::WatchResponse {
-                header: Some(self.header(revision)),
-                watch_id: -1,
-                ..Default::default()
-            };
-            self.send(stream, response, out);
+        let Some(state) = self.streams.get(&stream) else { return };
+        if !state.has_capacity() || state.watchers.is_empty() {
+            return;
         }
+        if !state.watchers.values().all(|watcher| watcher.is_synced_at(revision)) {
+            return;
+        }
+
+        let response = pb::WatchResponse {
+            header: Some(self.header(revision)),
+            watch_id: -1,
+            ..Default::default()
+        };
+        self.send(stream, response, out);
     }
 
     fn tick(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
         let revision = self.revision;
         let mut due = Vec::new();
-        for (stream, s) in &mut self.streams {
-            due.extend(s.tick(now_ms, revision).into_iter().map(|id| (*stream, id)));
+        for (stream, state) in &mut self.streams {
+            let ids = state.tick(now_ms, revision);
+            due.extend(ids.into_iter().map(|id| (*stream, id)));
         }
+
         for (stream, watch_id) in due {
             let response = pb::WatchResponse {
                 header: Some(self.header(revision)),
@@ -475,14 +500,18 @@ impl Hub {
         out: &mut Vec<Effect>,
     ) {
         self.term = term;
+
         for change in changes {
             self.revision = self.revision.max(change.revision);
             let hits = self.match_watchers(change);
+
+            // The hits are sorted by watcher, so those of one stream are adjacent.
             let mut last = None;
-            for hits in hits.chunk_by(|((a, _), _), ((b, _), _)| a == b) {
-                self.notify_stream(hits, change, &mut last, out);
+            for stream_hits in hits.chunk_by(|((a, _), _), ((b, _), _)| a == b) {
+                self.notify_stream(stream_hits, change, &mut last, out);
             }
         }
+
         self.revision = self.revision.max(revision);
     }
 
@@ -510,42 +539,53 @@ impl Hub {
     ) {
         let Some(&((stream, _), _)) = hits.first() else { return };
         let header = self.header(change.revision);
-        let Some(s) = self.streams.get_mut(&stream) else { return };
-        let (mut burst, mut fragmented): (Option<Burst>, _) = (None, Vec::new());
-        for hits in hits.chunk_by(|(a, _), (b, _)| a == b) {
+        let Some(state) = self.streams.get_mut(&stream) else { return };
+
+        let mut burst: Option<Burst> = None;
+        let mut fragmented = Vec::new();
+        for watcher_hits in hits.chunk_by(|(a, _), (b, _)| a == b) {
             let Some(Delivery { id, events, fragment }) =
-                prepare_delivery(s, &mut self.unsynced, hits, change, last)
+                prepare_delivery(state, &mut self.unsynced, watcher_hits, change, last)
             else {
                 continue;
             };
+
             if fragment {
-                s.reserved += 1;
+                state.reserved += 1;
                 fragmented.push((id, events.clone()));
                 continue;
             }
+
             self.events += events.len() as u64;
+
+            // Consecutive watchers with the same event list share one burst.
             match &mut burst {
                 Some(burst) if Arc::ptr_eq(&burst.events, events) => {
-                    s.extend_burst();
+                    state.extend_burst();
                     burst.watch_ids.push(id);
                 }
                 _ => {
-                    s.enqueue(events.bytes());
+                    state.enqueue(events.bytes());
                     let next = Burst { header, watch_ids: vec![id], events: events.clone() };
-                    out.extend(
-                        burst.replace(next).map(|burst| Effect::SendBurst { stream, burst }),
-                    );
+                    if let Some(finished) = burst {
+                        out.push(Effect::SendBurst { stream, burst: finished });
+                    }
+                    burst = Some(next);
                 }
             }
         }
-        out.extend(burst.map(|burst| Effect::SendBurst { stream, burst }));
-        if !s.has_capacity() {
+
+        if let Some(burst) = burst {
+            out.push(Effect::SendBurst { stream, burst });
+        }
+        if !state.has_capacity() {
             self.unsynced.set_has_capacity(stream, false);
         }
+
         // Release the outbox slots that were reserved for watchers with `fragment` set, because
         // their responses are queued next. A response that is split takes more than its one
         // reserved slot.
-        s.reserved = 0;
+        state.reserved = 0;
         for (id, events) in fragmented {
             self.deliver((stream, id), events.to_vec(), change.revision, false, out);
         }
@@ -562,20 +602,21 @@ impl Hub {
         out: &mut Vec<Effect>,
     ) {
         const FRAGMENT_ABOVE: usize = 512 << 10;
+
         self.events += events.len() as u64;
-        let limit = self.config.max_request_bytes.saturating_add(FRAGMENT_ABOVE);
         let response = pb::WatchResponse {
             header: Some(self.header(revision)),
             watch_id,
             events,
             ..Default::default()
         };
-        let Some(w) = self.streams.get_mut(&stream).and_then(|s| s.watchers.get_mut(&watch_id))
-        else {
-            return;
-        };
-        w.active = true;
-        for part in w.split(response, limit) {
+
+        let Some(state) = self.streams.get_mut(&stream) else { return };
+        let Some(watcher) = state.watchers.get_mut(&watch_id) else { return };
+        watcher.active = true;
+
+        let limit = self.config.max_request_bytes.saturating_add(FRAGMENT_ABOVE);
+        for part in watcher.split(response, limit) {
             let bytes = if shared {
                 size_of_val(part.events.as_slice())
             } else {
@@ -591,20 +632,27 @@ impl Hub {
         let before = self.revision;
         self.term = term;
         self.revision = self.revision.max(revision);
+
         if failpoint::mutant!("gapForgotten") {
             return;
         }
-        for (stream, s) in &mut self.streams {
-            for (id, w) in &mut s.watchers {
+
+        for (stream, state) in &mut self.streams {
+            for (id, watcher) in &mut state.watchers {
+                if !watcher.synced {
+                    continue;
+                }
+
                 // A synced watcher has received all events up to the hub's previous revision.
-                if w.synced {
-                    let next = before + 1;
-                    let next = if failpoint::mutant!("eventsDoubled") { before } else { next };
-                    w.next = w.next.max(next);
-                    if w.next <= self.revision {
-                        w.synced = false;
-                        self.unsynced.insert((w.next, (*stream, *id)));
-                    }
+                let mut next = before + 1;
+                if failpoint::mutant!("eventsDoubled") {
+                    next = before;
+                }
+                watcher.next = watcher.next.max(next);
+
+                if watcher.next <= self.revision {
+                    watcher.synced = false;
+                    self.unsynced.insert((watcher.next, (*stream, *id)));
                 }
             }
         }
@@ -615,17 +663,23 @@ impl Hub {
         if self.reading {
             return;
         }
+
         let chosen = self.unsynced.choose(self.revision);
         let Some((from, _)) = chosen.first().copied() else { return };
-        let (mut prev, mut filter, mut uniform) = (false, None, true);
+
+        let mut prev = false;
+        let mut filter = None;
+        let mut uniform = true;
         for (next, (stream, id)) in &chosen {
-            if let Some(w) = self.streams.get_mut(stream).and_then(|s| s.watchers.get_mut(id)) {
-                w.reading = true;
-                prev |= w.filter.prev_kv;
-                uniform &=
-                    *filter.get_or_insert_with(|| w.filter.clone()) == w.filter && *next == from;
-            }
+            let Some(state) = self.streams.get_mut(stream) else { continue };
+            let Some(watcher) = state.watchers.get_mut(id) else { continue };
+            watcher.reading = true;
+
+            let first_filter = filter.get_or_insert_with(|| watcher.filter.clone());
+            uniform &= *first_filter == watcher.filter && *next == from;
+            prev |= watcher.filter.prev_kv;
         }
+
         let filter = filter.expect("every unsynced watcher exists in its stream");
         let watchers = chosen.into_iter().map(|(_, watcher)| watcher).collect();
         self.reading = true;
@@ -634,8 +688,11 @@ impl Hub {
 
     fn catch_up(&mut self, read: &HistoryResult, out: &mut Vec<Effect>) {
         self.reading = false;
+
+        // The job has already built the list for its own filter.
         let mut state = CatchUpState::default();
         state.lists.insert((0, read.filter.clone()), Some(read.events.clone()));
+
         for watcher in &read.watchers {
             self.catch_up_one(*watcher, read, &mut state, out);
         }
@@ -643,48 +700,54 @@ impl Hub {
 
     fn catch_up_one(
         &mut self,
-        watcher: WatcherId,
+        watcher_id: WatcherId,
         read: &HistoryResult,
         state: &mut CatchUpState,
         out: &mut Vec<Effect>,
     ) {
-        let (stream, id) = watcher;
-        let Some(s) = self.streams.get_mut(&stream) else { return };
-        let has_capacity = s.has_capacity();
+        let (stream, id) = watcher_id;
+        let Some(stream_state) = self.streams.get_mut(&stream) else { return };
+        let has_capacity = stream_state.has_capacity();
+
         // Skip a watcher that was canceled during the history read. If a new watcher has reused its
         // ID, that one has `reading` unset and is skipped below.
-        let Some(w) = s.watchers.get_mut(&id) else { return };
-        if !std::mem::replace(&mut w.reading, false) || !has_capacity {
+        let Some(watcher) = stream_state.watchers.get_mut(&id) else { return };
+        let was_reading = watcher.reading;
+        watcher.reading = false;
+        if !was_reading || !has_capacity {
             return;
         }
-        if w.next < read.compact_revision {
-            return self.cancel_compacted(watcher, read.compact_revision, out);
+
+        if watcher.next < read.compact_revision {
+            return self.cancel_compacted(watcher_id, read.compact_revision, out);
         }
-        if w.next > read.covered {
+        if watcher.next > read.covered {
             return;
         }
-        let first = read.changes.partition_point(|c| c.revision < w.next);
-        let list = state
-            .lists
-            .entry((first, w.filter.clone()))
-            .or_insert_with(|| w.filter.matching_events(&read.changes[first..]).map(Events::new));
+
+        let first = read.changes.partition_point(|change| change.revision < watcher.next);
+        let build_list = || watcher.filter.matching_events(&read.changes[first..]).map(Events::new);
+        let list = state.lists.entry((first, watcher.filter.clone())).or_insert_with(build_list);
         // The read did not load the previous values that this watcher needs, so it waits for
         // another read.
         let Some(events) = list.clone() else { return };
-        self.unsynced.remove((w.next, watcher));
-        w.next = read.covered + 1;
-        w.synced = read.covered >= self.revision;
-        if !w.synced {
-            self.unsynced.insert((w.next, watcher));
+
+        self.unsynced.remove((watcher.next, watcher_id));
+        watcher.next = read.covered + 1;
+        watcher.synced = read.covered >= self.revision;
+        if !watcher.synced {
+            self.unsynced.insert((watcher.next, watcher_id));
         }
-        let fragment = w.fragment;
+
         if events.len() == 0 {
             return;
         }
-        let shared = !state.served.insert(stream);
-        match fragment {
-            true => self.deliver(watcher, events.to_vec(), read.revision, shared, out),
-            false => self.deliver_list(watcher, events, read.revision, shared, out),
+        let is_first_of_stream = state.served.insert(stream);
+        let shared = !is_first_of_stream;
+        if watcher.fragment {
+            self.deliver(watcher_id, events.to_vec(), read.revision, shared, out);
+        } else {
+            self.deliver_list(watcher_id, events, read.revision, shared, out);
         }
     }
 
@@ -700,24 +763,27 @@ impl Hub {
     ) {
         let header = self.header(revision);
         self.events += events.len() as u64;
-        let Some(s) = self.streams.get_mut(&stream) else { return };
-        s.watchers.get_mut(&id).into_iter().for_each(|w| w.active = true);
+
+        let Some(state) = self.streams.get_mut(&stream) else { return };
+        if let Some(watcher) = state.watchers.get_mut(&id) {
+            watcher.active = true;
+        }
+
         match out.last_mut() {
             Some(Effect::SendBurst { stream: last, burst })
                 if *last == stream && Arc::ptr_eq(&burst.events, &events) =>
             {
-                s.extend_burst();
+                state.extend_burst();
                 burst.watch_ids.push(id);
             }
             _ => {
-                s.enqueue(if shared { events.list_bytes() } else { events.bytes() });
-                out.push(Effect::SendBurst {
-                    stream,
-                    burst: Burst { header, watch_ids: vec![id], events },
-                });
+                state.enqueue(if shared { events.list_bytes() } else { events.bytes() });
+                let burst = Burst { header, watch_ids: vec![id], events };
+                out.push(Effect::SendBurst { stream, burst });
             }
         }
-        if !s.has_capacity() {
+
+        if !state.has_capacity() {
             self.unsynced.set_has_capacity(stream, false);
         }
     }
@@ -729,9 +795,10 @@ impl Hub {
         out: &mut Vec<Effect>,
     ) {
         self.remove(stream, id, out);
-        if let Some(s) = self.streams.get_mut(&stream) {
-            s.compacted.insert(id);
+        if let Some(state) = self.streams.get_mut(&stream) {
+            state.compacted.insert(id);
         }
+
         let response = pb::WatchResponse {
             header: Some(self.header(Revision(0))),
             watch_id: id,
@@ -751,47 +818,54 @@ fn cancel_reason(error: &api::Error) -> String {
 /// Returns the events of `change` to send to one watcher, and moves the watcher's `next` past that
 /// revision. Returns `None` if no event matches, or if the watcher is or becomes unsynced.
 fn prepare_delivery<'a>(
-    s: &mut Stream,
+    stream: &mut Stream,
     unsynced: &mut Unsynced,
     hits: &[Hit],
     change: &Change,
     last: &'a mut Option<CachedEvents>,
 ) -> Option<Delivery<'a>> {
-    let &(watcher, _) = hits.first()?;
-    let has_capacity = s.has_capacity();
-    let w = s.watchers.get_mut(&watcher.1)?;
-    if !w.synced || w.next > change.revision {
+    let &(watcher_id, _) = hits.first()?;
+    let (_, id) = watcher_id;
+    let has_capacity = stream.has_capacity();
+    let watcher = stream.watchers.get_mut(&id)?;
+    if !watcher.synced || watcher.next > change.revision {
         return None;
     }
+
     // The index already matched the keys, so only the event type filters remain.
+    let filter = &watcher.filter;
     let wanted =
-        || hits.iter().map(|(_, n)| *n).filter(|n| w.filter.matches_kind(&change.events[*n]));
+        || hits.iter().map(|(_, n)| *n).filter(|n| filter.matches_kind(&change.events[*n]));
     wanted().next()?;
+
+    // Reuse the previous watcher's list if it has the same events, and build one otherwise.
     let is_same = |last: &CachedEvents| {
-        last.prev_kv == w.filter.prev_kv && wanted().eq(last.indexes.iter().copied())
+        last.prev_kv == filter.prev_kv && wanted().eq(last.indexes.iter().copied())
     };
-    let events = if !has_capacity {
+    let cached = if !has_capacity {
         None
     } else if last.as_ref().is_some_and(is_same) {
         last.as_mut()
+    } else if let Some(list) = wanted().map(|n| filter.event_to_pb(&change.events[n])).collect() {
+        *last = Some(CachedEvents {
+            prev_kv: filter.prev_kv,
+            indexes: wanted().collect(),
+            events: Events::new(list),
+        });
+        last.as_mut()
     } else {
-        let list = wanted().map(|n| w.filter.event_to_pb(&change.events[n])).collect::<Option<_>>();
-        list.map(|list| {
-            last.insert(CachedEvents {
-                prev_kv: w.filter.prev_kv,
-                indexes: wanted().collect(),
-                events: Events::new(list),
-            })
-        })
+        None
     };
-    let Some(CachedEvents { events, .. }) = events else {
-        w.next = change.revision;
-        w.synced = false;
-        unsynced.insert((w.next, watcher));
+
+    // The outbox is full or a previous value is missing, so the watcher must read history.
+    let Some(CachedEvents { events, .. }) = cached else {
+        watcher.next = change.revision;
+        watcher.synced = false;
+        unsynced.insert((watcher.next, watcher_id));
         return None;
     };
-    w.next = change.revision + 1;
-    w.active = true;
-    let fragment = w.fragment;
-    Some(Delivery { id: watcher.1, events, fragment })
+
+    watcher.next = change.revision + 1;
+    watcher.active = true;
+    Some(Delivery { id, events, fragment: watcher.fragment })
 }

@@ -36,6 +36,7 @@ impl Index {
         if !end.is_empty() {
             return self.ranges.remove(key, &interval_end(end), &watcher);
         }
+
         if let Entry::Occupied(mut point) = self.points.entry(key.clone()) {
             point.get_mut().remove(&watcher);
             if point.get().is_empty() {
@@ -46,7 +47,12 @@ impl Index {
 
     /// Calls `hit` once for each watcher of the key. Returns the number of index nodes visited.
     pub fn find(&self, key: &[u8], mut hit: impl FnMut(WatcherId)) -> u64 {
-        self.points.get(key).into_iter().flatten().for_each(|watcher| hit(*watcher));
+        if let Some(watchers) = self.points.get(key) {
+            for watcher in watchers {
+                hit(*watcher);
+            }
+        }
+
         1 + self.ranges.find(key, &mut |watcher| hit(*watcher))
     }
 }
@@ -81,7 +87,10 @@ mod tests {
             let id = |n: usize| (StreamId(n as u64 % 3), n as i64);
             let mut index = Index::default();
             let mut model: Vec<_> = steps.into_iter().enumerate().map(|(n, (key, end))| (id(n), key, end)).collect();
-            model.iter().for_each(|(watcher, key, end)| index.insert(key, end, *watcher));
+            for (watcher, key, end) in &model {
+                index.insert(key, end, *watcher);
+            }
+
             for n in gone {
                 if !model.is_empty() {
                     let (watcher, key, end) = model.swap_remove(n.index(model.len()));
@@ -89,6 +98,7 @@ mod tests {
                     index.remove(&key, &end, watcher);
                 }
             }
+
             for probe in probes {
                 let hits = model.iter().filter(|(_, key, end)| range_contains(key, end, &probe));
                 let mut expected: Vec<WatcherId> = hits.map(|(watcher, ..)| *watcher).collect();

@@ -81,21 +81,27 @@ fn find<T>(link: &Link<T>, key: &[u8], hit: &mut impl FnMut(&T)) -> u64 {
     if !node.max_end.is_after(key) {
         return 1;
     }
+
     let visits = 1 + find(&node.left, key, hit);
     if node.start.as_ref() > key {
         return visits;
     }
+
     if node.end.is_after(key) {
-        node.members.iter().for_each(&mut *hit);
+        for member in &node.members {
+            hit(member);
+        }
     }
     visits + find(&node.right, key, hit)
 }
 
 fn insert<T: Ord>(link: Link<T>, start: Bytes, end: End, member: T) -> Box<Node<T>> {
     let Some(mut node) = link else {
-        let (members, max_end) = (BTreeSet::from([member]), end.clone());
+        let members = BTreeSet::from([member]);
+        let max_end = end.clone();
         return Box::new(Node { start, end, members, max_end, height: 1, left: None, right: None });
     };
+
     match node.compare(&start, &end) {
         Ordering::Less => node.left = Some(insert(node.left.take(), start, end, member)),
         Ordering::Greater => node.right = Some(insert(node.right.take(), start, end, member)),
@@ -124,7 +130,8 @@ fn remove<T: Ord>(link: Link<T>, start: &Bytes, end: &End, member: &T) -> Link<T
 fn join<T>(left: Link<T>, right: Link<T>) -> Link<T> {
     let Some(right) = right else { return left };
     let (mut first, rest) = take_first(right);
-    (first.left, first.right) = (left, rest);
+    first.left = left;
+    first.right = rest;
     Some(balance(first))
 }
 
@@ -134,6 +141,7 @@ fn take_first<T>(mut node: Box<Node<T>>) -> (Box<Node<T>>, Link<T>) {
         let rest = node.right.take();
         return (node, rest);
     };
+
     let (first, rest) = take_first(left);
     node.left = rest;
     (first, Some(balance(node)))
@@ -145,19 +153,24 @@ fn height<T>(link: &Link<T>) -> u8 {
 
 /// Rebalances a node whose subtrees are balanced and differ in height by at most two.
 fn balance<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
-    let (left, right) = (height(&node.left), height(&node.right));
-    if left > right + 1 {
+    let left_height = height(&node.left);
+    let right_height = height(&node.right);
+
+    // If the taller subtree leans inward, it is first rotated to lean outward.
+    if left_height > right_height + 1 {
         node.left = node.left.map(|left| {
             if height(&left.left) < height(&left.right) { rotate_left(left) } else { left }
         });
         return rotate_right(node);
     }
-    if right > left + 1 {
+
+    if right_height > left_height + 1 {
         node.right = node.right.map(|right| {
             if height(&right.right) < height(&right.left) { rotate_right(right) } else { right }
         });
         return rotate_left(node);
     }
+
     node.update();
     node
 }
@@ -193,6 +206,7 @@ impl<T> Node<T> {
 
     fn update(&mut self) {
         self.height = 1 + height(&self.left).max(height(&self.right));
+
         let below = [&self.left, &self.right].into_iter().flatten().map(|side| &side.max_end);
         let max_end = below.fold(&self.end, |max_end, end| max_end.max(end)).clone();
         self.max_end = max_end;
@@ -208,9 +222,13 @@ mod tests {
     /// Asserts the invariants of every node and returns the number of intervals.
     fn check(link: &Link<u32>) -> usize {
         let Some(node) = link else { return 0 };
-        let (left, right) = (check(&node.left), check(&node.right));
-        let (l, r) = (height(&node.left), height(&node.right));
+        let left = check(&node.left);
+        let right = check(&node.right);
+
+        let l = height(&node.left);
+        let r = height(&node.right);
         assert!(l.abs_diff(r) <= 1 && node.height == 1 + l.max(r) && !node.members.is_empty());
+
         let sides = || [&node.left, &node.right].into_iter().flatten();
         assert_eq!(Some(&node.max_end), sides().map(|s| &s.max_end).chain([&node.end]).max());
         assert!(node.left.as_ref().is_none_or(|s| node.compare(&s.start, &s.end).is_lt()));
@@ -236,13 +254,15 @@ mod tests {
         ) {
             let mut tree = Intervals::default();
             let mut model: BTreeMap<(Bytes, End), BTreeSet<u32>> = BTreeMap::new();
+
             for (step, start, end, member) in steps {
                 if step < 3 {
                     tree.insert(start.clone(), end.clone(), member);
                     model.entry((start, end)).or_default().insert(member);
                 } else {
                     // Half of the removals target an existing interval.
-                    let known = model.keys().nth(member as usize * 3).filter(|_| step == 4).cloned();
+                    let existing = model.keys().nth(member as usize * 3);
+                    let known = if step == 4 { existing.cloned() } else { None };
                     let (start, end) = known.unwrap_or((start, end));
                     tree.remove(&start, &end, &member);
                     if let Some(members) = model.get_mut(&(start.clone(), end.clone())) {
@@ -252,6 +272,7 @@ mod tests {
                 }
                 prop_assert_eq!(check(&tree.root), model.len());
             }
+
             for probe in probes {
                 let holds = |(start, end): &(Bytes, End)| *start <= probe && end.is_after(&probe);
                 let hits: Vec<_> = model.iter().filter(|(interval, _)| holds(interval)).collect();
@@ -269,9 +290,14 @@ mod tests {
     fn sorted_inserts_keep_tree_balanced() {
         let name = |n: u32| Bytes::from(format!("{n:06}"));
         let mut tree = Intervals::default();
-        (0..5_000).for_each(|n| tree.insert(name(n), End::Before(name(n + 1)), n));
+        for n in 0..5_000 {
+            tree.insert(name(n), End::Before(name(n + 1)), n);
+        }
         assert_eq!((check(&tree.root), height(&tree.root)), (5_000, 13));
-        (0..4_990).for_each(|n| tree.remove(&name(n), &End::Before(name(n + 1)), &n));
+
+        for n in 0..4_990 {
+            tree.remove(&name(n), &End::Before(name(n + 1)), &n);
+        }
         assert_eq!((check(&tree.root), height(&tree.root)), (10, 4));
     }
 }

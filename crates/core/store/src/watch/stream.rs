@@ -99,6 +99,7 @@ impl Watcher {
             no_delete: r.filters.contains(&(FilterType::Nodelete as i32)),
             prev_kv: r.prev_kv,
         };
+
         Watcher {
             filter,
             start: Revision(r.start_revision),
@@ -128,9 +129,11 @@ impl Watcher {
         if !self.fragment || response.events.len() < 2 || response.encoded_len() < limit {
             return vec![response];
         }
+
         let mut response = response;
         let events = std::mem::take(&mut response.events);
         let head = pb::WatchResponse { fragment: true, ..response };
+
         let mut parts: Vec<pb::WatchResponse> = Vec::new();
         let mut size = usize::MAX;
         for event in events {
@@ -144,6 +147,7 @@ impl Watcher {
             }
             size += len;
         }
+
         if let Some(last) = parts.last_mut() {
             last.fragment = false;
         }
@@ -212,8 +216,10 @@ impl Stream {
         while self.is_id_in_use(self.next_id) {
             self.next_id += 1;
         }
+
+        let id = self.next_id;
         self.next_id += 1;
-        self.next_id - 1
+        id
     }
 
     pub fn has_capacity(&self) -> bool {
@@ -245,6 +251,7 @@ impl Stream {
             n -= slot.responses;
             self.outbox_bytes -= slot.bytes;
         }
+
         if let Some(slot) = self.outbox.front_mut() {
             slot.responses -= n;
         }
@@ -255,24 +262,24 @@ impl Stream {
     pub fn tick(&mut self, now_ms: u64, revision: Revision) -> Vec<i64> {
         if now_ms >= self.tick_ms {
             self.tick_ms = now_ms.saturating_add(self.interval_ms);
-            for (id, w) in &mut self.watchers {
-                let idle = !std::mem::replace(&mut w.active, false);
-                if w.progress && idle && w.is_synced_at(revision) {
+            for (id, watcher) in &mut self.watchers {
+                let was_idle = !watcher.active;
+                watcher.active = false;
+                if watcher.progress && was_idle && watcher.is_synced_at(revision) {
                     self.pending_progress.insert(*id);
                 }
             }
         }
+
         let mut free_slots =
             if self.has_capacity() { self.outbox_max - self.outbox.len() } else { 0 };
         let mut due = Vec::new();
         while free_slots > 0
             && let Some(id) = self.pending_progress.pop_first()
         {
-            if self
-                .watchers
-                .get(&id)
-                .is_some_and(|w| w.progress && !w.active && w.is_synced_at(revision))
-            {
+            // The watcher may have changed while its notification waited for a free slot.
+            let Some(watcher) = self.watchers.get(&id) else { continue };
+            if watcher.progress && !watcher.active && watcher.is_synced_at(revision) {
                 due.push(id);
                 free_slots -= 1;
             }

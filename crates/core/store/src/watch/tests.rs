@@ -30,6 +30,7 @@ impl FakeHistory {
             revision: Revision(revision),
             events: vec![Event::Put { kv: Arc::new(kv), prev: Prev::Unknown }].into(),
         };
+
         self.changes.push(change.clone());
         change
     }
@@ -130,11 +131,13 @@ fn invalid_create_is_rejected_with_go_cancel_reasons() {
         assert!(response.created && response.canceled && response.watch_id == -1);
         response.cancel_reason
     };
+
     assert_eq!(
         reason(&mut h, create("a", "", -1)),
         "etcdserver: mvcc: required revision has been compacted"
     );
     assert_eq!(reason(&mut h, create("b", "a", 0)), "mvcc: watcher range is empty");
+
     let with_id = pb::WatchCreateRequest { watch_id: 9, ..create("a", "", 0) };
     assert!(!send_request(&mut h, RequestUnion::CreateRequest(with_id.clone()))[0].canceled);
     assert_eq!(reason(&mut h, with_id), "mvcc: duplicate watch ID provided on the WatchStream");
@@ -145,6 +148,7 @@ fn future_watcher_receives_nothing_before_start_revision() {
     let mut h = hub(1);
     let mut history = FakeHistory::default();
     send_request(&mut h, RequestUnion::CreateRequest(create("a", "", 4)));
+
     let mut out = Vec::new();
     for _ in 0..4 {
         let change = history.put("a");
@@ -153,6 +157,7 @@ fn future_watcher_receives_nothing_before_start_revision() {
             &mut out,
         );
     }
+
     let revisions: Vec<i64> = sent(out).iter().map(|r| r.header.unwrap().revision).collect();
     assert_eq!(revisions, [4, 5]);
 }
@@ -161,9 +166,12 @@ fn future_watcher_receives_nothing_before_start_revision() {
 fn watch_from_compacted_revision_is_created_then_canceled() {
     let mut h = hub(1);
     let mut history = FakeHistory::default();
-    (0..9).for_each(|_| drop(history.put("a")));
+    for _ in 0..9 {
+        history.put("a");
+    }
     history.compacted = 5;
     h.handle(Input::Resync { revision: history.revision(), term: Term(3) }, &mut Vec::new());
+
     let mut out = Vec::new();
     for start in [4, 5] {
         let request = pb::WatchRequest {
@@ -171,6 +179,7 @@ fn watch_from_compacted_revision_is_created_then_canceled() {
         };
         h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
     }
+
     let responses = run(&mut h, &history, out);
     assert!(responses[0].created && responses[1].created);
     assert!(
@@ -180,6 +189,7 @@ fn watch_from_compacted_revision_is_created_then_canceled() {
     );
     assert_eq!((responses[2].watch_id, responses[2].header.unwrap().revision), (0, 0));
     assert_eq!(responses[3].events[0].kv.as_ref().unwrap().mod_revision, 5);
+
     let again =
         send_request(&mut h, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 }));
     assert!(again[0].canceled, "the client's cancel request must still get a response");
@@ -188,8 +198,12 @@ fn watch_from_compacted_revision_is_created_then_canceled() {
 #[test]
 fn single_watcher_history_read_loads_only_matching_previous_values() {
     let mut history = FakeHistory::default();
-    ["a", "b", "b", "a", "b"].into_iter().for_each(|key| drop(history.put(key)));
-    let (mut h, mut out) = (hub(history.revision().0), Vec::new());
+    for key in ["a", "b", "b", "a", "b"] {
+        history.put(key);
+    }
+    let mut h = hub(history.revision().0);
+    let mut out = Vec::new();
+
     let from_the_start = pb::WatchCreateRequest { prev_kv: true, ..create("a", "", 1) };
     let request =
         pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(from_the_start)) };
@@ -197,6 +211,7 @@ fn single_watcher_history_read_loads_only_matching_previous_values() {
     let Some(Effect::ReadHistory { job }) = out.pop() else {
         unreachable!("an unsynced watcher must trigger a history read")
     };
+
     assert!(h.only_waits_for_history());
     send_request(&mut h, RequestUnion::CreateRequest(create("b", "", 0)));
     assert!(!h.only_waits_for_history(), "the second watcher is synced and waits for changes");
@@ -233,13 +248,16 @@ fn progress_is_reported_only_when_every_watcher_is_current() {
     let mut h = hub(3);
     let request_progress =
         |h: &mut Hub| send_request(h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+
     assert!(
         request_progress(&mut h).is_empty(),
         "a stream without watchers must get no progress response"
     );
+
     send_request(&mut h, RequestUnion::CreateRequest(create("a", "", 0)));
     let response = request_progress(&mut h);
     assert_eq!((response[0].watch_id, response[0].header.unwrap().revision), (-1, 3));
+
     send_request(&mut h, RequestUnion::CreateRequest(create("a", "", 2)));
     assert!(
         request_progress(&mut h).is_empty(),
@@ -257,9 +275,11 @@ fn idle_watcher_receives_progress_notification() {
             ..create("a", "", 0)
         }),
     );
+
     let mut out = Vec::new();
     h.handle(Input::Tick { now_ms: 999 }, &mut out);
     assert!(out.is_empty());
+
     h.handle(Input::Tick { now_ms: 1000 }, &mut out);
     let r = sent(out).remove(0);
     assert!(r.watch_id == 0 && r.events.is_empty() && r.header.unwrap().revision == 3);
@@ -276,6 +296,7 @@ fn fragments_keep_events_whole_and_mark_all_but_the_last() {
     let event = Event::Put { kv: Arc::new(big), prev: Prev::None };
     let change =
         Change { revision: Revision(2), events: vec![event.clone(), event.clone(), event].into() };
+
     let mut h = hub(1);
     send_request(
         &mut h,
@@ -284,11 +305,13 @@ fn fragments_keep_events_whole_and_mark_all_but_the_last() {
             ..create("a", "", 0)
         }),
     );
+
     let mut out = Vec::new();
     h.handle(
         Input::Published { revision: Revision(2), term: Term(3), changes: vec![change] },
         &mut out,
     );
+
     let shape: Vec<(usize, bool)> =
         sent(out).iter().map(|r| (r.events.len(), r.fragment)).collect();
     assert_eq!(shape, [(1, true), (1, true), (1, false)]);
@@ -304,10 +327,12 @@ fn event_matching_cost_is_logarithmic_in_range_watchers() {
         h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut Vec::new());
     }
     h.handle(Input::Credit { stream: S, n: 100_000 }, &mut Vec::new());
+
     for (key, hits) in
         [("", 0), ("zzz", 0), ("050000", 1), ("050000x", 1), ("0500", 0), ("099999~", 0)]
     {
-        let (before, mut out) = (h.counts(), Vec::new());
+        let before = h.counts();
+        let mut out = Vec::new();
         let change = history.put(key);
         h.handle(
             Input::Published { revision: change.revision, term: Term(3), changes: vec![change] },
@@ -320,7 +345,8 @@ fn event_matching_cost_is_logarithmic_in_range_watchers() {
 
 fn events_of(keys: &[(&str, usize)], revision: i64) -> Change {
     let event = |(key, size): &(&str, usize)| {
-        let (key, value) = ((*key).to_owned().into(), vec![b'v'; *size].into());
+        let key = (*key).to_owned().into();
+        let value = vec![b'v'; *size].into();
         Event::Put {
             kv: Arc::new(KeyValue { key, value, mod_revision: revision, ..Default::default() }),
             prev: Prev::None,
@@ -335,12 +361,14 @@ fn each_revision_yields_one_ordered_response_per_watcher() {
     for (key, end) in [("a", "c"), ("c", ""), ("b", "\0"), ("x", "z"), ("a", "c")] {
         send_request(&mut h, RequestUnion::CreateRequest(create(key, end, 0)));
     }
+
     let mut out = Vec::new();
     let change = events_of(&[("c", 1), ("b", 1), ("a", 1), ("bb", 1), ("d", 1)], 2);
     h.handle(
         Input::Published { revision: Revision(2), term: Term(3), changes: vec![change] },
         &mut out,
     );
+
     let keys = |r: &pb::WatchResponse| {
         r.events
             .iter()
@@ -361,12 +389,14 @@ fn progress_is_never_reported_below_a_watchers_start() {
     let mut h = hub(3);
     let r = pb::WatchCreateRequest { progress_notify: true, ..create("a", "", 4) };
     send_request(&mut h, RequestUnion::CreateRequest(r));
+
     let mut out = Vec::new();
     h.handle(Input::Tick { now_ms: 1000 }, &mut out);
     assert!(out.is_empty(), "progress was reported below the start revision");
     assert!(
         send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty()
     );
+
     h.handle(
         Input::Published {
             revision: Revision(4),
@@ -394,12 +424,14 @@ fn fragments_of_small_events_stay_below_limit() {
             ..create("a", "", 0)
         }),
     );
+
     let mut out = Vec::new();
     let change = events_of(&[("a", 1); 200_000], 2);
     h.handle(
         Input::Published { revision: Revision(2), term: Term(3), changes: vec![change] },
         &mut out,
     );
+
     let parts = sent(out);
     assert!(parts.len() > 1 && parts.iter().all(|p| p.encoded_len() < (1 << 20) + (512 << 10)));
     assert_eq!(parts.iter().map(|p| p.events.len()).sum::<usize>(), 200_000);
@@ -419,13 +451,17 @@ fn fragmenting_watchers_respect_outbox_limit() {
         );
     }
     h.handle(Input::Credit { stream: S, n: watchers }, &mut Vec::new());
+
     let mut history = FakeHistory::default();
-    let (mut out, mut seen, mut rounds) = (Vec::new(), 0, 0);
+    let mut out = Vec::new();
     h.handle(
         Input::Published { revision: Revision(2), term: Term(3), changes: vec![history.put("a")] },
         &mut out,
     );
     assert_eq!(h.counts().slow, watchers - OUTBOX_MAX);
+
+    let mut seen = 0;
+    let mut rounds = 0;
     while seen < watchers {
         let responses = run(&mut h, &history, std::mem::take(&mut out));
         assert!((1..=OUTBOX_MAX).contains(&responses.len()), "{} responses", responses.len());
@@ -438,12 +474,16 @@ fn fragmenting_watchers_respect_outbox_limit() {
 
 #[test]
 fn burst_holds_one_slot_until_fully_read() {
-    let (mut h, mut history, watchers) = (hub(1), FakeHistory::default(), 3 * OUTBOX_MAX);
+    let mut h = hub(1);
+    let mut history = FakeHistory::default();
+    let watchers = 3 * OUTBOX_MAX;
     for _ in 0..watchers {
         send_request(&mut h, RequestUnion::CreateRequest(create("a", "", 0)));
     }
+
     let mut sent_after_credit = |taken: usize| {
-        let (change, mut out) = (history.put("a"), Vec::new());
+        let change = history.put("a");
+        let mut out = Vec::new();
         h.handle(Input::Credit { stream: S, n: taken }, &mut out);
         h.handle(
             Input::Published { revision: change.revision, term: Term(3), changes: vec![change] },
@@ -451,12 +491,16 @@ fn burst_holds_one_slot_until_fully_read() {
         );
         sent(out).len()
     };
+
     assert_eq!(
         sent_after_credit(watchers),
         watchers,
         "one burst must serve more watchers than the outbox has slots"
     );
-    (2..OUTBOX_MAX).for_each(|_| assert_eq!(sent_after_credit(0), watchers));
+    for _ in 2..OUTBOX_MAX {
+        assert_eq!(sent_after_credit(0), watchers);
+    }
+
     assert_eq!(
         sent_after_credit(watchers),
         watchers,
@@ -475,7 +519,10 @@ fn burst_holds_one_slot_until_fully_read() {
 fn unsolicited_responses_wait_for_outbox_capacity() {
     let mut h = hub(9);
     let mut history = FakeHistory::default();
-    (0..8).for_each(|_| drop(history.put("a")));
+    for _ in 0..8 {
+        history.put("a");
+    }
+
     for n in 0..1000 {
         let start = if n < 500 { 0 } else { 2 };
         send_request(
@@ -487,11 +534,15 @@ fn unsolicited_responses_wait_for_outbox_capacity() {
         );
     }
     history.compacted = 5;
-    let (mut notified, mut canceled, mut out) = (0, 0, Vec::new());
+
     assert!(
         send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty(),
         "a full outbox must suppress progress responses"
     );
+
+    let mut notified = 0;
+    let mut canceled = 0;
+    let mut out = Vec::new();
     let mut waiting = 1000;
     for now_ms in 1000..1020 {
         h.handle(Input::Tick { now_ms }, &mut out);
@@ -506,6 +557,7 @@ fn unsolicited_responses_wait_for_outbox_capacity() {
         h.handle(Input::Credit { stream: S, n: waiting }, &mut out);
         waiting = 0;
     }
+
     assert_eq!(
         (notified, canceled),
         (500, 500),
@@ -517,7 +569,10 @@ fn unsolicited_responses_wait_for_outbox_capacity() {
 fn nearly_synced_watcher_is_not_starved_by_older_watchers() {
     let mut h = hub(3001);
     let mut history = FakeHistory::default();
-    (0..3000).for_each(|_| drop(history.put("a")));
+    for _ in 0..3000 {
+        history.put("a");
+    }
+
     let mut out = Vec::new();
     let mut got = Vec::new();
     for (n, start) in [2, 2990].into_iter().chain([2; 40]).enumerate() {
@@ -526,6 +581,7 @@ fn nearly_synced_watcher_is_not_starved_by_older_watchers() {
         };
         h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
         h.handle(Input::Credit { stream: S, n: 9999 }, &mut out);
+
         let mut next = Vec::new();
         for effect in std::mem::take(&mut out) {
             match effect {
@@ -542,6 +598,7 @@ fn nearly_synced_watcher_is_not_starved_by_older_watchers() {
         }
         out = next;
     }
+
     assert_eq!(got.len(), 12, "the watcher was starved by newly created unsynced watchers");
 }
 
@@ -557,11 +614,14 @@ fn events_are_not_lost_duplicated_or_reordered() {
             random ^= random << 17;
             random % n
         };
+
         let mut h = hub(1);
         let mut history = FakeHistory::default();
         let mut starts: Vec<(i64, String, String)> = Vec::new();
         let mut got: Vec<Vec<i64>> = Vec::new();
-        let (mut jobs, mut taken) = (Vec::new(), 0);
+        let mut jobs = Vec::new();
+        let mut taken = 0;
+
         for step in 0..600 {
             let mut out = Vec::new();
             match draw(10) {
@@ -608,6 +668,7 @@ fn events_are_not_lost_duplicated_or_reordered() {
             }
             collect_effects(out, &mut got, &mut jobs, &mut taken);
         }
+
         for _ in 0..2000 {
             let mut out = Vec::new();
             h.handle(Input::Credit { stream: S, n: taken }, &mut out);
@@ -617,6 +678,7 @@ fn events_are_not_lost_duplicated_or_reordered() {
             }
             collect_effects(out, &mut got, &mut jobs, &mut taken);
         }
+
         for ((start, key, end), got) in starts.iter().zip(&got) {
             let inside = |k: &[u8]| match end.as_str() {
                 "" => k == key.as_bytes(),
@@ -660,9 +722,12 @@ fn collect_effects(
 fn progress_is_reported_after_compaction_cancels_a_watcher() {
     let mut h = hub(1);
     let mut history = FakeHistory::default();
-    (0..9).for_each(|_| drop(history.put("a")));
+    for _ in 0..9 {
+        history.put("a");
+    }
     history.compacted = 5;
     h.handle(Input::Resync { revision: history.revision(), term: Term(3) }, &mut Vec::new());
+
     let mut out = Vec::new();
     for start in [3, 0] {
         let request = pb::WatchRequest {
@@ -670,6 +735,7 @@ fn progress_is_reported_after_compaction_cancels_a_watcher() {
         };
         h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
     }
+
     assert!(run(&mut h, &history, out).iter().any(|r| r.canceled && r.watch_id == 0));
     let response = send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     assert_eq!((response[0].watch_id, response[0].header.unwrap().revision), (-1, 10));
@@ -681,8 +747,12 @@ fn progress_is_reported_after_compaction_cancels_a_watcher() {
 fn watchers_catching_up_together_share_event_list() {
     const STREAMS: u64 = 100;
     let mut history = FakeHistory::default();
-    (0..6).for_each(|_| drop(history.put("a")));
-    let (mut h, mut out) = (hub(history.revision().0), Vec::new());
+    for _ in 0..6 {
+        history.put("a");
+    }
+    let mut h = hub(history.revision().0);
+    let mut out = Vec::new();
+
     for stream in (0..STREAMS).map(StreamId) {
         h.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut out);
         let request = pb::WatchRequest {
@@ -690,7 +760,9 @@ fn watchers_catching_up_together_share_event_list() {
         };
         h.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut out);
     }
-    let (mut lists, mut notified): (Vec<Arc<Events>>, _) = (Vec::new(), 0);
+
+    let mut lists: Vec<Arc<Events>> = Vec::new();
+    let mut notified = 0;
     while !out.is_empty() {
         for effect in std::mem::take(&mut out) {
             match effect {
@@ -709,6 +781,7 @@ fn watchers_catching_up_together_share_event_list() {
             }
         }
     }
+
     lists.dedup_by(|a, b| Arc::ptr_eq(a, b));
     // Expect two distinct event lists: one for the first watcher, whose history read started before
     // the other watchers were created, and one that all the others share.

@@ -63,11 +63,14 @@ impl Unsynced {
     pub fn insert(&mut self, (next, (stream, id)): UnsyncedWatcher) {
         self.age += 1;
         let queue = self.queues.entry(stream).or_default();
-        match queue.by_next.insert((next, id), self.age) {
-            Some(age) => drop(queue.by_age.remove(&age)),
-            None => self.len += 1,
+        let previous_age = queue.by_next.insert((next, id), self.age);
+        if let Some(age) = previous_age {
+            queue.by_age.remove(&age);
+        } else {
+            self.len += 1;
         }
         queue.by_age.insert(self.age, (next, id));
+
         self.update_ready(stream);
     }
 
@@ -77,6 +80,7 @@ impl Unsynced {
             queue.by_age.remove(&age);
             self.len -= 1;
         }
+
         if queue.by_next.is_empty() {
             self.queues.remove(&stream);
             self.update_ready(stream);
@@ -103,22 +107,26 @@ impl Unsynced {
     /// Selects the watchers for the next history read, ordered by next revision. `revision` is the
     /// current revision.
     pub fn choose(&mut self, revision: Revision) -> Vec<UnsyncedWatcher> {
-        if std::mem::take(&mut self.near) {
-            let chosen =
-                self.above(revision.saturating_sub(REVISIONS_PER_READ as i64), WATCHERS_PER_READ);
+        if self.near {
+            self.near = false;
+            let from = revision.saturating_sub(REVISIONS_PER_READ as i64);
+            let chosen = self.above(from, WATCHERS_PER_READ);
             if !chosen.is_empty() {
                 return chosen;
             }
         }
+
         self.near = true;
         let Some(oldest) = self.oldest() else { return Vec::new() };
-        let mut chosen = self.above(oldest.0, WATCHERS_PER_READ);
+        let (oldest_next, _) = oldest;
+        let mut chosen = self.above(oldest_next, WATCHERS_PER_READ);
         if !chosen.contains(&oldest) {
             // More watchers wait at the longest-waiting watcher's revision than fit in one history
             // read, and it was left out. Put it in place of the last one chosen.
             chosen.pop();
             chosen.insert(0, oldest);
         }
+
         chosen
     }
 
@@ -131,7 +139,8 @@ impl Unsynced {
         let heads = self
             .ready()
             .filter_map(|(stream, queue)| Some((queue.by_age.first_key_value()?, stream)));
-        heads.min().map(|((_, (next, id)), stream)| (*next, (stream, *id)))
+        let ((_, &(next, id)), stream) = heads.min()?;
+        Some((next, (stream, id)))
     }
 
     /// Returns up to `limit` unsynced watchers whose next revision is at least `from`, lowest
@@ -141,17 +150,25 @@ impl Unsynced {
             .ready()
             .map(|(stream, queue)| (stream, queue.by_next.range((from, i64::MIN)..)))
             .collect();
+
+        // Merge the streams' sorted queues, with a heap that holds the head of each.
         let mut heads = BinaryHeap::new();
         for (n, (stream, queue)) in queues.iter_mut().enumerate() {
-            heads.extend(queue.next().map(|((next, id), _)| Reverse((*next, (*stream, *id), n))));
+            if let Some((&(next, id), _)) = queue.next() {
+                heads.push(Reverse((next, (*stream, id), n)));
+            }
         }
+
         let mut chosen = Vec::new();
         while chosen.len() < limit
             && let Some(Reverse((next, watcher, n))) = heads.pop()
         {
             chosen.push((next, watcher));
-            let following = queues.get_mut(n).and_then(|(_, queue)| queue.next());
-            heads.extend(following.map(|((next, id), _)| Reverse((*next, (watcher.0, *id), n))));
+
+            let (stream, queue) = &mut queues[n];
+            if let Some((&(next, id), _)) = queue.next() {
+                heads.push(Reverse((next, (*stream, id), n)));
+            }
         }
         chosen
     }
@@ -175,7 +192,9 @@ mod tests {
         ) {
             let mut unsynced = Unsynced::default();
             // The model lists the watchers in the order in which they started waiting.
-            let (mut model, mut full) = (Vec::new(), BTreeSet::new());
+            let mut model = Vec::new();
+            let mut full = BTreeSet::new();
+
             for (step, next, stream, id) in steps {
                 let one = at(next, stream, id);
                 match step {
@@ -212,14 +231,19 @@ mod tests {
     #[test]
     fn no_watcher_starves() {
         let mut unsynced = Unsynced::default();
-        let (middle, near) = (at(5_000, 1, 1), at(99_500, 1, 2));
+        let middle = at(5_000, 1, 1);
+        let near = at(99_500, 1, 2);
         let mut served = [0, 0];
+
         for round in 0..100 {
-            (0..2_000).for_each(|n| unsynced.insert(at(1, 2, round * 2_000 + n)));
+            for n in 0..2_000 {
+                unsynced.insert(at(1, 2, round * 2_000 + n));
+            }
             if round == 0 {
                 unsynced.insert(middle);
                 unsynced.insert(near);
             }
+
             let chosen = unsynced.choose(Revision(100_000));
             let covered = chosen[0].0 + 1_000;
             for entry in chosen.into_iter().filter(|(next, _)| *next <= covered) {
@@ -231,6 +255,7 @@ mod tests {
                 }
             }
         }
+
         assert!(served[1] == 1 && (1..20).contains(&served[0]), "{served:?}");
     }
 }

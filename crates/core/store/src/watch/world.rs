@@ -39,10 +39,12 @@ impl ModelHistory {
     fn write(&mut self, random: &mut Rng) -> Change {
         let revision = self.changes.len() as i64 + 2;
         let mut events = Vec::new();
+
         for key in KEYS {
             if random.draw(3) > 0 && !(events.is_empty() && key == KEYS[4]) {
                 continue;
             }
+
             let prev = self.live.get(key).map_or(Prev::None, |kv| Prev::Some(Arc::clone(kv)));
             let kv = KeyValue { key: key.into(), mod_revision: revision, ..Default::default() };
             if prev != Prev::None && random.draw(3) == 0 {
@@ -55,6 +57,7 @@ impl ModelHistory {
                 events.push(Event::Put { kv, prev });
             }
         }
+
         self.changes.push(Change { revision: Revision(revision), events: events.into() });
         without_prev(&self.changes[self.changes.len() - 1], random.draw(2) == 0)
     }
@@ -73,9 +76,11 @@ impl History for ModelHistory {
     fn revision(&self) -> Revision {
         Revision(self.changes.len() as i64 + 1)
     }
+
     fn compact_revision(&self) -> Revision {
         Revision(self.compacted)
     }
+
     fn scan(
         &self,
         from: Revision,
@@ -87,6 +92,7 @@ impl History for ModelHistory {
         let stored: Vec<_> = self.changes.iter().map(|c| without_prev(c, true)).collect();
         super::tests::scan(&stored, from.0, to.0, visit).map(Revision)
     }
+
     fn value_at(
         &self,
         key: &[u8],
@@ -96,12 +102,11 @@ impl History for ModelHistory {
             .changes
             .iter()
             .filter(|c| c.revision <= revision && revision >= Revision(self.compacted));
-        Ok(changes.flat_map(|c| c.events.iter()).rfind(|e| e.kv().key == key).and_then(
-            |e| match e {
-                Event::Put { kv, .. } => Some(Arc::clone(kv)),
-                Event::Delete { .. } => None,
-            },
-        ))
+        let last = changes.flat_map(|c| c.events.iter()).rfind(|e| e.kv().key == key);
+        Ok(match last {
+            Some(Event::Put { kv, .. }) => Some(Arc::clone(kv)),
+            Some(Event::Delete { .. }) | None => None,
+        })
     }
 }
 
@@ -118,12 +123,14 @@ struct Client {
 
 impl Client {
     fn expected_events<'a>(&'a self, history: &'a ModelHistory) -> impl Iterator<Item = &'a Event> {
-        let (key, end) = (&self.request.key, &self.request.range_end);
+        let key = &self.request.key;
+        let end = &self.request.range_end;
         let inside = move |k: &[u8]| match end.as_ref() {
             [] => k == key.as_ref(),
             [0] => k >= key.as_ref(),
             end => k >= key.as_ref() && k < end,
         };
+
         let changes = history.changes.iter().filter(|c| c.revision >= Revision(self.from));
         changes.flat_map(|c| c.events.iter()).filter(move |e| {
             let filter = i32::from(matches!(e, Event::Delete { .. }));
@@ -137,13 +144,16 @@ impl Client {
             self.created, !response.created,
             "the created response must come first and only once"
         );
+
         self.created = true;
         self.canceled = response.canceled;
+
         let Some(first) = response.events.first().map(revision_of) else { return };
         assert!(
             first > self.bookmark && first > self.got.last().map_or(0, revision_of),
             "a revision was split or repeated"
         );
+
         let expected: Vec<&Event> = self
             .expected_events(history)
             .skip(self.got.len())
@@ -162,6 +172,7 @@ impl Client {
                 "expected the previous value of {event:?} to be {prev:?}"
             );
         }
+
         self.got.extend(response.events.iter().cloned());
     }
 
@@ -209,6 +220,7 @@ impl World {
             progress_interval_ms: 5,
             outbox_max: OUTBOX_MAX,
         };
+
         World {
             random: Rng(seed),
             hub: Hub::new(config),
@@ -228,6 +240,7 @@ impl World {
     fn handle(&mut self, input: Input) {
         let mut out = Vec::new();
         self.hub.handle(input, &mut out);
+
         for effect in out {
             match effect {
                 Effect::Send { stream, response } => self.check_response(stream.0, &response, true),
@@ -240,6 +253,7 @@ impl World {
                 Effect::WantPrev(_) => {}
             }
         }
+
         assert!(self.jobs.len() <= 1, "at most one history read may be in progress");
     }
 
@@ -249,12 +263,15 @@ impl World {
         let slots = waiting.iter().filter(|ends| **ends).count();
         let is_solicited = response.created || response.canceled && response.compact_revision == 0;
         assert!(is_solicited || slots <= OUTBOX_MAX, "the outbox limit was exceeded");
+
         self.max_slots_used = self.max_slots_used.max(slots);
         self.events += response.events.len();
+
         let revision = response.header.map_or(0, |h| h.revision);
         if response.watch_id == -1 && response.canceled {
             return;
         }
+
         let progress = response.events.is_empty() && !response.created && !response.canceled;
         let all = progress && response.watch_id == -1;
         let stream_clients = self.clients.range_mut((stream, i64::MIN)..=(stream, i64::MAX));
@@ -272,6 +289,7 @@ impl World {
                 }
                 continue;
             }
+
             if response.canceled && response.compact_revision > 0 {
                 let missed = client
                     .expected_events(&self.past)
@@ -284,6 +302,7 @@ impl World {
                      available"
                 );
             }
+
             client.receive(response, &self.past);
         }
     }
@@ -302,12 +321,14 @@ impl World {
         let (key, range_end) =
             [("a", ""), ("b", ""), ("a", "b"), ("ab", "d"), ("b", "\0"), ("a", "\0")]
                 [self.random.draw(6)];
+
         // Use a client-assigned ID, so that the model knows the watcher before the response
         // arrives.
         let watch_id = 1 + self.random.draw(40) as i64;
         if self.clients.get(&(stream, watch_id)).is_some_and(|c| !c.canceled) {
             return;
         }
+
         let request = pb::WatchCreateRequest {
             key: key.into(),
             range_end: range_end.into(),
@@ -318,10 +339,12 @@ impl World {
             filters: [vec![], vec![0], vec![1]][self.random.draw(3)].clone(),
             ..Default::default()
         };
+
         self.clients.remove(&(stream, watch_id));
         // The ID of a watcher canceled by a compaction stays reserved until the client cancels it
         // too.
         self.send_request(stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+
         let from = if start_revision == 0 { self.published + 1 } else { start_revision };
         let client = Client {
             request: request.clone(),
@@ -353,16 +376,15 @@ impl World {
         let random = &mut self.random;
         let changes: Vec<Change> =
             (0..1 + random.draw(4)).map(|_| self.past.write(random)).collect();
+
         self.published = self.past.revision().0;
-        let (revision, term) = (self.published, 3);
+        let revision = Revision(self.published);
+        let term = Term(3);
+
         if self.random.draw(12) == 0 {
-            self.handle(Input::Resync { revision: Revision(revision), term: Term(term) });
+            self.handle(Input::Resync { revision, term });
         } else {
-            self.handle(Input::Published {
-                revision: Revision(revision),
-                term: Term(term),
-                changes,
-            });
+            self.handle(Input::Published { revision, term, changes });
         }
     }
 
@@ -387,12 +409,13 @@ impl World {
     fn step(&mut self) {
         let open = self.streams.len();
         let stream = self.streams.get(self.random.draw(open.max(1))).copied();
+
         match (self.random.draw(40), stream) {
             (0..2, _) if open < 4 => {
                 self.opened += 1;
                 self.streams.push(self.opened);
-                let (stream, now_ms) = (StreamId(self.opened), self.now_ms);
-                self.handle(Input::Open { stream, now_ms, jitter_ms: 0 });
+                let stream = StreamId(self.opened);
+                self.handle(Input::Open { stream, now_ms: self.now_ms, jitter_ms: 0 });
             }
             (2, Some(stream)) if open > 1 => {
                 self.streams.retain(|s| *s != stream);
@@ -426,14 +449,17 @@ impl World {
                 let n = self.outbox.remove(&stream).unwrap_or_default().len();
                 self.handle(Input::Credit { stream: StreamId(stream), n });
             }
+
             let Some(job) = self.jobs.pop() else { break };
             let result = job.run(&self.past).unwrap();
             self.handle(Input::HistoryRead(result));
         }
+
         assert!(self.jobs.is_empty() && self.hub.counts().slow == 0, "a watcher never caught up");
         for client in self.clients.values().filter(|c| !c.canceled) {
             client.assert_synced_at(self.published, &self.past);
         }
+
         let watching = self.clients.values().filter(|c| !c.canceled).count();
         assert_eq!(
             (self.hub.counts().watchers, self.hub.counts().streams),
@@ -445,14 +471,19 @@ impl World {
 
 #[test]
 fn watchers_receive_exactly_the_expected_events() {
-    let (mut events, mut stalled) = (0, 0);
+    let mut events = 0;
+    let mut stalled = 0;
     for seed in 1..=250 {
         let mut world = World::new(seed);
-        (0..800).for_each(|_| world.step());
+        for _ in 0..800 {
+            world.step();
+        }
         world.drain_and_check();
+
         events += world.events;
         stalled += usize::from(world.max_slots_used >= OUTBOX_MAX);
     }
+
     assert!(
         events > 100_000 && stalled > 30,
         "the simulation had too little activity: {events} events, {stalled} stalls"
