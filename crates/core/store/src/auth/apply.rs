@@ -120,6 +120,7 @@ impl Store {
         if user.options.is_some_and(|options| options.no_password) {
             return Err(api::Error::AuthFailed);
         }
+
         // Like Go etcd, suffix the token with the consistent index before this entry.
         let token = format!("{}.{}", r.simple_token, index.saturating_sub(1));
         let auth_revision = self.state.auth.revision;
@@ -128,6 +129,7 @@ impl Store {
             token: token.clone(),
             auth_revision,
         });
+
         let response = pb::AuthenticateResponse { header: self.response_header(), token };
         Ok(Reply::Authenticate { response, auth_revision })
     }
@@ -138,12 +140,14 @@ impl Store {
             if !has_root_role(root) {
                 return Err(api::Error::RootRoleNotExist);
             }
+
             self.state.auth.enabled = true;
             self.set(schema::AUTH, ENABLED, Some(Bytes::from_static(&[1])));
             info!("enabled authentication");
         } else {
             info!("authentication is already enabled; ignored auth enable request");
         }
+
         Ok(Reply::AuthEnable(pb::AuthEnableResponse { header: self.response_header() }))
     }
 
@@ -155,6 +159,7 @@ impl Store {
             effects.push(Effect::AllTokensInvalidated);
             info!("disabled authentication");
         }
+
         Reply::AuthDisable(pb::AuthDisableResponse { header: self.response_header() })
     }
 
@@ -176,16 +181,19 @@ impl Store {
         if self.state.auth.user(&r.name).is_some() {
             return Err(api::Error::UserAlreadyExist);
         }
+
         let options = r.options.unwrap_or_default();
         let password = match options.no_password {
             true => Bytes::new(),
             false => password_hash(&r.name, &r.password, &r.hashed_password, index)?,
         };
+
         info!("user-name" = r.name, "added a user");
         let name = r.name.clone().into();
         self.put_user(User { name, password, roles: Vec::new(), options: Some(options) });
         self.commit_auth_revision();
         self.state.auth.password_set(&r.name);
+
         Ok(Reply::AuthUserAdd(pb::AuthUserAddResponse { header: self.response_header() }))
     }
 
@@ -194,14 +202,18 @@ impl Store {
             tracing::error!(user_name = name, "cannot delete 'root' user");
             return Err(api::Error::InvalidAuthMgmt);
         }
+
         let roles = self.known_user(name)?.roles;
         info!("user-name" = name, "user-roles" = ?roles, "deleted a user");
+
         Arc::make_mut(&mut self.state.auth.users).remove(name);
         Arc::make_mut(&mut self.state.auth.range_perms).remove(name);
         Arc::make_mut(&mut self.state.auth.password_revisions).remove(name);
         self.set(schema::AUTH_USERS, name.as_bytes(), None);
+
         self.commit_auth_revision();
         effects.push(Effect::UserTokensInvalidated { user: name.to_owned() });
+
         Ok(Reply::AuthUserDelete(pb::AuthUserDeleteResponse { header: self.response_header() }))
     }
 
@@ -216,11 +228,13 @@ impl Store {
             true => Bytes::new(),
             false => password_hash(&r.name, &r.password, &r.hashed_password, index)?,
         };
+
         info!("user-name" = r.name, "user-roles" = ?user.roles, "changed a password of a user");
         self.put_user(user);
         self.commit_auth_revision();
         self.state.auth.password_set(&r.name);
         effects.push(Effect::UserTokensInvalidated { user: r.name.clone() });
+
         Ok(Reply::AuthUserChangePassword(pb::AuthUserChangePasswordResponse {
             header: self.response_header(),
         }))
@@ -231,6 +245,7 @@ impl Store {
         if role != ROOT_ROLE && !self.state.auth.roles.contains_key(&role) {
             return Err(api::Error::RoleNotFound);
         }
+
         let at = user.roles.partition_point(|held| *held < role);
         // Granting a role that the user already has does not change the auth revision.
         if user.roles.get(at) != Some(&role) {
@@ -242,6 +257,7 @@ impl Store {
         } else {
             tracing::warn!(user_name = name, user_roles = ?user.roles, duplicate_role_name = role, "ignored grant role request to a user");
         }
+
         Ok(Reply::AuthUserGrantRole(pb::AuthUserGrantRoleResponse {
             header: self.response_header(),
         }))
@@ -256,12 +272,14 @@ impl Store {
             );
             return Err(api::Error::InvalidAuthMgmt);
         }
+
         let mut user = self.known_user(name)?;
         let held = user.roles.clone();
         user.roles.retain(|r| r != role);
         if user.roles.len() == held.len() {
             return Err(api::Error::RoleNotGranted);
         }
+
         info!(
             "user-name" = name,
             "old-user-roles" = ?held,
@@ -271,6 +289,7 @@ impl Store {
         );
         self.put_user(user);
         self.commit_auth_revision();
+
         Ok(Reply::AuthUserRevokeRole(pb::AuthUserRevokeRoleResponse {
             header: self.response_header(),
         }))
@@ -278,10 +297,10 @@ impl Store {
 
     /// Handles UserGet. Users without the root role may query only themselves.
     fn describe_user(&self, name: &str, claim: &Claim) -> AuthResult {
-        self.state
-            .auth
-            .check_admin(claim)
-            .or_else(|e| if name == claim.user { Ok(()) } else { Err(e) })?;
+        if name != claim.user {
+            self.state.auth.check_admin(claim)?;
+        }
+
         let user = self.state.auth.user(name).ok_or(api::Error::UserNotFound)?;
         Ok(Reply::AuthUserGet(pb::AuthUserGetResponse {
             header: self.response_header(),
@@ -297,9 +316,11 @@ impl Store {
         if self.state.auth.roles.contains_key(name) {
             return Err(api::Error::RoleAlreadyExist);
         }
+
         info!("role-name" = name, "created a role");
         self.put_role(Role { name: name.to_owned().into(), key_permission: Vec::new() });
         self.commit_auth_revision();
+
         Ok(Reply::AuthRoleAdd(pb::AuthRoleAddResponse { header: self.response_header() }))
     }
 
@@ -311,13 +332,16 @@ impl Store {
         if !self.state.auth.roles.contains_key(name) {
             return Err(api::Error::RoleNotFound);
         }
+
         info!("role-name" = name, "deleted a role");
         Arc::make_mut(&mut self.state.auth.roles).remove(name);
         self.set(schema::AUTH_ROLES, name.as_bytes(), None);
+
         for mut user in self.users_with_role(name) {
             user.roles.retain(|role| role != name);
             self.put_user(user);
         }
+
         self.commit_auth_revision();
         Ok(Reply::AuthRoleDelete(pb::AuthRoleDeleteResponse { header: self.response_header() }))
     }
@@ -327,22 +351,23 @@ impl Store {
         if !is_valid_range(&granted.key, &granted.range_end) {
             return Err(api::Error::InvalidAuthMgmt);
         }
+
         let mut role = self.known_role(&r.name)?;
         let permissions = &mut role.key_permission;
         let at = permissions.partition_point(|p| p.key < granted.key);
         // Update an existing permission for the same range, or else add one. Like Go etcd, compare
         // only with the first permission that starts at this key, so a role can end up with
         // duplicates.
-        match permissions
-            .get_mut(at)
-            .filter(|p| p.key == granted.key && p.range_end == granted.range_end)
-        {
-            Some(existing) => existing.perm_type = granted.perm_type,
-            None => {
+        let is_same_range =
+            |p: &Permission| p.key == granted.key && p.range_end == granted.range_end;
+        match permissions.get_mut(at) {
+            Some(existing) if is_same_range(existing) => existing.perm_type = granted.perm_type,
+            _ => {
                 permissions.push(owned(&granted));
                 sort::sort(permissions, |a, b| a.key < b.key);
             }
         }
+
         info!(
             "user-name" = r.name,
             "permission-name" = granted.perm_type().as_str_name(),
@@ -350,9 +375,11 @@ impl Store {
             "range-end" = &*String::from_utf8_lossy(&granted.range_end),
             "granted/updated a permission to a user"
         );
+
         self.put_role(role);
         self.refresh_role_perms(&r.name);
         self.commit_auth_revision();
+
         Ok(Reply::AuthRoleGrantPermission(pb::AuthRoleGrantPermissionResponse {
             header: self.response_header(),
         }))
@@ -365,15 +392,18 @@ impl Store {
         if role.key_permission.len() == held {
             return Err(api::Error::PermissionNotGranted);
         }
+
         info!(
             "role-name" = r.role,
             key = &*String::from_utf8_lossy(&r.key),
             "range-end" = &*String::from_utf8_lossy(&r.range_end),
             "revoked a permission on range"
         );
+
         self.put_role(role);
         self.refresh_role_perms(&r.role);
         self.commit_auth_revision();
+
         Ok(Reply::AuthRoleRevokePermission(pb::AuthRoleRevokePermissionResponse {
             header: self.response_header(),
         }))
@@ -381,9 +411,12 @@ impl Store {
 
     /// Handles RoleGet. Users without the root role may query only the roles that they have.
     fn describe_role(&self, name: &str, claim: &Claim) -> AuthResult {
-        let held = self.state.auth.has_role(&claim.user, name);
-        self.state.auth.check_admin(claim).or_else(|e| if held { Ok(()) } else { Err(e) })?;
+        let is_held = self.state.auth.has_role(&claim.user, name);
+        if !is_held {
+            self.state.auth.check_admin(claim)?;
+        }
         let role = self.state.auth.roles.get(name).ok_or(api::Error::RoleNotFound)?;
+
         let all = Permission {
             perm_type: Type::Readwrite as i32,
             key: Bytes::new(),
@@ -398,12 +431,8 @@ impl Store {
     }
 
     fn known_role(&self, name: &str) -> Result<Role, api::Error> {
-        self.state
-            .auth
-            .roles
-            .get(name)
-            .map(|role| Role::clone(role))
-            .ok_or(api::Error::RoleNotFound)
+        let role = self.state.auth.roles.get(name).ok_or(api::Error::RoleNotFound)?;
+        Ok(Role::clone(role))
     }
 
     /// Returns the users that have the role.

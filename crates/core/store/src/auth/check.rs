@@ -44,14 +44,17 @@ impl Applied {
         checked_leases: &mut BTreeSet<LeaseId>,
     ) -> CheckResult {
         self.auth.check(claim, &r.key, &[], AccessType::Write)?;
-        if !checked_leases.contains(&LeaseId(r.lease)) {
-            self.check_lease(claim, LeaseId(r.lease), AccessType::Write)?;
-            checked_leases.insert(LeaseId(r.lease));
+
+        let lease = LeaseId(r.lease);
+        if !checked_leases.contains(&lease) {
+            self.check_lease(claim, lease, AccessType::Write)?;
+            checked_leases.insert(lease);
         }
-        match r.prev_kv {
-            true => self.auth.check(claim, &r.key, &[], AccessType::Read),
-            false => Ok(()),
+
+        if r.prev_kv {
+            self.auth.check(claim, &r.key, &[], AccessType::Read)?;
         }
+        Ok(())
     }
 
     /// Checks write permission for a DeleteRange request, and read permission if it sets `prev_kv`.
@@ -63,10 +66,11 @@ impl Applied {
         if failpoint::mutant!("permissionForgotten") {
             return Ok(());
         }
-        match r.prev_kv {
-            true => self.auth.check(claim, &r.key, &r.range_end, AccessType::Read),
-            false => Ok(()),
+
+        if r.prev_kv {
+            self.auth.check(claim, &r.key, &r.range_end, AccessType::Read)?;
         }
+        Ok(())
     }
 
     /// Checks permissions for all compares of a txn and for the operations in both branches.
@@ -87,13 +91,14 @@ impl Applied {
         if !self.auth.is_enabled() {
             return Ok(());
         }
-        r.compare
-            .iter()
-            .try_for_each(|c| self.auth.check(claim, &c.key, &c.range_end, AccessType::Read))?;
-        r.success
-            .iter()
-            .chain(&r.failure)
-            .try_for_each(|op| self.check_op(claim, op, checked_leases))
+
+        for compare in &r.compare {
+            self.auth.check(claim, &compare.key, &compare.range_end, AccessType::Read)?;
+        }
+        for op in r.success.iter().chain(&r.failure) {
+            self.check_op(claim, op, checked_leases)?;
+        }
+        Ok(())
     }
 
     fn check_op(
@@ -122,6 +127,10 @@ impl Applied {
             return Ok(());
         }
         let Some(lease) = self.leases.get(&id) else { return Ok(()) };
-        lease.keys.iter().try_for_each(|(key, _)| self.auth.check(claim, key, &[], access))
+
+        for (key, _) in lease.keys.iter() {
+            self.auth.check(claim, key, &[], access)?;
+        }
+        Ok(())
     }
 }

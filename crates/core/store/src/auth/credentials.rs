@@ -29,34 +29,40 @@ impl Auth {
     /// Returns a lower bound on the number of raft entries needed to turn the users and roles of
     /// `earlier` into those of `self`.
     fn visible_changes(&self, earlier: &Auth) -> usize {
-        let mut changes =
-            earlier.users.keys().filter(|name| !self.users.contains_key(*name)).count()
-                + earlier.roles.keys().filter(|name| !self.roles.contains_key(*name)).count();
+        let deleted_users = earlier.users.keys().filter(|name| !self.users.contains_key(*name));
+        let deleted_roles = earlier.roles.keys().filter(|name| !self.roles.contains_key(*name));
+        let mut changes = deleted_users.count() + deleted_roles.count();
+
         // All roles and permissions that were taken away count as one change in total, because a
         // single raft entry can take away many.
         let mut any_grant_lost = false;
         for (name, user) in self.users.iter() {
             let old = earlier.users.get(name);
             let old_roles = old.map_or(&[][..], |old| &old.roles);
+
             changes += usize::from(old.is_none_or(|old| old.password != user.password));
             changes += user.roles.iter().filter(|role| !old_roles.contains(role)).count();
             any_grant_lost |= old_roles
                 .iter()
                 .any(|role| self.roles.contains_key(role) && !user.roles.contains(role));
         }
+
         let same_keys =
             |a: &Permission, b: &Permission| a.key == b.key && a.range_end == b.range_end;
-        for (name, role) in
-            self.roles.iter().filter(|(name, role)| earlier.roles.get(*name) != Some(role))
-        {
+        for (name, role) in self.roles.iter() {
             let old = earlier.roles.get(name);
-            let (old_grants, grants) =
-                (old.map_or(&[][..], |old| &old.key_permission), &role.key_permission);
+            if old == Some(role) {
+                continue;
+            }
+            let old_grants = old.map_or(&[][..], |old| &old.key_permission);
+            let grants = &role.key_permission;
+
             changes += usize::from(old.is_none());
             changes += grants.iter().filter(|grant| !old_grants.contains(grant)).count();
             any_grant_lost |=
                 old_grants.iter().any(|old| !grants.iter().any(|grant| same_keys(old, grant)));
         }
+
         changes + usize::from(any_grant_lost)
     }
 
@@ -72,7 +78,8 @@ impl Store {
     pub fn inherit_logins(&mut self, earlier: &Auth) {
         let Auth { users, password_revisions, .. } = &mut self.state.auth;
         for (name, revision) in Arc::make_mut(password_revisions) {
-            if let (Some(user), Some(old)) = (users.get(name), earlier.users.get(name))
+            if let Some(user) = users.get(name)
+                && let Some(old) = earlier.users.get(name)
                 && user.password == old.password
                 && let Some(old_revision) = earlier.password_revisions.get(name)
             {

@@ -50,10 +50,11 @@ pub fn compare(a: &[u8], b: &[u8]) -> Ordering {
 /// Returns `Less` if `[begin, end)` is before `other`, `Equal` if they overlap, and `Greater` if it
 /// is after.
 fn position(begin: &[u8], end: &[u8], other: (&[u8], &[u8])) -> Ordering {
-    if compare(begin, other.0).is_lt() && compare(end, other.0).is_le() {
+    let (other_begin, other_end) = other;
+    if compare(begin, other_begin).is_lt() && compare(end, other_begin).is_le() {
         return Ordering::Less;
     }
-    match compare(begin, other.1).is_ge() {
+    match compare(begin, other_end).is_ge() {
         true => Ordering::Greater,
         false => Ordering::Equal,
     }
@@ -73,7 +74,9 @@ impl Default for Intervals {
 impl Intervals {
     /// Adds `[begin, end)`.
     pub fn insert(&mut self, begin: Bytes, end: Bytes) {
-        let (mut parent, mut at, mut side) = (NONE, self.root, LEFT);
+        let mut parent = NONE;
+        let mut side = LEFT;
+        let mut at = self.root;
         while at != NONE {
             parent = at;
             let node = &self.nodes[at];
@@ -81,6 +84,7 @@ impl Intervals {
             side = if order.is_lt() { LEFT } else { RIGHT };
             at = node.children[side];
         }
+
         let new = self.nodes.len();
         self.nodes.push(Node {
             max: end.clone(),
@@ -97,6 +101,7 @@ impl Intervals {
                 self.update_max(parent);
             }
         }
+
         self.balance(new);
     }
 
@@ -116,6 +121,7 @@ impl Intervals {
             };
             contiguous
         });
+
         let inside =
             |(from, to): (&[u8], &[u8])| compare(to, end).is_ge() && compare(from, begin).is_le();
         contiguous && covered.is_some_and(inside)
@@ -123,7 +129,8 @@ impl Intervals {
 
     /// Returns whether any interval contains the key.
     pub fn contains_key(&self, key: &[u8]) -> bool {
-        let (end, mut at) = (point_end(key), self.root);
+        let end = point_end(key);
+        let mut at = self.root;
         while at != NONE && position(key, &end, self.bounds(at)).is_ne() {
             let [left, right] = self.nodes[at].children;
             let go_left = left != NONE && compare(&self.nodes[left].max, key).is_gt();
@@ -146,9 +153,11 @@ impl Intervals {
         if at == NONE {
             return true;
         }
+
         let node = &self.nodes[at];
         let [left, right] = node.children;
-        match position(query.0, query.1, self.bounds(at)) {
+        let (begin, end) = query;
+        match position(begin, end, self.bounds(at)) {
             Ordering::Less => self.visit(left, query, visitor),
             Ordering::Greater if position(&node.begin, &node.max, query).is_ne() => true,
             Ordering::Greater => {
@@ -172,11 +181,13 @@ impl Intervals {
                     max = &self.nodes[child].max;
                 }
             }
+
             if *max == node.max {
                 return;
             }
-            let (max, parent) = (max.clone(), node.parent);
-            self.nodes[at].max = max;
+
+            let parent = node.parent;
+            self.nodes[at].max = max.clone();
             at = parent;
         }
     }
@@ -193,6 +204,8 @@ impl Intervals {
             let grandparent = self.nodes[parent].parent;
             let side = self.side_of(parent);
             let uncle = self.nodes[grandparent].children[1 - side];
+
+            // With a red uncle, recoloring moves the violation up to the grandparent.
             if self.nodes[uncle].red {
                 self.nodes[uncle].red = false;
                 self.nodes[parent].red = false;
@@ -200,16 +213,20 @@ impl Intervals {
                 at = grandparent;
                 continue;
             }
+
+            // Otherwise rotations end it. An inner child is first rotated to the outside.
             if self.side_of(at) != side {
                 at = parent;
                 self.rotate(at, side);
                 parent = self.nodes[at].parent;
             }
+
             let grandparent = self.nodes[parent].parent;
             self.nodes[parent].red = false;
             self.nodes[grandparent].red = true;
             self.rotate(grandparent, 1 - side);
         }
+
         self.nodes[self.root].red = false;
     }
 
@@ -219,12 +236,14 @@ impl Intervals {
         if up == NONE {
             return;
         }
+
         let middle = self.nodes[up].children[side];
         self.nodes[at].children[1 - side] = middle;
         if middle != NONE {
             self.nodes[middle].parent = at;
         }
         self.update_max(at);
+
         let parent = self.nodes[at].parent;
         self.nodes[up].parent = parent;
         match parent {
@@ -235,6 +254,7 @@ impl Intervals {
                 self.update_max(parent);
             }
         }
+
         self.nodes[at].parent = up;
         self.nodes[up].children[side] = at;
         self.update_max(up);
@@ -270,13 +290,16 @@ mod tests {
         let mut rng = Rng(seed);
         let mut intervals = Intervals::default();
         let mut line = format!("{seed} ");
+
         for _ in 0..1 + rng.below(40) {
             intervals.insert(rng.key().into(), rng.key().into());
         }
+
         for _ in 0..60 {
-            let (begin, end) = (rng.key(), rng.key());
-            let (contains, holds) =
-                (intervals.contains(&begin, &end), intervals.contains_key(&begin));
+            let begin = rng.key();
+            let end = rng.key();
+            let contains = intervals.contains(&begin, &end);
+            let holds = intervals.contains_key(&begin);
             line.push(char::from(b'0' + u8::from(contains) + 2 * u8::from(holds)));
         }
         line
@@ -299,6 +322,7 @@ mod tests {
         for (begin, end) in [("a", "c"), ("c", "e"), ("f", "")] {
             intervals.insert(begin.into(), end.into());
         }
+
         assert!(intervals.contains(b"a", b"e"));
         assert!(intervals.contains(b"x", b""));
         assert!(!intervals.contains(b"d", b"g"));

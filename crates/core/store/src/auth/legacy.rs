@@ -34,9 +34,11 @@ fn hash(name: &str, password: &str, index: LogIndex) -> Result<Bytes, api::Error
     if password.len() > PASSWORD_MAX {
         return Err(no_password_user());
     }
+
     let digest = Sha256::new().chain_update(index.0.to_be_bytes()).chain_update(name).finalize();
     let mut salt = [0; 16];
     salt.copy_from_slice(&digest[..16]);
+
     let hashed = bcrypt::hash_with_salt(password, COST, salt).map_err(|_| no_password_user())?;
     Ok(hashed.format_for_version(bcrypt::Version::TwoA).into_bytes().into())
 }
@@ -53,12 +55,18 @@ fn base64(text: &str) -> Option<Vec<u8>> {
     if !digits.len().is_multiple_of(4) || padding > 2 {
         return None;
     }
+
     let mut bytes = Vec::with_capacity(digits.len() / 4 * 3);
     for four in digits[..digits.len() - padding].chunks(4) {
         let mut bits = 0;
         for at in 0..4 {
-            bits = bits << 6 | four.get(at).map_or(Some(0), |b| digit(*b))?;
+            let value = match four.get(at) {
+                Some(byte) => digit(*byte)?,
+                None => 0,
+            };
+            bits = bits << 6 | value;
         }
+
         let [_, three @ ..] = u32::to_be_bytes(bits);
         bytes.extend_from_slice(&three[..four.len() * 6 / 8]);
     }
@@ -95,6 +103,7 @@ mod tests {
         ] {
             assert_eq!(base64(text).as_deref(), Some(bytes), "{text}");
         }
+
         for bad in ["Y", "YQ", "YQ=", "YQ===", "Y===", "YQ==YQ==", "Y*==", "===="] {
             assert_eq!(base64(bad), None, "{bad}");
         }

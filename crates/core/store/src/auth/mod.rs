@@ -126,18 +126,23 @@ impl Auth {
         if claim.revision == 0 {
             return Err(api::Error::UserEmpty);
         }
-        let is_stale = claim.revision < self.revision;
-        let is_stale = if failpoint::mutant!("authRevisionIgnored") { false } else { is_stale };
+
+        let mut is_stale = claim.revision < self.revision;
+        if failpoint::mutant!("authRevisionIgnored") {
+            is_stale = false;
+        }
         if is_stale {
             return Err(api::Error::AuthOldRevision);
         }
+
         let user = self.user(&claim.user).ok_or(api::Error::PermissionDenied)?;
-        let range_perms = self.range_perms.get(&claim.user);
-        match has_root_role(user)
-            || range_perms.is_some_and(|range_perms| range_perms.allow(key, range_end, access))
-        {
-            true => Ok(()),
-            false => Err(api::Error::PermissionDenied),
+        if has_root_role(user) {
+            return Ok(());
+        }
+
+        match self.range_perms.get(&claim.user) {
+            Some(range_perms) if range_perms.allow(key, range_end, access) => Ok(()),
+            _ => Err(api::Error::PermissionDenied),
         }
     }
 
@@ -153,6 +158,7 @@ impl Auth {
         if claim.user.is_empty() {
             return Err(api::Error::UserEmpty);
         }
+
         match self.user(&claim.user) {
             None => Err(api::Error::UserNotFound),
             Some(user) if has_root_role(user) => Ok(()),
@@ -172,13 +178,15 @@ impl Auth {
             revision: backend.get(schema::AUTH, REVISION)?.and_then(number).unwrap_or(0),
             ..Auth::default()
         };
+
         auth.users = Arc::new(load(backend, schema::AUTH_USERS, |user: &authpb::User| &user.name)?);
         auth.roles = Arc::new(load(backend, schema::AUTH_ROLES, |role: &authpb::Role| &role.name)?);
+
         let range_perms =
             auth.users.iter().map(|(name, user)| (name.clone(), auth.merged_perms(user)));
         auth.range_perms = Arc::new(range_perms.collect());
-        auth.password_revisions =
-            Arc::new(auth.users.keys().map(|name| (name.clone(), auth.revision)).collect());
+        let password_revisions = auth.users.keys().map(|name| (name.clone(), auth.revision));
+        auth.password_revisions = Arc::new(password_revisions.collect());
         auth.contents_hash = auth.hash_contents();
         Ok(auth)
     }

@@ -88,6 +88,7 @@ mod tests {
             |key: &str, end: &str| perms.allow(key.as_bytes(), end.as_bytes(), AccessType::Read);
         let write =
             |key: &str, end: &str| perms.allow(key.as_bytes(), end.as_bytes(), AccessType::Write);
+
         assert!(read("a", "d") && read("b", "") && read("k", "") && read("k", "k\0"));
         assert!(!read("a", "d\0") && !read("k", "k\0\0") && !read("a", "\0") && !read("x", ""));
         assert!(write("x", "\0") && write("y", "z") && write("zzz", "") && write("c", "d"));

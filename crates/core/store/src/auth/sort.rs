@@ -21,7 +21,8 @@ enum Hint {
 
 /// Sorts `items` into the same order as Go's `sort.Sort`.
 pub fn sort<T>(items: &mut [T], less: impl Fn(&T, &T) -> bool) {
-    let (length, limit) = (items.len(), bits(items.len()));
+    let length = items.len();
+    let limit = bits(length);
     Sorter { items, less }.sort(0, length, limit);
 }
 
@@ -41,8 +42,11 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
 
     /// Sorts `items[a..b]`.
     fn sort(&mut self, mut a: usize, mut b: usize, mut limit: u32) {
-        let (mut balanced, mut partitioned) = (true, true);
+        let mut balanced = true;
+        let mut partitioned = true;
+
         while b - a > INSERTION_MAX {
+            // Too many unbalanced partitions would make quicksort quadratic.
             if limit == 0 {
                 return self.heap_sort(a, b);
             }
@@ -50,28 +54,36 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
                 self.break_patterns(a, b);
                 limit -= 1;
             }
+
             let (mut pivot, mut hint) = self.choose_pivot(a, b);
             if hint == Hint::Decreasing {
                 self.items[a..b].reverse();
                 pivot = b - 1 - (pivot - a);
                 hint = Hint::Increasing;
             }
-            if balanced
-                && partitioned
-                && hint == Hint::Increasing
-                && self.partial_insertion_sort(a, b)
-            {
-                return;
+
+            let is_likely_sorted = balanced && partitioned && hint == Hint::Increasing;
+            if is_likely_sorted {
+                let is_sorted = self.partial_insertion_sort(a, b);
+                if is_sorted {
+                    return;
+                }
             }
+
+            // If the preceding element equals the pivot, no element here is smaller than the pivot.
             if a > 0 && !self.less(a - 1, pivot) {
                 a = self.partition_equal(a, b, pivot);
                 continue;
             }
+
             let length = b - a;
             let (middle, already) = self.partition(a, b, pivot);
             partitioned = already;
-            let (left, right) = (middle - a, b - middle);
+            let left = middle - a;
+            let right = b - middle;
             balanced = left.min(right) >= length / 8;
+
+            // Recurse into the smaller side, to bound the depth of the stack.
             if left < right {
                 self.sort(a, middle, limit);
                 a = middle + 1;
@@ -80,6 +92,7 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
                 b = middle;
             }
         }
+
         self.insertion_sort(a, b);
     }
 
@@ -98,6 +111,7 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
         for root in (0..=(length - 1) / 2).rev() {
             self.sift_down(root, length, a);
         }
+
         for i in (0..length).rev() {
             self.items.swap(a, a + i);
             self.sift_down(0, i, a);
@@ -110,9 +124,11 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
             if child >= length {
                 return;
             }
+
             if child + 1 < length && self.less(first + child, first + child + 1) {
                 child += 1;
             }
+
             if !self.less(first + root, first + child) {
                 return;
             }
@@ -130,6 +146,7 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
             self.items.swap(j, a);
             return (j, true);
         }
+
         while i <= j {
             self.items.swap(i, j);
             (i, j) = self.narrow(a, i + 1, j - 1);
@@ -154,7 +171,9 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
     /// of the first greater one. No element may be smaller than the pivot.
     fn partition_equal(&mut self, a: usize, b: usize, pivot: usize) -> usize {
         self.items.swap(a, pivot);
-        let (mut i, mut j) = (a + 1, b - 1);
+        let mut i = a + 1;
+        let mut j = b - 1;
+
         loop {
             while i <= j && !self.less(a, i) {
                 i += 1;
@@ -162,11 +181,13 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
             while i <= j && self.less(a, j) {
                 j -= 1;
             }
+
             if i > j {
                 return i;
             }
             self.items.swap(i, j);
-            (i, j) = (i + 1, j - 1);
+            i += 1;
+            j -= 1;
         }
     }
 
@@ -177,12 +198,14 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
             while i < b && !self.less(i, i - 1) {
                 i += 1;
             }
+
             if i == b {
                 return true;
             }
             if b - a < LONG {
                 return false;
             }
+
             self.items.swap(i, i - 1);
             if i - a >= 2 {
                 self.shift_left(i - 1);
@@ -214,25 +237,30 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
         let mut random = length as u64;
         let mask = (1_u64 << bits(length)) - 1;
         let middle = a + length / 4 * 2;
+
         for at in middle - 1..=middle + 1 {
             random ^= random << 13;
             random ^= random >> 7;
             random ^= random << 17;
+
             let other = usize::try_from(random & mask)
                 .expect("the masked value is less than twice the length");
-            self.items.swap(at, a + if other >= length { other - length } else { other });
+            let other = if other >= length { other - length } else { other };
+            self.items.swap(at, a + other);
         }
     }
 
     fn choose_pivot(&self, a: usize, b: usize) -> (usize, Hint) {
         let quarter = (b - a) / 4;
         let mut swaps = 0;
+
         let mut around = |at: usize| match b - a >= LONG {
             true => self.median([at - 1, at, at + 1], &mut swaps),
             false => at,
         };
         let candidates = [around(a + quarter), around(a + 2 * quarter), around(a + 3 * quarter)];
         let pivot = self.median(candidates, &mut swaps);
+
         let hint = match swaps {
             0 => Hint::Increasing,
             SWAPS_MAX => Hint::Decreasing,
@@ -273,6 +301,7 @@ mod tests {
                 .wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) % n
         };
+
         let mut items: Vec<(u64, u64)> = Vec::new();
         for n in 0..length {
             items.push((draw(length / 3 + 1), n));
@@ -280,6 +309,7 @@ mod tests {
                 sort(&mut items, |a, b| a.0 < b.0);
             }
         }
+
         sort(&mut items, |a, b| a.0 < b.0);
         assert!(items.is_sorted_by_key(|item| item.0));
         items.iter().fold(0, |sum: u64, item| sum.wrapping_mul(1_000_003).wrapping_add(item.1))

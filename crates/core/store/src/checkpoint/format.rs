@@ -39,10 +39,9 @@ impl Position {
     pub fn write(&mut self, file: &dyn File, payload: &[u8]) -> io::Result<()> {
         self.crc = crc32c::crc32c_append(self.crc, payload);
         let len = payload.len() as u64;
-        file.write_at(
-            &[&len.to_le_bytes()[..], &self.crc.to_le_bytes(), payload].concat(),
-            self.offset,
-        )?;
+        let frame = [&len.to_le_bytes()[..], &self.crc.to_le_bytes(), payload].concat();
+
+        file.write_at(&frame, self.offset)?;
         self.offset += HEADER_BYTES + len;
         Ok(())
     }
@@ -52,18 +51,22 @@ impl Position {
         let Some(remaining) = file.len()?.checked_sub(self.offset + HEADER_BYTES) else {
             return Err(invalid("the database has changed since the checkpoint was written"));
         };
+
         let mut header = [0; HEADER_BYTES as usize];
         file.read_exact_at(&mut header, self.offset)?;
         let [len @ .., a, b, c, d] = header;
         let len = u64::from_le_bytes(len);
+        let stored_crc = u32::from_le_bytes([a, b, c, d]);
         if !(1..=remaining).contains(&len) {
             return Err(invalid("the checkpoint is truncated"));
         }
+
         payload.resize(len as usize, 0);
         file.read_exact_at(payload, self.offset + HEADER_BYTES)?;
         self.crc = crc32c::crc32c_append(self.crc, payload);
         self.offset += HEADER_BYTES + len;
-        if self.crc != u32::from_le_bytes([a, b, c, d]) {
+
+        if self.crc != stored_crc {
             return Err(invalid(
                 "the checkpoint is damaged, or another version of oxetcd wrote it",
             ));
@@ -99,10 +102,12 @@ impl Encoder {
 
     pub fn revs(&mut self, revs: &[Rev]) {
         self.uint(revs.len() as u64);
+
         let mut previous = Revision(0);
         for rev in revs {
-            self.int(rev.main - std::mem::replace(&mut previous, rev.main));
+            self.int(rev.main - previous);
             self.int(rev.sub);
+            previous = rev.main;
         }
     }
 
@@ -133,13 +138,19 @@ impl<'a> Decoder<'a> {
     }
 
     pub fn item(&mut self) -> Option<Item> {
-        let rev = Rev { main: Revision(self.int()?), sub: self.int()? };
-        let created = Revision(rev.main.0.wrapping_sub(self.int()?));
-        Some(Item { rev, created, version: self.int()?, size: self.uint()? as u32 })
+        let main = Revision(self.int()?);
+        let sub = self.int()?;
+        let age = self.int()?;
+        let version = self.int()?;
+        let size = self.uint()? as u32;
+
+        let created = Revision(main.0.wrapping_sub(age));
+        Some(Item { rev: Rev { main, sub }, created, version, size })
     }
 
     pub fn revs(&mut self) -> Option<Vec<Rev>> {
-        let (mut revs, mut main) = (Vec::new(), Revision(0));
+        let mut revs = Vec::new();
+        let mut main = Revision(0);
         for _ in 0..self.uint()? {
             main = main.saturating_add(self.int()?);
             revs.push(Rev { main, sub: self.int()? });
@@ -150,9 +161,12 @@ impl<'a> Decoder<'a> {
     pub fn allocation(&mut self) -> Option<Allocation> {
         let commit = CommitId { txid: self.uint()?, fingerprint: self.uint()? };
         let is_complete = self.uint()? == 1;
+
         let mut runs =
             || (0..self.uint()?).map(|_| self.uint().zip(self.uint())).collect::<Option<_>>();
-        Some(Allocation { commit, is_complete, allocated: runs()?, freed: runs()? })
+        let allocated = runs()?;
+        let freed = runs()?;
+        Some(Allocation { commit, is_complete, allocated, freed })
     }
 }
 
@@ -182,6 +196,7 @@ impl Changes {
         }
         out.runs(&pages.allocated);
         out.runs(&pages.freed);
+
         out.int(self.compaction.0);
         out.revs(&self.deleted);
         out.0.extend_from_slice(&self.added.0);

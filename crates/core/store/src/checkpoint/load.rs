@@ -42,13 +42,18 @@ fn read(
     commit: CommitId,
 ) -> io::Result<(Restore, FreePages, Journal)> {
     let file = disk.open(path, OpenOptions::write())?;
-    let (mut end, mut payload, mut base_bytes) = (Position::start(), Vec::new(), 0);
+
+    let mut end = Position::start();
+    let mut payload = Vec::new();
+    let mut base_bytes = 0;
     let mut loader = Loader::default();
     while loader.commit != Some(commit) {
         end.read(&*file, &mut payload)?;
+        // The frame of the first commit counts as part of the base.
         if loader.commit.is_none() {
             base_bytes = end.offset;
         }
+
         let frame = Decoder(&payload[1..]);
         let decoded = match payload[0] {
             KEYS => loader.keys(frame),
@@ -59,14 +64,18 @@ fn read(
         };
         decoded.ok_or_else(|| invalid("the checkpoint's contents are inconsistent"))?;
     }
+
     let Loader { mut restore, free, compaction, mut deleted, .. } = loader;
     restore.finish_batch();
+
+    // Replay the deletions that compactions have made since the base.
     let derived = &mut restore.derived;
     deleted.sort_unstable();
     derived.records.remove(&deleted);
     if !deleted.is_empty() {
         derived.keys.compact(compaction, &[], usize::MAX, Arc::make_mut(&mut derived.dropped));
     }
+
     Ok((restore, free, Journal { file, end, base_bytes }))
 }
 
@@ -88,13 +97,16 @@ impl Loader {
     fn keys(&mut self, mut frame: Decoder<'_>) -> Option<()> {
         let mut key = Vec::new();
         while !frame.0.is_empty() {
-            key.truncate(frame.uint()? as usize);
+            let shared_len = frame.uint()? as usize;
+            key.truncate(shared_len);
             key.extend_from_slice(frame.bytes()?);
+
             let mut history = KeyHistory::new(frame.item()?);
             while let chunk @ [_, ..] = frame.bytes()? {
                 history.push_packed(chunk);
             }
             self.keys.push(&key, history);
+
             let lease = LeaseId(frame.int()?);
             if lease != LeaseId::NONE {
                 self.attached.push(&key, lease);
@@ -115,7 +127,10 @@ impl Loader {
         let derived = &mut self.restore.derived;
         derived.revision = Revision(frame.int()?);
         let dropped = Arc::make_mut(&mut derived.dropped);
-        frame.revs()?.into_iter().for_each(|rev| dropped.insert(rev));
+        for rev in frame.revs()? {
+            dropped.insert(rev);
+        }
+
         derived.keys = KeyIndex::new(mem::take(&mut self.keys).finish());
         derived.attached = mem::take(&mut self.attached).finish();
         let leases = mem::take(&mut self.lease_keys).into_iter();
@@ -125,13 +140,22 @@ impl Loader {
 
     fn commit(&mut self, mut frame: Decoder<'_>) -> Option<()> {
         let pages = frame.allocation()?;
-        self.commit = Some(self.free.apply(&pages).then_some(pages.commit)?);
+        let is_consistent = self.free.apply(&pages);
+        if !is_consistent {
+            return None;
+        }
+        self.commit = Some(pages.commit);
+
         self.compaction = self.compaction.max(Revision(frame.int()?));
         self.deleted.extend(frame.revs()?);
+
         while let Some(record) = RecordInfo::unpack(Revision(0), &mut frame.0) {
-            let (key, item, lease) = (frame.bytes()?, frame.item()?, LeaseId(frame.int()?));
-            let lease =
-                if failpoint::mutant!("journalLosesLeases") { LeaseId::NONE } else { lease };
+            let key = frame.bytes()?;
+            let item = frame.item()?;
+            let mut lease = LeaseId(frame.int()?);
+            if failpoint::mutant!("journalLosesLeases") {
+                lease = LeaseId::NONE;
+            }
             self.restore.add(record, key, item, lease);
         }
         Some(())

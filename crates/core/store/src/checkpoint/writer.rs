@@ -74,12 +74,14 @@ impl Checkpointer {
 
     /// Returns whether to start a new checkpoint of a backend that has `db_bytes` in use.
     pub fn needs_base(&self, db_bytes: u64) -> bool {
-        let is_due =
-            self.journal.as_ref().map_or(db_bytes >= self.options.min_db_bytes, |journal| {
-                let limit =
-                    (journal.base_bytes / JOURNAL_DIVISOR).max(self.options.slice_bytes as u64);
-                journal.end.offset - journal.base_bytes > limit
-            });
+        let is_due = match &self.journal {
+            Some(journal) => {
+                let journal_bytes = journal.end.offset - journal.base_bytes;
+                let limit = journal.base_bytes / JOURNAL_DIVISOR;
+                journal_bytes > limit.max(self.options.slice_bytes as u64)
+            }
+            None => db_bytes >= self.options.min_db_bytes,
+        };
         is_due && self.base.is_none() && self.retry_in == 0
     }
 
@@ -88,8 +90,9 @@ impl Checkpointer {
         self.or_discard(|this| {
             let file = this.disk.open(&this.temporary_path(), OpenOptions::create())?;
             file.set_len(0)?;
-            let (next, commits) =
-                (Section::Keys(Vec::new()), vec![Changes::default().frame(freelist)]);
+
+            let next = Section::Keys(Vec::new());
+            let commits = vec![Changes::default().frame(freelist)];
             this.base = Some(NewBase { file, end: Position::start(), state, next, commits });
             Ok(())
         });
@@ -101,12 +104,14 @@ impl Checkpointer {
         if !self.is_active() {
             return;
         }
+
         let frame = changes.frame(pages);
         self.or_discard(|this| {
             let Some(Journal { file, end, .. }) = &mut this.journal else { return Ok(()) };
             end.write(&**file, &frame)?;
             file.sync_data()
         });
+
         if let Some(base) = &mut self.base {
             base.commits.push(frame);
         }
@@ -118,12 +123,14 @@ impl Checkpointer {
         let Some(mut base) = self.base.take() else { return };
         self.or_discard(|this| {
             // Write at least as much as the last commit added, so that the base is always finished.
-            let bytes = this.options.slice_bytes.max(base.commits.last().map_or(0, Vec::len));
+            let last_commit_bytes = base.commits.last().map_or(0, Vec::len);
+            let bytes = this.options.slice_bytes.max(last_commit_bytes);
             let frame = base.next_frame(bytes, yield_hook);
             base.end.write(&*base.file, &frame)?;
             if frame[0] == END {
                 return this.finish(base, yield_hook);
             }
+
             // Sync each slice, because one large sync would delay the WAL's.
             base.file.sync_data()?;
             this.base = Some(base);
@@ -134,15 +141,20 @@ impl Checkpointer {
     fn finish(&mut self, base: NewBase, yield_hook: YieldHook<'_>) -> io::Result<()> {
         let NewBase { file, mut end, state, commits, .. } = base;
         state.keys.drop_incrementally(&|| yield_hook(0));
+
         // The first commit holds the freelist, which counts as part of the base.
         end.write(&*file, &commits[0])?;
         let base_bytes = end.offset;
-        commits[1..].iter().try_for_each(|frame| end.write(&*file, frame))?;
+        for frame in &commits[1..] {
+            end.write(&*file, frame)?;
+        }
         file.sync_data()?;
+
         let path = &self.options.path;
         self.disk.rename(&self.temporary_path(), path)?;
         self.journal = Some(Journal { file, end, base_bytes });
         self.disk.sync_dir(disk::parent_dir(path))?;
+
         tracing::info!(path = %path.display(), bytes = end.offset, "saved index checkpoint");
         Ok(())
     }
@@ -158,17 +170,22 @@ impl Checkpointer {
             _ => write(self),
         };
         let Err(error) = result else { return };
+
         tracing::warn!(
             path = %self.options.path.display(),
             %error,
             "failed to write the index checkpoint; until a later attempt succeeds, a restart \
              reads the whole database"
         );
-        (self.journal, self.base, self.retry_in) = (None, None, RETRY_COMMITS);
+
+        self.journal = None;
+        self.base = None;
+        self.retry_in = RETRY_COMMITS;
+
         // Errors are ignored, because a file that remains does not match any later commit.
-        drop(self.disk.remove_file(&self.options.path));
-        drop(self.disk.remove_file(&self.temporary_path()));
-        drop(self.disk.sync_dir(&dir));
+        let _ = self.disk.remove_file(&self.options.path);
+        let _ = self.disk.remove_file(&self.temporary_path());
+        let _ = self.disk.sync_dir(&dir);
     }
 
     fn temporary_path(&self) -> PathBuf {
@@ -210,22 +227,32 @@ impl NewBase {
         yield_hook: YieldHook<'_>,
     ) -> Section {
         out.0.push(KEYS);
-        let (mut attached, mut previous) =
-            (self.state.attached.range_from(from).peekable(), &[][..]);
+
+        let mut attached = self.state.attached.range_from(from).peekable();
+        let mut previous: &[u8] = &[];
         for (key, history) in self.state.keys.iter_from(from) {
             if out.0.len() > bytes {
                 return Section::Keys(key.to_vec());
             }
+
             let shared = key.iter().zip(previous).take_while(|(a, b)| a == b).count();
             out.uint(shared as u64);
             out.bytes(&key[shared..]);
+
             out.item(&history.last);
-            history.packed().for_each(|chunk| out.bytes(chunk));
+            for chunk in history.packed() {
+                out.bytes(chunk);
+            }
+            // An empty chunk ends the key's history.
             out.bytes(&[]);
-            out.int(attached.next_if(|(other, _)| *other == key).map_or(0, |(_, lease)| lease.0));
+
+            let attachment = attached.next_if(|(other, _)| *other == key);
+            out.int(attachment.map_or(0, |(_, lease)| lease.0));
+
             previous = key;
             yield_hook(key.len());
         }
+
         Section::Records(Rev::default())
     }
 }
