@@ -52,10 +52,9 @@ impl Item {
 
     /// Returns a `KeyValue` with only the revisions and the version set.
     pub fn without_value(&self) -> KeyValue {
-        let (create_revision, mod_revision) = (self.created, self.rev.main);
         KeyValue {
-            create_revision: create_revision.0,
-            mod_revision: mod_revision.0,
+            create_revision: self.created.0,
+            mod_revision: self.rev.main.0,
             version: self.version,
             ..KeyValue::default()
         }
@@ -153,11 +152,11 @@ impl KeyIndex {
                 Some(h) if h.last.version > 0 => (h.last.created, h.last.version.wrapping_add(1)),
                 _ => (rev.main, 1),
             };
-            (kv.create_revision, kv.version) = (created.0, version);
-            append(
-                slot,
-                Item { rev, created, version, size: prost::Message::encoded_len(kv) as u32 },
-            );
+            kv.create_revision = created.0;
+            kv.version = version;
+
+            let size = prost::Message::encoded_len(kv) as u32;
+            append(slot, Item { rev, created, version, size });
         })
     }
 
@@ -170,9 +169,12 @@ impl KeyIndex {
     pub fn restore(&mut self, batch: &mut Batch) {
         let Batch { keys, items } = batch;
         let key = |&(start, end, _): &(usize, usize, Item)| &keys[start..end];
+
         // The sort must be stable to keep each key's revisions in order.
         items.sort_by(|a, b| key(a).cmp(key(b)));
-        self.tree.update_ascending(items.iter().map(|item| (key(item), item.2)), extend);
+        let sorted = items.iter().map(|&(start, end, item)| (&keys[start..end], item));
+        self.tree.update_ascending(sorted, extend);
+
         keys.clear();
         items.clear();
     }
@@ -208,8 +210,14 @@ impl KeyIndex {
         wanted: impl Fn(&Summary) -> bool + 'a,
     ) -> impl Iterator<Item = (&'a [u8], &'a KeyHistory)> + 'a {
         // Look up a single key directly, to avoid allocating an iterator stack.
-        let one = span.is_point().then(|| Some((span.key.as_ref(), self.get(span.key)?))).flatten();
-        let many = (!span.is_point()).then(|| self.tree.range_from(span.key).pruned(wanted));
+        let mut one = None;
+        let mut many = None;
+        if span.is_point() {
+            one = self.get(span.key).map(|history| (span.key.as_ref(), history));
+        } else {
+            many = Some(self.tree.range_from(span.key).pruned(wanted));
+        }
+
         let many = many.into_iter().flatten().take_while(move |(key, _)| span.contains(key));
         one.into_iter().chain(many)
     }
@@ -222,6 +230,7 @@ impl KeyIndex {
         if !span.open_ended() && span.end <= span.key {
             return 0;
         }
+
         let to =
             if span.open_ended() { self.tree.weight() } else { self.tree.weight_before(span.end) };
         to - self.tree.weight_before(span.key)
@@ -232,12 +241,12 @@ impl KeyIndex {
     /// The first page of a list visits the keys that were created or deleted since `revision`. Each
     /// later page starts from the count of the previous one, and so costs O(log n + page).
     pub fn count_at(&self, span: Span<'_>, revision: Revision) -> usize {
-        if span.is_point()
-            || !span.contains(span.key)
-            || span.key.len() + span.end.len() > PAST_COUNT_KEY_BYTES
-        {
+        let is_too_long = span.key.len() + span.end.len() > PAST_COUNT_KEY_BYTES;
+        if span.is_point() || !span.contains(span.key) || is_too_long {
             return self.count_by_changes(span, revision);
         }
+
+        // Take the count of the closest earlier page of the same list, if it is remembered.
         let lock = || self.past_counts.lock().expect("past counts mutex poisoned");
         let previous = {
             let mut counts = lock();
@@ -248,6 +257,7 @@ impl KeyIndex {
                 .max_by_key(|i| &counts[*i].key);
             nearest.and_then(|i| counts.remove(i))
         };
+
         let count = match previous {
             Some(page) if page.key == span.key => page.count,
             // As the end of a range, a zero byte would mean that there is no end.
@@ -256,11 +266,14 @@ impl KeyIndex {
             }
             _ => self.count_by_changes(span, revision),
         };
+
+        // Remember this count for the next page.
         let mut counts = lock();
         if counts.len() == PAST_COUNTS_MAX {
             counts.pop_front();
         }
-        let (key, end) = (Bytes::copy_from_slice(span.key), Bytes::copy_from_slice(span.end));
+        let key = Bytes::copy_from_slice(span.key);
+        let end = Bytes::copy_from_slice(span.end);
         counts.push_back(PastCount { revision, key, end, count });
         count
     }
@@ -270,10 +283,13 @@ impl KeyIndex {
         let has_changed = move |keys: &Summary| keys.stable_since > revision;
         let changed =
             self.pruned(span, has_changed).filter(|(_, history)| has_changed(&history.summary()));
-        changed.fold(self.count(span), |count, (_, history)| {
-            count + usize::from(history.at(revision).is_some_and(|item| item.version > 0))
-                - history.weight()
-        })
+
+        let mut count = self.count(span);
+        for (_, history) in changed {
+            let existed = history.at(revision).is_some_and(|item| item.version > 0);
+            count = count + usize::from(existed) - history.weight();
+        }
+        count
     }
 
     /// Compacts part of the index at revision `main`, starting at key `from`, and adds the removed
@@ -287,30 +303,38 @@ impl KeyIndex {
         max: usize,
         dropped: &mut RevSet,
     ) -> Option<Bytes> {
-        let (mut old, mut next) = (Vec::new(), None);
-        for (n, (key, history)) in
-            self.tree.range_from(from).pruned(|keys| keys.compactable > 0).enumerate()
-        {
-            if n + old.len() * SCANS_PER_CHANGE >= max {
+        // Collect the keys first, because the tree cannot change while it is being iterated.
+        let mut to_compact = Vec::new();
+        let mut next = None;
+        let candidates = self.tree.range_from(from).pruned(|keys| keys.compactable > 0);
+        for (scanned, (key, history)) in candidates.enumerate() {
+            if scanned + to_compact.len() * SCANS_PER_CHANGE >= max {
                 next = Some(Bytes::copy_from_slice(key));
                 break;
             }
             if history.needs_compaction(main) {
-                old.push(Bytes::copy_from_slice(key));
+                to_compact.push(Bytes::copy_from_slice(key));
             }
         }
+
         let mut budget = max;
-        for key in old {
-            if !self.tree.update(&key, |slot| {
-                slot.as_mut().is_none_or(|h| h.compact(main, &mut budget, dropped))
-            }) {
+        for key in to_compact {
+            let is_done = self.tree.update(&key, |slot| match slot {
+                Some(history) => history.compact(main, &mut budget, dropped),
+                None => true,
+            });
+            if !is_done {
                 return Some(key);
             }
-            if let Some(history) = self.get(&key).filter(|h| h.is_fully_compacted(main)) {
+
+            if let Some(history) = self.get(&key)
+                && history.is_fully_compacted(main)
+            {
                 dropped.insert(history.last.rev);
                 self.tree.remove(&key);
             }
         }
+
         next
     }
 }
@@ -380,12 +404,12 @@ mod tests {
     /// Creates `KEYS` keys at revision 2, and deletes every `step`th one at revision 3.
     fn index_with_deletions(step: usize) -> KeyIndex {
         let mut index = KeyIndex::default();
-        (0..KEYS).for_each(|sub| {
-            index.put(&key(sub), Rev { main: Revision(2), sub }, &mut KeyValue::default())
-        });
-        (0..KEYS)
-            .step_by(step)
-            .for_each(|sub| index.tombstone(&key(sub), Rev { main: Revision(3), sub }));
+        for sub in 0..KEYS {
+            index.put(&key(sub), Rev { main: Revision(2), sub }, &mut KeyValue::default());
+        }
+        for sub in (0..KEYS).step_by(step) {
+            index.tombstone(&key(sub), Rev { main: Revision(3), sub });
+        }
         index
     }
 
@@ -397,7 +421,9 @@ mod tests {
 
     #[test]
     fn later_pages_at_a_past_revision_visit_only_one_page() {
-        let (index, end) = (index_with_deletions(3), key(KEYS));
+        let index = index_with_deletions(3);
+        let end = key(KEYS);
+
         for start in (0..KEYS).step_by(500) {
             let span = Span { key: &key(start), end: &end };
             let visited =
@@ -408,12 +434,16 @@ mod tests {
 
     #[test]
     fn count_and_compaction_skip_unchanged_keys() {
-        let (mut index, mut dropped) = (index_with_deletions(10_000), RevSet::default());
+        let mut index = index_with_deletions(10_000);
+        let mut dropped = RevSet::default();
         let span = Span { key: &key(0), end: &key(KEYS) };
+
         assert!(keys_visited(|| assert_eq!(index.count_at(span, Revision(2)) as i64, KEYS)) < 500);
-        assert!(
-            keys_visited(|| drop(index.compact(Revision(4), &[], usize::MAX, &mut dropped))) < 500
-        );
+
+        let visited = keys_visited(|| {
+            index.compact(Revision(4), &[], usize::MAX, &mut dropped);
+        });
+        assert!(visited < 500);
         assert_eq!(dropped.iter().count(), 10);
         assert!(dropped.iter().all(|rev| rev.sub % 10_000 == 0 && dropped.contains(rev)));
     }

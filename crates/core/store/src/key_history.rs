@@ -66,7 +66,8 @@ impl KeyHistory {
 
     pub fn push(&mut self, item: Item) {
         let old = std::mem::replace(&mut self.last, item);
-        Arc::make_mut(self.older.get_or_insert_default()).push(old);
+        let older = Arc::make_mut(self.older.get_or_insert_default());
+        older.push(old);
     }
 
     /// Returns the latest revision at or below `main`, which may be a tombstone.
@@ -86,10 +87,10 @@ impl KeyHistory {
 
     /// Returns the latest revision at or below `rev`.
     fn floor(&self, rev: Rev) -> Option<Item> {
-        match self.last.rev <= rev {
-            true => Some(self.last),
-            false => self.older.as_ref()?.floor(rev),
+        if self.last.rev <= rev {
+            return Some(self.last);
         }
+        self.older.as_ref()?.floor(rev)
     }
 
     /// Returns the number of revisions.
@@ -103,7 +104,8 @@ impl KeyHistory {
         self.older.iter().flat_map(|older| {
             let chunks =
                 older.chunks.iter().flat_map(|chunks| chunks.iter()).map(|(_, chunk)| &chunk[..]);
-            chunks.chain(Some(&older.tail[..]).filter(|tail| !tail.is_empty()))
+            let tail = (!older.tail.is_empty()).then_some(&older.tail[..]);
+            chunks.chain(tail)
         })
     }
 
@@ -133,12 +135,13 @@ impl KeyHistory {
     pub fn compact(&mut self, main: Revision, budget: &mut usize, dropped: &mut RevSet) -> bool {
         let first_kept = self.first_kept(main);
         let Some(older) = &mut self.older else { return true };
+
         let older = Arc::make_mut(older);
-        let done = older.remove_before(first_kept, budget, dropped);
+        let is_done = older.remove_before(first_kept, budget, dropped);
         if older.is_empty() {
             self.older = None;
         }
-        done
+        is_done
     }
 
     /// Returns the revision below which a compaction at `main` removes everything.
@@ -174,6 +177,7 @@ impl Older {
             let full = std::mem::take(&mut self.tail);
             self.add(full.as_slice().into());
         }
+
         let last = packed::items(&self.tail).last().unwrap_or_default();
         packed::push(&mut self.tail, &last, &item);
     }
@@ -205,15 +209,20 @@ impl Older {
 
     fn remove_before(&mut self, first_kept: Rev, budget: &mut usize, dropped: &mut RevSet) -> bool {
         while let Some(chunk) = self.first_chunk().cloned()
-            && let Some(first) = packed::items(&chunk).next().filter(|first| first.rev < first_kept)
+            && let Some(first) = packed::items(&chunk).next()
+            && first.rev < first_kept
         {
             if *budget == 0 {
                 return false;
             }
             *budget -= 1;
+
+            // Chunks are keyed by their first revision, so the remainder gets a new key.
             self.remove(first.rev);
-            self.add(repack_from(first_kept, &chunk, dropped).as_slice().into());
+            let kept = repack_from(first_kept, &chunk, dropped);
+            self.add(kept.as_slice().into());
         }
+
         self.tail = repack_from(first_kept, &self.tail, dropped);
         true
     }
@@ -221,7 +230,9 @@ impl Older {
     fn remove(&mut self, first: Rev) {
         if let Some(chunks) = &mut self.chunks {
             chunks.remove(&first);
-            self.chunks.take_if(|chunks| chunks.is_empty());
+            if chunks.is_empty() {
+                self.chunks = None;
+            }
         }
     }
 }
@@ -235,6 +246,7 @@ fn repack_from(first_kept: Rev, revisions: &[u8], dropped: &mut RevSet) -> Packe
             dropped.insert(item.rev);
             continue;
         }
+
         packed::push(&mut kept, &last, &item);
         last = item;
     }
@@ -252,7 +264,9 @@ mod tests {
 
     fn history(revisions: i64) -> KeyHistory {
         let mut history = KeyHistory::new(item(1, 0, 1));
-        (2..=revisions).for_each(|n| history.push(item(n, 0, n)));
+        for n in 2..=revisions {
+            history.push(item(n, 0, n));
+        }
         history
     }
 
@@ -276,7 +290,11 @@ mod tests {
     #[test]
     fn dropping_long_history_does_not_overflow_stack() {
         let thread = std::thread::Builder::new().stack_size(64 << 10);
-        thread.spawn(|| drop(history(5_000_000))).unwrap().join().unwrap();
+        let build_and_drop = || {
+            let long = history(5_000_000);
+            drop(long);
+        };
+        thread.spawn(build_and_drop).unwrap().join().unwrap();
     }
 
     #[test]
@@ -292,6 +310,7 @@ mod tests {
                     .map(|item| item.rev),
                 Some(Rev { main: Revision(main), sub: 0 })
             );
+
             let steps = floor_steps() - before;
             assert!(steps <= 5 * 2, "two lookups visited {steps} tree nodes");
         }
@@ -302,6 +321,7 @@ mod tests {
         let mut history = history(100_000);
         let chunks = history.older.as_ref().and_then(|older| older.chunks.as_ref()).unwrap();
         let old = chunks.iter().filter(|(first, _)| first.main < Revision(99_000)).count();
+
         let mut rounds = 0;
         loop {
             let before = items(&history).len();
@@ -315,11 +335,13 @@ mod tests {
                 Revision(99_000),
                 "the kept revision must stay readable between steps"
             );
+
             rounds += 1;
             if done {
                 break;
             }
         }
+
         assert_eq!(rounds, old.div_ceil(10));
         assert!(
             !history.needs_compaction(Revision(99_000))
@@ -337,6 +359,7 @@ mod tests {
             random ^= random << 17;
             (random % n) as i64
         };
+
         for _ in 0..300 {
             let mut list = vec![item(1, 0, 1)];
             let mut history = KeyHistory::new(list[0]);
@@ -354,6 +377,7 @@ mod tests {
                     }
                     _ => Item { rev, created: last.created, version: last.version + 1, size: 100 },
                 };
+
                 list.push(next);
                 history.push(next);
                 let main = draw(rev.main.0 as u64 + 2);
@@ -362,6 +386,7 @@ mod tests {
                     list.iter().rfind(|i| i.rev.main <= Revision(main)).copied()
                 );
             }
+
             let main = draw(rev.main.0 as u64 + 2);
             let kept = naive(&list, main);
             assert_eq!(history.needs_compaction(Revision(main)), kept.len() < list.len());
@@ -372,6 +397,7 @@ mod tests {
                     .map(|item| item.rev),
                 kept.iter().map(|i| i.rev).find(|rev| rev.main <= Revision(main))
             );
+
             let published = history.clone();
             while !history.compact(Revision(main), &mut 1, &mut RevSet::default()) {}
             assert_eq!(history.is_fully_compacted(Revision(main)), kept.is_empty());

@@ -88,6 +88,7 @@ impl Lessor {
     /// Adds a lease that was loaded from the backend.
     pub fn restore(&mut self, id: LeaseId, ttl: i64, remaining: i64) {
         self.revoke(id);
+
         let lease = LeaseState {
             ttl,
             remaining,
@@ -111,10 +112,9 @@ impl Lessor {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         lease.expires_ms = Some(expires_ms);
         set_timer(&mut self.due, &mut lease.due, id, Some(expires_ms));
-        let checkpoint_ms = self
-            .checkpoint_ms
-            .map(|every| now_ms.saturating_add(every))
-            .filter(|at| expires_ms > *at);
+
+        let next_checkpoint_ms = self.checkpoint_ms.map(|every_ms| now_ms.saturating_add(every_ms));
+        let checkpoint_ms = next_checkpoint_ms.filter(|at_ms| expires_ms > *at_ms);
         set_timer(&mut self.checkpoints, &mut lease.checkpoint, id, checkpoint_ms);
     }
 
@@ -131,10 +131,12 @@ impl Lessor {
         if !self.primary {
             return Renewal::NotPrimary;
         }
+
         let Some(lease) = self.leases.get_mut(&id) else { return Renewal::Unknown };
         if lease.expires_ms.is_some_and(|at| at <= now_ms) {
             return Renewal::Expired;
         }
+
         // The checkpoint must be cleared, or the next leader would grant only the checkpointed
         // remaining TTL.
         let clear_checkpoint = lease.remaining > 0 || lease.checkpointing;
@@ -146,7 +148,8 @@ impl Lessor {
     /// Records an applied lease checkpoint with `remaining` seconds.
     pub fn checkpointed(&mut self, id: LeaseId, remaining: i64) {
         if let Some(lease) = self.leases.get_mut(&id) {
-            (lease.remaining, lease.checkpointing) = (remaining, false);
+            lease.remaining = remaining;
+            lease.checkpointing = false;
         }
     }
 
@@ -154,26 +157,29 @@ impl Lessor {
     /// plus `extend_ms`. With many leases, the expirations are spread out.
     pub fn promote(&mut self, now_ms: u64, extend_ms: u64) {
         self.primary = true;
-        let mut deadlines: Vec<(u64, LeaseId)> = self
-            .leases
-            .iter()
-            .map(|(id, c)| (if c.remaining > 0 { c.remaining } else { c.ttl }, *id))
-            .map(|(remaining, id)| {
-                (if failpoint::mutant!("leaseExpiresAtElection") { 0 } else { remaining }, id)
-            })
-            .map(|(remaining, id)| ((now_ms + extend_ms).saturating_add(millis(remaining)), id))
-            .collect();
+
+        let mut deadlines: Vec<(u64, LeaseId)> = Vec::with_capacity(self.leases.len());
+        for (id, lease) in &self.leases {
+            let mut remaining = if lease.remaining > 0 { lease.remaining } else { lease.ttl };
+            if failpoint::mutant!("leaseExpiresAtElection") {
+                remaining = 0;
+            }
+            let deadline_ms = (now_ms + extend_ms).saturating_add(millis(remaining));
+            deadlines.push((deadline_ms, *id));
+        }
         deadlines.sort_unstable();
+
         if deadlines.len() >= SPREAD_ABOVE {
             let mut next_us = 0;
-            for (at, _) in &mut deadlines {
-                let at_us = at.saturating_mul(1000).max(next_us);
-                *at = at_us / 1000;
+            for (deadline_ms, _) in &mut deadlines {
+                let at_us = deadline_ms.saturating_mul(1000).max(next_us);
+                *deadline_ms = at_us / 1000;
                 next_us = at_us.saturating_add(1_000_000_u64.div_ceil(SPREAD_PER_SECOND));
             }
         }
-        for (at, id) in deadlines {
-            self.set_deadline(id, now_ms, at);
+
+        for (deadline_ms, id) in deadlines {
+            self.set_deadline(id, now_ms, deadline_ms);
         }
     }
 
@@ -183,8 +189,11 @@ impl Lessor {
         self.primary = false;
         self.due.clear();
         self.checkpoints.clear();
+
         for lease in self.leases.values_mut() {
-            (lease.expires_ms, lease.due, lease.checkpoint) = (None, None, None);
+            lease.expires_ms = None;
+            lease.due = None;
+            lease.checkpoint = None;
             lease.checkpointing = false;
         }
     }
@@ -202,7 +211,7 @@ impl Lessor {
     /// Returns all lease IDs, ordered by expiration time.
     pub fn leases(&self) -> Vec<LeaseId> {
         let mut all: Vec<(Option<u64>, LeaseId)> =
-            self.leases.iter().map(|(id, c)| (c.expires_ms, *id)).collect();
+            self.leases.iter().map(|(id, lease)| (lease.expires_ms, *id)).collect();
         all.sort_unstable();
         all.into_iter().map(|(_, id)| id).collect()
     }
@@ -216,6 +225,7 @@ impl Lessor {
                 lease.due = Some(self.due.insert(now_ms + RETRY_MS, *id));
             }
         }
+
         found.into_iter().map(|(_, id)| id).collect()
     }
 
@@ -228,14 +238,19 @@ impl Lessor {
     /// Returns the leases that are due for a checkpoint, each with its remaining TTL in seconds.
     pub fn checkpoints_due(&mut self, now_ms: u64) -> Vec<(LeaseId, i64)> {
         let Some(every_ms) = self.checkpoint_ms else { return Vec::new() };
+
         let mut due = Vec::new();
         for (_, id) in self.checkpoints.pop(now_ms, usize::MAX) {
             let Some(lease) = self.leases.get_mut(&id) else { continue };
-            let remaining = lease.expires_ms.unwrap_or(now_ms).saturating_sub(now_ms);
-            lease.checkpoint =
-                (remaining > every_ms).then(|| self.checkpoints.insert(now_ms + every_ms, id));
+            let remaining_ms = lease.expires_ms.unwrap_or(now_ms).saturating_sub(now_ms);
+            lease.checkpoint = if remaining_ms > every_ms {
+                Some(self.checkpoints.insert(now_ms + every_ms, id))
+            } else {
+                None
+            };
+
             lease.checkpointing = true;
-            due.push((id, remaining.div_ceil(1000) as i64));
+            due.push((id, remaining_ms.div_ceil(1000) as i64));
         }
         due
     }
@@ -254,15 +269,20 @@ fn set_timer(
     id: LeaseId,
     at_ms: Option<u64>,
 ) {
-    match (*timer, at_ms) {
-        (None, None) => {}
-        (Some(t), Some(at)) if wheel.rearm(t, at) => {}
-        (_, Some(at)) => *timer = Some(wheel.insert(at, id)),
-        (Some(t), None) => {
-            wheel.cancel(t);
-            *timer = None;
+    let Some(at_ms) = at_ms else {
+        if let Some(running) = timer.take() {
+            wheel.cancel(running);
+        }
+        return;
+    };
+
+    if let Some(running) = *timer {
+        let is_rearmed = wheel.rearm(running, at_ms);
+        if is_rearmed {
+            return;
         }
     }
+    *timer = Some(wheel.insert(at_ms, id));
 }
 
 #[cfg(test)]
@@ -275,13 +295,16 @@ mod tests {
         let mut l = Lessor::new(Some(CHECKPOINT_MS));
         l.grant(LeaseId(1), 2, 0);
         assert!(l.expired(10_000, 9).is_empty());
+
         l.promote(10_000, 1_000);
         assert_eq!(l.time_to_live(LeaseId(1), 10_000), Some(3));
         assert!(l.expired(12_999, 9).is_empty());
+
         assert_eq!(l.expired(13_000, 9), [LeaseId(1)]);
         assert_eq!(l.renew(LeaseId(1), 13_000), Renewal::Expired);
         assert!(l.expired(19_999, 9).is_empty());
         assert_eq!(l.expired(20_000, 9), [LeaseId(1)]);
+
         l.revoke(LeaseId(1));
         assert!(l.expired(99_000, 9).is_empty() && l.renew(LeaseId(1), 99_000) == Renewal::Unknown);
     }
@@ -291,11 +314,13 @@ mod tests {
         let mut l = Lessor::new(Some(CHECKPOINT_MS));
         l.promote(0, 0);
         l.grant(LeaseId(7), 10, 0);
+
         assert_eq!(
             l.renew(LeaseId(7), 9_000),
             Renewal::Renewed { ttl: 10, clear_checkpoint: false }
         );
         assert!(l.expired(18_999, 9).is_empty());
+
         l.demote();
         assert_eq!(l.renew(LeaseId(7), 20_000), Renewal::NotPrimary);
         assert!(l.expired(1_000_000, 9).is_empty());
@@ -308,16 +333,19 @@ mod tests {
         let mut l = Lessor::new(Some(1_000));
         l.promote(0, 0);
         l.grant(LeaseId(7), 10, 0);
+
         assert_eq!(l.checkpoints_due(1_000), [(LeaseId(7), 9)]);
         assert_eq!(
             l.renew(LeaseId(7), 1_500),
             Renewal::Renewed { ttl: 10, clear_checkpoint: true }
         );
+
         l.checkpointed(LeaseId(7), 9);
         assert_eq!(
             l.renew(LeaseId(7), 1_600),
             Renewal::Renewed { ttl: 10, clear_checkpoint: true }
         );
+
         l.checkpointed(LeaseId(7), 0);
         assert_eq!(
             l.renew(LeaseId(7), 1_700),
@@ -328,8 +356,11 @@ mod tests {
     #[test]
     fn promote_spreads_out_expirations() {
         let mut l = Lessor::new(Some(CHECKPOINT_MS));
-        (0..2_000).for_each(|id| l.grant(LeaseId(id), 5, 0));
+        for id in 0..2_000 {
+            l.grant(LeaseId(id), 5, 0);
+        }
         l.promote(0, 1_000);
+
         let first = l.expired(6_999, 9_999).len();
         assert!((700..=750).contains(&first), "{first} leases expired in the first second");
         assert_eq!(l.expired(60_000, 9_999).len(), 2_000);
@@ -341,9 +372,11 @@ mod tests {
         l.promote(0, 0);
         l.grant(LeaseId(1), 1_000, 0);
         l.grant(LeaseId(2), 100, 0);
+
         assert!(l.checkpoints_due(299_999).is_empty());
         assert_eq!(l.checkpoints_due(300_000), [(LeaseId(1), 700)]);
         assert_eq!(l.checkpoints_due(600_000), [(LeaseId(1), 400)]);
+
         l.checkpointed(LeaseId(1), 400);
         assert_eq!(
             l.renew(LeaseId(1), 600_001),
@@ -391,6 +424,7 @@ mod tests {
             lessor.promote(0, 0);
             let mut model: BTreeMap<i64, ModelLease> = BTreeMap::new();
             let mut now = 0;
+
             for (step, id, n) in steps {
                 match step {
                     0 if !model.contains_key(&id) => {
@@ -402,7 +436,9 @@ mod tests {
                         let renewed = matches!(lessor.renew(LeaseId(id), now), Renewal::Renewed { .. });
                         let alive = model.get_mut(&id).filter(|p| p.expires > now);
                         prop_assert_eq!(renewed, alive.is_some());
-                        alive.into_iter().for_each(|p| p.set(now));
+                        if let Some(lease) = alive {
+                            lease.set(now);
+                        }
                     }
                     2 => {
                         lessor.revoke(LeaseId(id));
@@ -411,7 +447,9 @@ mod tests {
                     3 | 4 => {
                         let expired = due(&model, now, n as usize % 4, |p| Some(p.due));
                         prop_assert_eq!(lessor.expired(now, n as usize % 4), Vec::from_iter(expired.iter().copied().map(LeaseId)));
-                        expired.iter().for_each(|id| model.get_mut(id).unwrap().due = now + RETRY_MS);
+                        for id in &expired {
+                            model.get_mut(id).unwrap().due = now + RETRY_MS;
+                        }
                     }
                     5 => {
                         let found = due(&model, now, usize::MAX, |p| p.checkpoint);
@@ -419,11 +457,13 @@ mod tests {
                         prop_assert_eq!(&reported, &found);
                         for id in found {
                             let p = model.get_mut(&id).unwrap();
-                            p.checkpoint = Some(now + CHECKPOINT_MS).filter(|_| p.expires > now + CHECKPOINT_MS);
+                            let next = now + CHECKPOINT_MS;
+                            p.checkpoint = (p.expires > next).then_some(next);
                         }
                     }
                     _ => now += n * if id < 6 { 1 } else { 200 },
                 }
+
                 let first = model.values().flat_map(|p| [Some(p.due), p.checkpoint]).flatten().min();
                 prop_assert!(lessor.next_deadline() <= first && lessor.next_deadline().is_some() == first.is_some());
             }

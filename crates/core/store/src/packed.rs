@@ -54,6 +54,7 @@ pub fn push(bytes: &mut Packed, last: &Item, item: &Item) {
     let tag = Tag::of(last, item);
     let sub = if (0..SUB_ESCAPE).contains(&item.rev.sub) { item.rev.sub } else { SUB_ESCAPE };
     buf[0] = tag as u8 | (sub as u8) << 2;
+
     let mut rest = &mut buf[1..];
     encode_varint(item.rev.main.0.wrapping_sub(last.rev.main.0) as u64, &mut rest);
     if sub == SUB_ESCAPE {
@@ -64,6 +65,7 @@ pub fn push(bytes: &mut Packed, last: &Item, item: &Item) {
         encode_varint(item.version as u64, &mut rest);
     }
     encode_varint(item.size.into(), &mut rest);
+
     let len = ENCODED_LEN_MAX - rest.len();
     bytes.extend_from_slice(&buf[..len]);
 }
@@ -93,6 +95,7 @@ impl Iterator for Items<'_> {
     fn next(&mut self) -> Option<Item> {
         let (first, rest) = self.bytes.split_first()?;
         self.bytes = rest;
+
         let main = self.last.rev.main.0.wrapping_add(self.read_varint());
         let sub = i64::from(first >> 2);
         let sub = if sub == SUB_ESCAPE { self.read_varint() } else { sub };
@@ -102,6 +105,7 @@ impl Iterator for Items<'_> {
             2 => (Revision(0), 0),
             _ => (Revision(self.read_varint()), self.read_varint()),
         };
+
         self.last = Item {
             rev: Rev { main: Revision(main), sub },
             created,
@@ -139,12 +143,14 @@ mod tests {
             item(i64::MAX, i64::MAX, i64::MAX, 1),
             item(i64::MAX, i64::MAX, i64::MAX - 1, i64::MAX),
         ];
+
         let mut bytes = Packed::new();
         let mut last = Item::default();
         for item in &all {
             push(&mut bytes, &last, item);
             last = *item;
         }
+
         assert!(items(&bytes).eq(all));
     }
 

@@ -36,7 +36,8 @@ pub struct RecordInfo {
 impl RecordInfo {
     /// Describes the record with the given revision and value.
     pub fn of(rev: Rev, tombstone: bool, value: &[u8]) -> RecordInfo {
-        let crc = crc32c::crc32c_append(crc32c::crc32c(&revision_key(rev, tombstone)), value);
+        let key_crc = crc32c::crc32c(&revision_key(rev, tombstone));
+        let crc = crc32c::crc32c_append(key_crc, value);
         // Backend values are smaller than 2 GiB.
         RecordInfo { rev, tombstone, len: value.len() as u32, crc }
     }
@@ -57,11 +58,17 @@ impl RecordInfo {
 
     /// Reads what [`RecordInfo::pack`] wrote. Returns `None` at the end of `bytes`.
     pub fn unpack(previous: Revision, bytes: &mut &[u8]) -> Option<RecordInfo> {
-        bytes.first()?;
+        if bytes.is_empty() {
+            return None;
+        }
+
         let main = previous.saturating_add(decode_varint(bytes).ok()? as i64);
-        let (sub, len) = (decode_varint(bytes).ok()?, decode_varint(bytes).ok()? as u32);
-        let (rev, crc) = (Rev { main, sub: (sub >> 1) as i64 }, bytes.try_get_u32_le().ok()?);
-        Some(RecordInfo { rev, tombstone: sub & 1 == 1, len, crc })
+        let sub_and_tombstone = decode_varint(bytes).ok()?;
+        let len = decode_varint(bytes).ok()? as u32;
+        let crc = bytes.try_get_u32_le().ok()?;
+
+        let rev = Rev { main, sub: (sub_and_tombstone >> 1) as i64 };
+        Some(RecordInfo { rev, tombstone: sub_and_tombstone & 1 == 1, len, crc })
     }
 }
 
@@ -75,7 +82,9 @@ pub struct RecordTable {
 fn unpack(mut chunk: &[u8]) -> impl Iterator<Item = RecordInfo> {
     let mut previous = Revision(0);
     std::iter::from_fn(move || {
-        RecordInfo::unpack(previous, &mut chunk).inspect(|record| previous = record.rev.main)
+        let record = RecordInfo::unpack(previous, &mut chunk)?;
+        previous = record.rev.main;
+        Some(record)
     })
 }
 
@@ -114,6 +123,7 @@ impl RecordTable {
             let chunk = self.take_chunk(first);
             let last = unpack(&chunk).last().map_or(first, |record| record.rev.max(first));
             let (inside, rest) = revs.split_at(revs.partition_point(|rev| *rev <= last));
+
             self.insert(unpack(&chunk).filter(|record| inside.binary_search(&record.rev).is_err()));
             revs = rest;
         }
@@ -121,21 +131,25 @@ impl RecordTable {
 
     /// Removes and returns the chunk to which `rev` belongs. It is empty if there is none.
     fn take_chunk(&mut self, rev: Rev) -> Arc<[u8]> {
-        let first = self.chunks.floor(&rev).map(|(first, _)| *first);
-        first.and_then(|first| self.chunks.remove(&first)).unwrap_or_default()
+        let Some((&first, _)) = self.chunks.floor(&rev) else { return Arc::default() };
+        self.chunks.remove(&first).unwrap_or_default()
     }
 
     fn insert(&mut self, records: impl Iterator<Item = RecordInfo>) {
-        let (mut chunk, mut previous) = (Vec::with_capacity(2 * CHUNK_BYTES), Revision(0));
+        let mut chunk = Vec::with_capacity(2 * CHUNK_BYTES);
+        let mut previous = Revision(0);
+
         for record in records {
             record.pack(previous, &mut chunk);
             previous = record.rev.main;
+
             if chunk.len() >= CHUNK_BYTES {
                 self.insert_chunk(&chunk);
                 chunk.clear();
                 previous = Revision(0);
             }
         }
+
         self.insert_chunk(&chunk);
     }
 }
@@ -157,13 +171,17 @@ fn multiply(a: u32, mut b: u32) -> u32 {
 fn shift_crc(crc: u32, len: u32) -> u32 {
     /// `POWERS[i][n]` is x^(8 * n * 256^i).
     static POWERS: LazyLock<[[u32; 256]; 4]> = LazyLock::new(|| {
-        let (mut powers, mut factor) = ([[1 << 31; 256]; 4], 1 << (31 - 8));
+        let mut powers = [[1 << 31; 256]; 4];
+        let mut factor = 1 << (31 - 8);
         for row in &mut powers {
-            (1..256).for_each(|n| row[n] = multiply(row[n - 1], factor));
+            for n in 1..256 {
+                row[n] = multiply(row[n - 1], factor);
+            }
             factor = multiply(row[255], factor);
         }
         powers
     });
+
     let digits = len.to_le_bytes().into_iter().zip(&*POWERS).filter(|(digit, _)| *digit != 0);
     digits.fold(crc, |crc, (digit, row)| multiply(row[usize::from(digit)], crc))
 }
@@ -174,10 +192,14 @@ mod tests {
 
     #[test]
     fn combined_crc_equals_crc_of_concatenation() {
-        let (mut direct, mut combined) = (crc32c::crc32c(b"key"), crc32c::crc32c(b"key"));
+        let mut direct = crc32c::crc32c(b"key");
+        let mut combined = direct;
+
         for len in [0, 1, 238, 239, 240, 65_519, 70_001, 17 << 20] {
-            let (rev, tombstone) = (Rev { main: Revision(len as i64), sub: 3 }, len % 2 == 0);
+            let rev = Rev { main: Revision(len as i64), sub: 3 };
+            let tombstone = len % 2 == 0;
             let value = vec![len as u8; len];
+
             direct = crc32c::crc32c_append(direct, &revision_key(rev, tombstone));
             direct = crc32c::crc32c_append(direct, &value);
             combined = RecordInfo::of(rev, tombstone, &value).extend_crc(combined);
@@ -189,8 +211,12 @@ mod tests {
     fn table_matches_a_list_across_chunk_boundaries() {
         let record =
             |n: i64| RecordInfo::of(Rev { main: Revision(n / 3), sub: n % 3 }, n % 5 == 0, b"v");
-        let (mut table, mut list) = (RecordTable::default(), Vec::from_iter((0..2000).map(record)));
-        list.chunks(77).for_each(|records| table.append(records));
+        let mut table = RecordTable::default();
+        let mut list = Vec::from_iter((0..2000).map(record));
+        for records in list.chunks(77) {
+            table.append(records);
+        }
+
         for step in [7, 2, 1] {
             let revs = Vec::from_iter((0..1500).step_by(step).map(|n| record(n).rev));
             table.remove(&revs);

@@ -41,18 +41,24 @@ impl Spans {
         if !end.is_after(&begin) {
             return;
         }
+
+        // Extend the range backward over a predecessor that reaches it.
         if let Some((prev_begin, prev_end)) = self.floor(&begin)
             && *prev_end >= End::Before(begin.clone())
         {
             begin = prev_begin.clone();
         }
+
+        // Absorb every range that starts within it or at its end.
         while let Some((next, _)) =
             self.0.range::<[u8], _>((Bound::Included(begin.as_ref()), Bound::Unbounded)).next()
             && End::Before(next.clone()) <= end
         {
             let next = next.clone();
-            end = end.max(self.0.remove(&next).expect("the range was just found in the map"));
+            let next_end = self.0.remove(&next).expect("the range was just found in the map");
+            end = end.max(next_end);
         }
+
         self.0.insert(begin, end);
     }
 
@@ -61,7 +67,9 @@ impl Spans {
         if others.0.len() > self.0.len() {
             std::mem::swap(self, &mut others);
         }
-        others.0.into_iter().for_each(|(begin, end)| self.add(begin, end));
+        for (begin, end) in others.0 {
+            self.add(begin, end);
+        }
     }
 
     /// Returns whether any range contains one of `keys`. Iterates over the smaller of the two sets.
@@ -69,6 +77,7 @@ impl Spans {
         if keys.len() < self.0.len() {
             return keys.iter().any(|key| self.contains(key));
         }
+
         self.0.iter().any(|(begin, end)| {
             let next =
                 keys.range::<[u8], _>((Bound::Included(begin.as_ref()), Bound::Unbounded)).next();
@@ -100,11 +109,15 @@ mod tests {
             let ends = keys.iter().cloned().chain([Bytes::new(), Bytes::from_static(&[0])]);
             all.extend(ends.map(|end| (key.clone(), End::of(key, &end))));
         }
+
         for a in &all {
             for b in &all {
                 for c in &all {
                     let mut spans = Spans::default();
-                    [a, b, c].iter().for_each(|(begin, end)| spans.add(begin.clone(), end.clone()));
+                    for (begin, end) in [a, b, c] {
+                        spans.add(begin.clone(), end.clone());
+                    }
+
                     for key in &keys {
                         let is_in = |(begin, end): &(Bytes, End)| key >= begin && end.is_after(key);
                         assert_eq!(
@@ -113,6 +126,7 @@ mod tests {
                             "{key:?} in {a:?} {b:?} {c:?}"
                         );
                     }
+
                     // Test `contains_any` with both large and single-key sets, because it iterates
                     // over either the keys or the ranges, whichever are fewer.
                     let outside: BTreeSet<Bytes> =
@@ -126,6 +140,7 @@ mod tests {
                             "{key:?} in {a:?} {b:?} {c:?}"
                         );
                     }
+
                     let is_disjoint =
                         |pair: &[(&Bytes, &End)]| *pair[0].1 < End::Before(pair[1].0.clone());
                     assert!(

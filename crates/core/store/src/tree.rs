@@ -152,10 +152,11 @@ impl<K, V> Tree<K, V> {
 impl<K, V> Node<K, V> {
     fn drop_incrementally(node: Arc<Self>, step: &dyn Fn()) {
         match Arc::into_inner(node) {
-            Some(Node::Inner(inner)) => inner
-                .children
-                .into_unshared()
-                .for_each(|child| Node::drop_incrementally(child, step)),
+            Some(Node::Inner(inner)) => {
+                for child in inner.children.into_unshared() {
+                    Node::drop_incrementally(child, step);
+                }
+            }
             Some(Node::Leaf(leaf)) => {
                 drop(leaf);
                 step();
@@ -174,13 +175,19 @@ impl<K: Keys, V> Default for Node<K, V> {
 impl<K: Keys, V: Clone + Weighted + Default> Leaf<K, V> {
     fn update<R>(&mut self, key: &K::Key, change: impl FnOnce(&mut Option<V>) -> R) -> Updated<R> {
         let found = self.keys.search(key);
+
         // Move the value out instead of cloning it, because a second reference would trigger a
         // needless copy-on-write.
-        let mut value = found.ok().map(|at| std::mem::take(self.values.get_mut(at)));
+        let mut value = match found {
+            Ok(at) => Some(std::mem::take(self.values.get_mut(at))),
+            Err(_) => None,
+        };
+
         let before = value.as_ref().map(Weighted::summary).unwrap_or_default();
         let result = change(&mut value);
         let value = value.unwrap_or_default();
         let summaries = (before, value.summary());
+
         match found {
             Ok(at) => *self.values.get_mut(at) = value,
             Err(at) => {
@@ -193,7 +200,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Leaf<K, V> {
 
     fn split(&mut self, at: usize) -> Leaf<K, V> {
         let values = split_off(self.values.make_mut(), at);
-        Leaf { keys: Arc::new(Arc::make_mut(&mut self.keys).split_off(at)), values: values.into() }
+        let keys = Arc::make_mut(&mut self.keys).split_off(at);
+        Leaf { keys: Arc::new(keys), values: values.into() }
     }
 }
 
@@ -224,14 +232,17 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
 
     fn update<R>(&mut self, key: &K::Key, change: impl FnOnce(&mut Option<V>) -> R) -> Updated<R> {
         let at = self.find(key);
+        // A key below all others becomes the lower bound of the first child.
         if key < self.lows.get(at) {
             let lows = Arc::make_mut(&mut self.lows);
             lows.remove(at);
             lows.insert(at, key);
         }
+
         let node = Arc::make_mut(self.children.get_mut(at));
         let updated = node.update(key, change);
         let right = node.split_if_full(Some(key));
+
         let (before, after) = updated.summaries;
         self.summaries[at] = self.summaries[at].plus(after).minus(before);
         if let Some(right) = right {
@@ -255,16 +266,23 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
         K::Key: 'k,
     {
         let first = self.update(key, |slot| change(slot, item));
+
+        // Look up the child after that update, which may have split it.
         let at = self.find(key);
+
         let lows = self.lows.clone();
         let end = if at + 1 < lows.len() { Some(lows.get(at + 1)) } else { end };
         let node = Arc::make_mut(self.children.get_mut(at));
         let added = node.update_ascending(end, items, change);
+
         let next =
             items.peek().map(|(key, _)| *key).filter(|next| end.is_none_or(|end| *next < end));
         let right = node.split_if_full(next);
         self.summaries[at] = node.summary();
+
+        // Release the clone first, or `insert` would copy the shared keys.
         drop(lows);
+
         if let Some(right) = right {
             self.insert(at + 1, right);
         }
@@ -274,7 +292,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
     fn split(&mut self, at: usize) -> Inner<K, V> {
         let children = split_off(self.children.make_mut(), at);
         let lows = Arc::new(Arc::make_mut(&mut self.lows).split_off(at));
-        Inner { lows, summaries: split_off(&mut self.summaries, at), children: children.into() }
+        let summaries = split_off(&mut self.summaries, at);
+        Inner { lows, summaries, children: children.into() }
     }
 
     fn remove(&mut self, key: &K::Key) -> Option<V> {
@@ -282,8 +301,11 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
         let node = Arc::make_mut(self.children.get_mut(at));
         let removed = node.remove(key)?;
         self.summaries[at] = self.summaries[at].minus(removed.summary());
+
         match node.len() {
-            0 => drop(self.take(at)),
+            0 => {
+                self.take(at);
+            }
             left if left < MIN => self.merge(at.saturating_sub(1)),
             _ => {}
         }
@@ -296,17 +318,20 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
         if left + 1 >= self.children.len() || len(left) + len(left + 1) > MAX {
             return;
         }
+
         self.summaries[left] = self.summaries[left].plus(self.summaries[left + 1]);
         let right = self.take(left + 1);
-        match (Arc::make_mut(self.children.get_mut(left)), Arc::unwrap_or_clone(right)) {
-            (Node::Leaf(a), Node::Leaf(mut b)) => {
-                Arc::make_mut(&mut a.keys).append(&b.keys);
-                a.values.make_mut().append(b.values.make_mut());
+        let left = Arc::make_mut(self.children.get_mut(left));
+
+        match (left, Arc::unwrap_or_clone(right)) {
+            (Node::Leaf(left), Node::Leaf(mut right)) => {
+                Arc::make_mut(&mut left.keys).append(&right.keys);
+                left.values.make_mut().append(right.values.make_mut());
             }
-            (Node::Inner(a), Node::Inner(mut b)) => {
-                Arc::make_mut(&mut a.lows).append(&b.lows);
-                a.summaries.append(&mut b.summaries);
-                a.children.make_mut().append(b.children.make_mut());
+            (Node::Inner(left), Node::Inner(mut right)) => {
+                Arc::make_mut(&mut left.lows).append(&right.lows);
+                left.summaries.append(&mut right.summaries);
+                left.children.make_mut().append(right.children.make_mut());
             }
             _ => unreachable!("leaves of a B+tree are all at one depth"),
         }
@@ -365,10 +390,14 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
         while self.len() <= MAX
             && let Some((key, item)) = items.next_if(|(key, _)| end.is_none_or(|end| *key < end))
         {
-            added += match self {
-                Node::Leaf(leaf) => usize::from(leaf.update(key, |slot| change(slot, item)).added),
+            let newly_added = match self {
+                Node::Leaf(leaf) => {
+                    let updated = leaf.update(key, |slot| change(slot, item));
+                    usize::from(updated.added)
+                }
                 Node::Inner(inner) => inner.update_ascending(key, item, end, items, change),
             };
+            added += newly_added;
         }
         added
     }
@@ -380,15 +409,14 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
         if self.len() <= MAX {
             return None;
         }
+
         let last = match self {
             Node::Leaf(leaf) => leaf.keys.get(leaf.keys.len() - 1),
             Node::Inner(inner) => inner.lows.get(inner.lows.len() - 1),
         };
-        let at = if newest.is_some_and(|newest| last <= newest) {
-            APPEND_SPLIT_AT
-        } else {
-            self.len() / 2
-        };
+        let is_ascending = newest.is_some_and(|newest| last <= newest);
+        let at = if is_ascending { APPEND_SPLIT_AT } else { self.len() / 2 };
+
         let node = match self {
             Node::Leaf(leaf) => Node::Leaf(leaf.split(at)),
             Node::Inner(inner) => Node::Inner(inner.split(at)),
@@ -407,12 +435,12 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
     fn floor(&self, key: &K::Key) -> Option<(&K::Key, &V)> {
         #[cfg(test)]
         FLOOR_STEPS.set(FLOOR_STEPS.get() + 1);
+
         match self {
-            Node::Leaf(leaf) => leaf
-                .keys
-                .upper_bound(key)
-                .checked_sub(1)
-                .map(|at| (leaf.keys.get(at), leaf.values.get(at))),
+            Node::Leaf(leaf) => {
+                let at = leaf.keys.upper_bound(key).checked_sub(1)?;
+                Some((leaf.keys.get(at), leaf.values.get(at)))
+            }
             // Try the children from right to left. A child's lower bound can be less than its
             // smallest key, so the greatest entry at or below `key` may be in the previous child.
             Node::Inner(inner) => (0..inner.lows.upper_bound(key))
@@ -486,10 +514,14 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
     }
 
     pub fn remove(&mut self, key: &K::Key) -> Option<V> {
+        // Check first, so that removing an absent key copies no shared nodes.
         self.get(key)?;
+
         let root = Arc::make_mut(&mut self.root);
         let removed = root.remove(key)?;
         self.len -= 1;
+
+        // Shrink the tree while its root has fewer than two children.
         loop {
             match root {
                 Node::Inner(inner) if inner.children.len() == 0 => *root = Node::default(),
@@ -508,6 +540,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
     pub fn weight_before(&self, key: &K::Key) -> usize {
         let mut node = &*self.root;
         let mut sum = 0;
+
         loop {
             match node {
                 Node::Leaf(leaf) => {
@@ -516,10 +549,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
                 }
                 Node::Inner(inner) => {
                     let at = inner.find(key);
-                    sum += inner.summaries[..at]
-                        .iter()
-                        .map(|child| child.weight as usize)
-                        .sum::<usize>();
+                    let below = &inner.summaries[..at];
+                    sum += below.iter().map(|child| child.weight as usize).sum::<usize>();
                     node = inner.children.get(at);
                 }
             }
@@ -535,6 +566,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
     pub fn range_from(&self, key: &K::Key) -> Iter<'_, K, V> {
         let mut iter = Iter { stack: Vec::new() };
         let mut node = &*self.root;
+
         loop {
             match node {
                 Node::Leaf(leaf) => {
@@ -583,10 +615,12 @@ impl<'a, K: Keys, V: Clone + Weighted> Iter<'a, K, V> {
     fn next_where(&mut self, wanted: impl Fn(&Summary) -> bool) -> Option<(&'a K::Key, &'a V)> {
         #[cfg(test)]
         ITER_STEPS.set(ITER_STEPS.get() + 1);
+
         loop {
             let (node, next) = self.stack.last_mut()?;
             let at = *next;
             *next += 1;
+
             match node {
                 Node::Leaf(leaf) if at < leaf.values.len() => {
                     return Some((leaf.keys.get(at), leaf.values.get(at)));
@@ -596,7 +630,9 @@ impl<'a, K: Keys, V: Clone + Weighted> Iter<'a, K, V> {
                         self.stack.push((inner.children.get(at), 0));
                     }
                 }
-                _ => drop(self.stack.pop()),
+                _ => {
+                    self.stack.pop();
+                }
             }
         }
     }
@@ -631,24 +667,30 @@ mod tests {
 
     #[test]
     fn incremental_drop_frees_only_unshared_leaves() {
-        let (old, new) = (Arc::new(1), Arc::new(2));
+        let old = Arc::new(1);
+        let new = Arc::new(2);
         let mut tree = Tree::<Vec<i64>, Arc<u64>>::default();
-        (0..10_000).for_each(|key| drop(tree.insert(&key, old.clone())));
+        for key in 0..10_000 {
+            tree.insert(&key, old.clone());
+        }
+
         tree.clone().drop_incrementally(&|| panic!("a fully shared clone must not free any leaf"));
+
         let before = tree.clone();
-        (0..5000).for_each(|key| drop(tree.insert(&key, new.clone())));
+        for key in 0..5000 {
+            tree.insert(&key, new.clone());
+        }
+
         let left = std::cell::Cell::new(Arc::strong_count(&old));
         before.drop_incrementally(&|| {
             let now = Arc::strong_count(&old);
             assert!(left.replace(now) - now <= MAX, "one step freed more than one leaf");
         });
+
         assert_eq!(Arc::strong_count(&old), left.get(), "values were freed after the last step");
         assert!(left.get() < 6000, "{} old values are still referenced", left.get());
-        assert!(tree.iter().map(|(_, value)| **value).eq((0..10_000).map(|key| if key < 5000 {
-            2
-        } else {
-            1
-        })));
+        let expected = (0..10_000).map(|key| if key < 5000 { 2 } else { 1 });
+        assert!(tree.iter().map(|(_, value)| **value).eq(expected));
     }
 
     #[test]
@@ -660,9 +702,11 @@ mod tests {
             random ^= random << 17;
             random % n
         };
+
         let mut tree = Tree::<Vec<u64>, u64>::default();
         let mut map = BTreeMap::new();
         let mut clones = Vec::new();
+
         for step in 0..60_000_u64 {
             let key = draw(3000);
             if draw(100) < if step / 15_000 % 2 == 0 { 70 } else { 30 } {
@@ -670,12 +714,14 @@ mod tests {
             } else {
                 assert_eq!(tree.remove(&key), map.remove(&key));
             }
+
             if step % 499 == 0 {
                 let mut some: Vec<u64> = (0..draw(2000)).map(|_| draw(3000)).collect();
                 some.sort_unstable();
                 tree.update_ascending(some.iter().zip(step..), |slot, value| *slot = Some(value));
                 map.extend(some.into_iter().zip(step..));
             }
+
             assert_eq!(tree.len, map.len());
             if step % 997 == 0 {
                 let at = draw(3000);
@@ -685,6 +731,7 @@ mod tests {
                 assert_eq!(tree.weight_before(&at), before);
                 clones.push((tree.clone(), map.clone()));
             }
+
             if clones.len() > 8 {
                 let (tree, map): (Tree<Vec<u64>, u64>, BTreeMap<u64, u64>) =
                     clones.remove(draw(8) as usize);
@@ -744,6 +791,7 @@ mod tests {
                 }
             }
         }
+
         let fill = |keys: &mut dyn Iterator<Item = u64>| {
             100_000 / leaves(&build_tree(keys, &Arc::default()).root)
         };

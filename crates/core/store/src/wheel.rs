@@ -100,23 +100,25 @@ impl<T: Copy + Ord> Wheel<T> {
     /// Changes a timer's deadline, keeping its handle valid. Returns `false` if the handle is
     /// stale.
     pub fn rearm(&mut self, timer: Timer, deadline_ms: u64) -> bool {
-        let found = self.is_set(timer);
-        if found {
-            self.unlink(timer.index);
-            self.entries[timer.index as usize].deadline = deadline_ms;
-            self.link(timer.index);
+        if !self.is_set(timer) {
+            return false;
         }
-        found
+
+        self.unlink(timer.index);
+        self.entries[timer.index as usize].deadline = deadline_ms;
+        self.link(timer.index);
+        true
     }
 
     /// Cancels a timer. Returns `false` if the handle is stale.
     pub fn cancel(&mut self, timer: Timer) -> bool {
-        let found = self.is_set(timer);
-        if found {
-            self.unlink(timer.index);
-            self.release(timer.index);
+        if !self.is_set(timer) {
+            return false;
         }
-        found
+
+        self.unlink(timer.index);
+        self.release(timer.index);
+        true
     }
 
     /// Cancels all timers.
@@ -133,6 +135,7 @@ impl<T: Copy + Ord> Wheel<T> {
     /// `(deadline, item)` order. If the clock goes backward, no additional timers become due.
     pub fn pop(&mut self, now_ms: u64, limit: usize) -> Vec<(u64, T)> {
         self.advance(now_ms, limit);
+
         let mut popped = Vec::new();
         while popped.len() < limit
             && let Some(&(deadline, item, index)) = self.ready.first()
@@ -174,6 +177,7 @@ impl<T: Copy + Ord> Wheel<T> {
     fn cascade(&mut self, level: usize, slot: usize) {
         self.elapsed = self.slot_start(level, slot);
         self.levels[level].occupied &= !(1 << slot);
+
         let mut index = std::mem::replace(&mut self.levels[level].heads[slot], NONE);
         while index != NONE {
             let next = self.entries[index as usize].next;
@@ -204,15 +208,20 @@ impl<T: Copy + Ord> Wheel<T> {
             self.ready.insert((deadline, item, index));
             return;
         }
+
         let level = (deadline ^ self.elapsed).ilog2() as usize / SLOT_BITS;
         let slot = (deadline >> (level * SLOT_BITS)) as usize % SLOTS;
         self.levels[level].occupied |= 1 << slot;
+
         let next = std::mem::replace(&mut self.levels[level].heads[slot], index);
         if next != NONE {
             self.entries[next as usize].prev = index;
         }
+
         let entry = &mut self.entries[index as usize];
-        (entry.location, entry.prev, entry.next) = (Location::Slot { level, slot }, NONE, next);
+        entry.location = Location::Slot { level, slot };
+        entry.prev = NONE;
+        entry.next = next;
     }
 
     /// Removes an entry from its slot's list or from `ready`.
@@ -231,6 +240,8 @@ impl<T: Copy + Ord> Wheel<T> {
                     self.entries[prev as usize].next = next;
                     return;
                 }
+
+                // The entry was the head of its slot's list.
                 self.levels[level].heads[slot] = next;
                 if next == NONE {
                     self.levels[level].occupied &= !(1 << slot);
@@ -250,9 +261,11 @@ impl<T: Copy + Ord> Wheel<T> {
         let index = self.free;
         if let Some(entry) = self.entries.get_mut(index as usize) {
             self.free = entry.next;
-            (entry.deadline, entry.item) = (deadline, item);
+            entry.deadline = deadline;
+            entry.item = item;
             return index;
         }
+
         let index = self.entries.len() as u32;
         assert!(index < NONE, "too many timers: the limit is 2^32 - 1");
         self.entries.push(Entry {
@@ -270,7 +283,9 @@ impl<T: Copy + Ord> Wheel<T> {
         let entry = &mut self.entries[index as usize];
         entry.location = Location::Free;
         entry.generation = entry.generation.wrapping_add(1);
-        entry.next = std::mem::replace(&mut self.free, index);
+
+        entry.next = self.free;
+        self.free = index;
     }
 }
 
@@ -327,11 +342,13 @@ mod tests {
         fn run(&mut self, step: Step) {
             match step {
                 Step::Insert { ahead } => {
-                    let (deadline, item) =
-                        (self.now.saturating_add(ahead), self.timers.len() as u32);
-                    self.timers.push((self.wheel.insert(deadline, item), deadline));
+                    let deadline = self.now.saturating_add(ahead);
+                    let item = self.timers.len() as u32;
+                    let timer = self.wheel.insert(deadline, item);
+                    self.timers.push((timer, deadline));
                     self.model.insert((deadline, item));
                 }
+
                 Step::Rearm { which, ahead } if !self.timers.is_empty() => {
                     let item = which % self.timers.len();
                     let (timer, old) = self.timers[item];
@@ -343,6 +360,7 @@ mod tests {
                         self.timers[item].1 = deadline;
                     }
                 }
+
                 Step::Cancel { which } if !self.timers.is_empty() => {
                     let item = which % self.timers.len();
                     let (timer, deadline) = self.timers[item];
@@ -351,18 +369,21 @@ mod tests {
                         self.model.remove(&(deadline, item as u32))
                     );
                 }
+
                 Step::Rearm { .. } | Step::Cancel { .. } => {}
                 Step::Pop { jump, limit } => {
                     self.now = self.now.saturating_add(jump);
                     self.pop(self.now, limit);
                 }
                 Step::PopBack { back } => self.pop(self.now.saturating_sub(back), usize::MAX),
+
                 Step::Sleep { limit } => {
                     if let Some(wake) = self.wheel.next_deadline() {
                         self.now = self.now.max(wake);
                         self.pop(self.now, limit);
                     }
                 }
+
                 Step::Clear => {
                     self.wheel.clear();
                     self.model.clear();
@@ -384,8 +405,10 @@ mod tests {
                 bound <= first,
                 "next_deadline {bound:?} is later than the first deadline {first:?}"
             );
+
             let set = self.wheel.entries.iter().filter(|e| e.location != Location::Free).count();
             assert_eq!(set, self.model.len());
+
             for (level, l) in self.wheel.levels.iter().enumerate() {
                 for (slot, head) in l.heads.iter().enumerate() {
                     assert_eq!(*head != NONE, l.occupied & (1 << slot) != 0);
@@ -417,6 +440,7 @@ mod tests {
         for deadline in [1, 63, 64, 4_095, 4_096, 123_456_789, 1 << 47, u64::MAX] {
             let mut wheel = Wheel::default();
             wheel.insert(deadline, 0);
+
             let mut wakes = 0;
             while let Some(wake) = wheel.next_deadline() {
                 let popped = wheel.pop(wake, 1);
@@ -433,12 +457,14 @@ mod tests {
         for at in 0..10_000_u64 {
             wheel.insert(at * 10, at);
         }
+
         let popped = wheel.pop(u64::MAX, 3);
         assert_eq!(popped, [(0, 0), (10, 1), (20, 2)]);
         assert!(
             wheel.ready.len() < SLOTS && wheel.elapsed < 64,
             "the remaining timers must still be in their slots"
         );
+
         wheel.insert(25, 77);
         assert_eq!(
             wheel.pop(u64::MAX, 2),
@@ -452,6 +478,7 @@ mod tests {
         let mut wheel = Wheel::default();
         let stale = wheel.insert(5, 'a');
         assert!(wheel.cancel(stale) && !wheel.cancel(stale));
+
         let set = wheel.insert(9, 'b');
         assert!(!wheel.cancel(stale) && !wheel.rearm(stale, 1));
         assert_eq!(wheel.pop(9, 9), [(9, 'b')]);

@@ -17,11 +17,14 @@ impl<K: Keys, V: Clone + Weighted + Default> Builder<K, V> {
     /// Adds an entry, whose key must be greater than all earlier ones.
     pub fn push(&mut self, key: &K::Key, value: V) {
         if self.values.len() == APPEND_SPLIT_AT {
-            let (keys, values) = (self.keys.clone(), Vec::from_iter(self.values.drain(..)));
+            let keys = self.keys.clone();
             self.keys.clear();
-            self.leaves
-                .push(Branch::of(Node::Leaf(Leaf { keys: keys.into(), values: values.into() })));
+            let values = Vec::from_iter(self.values.drain(..));
+
+            let leaf = Leaf { keys: keys.into(), values: values.into() };
+            self.leaves.push(Branch::of(Node::Leaf(leaf)));
         }
+
         self.keys.insert(self.values.len(), key);
         self.values.push(value);
         self.len += 1;
@@ -29,7 +32,10 @@ impl<K: Keys, V: Clone + Weighted + Default> Builder<K, V> {
 
     pub fn finish(self) -> Tree<K, V> {
         let Builder { leaves: mut level, keys, values, len } = self;
-        level.push(Branch::of(Node::Leaf(Leaf { keys: keys.into(), values: values.into() })));
+        let last_leaf = Leaf { keys: keys.into(), values: values.into() };
+        level.push(Branch::of(Node::Leaf(last_leaf)));
+
+        // Group each level under new parents until only the root is left.
         while level.len() > 1 {
             let mut children = std::mem::take(&mut level).into_iter();
             while children.len() > 0 {
@@ -38,12 +44,14 @@ impl<K: Keys, V: Clone + Weighted + Default> Builder<K, V> {
                     summaries: Vec::new(),
                     children: Column::default(),
                 };
-                (0..APPEND_SPLIT_AT)
-                    .zip(&mut children)
-                    .for_each(|(at, child)| inner.insert(at, child));
+                for (at, child) in children.by_ref().take(APPEND_SPLIT_AT).enumerate() {
+                    inner.insert(at, child);
+                }
                 level.push(Branch::of(Node::Inner(inner)));
             }
         }
-        Tree { root: Arc::new(level.remove(0).node), len }
+
+        let root = level.remove(0).node;
+        Tree { root: Arc::new(root), len }
     }
 }

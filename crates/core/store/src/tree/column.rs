@@ -75,11 +75,12 @@ impl<T: Clone> Column<T> {
         if let Some(known) = known {
             return &mut self.changed[known].1;
         }
-        if self.changed.len() >= self.base.len() / CHANGED_SHARE
-            || Arc::get_mut(&mut self.base).is_some()
-        {
+
+        let has_many_changes = self.changed.len() >= self.base.len() / CHANGED_SHARE;
+        if has_many_changes || Arc::get_mut(&mut self.base).is_some() {
             return &mut self.make_mut()[at];
         }
+
         // The index fits in `u8`, because a node has at most 66 elements.
         self.changed.push((at as u8, self.base[at].clone()));
         let last = self.changed.len() - 1;
@@ -112,12 +113,14 @@ mod tests {
         let mut column = Column::from(vec![element.clone(); 60]);
         let before = column.clone();
         assert_eq!(Arc::strong_count(&element), 61, "cloning a column must not clone its elements");
+
         let few = 60 / CHANGED_SHARE;
         for at in 0..few {
             *column.get_mut(at) = Arc::new(at);
             *column.get_mut(at) = Arc::new(at + 100);
         }
         assert_eq!(Arc::strong_count(&element), 61);
+
         let middle = column.clone();
         *column.get_mut(50) = Arc::new(7);
         assert_eq!(
@@ -125,6 +128,7 @@ mod tests {
             61 + 60 - few - 1,
             "exceeding the override limit must make one full copy"
         );
+
         *column.get_mut(51) = Arc::new(8);
         let all = |column: &Column<Arc<usize>>| {
             (0..column.len()).map(|at| **column.get(at)).collect::<Vec<_>>()

@@ -25,7 +25,8 @@ pub trait Keys: Clone + Debug + Default {
 
     /// Returns `Ok` with the index of the key, or `Err` with its insertion position.
     fn search(&self, key: &Self::Key) -> Result<usize, usize> {
-        let (mut from, mut to) = (0, self.len());
+        let mut from = 0;
+        let mut to = self.len();
         while from < to {
             let middle = from.midpoint(to);
             match self.get(middle).cmp(key) {
@@ -67,6 +68,7 @@ impl<T: Ord + Clone + Debug> Keys for Vec<T> {
     fn remove(&mut self, at: usize) {
         self.remove(at);
     }
+
     fn clear(&mut self) {
         self.clear();
     }
@@ -110,25 +112,31 @@ impl Keys for Strings {
     }
 
     fn insert(&mut self, at: usize, key: &[u8]) {
-        let start = self.start(at);
-        reserve_in_steps(
-            &mut self.bytes,
-            key.len(),
-            GROWTH_STEP * key.len().clamp(1, RESERVE_KEY_BYTES_MAX),
-        );
+        let step = GROWTH_STEP * key.len().clamp(1, RESERVE_KEY_BYTES_MAX);
+        reserve_in_steps(&mut self.bytes, key.len(), step);
         reserve_in_steps(&mut self.ends, 1, GROWTH_STEP);
+
+        // Grow the buffer, shift the later keys to the right, and write the key into the gap.
+        let start = self.start(at);
         let end = self.bytes.len();
         self.bytes.extend_from_slice(key);
         self.bytes.copy_within(start..end, start + key.len());
         self.bytes[start..start + key.len()].copy_from_slice(key);
+
         self.ends.insert(at, start);
-        self.ends[at..].iter_mut().for_each(|end| *end += key.len());
+        for end in &mut self.ends[at..] {
+            *end += key.len();
+        }
     }
 
     fn remove(&mut self, at: usize) {
-        let (start, end) = (self.start(at), self.ends.remove(at));
+        let start = self.start(at);
+        let end = self.ends.remove(at);
         self.bytes.drain(start..end);
-        self.ends[at..].iter_mut().for_each(|later| *later -= end - start);
+
+        for later in &mut self.ends[at..] {
+            *later -= end - start;
+        }
     }
 
     fn clear(&mut self) {
@@ -139,8 +147,12 @@ impl Keys for Strings {
     fn split_off(&mut self, at: usize) -> Self {
         let start = self.start(at);
         let mut ends = split_off(&mut self.ends, at);
-        ends.iter_mut().for_each(|end| *end -= start);
-        Strings { bytes: split_off(&mut self.bytes, start), ends }
+        for end in &mut ends {
+            *end -= start;
+        }
+
+        let bytes = split_off(&mut self.bytes, start);
+        Strings { bytes, ends }
     }
 
     fn append(&mut self, greater: &Self) {
@@ -163,12 +175,16 @@ mod tests {
             random ^= random << 17;
             (random % n as u64) as usize
         };
-        let (mut strings, mut list) = (Strings::default(), Vec::<Vec<u8>>::new());
+
+        let mut strings = Strings::default();
+        let mut list = Vec::<Vec<u8>>::new();
+
         for _ in 0..20_000 {
             let key: Vec<u8> = (0..draw(5)).map(|_| draw(3) as u8).collect();
             assert_eq!(strings.search(&key), list.binary_search(&key));
             assert_eq!(strings.lower_bound(&key), list.partition_point(|k| *k < key));
             assert_eq!(strings.upper_bound(&key), list.partition_point(|k| *k <= key));
+
             match list.binary_search(&key) {
                 Ok(at) => {
                     strings.remove(at);
@@ -179,13 +195,16 @@ mod tests {
                     list.insert(at, key);
                 }
             }
+
             if draw(10) == 0 {
                 let at = draw(list.len() + 1);
-                let (right, rest) = (strings.split_off(at), list.split_off(at));
+                let right = strings.split_off(at);
+                let rest = list.split_off(at);
                 assert!((0..rest.len()).map(|i| right.get(i)).eq(rest.iter().map(Vec::as_slice)));
                 strings.append(&right);
                 list.extend(rest);
             }
+
             assert_eq!(strings.len(), list.len());
             assert!((0..list.len()).map(|i| strings.get(i)).eq(list.iter().map(Vec::as_slice)));
         }
