@@ -197,13 +197,16 @@ impl Applied {
         /// Amount of work, expressed in bytes, that is reported to `yield_hook` for freeing one
         /// tree leaf, which takes a few microseconds.
         const LEAF_BYTES: usize = 4 << 10;
+
         let Some(Applied { keys, backend: Backend { active, frozen, view }, .. }) =
             Arc::into_inner(self)
         else {
             return;
         };
+
         // Drop the view first, because it keeps the backend from reusing freed pages.
         drop(view);
+
         let step = || yield_hook(LEAF_BYTES);
         keys.drop_incrementally(&step);
         active.revs.drop_incrementally(&step);
@@ -223,6 +226,7 @@ impl Applied {
         if !self.is_small(r) {
             return None;
         }
+
         let range = self.range_from(&InlineReader::new(&self.backend), r);
         inline_result(range.map(|range| pb::RangeResponse { header: Some(self.header()), ..range }))
     }
@@ -232,21 +236,19 @@ impl Applied {
         if span.is_point() {
             return true;
         }
-        let newest = r.revision <= 0 || Revision(r.revision) == self.revision;
-        let plain = is_default_order(r)
-            && [
-                r.min_mod_revision,
-                r.max_mod_revision,
-                r.min_create_revision,
-                r.max_create_revision,
-            ] == [0; 4];
-        if !newest {
+
+        let is_newest = r.revision <= 0 || Revision(r.revision) == self.revision;
+        if !is_newest {
             return false;
         }
         if r.count_only {
             return true;
         }
-        let limit = limit(r).filter(|_| plain).unwrap_or(usize::MAX);
+
+        // With a custom order or a filter, the limit does not bound the number of keys visited.
+        let is_plain = is_default_order(r) && !has_revision_filters(r);
+        let limit = if is_plain { limit(r).unwrap_or(usize::MAX) } else { usize::MAX };
+
         // Scan one live key beyond the limit, which is needed to set `more`.
         let mut wanted = limit.saturating_add(1);
         for (scanned, (_, history)) in self.keys.all(span).enumerate() {
@@ -258,6 +260,7 @@ impl Applied {
                 break;
             }
         }
+
         limit <= INLINE_KEYS_MAX || self.keys.count(span) <= INLINE_KEYS_MAX
     }
 
@@ -277,9 +280,12 @@ impl Applied {
         if requested > self.revision.0 {
             return Err(api::Error::FutureRev.into());
         }
+
         let at = if requested <= 0 { self.revision } else { Revision(requested) };
-        let is_compacted = at < self.compact_revision;
-        let is_compacted = if failpoint::mutant!("compactedServed") { false } else { is_compacted };
+        let mut is_compacted = at < self.compact_revision;
+        if failpoint::mutant!("compactedServed") {
+            is_compacted = false;
+        }
         if is_compacted {
             return Err(api::Error::Compacted.into());
         }
@@ -307,18 +313,22 @@ impl Applied {
         &self,
         r: &pb::TxnRequest,
     ) -> Option<Result<pb::TxnResponse, Error>> {
-        let small = |op: &pb::RequestOp| match &op.request {
+        let op_counts = [r.compare.len(), r.success.len(), r.failure.len()];
+        let has_few_ops = op_counts.iter().all(|count| *count <= INLINE_OPS_MAX);
+        let compares_single_keys = r.compare.iter().all(|c| c.range_end.is_empty());
+        if !has_few_ops || !compares_single_keys {
+            return None;
+        }
+
+        let is_small_range = |op: &pb::RequestOp| match &op.request {
             Some(pb::request_op::Request::RequestRange(range)) => self.is_small(range),
             _ => false,
         };
-        let few = [r.compare.len(), r.success.len(), r.failure.len()]
-            .iter()
-            .all(|n| *n <= INLINE_OPS_MAX);
-        let points = r.compare.iter().all(|c| c.range_end.is_empty());
-        match few && points && r.success.iter().chain(&r.failure).all(small) {
-            true => inline_result(self.read_txn_from(&InlineReader::new(&self.backend), r)),
-            false => None,
+        if !r.success.iter().chain(&r.failure).all(is_small_range) {
+            return None;
         }
+
+        inline_result(self.read_txn_from(&InlineReader::new(&self.backend), r))
     }
 
     fn read_txn_from<R: RecordReader>(
@@ -327,17 +337,20 @@ impl Applied {
         r: &pb::TxnRequest,
     ) -> Result<pb::TxnResponse, R::Error> {
         let succeeded = compare_all(&self.keys, records, &r.compare, self.revision)?;
+
         let ops = if succeeded { &r.success } else { &r.failure };
         for op in ops {
             if let Some(pb::request_op::Request::RequestRange(r)) = &op.request {
                 check_txn_range(r, self.revision, self.compact_revision)?;
             }
         }
+
         let mut responses = Vec::with_capacity(ops.len());
         for op in ops {
             let Some(pb::request_op::Request::RequestRange(r)) = &op.request else {
                 return Err(Error::Fatal("a read-only txn contains a write".into()).into());
             };
+
             let mut range = self.range_from(records, r)?;
             range.header =
                 Some(pb::ResponseHeader { revision: self.revision.0, ..Default::default() });
@@ -345,6 +358,7 @@ impl Applied {
                 response: Some(pb::response_op::Response::ResponseRange(range)),
             });
         }
+
         Ok(pb::TxnResponse { header: Some(self.header()), succeeded, responses })
     }
 
@@ -361,18 +375,19 @@ impl Applied {
         let unimplemented = |text: &'static str| {
             Err(api::Error::Coded(api::Code::Unimplemented, text.into()).into())
         };
+
         if !is_default_order(r) {
             return unimplemented("RangeStream does not support custom sort orders");
         }
-        let filters =
-            [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
-        if filters.iter().any(|f| *f != 0) {
+        if has_revision_filters(r) {
             return unimplemented("RangeStream does not support revision filters");
         }
+
         let mut request = r.clone();
         if request.revision <= 0 {
             request.revision = self.revision.0;
         }
+
         // Start with 10 keys per response. If the sort target is not the key, return all keys in
         // one response: the result is then sorted by that target, so resuming after the last key
         // would lose pairs, as it does in Go etcd.
@@ -399,6 +414,7 @@ impl Applied {
         if let Some(stored) = self.hashes.iter().find(|h| h.revision == revision) {
             return Ok(*stored);
         }
+
         let at = if revision == Revision(0) { self.revision } else { revision };
         if revision > Revision(0) && at < self.compact_revision {
             return Err(api::Error::Compacted.into());
@@ -406,30 +422,37 @@ impl Applied {
         if at > self.revision {
             return Err(api::Error::FutureRev.into());
         }
+
         let everything = Bytes::from_static(&[0]);
-        let any_live =
-            self.keys.live(Span { key: &everything, end: &everything }, at).next().is_some();
+        let all_keys = Span { key: &everything, end: &everything };
+        let any_live = self.keys.live(all_keys, at).next().is_some();
+
         let mut hasher = KvHasher::new(at, self.compact_revision);
         let mut revisions = self.backend.revisions(Rev::default())?;
         while let Some((rev, tombstone, value)) = revisions.advance()? {
             if rev.main > at {
                 break;
             }
+
             yield_hook(value.len());
             let keep = || -> Result<bool, Error> {
                 let history = self.keys.get(&key_of(&value)?);
-                Ok(history.and_then(|h| h.at(at)).is_some_and(|i| i.rev == rev && i.version > 0))
+                let item = history.and_then(|history| history.at(at));
+                Ok(item.is_some_and(|item| item.rev == rev && item.version > 0))
             };
             hasher.add(&RecordInfo::of(rev, tombstone, &value), any_live, keep)?;
         }
+
         Ok(hasher.finish())
     }
 
     /// Computes the CRC-32C of all buckets for the Hash RPC.
     pub fn hash(&self, yield_hook: YieldHook<'_>) -> Result<u32, Error> {
         use crate::schema;
+
         let mut crc = 0;
         let mut add = |bytes: &[u8]| crc = crc32c::crc32c_append(crc, bytes);
+
         for bucket in schema::BUCKETS {
             add(bucket.as_bytes());
             if bucket == schema::KEY {
@@ -441,7 +464,9 @@ impl Applied {
                 }
                 continue;
             }
+
             for (key, value) in self.backend.pairs(bucket)? {
+                // Skip the metadata that may differ between members with the same contents.
                 let local = [schema::CONSISTENT_INDEX, schema::TERM, schema::STORAGE_VERSION];
                 if bucket != schema::META || !local.contains(&key.as_ref()) {
                     add(&key);
@@ -449,6 +474,7 @@ impl Applied {
                 }
             }
         }
+
         Ok(crc)
     }
 }
@@ -495,6 +521,7 @@ fn in_revision_order<R: RecordReader>(records: &R, found: Found<'_>) -> Vec<(Rev
     let mut order: Vec<_> =
         found.iter().map(|(_, item)| item.rev).zip(0..).inspect(|_| step()).collect();
     drop(found);
+
     order.sort_unstable_by(|a, b| {
         step();
         a.cmp(b)
@@ -506,6 +533,7 @@ fn load_all<R: RecordReader>(records: &R, found: Found<'_>) -> Result<Vec<KeyVal
     let mut step = step_counter(records);
     let mut kvs: Vec<KeyValue> =
         found.iter().map(|_| KeyValue::default()).inspect(|_| step()).collect();
+
     for (rev, position) in in_revision_order(records, found) {
         kvs[position] = load_at(records, rev)?;
     }
@@ -513,7 +541,8 @@ fn load_all<R: RecordReader>(records: &R, found: Found<'_>) -> Result<Vec<KeyVal
 }
 
 pub(crate) fn load_at<R: RecordReader>(records: &R, rev: Rev) -> Result<KeyValue, R::Error> {
-    Ok(decode_kv(&records.get_record(rev)?.ok_or_else(|| missing_revision(rev))?)?)
+    let record = records.get_record(rev)?.ok_or_else(|| missing_revision(rev))?;
+    Ok(decode_kv(&record)?)
 }
 
 pub(crate) fn missing_revision(rev: Rev) -> Error {
@@ -540,12 +569,19 @@ impl KvHasher {
         keep: impl FnOnce() -> Result<bool, Error>,
     ) -> Result<(), Error> {
         let RecordInfo { rev, tombstone, .. } = *record;
-        if rev.main > self.revision || filtering && rev.main <= self.compact_revision && !keep()? {
+        if rev.main > self.revision {
             return Ok(());
         }
+
+        let is_compacted = rev.main <= self.compact_revision;
+        if filtering && is_compacted && !keep()? {
+            return Ok(());
+        }
+
         if tombstone && rev.main == self.compact_revision {
             return Ok(());
         }
+
         self.crc = record.extend_crc(self.crc);
         Ok(())
     }
@@ -572,6 +608,13 @@ pub(crate) fn range<R: RecordReader>(
 /// Returns whether the request uses the default sort order (`IsDefaultOrdering` in Go etcd).
 fn is_default_order(r: &pb::RangeRequest) -> bool {
     r.sort_order == 0 || r.sort_order == 1 && r.sort_target == 0
+}
+
+/// Returns whether the request filters by mod or create revision.
+fn has_revision_filters(r: &pb::RangeRequest) -> bool {
+    let filters =
+        [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
+    filters.iter().any(|filter| *filter != 0)
 }
 
 fn sorts_by_value(r: &pb::RangeRequest) -> bool {
@@ -637,16 +680,15 @@ fn find<'a, R: RecordReader>(
     if r.count_only {
         return (PartialRange { response, counted: false }, Vec::new());
     }
-    let limit = limit(r);
-    let filters =
-        [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
-    let filtered = filters.iter().any(|f| *f != 0);
+
     // With the default order and no filters, only the first `limit + 1` keys are fetched, even if
     // the sort target is not the key.
+    let limit = limit(r);
     let fetch = match limit {
-        Some(limit) if is_default_order(r) && !filtered => limit + 1,
+        Some(limit) if is_default_order(r) && !has_revision_filters(r) => limit + 1,
         _ => usize::MAX,
     };
+
     let mut step = step_counter(records);
     let mut live = keys.live(span, at).take(fetch).inspect(|_| step());
     let mut found: Found<'_> = live.by_ref().take(LARGE_RANGE_KEYS).collect();
@@ -656,26 +698,31 @@ fn find<'a, R: RecordReader>(
         found.reserve_exact(keys.count(span).min(fetch).saturating_sub(LARGE_RANGE_KEYS));
         found.extend(live);
     }
+
     let counted = found.len() < fetch;
     response.count = found.len() as i64;
     found.retain(|(_, item)| passes_filters(r, item));
     response.more = limit.is_some_and(|l| found.len() > l);
+
     if sorts_by_value(r) {
         return (PartialRange { response, counted }, found);
     }
-    let (target, descending) = (r.sort_target(), r.sort_order == 2);
+
+    let target = r.sort_target();
+    let is_descending = r.sort_order == 2;
     let number = |item: &Item| match target {
         SortTarget::Version => item.version,
         SortTarget::Create => item.created.0,
         SortTarget::Mod => item.rev.main.0,
         SortTarget::Key | SortTarget::Value => 0,
     };
-    match (target, descending) {
+    match (target, is_descending) {
         (SortTarget::Key, false) => {}
         (SortTarget::Key, true) => found.reverse(),
         (_, false) => found.sort_by_key(|(_, item)| number(item)),
         (_, true) => found.sort_by_key(|(_, item)| std::cmp::Reverse(number(item))),
     }
+
     found.truncate(limit.unwrap_or(usize::MAX));
     (PartialRange { response, counted }, found)
 }
@@ -693,16 +740,21 @@ fn fill<R: RecordReader>(
             |a, b| if r.sort_order == 2 { b.value.cmp(&a.value) } else { a.value.cmp(&b.value) },
         );
         kvs.truncate(limit(r).unwrap_or(usize::MAX));
+
         if r.keys_only {
-            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+            for kv in &mut kvs {
+                kv.value = Bytes::new();
+            }
         }
         response.kvs = kvs;
         return Ok(());
     }
+
     if !r.keys_only {
         response.kvs = load_all(records, found)?;
         return Ok(());
     }
+
     response.kvs = found.into_iter().map(without_value).collect();
     Ok(())
 }
@@ -717,10 +769,10 @@ pub(crate) fn check_txn_range(
     if Revision(r.revision) > revision {
         return Err(api::Error::FutureRev.into());
     }
-    match r.revision != 0 && Revision(r.revision) < compacted {
-        true => Err(api::Error::Compacted.into()),
-        false => Ok(()),
+    if r.revision != 0 && Revision(r.revision) < compacted {
+        return Err(api::Error::Compacted.into());
     }
+    Ok(())
 }
 
 /// Returns whether all compares of a txn succeed at revision `at`.
@@ -737,15 +789,18 @@ pub(crate) fn compare_all<R: RecordReader>(
         let needs_record =
             [pb::compare::CompareTarget::Value as i32, pb::compare::CompareTarget::Lease as i32]
                 .contains(&c.target);
-        let mut any = false;
+
+        let mut has_keys = false;
         for (_, item) in keys.live(span, at) {
-            any = true;
+            has_keys = true;
             let kv = if needs_record { load(records, &item)? } else { item.without_value() };
             if !compare_one(c, &kv) {
                 return Ok(false);
             }
         }
-        if !any {
+
+        // If no key exists, a value compare fails and the other targets compare against zero.
+        if !has_keys {
             if c.target == pb::compare::CompareTarget::Value as i32 {
                 return Ok(false);
             }
@@ -759,6 +814,7 @@ pub(crate) fn compare_all<R: RecordReader>(
 
 fn compare_one(c: &pb::Compare, kv: &KeyValue) -> bool {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+
     let union = c.target_union.as_ref();
     let ordering = match CompareTarget::try_from(c.target) {
         Ok(CompareTarget::Value) => {
@@ -769,23 +825,24 @@ fn compare_one(c: &pb::Compare, kv: &KeyValue) -> bool {
             kv.value.cmp(&operand)
         }
         Ok(CompareTarget::Create) => {
-            kv.create_revision.cmp(&if let Some(TargetUnion::CreateRevision(v)) = union {
-                *v
-            } else {
-                0
-            })
+            let operand = if let Some(TargetUnion::CreateRevision(v)) = union { *v } else { 0 };
+            kv.create_revision.cmp(&operand)
         }
         Ok(CompareTarget::Mod) => {
-            kv.mod_revision.cmp(&if let Some(TargetUnion::ModRevision(v)) = union { *v } else { 0 })
+            let operand = if let Some(TargetUnion::ModRevision(v)) = union { *v } else { 0 };
+            kv.mod_revision.cmp(&operand)
         }
         Ok(CompareTarget::Version) => {
-            kv.version.cmp(&if let Some(TargetUnion::Version(v)) = union { *v } else { 0 })
+            let operand = if let Some(TargetUnion::Version(v)) = union { *v } else { 0 };
+            kv.version.cmp(&operand)
         }
         Ok(CompareTarget::Lease) => {
-            kv.lease.cmp(&if let Some(TargetUnion::Lease(v)) = union { *v } else { 0 })
+            let operand = if let Some(TargetUnion::Lease(v)) = union { *v } else { 0 };
+            kv.lease.cmp(&operand)
         }
         Err(_) => std::cmp::Ordering::Equal,
     };
+
     match CompareResult::try_from(c.result) {
         Ok(CompareResult::Equal) => ordering.is_eq(),
         Ok(CompareResult::NotEqual) => ordering.is_ne(),
@@ -838,11 +895,14 @@ impl RangeStream {
         if self.done {
             return Ok(None);
         }
+
         let never_cancel = |bytes| {
             yield_hook(bytes);
             true
         };
-        self.read(applied, &applied.throttled_reader(&never_cancel), &self.next_request()).map(Some)
+        let records = applied.throttled_reader(&never_cancel);
+        let request = self.next_request();
+        self.read(applied, &records, &request).map(Some)
     }
 
     /// Returns the stream's next response if it is small and needs no blocking disk read, as in
@@ -873,9 +933,9 @@ impl RangeStream {
         let at = applied.read_revision(r.revision)?;
         let mut part = partial_range(&applied.keys, records, r, at)?;
         self.sent += part.response.kvs.len() as i64;
-        let exhausted =
-            !part.response.more || self.sent >= self.request.limit && self.request.limit > 0;
-        if exhausted {
+
+        let has_reached_limit = self.request.limit > 0 && self.sent >= self.request.limit;
+        if !part.response.more || has_reached_limit {
             self.done = true;
             part.response.header = Some(self.header);
             // Like Go etcd, compute the total `count` only for the stream's last response.
@@ -883,6 +943,7 @@ impl RangeStream {
             part.response.count += self.sent - part.response.kvs.len() as i64;
             return Ok(part.response);
         }
+
         let mut response = part.response;
         let size = response.encoded_len();
         if size < self.max / 2 {
@@ -890,12 +951,16 @@ impl RangeStream {
         } else if size > self.max.saturating_mul(2) {
             self.chunk = (self.chunk / 2).max(1);
         }
+
+        // Resume at the smallest key that sorts after the last one returned.
         if let Some(last) = response.kvs.last() {
             let mut next = last.key.to_vec();
             next.push(0);
             self.request.key = next.into();
         }
-        (response.more, response.count) = (false, 0);
+
+        response.more = false;
+        response.count = 0;
         Ok(response)
     }
 }
@@ -917,25 +982,34 @@ impl History for Applied {
         max_bytes: usize,
         visit: EventVisitor<'_>,
     ) -> Result<Revision, Error> {
-        let (mut main, mut count, mut bytes) = (Revision(0), 0, 0);
+        let mut main = Revision(0);
+        let mut count = 0;
+        let mut bytes = 0;
+
         let mut revisions = self.backend.revisions(Rev { main: from, sub: 0 })?;
         while let Some((rev, tombstone, value)) = revisions.advance()? {
             if rev.main > to {
                 break;
             }
+
+            // The limits apply only between main revisions, so that a txn is never split.
             if rev.main != main {
                 if count >= max_revisions || bytes > max_bytes {
                     return Ok(main);
                 }
-                (main, count) = (rev.main, count + 1);
+                main = rev.main;
+                count += 1;
             }
+
             bytes += value.len();
             let kv = Arc::new(KeyValue { mod_revision: rev.main.0, ..decode_kv(&value)? });
-            visit(match tombstone {
+            let event = match tombstone {
                 true => Event::Delete { kv, prev: Prev::Unknown },
                 false => Event::Put { kv, prev: Prev::Unknown },
-            })?;
+            };
+            visit(event)?;
         }
+
         Ok(to)
     }
 
@@ -943,13 +1017,15 @@ impl History for Applied {
         if revision < self.compact_revision {
             return Ok(None);
         }
+
         let key = Bytes::copy_from_slice(key);
         match self.keys.get(&key).and_then(|h| h.at(revision)) {
             // Read the value with `scan_reader`, which does not cache leaf pages, because an
             // unsynced watcher needs each old value only once.
             Some(item) if item.version > 0 => {
                 let record = self.backend.scan_reader()?.get_record(item.rev)?;
-                Ok(Some(Arc::new(decode_kv(&record.ok_or_else(|| missing_revision(item.rev))?)?)))
+                let record = record.ok_or_else(|| missing_revision(item.rev))?;
+                Ok(Some(Arc::new(decode_kv(&record)?)))
             }
             _ => Ok(None),
         }

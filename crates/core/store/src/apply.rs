@@ -234,9 +234,10 @@ impl Store {
         is_awaited: impl FnOnce(u64) -> bool,
     ) -> Result<Option<ApplyResult>, Error> {
         assert!(self.partial.is_none(), "the previous entry is still partially applied");
-        let old = entry.index <= self.state.index;
+
+        let is_applied = entry.index <= self.state.index;
         if entry.data.is_empty() {
-            self.advance(entry, old);
+            self.advance(entry, is_applied);
             let effects = vec![Effect::EmptyEntry { term: entry.term }];
             return Ok(Some(ApplyResult {
                 deleted: 0,
@@ -245,9 +246,10 @@ impl Store {
                 effects,
             }));
         }
+
         // The backend already reflects this entry, so its contents do not matter and no client
         // waits for it.
-        if old {
+        if is_applied {
             return Ok(Some(ApplyResult {
                 deleted: 0,
                 request_id: None,
@@ -255,27 +257,36 @@ impl Store {
                 effects: Vec::new(),
             }));
         }
+
         let request = entry::request(entry).map_err(|e| e.in_log(entry))?;
-        let id = request
-            .header
-            .as_ref()
-            .map_or(request.id, |h| if request.id != 0 { request.id } else { h.id });
+        let id = match &request.header {
+            Some(header) if request.id == 0 => header.id,
+            _ => request.id,
+        };
         self.is_awaited = is_awaited(id);
         let fingerprint = self.fingerprint(id, &entry.data);
+
         let mut effects = Vec::new();
-        let before = std::mem::replace(&mut self.state.term, entry.term);
+        let previous_term = self.state.term;
+        self.state.term = entry.term;
         let kind = Kind::of(&request);
         let reply = match self.dispatch(request, entry.index, &mut effects) {
             Ok(Dispatched::Deletion(deletion)) => {
                 let is_long = deletion.keys.len() > deletion.step(keys_max);
-                let (index, term) = (entry.index, entry.term);
-                self.partial =
-                    Some(PartialApply { deletion, index, term, request_id: id, fingerprint, kind });
+                self.partial = Some(PartialApply {
+                    deletion,
+                    index: entry.index,
+                    term: entry.term,
+                    request_id: id,
+                    fingerprint,
+                    kind,
+                });
+
                 if is_long {
                     // The deletion needs several steps. Restore the term and return before deleting
                     // anything, so that the caller can first publish the state left by the earlier
                     // entries.
-                    self.state.term = before;
+                    self.state.term = previous_term;
                     return Ok(None);
                 }
                 return self.resume_apply(keys_max);
@@ -284,13 +295,17 @@ impl Store {
             Err(Error::Refused(e)) => Err(e),
             Err(fatal) => return Err(fatal),
         };
-        if let Some(error) = reply.as_ref().err().filter(|e| **e != api::Error::Compacted) {
+
+        if let Err(error) = &reply
+            && *error != api::Error::Compacted
+        {
             let request = format!("header:<ID:{id}> {}", Kind::NAMES[kind as usize]);
             tracing::warn!(request, %error, "failed to apply request");
         }
+
         self.counts.record_apply(kind, reply.as_ref().map(drop));
         self.state.fingerprint = fingerprint;
-        self.advance(entry, old);
+        self.advance(entry, is_applied);
         Ok(Some(ApplyResult { deleted: 0, request_id: Some(id), reply, effects }))
     }
 
@@ -309,25 +324,30 @@ impl Store {
     pub fn resume_apply(&mut self, keys_max: usize) -> Result<Option<ApplyResult>, Error> {
         let mut partial =
             self.partial.take().expect("resume_apply requires a partially applied entry");
-        let before = partial.deletion.keys.len();
+        let keys_left = partial.deletion.keys.len();
+
         self.state.term = partial.term;
-        if !self.delete_batch(&mut partial.deletion, keys_max)? {
+        let is_done = self.delete_batch(&mut partial.deletion, keys_max)?;
+        if !is_done {
             self.partial = Some(partial);
             return Ok(None);
         }
+
         let PartialApply { deletion, index, request_id, fingerprint, kind, .. } = partial;
         let mut effects = Vec::new();
         let reply = Ok(self.finish_deletion(deletion, &mut effects));
+
         self.counts.record_apply(kind, reply.as_ref().map(drop));
         self.state.index = index;
         self.state.fingerprint = fingerprint;
         self.record_digest();
         self.end_delta();
-        Ok(Some(ApplyResult { deleted: before, request_id: Some(request_id), reply, effects }))
+
+        Ok(Some(ApplyResult { deleted: keys_left, request_id: Some(request_id), reply, effects }))
     }
 
-    fn advance(&mut self, entry: &Entry, old: bool) {
-        if !old {
+    fn advance(&mut self, entry: &Entry, is_applied: bool) {
+        if !is_applied {
             self.state.index = entry.index;
             self.state.term = entry.term;
             self.record_digest();
@@ -362,36 +382,44 @@ impl Store {
         if crate::auth::needs_admin(&r) {
             self.state.auth().check_admin(&claim)?;
         }
-        let corrupt = self.has_alarm(pb::AlarmType::Corrupt);
-        let full = self.has_alarm(pb::AlarmType::Nospace);
-        let data = r.put.is_some()
+
+        let is_corrupt = self.has_alarm(pb::AlarmType::Corrupt);
+        let is_full = self.has_alarm(pb::AlarmType::Nospace);
+        let touches_data = r.put.is_some()
             || r.range.is_some()
             || r.delete_range.is_some()
             || r.txn.is_some()
             || r.compaction.is_some()
             || r.lease_grant.is_some()
             || r.lease_revoke.is_some();
-        if corrupt && data {
+        if is_corrupt && touches_data {
             return Err(api::Error::Corrupt.into());
         }
+
         let cost = validate::cost(&r);
-        if full && cost > 0 {
+        if is_full && cost > 0 {
             return Err(api::Error::NoSpace.into());
         }
+
         self.check_permission(&r, &claim)?;
-        let within_quota = self.options.quota_bytes <= 0
+
+        // Measure before executing the request, which changes the size in use.
+        let is_within_quota = self.options.quota_bytes <= 0
             || cost == 0
             || self.size_in_use() + cost < self.options.quota_bytes;
+
         if let Some(r) = &r.delete_range {
             return Ok(Dispatched::Deletion(self.delete_range(r)));
         }
         if let Some(r) = &r.lease_revoke {
             return self.lease_revoke(LeaseId(r.id)).map(Dispatched::Deletion);
         }
+
         let reply = self.dispatch_store(r, &claim, index, effects)?;
+
         // As in Go etcd, a write that exceeds the quota at apply time takes effect, but the client
         // receives `NoSpace`.
-        if within_quota {
+        if is_within_quota {
             Ok(Dispatched::Done(Box::new(reply)))
         } else {
             Err(api::Error::NoSpace.into())
@@ -417,8 +445,11 @@ impl Store {
         if let Some(r) = &r.txn {
             return self.state.check_txn(claim, r);
         }
-        let revoked = r.lease_revoke.as_ref();
-        revoked.map_or(Ok(()), |r| self.state.check_lease(claim, LeaseId(r.id), AccessType::Write))
+
+        if let Some(r) = &r.lease_revoke {
+            return self.state.check_lease(claim, LeaseId(r.id), AccessType::Write);
+        }
+        Ok(())
     }
 
     fn dispatch_store(
@@ -438,9 +469,11 @@ impl Store {
             self.counts.ranges += 1;
             return self.state.range(&r).map(Reply::Range);
         }
+
         if let Some(r) = r.compaction {
             return self.compact(&r);
         }
+
         if let Some(r) = r.lease_grant {
             return self.lease_grant(&r, effects);
         }
@@ -448,9 +481,11 @@ impl Store {
             self.lease_checkpoint(&r, effects);
             return Ok(Reply::LeaseCheckpoint);
         }
+
         if let Some(r) = r.alarm {
             return Ok(Reply::Alarm(self.alarm(&r, effects)));
         }
+
         if let Some(r) = r.cluster_version_set {
             self.set_cluster_version(&r.ver, effects);
             return Ok(Reply::ClusterVersion);
@@ -463,17 +498,16 @@ impl Store {
         if let Some(r) = r.downgrade_info_set {
             let target_version = if r.enabled { r.ver } else { String::new() };
             let downgrade = Downgrade { target_version, enabled: r.enabled };
-            self.set(
-                schema::CLUSTER,
-                schema::DOWNGRADE,
-                Some(crate::members::go_json(&downgrade).into()),
-            );
+            let json = crate::members::go_json(&downgrade);
+            self.set(schema::CLUSTER, schema::DOWNGRADE, Some(json.into()));
             self.state.downgrade = Arc::new(downgrade);
             return Ok(Reply::Downgrade);
         }
+
         if r.downgrade_version_test.is_some() {
             return Ok(Reply::Empty);
         }
+
         match self.dispatch_auth(r, claim, index, effects) {
             Some(done) => Ok(done?),
             None => {
@@ -493,19 +527,26 @@ impl Store {
     fn delete_batch(&mut self, deletion: &mut Deletion, keys_max: usize) -> Result<bool, Error> {
         let step = deletion.step(keys_max);
         let Deletion { keys, prev_kv, response, sub, events, prev_budget, .. } = deletion;
-        let mut w = WriteTxn {
+        let mut txn = WriteTxn {
             events: std::mem::take(events),
             sub: *sub,
             prev_budget: *prev_budget,
             ..self.write_txn()
         };
+
         for key in keys.take(step) {
-            response.prev_kvs.extend(w.delete(&key, *prev_kv)?);
+            let prev = txn.delete(&key, *prev_kv)?;
+            response.prev_kvs.extend(prev);
         }
+
         let is_done = keys.as_slice().is_empty();
-        match is_done {
-            true => w.finish(),
-            false => (*sub, *prev_budget, *events) = (w.sub, w.prev_budget, w.events),
+        if is_done {
+            txn.finish();
+        } else {
+            // The next step continues the same write transaction.
+            *sub = txn.sub;
+            *prev_budget = txn.prev_budget;
+            *events = txn.events;
         }
         Ok(is_done)
     }
@@ -517,9 +558,11 @@ impl Store {
             self.counts.deletes += 1;
             return Reply::DeleteRange(pb::DeleteRangeResponse { header, ..deletion.response });
         };
+
         self.state.leases.remove(&id);
         self.contents.toggle_lease(id);
         self.set(schema::LEASE, &id.0.to_be_bytes(), None);
+
         self.counts.leases_revoked += 1;
         effects.push(Effect::LeaseRevoked { id });
         Reply::LeaseRevoke(pb::LeaseRevokeResponse { header })
@@ -527,9 +570,11 @@ impl Store {
 
     fn put(&mut self, r: &pb::PutRequest) -> Result<pb::PutResponse, Error> {
         self.check_put(r)?;
-        let mut w = self.write_txn();
-        let mut response = w.put(r)?;
-        w.finish();
+
+        let mut txn = self.write_txn();
+        let mut response = txn.put(r)?;
+        txn.finish();
+
         response.header = Some(self.state.header());
         Ok(response)
     }
@@ -538,11 +583,12 @@ impl Store {
         if r.lease != 0 && self.state.leases.get(&LeaseId(r.lease)).is_none() {
             return Err(api::Error::LeaseNotFound.into());
         }
-        let missing = || self.state.keys.get(&r.key).is_none_or(|h| h.last.version == 0);
-        match (r.ignore_value || r.ignore_lease) && missing() {
-            true => Err(api::Error::KeyNotFound.into()),
-            false => Ok(()),
+
+        let needs_existing_key = r.ignore_value || r.ignore_lease;
+        if needs_existing_key && self.state.keys.get(&r.key).is_none_or(|h| h.last.version == 0) {
+            return Err(api::Error::KeyNotFound.into());
         }
+        Ok(())
     }
 
     fn delete_range(&self, r: &pb::DeleteRangeRequest) -> Deletion {
@@ -561,10 +607,15 @@ impl Store {
         // is atomic.
         let path = self.compare_to_path(r)?;
         self.check_ops(r, &path, &mut Spans::default())?;
-        self.counts.txns += u64::from(path.ops(r).len() > 1);
-        let mut w = self.write_txn();
-        let mut response = w.txn(r, &path)?;
-        w.finish();
+
+        if path.ops(r).len() > 1 {
+            self.counts.txns += 1;
+        }
+
+        let mut txn = self.write_txn();
+        let mut response = txn.txn(r, &path)?;
+        txn.finish();
+
         response.header = Some(self.state.header());
         Ok(response)
     }
@@ -572,11 +623,13 @@ impl Store {
     fn compare_to_path(&self, r: &pb::TxnRequest) -> Result<TxnPath, Error> {
         let succeeded =
             compare_all(&self.state.keys, &self.state.backend, &r.compare, self.state.revision)?;
+
         let ops = if succeeded { &r.success } else { &r.failure };
         let nested = ops.iter().filter_map(|op| match &op.request {
             Some(Op::RequestTxn(r)) => Some(self.compare_to_path(r)),
             _ => None,
         });
+
         Ok(TxnPath { succeeded, nested: nested.collect::<Result<_, _>>()? })
     }
 
@@ -610,23 +663,28 @@ impl Store {
                 None => {}
             }
         }
+
         Ok(())
     }
 
     fn compact(&mut self, r: &pb::CompactionRequest) -> Result<Reply, Error> {
-        if Revision(r.revision) <= self.state.compact_revision {
+        let revision = Revision(r.revision);
+        if revision <= self.state.compact_revision {
             return Err(api::Error::Compacted.into());
         }
-        if Revision(r.revision) > self.state.revision {
+        if revision > self.state.revision {
             return Err(api::Error::FutureRev.into());
         }
-        let previous = self.state.compact_revision;
-        let bytes = schema::revision_key(Rev { main: Revision(r.revision), sub: 0 }, false);
+
+        let bytes = schema::revision_key(Rev { main: revision, sub: 0 }, false);
         failpoint::point!("compactBeforeCommitScheduledCompact");
         self.set(schema::META, schema::SCHEDULED_COMPACTION, Some(bytes.into()));
         failpoint::point!("compactAfterCommitScheduledCompact");
-        self.state.compact_revision = Revision(r.revision);
-        self.begin_compaction(Revision(r.revision), Some(previous));
+
+        let previous = self.state.compact_revision;
+        self.state.compact_revision = revision;
+        self.begin_compaction(revision, Some(previous));
+
         let response = pb::CompactionResponse { header: Some(self.state.header()) };
         Ok(Reply::Compact { response, physical: r.physical })
     }
@@ -644,17 +702,19 @@ impl Store {
         if r.ttl > LEASE_TTL_MAX {
             return Err(api::Error::LeaseTTLTooLarge.into());
         }
-        if self.state.leases.get(&LeaseId(r.id)).is_some() {
+        let id = LeaseId(r.id);
+        if self.state.leases.get(&id).is_some() {
             return Err(api::Error::LeaseExist.into());
         }
+
         let ttl = r.ttl.max(self.options.min_lease_ttl);
-        self.state
-            .leases
-            .insert(&LeaseId(r.id), Lease { ttl, remaining_ttl: 0, keys: Tree::default() });
-        self.save_lease(LeaseId(r.id));
-        self.contents.toggle_lease(LeaseId(r.id));
+        self.state.leases.insert(&id, Lease { ttl, remaining_ttl: 0, keys: Tree::default() });
+        self.save_lease(id);
+        self.contents.toggle_lease(id);
+
         self.counts.record_grant(ttl);
-        effects.push(Effect::LeaseGranted { id: LeaseId(r.id), ttl });
+        effects.push(Effect::LeaseGranted { id, ttl });
+
         let header = Some(self.state.header());
         Ok(Reply::LeaseGrant(pb::LeaseGrantResponse {
             header,
@@ -666,10 +726,9 @@ impl Store {
 
     fn save_lease(&mut self, id: LeaseId) {
         if let Some(lease) = self.state.leases.get(&id) {
-            let bytes =
-                leasepb::Lease { id: id.0, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl }
-                    .encode_to_vec();
-            self.set(schema::LEASE, &id.0.to_be_bytes(), Some(bytes.into()));
+            let record =
+                leasepb::Lease { id: id.0, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl };
+            self.set(schema::LEASE, &id.0.to_be_bytes(), Some(record.encode_to_vec().into()));
         }
     }
 
@@ -679,32 +738,37 @@ impl Store {
     }
 
     fn lease_checkpoint(&mut self, r: &pb::LeaseCheckpointRequest, effects: &mut Vec<Effect>) {
-        let known = self.state.cluster_version.as_deref().and_then(api::version::Version::parse);
-        let persist = self.options.lease_checkpoint_persist
-            || known.is_some_and(|v| (v.major, v.minor) >= (3, 6));
-        for c in &r.checkpoints {
-            if self.state.leases.get(&LeaseId(c.id)).is_none() {
+        let version = self.state.cluster_version.as_deref().and_then(api::version::Version::parse);
+        let should_persist = self.options.lease_checkpoint_persist
+            || version.is_some_and(|v| (v.major, v.minor) >= (3, 6));
+
+        for checkpoint in &r.checkpoints {
+            let id = LeaseId(checkpoint.id);
+            if self.state.leases.get(&id).is_none() {
                 continue;
             }
-            self.with_lease(LeaseId(c.id), |lease| lease.remaining_ttl = c.remaining_ttl);
-            if persist {
-                self.save_lease(LeaseId(c.id));
+
+            self.with_lease(id, |lease| lease.remaining_ttl = checkpoint.remaining_ttl);
+            if should_persist {
+                self.save_lease(id);
             }
-            effects
-                .push(Effect::LeaseCheckpointed { id: LeaseId(c.id), remaining: c.remaining_ttl });
+            effects.push(Effect::LeaseCheckpointed { id, remaining: checkpoint.remaining_ttl });
         }
     }
 
     fn alarm(&mut self, r: &pb::AlarmRequest, effects: &mut Vec<Effect>) -> pb::AlarmResponse {
         use pb::alarm_request::AlarmAction;
+
         let alarm_key = (MemberId(r.member_id), r.alarm);
-        let none = r.alarm == pb::AlarmType::None as i32;
+        let has_no_type = r.alarm == pb::AlarmType::None as i32;
         let found: Vec<(MemberId, i32)> = match AlarmAction::try_from(r.action) {
             Ok(AlarmAction::Get) => {
-                self.state.alarms.iter().filter(|a| none || a.1 == r.alarm).copied().collect()
+                let alarms = self.state.alarms.iter();
+                alarms.filter(|(_, alarm)| has_no_type || *alarm == r.alarm).copied().collect()
             }
-            Ok(AlarmAction::Activate) if !none => {
-                if Arc::make_mut(&mut self.state.alarms).insert(alarm_key) {
+            Ok(AlarmAction::Activate) if !has_no_type => {
+                let is_new = Arc::make_mut(&mut self.state.alarms).insert(alarm_key);
+                if is_new {
                     self.save_alarm(alarm_key, true);
                     effects.push(Effect::AlarmsChanged);
                 }
@@ -719,6 +783,7 @@ impl Store {
             // Go etcd crashes on an unknown action. Return an empty response instead.
             _ => Vec::new(),
         };
+
         let alarms = found
             .into_iter()
             .map(|(member_id, alarm)| pb::AlarmMember { member_id: member_id.0, alarm })
@@ -729,6 +794,7 @@ impl Store {
     fn save_alarm(&mut self, (member_id, alarm): (MemberId, i32), on: bool) {
         let key = pb::AlarmMember { member_id: member_id.0, alarm }.encode_to_vec();
         self.set(schema::ALARM, &key, on.then(Bytes::new));
+
         // Log the alarm change in the words of Go etcd 3.5. Later releases log nothing when an
         // alarm changes.
         let alarm = pb::AlarmType::try_from(alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
@@ -743,18 +809,18 @@ impl Store {
     fn set_cluster_version(&mut self, version: &str, effects: &mut Vec<Effect>) {
         let from = self.state.cluster_version.as_deref().map(str::to_owned);
         self.state.cluster_version = Some(version.into());
-        self.set(
-            schema::CLUSTER,
-            schema::CLUSTER_VERSION,
-            Some(Bytes::copy_from_slice(version.as_bytes())),
-        );
+        let value = Bytes::copy_from_slice(version.as_bytes());
+        self.set(schema::CLUSTER, schema::CLUSTER_VERSION, Some(value));
+
         effects.push(Effect::ClusterVersionChanged { from, to: version.to_owned() });
     }
 
     fn set_attributes(&mut self, id: MemberId, name: String, client_urls: Vec<String>) {
         let Some(member) = Arc::make_mut(&mut self.state.members).get_mut(&id) else { return };
+
         member.name = name;
         member.client_urls = Some(client_urls);
+
         let json = member.json();
         self.set(schema::MEMBERS, format!("{id:x}").as_bytes(), Some(json.into()));
     }
@@ -765,18 +831,22 @@ impl Store {
     /// Returns `Fatal` if the change or its context cannot be decoded.
     pub fn apply_conf_change(&mut self, entry: &Entry) -> Result<ConfChangeResult, Error> {
         assert!(self.partial.is_none(), "the previous entry is still partially applied");
+
         let fatal = |e: &dyn std::fmt::Display| {
             Error::Fatal(format!("log entry {} contains an invalid conf change: {e}", entry.index))
         };
         let mut change = ConfChange::decode(entry.data.clone()).map_err(|e| fatal(&e))?;
         let request_id = change.id;
+
         if entry.index <= self.state.index {
             return Ok(ConfChangeResult { request_id, change: None, reply: Ok(()) });
         }
+
         let context = match change.kind {
             ConfChangeKind::RemoveNode => ChangeContext::default(),
             _ => serde_json::from_slice::<ChangeContext>(&change.context).map_err(|e| fatal(&e))?,
         };
+
         let reply = self.check_conf_change(&change, &context);
         match &reply {
             Ok(()) => {
@@ -788,6 +858,7 @@ impl Store {
                 change.node_id = MemberId::NONE;
             }
         }
+
         self.advance(entry, false);
         Ok(ConfChangeResult { request_id, change: Some(change), reply })
     }
@@ -802,10 +873,14 @@ impl Store {
         if self.state.removed.contains(&id) {
             return Err(api::Error::MemberNotFound);
         }
+
         let urls = context.member.peer_urls.as_deref().unwrap_or_default();
         let mut others = self.state.members.values().filter(|m| m.id != id);
-        let taken = others
-            .any(|m| m.peer_urls.as_deref().unwrap_or_default().iter().any(|u| urls.contains(u)));
+        let is_url_taken = others.any(|member| {
+            let member_urls = member.peer_urls.as_deref().unwrap_or_default();
+            member_urls.iter().any(|url| urls.contains(url))
+        });
+
         match change.kind {
             ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode if context.is_promote => {
                 match known {
@@ -825,7 +900,7 @@ impl Store {
             ConfChangeKind::RemoveNode if self.state.conf_state.voters == [id] => {
                 Err(api::Error::MemberNotEnoughStarted)
             }
-            _ if taken => Err(api::Error::PeerURLExist),
+            _ if is_url_taken => Err(api::Error::PeerURLExist),
             ConfChangeKind::AddLearnerNode if self.learners() >= self.options.max_learners => {
                 Err(api::Error::TooManyLearners)
             }
@@ -841,6 +916,7 @@ impl Store {
         let id = change.node_id;
         let hex = format!("{id:x}");
         let members = Arc::make_mut(&mut self.state.members);
+
         match change.kind {
             ConfChangeKind::RemoveNode => {
                 members.remove(&id);
@@ -854,13 +930,13 @@ impl Store {
                 return;
             }
             ConfChangeKind::UpdateNode => {
-                if let Some(m) = members.get_mut(&id) {
-                    m.peer_urls = context.member.peer_urls;
+                if let Some(member) = members.get_mut(&id) {
+                    member.peer_urls = context.member.peer_urls;
                 }
             }
             ConfChangeKind::AddNode if context.is_promote => {
-                if let Some(m) = members.get_mut(&id) {
-                    m.is_learner = false;
+                if let Some(member) = members.get_mut(&id) {
+                    member.is_learner = false;
                 }
             }
             ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode => {
@@ -868,6 +944,7 @@ impl Store {
                 members.insert(id, Member { id, is_learner, ..context.member });
             }
         }
+
         if let Some(json) = self.state.members.get(&id).map(Member::json) {
             self.set(schema::MEMBERS, hex.as_bytes(), Some(json.into()));
         }
@@ -907,15 +984,20 @@ impl WriteTxn<'_> {
     /// requires it (`needed`). For watchers alone, it is read only from memory, because a disk read
     /// here would stall all writes.
     fn old_value(&mut self, key: &Bytes, needed: bool) -> Result<Option<KeyValue>, Error> {
-        if needed || !self.store.capture_prev {
-            return if needed { self.current(key) } else { Ok(None) };
+        if needed {
+            return self.current(key);
+        }
+        if !self.store.capture_prev {
+            return Ok(None);
         }
         let Some(history) = self.store.state.keys.get(key).filter(|h| h.last.version > 0) else {
             return Ok(None);
         };
+
         let records = InlineReader::with_budget(&self.store.state.backend, self.prev_budget);
         let old = load_at(&records, history.last.rev);
         self.prev_budget = records.remaining();
+
         match old {
             Ok(kv) => Ok(Some(kv)),
             Err(InlineError::WouldBlock) => Ok(None),
@@ -926,11 +1008,15 @@ impl WriteTxn<'_> {
     fn put(&mut self, r: &pb::PutRequest) -> Result<pb::PutResponse, Error> {
         let key = Bytes::copy_from_slice(&r.key);
         let returns_prev_kv = r.prev_kv && self.store.is_awaited;
-        let old = self.old_value(&key, returns_prev_kv || r.ignore_value || r.ignore_lease)?;
-        let kept = old.as_ref();
-        let value = if r.ignore_value { kept.map(|o| o.value.clone()) } else { None };
-        let value = value.unwrap_or_else(|| Bytes::copy_from_slice(&r.value));
-        let lease = if r.ignore_lease { kept.map_or(0, |o| o.lease) } else { r.lease };
+        let needs_old = returns_prev_kv || r.ignore_value || r.ignore_lease;
+        let old = self.old_value(&key, needs_old)?;
+
+        let value = match &old {
+            Some(old) if r.ignore_value => old.value.clone(),
+            _ => Bytes::copy_from_slice(&r.value),
+        };
+        let lease = if r.ignore_lease { old.as_ref().map_or(0, |old| old.lease) } else { r.lease };
+
         let rev = self.next_rev();
         let mut kv = KeyValue {
             key: key.clone(),
@@ -939,20 +1025,24 @@ impl WriteTxn<'_> {
             lease,
             ..KeyValue::default()
         };
+
+        // The index fills in `create_revision` and `version`, so it must be updated first.
         self.store.state.keys.put(&key, rev, &mut kv);
         if kv.version == 1 {
             self.store.live_keys.add(&key);
         }
         self.store.set_record(rev, Record { tombstone: false, value: kv.encode_to_vec().into() });
         self.store.attach(&key, LeaseId(lease));
-        let prev = match kv.create_revision == kv.mod_revision {
-            true => Prev::None,
-            false => self.prev(old.as_ref())?,
-        };
+
+        let is_created = kv.create_revision == kv.mod_revision;
+        let prev = if is_created { Prev::None } else { self.prev(old.as_ref())? };
+
         self.store.counts.puts += 1;
         self.store.counts.put_bytes += (kv.key.len() + kv.value.len()) as u64;
         self.events.push(Event::Put { kv: Arc::new(kv), prev });
-        Ok(pb::PutResponse { header: None, prev_kv: old.filter(|_| returns_prev_kv) })
+
+        let prev_kv = if returns_prev_kv { old } else { None };
+        Ok(pb::PutResponse { header: None, prev_kv })
     }
 
     /// Returns the `prev_kv` for a watch event: the key's value at the previous main revision, even
@@ -961,7 +1051,11 @@ impl WriteTxn<'_> {
         if failpoint::mutant!("prevValueStale") {
             return Ok(Prev::None);
         }
-        let Some(kv) = old.filter(|_| self.store.capture_prev) else { return Ok(Prev::Unknown) };
+        if !self.store.capture_prev {
+            return Ok(Prev::Unknown);
+        }
+        let Some(kv) = old else { return Ok(Prev::Unknown) };
+
         if Revision(kv.mod_revision) < self.main {
             return Ok(Prev::Some(Arc::new(kv.clone())));
         }
@@ -977,8 +1071,10 @@ impl WriteTxn<'_> {
         let keys = self.store.live_keys(r, self.main);
         let mut response =
             pb::DeleteRangeResponse { deleted: keys.len() as i64, ..Default::default() };
+
         for key in &keys {
-            response.prev_kvs.extend(self.delete(key, r.prev_kv && self.store.is_awaited)?);
+            let prev = self.delete(key, r.prev_kv && self.store.is_awaited)?;
+            response.prev_kvs.extend(prev);
         }
         Ok(response)
     }
@@ -989,25 +1085,30 @@ impl WriteTxn<'_> {
         if self.store.state.keys.get(key).is_none_or(|h| h.last.version == 0) {
             return Ok(None);
         }
+
         let old = self.old_value(key, prev_kv)?;
         let rev = self.next_rev();
         self.store.state.keys.tombstone(key, rev);
         self.store.live_keys.remove(key);
+
         let tombstone = KeyValue { key: key.clone(), ..KeyValue::default() };
-        self.store
-            .set_record(rev, Record { tombstone: true, value: tombstone.encode_to_vec().into() });
+        let record = Record { tombstone: true, value: tombstone.encode_to_vec().into() };
+        self.store.set_record(rev, record);
         if !failpoint::mutant!("leaseNotDetached") {
             self.store.detach(key);
         }
+
         let kv = Arc::new(KeyValue { mod_revision: self.main.0, ..tombstone });
         let prev = self.prev(old.as_ref())?;
         self.events.push(Event::Delete { kv, prev });
-        Ok(old.filter(|_| prev_kv))
+
+        Ok(if prev_kv { old } else { None })
     }
 
     fn txn(&mut self, r: &pb::TxnRequest, path: &TxnPath) -> Result<pb::TxnResponse, Error> {
         let mut nested = path.nested.iter();
         let mut responses = Vec::new();
+
         for op in path.ops(r) {
             let op_response = match &op.request {
                 Some(Op::RequestRange(r)) => OpResponse::ResponseRange(self.range(r)?),
@@ -1036,6 +1137,7 @@ impl WriteTxn<'_> {
             };
             responses.push(pb::ResponseOp { response: Some(op_response) });
         }
+
         Ok(pb::TxnResponse { header: None, succeeded: path.succeeded, responses })
     }
 
@@ -1054,6 +1156,7 @@ impl WriteTxn<'_> {
         if !self.store.is_awaited {
             return Ok(pb::RangeResponse::default());
         }
+
         let current = self.revision();
         let at = if r.revision <= 0 { current } else { Revision(r.revision) };
         let mut response =

@@ -19,6 +19,7 @@ impl Store {
         if self.attached.get(key).is_some_and(|before| *before == lease) {
             return;
         }
+
         self.detach(key);
         if lease != LeaseId::NONE && self.state.leases.get(&lease).is_some() {
             self.with_lease(lease, |l| {
@@ -43,9 +44,10 @@ impl Store {
         let held = leases.flat_map(|(id, lease)| lease.keys.iter().map(|(key, _)| (key, *id)));
         let mut held: Vec<(&[u8], LeaseId)> = held.collect();
         held.sort_unstable();
-        match self.attached.iter().map(|(key, id)| (key, *id)).eq(held) {
-            true => Ok(()),
-            false => violation("the key-to-lease map does not match the leases' key sets".into()),
+
+        if !self.attached.iter().map(|(key, id)| (key, *id)).eq(held) {
+            return violation("the key-to-lease map does not match the leases' key sets".into());
         }
+        Ok(())
     }
 }

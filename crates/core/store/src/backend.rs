@@ -52,30 +52,27 @@ impl Layer {
 
     pub fn set_record(&mut self, rev: Rev, record: Record) {
         let new = pair_bytes(REVISION_BYTES, Some(&record.value));
-        let old = self
-            .revs
-            .insert(&rev, record)
-            .map_or(0, |old| pair_bytes(REVISION_BYTES, Some(&old.value)));
+        let replaced = self.revs.insert(&rev, record);
+        let old = replaced.map_or(0, |old| pair_bytes(REVISION_BYTES, Some(&old.value)));
         self.replace(old, new);
     }
 
     pub fn set(&mut self, bucket: &'static str, key: Bytes, value: Option<Bytes>) {
         let key_len = key.len();
         let new = pair_bytes(key_len, value.as_ref());
-        let old = self
-            .other
-            .insert(&(bucket, key), value)
-            .map_or(0, |old| pair_bytes(key_len, old.as_ref()));
+        let replaced = self.other.insert(&(bucket, key), value);
+        let old = replaced.map_or(0, |old| pair_bytes(key_len, old.as_ref()));
         self.replace(old, new);
     }
 
     /// Merges `newer` into this layer, overwriting existing entries.
     pub fn overlay(&mut self, newer: &Layer) {
-        newer.revs.iter().for_each(|(rev, record)| self.set_record(*rev, record.clone()));
-        newer
-            .other
-            .iter()
-            .for_each(|((bucket, key), value)| self.set(bucket, key.clone(), value.clone()));
+        for (rev, record) in newer.revs.iter() {
+            self.set_record(*rev, record.clone());
+        }
+        for ((bucket, key), value) in newer.other.iter() {
+            self.set(bucket, key.clone(), value.clone());
+        }
     }
 
     fn replace(&mut self, old: usize, new: usize) {
@@ -135,10 +132,11 @@ impl RecordReader for ThrottledReader<'_> {
 
     fn get_record(&self, rev: Rev) -> Result<Option<Bytes>, Error> {
         let value = self.backend.get_record(rev)?;
-        match (self.cancel_check)(value.as_ref().map_or(0, Bytes::len)) {
-            true => Ok(value),
-            false => Err(api::Error::Canceled.into()),
+        let should_continue = (self.cancel_check)(value.as_ref().map_or(0, Bytes::len));
+        if !should_continue {
+            return Err(api::Error::Canceled.into());
         }
+        Ok(value)
     }
 
     fn throttle(&self, bytes: usize) {
@@ -203,6 +201,7 @@ impl RecordReader for InlineReader<'_> {
 
     fn get_record(&self, rev: Rev) -> Result<Option<Bytes>, InlineError> {
         self.spend(InlineReader::LOOKUP_COST)?;
+
         let value = match self.backend.unflushed(rev) {
             Some(record) => Some(record.value.clone()),
             None => {
@@ -213,6 +212,7 @@ impl RecordReader for InlineReader<'_> {
                 }
             }
         };
+
         self.spend(value.as_ref().map_or(0, Bytes::len))?;
         Ok(value)
     }
@@ -251,12 +251,13 @@ impl Backend {
     }
 
     pub fn get(&self, bucket: &'static str, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let at = (bucket, Bytes::copy_from_slice(key));
+        let layer_key = (bucket, Bytes::copy_from_slice(key));
         for layer in [&self.active, &self.frozen] {
-            if let Some(value) = layer.other.get(&at) {
+            if let Some(value) = layer.other.get(&layer_key) {
                 return Ok(value.clone());
             }
         }
+
         Ok(self.view.get(bucket.as_bytes(), key)?)
     }
 
@@ -264,17 +265,18 @@ impl Backend {
     pub fn pairs(&self, bucket: &'static str) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let stored = self.view.range(bucket.as_bytes(), Bound::Unbounded, Bound::Unbounded)?;
         let mut pairs = stored.collect::<Result<std::collections::BTreeMap<_, _>, _>>()?;
+
         for layer in [&self.frozen, &self.active] {
             let from = (bucket, Bytes::new());
-            for ((_, key), value) in
-                layer.other.range_from(&from).take_while(|((b, _), _)| *b == bucket)
-            {
+            let changes = layer.other.range_from(&from).take_while(|((b, _), _)| *b == bucket);
+            for ((_, key), value) in changes {
                 match value {
-                    Some(value) => drop(pairs.insert(key.clone(), value.clone())),
-                    None => drop(pairs.remove(key)),
-                }
+                    Some(value) => pairs.insert(key.clone(), value.clone()),
+                    None => pairs.remove(key),
+                };
             }
         }
+
         Ok(pairs.into_iter().collect())
     }
 
@@ -283,12 +285,14 @@ impl Backend {
         let start = revision_key(from, false);
         let stored =
             self.view.range(schema::KEY.as_bytes(), Bound::Included(&start), Bound::Unbounded)?;
+
         let mut merged = Revisions {
             stored,
             layers: [self.active.revs.range_from(&from), self.frozen.revs.range_from(&from)],
             next_stored: None,
             next: [None, None],
         };
+
         merged.pull_stored()?;
         merged.next = [merged.layers[0].next(), merged.layers[1].next()];
         Ok(merged)
@@ -339,11 +343,13 @@ impl Revisions<'_> {
     /// Returns the next revision, or `None` at the end.
     pub fn advance(&mut self) -> Result<Option<(Rev, bool, Bytes)>, Error> {
         let heads = [
-            self.next[0].map(|(r, _)| *r),
-            self.next[1].map(|(r, _)| *r),
-            self.next_stored.as_ref().map(|s| s.0),
+            self.next[0].map(|(rev, _)| *rev),
+            self.next[1].map(|(rev, _)| *rev),
+            self.next_stored.as_ref().map(|(rev, ..)| *rev),
         ];
         let Some(rev) = heads.iter().flatten().min().copied() else { return Ok(None) };
+
+        // Advance every source that is at `rev`, oldest first, so that the newest one wins.
         let mut found = None;
         if heads[2] == Some(rev) {
             found = self.next_stored.take();
@@ -357,6 +363,7 @@ impl Revisions<'_> {
                 self.next[i] = self.layers[i].next();
             }
         }
+
         Ok(found)
     }
 }

@@ -53,6 +53,7 @@ impl Write {
         use schema::{AUTH, AUTH_ROLES, AUTH_USERS, KEY, LEASE, MEMBERS, META};
         let buckets = [KEY, LEASE, AUTH, AUTH_ROLES, AUTH_USERS, META, MEMBERS];
         let bucket = buckets.into_iter().find(|name| *name == bucket)?;
+
         let is_included = match bucket {
             KEY => value.is_some() && schema::parse_revision(&key).is_some(),
             META => key == schema::SCHEDULED_COMPACTION,
@@ -101,7 +102,10 @@ impl Write {
 
     /// Returns the revision that a write to the `key` bucket belongs to.
     pub fn revision(&self) -> Option<Revision> {
-        let (rev, _) = schema::parse_revision(&self.key).filter(|_| self.bucket == schema::KEY)?;
+        if self.bucket != schema::KEY {
+            return None;
+        }
+        let (rev, _) = schema::parse_revision(&self.key)?;
         Some(rev.main)
     }
 
@@ -151,6 +155,7 @@ impl Store {
             let mut writes = Vec::with_capacity(capture.writes.len());
             writes.append(&mut capture.writes);
             capture.writes.shrink_to(1024);
+
             capture.deltas.push(Delta { point: self.state.point(), writes });
         }
     }
@@ -158,7 +163,10 @@ impl Store {
     /// Returns one delta for each entry applied since the previous call, if
     /// [`crate::Options::capture_writes`] is set.
     pub fn take_deltas(&mut self) -> Vec<Delta> {
-        self.capture.as_mut().map(|capture| std::mem::take(&mut capture.deltas)).unwrap_or_default()
+        match &mut self.capture {
+            Some(capture) => std::mem::take(&mut capture.deltas),
+            None => Vec::new(),
+        }
     }
 }
 

@@ -96,6 +96,7 @@ pub trait History: Send + Sync {
             events.push(event);
             Ok(())
         })?;
+
         Ok(Change::group_by_revision(&events, &|_| ()))
     }
     /// Returns the key's value as of `revision`, or `None` if the key did not exist or the revision

@@ -116,10 +116,12 @@ impl Store {
             revision <= self.state.compact_revision,
             "cannot compact to {revision} while older revisions are still readable"
         );
+
         if self.compaction.is_some() {
             self.next_compaction = Some(revision);
             return;
         }
+
         tracing::info!(revision = revision.0, "compact tree index");
         let hasher = previous.map(|previous| KvHasher::new(revision, previous));
         self.compaction = Some(Compaction {
@@ -137,34 +139,47 @@ impl Store {
     /// of about 30 old revisions removed. Does nothing unless the phase is
     /// `CompactionPhase::Index`.
     pub fn compact_index(&mut self, keys: usize) {
-        let Some(c) = self.compaction.as_mut().filter(|c| c.phase == CompactionPhase::Index) else {
+        let Some(compaction) = &mut self.compaction else { return };
+        if compaction.phase != CompactionPhase::Index {
             return;
-        };
-        let dropped = Arc::make_mut(&mut c.dropped);
-        (c.phase, c.next_key) =
-            match self.state.keys.compact(c.revision, &c.next_key, keys, dropped) {
-                Some(next) => (CompactionPhase::Index, next),
-                None => (CompactionPhase::Records, Bytes::new()),
-            };
+        }
+
+        let dropped = Arc::make_mut(&mut compaction.dropped);
+        let next_key =
+            self.state.keys.compact(compaction.revision, &compaction.next_key, keys, dropped);
+        match next_key {
+            Some(next_key) => compaction.next_key = next_key,
+            None => {
+                compaction.phase = CompactionPhase::Records;
+                compaction.next_key = Bytes::new();
+            }
+        }
     }
 
     /// Advances the running compaction after a flush has durably deleted a batch of its records.
     /// After the last batch, stores the compaction's hash and starts any queued compaction.
     pub(crate) fn finish_sweep(&mut self, swept: SweepResult) {
-        let c = self
-            .compaction
-            .take()
-            .filter(|c| c.revision == swept.revision)
+        let running = self.compaction.take();
+        let compaction = running
+            .filter(|compaction| compaction.revision == swept.revision)
             .expect("a sweep must belong to the running compaction");
+
         self.counts.compacted += swept.deleted;
         self.contents.remove_all(swept.deleted_hash);
+
         if let Some(next_record) = swept.next {
-            let (hasher, any_kept) = (swept.hasher, Some(swept.any_kept));
-            self.compaction = Some(Compaction { next_record, hasher, any_kept, ..c });
+            self.compaction = Some(Compaction {
+                next_record,
+                hasher: swept.hasher,
+                any_kept: Some(swept.any_kept),
+                ..compaction
+            });
             return;
         }
+
         self.counts.compactions += 1;
         self.counts.last_compaction = swept.revision;
+
         if let Some(hasher) = swept.hasher {
             let hashes: &mut Vec<KvHash> = Arc::make_mut(&mut self.state.hashes);
             let done = hasher.finish();
@@ -174,9 +189,11 @@ impl Store {
                 compact_revision = done.compact_revision.0,
                 "storing new hash"
             );
+
             hashes.push(done);
             hashes.drain(..hashes.len().saturating_sub(HASHES_MAX));
         }
+
         if let Some(next) = self.next_compaction.take() {
             self.begin_compaction(next, None);
         }
@@ -187,7 +204,8 @@ impl Store {
     /// may be unable to finish without the space that the later one frees.
     pub(crate) fn skip_to_queued_compaction(&mut self) {
         let Some(next) = self.next_compaction.take() else { return };
-        let dropped = self.compaction.take().map(|c| c.dropped).unwrap_or_default();
+        let running = self.compaction.take();
+        let dropped = running.map(|compaction| compaction.dropped).unwrap_or_default();
         self.resume_compaction(next, dropped);
     }
 
@@ -221,13 +239,16 @@ impl Sweep {
     ) -> Result<SweepResult, Error> {
         failpoint::point!("compactAfterAcquiredBatchTxLock");
         let (swept, deleted) = self.select(table, stored, yield_hook)?;
+
         let keys = Vec::from_iter(
             deleted.iter().map(|record| schema::revision_key(record.rev, record.tombstone)),
         );
         tx.delete_sorted(schema::KEY.as_bytes(), &keys, yield_hook)?;
+
         changes.compaction = swept.revision;
         changes.deleted = deleted.iter().map(|record| record.rev).collect();
         table.remove(&changes.deleted);
+
         if let Some(main) = swept.finished() {
             let bytes = schema::revision_key(Rev { main, sub: 0 }, false);
             failpoint::point!("compactBeforeSetFinishedCompact");
@@ -239,6 +260,7 @@ impl Sweep {
             )?;
             failpoint::point!("compactAfterSetFinishedCompact");
         }
+
         Ok(swept)
     }
 
@@ -251,6 +273,7 @@ impl Sweep {
     ) -> Result<(SweepResult, Vec<RecordInfo>), Error> {
         let Compaction { revision, next_record, mut hasher, any_kept, ref dropped, .. } =
             self.compaction;
+
         // Go etcd leaves older records out of the hash only if its `keep` map is not empty.
         let any_kept = any_kept.unwrap_or_else(|| {
             table
@@ -258,14 +281,19 @@ impl Sweep {
                 .take_while(|record| record.rev.main <= revision)
                 .any(|record| !dropped.contains(record.rev))
         });
-        let mut stored = stored
-            .filter(|_| hasher.is_some())
-            .map(|backend| backend.revisions(next_record))
-            .transpose()?;
+
+        let mut stored = match stored {
+            Some(backend) if hasher.is_some() => Some(backend.revisions(next_record)?),
+            _ => None,
+        };
         let mut known = table.iter_from(next_record);
-        let (mut deleted, mut cost, mut bytes) = (Vec::new(), 0, 0);
+
+        let mut deleted = Vec::new();
+        let mut cost = 0;
+        let mut bytes = 0;
         // The size of the previous record, or `None` if it was read.
         let mut skipped = Some(0);
+
         let next = loop {
             let record = match &mut stored {
                 Some(stored) => stored.next_info()?,
@@ -274,38 +302,51 @@ impl Sweep {
             let Some(record) = record.filter(|record| record.rev.main <= revision) else {
                 break None;
             };
-            if cost > 0
-                && (cost / SKIPS_PER_RECORD >= self.limit.records || bytes >= self.limit.bytes)
-            {
+
+            let is_at_limit =
+                cost / SKIPS_PER_RECORD >= self.limit.records || bytes >= self.limit.bytes;
+            if cost > 0 && is_at_limit {
                 break Some(record.rev);
             }
-            let (len, is_dropped) = (record.len as usize, dropped.contains(record.rev));
+
+            let len = record.len as usize;
+            let is_dropped = dropped.contains(record.rev);
             if let Some(hasher) = &mut hasher {
                 hasher.add(&record, any_kept, || Ok(!is_dropped))?;
             }
-            deleted.extend(is_dropped.then_some(record));
+            if is_dropped {
+                deleted.push(record);
+            }
+
             // A deletion also reads and rewrites the records next to it, which share its page.
             if is_dropped || stored.is_some() {
                 cost += SKIPS_PER_RECORD;
-                bytes += len + skipped.take().map_or(0, |before| PAGE_BYTES.max(before));
+                bytes += len + skipped.map_or(0, |before| PAGE_BYTES.max(before));
+                skipped = None;
             } else {
                 cost += if self.limit.counts_kept { SKIPS_PER_RECORD } else { 1 };
-                bytes += skipped.replace(len).map_or(len, |_| 0);
+                if skipped.is_none() {
+                    bytes += len;
+                }
+                skipped = Some(len);
             }
+
             yield_hook(if stored.is_some() { len } else { 0 });
         };
+
         let mut deleted_hash = SetHash::default();
-        deleted.iter().for_each(|record| deleted_hash.toggle_record(record));
-        Ok((
-            SweepResult {
-                revision,
-                next,
-                deleted_hash,
-                hasher,
-                any_kept,
-                deleted: deleted.len() as u64,
-            },
-            deleted,
-        ))
+        for record in &deleted {
+            deleted_hash.toggle_record(record);
+        }
+
+        let swept = SweepResult {
+            revision,
+            next,
+            deleted_hash,
+            hasher,
+            any_kept,
+            deleted: deleted.len() as u64,
+        };
+        Ok((swept, deleted))
     }
 }

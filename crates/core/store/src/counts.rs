@@ -113,6 +113,7 @@ impl Counts {
     pub(crate) fn record_grant(&mut self, ttl: i64) {
         let ttl = u64::try_from(ttl).unwrap_or(0);
         let bucket = (0..TTL_BOUNDS).take_while(|n| ttl > 1 << n).count();
+
         self.ttls[bucket] += 1;
         self.ttl_sum = self.ttl_sum.saturating_add(ttl);
         self.leases_granted += 1;
@@ -135,6 +136,7 @@ mod tests {
         for ttl in [-1, 0, 1, 2, 3, 4, 1 << 23, (1 << 23) + 1] {
             counts.record_grant(ttl);
         }
+
         assert_eq!((counts.ttls[0], counts.ttls[1], counts.ttls[2]), (3, 1, 2));
         assert_eq!((counts.ttls[23], counts.ttls[24], counts.leases_granted), (1, 1, 8));
     }
@@ -144,6 +146,7 @@ mod tests {
         let put = InternalRaftRequest { put: Some(Default::default()), ..Default::default() };
         assert_eq!(Kind::NAMES[Kind::of(&put) as usize], "Put");
         assert_eq!(Kind::NAMES[Kind::of(&InternalRaftRequest::default()) as usize], "unknown");
+
         let test =
             InternalRaftRequest { auth_role_list: Some(Default::default()), ..Default::default() };
         assert_eq!(Kind::NAMES[Kind::of(&test) as usize], "AuthRoleList");

@@ -95,16 +95,26 @@ impl Store {
 
     /// Computes the digest of a store that has just been opened.
     pub(crate) fn restore_digest(&mut self) {
-        self.records.iter_from(Rev::default()).for_each(|r| self.contents.toggle_record(&r));
-        self.state.leases.iter().for_each(|(id, _)| self.contents.toggle_lease(*id));
+        for record in self.records.iter_from(Rev::default()) {
+            self.contents.toggle_record(&record);
+        }
+        for (id, _) in self.state.leases.iter() {
+            self.contents.toggle_lease(*id);
+        }
+
         self.record_digest();
     }
 
     /// Records the digest of the current state. No entry may be partially applied.
     pub(crate) fn record_digest(&mut self) {
-        if self.compaction.is_some() && !failpoint::mutant!("digestDuringCompaction") {
+        let mut is_compacting = self.compaction.is_some();
+        if failpoint::mutant!("digestDuringCompaction") {
+            is_compacting = false;
+        }
+        if is_compacting {
             return;
         }
+
         let state = &mut self.state;
         let parts = [
             self.live_keys.count,
@@ -115,6 +125,7 @@ impl Store {
             state.auth.contents_hash().into(),
         ];
         let digest = parts.into_iter().fold(self.contents.0, |digest, part| mix(digest) ^ part);
+
         let slot = (state.index.0.trailing_zeros() as usize).min(KEPT - 1);
         state.digests[slot] = (state.index, digest);
     }

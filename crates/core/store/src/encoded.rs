@@ -63,21 +63,23 @@ fn envelope(response: &pb::RangeResponse) -> (Vec<u8>, Vec<u8>) {
 /// Returns the number of bytes that a pair takes in the response to `r`.
 fn pair_bytes(r: &pb::RangeRequest, key: &[u8], item: &Item) -> usize {
     let field = |len: usize| 1 + prost::length_delimiter_len(len) + len;
-    field(match r.keys_only {
-        true => {
-            item.without_value().encoded_len() + if key.is_empty() { 0 } else { field(key.len()) }
-        }
-        false => item.size as usize,
-    })
+    if !r.keys_only {
+        return field(item.size as usize);
+    }
+
+    let key_bytes = if key.is_empty() { 0 } else { field(key.len()) };
+    field(item.without_value().encoded_len() + key_bytes)
 }
 
 impl RangeOutput {
     /// Wraps a response, encoding it if it is large. Calls `yield_hook` after each encoded pair.
     pub fn new(mut range: pb::RangeResponse, yield_hook: YieldHook<'_>) -> RangeOutput {
-        let (bytes, pairs) = (range.encoded_len(), range.kvs.len());
+        let bytes = range.encoded_len();
+        let pairs = range.kvs.len();
         if bytes <= LARGE {
             return RangeOutput::Small(range);
         }
+
         let (mut out, tail) = envelope(&range);
         out.reserve_exact(bytes - out.len());
         // Drop each pair as soon as it is encoded, to release the backend page that it references.
@@ -86,6 +88,7 @@ impl RangeOutput {
             yield_hook(kv.value.len());
         }
         out.extend(tail);
+
         RangeOutput::Large(Box::new(EncodedRange {
             without_pairs: range,
             pairs,
@@ -106,26 +109,32 @@ impl Applied {
         cancel_check: CancelCheck<'_>,
     ) -> Result<RangeOutput, Error> {
         let whole = || {
-            Ok(RangeOutput::new(self.range_throttled(r, cancel_check)?, &|bytes| {
-                _ = cancel_check(bytes)
-            }))
+            let response = self.range_throttled(r, cancel_check)?;
+            Ok(RangeOutput::new(response, &|bytes| _ = cancel_check(bytes)))
         };
-        if r.range_end.is_empty() || r.count_only || r.sort_target != 0 || r.sort_order > 1 {
+        let is_in_key_order = r.sort_target == 0 && r.sort_order <= 1;
+        if r.range_end.is_empty() || r.count_only || !is_in_key_order {
             return whole();
         }
+
+        // Measure the response from the index alone.
         let at = self.read_revision(r.revision)?;
         let request = pb::RangeRequest { revision: at.0, ..r.clone() };
-        let (mut pairs, mut bytes, mut more) = (0, 0, false);
+        let mut pairs = 0;
+        let mut bytes = 0;
+        let mut more = false;
         for (key, item) in self.matching(&request, cancel_check) {
             more = Some(pairs) == limit(r);
             if more {
                 break;
             }
-            (pairs, bytes) = (pairs + 1, bytes + pair_bytes(r, key, &item));
+            pairs += 1;
+            bytes += pair_bytes(r, key, &item);
         }
         if bytes <= LARGE.min(window_bytes) {
             return whole();
         }
+
         let span = Span { key: &r.key, end: &r.range_end };
         let count =
             if at < self.revision { self.keys.count_at(span, at) } else { self.keys.count(span) }
@@ -133,6 +142,7 @@ impl Applied {
         let without_pairs =
             pb::RangeResponse { header: Some(self.header()), kvs: Vec::new(), more, count };
         let (head, tail) = envelope(&without_pairs);
+
         let mut cursor = RangeCursor {
             request,
             pairs,
@@ -192,20 +202,30 @@ impl RangeCursor {
     ) -> Result<Bytes, Error> {
         let r = &self.request;
         applied.read_revision(r.revision)?;
+
+        // Choose the window's pairs from the index.
         let start = out.len();
+        let mut end = start;
+        let mut last_key: &[u8] = &[];
         // The revision, size and offset in `out` of each record to read.
-        let (mut records, mut end, mut last_key) = (Vec::new(), start, &[][..]);
+        let mut records = Vec::new();
         for (key, item) in applied.matching(r, cancel_check).take(self.pairs) {
             match r.keys_only {
                 true => message::encode(KVS_FIELD, &without_value((key, item)), &mut out),
                 false => records.push((item.rev, item.size as usize, end)),
             }
-            (end, last_key, self.pairs) = (end + pair_bytes(r, key, &item), key, self.pairs - 1);
+            end += pair_bytes(r, key, &item);
+            last_key = key;
+            self.pairs -= 1;
+
             if end - start >= self.window_bytes {
                 break;
             }
         }
+
         let next_key = [last_key, &[0]].concat();
+
+        // Read the records in revision order, and copy each to its place in the window.
         out.reserve_exact(end + self.tail.len() - out.len());
         out.resize(end, 0);
         records.sort_unstable();
@@ -218,23 +238,30 @@ impl RangeCursor {
             // Decode the record only to validate it, so that corrupted data is not sent to the
             // client.
             decode_kv(&record)?;
+
             let mut field = &mut out[offset..];
             encode_key(KVS_FIELD, WireType::LengthDelimited, &mut field);
             encode_varint(size as u64, &mut field);
             field[..size].copy_from_slice(&record);
+
             if !cancel_check(size) {
                 return Err(api::Error::Canceled.into());
             }
         }
+
         if self.pairs == 0 {
             out.append(&mut self.tail);
         }
+
         // The sizes can only differ if a database snapshot with other contents replaced the store.
-        let left = self
-            .bytes
-            .checked_sub(out.len() - start)
-            .filter(|left| end > start && (*left == 0) == (self.pairs == 0));
-        self.bytes = left.ok_or(api::Error::Corrupt)?;
+        let left = self.bytes.checked_sub(out.len() - start).ok_or(api::Error::Corrupt)?;
+        let has_advanced = end > start;
+        let is_end_consistent = (left == 0) == (self.pairs == 0);
+        if !has_advanced || !is_end_consistent {
+            return Err(api::Error::Corrupt.into());
+        }
+
+        self.bytes = left;
         self.request.key = next_key.into();
         Ok(out.into())
     }

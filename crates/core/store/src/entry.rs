@@ -98,6 +98,7 @@ fn check_conf_change(entry: &Entry) -> Result<(), String> {
     if change.kind == ConfChangeKind::RemoveNode {
         return Ok(());
     }
+
     let context: ChangeContext =
         serde_json::from_slice(&change.context).map_err(|e| e.to_string())?;
     if context.member.id != change.node_id {
@@ -106,6 +107,7 @@ fn check_conf_change(entry: &Entry) -> Result<(), String> {
             change.node_id, context.member.id
         ));
     }
+
     match change.kind {
         ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode
             if change.node_id == MemberId::NONE =>
@@ -152,6 +154,7 @@ pub fn min_etcd_version(entry: &Entry) -> Option<Version> {
         EntryKind::Normal => wire::decode_entry(&entry.data).unwrap_or_default(),
         EntryKind::ConfChange | EntryKind::ConfChangeV2 => pb::InternalRaftRequest::default(),
     };
+
     let minor = |minor| Version { major: 3, minor, patch: 0 };
     match request.downgrade_version_test {
         None => Some(minor(5)),

@@ -24,6 +24,7 @@ impl Error {
         let named = |text: String| {
             if text.contains(&path) { text } else { format!("{text} (file {path})") }
         };
+
         match self {
             Error::Fatal(text) => Error::Fatal(named(text)),
             Error::Damaged(text) => Error::Damaged(named(text)),

@@ -52,11 +52,12 @@ impl Store {
     /// Logs a valid membership change with Go etcd's messages. Call it before the change is
     /// applied.
     pub(crate) fn log_member_change(&self, change: &ConfChange, context: &ChangeContext) {
-        let [cluster_id, local_member_id, id] =
-            [self.state.identity.cluster_id.0, self.state.identity.member_id.0, change.node_id.0]
-                .map(|id| format!("{id:x}"));
+        let cluster_id = format!("{:x}", self.state.identity.cluster_id.0);
+        let local_member_id = format!("{:x}", self.state.identity.member_id.0);
+        let id = format!("{:x}", change.node_id.0);
         let urls = |member: &Member| member.peer_urls.clone().unwrap_or_default();
         let before = self.state.members.get(&change.node_id).cloned().unwrap_or_default();
+
         match change.kind {
             ConfChangeKind::AddNode if context.is_promote => {
                 tracing::info!(
@@ -97,6 +98,7 @@ impl Store {
 /// Serializes a value to the same JSON as Go's `encoding/json`.
 pub fn go_json(value: &impl Serialize) -> String {
     let text = serde_json::to_string(value).expect("serializing plain data cannot fail");
+
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
@@ -153,6 +155,7 @@ mod tests {
             ..Member::default()
         };
         assert_eq!(m.json(), r#"{"id":1152921504606846976,"peerURLs":["http://a:1"]}"#);
+
         let full = Member {
             name: "a<b".into(),
             client_urls: Some(vec!["u".into()]),

@@ -26,7 +26,9 @@ pub fn compact_revision(view: &View) -> Result<Revision, bolt::Error> {
     let mut newest = Revision(-1);
     for name in [schema::SCHEDULED_COMPACTION, schema::FINISHED_COMPACTION] {
         let stored = view.get(schema::META.as_bytes(), name)?.unwrap_or_default();
-        newest = schema::parse_revision(&stored).map_or(newest, |(rev, _)| newest.max(rev.main));
+        if let Some((rev, _)) = schema::parse_revision(&stored) {
+            newest = newest.max(rev.main);
+        }
     }
     Ok(newest)
 }
@@ -86,7 +88,9 @@ pub fn lease_ids(view: &View) -> Result<BTreeSet<i64>, bolt::Error> {
     let mut ids = BTreeSet::new();
     for pair in view.range(schema::LEASE.as_bytes(), Unbounded, Unbounded)? {
         let (key, _) = pair?;
-        ids.extend(key[..].try_into().map(i64::from_be_bytes));
+        if let Ok(id) = key[..].try_into() {
+            ids.insert(i64::from_be_bytes(id));
+        }
     }
     Ok(ids)
 }
@@ -115,6 +119,7 @@ fn live_keys(
     for pair in view.range(schema::KEY.as_bytes(), Unbounded, Unbounded)? {
         let (key, value) = pair?;
         progress(key.len() + value.len());
+
         let (rev, tombstone) = crate::backend::revision_of(&key)?;
         let kv = decode_kv(&value)?;
         if tombstone {
@@ -134,6 +139,7 @@ fn live_keys(
 pub fn copy_latest(from: &Db, to: &Db, progress: YieldHook<'_>) -> Result<(), Error> {
     let live = live_keys(&from.view(), |_| true, progress)?;
     let live: BTreeSet<Rev> = live.into_values().map(|(rev, _)| rev).collect();
+
     let keep = |bucket: &[u8], key: &Bytes, _: &Bytes| {
         bucket != schema::KEY.as_bytes()
             || schema::parse_revision(key).is_some_and(|(rev, _)| live.contains(&rev))
@@ -157,24 +163,31 @@ pub fn copy_prefixes(
     let live = live_keys(&from.view(), selects, progress)?;
     let leases = live.values().map(|(_, lease)| *lease).filter(|lease| *lease != 0);
     let leases: BTreeSet<_> = leases.map(i64::to_be_bytes).collect();
+
     let keep = |bucket: &[u8], key: &Bytes, value: &Bytes| match std::str::from_utf8(bucket) {
         Ok(schema::KEY) => decode_kv(value).is_ok_and(|kv| selects(&kv.key)),
         Ok(schema::LEASE) => leases.contains(&key[..]),
         _ => true,
     };
     from.copy_filtered(to, &keep, progress)?;
+
     // A database stores its revision only implicitly, as that of its newest record. Go etcd's
     // restore ignores the compact revision.
     let main = revision(&from.view())?;
-    if last_record(&to.view())?.and_then(|record| record.revision()) < Some(main) {
+    let copied = last_record(&to.view())?.and_then(|record| record.revision());
+    if copied < Some(main) {
         let mut key = SPLIT_MARKER.as_bytes().to_vec();
         while live.contains_key(&key[..]) {
             key.push(b'_');
         }
+
         let marker = KeyValue { key: key.into(), ..KeyValue::default() };
+        let tombstone = Write::record(Rev { main, sub: 0 }, true, marker.encode_to_vec().into());
+
         let mut tx = to.begin()?;
-        Write::record(Rev { main, sub: 0 }, true, marker.encode_to_vec().into()).apply(&mut tx)?;
+        tombstone.apply(&mut tx)?;
         tx.commit()?;
     }
+
     Ok((live.len(), leases.len()))
 }

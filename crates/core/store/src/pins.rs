@@ -86,19 +86,24 @@ impl StatePins {
     pub fn before_publish(&mut self, now_ms: u64, old: &Arc<Applied>, new: &Applied) {
         self.slots.retain_mut(|(slot, expiry)| {
             let Some(slot) = slot.upgrade() else { return false };
+
             if expiry.is_none() && slot.revision < new.compact_revision {
                 let occupied = old.backend.view.occupied_bytes();
-                let growth = (self.quota_bytes.saturating_sub(occupied) / 2).max(GROWTH_MIN_BYTES);
+                let free = self.quota_bytes.saturating_sub(occupied);
+                let growth = (free / 2).max(GROWTH_MIN_BYTES);
                 *expiry =
                     Some(Expiry { at_ms: now_ms + PIN_MS, occupied_bytes: occupied + growth });
                 *slot.state() = Some(old.clone());
             }
+
             let Some(expiry) = expiry else { return true };
             let is_expired = |state: &mut Arc<Applied>| {
                 now_ms >= expiry.at_ms
                     || state.backend.view.occupied_bytes() > expiry.occupied_bytes
             };
-            slot.state().take_if(is_expired).is_none()
+            let mut state = slot.state();
+            let released = state.take_if(is_expired);
+            released.is_none()
         });
     }
 }

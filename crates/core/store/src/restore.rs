@@ -39,11 +39,14 @@ pub struct Restore {
 impl Restore {
     /// Reads every record of `backend`.
     pub fn scan(backend: &Backend) -> Result<Restore, Error> {
-        let (mut restore, mut revisions) = (Restore::default(), backend.revisions(Rev::default())?);
+        let mut restore = Restore::default();
+        let mut revisions = backend.revisions(Rev::default())?;
         while let Some((rev, tombstone, value)) = revisions.advance()? {
-            let (record, kv) = (RecordInfo::of(rev, tombstone, &value), decode_kv(&value)?);
+            let record = RecordInfo::of(rev, tombstone, &value);
+            let kv = decode_kv(&value)?;
             restore.add(record, &kv.key, Item::of_record(&record, &kv), LeaseId(kv.lease));
         }
+
         restore.finish_batch();
         Ok(restore)
     }
@@ -53,13 +56,16 @@ impl Restore {
         if let Some(before) = self.derived.attached.remove(key) {
             self.lease_keys.entry(before).or_default().remove(key);
         }
-        match record.tombstone || lease == LeaseId::NONE {
-            true => drop(self.batch_leases.remove(key)),
-            false => drop(self.batch_leases.insert(Bytes::copy_from_slice(key), lease)),
+        if record.tombstone || lease == LeaseId::NONE {
+            self.batch_leases.remove(key);
+        } else {
+            self.batch_leases.insert(Bytes::copy_from_slice(key), lease);
         }
+
         self.derived.revision = record.rev.main;
         self.batch_records.push(record);
         self.batch.push(key, item);
+
         if self.batch.is_full() {
             self.finish_batch();
         }
@@ -69,6 +75,7 @@ impl Restore {
     pub fn finish_batch(&mut self) {
         self.derived.keys.restore(&mut self.batch);
         self.derived.records.append(&std::mem::take(&mut self.batch_records));
+
         for (key, lease) in std::mem::take(&mut self.batch_leases) {
             self.derived.attached.insert(&key, lease);
             self.lease_keys.entry(lease).or_default().insert(&key, Attached);

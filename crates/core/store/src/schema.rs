@@ -46,7 +46,11 @@ pub fn parse_revision(key: &[u8]) -> Option<(Rev, bool)> {
         18 if key[17] == b't' => true,
         _ => return None,
     };
+    if key[8] != b'_' {
+        return None;
+    }
+
     let number = |at: usize| key[at..at + 8].try_into().ok().map(i64::from_be_bytes);
-    (key[8] == b'_').then_some(())?;
-    Some((Rev { main: Revision(number(0)?), sub: number(9)? }, tombstone))
+    let rev = Rev { main: Revision(number(0)?), sub: number(9)? };
+    Some((rev, tombstone))
 }

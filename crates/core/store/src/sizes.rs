@@ -12,10 +12,13 @@ impl Applied {
         let mut total =
             PrefixSize { name: Bytes::copy_from_slice(prefix), ..PrefixSize::default() };
         let mut largest: Vec<(&[u8], PrefixSize)> = Vec::new();
+
         let keys = self.keys.iter_from(prefix).take_while(|(key, _)| key.starts_with(prefix));
         let mut keys = keys
             .map(|(key, history)| (directory(key, prefix.len()).unwrap_or(key), history))
             .peekable();
+
+        // Keys with the same directory are adjacent, so each run of them is one child.
         while let Some(&(name, _)) = keys.peek() {
             let mut child = PrefixSize::default();
             while let Some((_, history)) = keys.next_if(|(next, _)| *next == name) {
@@ -26,14 +29,17 @@ impl Applied {
                 child.history_bytes +=
                     older.flat_map(packed::items).map(|item| u64::from(item.size)).sum::<u64>();
             }
+
             total.keys += child.keys;
             total.bytes += child.bytes;
             total.history_bytes += child.history_bytes;
+
             let stored = |size: &PrefixSize| size.bytes + size.history_bytes;
             let rank = largest.partition_point(|(_, other)| stored(other) >= stored(&child));
             largest.insert(rank, (name, child));
             largest.truncate(ROWS_MAX);
         }
+
         let named = |(name, size): (&[u8], PrefixSize)| PrefixSize {
             name: Bytes::copy_from_slice(&name[..name.len().min(prefix.len() + NAME_MAX)]),
             ..size

@@ -40,6 +40,7 @@ impl Store {
         if failpoint::mutant!("reserveNotKept") {
             return 0;
         }
+
         let tombstones = self.live_keys.bytes + self.live_keys.count * TOMBSTONE_BYTES;
         // Add half for partly filled pages and for branch pages.
         tombstones * 3 / 2 + (self.size_in_use() as u64 / 4).min(WORKING_SPACE_MAX)
@@ -48,8 +49,13 @@ impl Store {
     /// Returns a job that continues a reclaim pass by about `bytes` bytes. It must not run
     /// concurrently with a flush or a defrag.
     pub fn reclaim(&self, cursor: ReclaimCursor, bytes: usize) -> Reclaim {
-        let (db, checkpointer) = (self.db.clone(), self.checkpointer.clone());
-        Reclaim { db, checkpointer, cursor, bytes, reserve: self.reserve_bytes() }
+        Reclaim {
+            db: self.db.clone(),
+            checkpointer: self.checkpointer.clone(),
+            cursor,
+            bytes,
+            reserve: self.reserve_bytes(),
+        }
     }
 
     /// Switches to the commit that `done` has made, and returns the cursor for the next job.
@@ -96,7 +102,9 @@ impl Reclaim {
     /// Fails if the disk fails or a page is damaged. A full disk is not an error.
     pub fn run(&mut self, yield_hook: YieldHook<'_>) -> Result<bool, Error> {
         let sizes = |db: &Db| (db.size(), db.view().file_len());
-        let (before, was_moving) = (sizes(&self.db), !self.cursor.is_done());
+        let before = sizes(&self.db);
+        let was_moving = !self.cursor.is_done();
+
         let mut tx = self.db.begin()?;
         let cursor = tx.reclaim(&self.cursor, self.bytes, yield_hook)?;
         match self.checkpointer.commit(tx, &Changes::default(), yield_hook) {
@@ -104,6 +112,7 @@ impl Reclaim {
             committed => committed?,
         }
         self.cursor = cursor;
+
         let max_bytes = TRUNCATE_FACTOR.saturating_mul(self.bytes as u64);
         self.db.shrink(self.db.in_use_bytes() + self.reserve, max_bytes)?;
         Ok(was_moving || sizes(&self.db) < before)

@@ -80,7 +80,9 @@ impl SharedCheckpointer {
         changes: &Changes,
         yield_hook: YieldHook<'_>,
     ) -> Result<(), Error> {
-        match tx.commit_observed(yield_hook, Some(&|pages| self.record_commit(changes, pages))) {
+        let committed =
+            tx.commit_observed(yield_hook, Some(&|pages| self.record_commit(changes, pages)));
+        match committed {
             Err(e @ bolt::Error::NoSpace { .. }) => {
                 Err(api::Error::Other(e.to_string().into()).into())
             }
@@ -156,6 +158,7 @@ pub fn read_consistent_index(disk: SharedDisk, path: &Path) -> Result<LogIndex, 
     let stored = bolt::Db::open(disk, path, options)?
         .view()
         .get(schema::META.as_bytes(), schema::CONSISTENT_INDEX)?;
+
     let bytes = stored.and_then(|bytes| bytes.as_ref().try_into().ok());
     Ok(LogIndex(bytes.map_or(0, u64::from_be_bytes)))
 }
@@ -170,11 +173,12 @@ impl Store {
         let open = || {
             let mut loaded = None;
             let mut load_checkpoint = |commit| {
-                let (restore, free, journal) =
-                    checkpoint::load(&*disk, &options.checkpoint.as_ref()?.path, commit)?;
+                let checkpoint_path = &options.checkpoint.as_ref()?.path;
+                let (restore, free, journal) = checkpoint::load(&*disk, checkpoint_path, commit)?;
                 loaded = Some((restore, journal));
                 Some(free)
             };
+
             let (db, is_checkpoint_accepted) =
                 Db::open_with(disk.clone(), path, bolt_options(&options), &mut load_checkpoint)?;
             if !is_checkpoint_accepted {
@@ -189,9 +193,11 @@ impl Store {
                 .map(|options| Checkpointer::new(disk.clone(), options, journal));
             let checkpointer =
                 SharedCheckpointer(checkpointer.map(|writer| Arc::new(Mutex::new(writer))));
-            Store::read(disk, path, options, db, restore)
-                .map(|store| Store { checkpointer, ..store })
+
+            let store = Store::read(disk, path, options, db, restore)?;
+            Ok::<_, Error>(Store { checkpointer, ..store })
         };
+
         open().map_err(|e| e.in_file(path))
     }
 
@@ -234,6 +240,7 @@ impl Store {
             fingerprint: 0,
             flushed: Point::default(),
         };
+
         let file = FileSize::of(&db);
         let mut store = Store {
             state,
@@ -260,6 +267,7 @@ impl Store {
 
             file,
         };
+
         store.restore_metadata()?;
         store.restore_keys(restore)?;
         store.restore_digest();
@@ -268,36 +276,43 @@ impl Store {
     }
 
     fn restore_metadata(&mut self) -> Result<(), Error> {
-        let b = self.state.backend.clone();
-        let number = |v: Option<Bytes>| {
-            v.and_then(|v| Some(u64::from_be_bytes(v.as_ref().try_into().ok()?))).unwrap_or(0)
+        let backend = self.state.backend.clone();
+        let number = |value: Option<Bytes>| {
+            let bytes = value.and_then(|value| value.as_ref().try_into().ok());
+            bytes.map_or(0, u64::from_be_bytes)
         };
-        let text =
-            |v: Option<Bytes>| v.and_then(|v| Some(Arc::from(std::str::from_utf8(&v).ok()?)));
-        self.state.index = LogIndex(number(b.get(schema::META, schema::CONSISTENT_INDEX)?));
+        let text = |value: Option<Bytes>| std::str::from_utf8(&value?).ok().map(Arc::from);
+
+        self.state.index = LogIndex(number(backend.get(schema::META, schema::CONSISTENT_INDEX)?));
         self.frozen_index = self.state.index;
-        self.state.term = Term(number(b.get(schema::META, schema::TERM)?));
-        self.state.storage_version = text(b.get(schema::META, schema::STORAGE_VERSION)?);
-        self.state.cluster_version = text(b.get(schema::CLUSTER, schema::CLUSTER_VERSION)?);
+        self.state.term = Term(number(backend.get(schema::META, schema::TERM)?));
+
+        self.state.storage_version = text(backend.get(schema::META, schema::STORAGE_VERSION)?);
+        self.state.cluster_version = text(backend.get(schema::CLUSTER, schema::CLUSTER_VERSION)?);
         self.check_versions()?;
+
         self.restore_auth()?;
-        if let Some(json) = b.get(schema::CLUSTER, schema::DOWNGRADE)? {
+
+        if let Some(json) = backend.get(schema::CLUSTER, schema::DOWNGRADE)? {
             self.state.downgrade = Arc::new(json_value::<Downgrade>("cluster/downgrade", &json)?);
         }
-        for (key, _) in b.pairs(schema::ALARM)? {
+
+        for (key, _) in backend.pairs(schema::ALARM)? {
             let alarm = pb::AlarmMember::decode(key).map_err(|e| decode_error("alarm", &e))?;
             Arc::make_mut(&mut self.state.alarms).insert((MemberId(alarm.member_id), alarm.alarm));
         }
-        for (_, value) in b.pairs(schema::MEMBERS)? {
+
+        for (_, value) in backend.pairs(schema::MEMBERS)? {
             let member: Member = json_value("members", &value)?;
             Arc::make_mut(&mut self.state.members).insert(member.id, member);
         }
-        for (key, _) in b.pairs(schema::MEMBERS_REMOVED)? {
+        for (key, _) in backend.pairs(schema::MEMBERS_REMOVED)? {
             let id = std::str::from_utf8(&key).ok().and_then(|k| u64::from_str_radix(k, 16).ok());
             Arc::make_mut(&mut self.state.removed).extend(id.map(MemberId));
         }
         self.derive_conf_state();
-        for (_, value) in b.pairs(schema::LEASE)? {
+
+        for (_, value) in backend.pairs(schema::LEASE)? {
             let lease = leasepb::Lease::decode(value).map_err(|e| decode_error("lease", &e))?;
             // The minimum TTL depends on the current election timeout, which may be longer than
             // when the lease was granted.
@@ -309,23 +324,27 @@ impl Store {
             };
             self.state.leases.insert(&LeaseId(lease.id), kept);
         }
+
         Ok(())
     }
 
     fn check_versions(&self) -> Result<(), Error> {
         use api::version::{SERVER, Version};
+
         let own = Version::parse(SERVER).expect("the server version constant is valid");
         let newer = |v: &Option<Arc<str>>| {
             v.as_deref()
                 .and_then(Version::parse)
                 .filter(|v| (v.major, v.minor) > (own.major, own.minor))
         };
+
         if let Some(v) = newer(&self.state.storage_version) {
             return Err(Error::Fatal(format!(
                 "version \"{v}\" is not supported: the data directory was written by a newer \
                  etcd; run that version, or downgrade it first (etcdctl downgrade enable 3.7)"
             )));
         }
+
         match newer(&self.state.cluster_version) {
             Some(v) => Err(Error::Fatal(format!(
                 "invalid downgrade; server version is lower than determined cluster version \
@@ -344,13 +363,16 @@ impl Store {
             // carries no information.
             return;
         }
+
         let members: Vec<Member> = self.state.members.values().cloned().collect();
         for member in members {
-            let (votes, learns) =
-                (conf.voters.contains(&member.id), conf.learners.contains(&member.id));
-            if (votes || learns) && member.is_learner == learns {
+            let votes = conf.voters.contains(&member.id);
+            let learns = conf.learners.contains(&member.id);
+            let is_in_conf = votes || learns;
+            if is_in_conf && member.is_learner == learns {
                 continue;
             }
+
             let key = format!("{:x}", member.id);
             tracing::warn!(
                 "member-id" = key,
@@ -361,7 +383,8 @@ impl Store {
                  (etcd #19557, #20967); members that run Go etcd keep the wrong record, so do not \
                  change the membership until every member runs oxetcd"
             );
-            if votes || learns {
+
+            if is_in_conf {
                 let member = Member { is_learner: learns, ..member };
                 self.set(schema::MEMBERS, key.as_bytes(), Some(member.json().into()));
                 Arc::make_mut(&mut self.state.members).insert(member.id, member);
@@ -376,6 +399,7 @@ impl Store {
                 Arc::make_mut(&mut self.state.removed).insert(member.id);
             }
         }
+
         self.derive_conf_state();
     }
 
@@ -394,6 +418,7 @@ impl Store {
                 .map(|m| m.id)
                 .collect::<Vec<_>>()
         };
+
         let conf = ConfState { voters: ids(false), learners: ids(true), ..ConfState::default() };
         self.state.conf_state = Arc::new(conf);
     }
@@ -401,21 +426,40 @@ impl Store {
     /// Restores the key index from `restore`, which a checkpoint provided, or else from the
     /// records.
     fn restore_keys(&mut self, restore: Option<Restore>) -> Result<(), Error> {
-        let compacted = |v: Option<Bytes>| v.and_then(|v| Some(schema::parse_revision(&v)?.0.main));
-        let b = self.state.backend.clone();
-        let finished = compacted(b.get(schema::META, schema::FINISHED_COMPACTION)?);
-        let scheduled = compacted(b.get(schema::META, schema::SCHEDULED_COMPACTION)?);
-        let Restore { derived, lease_keys, .. } = restore.map_or_else(|| Restore::scan(&b), Ok)?;
+        let compacted = |value: Option<Bytes>| {
+            let (rev, _) = schema::parse_revision(&value?)?;
+            Some(rev.main)
+        };
+        let backend = self.state.backend.clone();
+        let finished = compacted(backend.get(schema::META, schema::FINISHED_COMPACTION)?);
+        let scheduled = compacted(backend.get(schema::META, schema::SCHEDULED_COMPACTION)?);
+
+        let Restore { derived, lease_keys, .. } = match restore {
+            Some(restore) => restore,
+            None => Restore::scan(&backend)?,
+        };
         let Derived { keys, records, attached, dropped, revision: last } = derived;
-        (self.state.keys, self.records, self.attached) = (keys, records, attached);
-        let live = self.state.keys.iter_from(&[]).filter(|(_, history)| history.last.version != 0);
-        live.for_each(|(key, _)| self.live_keys.add(key));
-        for (id, keys) in lease_keys {
-            match self.state.lease(id) {
-                Some(_) => self.with_lease(id, |lease| lease.keys = keys),
-                None => keys.iter().for_each(|(key, _)| self.detach(key)),
+        self.state.keys = keys;
+        self.records = records;
+        self.attached = attached;
+
+        for (key, history) in self.state.keys.iter_from(&[]) {
+            if history.last.version != 0 {
+                self.live_keys.add(key);
             }
         }
+
+        for (id, keys) in lease_keys {
+            if self.state.lease(id).is_some() {
+                self.with_lease(id, |lease| lease.keys = keys);
+            } else {
+                for (key, _) in keys.iter() {
+                    self.detach(key);
+                }
+            }
+        }
+
+        // A compaction may have deleted the newest records, so its revision counts too.
         self.state.revision =
             [finished, scheduled].into_iter().flatten().fold(last.max(Revision(1)), Revision::max);
         if self.state.revision > REVISION_MAX {
@@ -425,10 +469,12 @@ impl Store {
                 self.state.revision
             )));
         }
-        self.state.compact_revision =
-            finished.or(scheduled).map_or(Revision(-1), |f| f.max(scheduled.unwrap_or(f)));
-        if scheduled.is_some_and(|s| finished.is_none_or(|f| f < s)) {
-            self.resume_compaction(scheduled.unwrap_or(Revision(0)), dropped);
+
+        self.state.compact_revision = finished.max(scheduled).unwrap_or(Revision(-1));
+        if let Some(scheduled) = scheduled
+            && finished.is_none_or(|finished| finished < scheduled)
+        {
+            self.resume_compaction(scheduled, dropped);
         } else if let Some(finished) = finished {
             // The last compaction finished before the restart, so there is none to resume.
             self.state.compact_revision = finished;
@@ -516,7 +562,10 @@ impl Store {
         let is_consistent =
             self.partial.as_ref().is_none_or(crate::apply::PartialApply::is_untouched);
         assert!(is_consistent, "cannot publish a partially applied entry");
-        (Arc::new(self.state.clone()), std::mem::take(&mut self.changes))
+
+        let state = Arc::new(self.state.clone());
+        let changes = std::mem::take(&mut self.changes);
+        (state, changes)
     }
 
     pub(crate) fn set(&mut self, bucket: &'static str, key: &[u8], value: Option<Bytes>) {
@@ -525,6 +574,7 @@ impl Store {
         if let Some(capture) = &mut self.capture {
             capture.writes.extend(Write::new(bucket, key.clone(), value.clone()));
         }
+
         self.state.backend.active.set(bucket, key, value);
     }
 
@@ -534,6 +584,7 @@ impl Store {
         if let Some(capture) = &mut self.capture {
             capture.writes.push(Write::record(rev, record.tombstone, record.value.clone()));
         }
+
         self.state.backend.active.set_record(rev, record);
     }
 
@@ -589,6 +640,7 @@ impl Store {
             learners: state.learners.clone(),
             auto_leave: false,
         };
+
         self.set(schema::META, schema::CONF_STATE, Some(crate::members::go_json(&json).into()));
         self.state.conf_state = Arc::new(state.clone());
     }
@@ -624,34 +676,35 @@ impl Store {
     pub fn freeze_and_sweep(&mut self, limit: Option<SweepLimit>) -> Option<Flush> {
         assert!(!self.has_partial_apply(), "cannot flush a partially applied entry");
         let sweep = limit.and_then(|limit| self.compaction.as_ref()?.sweep(limit));
+
         // Skip the flush only if there is nothing to write. Entries without effects still make the
         // store dirty, because the consistent index must advance.
         if !self.is_dirty() && sweep.is_none() && !self.has_checkpoint_work() {
             return None;
         }
+
         self.assert_flushable();
-        let index_before = std::mem::replace(&mut self.frozen_index, self.state.index);
+        let index_before = self.frozen_index;
+        self.frozen_index = self.state.index;
         assert!(self.state.backend.frozen.is_empty(), "another flush is in progress");
+
         failpoint::point!("commitBeforePreCommitHook");
-        self.set(
-            schema::META,
-            schema::CONSISTENT_INDEX,
-            Some(self.state.index.0.to_be_bytes().to_vec().into()),
-        );
+        let index = self.state.index.0.to_be_bytes();
+        self.set(schema::META, schema::CONSISTENT_INDEX, Some(index.to_vec().into()));
         if self.state.term > Term(0) {
-            self.set(
-                schema::META,
-                schema::TERM,
-                Some(self.state.term.0.to_be_bytes().to_vec().into()),
-            );
+            let term = self.state.term.0.to_be_bytes();
+            self.set(schema::META, schema::TERM, Some(term.to_vec().into()));
         }
         failpoint::point!("commitAfterPreCommitHook");
+
+        // Reads find these changes in the frozen overlay until the flush is finished.
         let layer = std::mem::take(&mut self.state.backend.active);
         self.state.backend.frozen = layer.clone();
         self.frozen_bytes = std::mem::take(&mut self.dirty_bytes);
         if failpoint::mutant!("publishedBeforeDurable") {
             self.state.backend.frozen = Layer::default();
         }
+
         let revision = self.state.revision;
         let needs_base = self.checkpointer.lock().is_some_and(|c| c.needs_base(self.file.in_use));
         let base = needs_base.then(|| Derived {
@@ -661,6 +714,7 @@ impl Store {
             dropped: self.compaction.as_ref().map(|c| c.dropped.clone()).unwrap_or_default(),
             revision,
         });
+
         Some(Flush {
             layer,
             db: self.db.clone(),
@@ -680,15 +734,19 @@ impl Store {
     /// rewrites revisions that are already in the backend.
     fn assert_flushable(&self) {
         let Applied { index, revision, compact_revision, .. } = self.state;
-        let (frozen, flushed) = (self.frozen_index, self.state.flushed.revision);
+        let frozen = self.frozen_index;
+        let flushed = self.state.flushed.revision;
+
         assert!(index >= frozen, "the consistent index regresses from {frozen} to {index}");
         assert!(revision >= flushed, "the revision regresses from {flushed} to {revision}");
         assert!(compact_revision <= revision, "future revision {compact_revision} is compacted");
+
         let records = &self.state.backend.active.revs;
         if let Some((first, _)) = records.iter().next() {
             assert!(first.main > flushed, "{first:?} rewrites history flushed up to {flushed}");
             assert!(index > frozen, "{first:?} was written without advancing the consistent index");
         }
+
         let next = Rev { main: revision + 1, sub: 0 };
         assert!(
             records.range_from(&next).next().is_none(),
@@ -703,9 +761,11 @@ impl Store {
         self.state.backend.frozen = Layer::default();
         let newer = std::mem::replace(&mut self.state.backend.active, layer);
         self.state.backend.active.overlay(&newer);
+
         self.dirty_bytes += std::mem::take(&mut self.frozen_bytes);
         self.frozen_index = index_before;
         self.skip_to_queued_compaction();
+
         // The failed flush may have made empty commits to reclaim free pages. Refresh the view so
         // that it does not pin the pages that those commits freed.
         self.refresh_view();
@@ -717,6 +777,7 @@ impl Store {
         if let Some(swept) = flush.swept {
             self.finish_sweep(swept);
         }
+
         self.state.backend.frozen = Layer::default();
         self.frozen_bytes = 0;
         self.state.flushed = flush.point;
@@ -765,9 +826,11 @@ fn writer_tag(member_id: MemberId) -> u16 {
 /// stays unmodified.
 fn create_buckets(db: &Db) -> Result<(), Error> {
     let existing = db.view().buckets()?;
-    if schema::BUCKETS.iter().all(|bucket| existing.iter().any(|name| name == bucket.as_bytes())) {
+    let exists = |bucket: &str| existing.iter().any(|name| name == bucket.as_bytes());
+    if schema::BUCKETS.iter().all(|bucket| exists(bucket)) {
         return Ok(());
     }
+
     let mut tx = db.begin()?;
     for bucket in schema::BUCKETS {
         tx.create_bucket(bucket.as_bytes())?;
@@ -825,20 +888,21 @@ impl Flush {
             Err(Error::Refused(_)) => self.reclaim_and_retry(yield_hook)?,
             written => written?,
         }
+
         match self.db.preallocate(self.db.in_use_bytes() + self.reserve) {
             // The member rejects writes that add data while the reserve does not fit.
             Err(bolt::Error::NoSpace { .. }) => {}
             reserved => reserved?,
         }
+
         if let Some(mut checkpointer) = self.checkpointer.lock() {
             if let Some(base) = self.base.take() {
-                checkpointer.begin_base(
-                    Derived { records: self.records.clone(), ..base },
-                    &self.db.allocation()?,
-                );
+                let base = Derived { records: self.records.clone(), ..base };
+                checkpointer.begin_base(base, &self.db.allocation()?);
             }
             checkpointer.write_slice(yield_hook);
         }
+
         Ok(())
     }
 
@@ -860,38 +924,46 @@ impl Flush {
         failpoint::point!("beforeStartDBTxn");
         let mut tx = self.db.begin()?;
         failpoint::point!("afterStartDBTxn");
+
         let is_journaled = self.checkpointer.lock().is_some_and(|c| c.is_active());
-        let (mut added, mut changes) = (Vec::new(), Changes::default());
+        let mut added = Vec::new();
+        let mut changes = Changes::default();
         for (rev, record) in self.layer.revs.iter() {
             let info = RecordInfo::of(*rev, record.tombstone, &record.value);
             if is_journaled {
                 changes.add(&info, &crate::applied::decode_kv(&record.value)?);
             }
             added.push(info);
+
             let key = Bytes::from(schema::revision_key(*rev, record.tombstone));
             yield_hook(key.len() + record.value.len());
             tx.put(schema::KEY.as_bytes(), key, record.value.clone(), Fill::Append)?;
         }
+
         for ((bucket, key), value) in self.layer.other.iter() {
             match value {
                 Some(value) => tx.put(bucket.as_bytes(), key.clone(), value.clone(), Fill::Half)?,
-                None => drop(tx.delete(bucket.as_bytes(), key)?),
+                None => {
+                    tx.delete(bucket.as_bytes(), key)?;
+                }
             }
         }
+
         let mut records = self.records.clone();
         records.append(&added);
         let stored = self
             .hash_stored_records
             .then(|| Backend { frozen: self.layer.clone(), ..Backend::new(self.db.view()) });
+
         // Delete compacted records after the puts, so that new records that are already compacted
         // never reach the disk.
-        let swept = self
-            .sweep
-            .as_ref()
-            .map(|sweep| {
-                sweep.run(&mut tx, &mut records, stored.as_ref(), &mut changes, yield_hook)
-            })
-            .transpose()?;
+        let swept = match &self.sweep {
+            Some(sweep) => {
+                Some(sweep.run(&mut tx, &mut records, stored.as_ref(), &mut changes, yield_hook)?)
+            }
+            None => None,
+        };
+
         let is_batch = swept.as_ref().is_some_and(|swept| swept.finished().is_none());
         if is_batch {
             failpoint::point!("compactBeforeCommitBatch");
@@ -902,7 +974,9 @@ impl Flush {
         if is_batch {
             failpoint::point!("compactAfterCommitBatch");
         }
-        (self.swept, self.records) = (swept, records);
+
+        self.swept = swept;
+        self.records = records;
         Ok(())
     }
 }
@@ -947,12 +1021,14 @@ impl Defragment {
                 });
             }
         };
+
         self.checkpointer.record_commit(&Changes::default(), &db.allocation()?);
         failpoint::point!("defragBeforeRename");
         self.disk.rename(&self.tmp, &self.path).map_err(io(&self.path))?;
         if !failpoint::mutant!("defragmentNameSyncSkipped") {
             self.disk.sync_dir(disk::parent_dir(&self.path)).map_err(io(&self.path))?;
         }
+
         if let Checksums::File(path) = &self.options.checksums {
             db.save_checksums(path);
         }
@@ -964,6 +1040,7 @@ impl Defragment {
         if self.disk.exists(&self.tmp).map_err(io(&self.tmp))? {
             self.disk.remove_file(&self.tmp).map_err(io(&self.tmp))?;
         }
+
         // The side file keeps describing the old database until the copy has replaced it.
         let options = bolt::Options {
             page_size: Some(self.from.page_size()),
@@ -973,6 +1050,7 @@ impl Defragment {
         failpoint::point!("defragOpenFileError", |v| return Err(Error::Fatal(v.to_string())));
         let db = Db::open(self.disk.clone(), &self.tmp, options)?;
         db.set_writer_tag(self.from.writer_tag().unwrap_or(0));
+
         failpoint::point!("defragBeforeCopy");
         failpoint::point!("defragdbFail", |v| return Err(Error::Fatal(v.to_string())));
         self.from.copy_to(&db, yield_hook)?;
@@ -996,6 +1074,7 @@ mod tests {
                 Record { tombstone: true, value: Bytes::new() },
             );
         }
+
         type Case = (fn(&mut Store), &'static str);
         let cases: [Case; 5] = [
             (|s| s.state.index = LogIndex(4), "consistent index regresses"),
@@ -1004,16 +1083,22 @@ mod tests {
             (|s| add_record(s, 5), "rewrites history"),
             (|s| add_record(s, 6), "newer than the current revision"),
         ];
+
         for (corrupt, expected) in cases {
             let disk = disk::SimDisk::new(disk::SimOptions { seed: 1, capacity: u64::MAX });
             let mut store =
                 Store::open(disk.shared(), Path::new("/db"), Options::default()).unwrap();
-            (store.state.index, store.state.revision) = (LogIndex(5), Revision(5));
+            store.state.index = LogIndex(5);
+            store.state.revision = Revision(5);
             let flush = store.freeze().unwrap();
             store.finish_flush(flush).unwrap();
+
             store.state.index = LogIndex(6);
             corrupt(&mut store);
-            let freeze = std::panic::AssertUnwindSafe(|| drop(store.freeze()));
+
+            let freeze = std::panic::AssertUnwindSafe(|| {
+                let _ = store.freeze();
+            });
             let message =
                 std::panic::catch_unwind(freeze).unwrap_err().downcast::<String>().unwrap();
             assert!(message.contains(expected), "{message}");

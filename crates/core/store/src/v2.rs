@@ -22,24 +22,26 @@ struct Attributes {
 fn parse(mut data: &[u8]) -> Option<(u64, String, String, String)> {
     let mut id = 0;
     let mut texts = [String::new(), String::new(), String::new()];
+
     while data.has_remaining() {
         let (tag, wire) = decode_key(&mut data).ok()?;
         match (tag, wire) {
             (1, WireType::Varint) => id = decode_varint(&mut data).ok()?,
             (2..=4, WireType::LengthDelimited) => {
-                let len = usize::try_from(decode_varint(&mut data).ok()?)
-                    .ok()
-                    .filter(|l| *l <= data.len())?;
+                let len = usize::try_from(decode_varint(&mut data).ok()?).ok()?;
+                if len > data.len() {
+                    return None;
+                }
                 texts[tag as usize - 2] = String::from_utf8_lossy(&data[..len]).into_owned();
                 data.advance(len);
             }
             _ => skip_field(wire, tag, &mut data, DecodeContext::default()).ok()?,
         }
     }
+
     let [method, path, value] = texts;
-    ["PUT", "POST", "DELETE", "QGET", "SYNC", "GET"]
-        .contains(&method.as_str())
-        .then_some((id, method, path, value))
+    let is_v2 = ["PUT", "POST", "DELETE", "QGET", "SYNC", "GET"].contains(&method.as_str());
+    is_v2.then_some((id, method, path, value))
 }
 
 /// Translates a v2 request to its v3 equivalent, as etcd 3.6 does. Requests on the v2 key space
@@ -48,6 +50,7 @@ pub(crate) fn translate(data: &Bytes) -> Option<pb::InternalRaftRequest> {
     let (id, method, path, value) = parse(data)?;
     let header = Some(pb::RequestHeader { id, ..Default::default() });
     let mut request = pb::InternalRaftRequest { header, ..Default::default() };
+
     let member = path.strip_prefix("/0/members/").and_then(|p| p.strip_suffix("/attributes"));
     if method == "PUT" && path == "/0/version" {
         request.cluster_version_set = Some(membershippb::ClusterVersionSetRequest { ver: value });
@@ -63,6 +66,7 @@ pub(crate) fn translate(data: &Bytes) -> Option<pb::InternalRaftRequest> {
     } else {
         request.downgrade_version_test = Some(pb::DowngradeVersionTestRequest::default());
     }
+
     Some(request)
 }
 
@@ -87,9 +91,11 @@ impl TreeBuilder {
         if m.is_learner {
             raft.insert("isLearner".into(), json!(true));
         }
+
         let mut children = Map::new();
         let raft = self.node(&format!("{base}/raftAttributes"), &go_json(&raft), None);
         children.insert("raftAttributes".into(), raft);
+
         if let Some(urls) = &m.client_urls {
             let mut attributes = Map::new();
             if !m.name.is_empty() {
@@ -101,6 +107,7 @@ impl TreeBuilder {
             let node = self.node(&format!("{base}/attributes"), &go_json(&attributes), None);
             children.insert("attributes".into(), node);
         }
+
         self.node(&base, "", Some(children))
     }
 }
@@ -108,14 +115,18 @@ impl TreeBuilder {
 /// Encodes the cluster membership as v2 store JSON for a `.snap` file.
 pub fn v2_snapshot_json(applied: &Applied) -> Vec<u8> {
     const EVENTS: usize = 1000;
+
     let mut tree = TreeBuilder { index: LogIndex(0) };
-    let members: Map<_, _> =
-        applied.members.values().map(|m| (format!("{:x}", m.id), tree.member(m))).collect();
-    let removed: Map<_, _> = applied
-        .removed
-        .iter()
-        .map(|id| (format!("{id:x}"), tree.node(&format!("/0/removed_members/{id:x}"), "", None)))
-        .collect();
+    let mut members = Map::new();
+    for member in applied.members.values() {
+        members.insert(format!("{:x}", member.id), tree.member(member));
+    }
+    let mut removed = Map::new();
+    for id in applied.removed.iter() {
+        let node = tree.node(&format!("/0/removed_members/{id:x}"), "", None);
+        removed.insert(format!("{id:x}"), node);
+    }
+
     let mut zero = Map::new();
     zero.insert("members".into(), tree.node("/0/members", "", Some(members)));
     if !removed.is_empty() {
@@ -124,14 +135,17 @@ pub fn v2_snapshot_json(applied: &Applied) -> Vec<u8> {
     if let Some(version) = applied.cluster_version() {
         zero.insert("version".into(), tree.node("/0/version", version, None));
     }
+
     let mut root = Map::new();
     root.insert("0".into(), tree.node("/0", "", Some(zero)));
     root.insert("1".into(), tree.node("/1", "", Some(Map::new())));
+
     let index = tree.index;
     let root = json!({
         "Path": "/", "CreatedIndex": 0, "ModifiedIndex": 0, "ExpireTime": "0001-01-01T00:00:00Z", "Value": "",
         "Children": root,
     });
+
     let stats: Map<_, _> = STATS.iter().map(|name| ((*name).to_owned(), json!(0))).collect();
     let queue = json!({"Events": vec![Value::Null; EVENTS], "Size": 0, "Front": 0, "Back": 0, "Capacity": EVENTS});
     let store = json!({
@@ -139,6 +153,7 @@ pub fn v2_snapshot_json(applied: &Applied) -> Vec<u8> {
         "WatcherHub": {"EventHistory": {"Queue": queue, "StartIndex": 0, "LastIndex": 0}},
         "CurrentIndex": index, "Stats": stats, "CurrentVersion": 2,
     });
+
     go_json(&store).into_bytes()
 }
 

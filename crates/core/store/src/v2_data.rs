@@ -73,7 +73,10 @@ impl Request {
         // A v2 request starts with its ID, field 1. Checking that first keeps v3 entries from being
         // decoded twice.
         let is_candidate = entry.kind == EntryKind::Normal && entry.data.first() == Some(&0x08);
-        is_candidate.then(|| Request::decode(entry.data.clone()).ok())?
+        if !is_candidate {
+            return None;
+        }
+        Request::decode(entry.data.clone()).ok()
     }
 }
 
@@ -89,11 +92,12 @@ impl V2Data {
         } else {
             vec![serde_json::from_slice::<Tree>(json)?.root]
         };
+
         while let Some(node) = nodes.pop() {
             match node.children {
                 Some(children) => nodes.extend(children.into_values()),
                 None => {
-                    drop(data.0.insert(node.path, Leaf { value: node.value.into(), expiration: 0 }))
+                    data.0.insert(node.path, Leaf { value: node.value.into(), expiration: 0 });
                 }
             }
         }
@@ -107,13 +111,17 @@ impl V2Data {
     /// v2 keys is therefore never underestimated.
     pub fn apply(&mut self, entry: &Entry) {
         let Some(request) = Request::of(entry) else { return };
+
         let path = String::from_utf8_lossy(&request.path).trim_end_matches('/').to_owned();
         let old = self.0.get(&path);
         let value_matches =
             request.prev_value.is_empty() || old.is_some_and(|old| old.value == request.prev_value);
         let mut leaf = Leaf { value: request.value, expiration: request.expiration };
+
         match request.method.as_str() {
-            "POST" if !request.dir => drop(self.0.insert(format!("{path}/{}", entry.index), leaf)),
+            "POST" if !request.dir => {
+                self.0.insert(format!("{path}/{}", entry.index), leaf);
+            }
             "PUT" if !request.dir && value_matches => {
                 let must_exist = request.prev_exist.or((request.prev_index > 0).then_some(true));
                 if request.prev_index > 0 {
@@ -200,9 +208,11 @@ mod tests {
 
     #[test]
     fn requests_are_replayed_with_their_conditions() {
-        let (put, delete) = (|path| request("PUT", path), |path| request("DELETE", path));
+        let put = |path| request("PUT", path);
+        let delete = |path| request("DELETE", path);
         let sync = |time| Request { time, ..request("SYNC", "") };
-        for (n, (requests, expected)) in [
+
+        let cases = [
             (
                 vec![put("/1/a"), put("/1/a"), put("/0/version"), request("QGET", "/1/b")],
                 "1 v2 key",
@@ -234,10 +244,9 @@ mod tests {
                 vec![put("/2/enabled"), put("/2/users/a"), put("/2/roles/a")],
                 "0 v2 keys, 1 v2 user, 1 v2 role",
             ),
-        ]
-        .into_iter()
-        .enumerate()
-        {
+        ];
+
+        for (n, (requests, expected)) in cases.into_iter().enumerate() {
             assert_eq!(after(requests), expected, "case {n}");
         }
     }

@@ -17,6 +17,7 @@ pub fn check_range(r: &pb::RangeRequest) -> Result<(), Error> {
     if r.key.is_empty() {
         return Err(Error::EmptyKey);
     }
+
     let order = pb::range_request::SortOrder::try_from(r.sort_order);
     let target = pb::range_request::SortTarget::try_from(r.sort_target);
     if order.is_err() || target.is_err() { Err(Error::InvalidSortOption) } else { Ok(()) }
@@ -47,6 +48,7 @@ pub fn check_name(name: &str) -> Result<(), Error> {
     if name.len() <= NAME_MAX {
         return Ok(());
     }
+
     let text = format!(
         "etcdserver: a name of {} bytes is too long; the maximum is {NAME_MAX} bytes",
         name.len()
@@ -59,7 +61,8 @@ pub fn check_name(name: &str) -> Result<(), Error> {
 pub fn check_txn(r: &pb::TxnRequest, budget: usize) -> Result<(), Error> {
     check_txn_level(r, budget)?;
     check_intervals(&r.success)?;
-    check_intervals(&r.failure).map(drop)
+    check_intervals(&r.failure)?;
+    Ok(())
 }
 
 fn check_txn_level(r: &pb::TxnRequest, budget: usize) -> Result<(), Error> {
@@ -70,13 +73,17 @@ fn check_txn_level(r: &pb::TxnRequest, budget: usize) -> Result<(), Error> {
     if r.compare.iter().any(|c| c.key.is_empty()) {
         return Err(Error::EmptyKey);
     }
-    r.success.iter().chain(&r.failure).try_for_each(|op| match &op.request {
-        Some(Op::RequestRange(r)) => check_range(r),
-        Some(Op::RequestPut(r)) => check_put(r),
-        Some(Op::RequestDeleteRange(r)) => check_delete_range(r),
-        Some(Op::RequestTxn(r)) => check_txn_level(r, budget - ops),
-        None => Err(Error::KeyNotFound),
-    })
+
+    for op in r.success.iter().chain(&r.failure) {
+        match &op.request {
+            Some(Op::RequestRange(r)) => check_range(r)?,
+            Some(Op::RequestPut(r)) => check_put(r)?,
+            Some(Op::RequestDeleteRange(r)) => check_delete_range(r)?,
+            Some(Op::RequestTxn(r)) => check_txn_level(r, budget - ops)?,
+            None => return Err(Error::KeyNotFound),
+        }
+    }
+    Ok(())
 }
 
 #[derive(Default)]
@@ -89,6 +96,8 @@ struct Touched {
 /// put is checked only against the deletes of its parent and of earlier siblings.
 fn check_intervals(ops: &[pb::RequestOp]) -> Result<Touched, Error> {
     let mut all = Touched::default();
+
+    // Collect the deletes first, because they conflict with puts in any position.
     for op in ops {
         if let Some(Op::RequestDeleteRange(r)) = &op.request {
             // As in Go etcd, an open-ended delete never counts as overlapping a put.
@@ -98,25 +107,38 @@ fn check_intervals(ops: &[pb::RequestOp]) -> Result<Touched, Error> {
             }
         }
     }
+
     for op in ops {
         let Some(Op::RequestTxn(r)) = &op.request else { continue };
         let then = check_intervals(&r.success)?;
         let other = check_intervals(&r.failure)?;
+
         // The same key in both branches is fine: only one of them runs.
         let mut nested = then.puts;
         merge(&mut nested, other.puts);
-        if all.deletes.contains_any(&nested) || !merge(&mut all.puts, nested) {
+        if all.deletes.contains_any(&nested) {
             return Err(Error::DuplicateKey);
         }
+        let is_disjoint = merge(&mut all.puts, nested);
+        if !is_disjoint {
+            return Err(Error::DuplicateKey);
+        }
+
         all.deletes.extend(then.deletes);
         all.deletes.extend(other.deletes);
     }
+
     for op in ops {
         let Some(Op::RequestPut(r)) = &op.request else { continue };
-        if all.deletes.contains(&r.key) || !all.puts.insert(r.key.clone()) {
+        if all.deletes.contains(&r.key) {
+            return Err(Error::DuplicateKey);
+        }
+        let is_new = all.puts.insert(r.key.clone());
+        if !is_new {
             return Err(Error::DuplicateKey);
         }
     }
+
     Ok(all)
 }
 
@@ -126,6 +148,7 @@ fn merge(all: &mut BTreeSet<Bytes>, mut more: BTreeSet<Bytes>) -> bool {
     if more.len() > all.len() {
         std::mem::swap(all, &mut more);
     }
+
     let sum = all.len() + more.len();
     all.extend(more);
     all.len() == sum
@@ -135,8 +158,14 @@ fn merge(all: &mut BTreeSet<Bytes>, mut more: BTreeSet<Bytes>) -> bool {
 /// before all operations are inspected.
 pub fn is_oversized(r: &pb::TxnRequest, budget: usize) -> bool {
     let ops = r.compare.len().max(r.success.len()).max(r.failure.len());
-    let within = |op: &pb::RequestOp| matches!(&op.request, Some(Op::RequestTxn(r)) if is_oversized(r, budget - ops));
-    ops > budget || r.success.iter().chain(&r.failure).any(within)
+    if ops > budget {
+        return true;
+    }
+
+    r.success.iter().chain(&r.failure).any(|op| match &op.request {
+        Some(Op::RequestTxn(nested)) => is_oversized(nested, budget - ops),
+        _ => false,
+    })
 }
 
 /// Returns whether every top-level operation in both branches is a range.
@@ -174,5 +203,6 @@ pub fn txn_cost(r: &pb::TxnRequest) -> i64 {
         };
         ops.iter().map(cost).sum::<i64>()
     };
+
     branch(&r.success).max(branch(&r.failure))
 }

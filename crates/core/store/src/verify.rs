@@ -39,8 +39,9 @@ impl Store {
     /// Checks that the record table describes exactly the records in the backend.
     fn verify_record_table(&self) -> Result<(), Error> {
         let flushed = crate::backend::Backend::new(self.state.backend.view.clone());
-        let (mut revisions, mut table) =
-            (flushed.revisions(Rev::default())?, self.records.iter_from(Rev::default()));
+        let mut revisions = flushed.revisions(Rev::default())?;
+        let mut table = self.records.iter_from(Rev::default());
+
         loop {
             match (table.next(), revisions.next_info()?) {
                 (None, None) => return Ok(()),
@@ -64,6 +65,7 @@ impl Store {
         if self.is_dirty() {
             return Ok(());
         }
+
         let reopened = self.reopen_read_only()?;
         self.state.verify_equal(&reopened.state)
     }
@@ -86,9 +88,10 @@ impl Applied {
             self.members.values().filter(|m| m.is_learner == learner).map(|m| m.id).collect()
         };
         let counted = |ids: &[MemberId]| -> BTreeSet<MemberId> { ids.iter().copied().collect() };
-        let (voters, learners) =
-            (counted(&self.conf_state.voters), counted(&self.conf_state.learners));
-        if (&voters, &learners) != (&members(false), &members(true)) {
+
+        let voters = counted(&self.conf_state.voters);
+        let learners = counted(&self.conf_state.learners);
+        if voters != members(false) || learners != members(true) {
             return violation(format!(
                 "the raft configuration has voters {voters:x?} and learners {learners:x?}, but \
                  the member list has {:x?} and {:x?}",
@@ -96,6 +99,7 @@ impl Applied {
                 members(true)
             ));
         }
+
         match self.members.keys().find(|id| self.removed.contains(id)) {
             Some(id) => violation(format!("member {id:x} is both active and marked as removed")),
             None => Ok(()),
@@ -108,9 +112,10 @@ impl Applied {
         let mut found = 0;
         let mut revisions = self.backend.revisions(Rev::default())?;
         while let Some((rev, tombstone, value)) = revisions.advance()? {
-            let key = decode_kv(&value)?;
-            let known = self.keys.get(&key.key).and_then(|history| history.find(rev));
-            let item = Item::of_record(&RecordInfo::of(rev, tombstone, &value), &key);
+            let kv = decode_kv(&value)?;
+            let known = self.keys.get(&kv.key).and_then(|history| history.find(rev));
+            let item = Item::of_record(&RecordInfo::of(rev, tombstone, &value), &kv);
+
             match known {
                 // Compaction removes revisions from the index before it deletes their records.
                 None if rev.main <= self.compact_revision => {}
@@ -119,12 +124,13 @@ impl Applied {
                     return violation(format!(
                         "revision {}_{} of key {:?}: the index has {known:?}, but the backend has \
                          {item:?}",
-                        rev.main, rev.sub, key.key
+                        rev.main, rev.sub, kv.key
                     ));
                 }
             }
+
             if !tombstone && !value.is_empty() {
-                self.verify_put(rev, &key)?;
+                self.verify_put(rev, &kv)?;
             }
             if rev.main > self.revision {
                 return violation(format!(
@@ -133,36 +139,37 @@ impl Applied {
                 ));
             }
         }
+
         let everything = Bytes::from_static(&[0]);
-        let all: usize = self
-            .keys
-            .all(Span { key: &everything, end: &everything })
-            .map(|(_, h)| h.revisions())
-            .sum();
+        let histories = self.keys.all(Span { key: &everything, end: &everything });
+        let all: usize = histories.map(|(_, history)| history.revisions()).sum();
+        // That span starts at a zero byte, so it misses the empty key.
         let empty: usize = self.keys.get(&[]).map_or(0, |history| history.revisions());
-        match all + empty == found {
-            true => Ok(()),
-            false => violation(format!(
-                "the index has {} revisions, but the backend has only {found} of them",
-                all + empty
-            )),
+        let indexed = all + empty;
+        if indexed != found {
+            return violation(format!(
+                "the index has {indexed} revisions, but the backend has only {found} of them"
+            ));
         }
+        Ok(())
     }
 
     /// Checks that a put's create revision and version follow from the key's previous revision.
     /// They cannot be checked if that revision was compacted.
     fn verify_put(&self, rev: Rev, kv: &KeyValue) -> Result<(), Error> {
         let before = self.keys.get(&kv.key).and_then(|history| history.before(rev));
-        let expected = match before {
+        let (expected_created, expected_version) = match before {
             Some(Item { created, version, .. }) if version > 0 => {
                 (created, version.wrapping_add(1))
             }
             None if rev.main <= self.compact_revision => (Revision(kv.create_revision), kv.version),
             _ => (rev.main, 1),
         };
-        if (Revision(kv.create_revision), kv.version) != expected
-            || Revision(kv.mod_revision) != rev.main
-        {
+
+        let is_as_expected = Revision(kv.create_revision) == expected_created
+            && Revision(kv.mod_revision) == rev.main
+            && kv.version == expected_version;
+        if !is_as_expected {
             return violation(format!(
                 "key {:?} at revision {} has create revision {} and mod revision {}, and has \
                  version {}; its history implies {}, {} and {}",
@@ -171,9 +178,9 @@ impl Applied {
                 kv.create_revision,
                 kv.mod_revision,
                 kv.version,
-                expected.0,
+                expected_created,
                 rev.main,
-                expected.1
+                expected_version
             ));
         }
         Ok(())
@@ -182,12 +189,16 @@ impl Applied {
     /// Checks that each lease's key set contains exactly the live keys that reference the lease.
     fn verify_leases(&self) -> Result<(), Error> {
         let everything = Bytes::from_static(&[0]);
+        let all_keys = Span { key: &everything, end: &everything };
+
         let mut attached = 0;
-        for (key, item) in
-            self.keys.live(Span { key: &everything, end: &everything }, self.revision)
-        {
+        for (key, item) in self.keys.live(all_keys, self.revision) {
             let id = crate::applied::load_at(&self.backend, item.rev)?.lease;
-            let Some(lease) = self.leases.get(&LeaseId(id)).filter(|_| id != 0) else { continue };
+            if id == 0 {
+                continue;
+            }
+            let Some(lease) = self.leases.get(&LeaseId(id)) else { continue };
+
             if lease.keys.get(key).is_none() {
                 return violation(format!(
                     "key {:?} references lease {id:016x}, but is not attached to it",
@@ -196,13 +207,14 @@ impl Applied {
             }
             attached += 1;
         }
+
         let held: usize = self.leases.iter().map(|(_, lease)| lease.keys.iter().count()).sum();
-        match held == attached {
-            true => Ok(()),
-            false => violation(format!(
+        if held != attached {
+            return violation(format!(
                 "leases have {held} attached keys, but {attached} keys reference a lease"
-            )),
+            ));
         }
+        Ok(())
     }
 
     /// Checks that `reopened`, the state loaded from the backend, equals this state.
@@ -214,15 +226,18 @@ impl Applied {
                 "{detail} would be different after a restart: {after_restart:?} instead of {now:?}"
             ))
         };
+
         macro_rules! same {
             ($what:literal, $of:expr) => {
                 let of = $of;
-                let (now, then) = (of(self), of(reopened));
+                let now = of(self);
+                let then = of(reopened);
                 if now != then {
                     return differ($what, &now, &then);
                 }
             };
         }
+
         same!("the consistent index and its term", |s: &Applied| (s.index, s.term));
         same!("the current and compaction revisions", |s: &Applied| (
             s.revision,
@@ -242,11 +257,13 @@ impl Applied {
             let lease = |(id, lease): (LeaseId, &Lease)| (id, lease.ttl, lease.keys());
             s.leases().map(lease).collect::<Vec<_>>()
         });
-        let (now, after_restart) = (self.fresh_hash()?, reopened.fresh_hash()?);
-        match now == after_restart {
-            true => Ok(()),
-            false => differ("HashKV", &now, &after_restart),
+
+        let now = self.fresh_hash()?;
+        let after_restart = reopened.fresh_hash()?;
+        if now != after_restart {
+            return differ("HashKV", &now, &after_restart);
         }
+        Ok(())
     }
 
     /// Computes HashKV from the records, ignoring stored compaction hashes.
@@ -261,7 +278,8 @@ impl Applied {
 fn checksums(auth: &Auth) -> (u32, u32) {
     let add = |crc: u32, bytes: Vec<u8>| crc32c::crc32c_append(crc, &bytes);
     let users = auth.users().map(Message::encode_length_delimited_to_vec).fold(0, add);
-    (users, auth.roles().map(Message::encode_length_delimited_to_vec).fold(0, add))
+    let roles = auth.roles().map(Message::encode_length_delimited_to_vec).fold(0, add);
+    (users, roles)
 }
 
 fn text(key: &[u8]) -> Bytes {
@@ -310,6 +328,7 @@ mod tests {
         disk.shared().create_dir_all(Path::new("/d"), 0o700).unwrap();
         let options = Options { cache_bytes: 1 << 20, ..Options::default() };
         let mut store = Store::open(disk.shared(), Path::new("/d/db"), options).unwrap();
+
         let lease = pb::LeaseGrantRequest { id: 7, ttl: 100 };
         let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
         let compaction = pb::CompactionRequest { revision: 3, ..Default::default() };
@@ -323,6 +342,7 @@ mod tests {
             InternalRaftRequest { txn: Some(txn_changing_key_repeatedly()), ..Default::default() },
             InternalRaftRequest { compaction: Some(compaction), ..Default::default() },
         ];
+
         for (index, mut request) in (1..).zip(requests) {
             request.header = Some(pb::RequestHeader { id: index, ..Default::default() });
             let entry = Entry {
@@ -333,6 +353,7 @@ mod tests {
             };
             store.apply(&entry).unwrap();
         }
+
         store.compact_index(100);
         let mut flush = store.freeze().unwrap();
         flush.run(&|_| ()).unwrap();
@@ -403,6 +424,7 @@ mod tests {
                 "the alarms would be different",
             ),
         ];
+
         for (number, (corrupt, name)) in cases.iter().enumerate() {
             let mut store = store();
             corrupt(&mut store);
@@ -423,6 +445,7 @@ mod tests {
         };
         let record = crate::backend::Record { tombstone: false, value: kv.encode_to_vec().into() };
         store.set_record(Rev { main: Revision(6), sub: 0 }, record);
+
         let mut batch = crate::index::Batch::default();
         let everything = Bytes::from_static(&[0]);
         let keys: Vec<Bytes> = store
@@ -432,6 +455,7 @@ mod tests {
             .map(|(key, _)| text(key))
             .collect();
         assert_eq!(keys, ["a", "b", "c"]);
+
         // Rebuild the index from the records, as a restart would.
         store.state.keys = Default::default();
         let mut revisions = store.state.backend.revisions(Rev::default()).unwrap();
@@ -440,6 +464,7 @@ mod tests {
             batch.push(&kv.key, Item::of_record(&RecordInfo::of(rev, tombstone, &value), &kv));
         }
         store.state.keys.restore(&mut batch);
+
         let text = store.verify().unwrap_err().to_string();
         assert!(text.contains("has version 4"), "{text}");
     }

@@ -16,6 +16,7 @@ const ROUNDS: i64 = 100;
 fn with_long_histories() -> Arc<Applied> {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let mut store = Store::open(disk.shared(), Path::new("/db"), Options::default()).unwrap();
+
     for main in 2..2 + KEYS * ROUNDS {
         store.state.keys.put(
             format!("{:03}", main % KEYS).as_bytes(),
@@ -24,6 +25,7 @@ fn with_long_histories() -> Arc<Applied> {
         );
         store.state.revision = Revision(main);
     }
+
     store.publish().0
 }
 
@@ -39,16 +41,19 @@ fn range_stream_at_past_revision_has_linear_cost() {
         keys_only: true,
         ..pb::RangeRequest::default()
     };
+
     // Also request ascending key order explicitly (`sort_order` 1). It equals the default order, so
     // it must not make every streamed response scan the rest of the range.
     for (limit, sort_order) in [(0, 0), (KEYS - 20, 0), (0, 1), (KEYS - 20, 1)] {
         let r = pb::RangeRequest { limit, sort_order, ..r.clone() };
         let whole = applied.range(&r).unwrap();
+
         let before = floor_steps();
         let mut stream = applied.range_stream(&r, 100).unwrap();
         let chunks: Vec<_> =
             std::iter::from_fn(|| stream.next_chunk(&applied, &|_| ()).unwrap()).collect();
         let steps = floor_steps() - before;
+
         assert!(chunks.len() >= 20, "{}", chunks.len());
         let last = chunks.last().unwrap();
         assert_eq!((last.count, last.more), (KEYS, whole.more));
