@@ -40,9 +40,9 @@ fn expected() -> Expected {
     for n in 0..STEPS {
         let mut state = states[states.len() - 1].clone();
         match n % 4 {
-            3 => drop(state.remove("k1")),
-            _ => drop(state.insert(key(n), format!("{n:0>300}"))),
-        }
+            3 => state.remove("k1"),
+            _ => state.insert(key(n), format!("{n:0>300}")),
+        };
         states.push(state);
     }
     states
@@ -50,9 +50,9 @@ fn expected() -> Expected {
 
 fn step(world: &mut World, n: i64) {
     match n % 4 {
-        3 => drop(world.delete("k1").unwrap()),
-        _ => drop(world.put(&key(n), format!("{n:0>300}")).unwrap()),
-    }
+        3 => world.delete("k1").unwrap(),
+        _ => world.put(&key(n), format!("{n:0>300}")).unwrap(),
+    };
 }
 
 /// Asserts that the state returns the expected data at its current and previous revisions.
@@ -66,6 +66,7 @@ fn check(applied: &Applied, expected: &Expected) {
             ..Default::default()
         };
         let range = applied.range(&request).unwrap();
+
         let text = |bytes: &bytes::Bytes| String::from_utf8(bytes.to_vec()).unwrap();
         let found: BTreeMap<_, _> =
             range.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value))).collect();
@@ -82,20 +83,24 @@ fn check(applied: &Applied, expected: &Expected) {
 fn read(published: &Published, expected: &Expected) -> Vec<Arc<Applied>> {
     let mut held = Vec::new();
     let mut last: Arc<Applied> = published.load_full();
+
     for load in 0..LOADS_PER_READER {
         check(&last, expected);
         // Spread the loads over the run. Otherwise they would all precede the first commit.
         while published.load_full().revision().0 < STEPS * load / LOADS_PER_READER {
             thread::yield_now();
         }
+
         let next = published.load_full();
         assert!(
             next.revision() >= last.revision() && next.index() >= last.index(),
             "the published revision or index went backward"
         );
         check(&last, expected);
-        held.push(std::mem::replace(&mut last, next));
+        held.push(last);
+        last = next;
     }
+
     check(&last, expected);
     held.push(last);
     held
@@ -119,14 +124,18 @@ fn scenario() {
         World::new(Options { cache_bytes: 0, page_size: Some(1024), ..Options::default() });
     step(&mut world, 0);
     let published = Arc::new(Published::new(world.publish().0));
-    let ((jobs, job_queue), (done, done_queue)) = (channel(), channel());
+
+    let (jobs, job_queue) = channel();
+    let (done, done_queue) = channel();
     let writer = thread::spawn(move || flush_worker(&job_queue, &done));
     let readers: Vec<_> = (0..2)
         .map(|_| {
-            let (published, expected) = (published.clone(), expected.clone());
+            let published = published.clone();
+            let expected = expected.clone();
             thread::spawn(move || read(&published, &expected))
         })
         .collect();
+
     let mut writing = false;
     for n in 1..STEPS {
         step(&mut world, n);
@@ -135,34 +144,36 @@ fn scenario() {
             world.schedule_compaction(n).unwrap();
         }
         world.store.compact_index(100);
+
         let must_wait = writing && n % MAX_STEPS_PER_FLUSH == 0;
-        if let Some(job) =
-            if must_wait { done_queue.recv().ok() } else { done_queue.try_recv().ok() }
-        {
+        let finished = if must_wait { done_queue.recv().ok() } else { done_queue.try_recv().ok() };
+        if let Some(job) = finished {
             world.store.finish_flush(job).unwrap();
             writing = false;
         }
-        if !writing
-            && let Some(job) = world.store.freeze_and_sweep(Some(store::SweepLimit {
-                records: 2,
-                bytes: usize::MAX,
-                counts_kept: false,
-            }))
-        {
+
+        let limit = store::SweepLimit { records: 2, bytes: usize::MAX, counts_kept: false };
+        if !writing && let Some(job) = world.store.freeze_and_sweep(Some(limit)) {
             jobs.send(job).unwrap();
             writing = true;
         }
+
         published.store(world.publish().0);
         thread::yield_now();
     }
+
     if writing {
         world.store.finish_flush(done_queue.recv().unwrap()).unwrap();
     }
     drop(jobs);
     writer.join().unwrap();
+
     let held: Vec<_> = readers.into_iter().flat_map(|reader| reader.join().unwrap()).collect();
-    held.iter().for_each(|applied| check(applied, &expected));
+    for applied in &held {
+        check(applied, &expected);
+    }
     drop(held);
+
     world.store.verify_pages().unwrap();
     world.store.verify().unwrap();
     check(&published.load(), &expected);
@@ -173,11 +184,13 @@ fn scenario() {
 fn explore_schedules(seed: u64, iterations: usize, started: &Arc<AtomicUsize>) {
     let mut config = Config::new();
     config.stack_size = 1 << 20;
+
     let started = started.clone();
     let counted = move || {
         started.fetch_add(1, Relaxed);
         scenario();
     };
+
     // Use two of shuttle's schedulers, because they find different bugs. PCT (probabilistic
     // concurrency testing) stalls threads for long periods, and the random one switches often.
     Runner::new(PctScheduler::new_from_seed(seed, 3, iterations), config.clone())

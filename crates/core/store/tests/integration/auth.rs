@@ -86,7 +86,8 @@ impl Admin {
     }
 
     fn revoke(&mut self, role: &str, key: &str, end: &str) -> Result<Reply, Error> {
-        let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+        let key = key.to_owned().into();
+        let range_end = end.to_owned().into();
         let revoke = pb::AuthRoleRevokePermissionRequest { role: role.into(), key, range_end };
         self.apply(|r| r.auth_role_revoke_permission = Some(revoke))
     }
@@ -110,10 +111,14 @@ impl Admin {
         let mut admin = Admin::new();
         admin.add_user("root").unwrap();
         admin.grant_role("root", "root").unwrap();
+
         admin.add_user("alice").unwrap();
         admin.add_role("r").unwrap();
         admin.grant_role("alice", "r").unwrap();
-        permissions.iter().for_each(|p| drop(admin.grant("r", p.clone()).unwrap()));
+        for permission in permissions {
+            admin.grant("r", permission.clone()).unwrap();
+        }
+
         admin.enable().unwrap();
         admin
     }
@@ -121,10 +126,13 @@ impl Admin {
     /// Flushes the store and returns a raw value from the backend.
     fn record(&mut self, bucket: &str, key: &str) -> Option<Vec<u8>> {
         self.0.flush();
+
         // Open a copy, because the store holds the lock on its own file.
-        let (copy, bytes) = (Path::new("/copy"), self.0.disk.read_whole(Path::new("/db")).unwrap());
+        let copy = Path::new("/copy");
+        let bytes = self.0.disk.read_whole(Path::new("/db")).unwrap();
         let disk = SimDisk::new(SimOptions { seed: 0, capacity: u64::MAX }).shared();
         disk.open(copy, OpenOptions::create_new()).unwrap().write_at(&bytes, 0).unwrap();
+
         let options = bolt::Options {
             cache_bytes: 1 << 20,
             read_only: true,
@@ -137,7 +145,8 @@ impl Admin {
 }
 
 fn op_range(key: &str, range_end: &str) -> Op {
-    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = range_end.to_owned().into();
     Op::RequestRange(pb::RangeRequest { key, range_end, ..Default::default() })
 }
 
@@ -146,13 +155,16 @@ fn enable_requires_root_user_and_role_and_keeps_revision() {
     let mut admin = Admin::new();
     assert_eq!(admin.revision(), 1);
     assert_eq!(admin.enable(), Err(Error::RootUserNotExist));
+
     admin.add_user("root").unwrap();
     assert_eq!(admin.enable(), Err(Error::RootRoleNotExist));
     admin.grant_role("root", "root").unwrap();
     assert_eq!(admin.revision(), 3);
+
     admin.enable().unwrap();
     admin.enable().unwrap();
     assert_eq!(admin.revision(), 3);
+
     admin.disable().unwrap();
     assert_eq!(admin.revision(), 4);
     admin.disable().unwrap();
@@ -164,9 +176,11 @@ fn invalid_changes_return_go_errors() {
     let mut admin = Admin::new();
     assert_eq!(admin.add_user(""), Err(Error::UserEmpty));
     assert_eq!(admin.add_role(""), Err(Error::RoleEmpty));
+
     admin.add_user("alice").unwrap();
     admin.add_role("r").unwrap();
     let before = admin.revision();
+
     assert_eq!(admin.add_user("alice"), Err(Error::UserAlreadyExist));
     assert_eq!(admin.add_role("r"), Err(Error::RoleAlreadyExist));
     assert_eq!(admin.delete_user("bob"), Err(Error::UserNotFound));
@@ -178,11 +192,13 @@ fn invalid_changes_return_go_errors() {
     assert_eq!(admin.revoke("s", "a", ""), Err(Error::RoleNotFound));
     assert_eq!(admin.grant("s", permission(Type::Read, "a", "")), Err(Error::RoleNotFound));
     assert_eq!(admin.grant("r", permission(Type::Read, "b", "a")), Err(Error::InvalidAuthMgmt));
+
     let nothing = pb::AuthRoleGrantPermissionRequest { name: "r".into(), perm: None };
     assert_eq!(
         admin.apply(|r| r.auth_role_grant_permission = Some(nothing)),
         Err(Error::PermissionNotGiven)
     );
+
     let bad = pb::AuthUserAddRequest {
         name: "bob".into(),
         hashed_password: "*".into(),
@@ -190,6 +206,7 @@ fn invalid_changes_return_go_errors() {
     };
     let text = "auth: authentication failed, password was given for no password user";
     assert_eq!(admin.apply(|r| r.auth_user_add = Some(bad)), Err(Error::Other(text.into())));
+
     assert_eq!(admin.revision(), before);
 }
 
@@ -211,6 +228,7 @@ fn root_user_and_role_are_protected_while_enabled() {
     assert_eq!(admin.delete_user("root"), Err(Error::InvalidAuthMgmt));
     assert_eq!(admin.delete_role("root"), Err(Error::InvalidAuthMgmt));
     assert_eq!(admin.revoke_role("root", "root"), Err(Error::InvalidAuthMgmt));
+
     admin.disable().unwrap();
     admin.delete_role("root").unwrap();
     admin.delete_user("root").unwrap();
@@ -226,6 +244,7 @@ fn stored_records_match_go_encoding() {
     let add =
         pb::AuthUserAddRequest { name: "bob".into(), options: no_password, ..Default::default() };
     admin.apply(|r| r.auth_user_add = Some(add)).unwrap();
+
     assert_eq!(
         admin.record("authUsers", "alice").unwrap(),
         b"\x0a\x05alice\x12\x0a$2a$04$abc\x1a\x01r\x22\x00"
@@ -237,6 +256,7 @@ fn stored_records_match_go_encoding() {
     );
     assert_eq!(admin.record("auth", "authEnabled").unwrap(), [1]);
     assert_eq!(admin.record("auth", "authRevision").unwrap(), 9u64.to_be_bytes());
+
     admin.delete_role("r").unwrap();
     admin.disable().unwrap();
     assert_eq!(admin.record("authRoles", "r"), None);
@@ -261,12 +281,14 @@ fn users_roles_and_permissions_survive_a_restart() {
     let mut world = admin.0.restart(Options::default());
     let auth = world.publish().0.auth().clone();
     let alice = |revision| Claim { user: "alice".into(), revision };
+
     assert!(auth.is_enabled());
     assert_eq!(auth.revision(), 8);
     assert_eq!(auth.check(&alice(8), b"a", b"e", AccessType::Read), Ok(()));
     assert_eq!(auth.check(&alice(8), b"a", b"", AccessType::Write), Err(Error::PermissionDenied));
     assert_eq!(auth.check(&alice(7), b"a", b"e", AccessType::Read), Err(Error::AuthOldRevision));
     assert_eq!(auth.check(&Claim::default(), b"a", b"e", AccessType::Read), Err(Error::UserEmpty));
+
     assert_eq!(auth.check_admin(&alice(8)), Err(Error::PermissionDenied));
     assert_eq!(
         auth.check_admin(&Claim { user: "bob".into(), revision: 8 }),
@@ -280,11 +302,13 @@ fn entry_with_old_auth_revision_is_rejected() {
     let mut admin = Admin::with_alice(&[permission(Type::Write, "k", "")]);
     let claimed = admin.revision();
     admin.add_role("other").unwrap();
+
     let put = pb::PutRequest { key: "k".into(), ..Default::default() };
     assert_eq!(
         admin.0.apply_as("alice", claimed, |r| r.put = Some(put.clone())),
         Err(Error::AuthOldRevision)
     );
+
     admin.apply_as("alice", |r| r.put = Some(put.clone())).unwrap();
     admin.delete_user("alice").unwrap();
     assert_eq!(
@@ -300,12 +324,14 @@ fn only_the_first_permission_with_a_key_is_replaced() {
         Admin::with_alice(&[permission(Type::Read, "k", ""), permission(Type::Read, "k", "l")]);
     admin.grant("r", permission(Type::Write, "k", "l")).unwrap();
     admin.grant("r", permission(Type::Readwrite, "k", "")).unwrap();
+
     let get = pb::AuthRoleGetRequest { role: "r".into() };
     let Ok(Reply::AuthRoleGet(role)) = admin.apply(|r| r.auth_role_get = Some(get)) else {
         unreachable!("RoleGet must succeed for root")
     };
     let expected = [(Type::Readwrite, ""), (Type::Read, "l"), (Type::Write, "l")];
     assert_eq!(role.perm, expected.map(|(kind, end)| permission(kind, "k", end)));
+
     admin.revoke("r", "k", "l").unwrap();
     let get = pb::AuthRoleGetRequest { role: "r".into() };
     let Ok(Reply::AuthRoleGet(role)) = admin.apply(|r| r.auth_role_get = Some(get)) else {
@@ -320,6 +346,7 @@ fn users_can_get_only_themselves_and_their_roles() {
     admin.add_role("other").unwrap();
     let user = |name: &str| Some(pb::AuthUserGetRequest { name: name.into() });
     let role = |role: &str| Some(pb::AuthRoleGetRequest { role: role.into() });
+
     admin.apply_as("alice", |r| r.auth_user_get = user("alice")).unwrap();
     admin.apply_as("alice", |r| r.auth_role_get = role("r")).unwrap();
     assert_eq!(
@@ -330,6 +357,7 @@ fn users_can_get_only_themselves_and_their_roles() {
         admin.apply_as("alice", |r| r.auth_role_get = role("other")),
         Err(Error::PermissionDenied)
     );
+
     let list =
         |r: &mut pb::InternalRaftRequest| r.auth_user_list = Some(pb::AuthUserListRequest {});
     assert_eq!(admin.apply_as("alice", list), Err(Error::PermissionDenied));
@@ -347,6 +375,7 @@ fn token_suffix_is_previous_raft_index() {
         simple_token: "abcdefghijklmnop".into(),
         ..Default::default()
     };
+
     let Ok(Reply::Authenticate { response, auth_revision }) =
         admin.apply(|r| r.authenticate = Some(login("alice")))
     else {
@@ -354,6 +383,7 @@ fn token_suffix_is_previous_raft_index() {
     };
     assert_eq!((response.token.as_str(), auth_revision), ("abcdefghijklmnop.6", 6));
     assert_eq!(admin.apply(|r| r.authenticate = Some(login("bob"))), Err(Error::AuthFailed));
+
     admin.disable().unwrap();
     assert_eq!(admin.apply(|r| r.authenticate = Some(login("alice"))), Err(Error::AuthNotEnabled));
 }
@@ -394,6 +424,7 @@ fn txn_operations_need_same_permissions_as_standalone() {
     admin.apply(|r| r.lease_grant = Some(pb::LeaseGrantRequest { ttl: 60, id: 5 })).unwrap();
     let attached = pb::PutRequest { key: "secret".into(), lease: 5, ..Default::default() };
     admin.apply(|r| r.put = Some(attached)).unwrap();
+
     let with = |key: &str, prev_kv, lease| {
         Op::RequestPut(pb::PutRequest {
             key: key.to_owned().into(),
@@ -422,6 +453,7 @@ fn txn_operations_need_same_permissions_as_standalone() {
             false,
         ),
     ];
+
     for (op, allowed) in cases {
         let expected = if allowed { Ok(()) } else { Err(Error::PermissionDenied) };
         for op in [op.clone(), nested(op.clone()), nested(nested(op))] {
@@ -437,6 +469,7 @@ fn txn_operations_need_same_permissions_as_standalone() {
             );
         }
     }
+
     let compare = vec![pb::Compare { key: "secret".into(), ..Default::default() }];
     let txn = pb::TxnRequest { compare, ..Default::default() };
     assert_eq!(admin.apply_as("alice", |r| r.txn = Some(txn)), Err(Error::PermissionDenied));
@@ -450,13 +483,16 @@ fn lease_revoke_requires_write_on_all_attached_keys() {
         |key: &str| pb::PutRequest { key: key.to_owned().into(), lease: 5, ..Default::default() };
     admin.apply_as("alice", |r| r.put = Some(attach("mine"))).unwrap();
     admin.apply(|r| r.put = Some(attach("theirs"))).unwrap();
+
     let revoke =
         |r: &mut pb::InternalRaftRequest| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: 5 });
     assert_eq!(admin.apply_as("alice", revoke), Err(Error::PermissionDenied));
     assert_eq!(admin.0.apply(revoke), Err(Error::UserEmpty));
+
     let unknown =
         |r: &mut pb::InternalRaftRequest| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: 6 });
     assert_eq!(admin.apply_as("alice", unknown), Err(Error::LeaseNotFound));
+
     // A member revokes expired leases as root, which is allowed at any auth revision.
     admin.0.apply_as("root", 1, revoke).unwrap();
 }
@@ -471,6 +507,7 @@ fn alarms_are_checked_before_permissions() {
         alarm: alarm as i32,
     };
     let put = || Some(pb::PutRequest { key: "secret".into(), ..Default::default() });
+
     assert_eq!(admin.apply_as("alice", |r| r.put = put()), Err(Error::PermissionDenied));
     admin.apply(|r| r.alarm = Some(raise(pb::AlarmType::Nospace))).unwrap();
     assert_eq!(admin.apply_as("alice", |r| r.put = put()), Err(Error::NoSpace));

@@ -7,10 +7,12 @@ use store::{CompactionPhase, History as _, Options, SweepLimit};
 
 /// Runs the current compaction to the end of `phase` and returns the number of steps taken.
 fn steps(world: &mut World, phase: CompactionPhase, batch: usize) -> usize {
-    std::iter::from_fn(|| {
-        (world.store.compaction_phase() == Some(phase)).then(|| world.compaction_step(batch))
-    })
-    .count()
+    let mut taken = 0;
+    while world.store.compaction_phase() == Some(phase) {
+        world.compaction_step(batch);
+        taken += 1;
+    }
+    taken
 }
 
 #[test]
@@ -23,6 +25,7 @@ fn both_phases_run_in_bounded_steps() {
         world.put("hot", "v").unwrap();
     }
     world.schedule_compaction(world.store.header().revision).unwrap();
+
     // The index stores the history of `hot` in about 300 groups of revisions, and a step removes
     // only 50 of them. The keys that were written once are skipped.
     assert!((4..=8).contains(&steps(&mut world, CompactionPhase::Index, 50)));
@@ -36,6 +39,7 @@ fn key_stays_readable_during_incremental_compaction() {
     for n in 0..2000 {
         world.put("hot", n.to_string()).unwrap();
     }
+
     // The first put has revision 2, so the value at revision `r` is `r - 2`.
     world.schedule_compaction(1502).unwrap();
     loop {
@@ -48,15 +52,9 @@ fn key_stays_readable_during_incremental_compaction() {
             break;
         }
     }
-    assert_eq!(
-        world
-            .publish()
-            .0
-            .range(&pb::RangeRequest { key: "hot".into(), ..Default::default() })
-            .unwrap()
-            .count,
-        1
-    );
+
+    let latest = pb::RangeRequest { key: "hot".into(), ..Default::default() };
+    assert_eq!(world.publish().0.range(&latest).unwrap().count, 1);
 }
 
 /// If a deleted key is put again after compaction has dropped it from the index, its old records
@@ -67,11 +65,13 @@ fn recreating_key_during_compaction_keeps_no_old_records() {
     world.put("k", "v").unwrap();
     world.delete("k").unwrap();
     world.put("other", "v").unwrap();
+
     world.schedule_compaction(4).unwrap();
     // This step removes the deleted key from the index.
     world.compaction_step(1000);
     world.put("k", "v").unwrap();
     while !world.compaction_step(1000) {}
+
     let changes = world.publish().0.changes_since(Revision(1)).unwrap();
     assert_eq!(changes.iter().map(|c| c.revision).collect::<Vec<_>>(), [Revision(4), Revision(5)]);
 }
@@ -107,12 +107,14 @@ fn running_compaction_keeps_hash_when_others_are_queued() {
     world.schedule_compaction(20).unwrap();
     world.schedule_compaction(30).unwrap();
     while !world.compaction_step(1) {}
+
     assert_eq!(world.hash_kv(10), expected);
     let (_, compacted) = world.hash_kv(30);
     assert_eq!(
         compacted, 30,
         "queued compactions store no hash, so this one must be computed on demand"
     );
+
     // The queued compactions must still delete their records, so the backend must equal that of a
     // store compacted directly to revision 30.
     let mut other = with_history();
@@ -123,9 +125,12 @@ fn running_compaction_keeps_hash_when_others_are_queued() {
 #[test]
 fn sweep_respects_byte_limit_but_scans_at_least_one_record() {
     let mut world = World::new(Options::default());
-    (0..20).for_each(|_| drop(world.put("k", vec![7; 10_000]).unwrap()));
+    for _ in 0..20 {
+        world.put("k", vec![7; 10_000]).unwrap();
+    }
     world.schedule_compaction(21).unwrap();
     steps(&mut world, CompactionPhase::Index, 1000);
+
     let swept = [0, 45_000, usize::MAX]
         .map(|bytes| world.sweep(SweepLimit { records: 1000, bytes, counts_kept: false }));
     assert_eq!((swept, world.store.compaction_phase()), ([1, 5, 13], None));
@@ -140,17 +145,20 @@ fn backend_hash(world: &mut World) -> u32 {
 fn sweep_is_retried_after_aborted_flush_or_restart() {
     let mut undisturbed = with_history();
     undisturbed.compact(30);
+
     for restarts in [false, true] {
         let mut world = with_history();
         world.schedule_compaction(30).unwrap();
         steps(&mut world, CompactionPhase::Index, 1000);
         let limit = SweepLimit { records: 7, bytes: usize::MAX, counts_kept: false };
         world.sweep(limit);
+
         let refused = world.store.freeze_and_sweep(Some(limit)).unwrap();
         world.store.abort_flush(refused);
         if restarts {
             world = world.restart(Options::default());
         }
+
         assert_ne!(backend_hash(&mut world), backend_hash(&mut undisturbed));
         while !world.compaction_step(7) {}
         assert_eq!(backend_hash(&mut world), backend_hash(&mut undisturbed));
@@ -168,6 +176,7 @@ fn compaction_removes_only_overwritten_records_of_a_txn() {
     world.txn((0..200).map(|n| crate::world::put(&format!("k{n}"), "old")).collect()).unwrap();
     world.txn([0, 1, 64, 130].map(|n| crate::world::put(&format!("k{n}"), "new")).into()).unwrap();
     world.compact(3);
+
     let changes = world.publish().0.changes_since(Revision(1)).unwrap();
     let events: Vec<_> = changes.iter().map(|change| change.events.len()).collect();
     assert_eq!(events, [196, 4]);
@@ -185,6 +194,7 @@ fn key_deleted_and_put_in_one_txn_survives_compaction() {
     world.compact(3);
     world.flush();
     let mut world = world.restart(Options::default());
+
     let range = pb::RangeRequest { key: "n3".into(), ..Default::default() };
     assert_eq!(world.publish().0.range(&range).unwrap().kvs[0].value, "fresh");
 }
@@ -193,7 +203,9 @@ fn key_deleted_and_put_in_one_txn_survives_compaction() {
 fn index_step_modifies_fewer_keys_than_it_can_scan() {
     let steps_with = |versions: i64| {
         let mut world = World::new(Options::default());
-        (0..640 * versions).for_each(|n| drop(world.put(&format!("k{}", n % 640), "v").unwrap()));
+        for n in 0..640 * versions {
+            world.put(&format!("k{}", n % 640), "v").unwrap();
+        }
         world.schedule_compaction(1 + 640 * versions).unwrap();
         steps(&mut world, CompactionPhase::Index, 660)
     };

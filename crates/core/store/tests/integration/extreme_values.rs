@@ -30,6 +30,7 @@ fn ranges_accept_extreme_limits() {
         };
         assert_eq!(applied.range(&r).unwrap().kvs.len(), 30);
         assert!(applied.try_range_inline(&r).is_none());
+
         for max_bytes in [0, usize::MAX] {
             let mut stream = applied.range_stream(&r, max_bytes).unwrap();
             let chunks = std::iter::from_fn(|| stream.next_chunk(&applied, &|_| ()).unwrap());
@@ -60,7 +61,9 @@ fn watch_hub_accepts_extreme_settings_and_revisions() {
         progress_interval_ms: u64::MAX,
         outbox_max: 16,
     });
-    let (stream, mut out) = (StreamId(1), Vec::new());
+
+    let stream = StreamId(1);
+    let mut out = Vec::new();
     hub.handle(Input::Open { stream, now_ms: 1, jitter_ms: 1 }, &mut out);
     for n in [i64::MIN, 2, i64::MAX] {
         let create = pb::WatchCreateRequest {
@@ -74,6 +77,7 @@ fn watch_hub_accepts_extreme_settings_and_revisions() {
         let request = pb::WatchRequest { request_union };
         hub.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut out);
     }
+
     out.clear();
     let (applied, changes) = thirty_keys().publish();
     hub.handle(Input::Published { revision: applied.revision(), term: Term(1), changes }, &mut out);
@@ -83,12 +87,14 @@ fn watch_hub_accepts_extreme_settings_and_revisions() {
 #[test]
 fn stored_revisions_out_of_range_are_rejected() {
     for (main, sub) in [(-1, 0), (i64::MIN, 0), (i64::MAX, 0), (2, -1), (2, i64::MAX)] {
-        let (disk, path) = (World::new(Options::default()).disk.shared(), Path::new("/db"));
+        let disk = World::new(Options::default()).disk.shared();
+        let path = Path::new("/db");
         let mut tx =
             bolt::Db::open(disk.clone(), path, bolt::Options::default()).unwrap().begin().unwrap();
         let key = [&i64::to_be_bytes(main)[..], b"_", &i64::to_be_bytes(sub), b"t"].concat();
         tx.put(b"key", key.into(), "".into(), bolt::Fill::Append).unwrap();
         tx.commit().unwrap();
+
         let error = Store::open(disk, path, Options::default()).unwrap_err().to_string();
         assert!(error.contains("revision"), "{main}_{sub}: {error}");
     }

@@ -14,6 +14,7 @@ fn restart_raises_lease_ttls_to_new_minimum() {
     for ttl in [1, 60] {
         world.apply(|r| r.lease_grant = Some(pb::LeaseGrantRequest { id: ttl, ttl })).unwrap();
     }
+
     let mut world = world.restart(Options { min_lease_ttl: 5, ..Options::default() });
     let (applied, _) = world.publish();
     let ttls: Vec<_> = applied.leases().map(|(id, lease)| (id, lease.ttl())).collect();
@@ -27,9 +28,11 @@ fn remaining_ttl_is_persisted_below_3_6_only_with_feature_gate() {
         let options = Options { lease_checkpoint_persist, ..Options::default() };
         let mut world = World::new(options.clone());
         world.apply(|r| r.lease_grant = Some(pb::LeaseGrantRequest { id: 1, ttl: 60 })).unwrap();
+
         let checkpoint = pb::LeaseCheckpoint { id: 1, remaining_ttl: 7 };
         let request = pb::LeaseCheckpointRequest { checkpoints: vec![checkpoint] };
         world.apply(|r| r.lease_checkpoint = Some(request)).unwrap();
+
         let mut world = world.restart(options);
         let (applied, _) = world.publish();
         let remaining: Vec<_> = applied.leases().map(|(_, lease)| lease.remaining_ttl()).collect();
@@ -67,11 +70,13 @@ fn puts_and_deletes_read_no_old_values() {
     for (key, lease) in [("a", 7), ("b", 7), ("c", 7), ("d", 7), ("e", 8), ("f", 0), ("g", 0)] {
         world.apply(|r| r.put = Some(put(key, lease))).unwrap();
     }
+
     let mut world = world.restart(Options { cache_bytes: 0, ..Options::default() });
     let length = world.disk.read_whole(Path::new("/db")).unwrap().len() as u64;
     for offset in (0..length).step_by(4096) {
         world.disk.inject(Fault::Read { path: "/db".into(), offset });
     }
+
     let all =
         pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
     assert!(
@@ -79,18 +84,22 @@ fn puts_and_deletes_read_no_old_values() {
         "the injected faults must make value reads fail"
     );
     assert_eq!(attached(&mut world), [(7, "abcd".into()), (8, "e".into())]);
+
     // Move one key to another lease, detach one, and keep one on the same lease.
     for (key, lease) in [("a", 8), ("b", 0), ("c", 7)] {
         world.apply(|r| r.put = Some(put(key, lease))).unwrap();
     }
     assert_eq!(attached(&mut world), [(7, "cd".into()), (8, "ae".into())]);
+
     // Delete a key and recreate it with another lease in one txn.
     let again = Request::RequestPut(put("d", 8));
     world.txn(vec![nested(delete("d", "")), nested(again)]).unwrap();
     assert_eq!(attached(&mut world), [(7, "c".into()), (8, "ade".into())]);
+
     world.txn(vec![delete("e", "g")]).unwrap();
     world.apply(|r| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: 7 })).unwrap();
     assert_eq!(attached(&mut world), [(8, "ad".into())]);
+
     world.disk.inject(Fault::Heal);
     let left = world.publish().0.range(&all).unwrap().kvs;
     assert_eq!(left.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>(), [b"a", b"b", b"d", b"g"]);

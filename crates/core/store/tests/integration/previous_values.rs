@@ -24,6 +24,7 @@ fn hub(applied: &Applied, start_revision: i64, out: &mut Vec<Effect>) -> Hub {
         outbox_max: 128,
     });
     hub.handle(Input::Open { stream: STREAM, now_ms: 0, jitter_ms: 0 }, out);
+
     let create = pb::WatchCreateRequest {
         key: "n".into(),
         range_end: "o".into(),
@@ -46,12 +47,8 @@ fn sent_events(hub: &mut Hub, applied: &Arc<Applied>, mut out: Vec<Effect>) -> V
             match effect {
                 Effect::Send { response, .. } => events.extend(response.events.iter().map(line)),
                 Effect::SendBurst { burst, .. } => {
-                    events.extend(
-                        burst
-                            .responses()
-                            .flat_map(|response| response.events)
-                            .map(|event| line(&event)),
-                    );
+                    let sent = burst.responses().flat_map(|response| response.events);
+                    events.extend(sent.map(|event| line(&event)));
                 }
                 Effect::ReadHistory { job } => {
                     hub.handle(Input::HistoryRead(job.run(&**applied).unwrap()), &mut next);
@@ -106,10 +103,12 @@ fn synced_watcher_gets_value_at_previous_revision() {
     world.store.set_capture_prev(true);
     let (applied, _) = world.publish();
     let mut hub = hub(&applied, 0, &mut Vec::new());
+
     change(&mut world);
     let (applied, changes) = world.publish();
     let mut out = Vec::new();
     hub.handle(Input::Published { revision: applied.revision(), term: Term(1), changes }, &mut out);
+
     assert!(
         out.iter().all(|e| matches!(e, Effect::SendBurst { .. })),
         "events must be sent without a history read"
@@ -122,6 +121,7 @@ fn unsynced_watcher_gets_same_previous_values() {
     let mut world = World::new(Options::default());
     change(&mut world);
     let (applied, _) = world.publish();
+
     let mut out = Vec::new();
     let mut hub = hub(&applied, 1, &mut out);
     assert_eq!(sent_events(&mut hub, &applied, out), EXPECTED);

@@ -52,6 +52,7 @@ fn check_inline_txns(applied: &Applied, rng: &mut Rng) -> usize {
         };
         (0..rng.below(3)).map(|_| op(rng)).collect()
     };
+
     let txns = std::iter::repeat_with(|| {
         let create = pb::compare::TargetUnion::CreateRevision(0);
         let compare = pb::Compare {
@@ -62,6 +63,7 @@ fn check_inline_txns(applied: &Applied, rng: &mut Rng) -> usize {
         };
         pb::TxnRequest { compare: vec![compare], success: ranges(rng), failure: ranges(rng) }
     });
+
     let served = |r: &pb::TxnRequest| match applied.try_read_txn_inline(r) {
         Some(inline) => {
             assert_eq!(
@@ -95,7 +97,9 @@ fn check_inline_ranges(applied: &Applied, rng: &mut Rng) -> Vec<pb::RangeRequest
 }
 
 fn history(options: Options) -> (World, Rng) {
-    let (mut world, mut rng) = (World::new(options), Rng(88_172_645_463_325_252));
+    let mut world = World::new(options);
+    let mut rng = Rng(88_172_645_463_325_252);
+
     for n in 0..800 {
         let key = format!("{:03}", rng.below(300));
         match rng.below(5) {
@@ -117,10 +121,12 @@ fn inline_range_matches_regular_range() {
             world.flush();
         }
         let (applied, _) = world.publish();
+
         // Read all keys to warm the page cache.
         let all =
             pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
         applied.range(&all).unwrap();
+
         let served = check_inline_ranges(&applied, &mut rng);
         assert!(
             served.iter().filter(|r| r.range_end.is_empty()).count() > 1000,
@@ -128,6 +134,7 @@ fn inline_range_matches_regular_range() {
         );
         assert!(served.iter().filter(|r| !r.range_end.is_empty()).count() > 100);
         assert!(check_inline_txns(&applied, &mut rng) > 100);
+
         let short = served.iter().all(|r| {
             r.range_end.is_empty() || r.count_only || applied.range(r).unwrap().kvs.len() <= 16
         });
@@ -141,10 +148,12 @@ fn range_needing_disk_read_is_not_served_inline() {
     world = world.restart(Options { cache_bytes: 0, ..Options::default() });
     world.disk.inject(Fault::ColdCache);
     let (applied, _) = world.publish();
+
     let live = |r: &pb::RangeRequest| {
         applied.range(r).is_ok_and(|response| !r.keys_only && !response.kvs.is_empty())
     };
     assert!(!check_inline_ranges(&applied, &mut rng).iter().any(live));
+
     let one = pb::RangeRequest { key: "new".into(), ..Default::default() };
     world.put("new", "v").unwrap();
     let (applied, _) = world.publish();
@@ -167,13 +176,15 @@ fn expensive_range_is_not_served_inline() {
         world.put(&format!("large{n}"), vec![b'v'; 20_000]).unwrap();
     }
     let (applied, _) = world.publish();
+
     let is_inline = |key: &str, end: &str, limit| {
-        let (key, range_end) =
-            (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(end.as_bytes()));
+        let key = Bytes::copy_from_slice(key.as_bytes());
+        let range_end = Bytes::copy_from_slice(end.as_bytes());
         applied
             .try_range_inline(&pb::RangeRequest { key, range_end, limit, ..Default::default() })
             .is_some()
     };
+
     assert!(
         !is_inline("consumed", "consumee", 1),
         "skipping 1000 deleted keys is too expensive to run inline"
@@ -189,6 +200,7 @@ fn expensive_range_is_not_served_inline() {
 fn small_limit_in_default_order_is_served_inline() {
     let (mut world, _) = history(Options { cache_bytes: 64 << 20, ..Options::default() });
     let (applied, _) = world.publish();
+
     let is_inline = |sort_order, sort_target| {
         let all = Bytes::from_static(&[0]);
         let r = pb::RangeRequest {
@@ -200,6 +212,7 @@ fn small_limit_in_default_order_is_served_inline() {
         };
         applied.try_range_inline(&pb::RangeRequest { sort_target, ..r }).is_some()
     };
+
     assert!(is_inline(0, 0) && is_inline(1, 0) && is_inline(0, 3));
     assert!(!is_inline(2, 0) && !is_inline(1, 3));
 }
@@ -209,14 +222,17 @@ fn small_limit_in_default_order_is_served_inline() {
 fn range_stream_matches_regular_range() {
     let (mut world, mut rng) = history(Options::default());
     let (applied, _) = world.publish();
+
     let mut streamed = 0;
     for r in std::iter::repeat_with(|| rng.request()).take(3000) {
         let Ok(mut stream) = applied.range_stream(&r, 500) else { continue };
-        let (mut kvs, mut chunks) = (Vec::new(), 0);
+        let mut kvs = Vec::new();
+        let mut chunks = 0;
         while let Ok(Some(chunk)) = stream.next_chunk(&applied, &|_| ()) {
             kvs.extend(chunk.kvs);
             chunks += 1;
         }
+
         assert_eq!(
             kvs,
             applied.range(&r).map(|expected| expected.kvs).unwrap_or_default(),
@@ -224,6 +240,7 @@ fn range_stream_matches_regular_range() {
         );
         streamed += usize::from(chunks > 1);
     }
+
     assert!(streamed > 50, "only {streamed} streams had more than one chunk");
 }
 
@@ -233,6 +250,7 @@ fn range_stream_keeps_its_revision_until_compacted() {
     for n in 0..40 {
         world.put(&format!("{n:02}"), "old").unwrap();
     }
+
     let all = pb::RangeRequest {
         key: vec![0].into(),
         range_end: vec![0].into(),
@@ -241,6 +259,7 @@ fn range_stream_keeps_its_revision_until_compacted() {
     let (applied, _) = world.publish();
     let expected = applied.range(&all).unwrap();
     let [mut stream, mut overtaken] = [(); 2].map(|()| applied.range_stream(&all, 500).unwrap());
+
     let mut chunks = vec![
         stream
             .try_next_chunk_inline(&applied)
@@ -253,8 +272,10 @@ fn range_stream_keeps_its_revision_until_compacted() {
         world.delete("38").unwrap();
         chunks.extend(stream.next_chunk(&world.publish().0, &|_| ()).unwrap());
     }
+
     let kvs = chunks.iter().flat_map(|chunk| chunk.kvs.clone()).collect();
     assert_eq!(pb::RangeResponse { kvs, ..chunks.pop().unwrap() }, expected);
+
     world.compact((applied.revision() + 1).0);
     let failed = overtaken.next_chunk(&world.publish().0, &|_| ());
     assert!(matches!(failed, Err(store::Error::Refused(api::Error::Compacted))), "{failed:?}");
@@ -271,6 +292,7 @@ fn range_reads_records_in_revision_order() {
     }
     world.flush();
     let (applied, _) = world.publish();
+
     let read = std::cell::RefCell::new(Vec::new());
     let all = pb::RangeRequest {
         key: vec![0].into(),
@@ -279,7 +301,8 @@ fn range_reads_records_in_revision_order() {
     };
     // The callback receives either a record's size or a fixed 8 KiB for work on the key index. All
     // records here are smaller than that, so the size tells the two apart.
-    let (is_record, steps) = (|bytes| bytes < 8 << 10, std::cell::Cell::new(0));
+    let is_record = |bytes| bytes < 8 << 10;
+    let steps = std::cell::Cell::new(0);
     let record_cost = |bytes| {
         match is_record(bytes) {
             true => read.borrow_mut().push(bytes),
@@ -287,6 +310,7 @@ fn range_reads_records_in_revision_order() {
         }
         true
     };
+
     let listed = applied.range_throttled(&all, &record_cost).unwrap().kvs;
     assert!(listed.is_sorted_by_key(|kv| kv.key.clone()) && listed.len() == 500);
     assert!(
@@ -297,10 +321,16 @@ fn range_reads_records_in_revision_order() {
         steps.get() >= 4 * 500 / 256,
         "finding, listing, sorting and allocating must all yield: {steps:?}"
     );
+
     // A canceled range stops reading records.
     let records_read = std::cell::Cell::new(0);
-    let cancel_check =
-        |bytes| !is_record(bytes) || records_read.replace(records_read.get() + 1) < 10;
+    let cancel_check = |bytes| {
+        if !is_record(bytes) {
+            return true;
+        }
+        records_read.set(records_read.get() + 1);
+        records_read.get() <= 10
+    };
     let canceled = applied.range_throttled(&all, &cancel_check);
     assert!(
         matches!(canceled, Err(store::Error::Refused(api::Error::Canceled)))
@@ -328,6 +358,7 @@ fn many_keys() -> (World, Rng) {
 fn encoded_range_matches_encoding_of_regular_range() {
     let (mut world, mut rng) = many_keys();
     let (applied, _) = world.publish();
+
     let mut large = 0;
     for n in 0..600 {
         let r = rng.request();
@@ -347,9 +378,11 @@ fn encoded_range_matches_encoding_of_regular_range() {
                 }
             },
         );
+
         let expected = applied.range(&r).map(|range| range.encode_to_vec());
         assert!(wire.map_err(|e| e.to_string()) == expected.map_err(|e| e.to_string()), "{r:?}");
     }
+
     assert!(large > 50, "{large}");
 }
 

@@ -26,7 +26,10 @@ fn with_checkpoint() -> Options {
 fn loaded(keys: usize, options: Options) -> World {
     let mut world = World::new(options);
     world.apply(|r| r.lease_grant = Some(pb::LeaseGrantRequest { id: 1, ttl: 60 })).unwrap();
-    (0..keys).for_each(|n| put(&mut world, n, n % 3 == 0));
+    for n in 0..keys {
+        put(&mut world, n, n % 3 == 0);
+    }
+
     world.flush();
     while world.store.has_checkpoint_work() {
         world.flush();
@@ -35,7 +38,8 @@ fn loaded(keys: usize, options: Options) -> World {
 }
 
 fn put(world: &mut World, n: usize, has_lease: bool) {
-    let (key, value) = (format!("{n:05}").into(), vec![n as u8; VALUE_BYTES].into());
+    let key = format!("{n:05}").into();
+    let value = vec![n as u8; VALUE_BYTES].into();
     let put = pb::PutRequest { key, value, lease: has_lease.into(), ..Default::default() };
     world.apply(|r| r.put = Some(put)).unwrap();
 }
@@ -44,7 +48,9 @@ fn put(world: &mut World, n: usize, has_lease: bool) {
 fn churn(world: &mut World, round: usize) -> i64 {
     for n in (0..20).map(|n| (n * 7 + round * 3) % 200) {
         match (n + round) % 4 {
-            0 => drop(world.delete(&format!("{n:05}"))),
+            0 => {
+                let _ = world.delete(&format!("{n:05}"));
+            }
             kind => put(world, n, kind == 1),
         }
     }
@@ -55,22 +61,20 @@ fn churn(world: &mut World, round: usize) -> i64 {
 fn reopen_reads_values(world: World) -> bool {
     let World { disk, store, .. } = world;
     drop(store);
+
     let before = disk.bytes_read();
     let mut store = Store::open(disk.shared(), Path::new("/db"), with_checkpoint()).unwrap();
     let read = disk.bytes_read() - before;
+
     loop {
         store.verify().and(store.verify_pages()).and(store.verify_restart()).unwrap();
         if store.compaction_phase().is_none() {
             return read > store.size_in_use() as u64 / 2;
         }
+
         store.compact_index(usize::MAX);
-        let mut job = store
-            .freeze_and_sweep(Some(SweepLimit {
-                records: 1000,
-                bytes: usize::MAX,
-                counts_kept: false,
-            }))
-            .unwrap();
+        let limit = SweepLimit { records: 1000, bytes: usize::MAX, counts_kept: false };
+        let mut job = store.freeze_and_sweep(Some(limit)).unwrap();
         job.run(&|_| ()).unwrap();
         store.finish_flush(job).unwrap();
     }
@@ -82,6 +86,7 @@ fn compaction_reads_no_more_from_a_larger_database() {
         let mut world = loaded(keys, with_checkpoint());
         let revision = (0..10).map(|round| churn(&mut world, round)).max().unwrap();
         world.flush();
+
         let before = world.disk.bytes_read();
         world.compact(revision);
         world.disk.bytes_read() - before
@@ -93,7 +98,8 @@ fn compaction_reads_no_more_from_a_larger_database() {
 fn compaction_hash_from_checksums_equals_hash_of_stored_records() {
     let [fast, full] = [false, true].map(|hash_stored_records| {
         let options = Options { hash_stored_records, ..with_checkpoint() };
-        let (mut world, mut hashes) = (loaded(300, options.clone()), Vec::new());
+        let mut world = loaded(300, options.clone());
+        let mut hashes = Vec::new();
         for round in 0..6 {
             let revision = churn(&mut world, round) - 5;
             world.compact(revision);
@@ -125,11 +131,13 @@ fn work_until_crash(world: &mut World) -> Result<(), store::Error> {
         if round % 6 == 1 {
             world.schedule_compaction(revision - 3).unwrap();
         }
+
         world.store.compact_index(700);
         let limit = SweepLimit { records: 25, bytes: usize::MAX, counts_kept: false };
         let mut job = world.store.freeze_and_sweep(Some(limit)).unwrap();
         job.run(&|_| ())?;
         world.store.finish_flush(job)?;
+
         if round == 5 {
             let mut job = world.store.defragment();
             job.run(&|_| ())?;
@@ -147,6 +155,7 @@ fn restart_uses_checkpoint_after_a_crash_at_any_point() {
         let is_done = work_until_crash(&mut world).is_ok() && !world.disk.crashed();
         world.disk.crash_now();
         world.disk.reboot([Crash::Keep, Crash::Lose, Crash::Random][operations as usize % 3]);
+
         assert!(!reopen_reads_values(world), "crash after {operations} disk operations");
         if is_done {
             return assert!(operations > 100);
@@ -161,11 +170,13 @@ fn missing_damaged_or_stale_checkpoint_is_ignored() {
     let len = world.disk.read_whole(path).unwrap().len() as u64;
     world.disk.shared().remove_file(path).unwrap();
     assert!(reopen_reads_values(world));
+
     for offset in (0..12).chain((12..len).step_by(97)).chain([len - 1]) {
         let world = loaded(100, with_checkpoint());
         assert!(world.disk.corrupt(path, offset, 0x80));
         assert!(reopen_reads_values(world), "byte {offset} is damaged");
     }
+
     // A program that does not know the checkpoint writes to the database.
     let mut world = loaded(100, with_checkpoint()).restart(Options::default());
     churn(&mut world, 0);
@@ -181,6 +192,7 @@ fn checkpoint_of_a_diverged_copy_is_ignored() {
         world.flush();
         world
     });
+
     let foreign = original.disk.read_whole(Path::new(CHECKPOINT)).unwrap();
     let file = copy.disk.shared().open(Path::new(CHECKPOINT), disk::OpenOptions::write()).unwrap();
     file.write_at(&foreign, 0).unwrap();
@@ -190,14 +202,18 @@ fn checkpoint_of_a_diverged_copy_is_ignored() {
 #[test]
 fn large_range_is_read_in_parts_and_outlasts_a_compaction_for_five_minutes() {
     const WINDOW: usize = 20_000;
-    let (mut world, mut pins) = (loaded(200, Options::default()), StatePins::new(-1));
+    let mut world = loaded(200, Options::default());
+    let mut pins = StatePins::new(-1);
+
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let before = world.publish().0;
     let expected = before.range(&all).unwrap().encode_to_vec();
     let RangeOutput::Large(range) = before.range_encoded(&all, WINDOW, &|_| true).unwrap() else {
         panic!("the response is large");
     };
-    let (mut wire, mut rest) = (range.first.to_vec(), range.rest.unwrap());
+    let mut wire = range.first.to_vec();
+    let mut rest = range.rest.unwrap();
+
     let mut stalled = rest.clone();
     assert_eq!(wire.len() + rest.bytes_left(), expected.len());
     pins.register(0, rest.pin(), &before, &before);
@@ -224,14 +240,17 @@ fn large_range_is_read_in_parts_and_outlasts_a_compaction_for_five_minutes() {
 #[test]
 fn compacted_range_is_aborted_before_it_exhausts_the_quota() {
     const QUOTA: i64 = 200 << 20;
-    let (mut world, mut pins) = (loaded(200, Options::default()), StatePins::new(QUOTA));
+    let mut world = loaded(200, Options::default());
+    let mut pins = StatePins::new(QUOTA);
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+
     let mut state = world.publish().0;
     let RangeOutput::Large(range) = state.range_encoded(&all, 1, &|_| true).unwrap() else {
         panic!("the response is large");
     };
     let mut rest = range.rest.unwrap();
     pins.register(0, rest.pin(), &state, &state);
+
     while rest.next_window(&state, &|_| true).is_ok() {
         let put = pb::PutRequest {
             key: "k".into(),
@@ -240,10 +259,12 @@ fn compacted_range_is_aborted_before_it_exhausts_the_quota() {
         };
         world.apply(|r| r.put = Some(put)).unwrap();
         world.compact(world.store.header().revision);
+
         let next = world.publish().0;
         pins.before_publish(0, &state, &next);
         state = next;
         assert!(world.store.size() < QUOTA * 3 / 4);
     }
+
     assert!(world.store.size() > QUOTA / 2, "the response was aborted early");
 }

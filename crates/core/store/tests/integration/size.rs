@@ -27,6 +27,7 @@ fn compacted_revisions_do_not_count_toward_size() {
         if world.store.overlay_bytes() > 16 << 20 {
             world.flush();
         }
+
         let (size, _) = sizes(&world.store);
         assert!(size < QUOTA / 4, "{size} bytes after {n} puts");
     }
@@ -38,9 +39,11 @@ fn unflushed_size_approximates_flushed_size() {
     for n in 0..100 {
         world.put(&format!("k{n}"), vec![b'v'; VALUE]).unwrap();
     }
+
     let (waiting, waiting_in_use) = sizes(&world.store);
     world.flush();
     let (written, written_in_use) = sizes(&world.store);
+
     let near = |a: i64, b: i64| (a - b).abs() < b / 4;
     assert!(waiting > 100 * VALUE as i64, "{waiting}");
     assert!(
@@ -57,6 +60,7 @@ fn deletions_add_nothing_and_free_pages_are_filled_first() {
     }
     world.flush();
     let (full, _) = sizes(&world.store);
+
     for n in 0..100 {
         world.delete(&format!("k{n}")).unwrap();
     }
@@ -66,9 +70,11 @@ fn deletions_add_nothing_and_free_pages_are_filled_first() {
         sizes(&world.store).0 <= full + (64 << 10),
         "100 deletions must not grow the size significantly"
     );
+
     world.flush();
     let (mark, in_use) = sizes(&world.store);
     assert!(in_use < full / 4, "{in_use} bytes in use");
+
     for n in 0..50 {
         world.put(&format!("n{n}"), vec![b'v'; VALUE]).unwrap();
         assert_eq!(
@@ -86,6 +92,7 @@ fn running_flush_is_not_counted_twice() {
         world.put(&format!("k{n}"), vec![b'v'; VALUE]).unwrap();
     }
     let before = sizes(&world.store);
+
     let mut flush = world.store.freeze().unwrap();
     assert!(sizes(&world.store).0 - before.0 < 4096, "freezing must not change the size");
     flush.run(&|_| ()).unwrap();

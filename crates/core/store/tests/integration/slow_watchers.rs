@@ -80,8 +80,11 @@ fn put(world: &mut World, n: usize) {
 #[test]
 fn slow_watchers_stay_within_memory_limit() {
     let mut world = World::new(Options { cache_bytes: 1 << 20, ..Options::default() });
-    (0..PUTS / 2).for_each(|n| put(&mut world, n));
+    for n in 0..PUTS / 2 {
+        put(&mut world, n);
+    }
     let (applied, _) = world.publish();
+
     let mut hub = Hub::new(Config {
         member_id: MemberId(1),
         cluster_id: ClusterId(2),
@@ -91,6 +94,7 @@ fn slow_watchers_stay_within_memory_limit() {
         progress_interval_ms: 600_000,
         outbox_max: OUTBOX_MAX,
     });
+
     let mut transport = Transport::default();
     for n in 0..WATCHERS {
         let stream = StreamId(n % STREAMS);
@@ -98,6 +102,7 @@ fn slow_watchers_stay_within_memory_limit() {
         if n < STREAMS {
             hub.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut out);
         }
+
         let create = pb::WatchCreateRequest {
             key: "k".into(),
             range_end: "l".into(),
@@ -108,6 +113,7 @@ fn slow_watchers_stay_within_memory_limit() {
         hub.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut out);
         transport.run_effects(&mut hub, &mut world, out);
     }
+
     // The clients read the `created` responses and then stop reading.
     let mut out = Vec::new();
     for (stream, waiting) in &mut transport.waiting {
@@ -115,6 +121,7 @@ fn slow_watchers_stay_within_memory_limit() {
         hub.handle(Input::Credit { stream: *stream, n: created }, &mut out);
     }
     transport.run_effects(&mut hub, &mut world, out);
+
     let limit = STREAMS as usize * (OUTBOX_BYTES + ONE_READ);
     let mut peak = 0;
     for n in PUTS / 2..PUTS {
@@ -126,6 +133,7 @@ fn slow_watchers_stay_within_memory_limit() {
             &mut out,
         );
         transport.run_effects(&mut hub, &mut world, out);
+
         if n % 250 == 0 {
             peak = peak.max(transport.held());
             assert!(
@@ -136,12 +144,14 @@ fn slow_watchers_stay_within_memory_limit() {
         }
         assert!(transport.bursts.values().all(|bursts| *bursts <= OUTBOX_MAX));
     }
+
     assert!(peak > limit / 8, "only {peak} bytes were buffered, so the limit was not exercised");
     assert!(
         hub.counts().slow > WATCHERS as usize / 2,
         "only {} watchers are unsynced",
         hub.counts().slow
     );
+
     resume_reading(&mut hub, &mut world, &mut transport);
 }
 
@@ -149,11 +159,13 @@ fn slow_watchers_stay_within_memory_limit() {
 fn resume_reading(hub: &mut Hub, world: &mut World, transport: &mut Transport) {
     let newest = world.publish().0.revision();
     let mut seen: BTreeMap<(StreamId, i64), (i64, i64)> = BTreeMap::new();
+
     loop {
         let waiting = std::mem::take(&mut transport.waiting);
         if waiting.values().all(Vec::is_empty) {
             break;
         }
+
         let mut out = Vec::new();
         for (stream, responses) in waiting {
             for response in &responses {
@@ -170,9 +182,11 @@ fn resume_reading(hub: &mut Hub, world: &mut World, transport: &mut Transport) {
         }
         transport.run_effects(hub, world, out);
     }
+
     assert_eq!(seen.len(), WATCHERS as usize);
     for ((stream, watcher), (first, last)) in seen {
-        let (n, current) = (watcher as u64 * STREAMS + stream.0, 2 + PUTS as i64 / 2);
+        let n = watcher as u64 * STREAMS + stream.0;
+        let current = 2 + PUTS as i64 / 2;
         let start = if n < WATCHERS / 2 { 2 + watcher } else { current };
         assert_eq!((first, last), (start, newest.0), "watcher {watcher} of {stream:?}");
     }

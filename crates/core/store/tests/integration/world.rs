@@ -52,6 +52,7 @@ impl World {
             Some(pb::RequestHeader { id: self.index, username: username.into(), auth_revision });
         let mut request = pb::InternalRaftRequest { header, ..Default::default() };
         fill(&mut request);
+
         let data = request.encode_to_vec().into();
         let entry =
             Entry { term: Term(1), index: LogIndex(self.index), kind: EntryKind::Normal, data };
