@@ -58,6 +58,7 @@ impl ConfChangeV2 {
             r#type: Some(c.kind as i32),
             node_id: (c.node_id != MemberId::NONE).then_some(c.node_id.0),
         };
+
         pb::ConfChangeV2 {
             transition: (self.transition != Transition::Auto).then_some(self.transition as i32),
             changes: self.changes.iter().map(change).collect(),
@@ -71,21 +72,24 @@ impl ConfChangeV2 {
     /// # Errors
     /// Fails if `bytes` is not a valid `ConfChangeV2`.
     pub fn decode(bytes: Bytes) -> Result<ConfChangeV2, Malformed> {
-        let c = pb::ConfChangeV2::decode(bytes)?;
-        let transition = match c.transition.unwrap_or(0) {
+        let change = pb::ConfChangeV2::decode(bytes)?;
+
+        let transition = match change.transition.unwrap_or(0) {
             0 => Transition::Auto,
             1 => Transition::JointImplicit,
             2 => Transition::JointExplicit,
             other => return Err(Malformed(format!("unknown conf change transition {other}"))),
         };
+
         let single = |c: pb::ConfChangeSingle| {
             Ok(ConfChangeSingle {
                 kind: kind(c.r#type.unwrap_or(0))?,
                 node_id: MemberId(c.node_id()),
             })
         };
-        let changes = c.changes.into_iter().map(single).collect::<Result<_, Malformed>>()?;
-        Ok(ConfChangeV2 { transition, changes, context: c.context.unwrap_or_default() })
+        let changes = change.changes.into_iter().map(single).collect::<Result<_, Malformed>>()?;
+
+        Ok(ConfChangeV2 { transition, changes, context: change.context.unwrap_or_default() })
     }
 
     /// Returns `Some(auto_leave)` if this change enters a joint configuration, and `None`
@@ -170,6 +174,7 @@ impl Changer {
         if change.leaves_joint() {
             return self.leave_joint();
         }
+
         match change.enters_joint() {
             Some(auto_leave) => self.enter_joint(auto_leave, &change.changes),
             None => self.simple(&change.changes),
@@ -185,14 +190,17 @@ impl Changer {
         if self.config.is_joint() {
             return Err("can't apply simple config change in joint config".into());
         }
+
         let before = self.config.voters.incoming.clone();
         self.apply(changes)?;
+
         let after = &self.config.voters.incoming;
         let removed = before.iter().filter(|id| !after.contains(*id)).count();
         let added = after.iter().filter(|id| !before.contains(*id)).count();
         if removed + added > 1 {
             return Err("more than one voter changed without entering joint config".into());
         }
+
         self.finish()
     }
 
@@ -208,9 +216,11 @@ impl Changer {
         if self.config.voters.incoming.is_empty() {
             return Err("can't make a zero-voter config joint".into());
         }
+
         self.config.voters.outgoing = self.config.voters.incoming.clone();
         self.apply(changes)?;
         self.config.auto_leave = auto_leave;
+
         self.finish()
     }
 
@@ -223,17 +233,21 @@ impl Changer {
         if !self.config.is_joint() {
             return Err("can't leave a non-joint config".into());
         }
+
         for id in std::mem::take(&mut self.config.learners_next) {
             self.config.learners.insert(id);
             if let Some(progress) = self.progress.get_mut(&id) {
                 progress.is_learner = true;
             }
         }
+
         self.config.voters.outgoing = Default::default();
         self.config.auto_leave = false;
+
         let config = &self.config;
         self.progress
             .retain(|id, _| config.voters.incoming.contains(*id) || config.learners.contains(id));
+
         self.finish()
     }
 
@@ -247,10 +261,11 @@ impl Changer {
                 ConfChangeKind::UpdateNode => {}
             }
         }
-        match self.config.voters.incoming.is_empty() {
-            true => Err("removed all voters".into()),
-            false => Ok(()),
+
+        if self.config.voters.incoming.is_empty() {
+            return Err("removed all voters".into());
         }
+        Ok(())
     }
 
     /// Adds `id` as a voter. A promoted learner keeps its progress.
@@ -259,6 +274,7 @@ impl Changer {
             Some(progress) => progress.is_learner = false,
             None => self.init_progress(id, false),
         }
+
         self.config.learners.remove(&id);
         self.config.learners_next.remove(&id);
         self.config.voters.incoming.insert(id);
@@ -275,6 +291,7 @@ impl Changer {
         if progress.is_learner {
             return;
         }
+
         self.remove(id);
         if self.config.voters.outgoing.contains(id) {
             self.config.learners_next.insert(id);
@@ -289,6 +306,7 @@ impl Changer {
         self.config.voters.incoming.remove(id);
         self.config.learners.remove(&id);
         self.config.learners_next.remove(&id);
+
         if !self.config.voters.outgoing.contains(id) {
             self.progress.remove(&id);
         }
@@ -297,8 +315,8 @@ impl Changer {
     /// Creates the progress of a new member. It starts as recently active, so that the next quorum
     /// check does not make the leader step down.
     fn init_progress(&mut self, id: MemberId, is_learner: bool) {
-        let mut progress =
-            Progress::new(self.last_index.max(LogIndex(1)), self.inflights.clone(), is_learner);
+        let next = self.last_index.max(LogIndex(1));
+        let mut progress = Progress::new(next, self.inflights.clone(), is_learner);
         progress.recent_active = true;
         self.progress.insert(id, progress);
     }
@@ -310,15 +328,19 @@ impl Changer {
             assert!(in_learners || voters.contains(*id), "{id} has progress but is not a member");
             assert_eq!(in_learners, progress.is_learner, "member {id} is both voter and learner");
         }
+
         let members = voters.ids().into_iter().chain(self.config.learners.iter().copied());
-        members
-            .for_each(|id| assert!(self.progress.contains_key(&id), "no progress for member {id}"));
+        for id in members {
+            assert!(self.progress.contains_key(&id), "no progress for member {id}");
+        }
+
         for id in &self.config.learners_next {
             assert!(
                 voters.outgoing.contains(*id),
                 "{id} is in learners_next but is not an outgoing voter"
             );
         }
+
         Ok((self.config, self.progress))
     }
 }
@@ -333,24 +355,31 @@ pub(crate) fn restore(
     last_index: LogIndex,
     state: &ConfState,
 ) -> ChangeResult {
-    let with = |kind, ids: &[MemberId]| {
+    let changes = |kind, ids: &[MemberId]| {
         ids.iter().map(|id| ConfChangeSingle { kind, node_id: *id }).collect::<Vec<_>>()
     };
-    let mut incoming = with(ConfChangeKind::RemoveNode, &state.voters_outgoing);
-    incoming.extend(with(ConfChangeKind::AddNode, &state.voters));
-    incoming.extend(with(ConfChangeKind::AddLearnerNode, &state.learners));
-    incoming.extend(with(ConfChangeKind::AddLearnerNode, &state.learners_next));
-    let first = match state.voters_outgoing.is_empty() {
-        true => &incoming,
-        false => &with(ConfChangeKind::AddNode, &state.voters_outgoing),
+
+    // These changes turn the outgoing configuration, which may be empty, into the incoming one.
+    let mut incoming = changes(ConfChangeKind::RemoveNode, &state.voters_outgoing);
+    incoming.extend(changes(ConfChangeKind::AddNode, &state.voters));
+    incoming.extend(changes(ConfChangeKind::AddLearnerNode, &state.learners));
+    incoming.extend(changes(ConfChangeKind::AddLearnerNode, &state.learners_next));
+
+    // A joint configuration is entered from its outgoing voters, so those are added first.
+    let is_joint = !state.voters_outgoing.is_empty();
+    let simple_changes = match is_joint {
+        true => &changes(ConfChangeKind::AddNode, &state.voters_outgoing),
+        false => &incoming,
     };
-    for change in first {
+    for change in simple_changes {
         (tracker.config, tracker.progress) =
             Changer::new(&tracker, last_index).simple(std::slice::from_ref(change))?;
     }
-    if !state.voters_outgoing.is_empty() {
+
+    if is_joint {
         (tracker.config, tracker.progress) =
             Changer::new(&tracker, last_index).enter_joint(state.auto_leave, &incoming)?;
     }
+
     Ok((tracker.config, tracker.progress))
 }

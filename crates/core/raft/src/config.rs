@@ -123,6 +123,7 @@ impl Config {
         } else {
             return Ok(());
         };
+
         Err(reason.into())
     }
 

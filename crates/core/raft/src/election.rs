@@ -29,7 +29,8 @@ pub(crate) enum Campaign {
 impl Raft {
     /// Starts an election, with a PreVote phase if that is enabled.
     pub fn hup(&mut self) {
-        self.maybe_campaign(if self.config.pre_vote { Campaign::PreVote } else { Campaign::Vote });
+        let campaign = if self.config.pre_vote { Campaign::PreVote } else { Campaign::Vote };
+        self.maybe_campaign(campaign);
     }
 
     /// Starts an election unless this node is the leader, is not a voter, has a raft snapshot
@@ -38,9 +39,13 @@ impl Raft {
     pub fn maybe_campaign(&mut self, campaign: Campaign) {
         if self.role == Role::Leader {
             emit!(self.logs, Debug, "{:x} ignoring MsgHup because already leader", self.id);
-        } else if !self.promotable() {
+            return;
+        }
+        if !self.promotable() {
             emit!(self.logs, Warn, "{:x} is unpromotable and can not campaign", self.id);
-        } else if self.has_unapplied_conf_change() {
+            return;
+        }
+        if self.has_unapplied_conf_change() {
             emit!(
                 self.logs,
                 Warn,
@@ -49,16 +54,11 @@ impl Raft {
                 self.id,
                 self.term
             );
-        } else {
-            emit!(
-                self.logs,
-                Info,
-                "{:x} is starting a new election at term {}",
-                self.id,
-                self.term
-            );
-            self.campaign(campaign);
+            return;
         }
+
+        emit!(self.logs, Info, "{:x} is starting a new election at term {}", self.id, self.term);
+        self.campaign(campaign);
     }
 
     fn has_unapplied_conf_change(&self) -> bool {
@@ -70,8 +70,10 @@ impl Raft {
             if page.iter().any(|e| e.kind != EntryKind::Normal) {
                 return true;
             }
+
             next = last.index + 1;
         }
+
         false
     }
 
@@ -86,13 +88,18 @@ impl Raft {
                 (MessageType::MsgVote, MessageType::MsgVoteResp, self.term)
             }
         };
-        let (index, log_term) = (self.log.last_index(), self.log.last_term());
+
+        let index = self.log.last_index();
+        let log_term = self.log.last_term();
         let context = if campaign == Campaign::Transfer { CAMPAIGN_TRANSFER } else { b"" };
+
         for to in self.tracker.config.voters.ids() {
+            // This node's own vote is a response to itself, so that it counts only once durable.
             if to == self.id {
                 self.send(Message { kind: response_kind, to, term, ..Message::default() });
                 continue;
             }
+
             emit!(
                 self.logs,
                 Info,
@@ -101,6 +108,7 @@ impl Raft {
                 request_kind.as_str_name(),
                 self.term
             );
+
             let context = Bytes::from_static(context);
             self.send(Message {
                 kind: request_kind,
@@ -117,6 +125,7 @@ impl Raft {
     /// Enters the pre-candidate role, leaving the term and vote unchanged.
     fn become_pre_candidate(&mut self) {
         assert!(self.role != Role::Leader, "a leader can't become a candidate");
+
         self.tracker.reset_votes();
         self.leader = MemberId::NONE;
         self.role = Role::PreCandidate;
@@ -125,6 +134,7 @@ impl Raft {
 
     fn become_candidate(&mut self) {
         assert!(self.role != Role::Leader, "a leader can't become a candidate");
+
         self.reset(self.term + 1);
         self.vote = self.id;
         self.role = Role::Candidate;
@@ -133,16 +143,23 @@ impl Raft {
 
     fn become_leader(&mut self) {
         assert!(self.role == Role::Candidate, "only a candidate can become leader");
+
         self.reset(self.term);
         self.leader = self.id;
         self.role = Role::Leader;
+
         if let Some(own) = self.tracker.progress.get_mut(&self.id) {
             own.become_replicate();
             own.recent_active = true;
         }
+
         // Conservatively assume that any existing entry may be an unapplied conf change.
         self.pending_conf_index = self.log.last_index();
-        assert!(self.append(vec![Entry::default()]), "empty entry was dropped");
+
+        // Entries of older terms can be committed only together with an entry of this term.
+        let is_appended = self.append(vec![Entry::default()]);
+        assert!(is_appended, "empty entry was dropped");
+
         emit!(self.logs, Info, "{:x} became leader at term {}", self.id, self.term);
     }
 
@@ -154,12 +171,18 @@ impl Raft {
             MessageType::MsgPreVote => (true, MessageType::MsgPreVoteResp),
             _ => (false, MessageType::MsgVoteResp),
         };
-        let can_vote = self.vote == m.from
-            || (self.vote == MemberId::NONE && self.leader == MemberId::NONE)
-            || (is_pre_vote && m.term > self.term);
-        let can_vote = if failpoint::mutant!("voteTwice") { true } else { can_vote };
+
+        let is_repeated = self.vote == m.from;
+        let is_undecided = self.vote == MemberId::NONE && self.leader == MemberId::NONE;
+        let is_future_pre_vote = is_pre_vote && m.term > self.term;
+        let mut can_vote = is_repeated || is_undecided || is_future_pre_vote;
+        if failpoint::mutant!("voteTwice") {
+            can_vote = true;
+        }
+
         let reaches_floor = LogPosition { term: m.log_term, index: m.index } >= self.vote_floor;
         let granted = can_vote && reaches_floor && self.log.is_up_to_date(m.index, m.log_term);
+
         emit!(
             self.logs,
             Info,
@@ -173,6 +196,7 @@ impl Raft {
             m.index,
             self.term
         );
+
         // A granted vote carries the request's term, which for a pre-vote differs from the local
         // term. A rejection carries the local term.
         let term = if granted { m.term } else { self.term };
@@ -183,6 +207,7 @@ impl Raft {
             reject: !granted,
             ..Message::default()
         });
+
         if granted && !is_pre_vote {
             self.election_elapsed = 0;
             self.vote = m.from;
@@ -193,6 +218,7 @@ impl Raft {
         use MessageType as T;
         let expected_kind =
             if self.role == Role::PreCandidate { T::MsgPreVoteResp } else { T::MsgVoteResp };
+
         match m.kind {
             T::MsgProp => {
                 emit!(
@@ -221,6 +247,7 @@ impl Raft {
             ),
             _ => {}
         }
+
         Ok(())
     }
 
@@ -235,6 +262,7 @@ impl Raft {
             m.from,
             self.term
         );
+
         self.tracker.record_vote(m.from, !m.reject);
         let (granted, rejected, result) = self.tracker.tally_votes();
         emit!(
@@ -243,6 +271,7 @@ impl Raft {
             "{:x} has received {granted} {name} votes and {rejected} vote rejections",
             self.id
         );
+
         match result {
             VoteResult::Won if self.role == Role::PreCandidate => self.campaign(Campaign::Vote),
             // The other votes alone may form a quorum, but wait until this node's own term and vote

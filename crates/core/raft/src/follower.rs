@@ -48,6 +48,7 @@ impl Raft {
             }
             _ => {}
         }
+
         Ok(())
     }
 
@@ -62,6 +63,7 @@ impl Raft {
             );
             return Err(Error::ProposalDropped);
         }
+
         if self.config.disable_proposal_forwarding {
             emit!(
                 self.logs,
@@ -73,6 +75,7 @@ impl Raft {
             );
             return Err(Error::ProposalDropped);
         }
+
         self.send(Message { to: self.leader, ..m });
         Ok(())
     }
@@ -88,6 +91,7 @@ impl Raft {
             );
             return;
         }
+
         self.send(Message { to: self.leader, ..m });
     }
 
@@ -97,6 +101,7 @@ impl Raft {
         if self.role != Role::Follower {
             return;
         }
+
         if self.config.read_only == ReadOnlyOption::LeaseBased {
             // Lease-based reads are safe only if followers do not vote during the leader lease.
             emit!(self.logs, Error, "ignoring MsgForgetLeader due to ReadOnlyLeaseBased");
@@ -123,15 +128,16 @@ impl Raft {
             self.acknowledge(m.from, self.log.committed);
             return;
         }
-        if let Some(last_new) =
-            self.log.maybe_append(m.index, m.log_term, m.entries, &mut self.logs)
-        {
+
+        let appended = self.log.maybe_append(m.index, m.log_term, m.entries, &mut self.logs);
+        if let Some(last_new) = appended {
             // Commit only up to `last_new`, the last index known to match the leader's log, because
             // later local entries may come from a different leader.
             self.log.commit_to(m.commit.min(last_new));
             self.acknowledge(m.from, last_new);
             return;
         }
+
         emit!(
             self.logs,
             Debug,
@@ -143,6 +149,7 @@ impl Raft {
             m.index,
             m.from
         );
+
         // Send the highest index at which the logs may match as a hint, so that the leader can skip
         // whole conflicting terms.
         let last = m.index.min(self.log.last_index());
@@ -174,36 +181,47 @@ impl Raft {
                 self.log.last_index()
             );
         }
-        let (kind, context) = (MessageType::MsgHeartbeatResp, m.context);
-        self.send(Message { kind, to: m.from, context, ..Message::default() });
+
+        self.send(Message {
+            kind: MessageType::MsgHeartbeatResp,
+            to: m.from,
+            context: m.context,
+            ..Message::default()
+        });
     }
 
     fn handle_snapshot(&mut self, m: Message) {
         let Some(snapshot) = m.snapshot else { return };
-        let (index, term) = (snapshot.metadata.index, snapshot.metadata.term);
-        let restored = self.restore(snapshot);
+        let index = snapshot.metadata.index;
+        let term = snapshot.metadata.term;
+
+        let is_restored = self.restore(snapshot);
         emit!(
             self.logs,
             Info,
             "{:x} [commit: {}] {} snapshot [index: {index}, term: {term}]",
             self.id,
             self.log.committed,
-            if restored { "restored" } else { "ignored" }
+            if is_restored { "restored" } else { "ignored" }
         );
-        let known = if restored { self.log.last_index() } else { self.log.committed };
-        self.acknowledge(m.from, known);
+
+        let match_index = if is_restored { self.log.last_index() } else { self.log.committed };
+        self.acknowledge(m.from, match_index);
     }
 
     /// Replaces the log and configuration with a raft snapshot. Returns false if the log already
     /// covers the snapshot, or its configuration is invalid or excludes this node.
     fn restore(&mut self, snapshot: Snapshot) -> bool {
-        let (index, term) = (snapshot.metadata.index, snapshot.metadata.term);
+        let index = snapshot.metadata.index;
+        let term = snapshot.metadata.term;
         if index <= self.log.committed {
             return false;
         }
+
         let state = &snapshot.metadata.conf_state;
         let mut members = state.voters.iter().chain(&state.learners).chain(&state.voters_outgoing);
-        if !members.any(|id| *id == self.id) {
+        let is_member = members.any(|id| *id == self.id);
+        if !is_member {
             emit!(
                 self.logs,
                 Warn,
@@ -213,6 +231,8 @@ impl Raft {
             );
             return false;
         }
+
+        // If the log already contains the snapshot's last entry, only the commit index is behind.
         if self.log.term(index) == Some(term) {
             emit!(
                 self.logs,
@@ -223,6 +243,7 @@ impl Raft {
             self.log.commit_to(index);
             return false;
         }
+
         let tracker = Tracker::new(self.config.max_inflight_msgs, self.config.max_inflight_bytes);
         let Ok(changed) = confchange::restore(tracker, index, state) else {
             emit!(
@@ -233,6 +254,7 @@ impl Raft {
             );
             return false;
         };
+
         self.log.restore(snapshot, &mut self.logs);
         self.switch_to_config(changed);
         emit!(
@@ -245,8 +267,9 @@ impl Raft {
     }
 
     fn describe_log_and_commit(&self) -> String {
-        let (commit, index, term) =
-            (self.log.committed, self.log.last_index(), self.log.last_term());
+        let commit = self.log.committed;
+        let index = self.log.last_index();
+        let term = self.log.last_term();
         format!("{:x} [commit: {commit}, lastindex: {index}, lastterm: {term}]", self.id)
     }
 }

@@ -32,6 +32,7 @@ impl Inflights {
             "cannot add to a full inflight window (limit {} messages)",
             self.messages_max
         );
+
         self.window.push_back((last_index, bytes));
         self.bytes += bytes;
     }

@@ -26,6 +26,7 @@ impl Raft {
                     emit!(self.logs, Debug, "{:x} no progress available for {:x}", self.id, m.from);
                     return Ok(());
                 }
+
                 match m.kind {
                     T::MsgAppResp => self.handle_append_resp(&m),
                     T::MsgHeartbeatResp => self.handle_heartbeat_resp(&m),
@@ -38,6 +39,7 @@ impl Raft {
             // appends or heartbeats, because each term has only one leader.
             _ => {}
         }
+
         Ok(())
     }
 
@@ -52,9 +54,10 @@ impl Raft {
             );
             self.become_follower(self.term, MemberId::NONE);
         }
-        let own = self.id;
+
+        // Each peer must respond again to count as active in the next check.
         for (id, progress) in &mut self.tracker.progress {
-            if *id != own {
+            if *id != self.id {
                 progress.recent_active = false;
             }
         }
@@ -77,14 +80,19 @@ impl Raft {
             );
             return Err(Error::ProposalDropped);
         }
-        let before = self.pending_conf_index;
+
+        let previous_conf_index = self.pending_conf_index;
         if entries.iter().any(|e| e.kind != EntryKind::Normal) {
             self.admit_conf_changes(&mut entries)?;
         }
-        if !self.append(entries) {
-            self.pending_conf_index = before;
+
+        let is_appended = self.append(entries);
+        if !is_appended {
+            // The conf changes were dropped too, so they must not block later ones.
+            self.pending_conf_index = previous_conf_index;
             return Err(Error::ProposalDropped);
         }
+
         self.broadcast_append();
         Ok(())
     }
@@ -93,9 +101,9 @@ impl Raft {
     /// if a conf change cannot be decoded.
     fn admit_conf_changes(&mut self, entries: &mut [Entry]) -> Result<(), Error> {
         let changes: Vec<_> = entries.iter().map(conf_change).collect::<Result<_, _>>()?;
-        for (index, (entry, change)) in
-            (self.log.last_index() + 1).onward().zip(entries.iter_mut().zip(changes))
-        {
+
+        let indexes = (self.log.last_index() + 1).onward();
+        for (index, (entry, change)) in indexes.zip(entries.iter_mut().zip(changes)) {
             let Some(change) = change else { continue };
             match self.conf_change_rejection(&change) {
                 Some(reason) if !self.config.disable_conf_change_validation => {
@@ -111,6 +119,7 @@ impl Raft {
                 _ => self.pending_conf_index = index,
             }
         }
+
         Ok(())
     }
 
@@ -119,14 +128,17 @@ impl Raft {
     /// Only one change may be pending at a time, because each is validated against the applied
     /// configuration.
     fn conf_change_rejection(&self, change: &ConfChangeV2) -> Option<String> {
-        let joint = self.tracker.config.is_joint();
-        if self.pending_conf_index > self.log.applied {
-            let (index, applied) = (self.pending_conf_index, self.log.applied);
+        let index = self.pending_conf_index;
+        let applied = self.log.applied;
+        if index > applied {
             return Some(format!(
                 "possible unapplied conf change at index {index} (applied to {applied})"
             ));
         }
-        match (joint, change.changes.is_empty()) {
+
+        let is_joint = self.tracker.config.is_joint();
+        let wants_to_leave = change.changes.is_empty();
+        match (is_joint, wants_to_leave) {
             (true, false) => Some("must transition out of joint config first".into()),
             (false, true) => Some("not in joint state; refusing empty conf change".into()),
             _ => None,
@@ -135,10 +147,11 @@ impl Raft {
 
     /// Proposes to leave the joint configuration if it has `auto_leave` set and has been applied.
     pub fn maybe_leave_joint(&mut self) {
-        let due = self.tracker.config.auto_leave && self.log.applied >= self.pending_conf_index;
-        if !due || self.role != Role::Leader {
+        let is_due = self.tracker.config.auto_leave && self.log.applied >= self.pending_conf_index;
+        if !is_due || self.role != Role::Leader {
             return;
         }
+
         let leave = Entry { kind: EntryKind::ConfChangeV2, ..Entry::default() };
         match self.propose(vec![leave]) {
             Ok(()) => emit!(
@@ -159,7 +172,8 @@ impl Raft {
     }
 
     fn read_index(&mut self, m: Message) {
-        if self.accept_read(m) {
+        let needs_heartbeat = self.accept_read(m);
+        if needs_heartbeat {
             self.broadcast_heartbeat();
         }
     }
@@ -170,33 +184,40 @@ impl Raft {
     /// be stale until then. This also applies to a sole voter, which may have restarted with an
     /// outdated commit index.
     fn accept_read(&mut self, m: Message) -> bool {
-        let must_wait = !self.committed_in_term();
-        let must_wait = if failpoint::mutant!("readBeforeFirstCommit") { false } else { must_wait };
+        let mut must_wait = !self.committed_in_term();
+        if failpoint::mutant!("readBeforeFirstCommit") {
+            must_wait = false;
+        }
         if must_wait {
             if self.early_reads.len() < READS_WAITING_MAX {
                 self.early_reads.push(m);
             }
             return false;
         }
+
         // The leader may skip confirming the read with a quorum only if it is itself the sole
         // voter. A removed leader must ask the one remaining voter.
-        let sole_voter = self.tracker.is_sole_voter(self.id);
-        let sole_voter = if failpoint::mutant!("readWithoutQuorum") { true } else { sole_voter };
-        if sole_voter || self.config.read_only == ReadOnlyOption::LeaseBased {
+        let mut is_sole_voter = self.tracker.is_sole_voter(self.id);
+        if failpoint::mutant!("readWithoutQuorum") {
+            is_sole_voter = true;
+        }
+        if is_sole_voter || self.config.read_only == ReadOnlyOption::LeaseBased {
             self.respond_to_read(self.log.committed, m);
             return false;
         }
+
         self.read_only.add(self.id, self.log.committed, m)
     }
 
     /// Handles the reads that waited for the first commit of the term, confirming them all with one
     /// heartbeat round.
     pub fn release_early_reads(&mut self) {
-        let mut unconfirmed = false;
-        for m in std::mem::take(&mut self.early_reads) {
-            unconfirmed |= self.accept_read(m);
+        let mut needs_heartbeat = false;
+        for request in std::mem::take(&mut self.early_reads) {
+            needs_heartbeat |= self.accept_read(request);
         }
-        if unconfirmed {
+
+        if needs_heartbeat {
             self.broadcast_heartbeat();
         }
     }
@@ -204,15 +225,16 @@ impl Raft {
     /// Returns the read index to the requester, which is either the local application or a
     /// follower.
     fn respond_to_read(&mut self, index: LogIndex, request: Message) {
-        if request.from == MemberId::NONE || request.from == self.id {
+        let is_local = request.from == MemberId::NONE || request.from == self.id;
+        if is_local {
             let request_ctx =
                 request.entries.into_iter().next().map(|e| e.data).unwrap_or_default();
             self.read_states.push(ReadState { index, request_ctx });
             return;
         }
-        let kind = MessageType::MsgReadIndexResp;
+
         self.send(Message {
-            kind,
+            kind: MessageType::MsgReadIndexResp,
             to: request.from,
             index,
             entries: request.entries,
@@ -229,10 +251,12 @@ impl Raft {
 
     fn send_heartbeat(&mut self, to: MemberId, context: Bytes) {
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return };
+
         // Cap the commit index at the match index, because the follower's later entries may
         // conflict with the leader's.
         let commit = progress.match_index.min(self.log.committed);
         progress.sent_commit = commit;
+
         self.send(Message {
             kind: MessageType::MsgHeartbeat,
             to,
@@ -247,19 +271,20 @@ impl Raft {
         if let Some(progress) = self.tracker.progress.get_mut(&m.from) {
             progress.recent_active = true;
             progress.paused = false;
+
             // Send another append in case one was lost. It is empty if the inflight window is full.
-            if progress.match_index < last
-                || progress.state == crate::progress::ProgressState::Probe
-            {
+            let is_behind = progress.match_index < last;
+            if is_behind || progress.state == crate::progress::ProgressState::Probe {
                 self.send_append(m.from);
             }
         }
+
         if self.config.read_only != ReadOnlyOption::Safe || m.context.is_empty() {
             return;
         }
-        for (index, request) in
-            self.read_only.confirm(m.from, &m.context, &self.tracker.config.voters)
-        {
+
+        let confirmed = self.read_only.confirm(m.from, &m.context, &self.tracker.config.voters);
+        for (index, request) in confirmed {
             self.respond_to_read(index, request);
         }
     }
@@ -272,8 +297,11 @@ impl Raft {
             emit!(self.logs, Debug, "{:x} is learner. Ignored transferring leadership", self.id);
             return;
         }
-        let caught_up = progress.match_index == self.log.last_index();
-        let (id, term) = (self.id, self.term);
+
+        let is_caught_up = progress.match_index == self.log.last_index();
+        let id = self.id;
+        let term = self.term;
+
         if self.transferee == to {
             emit!(
                 self.logs,
@@ -283,6 +311,7 @@ impl Raft {
             );
             return;
         }
+
         if self.transferee != MemberId::NONE {
             emit!(
                 self.logs,
@@ -292,6 +321,7 @@ impl Raft {
             );
             self.transferee = MemberId::NONE;
         }
+
         if to == id {
             emit!(
                 self.logs,
@@ -300,10 +330,13 @@ impl Raft {
             );
             return;
         }
+
         emit!(self.logs, Info, "{id:x} [term {term}] starts to transfer leadership to {to:x}");
+        // Restart the election timer, because it limits the duration of the transfer.
         self.election_elapsed = 0;
         self.transferee = to;
-        if caught_up {
+
+        if is_caught_up {
             self.send_timeout_now(to);
             emit!(
                 self.logs,

@@ -55,7 +55,9 @@ impl Log {
         applied: LogIndex,
         applying_bytes_max: u64,
     ) -> Log {
-        let (base, next) = (storage.first_index() - 1, storage.last_index() + 1);
+        let base = storage.first_index() - 1;
+        let next = storage.last_index() + 1;
+
         let applied = applied.max(base);
         let committed = committed.max(applied);
         assert!(
@@ -63,6 +65,7 @@ impl Log {
             "commit index {committed} is past the end of the log at {}",
             next - 1
         );
+
         Log {
             storage,
             unstable: Unstable::new(next),
@@ -93,8 +96,12 @@ impl Log {
         if let Some(term) = self.unstable.term(index) {
             return Some(term);
         }
-        let inside = index >= self.first_index() - 1 && index < self.unstable.offset;
-        inside.then(|| self.storage.term(index)).flatten()
+
+        let is_stable = index >= self.first_index() - 1 && index < self.unstable.offset;
+        if !is_stable {
+            return None;
+        }
+        self.storage.term(index)
     }
 
     pub fn last_term(&self) -> Term {
@@ -111,6 +118,7 @@ impl Log {
         if failpoint::mutant!("voteForShorterLog") {
             return true;
         }
+
         (last_term, last_index) >= (self.last_term(), self.last_index())
     }
 
@@ -130,10 +138,14 @@ impl Log {
         if low < self.first_index() {
             return None;
         }
+
         let high = high.min(self.last_index() + 1);
         let offset = self.unstable.offset;
-        let (mut found, mut bytes) = (Vec::with_capacity(high.ahead_of(low).min(64) as usize), 0);
-        let mut take = |entry: &Entry| {
+
+        let capacity = high.ahead_of(low).min(64) as usize;
+        let mut found = Vec::with_capacity(capacity);
+        let mut bytes = 0;
+        let mut add_if_fits = |entry: &Entry| {
             let size = entry.encoded_len() as u64;
             let fits = found.is_empty() || bytes + size <= max_bytes;
             if fits {
@@ -142,12 +154,19 @@ impl Log {
             }
             fits
         };
-        let all_stable = self.storage.range(low, high.min(offset)).all(&mut take);
+
+        // Take the stable entries, then the unstable ones, and stop at the first that does not fit.
+        let all_stable_fit = self.storage.range(low, high.min(offset)).all(&mut add_if_fits);
         let first_unstable = low.max(offset);
-        if all_stable && first_unstable < high {
+        if all_stable_fit && first_unstable < high {
             let count = (high - first_unstable) as usize;
-            self.unstable.iter_from(first_unstable).take(count).all(&mut take);
+            for entry in self.unstable.iter_from(first_unstable).take(count) {
+                if !add_if_fits(entry) {
+                    break;
+                }
+            }
         }
+
         Some((found, bytes))
     }
 
@@ -170,11 +189,14 @@ impl Log {
         if !self.matches(index, term) {
             return None;
         }
+
         let last_new = index + entries.len() as u64;
         if let Some(conflict) = self.find_conflict(&entries, logs) {
-            let fresh = entries.into_iter().skip((conflict - index - 1) as usize).collect();
+            let already_present = (conflict - index - 1) as usize;
+            let fresh = entries.into_iter().skip(already_present).collect();
             self.append(fresh, logs);
         }
+
         Some(last_new)
     }
 
@@ -201,14 +223,15 @@ impl Log {
     /// A log that ends at `(index, term)` cannot match this one beyond that point. The returned
     /// term is 0 for an index outside the log.
     pub fn find_conflict_by_term(&self, index: LogIndex, term: Term) -> (LogIndex, Term) {
-        let mut at = index;
-        while at > LogIndex(0) {
-            match self.term(at) {
-                None => return (at, Term(0)),
-                Some(local_term) if local_term <= term => return (at, local_term),
-                Some(_) => at -= 1,
+        let mut candidate = index;
+        while candidate > LogIndex(0) {
+            match self.term(candidate) {
+                None => return (candidate, Term(0)),
+                Some(local_term) if local_term <= term => return (candidate, local_term),
+                Some(_) => candidate -= 1,
             }
         }
+
         (LogIndex(0), Term(0))
     }
 
@@ -224,6 +247,7 @@ impl Log {
             first.index,
             self.committed
         );
+
         self.unstable.truncate_and_append(entries, logs);
     }
 
@@ -246,19 +270,22 @@ impl Log {
     /// commit index advanced. Entries from older terms are committed only indirectly (Raft paper,
     /// section 5.4.2).
     pub fn maybe_commit(&mut self, index: LogIndex, term: Term) -> bool {
-        let is_current_term = self.matches(index, term);
-        let is_current_term =
-            if failpoint::mutant!("commitOlderTerms") { true } else { is_current_term };
-        let advanced = index > self.committed && is_current_term;
-        if advanced {
-            self.commit_to(index);
+        let mut is_current_term = self.matches(index, term);
+        if failpoint::mutant!("commitOlderTerms") {
+            is_current_term = true;
         }
-        advanced
+        if index <= self.committed || !is_current_term {
+            return false;
+        }
+
+        self.commit_to(index);
+        true
     }
 
     /// Replaces the log with a leader's raft snapshot and commits up to its index.
     pub fn restore(&mut self, snapshot: Snapshot, logs: &mut LogBuffer) {
-        let (index, term) = (snapshot.metadata.index, snapshot.metadata.term);
+        let index = snapshot.metadata.index;
+        let term = snapshot.metadata.term;
         emit!(
             logs,
             Info,
@@ -272,11 +299,13 @@ impl Log {
             self.unstable.offset_in_progress,
             self.unstable.len()
         );
+
         assert!(
             index > self.committed,
             "snapshot index {index} must be above the commit index {}",
             self.committed
         );
+
         self.committed = index;
         self.unstable.restore(snapshot);
     }
@@ -318,6 +347,7 @@ impl Log {
         if !self.has_committed(durable_only) {
             return Vec::new();
         }
+
         let high = self.max_appliable_index(durable_only);
         let budget = self.applying_bytes_max - self.applying_bytes;
         let (entries, bytes) =
@@ -328,10 +358,14 @@ impl Log {
             "committed entries after index {} are missing from the log",
             self.applying
         );
+
         self.in_apply.push_back(Applying { last_index, bytes, payload: payload_size(&entries) });
         self.applying = last_index;
         self.applying_bytes += bytes;
+
+        // If the batch ends before `high`, the next entry did not fit in the budget.
         self.apply_paused = self.applying_bytes >= self.applying_bytes_max || last_index < high;
+
         entries
     }
 
@@ -345,17 +379,20 @@ impl Log {
             "applied index {index} is above the commit index {}",
             self.committed
         );
+
         self.applied = self.applied.max(index);
         self.applying = self.applying.max(index);
-        let mut data = 0;
+
+        let mut payload = 0;
         while let Some(batch) = self.in_apply.front()
             && batch.last_index <= index
         {
             self.applying_bytes -= batch.bytes;
-            data += batch.payload;
+            payload += batch.payload;
             self.in_apply.pop_front();
         }
+
         self.apply_paused = self.applying_bytes >= self.applying_bytes_max;
-        data
+        payload
     }
 }

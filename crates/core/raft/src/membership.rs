@@ -28,11 +28,14 @@ impl Raft {
         self.tracker.config = config;
         self.tracker.progress = progress;
         emit!(self.logs, Info, "{:x} switched to configuration {}", self.id, self.tracker.config);
+
         let state = self.tracker.config.conf_state();
         if self.role != Role::Leader {
             return state;
         }
-        if self.tracker.progress.get(&self.id).is_none_or(|p| p.is_learner) {
+
+        let is_voter = self.tracker.progress.get(&self.id).is_some_and(|p| !p.is_learner);
+        if !is_voter {
             // This leader was removed or demoted. Unless `step_down_on_removal` is set, it keeps
             // leading until the application stops it, so that followers learn of the change. It no
             // longer counts toward the quorum, and drops proposals if it was removed.
@@ -41,9 +44,11 @@ impl Raft {
             }
             return state;
         }
+
         if state.voters.is_empty() {
             return state;
         }
+
         if self.maybe_commit() {
             self.release_early_reads();
             self.broadcast_append();
@@ -52,9 +57,12 @@ impl Raft {
                 self.maybe_send_append(to, false);
             }
         }
+
+        // Abort a leadership transfer whose target was removed or demoted.
         if !self.tracker.config.voters.contains(self.transferee) {
             self.transferee = MemberId::NONE;
         }
+
         state
     }
 }

@@ -85,6 +85,7 @@ impl Progress {
             ProgressState::Snapshot => self.pending_snapshot,
             ProgressState::Probe | ProgressState::Replicate => LogIndex(0),
         };
+
         self.reset_state(ProgressState::Probe);
         self.rewind_to(sent_snapshot.max(self.match_index) + 1);
     }
@@ -142,6 +143,7 @@ impl Progress {
         if index <= self.match_index {
             return false;
         }
+
         self.match_index = index;
         self.next = self.next.max(index + 1);
         self.paused = false;
@@ -158,10 +160,14 @@ impl Progress {
             self.rewind_to(self.match_index + 1);
             return true;
         }
+
         if self.next - 1 != rejected {
             return false;
         }
-        self.rewind_to(rejected.min(hint.saturating_add(1)).max(self.match_index + 1));
+
+        // Never probe below the match index, because the logs are known to match up to there.
+        let next = rejected.min(hint.saturating_add(1));
+        self.rewind_to(next.max(self.match_index + 1));
         self.paused = false;
         true
     }
@@ -175,6 +181,7 @@ impl Progress {
 impl fmt::Display for Progress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "State{:?} match={} next={}", self.state, self.match_index, self.next)?;
+
         if self.is_learner {
             f.write_str(" learner")?;
         }
@@ -188,13 +195,10 @@ impl fmt::Display for Progress {
             f.write_str(" inactive")?;
         }
         if !self.inflights.is_empty() {
-            write!(
-                f,
-                " inflight={}{}",
-                self.inflights.len(),
-                if self.inflights.is_full() { "[full]" } else { "" }
-            )?;
+            let full = if self.inflights.is_full() { "[full]" } else { "" };
+            write!(f, " inflight={}{full}", self.inflights.len())?;
         }
+
         Ok(())
     }
 }

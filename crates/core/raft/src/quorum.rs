@@ -68,44 +68,50 @@ impl MajorityConfig {
     /// no voters. A missing acknowledgment counts as index 0.
     pub fn committed_index(&self, acked: impl Fn(MemberId) -> Option<LogIndex>) -> LogIndex {
         let n = self.voters.len();
-        let (mut small, mut large);
+        let mut inline;
+        let mut on_heap;
         let acks: &mut [LogIndex] = match n {
             0 => return LogIndex::MAX,
             1..=INLINE_VOTERS => {
-                small = [LogIndex(0); INLINE_VOTERS];
-                &mut small[..n]
+                inline = [LogIndex(0); INLINE_VOTERS];
+                &mut inline[..n]
             }
             _ => {
-                large = vec![LogIndex(0); n];
-                &mut large
+                on_heap = vec![LogIndex(0); n];
+                &mut on_heap
             }
         };
+
         for (slot, id) in acks.iter_mut().zip(&self.voters) {
             *slot = acked(*id).unwrap_or(LogIndex(0));
         }
         acks.sort_unstable();
+
         // Take the median (the lower one for an even count): a majority has acknowledged at least
         // that index.
-        let quorum = n / 2 + 1;
-        let quorum =
-            if failpoint::mutant!("quorumOneShort") { (quorum - 1).max(1) } else { quorum };
+        let mut quorum = n / 2 + 1;
+        if failpoint::mutant!("quorumOneShort") {
+            quorum = (quorum - 1).max(1);
+        }
         acks[n - quorum]
     }
 
     /// Returns the election result for the votes received so far.
     pub fn vote_result(&self, votes: impl Fn(MemberId) -> Option<bool>) -> VoteResult {
-        let quorum = self.voters.len() / 2 + 1;
-        let (mut yes, mut missing) = (0, 0);
+        let mut granted = 0;
+        let mut missing = 0;
         for id in &self.voters {
             match votes(*id) {
-                Some(true) => yes += 1,
+                Some(true) => granted += 1,
                 Some(false) => {}
                 None => missing += 1,
             }
         }
-        if self.is_empty() || yes >= quorum {
+
+        let quorum = self.voters.len() / 2 + 1;
+        if self.is_empty() || granted >= quorum {
             VoteResult::Won
-        } else if yes + missing >= quorum {
+        } else if granted + missing >= quorum {
             VoteResult::Pending
         } else {
             VoteResult::Lost
@@ -134,8 +140,9 @@ pub(crate) fn write_ids<'a>(
     ids: impl IntoIterator<Item = &'a MemberId>,
 ) -> fmt::Result {
     f.write_str("(")?;
-    for (at, id) in ids.into_iter().enumerate() {
-        write!(f, "{}{id}", if at == 0 { "" } else { " " })?;
+    for (position, id) in ids.into_iter().enumerate() {
+        let separator = if position == 0 { "" } else { " " };
+        write!(f, "{separator}{id}")?;
     }
     f.write_str(")")
 }
@@ -158,25 +165,30 @@ impl JointConfig {
 
     /// Returns the IDs of all incoming and outgoing voters in ascending order.
     pub fn ids(&self) -> Vec<MemberId> {
-        match self.outgoing.is_empty() {
-            true => self.incoming.to_vec(),
-            false => {
-                self.incoming.iter().chain(self.outgoing.iter()).collect::<MajorityConfig>().voters
-            }
+        if self.outgoing.is_empty() {
+            return self.incoming.to_vec();
         }
+
+        let union: MajorityConfig = self.incoming.iter().chain(self.outgoing.iter()).collect();
+        union.voters
     }
 
     /// Returns the highest index committed by both voter sets. See
     /// [`MajorityConfig::committed_index`].
     pub fn committed_index(&self, acked: impl Fn(MemberId) -> Option<LogIndex>) -> LogIndex {
-        self.incoming.committed_index(&acked).min(self.outgoing.committed_index(&acked))
+        let incoming = self.incoming.committed_index(&acked);
+        let outgoing = self.outgoing.committed_index(&acked);
+        incoming.min(outgoing)
     }
 
     /// Returns `Won` if the vote is won in both voter sets, `Lost` if it is lost in either, and
     /// `Pending` otherwise.
     pub fn vote_result(&self, votes: impl Fn(MemberId) -> Option<bool>) -> VoteResult {
-        match (self.incoming.vote_result(&votes), self.outgoing.vote_result(&votes)) {
-            (a, b) if a == b => a,
+        let incoming = self.incoming.vote_result(&votes);
+        let outgoing = self.outgoing.vote_result(&votes);
+
+        match (incoming, outgoing) {
+            _ if incoming == outgoing => incoming,
             (VoteResult::Lost, _) | (_, VoteResult::Lost) => VoteResult::Lost,
             _ => VoteResult::Pending,
         }

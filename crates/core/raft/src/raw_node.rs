@@ -50,10 +50,12 @@ impl RawNode {
         let stored = storage.hard_state();
         let raft = Raft::new(config, storage)?;
         let soft_state = raft.soft_state();
+
         // `Raft::new` may have raised the commit index above the stored one, because applied
         // entries are committed. Comparing against the stored hard state makes the first `Ready`
         // persist the raised index.
         let hard_state = if stored.is_empty() { raft.hard_state() } else { stored };
+
         Ok(RawNode { raft, soft_state, hard_state, on_advance: Vec::new() })
     }
 
@@ -88,8 +90,8 @@ impl RawNode {
     /// # Errors
     /// See [`RawNode::propose`].
     pub fn propose_conf_change(&mut self, change: &ConfChange) -> Result<(), Error> {
-        let (kind, data) = (EntryKind::ConfChange, change.encode().into());
-        self.propose_entry(Entry { kind, data, ..Entry::default() })
+        let data = change.encode().into();
+        self.propose_entry(Entry { kind: EntryKind::ConfChange, data, ..Entry::default() })
     }
 
     /// Proposes a change of several members, or leaving a joint configuration. etcd does not use
@@ -98,8 +100,8 @@ impl RawNode {
     /// # Errors
     /// See [`RawNode::propose`].
     pub fn propose_conf_change_v2(&mut self, change: &ConfChangeV2) -> Result<(), Error> {
-        let (kind, data) = (EntryKind::ConfChangeV2, change.encode().into());
-        self.propose_entry(Entry { kind, data, ..Entry::default() })
+        let data = change.encode().into();
+        self.propose_entry(Entry { kind: EntryKind::ConfChangeV2, data, ..Entry::default() })
     }
 
     /// Proposes several entries together, so that they share one message per follower. Either all
@@ -110,10 +112,11 @@ impl RawNode {
     pub fn propose_batch(&mut self, data: impl IntoIterator<Item = Bytes>) -> Result<(), Error> {
         let entries: Vec<Entry> =
             data.into_iter().map(|data| Entry { data, ..Entry::default() }).collect();
-        match entries.is_empty() {
-            true => Ok(()),
-            false => self.propose_entries(entries),
+        if entries.is_empty() {
+            return Ok(());
         }
+
+        self.propose_entries(entries)
     }
 
     fn propose_entry(&mut self, entry: Entry) -> Result<(), Error> {
@@ -121,19 +124,17 @@ impl RawNode {
     }
 
     fn propose_entries(&mut self, entries: Vec<Entry>) -> Result<(), Error> {
-        match self.raft.role {
-            Role::Leader => self.raft.propose(entries),
-            _ => {
-                let is_fenced = self.raft.config.fence_proposals
-                    && entries.iter().all(|entry| entry.kind == EntryKind::Normal);
-                let term = if is_fenced { self.raft.term } else { Term(0) };
-                self.raft.step(Message {
-                    entries,
-                    term,
-                    ..self.local_message(MessageType::MsgProp)
-                })
-            }
+        if self.raft.role == Role::Leader {
+            return self.raft.propose(entries);
         }
+
+        // A fenced proposal carries this term, so that a leader of any other term ignores it.
+        let is_fenced = self.raft.config.fence_proposals
+            && entries.iter().all(|entry| entry.kind == EntryKind::Normal);
+        let term = if is_fenced { self.raft.term } else { Term(0) };
+
+        let message = Message { entries, term, ..self.local_message(MessageType::MsgProp) };
+        self.raft.step(message)
     }
 
     /// Activates a committed conf change. Call this when applying its entry. A change with
@@ -161,6 +162,7 @@ impl RawNode {
     pub fn read_index(&mut self, context: Bytes) {
         let entries = vec![Entry { data: context, ..Entry::default() }];
         let message = self.local_message(MessageType::MsgReadIndex);
+
         // Ignore errors, because the caller detects a dropped request by its timeout.
         let _dropped = self.raft.step(Message { entries, ..message });
     }
@@ -198,8 +200,8 @@ impl RawNode {
     /// Reports whether the raft snapshot sent to peer `id` was delivered.
     pub fn report_snapshot(&mut self, id: MemberId, arrived: bool) {
         let kind = MessageType::MsgSnapStatus;
-        let _infallible =
-            self.raft.step(Message { kind, from: id, reject: !arrived, ..Message::default() });
+        let message = Message { kind, from: id, reject: !arrived, ..Message::default() };
+        let _infallible = self.raft.step(message);
     }
 
     /// Processes a message from a peer, or a response from a local storage thread. No message can
@@ -235,18 +237,25 @@ impl RawNode {
     /// [advanced](RawNode::advance).
     pub fn ready(&mut self) -> Ready {
         assert!(self.on_advance.is_empty(), "ready() was called again before advance()");
+
+        // Report the soft state and the hard state only if they changed.
+        let soft_state = self.raft.soft_state();
+        let hard_state = self.raft.hard_state();
         let mut ready = Ready {
-            soft_state: Some(self.raft.soft_state()).filter(|s| *s != self.soft_state),
+            soft_state: (soft_state != self.soft_state).then_some(soft_state),
             read_states: std::mem::take(&mut self.raft.read_states),
             messages: std::mem::take(&mut self.raft.messages),
-            hard_state: Some(self.raft.hard_state())
-                .filter(|s| *s != self.hard_state)
-                .unwrap_or_default(),
+            hard_state: if hard_state != self.hard_state {
+                hard_state
+            } else {
+                HardState::default()
+            },
             entries: self.raft.log.unstable.next_entries(),
             snapshot: self.raft.log.unstable.next_snapshot().cloned(),
             committed_entries: Vec::new(),
             must_sync: false,
         };
+
         let before = self.hard_state;
         if let Some(state) = ready.soft_state {
             self.soft_state = state;
@@ -254,20 +263,26 @@ impl RawNode {
         if !ready.hard_state.is_empty() {
             self.hard_state = ready.hard_state;
         }
+
+        // A change of the commit index alone needs no sync, because losing it in a crash is safe.
         let term_or_vote_changed =
-            (self.hard_state.term, self.hard_state.vote) != (before.term, before.vote);
+            self.hard_state.term != before.term || self.hard_state.vote != before.vote;
         ready.must_sync = term_or_vote_changed || !ready.entries.is_empty();
-        let durable_only = self.durable_only();
-        let durable_only =
-            if failpoint::mutant!("applyBeforeDurable") { false } else { durable_only };
+
+        let mut durable_only = self.durable_only();
+        if failpoint::mutant!("applyBeforeDurable") {
+            durable_only = false;
+        }
         ready.committed_entries = self.raft.log.take_committed(durable_only);
         self.raft.log.unstable.accept_in_progress();
+
         let after_append = std::mem::take(&mut self.raft.messages_after_append);
         if self.durable_only() {
             self.emit_storage_messages(&mut ready, after_append);
         } else {
             self.keep_for_advance(&mut ready, after_append);
         }
+
         ready
     }
 
@@ -276,9 +291,11 @@ impl RawNode {
         let entries = std::mem::take(&mut ready.entries);
         let state = std::mem::take(&mut ready.hard_state);
         let snapshot = ready.snapshot.take();
-        if !entries.is_empty() || !state.is_empty() || snapshot.is_some() || !responses.is_empty() {
+        let has_writes = !entries.is_empty() || !state.is_empty() || snapshot.is_some();
+        if has_writes || !responses.is_empty() {
             ready.messages.push(self.storage_append(entries, state, snapshot, responses));
         }
+
         let committed = std::mem::take(&mut ready.committed_entries);
         if !committed.is_empty() {
             ready.messages.push(self.storage_apply(committed));
@@ -312,9 +329,14 @@ impl RawNode {
 
     fn storage_apply(&self, entries: Vec<Entry>) -> Message {
         let responses = vec![self.storage_apply_resp(&entries)];
-        let kind = MessageType::MsgStorageApply;
-        let (to, from) = (LOCAL_APPLY_THREAD, self.raft.id);
-        Message { kind, to, from, entries, responses, ..Message::default() }
+        Message {
+            kind: MessageType::MsgStorageApply,
+            to: LOCAL_APPLY_THREAD,
+            from: self.raft.id,
+            entries,
+            responses,
+            ..Message::default()
+        }
     }
 
     /// Builds the `MsgStorageApplyResp` for `entries`. It contains only the last entry, without
@@ -337,7 +359,9 @@ impl RawNode {
         let (own, others): (Vec<_>, Vec<_>) =
             after_append.into_iter().partition(|m| m.to == self.raft.id);
         ready.messages.extend(others);
+
         self.on_advance = own;
+
         self.on_advance.extend(self.raft.storage_append_resp());
         if !ready.committed_entries.is_empty() {
             self.on_advance.push(self.storage_apply_resp(&ready.committed_entries));
@@ -414,8 +438,10 @@ impl RawNode {
     /// Returns all uncompacted entries after `index`, including unstable ones.
     pub fn entries_after(&self, index: LogIndex) -> Vec<Entry> {
         let log = &self.raft.log;
-        log.entries(log.first_index().max(index.saturating_add(1)), log.last_index() + 1, u64::MAX)
-            .expect("the range is not compacted")
+        let low = log.first_index().max(index.saturating_add(1));
+        let high = log.last_index() + 1;
+
+        log.entries(low, high, u64::MAX).expect("the range is not compacted")
     }
 
     /// Returns the term of the stable or unstable entry at `index`, or `None` if it is outside the

@@ -40,12 +40,13 @@ impl ReadOnly {
     /// Queues a read at commit index `commit`, and counts this leader, `id`, toward the quorum that
     /// must confirm it. Returns false if the queue is full.
     pub fn add(&mut self, id: MemberId, commit: LogIndex, request: Message) -> bool {
-        let has_capacity = self.waiting.len() < READS_WAITING_MAX;
-        if has_capacity {
-            self.waiting.push_back((commit, request));
-            self.confirmed.insert(id, self.newest());
+        if self.waiting.len() >= READS_WAITING_MAX {
+            return false;
         }
-        has_capacity
+
+        self.waiting.push_back((commit, request));
+        self.confirmed.insert(id, self.newest());
+        true
     }
 
     /// Returns the heartbeat context: the number of the latest pending read, or empty if none is
@@ -66,18 +67,24 @@ impl ReadOnly {
         context: &[u8],
         voters: &JointConfig,
     ) -> Vec<(LogIndex, Message)> {
-        let Ok(number) = context.try_into().map(u64::from_le_bytes) else { return Vec::new() };
-        let number = if failpoint::mutant!("readContextReused") { self.newest() } else { number };
+        let Ok(mut number) = context.try_into().map(u64::from_le_bytes) else { return Vec::new() };
+        if failpoint::mutant!("readContextReused") {
+            number = self.newest();
+        }
         if number > self.newest() {
             return Vec::new();
         }
+
         let acked = self.confirmed.entry(from).or_default();
         *acked = (*acked).max(number);
-        let quorum = voters
-            .committed_index(|id| self.confirmed.get(&id).copied().map(LogIndex))
-            .0
-            .min(self.newest());
-        let count = quorum.saturating_sub(self.released);
+
+        // Sequence numbers are acknowledged in order like log indexes, so the same quorum
+        // computation applies.
+        let LogIndex(quorum_number) =
+            voters.committed_index(|id| self.confirmed.get(&id).copied().map(LogIndex));
+        let newest_confirmed = quorum_number.min(self.newest());
+
+        let count = newest_confirmed.saturating_sub(self.released);
         self.released += count;
         self.waiting.drain(..count as usize).collect()
     }

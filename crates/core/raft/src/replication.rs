@@ -28,12 +28,15 @@ impl Raft {
         if progress.is_paused() {
             return false;
         }
+
         let next = progress.next;
         let Some(log_term) = self.log.term(next - 1) else { return self.maybe_send_snapshot(to) };
+
         // When the inflight window is full, send only an empty message. Its response restarts
         // replication if all earlier messages were lost.
-        let throttled = progress.state == ProgressState::Replicate && progress.inflights.is_full();
-        let entries = if throttled {
+        let is_throttled =
+            progress.state == ProgressState::Replicate && progress.inflights.is_full();
+        let entries = if is_throttled {
             Vec::new()
         } else {
             match self.log.entries(next, self.log.last_index() + 1, self.config.max_size_per_msg) {
@@ -44,15 +47,16 @@ impl Raft {
         if entries.is_empty() && !send_if_empty {
             return false;
         }
-        let (count, bytes, commit) =
-            (entries.len() as u64, payload_size(&entries), self.log.committed);
+
+        let commit = self.log.committed;
+        let bytes = payload_size(&entries);
         if let Some(progress) = self.tracker.progress.get_mut(&to) {
-            progress.sent_entries(count, bytes);
+            progress.sent_entries(entries.len() as u64, bytes);
             progress.sent_commit = commit;
         }
-        let kind = MessageType::MsgApp;
+
         self.send(Message {
-            kind,
+            kind: MessageType::MsgApp,
             to,
             index: next - 1,
             log_term,
@@ -76,6 +80,7 @@ impl Raft {
             );
             return false;
         }
+
         let Some(snapshot) = self.log.storage.snapshot_to_send().cloned() else {
             emit!(
                 self.logs,
@@ -85,7 +90,9 @@ impl Raft {
             );
             return false;
         };
-        let (index, term) = (snapshot.metadata.index, snapshot.metadata.term);
+
+        let index = snapshot.metadata.index;
+        let term = snapshot.metadata.term;
         emit!(
             self.logs,
             Debug,
@@ -94,12 +101,14 @@ impl Raft {
             self.log.storage.first_index(),
             self.log.committed
         );
+
         progress.become_snapshot(index);
         emit!(
             self.logs,
             Debug,
             "{id:x} paused sending replication messages to {to:x} [{progress}]"
         );
+
         self.send(Message {
             kind: MessageType::MsgSnap,
             to,
@@ -119,6 +128,7 @@ impl Raft {
         if let Some(progress) = self.tracker.progress.get_mut(&m.from) {
             progress.recent_active = true;
         }
+
         if m.reject {
             self.handle_rejection(m);
         } else if m.index <= self.log.last_index() {
@@ -139,7 +149,8 @@ impl Raft {
 
     /// Handles a rejected append by probing at an earlier index where the logs may match.
     fn handle_rejection(&mut self, m: &Message) {
-        let (id, from) = (self.id, m.from);
+        let id = self.id;
+        let from = m.from;
         emit!(
             self.logs,
             Debug,
@@ -149,18 +160,25 @@ impl Raft {
             m.log_term,
             m.index
         );
+
         // The rejection reports that the follower has term `log_term` at index `reject_hint`. Probe
         // below the leader's entries with higher terms, because they cannot match the follower's
         // log.
         let hint = match m.log_term {
             Term(0) => m.reject_hint,
-            term => self.log.find_conflict_by_term(m.reject_hint, term).0,
+            term => {
+                let (index, _term) = self.log.find_conflict_by_term(m.reject_hint, term);
+                index
+            }
         };
+
         let Some(progress) = self.tracker.progress.get_mut(&from) else { return };
-        if !progress.maybe_decrease_to(m.index, hint) {
+        let has_decreased = progress.maybe_decrease_to(m.index, hint);
+        if !has_decreased {
             return;
         }
         emit!(self.logs, Debug, "{id:x} decreased progress of {from:x} to [{progress}]");
+
         if progress.state == ProgressState::Replicate {
             progress.become_probe();
         }
@@ -168,20 +186,23 @@ impl Raft {
     }
 
     fn handle_acknowledgement(&mut self, from: MemberId, index: LogIndex) {
-        let (id, first) = (self.id, self.log.first_index());
+        let id = self.id;
+        let first_index = self.log.first_index();
         let Some(progress) = self.tracker.progress.get_mut(&from) else { return };
+
         // A successful probe ends probing even if it does not advance the match index.
-        let probed = |p: &crate::progress::Progress| {
-            p.match_index == index && p.state == ProgressState::Probe
-        };
-        if !progress.maybe_update(index) && !probed(progress) {
+        let has_advanced = progress.maybe_update(index);
+        let is_probe_response =
+            progress.match_index == index && progress.state == ProgressState::Probe;
+        if !has_advanced && !is_probe_response {
             return;
         }
+
         match progress.state {
             ProgressState::Probe => progress.become_replicate(),
             // Resume replication if the leader's log continues from the follower's match index,
             // whichever raft snapshot it received.
-            ProgressState::Snapshot if progress.match_index + 1 >= first => {
+            ProgressState::Snapshot if progress.match_index + 1 >= first_index => {
                 emit!(
                     self.logs,
                     Debug,
@@ -194,24 +215,27 @@ impl Raft {
             ProgressState::Snapshot => {}
             ProgressState::Replicate => progress.inflights.free_to(index),
         }
-        let bump = progress.can_bump_commit(self.log.committed);
+
+        // Announce a new commit index to all followers, or the current one to this follower if it
+        // may not have received it.
+        let can_bump_commit = progress.can_bump_commit(self.log.committed);
         if self.maybe_commit() {
             self.release_early_reads();
             self.broadcast_append();
-        } else if from != id && bump {
+        } else if from != id && can_bump_commit {
             self.send_append(from);
         }
+
         if from != id {
             // The acknowledgment freed inflight slots or ended probing, so send as much as the
             // window allows.
             while self.maybe_send_append(from, false) {}
         }
-        let caught_up = self
-            .tracker
-            .progress
-            .get(&from)
-            .is_some_and(|p| p.match_index == self.log.last_index());
-        if from == self.transferee && caught_up {
+
+        // A leadership transfer waits until its target has the whole log.
+        let progress = self.tracker.progress.get(&from);
+        let is_caught_up = progress.is_some_and(|p| p.match_index == self.log.last_index());
+        if from == self.transferee && is_caught_up {
             emit!(
                 self.logs,
                 Info,
@@ -227,6 +251,7 @@ impl Raft {
         if progress.state != ProgressState::Snapshot {
             return;
         }
+
         if m.reject {
             // The raft snapshot did not arrive, so probe from the match index instead of the
             // snapshot index.
@@ -240,6 +265,7 @@ impl Raft {
             if m.reject { "failed" } else { "succeeded" },
             m.from
         );
+
         // Pause until the follower acknowledges the raft snapshot or, after a failure, responds to
         // the next heartbeat.
         progress.paused = true;
@@ -253,6 +279,7 @@ impl Raft {
         if progress.state == ProgressState::Replicate {
             progress.become_probe();
         }
+
         emit!(
             self.logs,
             Debug,

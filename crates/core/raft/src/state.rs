@@ -60,6 +60,7 @@ pub(crate) struct Raft {
 impl Raft {
     pub fn new(config: Config, storage: MemoryStorage) -> Result<Raft, String> {
         config.validate()?;
+
         let hard_state = storage.hard_state();
         let last_index = storage.last_index();
         if hard_state.commit > last_index {
@@ -68,15 +69,19 @@ impl Raft {
                 hard_state.commit
             ));
         }
+
         let applied = config.applied.max(config.committed);
         if applied > last_index {
             return Err(format!("entry {applied} is applied, but the log ends at {last_index}"));
         }
+
         let tracker = Tracker::new(config.max_inflight_msgs, config.max_inflight_bytes);
         let restored = confchange::restore(tracker.clone(), last_index, storage.conf_state())
             .map_err(|e| format!("invalid stored raft configuration: {e}"))?;
+
         let committed = hard_state.commit.max(config.committed);
         let log = Log::new(storage, committed, config.applied, config.max_applying_bytes());
+
         let mut raft = Raft {
             id: config.id,
             term: hard_state.term,
@@ -101,6 +106,7 @@ impl Raft {
             logs: LogBuffer::new(config.log_level),
             config,
         };
+
         raft.switch_to_config(restored);
         raft.become_follower(raft.term, MemberId::NONE);
         raft.log_startup();
@@ -151,6 +157,7 @@ impl Raft {
         if message.from == MemberId::NONE {
             message.from = self.id;
         }
+
         match message.kind {
             T::MsgVote | T::MsgPreVote => {
                 assert!(message.term != Term(0), "{} without a term", message.kind.as_str_name());
@@ -158,6 +165,7 @@ impl Raft {
             T::MsgVoteResp | T::MsgPreVoteResp | T::MsgProp | T::MsgReadIndex => {}
             _ => message.term = self.term,
         }
+
         match message.kind {
             T::MsgVoteResp if failpoint::mutant!("voteBeforeSync") => self.messages.push(message),
             T::MsgAppResp if failpoint::mutant!("ackBeforeSync") => self.messages.push(message),
@@ -181,13 +189,16 @@ impl Raft {
             self.term = term;
             self.vote = MemberId::NONE;
         }
+
         self.leader = MemberId::NONE;
         self.election_elapsed = 0;
         self.heartbeat_elapsed = 0;
         self.randomize_election_timeout();
         self.transferee = MemberId::NONE;
         self.tracker.reset_votes();
-        let (last, inflights) = (self.log.last_index(), self.tracker.inflights());
+
+        let last = self.log.last_index();
+        let inflights = self.tracker.inflights();
         for (id, progress) in &mut self.tracker.progress {
             *progress = Progress::new(last + 1, inflights.clone(), progress.is_learner);
             if *id == self.id {
@@ -197,6 +208,7 @@ impl Raft {
                 progress.match_index = last;
             }
         }
+
         self.pending_conf_index = LogIndex(0);
         self.uncommitted_bytes = 0;
         self.read_only = ReadOnly::default();
@@ -210,8 +222,9 @@ impl Raft {
         let mut z = self.rng_state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z ^= z >> 27;
-        self.election_timeout =
-            self.config.election_tick + (z % self.config.election_tick as u64) as usize;
+
+        let jitter = (z % self.config.election_tick as u64) as usize;
+        self.election_timeout = self.config.election_tick + jitter;
     }
 
     pub fn become_follower(&mut self, term: Term, leader: MemberId) {
@@ -238,6 +251,7 @@ impl Raft {
     fn tick_leader(&mut self) {
         self.heartbeat_elapsed += 1;
         self.election_elapsed += 1;
+
         if self.election_elapsed >= self.config.election_tick {
             self.election_elapsed = 0;
             if self.config.check_quorum {
@@ -247,6 +261,7 @@ impl Raft {
             // are accepted again.
             self.transferee = MemberId::NONE;
         }
+
         if self.role == Role::Leader && self.heartbeat_elapsed >= self.config.heartbeat_tick {
             self.heartbeat_elapsed = 0;
             self.broadcast_heartbeat();
@@ -256,7 +271,8 @@ impl Raft {
     /// Appends entries at the leader's term. The leader acknowledges them itself once they are
     /// durable. Returns false if they would exceed the limit on uncommitted bytes.
     pub fn append(&mut self, mut entries: Vec<Entry>) -> bool {
-        let (next, bytes) = (self.log.last_index() + 1, payload_size(&entries));
+        let next = self.log.last_index() + 1;
+        let bytes = payload_size(&entries);
         if !self.reserve_uncommitted(bytes) {
             emit!(
                 self.logs,
@@ -267,10 +283,12 @@ impl Raft {
             );
             return false;
         }
+
         for (entry, index) in entries.iter_mut().zip(next.onward()) {
             entry.term = self.term;
             entry.index = index;
         }
+
         self.log.append(entries, &mut self.logs);
         self.acknowledge_locally(self.log.last_index());
         true
@@ -299,9 +317,12 @@ impl Raft {
     fn reserve_uncommitted(&mut self, bytes: u64) -> bool {
         let limit = self.config.max_uncommitted_size;
         let total = self.uncommitted_bytes + bytes;
-        if limit != 0 && self.uncommitted_bytes > 0 && bytes > 0 && total > limit {
+        let exceeds_limit = limit != 0 && total > limit;
+        let is_exempt = bytes == 0 || self.uncommitted_bytes == 0;
+        if exceeds_limit && !is_exempt {
             return false;
         }
+
         self.uncommitted_bytes = total;
         true
     }
@@ -315,33 +336,43 @@ impl Raft {
     /// Handles a `MsgStorageAppendResp`, marking its raft snapshot as durable and, if
     /// `entries_valid` is set, its entries.
     pub fn handle_storage_append_resp(&mut self, message: &Message, entries_valid: bool) {
-        let entries = (entries_valid && message.index != LogIndex(0))
-            .then_some((message.index, message.log_term));
+        let has_entries = entries_valid && message.index != LogIndex(0);
+        let entries = has_entries.then_some((message.index, message.log_term));
         let snapshot = message.snapshot.as_ref().map(|s| s.metadata.index);
         self.log.mark_stable(entries, snapshot, &mut self.logs);
-        if let Some(index) = snapshot.filter(|index| *index <= self.log.committed) {
+
+        // A raft snapshot is applied when it is stored.
+        if let Some(index) = snapshot
+            && index <= self.log.committed
+        {
             self.applied_to(index);
         }
     }
 
     /// Records that the application has applied entries up to `index`.
     pub fn applied_to(&mut self, index: LogIndex) {
-        let data = self.log.applied_to(index);
-        self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(data);
+        let applied_bytes = self.log.applied_to(index);
+        self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(applied_bytes);
+
         self.maybe_leave_joint();
     }
 
     /// Builds the `MsgStorageAppendResp` that covers all storage work issued so far, or returns
     /// `None` if no entry or raft snapshot is unstable.
     pub fn storage_append_resp(&self) -> Option<Message> {
-        let (unstable, snapshot) = (self.log.unstable.len() > 0, self.log.unstable.snapshot());
-        (unstable || snapshot.is_some()).then(|| Message {
+        let has_entries = self.log.unstable.len() > 0;
+        let snapshot = self.log.unstable.snapshot();
+        if !has_entries && snapshot.is_none() {
+            return None;
+        }
+
+        Some(Message {
             kind: MessageType::MsgStorageAppendResp,
             to: self.id,
             from: LOCAL_APPEND_THREAD,
             term: self.term,
-            index: if unstable { self.log.last_index() } else { LogIndex(0) },
-            log_term: if unstable { self.log.last_term() } else { Term(0) },
+            index: if has_entries { self.log.last_index() } else { LogIndex(0) },
+            log_term: if has_entries { self.log.last_term() } else { Term(0) },
             snapshot: snapshot.cloned(),
             ..Message::default()
         })

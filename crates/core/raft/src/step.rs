@@ -31,6 +31,7 @@ impl Raft {
             T::MsgStorageApplyResp => Some(LOCAL_APPLY_THREAD),
             _ => None,
         };
+
         match m.kind {
             T::MsgStorageAppendResp | T::MsgStorageApplyResp if Some(m.from) == local_sender => {}
             T::MsgHup
@@ -54,11 +55,14 @@ impl Raft {
             }
             _ => {}
         }
-        let valid_sender = local_sender.is_some() || self.has_valid_sender(m);
-        match valid_sender && (m.to == MemberId::NONE || m.to == self.id) && well_formed(m) {
-            true => Ok(()),
-            false => Err(Error::Malformed),
+
+        let has_valid_sender = local_sender.is_some() || self.has_valid_sender(m);
+        let has_valid_recipient = m.to == MemberId::NONE || m.to == self.id;
+        if !has_valid_sender || !has_valid_recipient || !well_formed(m) {
+            return Err(Error::Malformed);
         }
+
+        Ok(())
     }
 
     /// Returns whether the sender ID is valid. This node's own ID is allowed only on its votes and
@@ -74,15 +78,16 @@ impl Raft {
             | T::MsgTransferLeader => true,
             _ => false,
         };
-        m.from != MemberId::NONE
-            && m.from < LOCAL_APPLY_THREAD
-            && (may_be_from_self || m.from != self.id)
+
+        let is_member_id = m.from != MemberId::NONE && m.from < LOCAL_APPLY_THREAD;
+        is_member_id && (may_be_from_self || m.from != self.id)
     }
 
     /// Processes a message that has been validated or was created locally.
     pub fn step(&mut self, m: Message) -> Result<(), Error> {
         use MessageType as T;
-        let proceed = match m.term {
+
+        let should_proceed = match m.term {
             // Term 0 marks a local message or a request forwarded to the leader.
             Term(0) => true,
             term if term > self.term => self.handle_higher_term(&m),
@@ -92,9 +97,10 @@ impl Raft {
             }
             _ => true,
         };
-        if !proceed {
+        if !should_proceed {
             return Ok(());
         }
+
         match m.kind {
             T::MsgStorageAppendResp => self.handle_storage_append_resp(&m, true),
             T::MsgStorageApplyResp => {
@@ -107,6 +113,7 @@ impl Raft {
             T::MsgVote | T::MsgPreVote => self.handle_vote_request(&m),
             _ => return self.step_role(m),
         }
+
         Ok(())
     }
 
@@ -121,10 +128,9 @@ impl Raft {
     /// Handles a message with a higher term, and returns whether to continue processing it.
     fn handle_higher_term(&mut self, m: &Message) -> bool {
         use MessageType as T;
-        if matches!(m.kind, T::MsgVote | T::MsgPreVote)
-            && m.context != CAMPAIGN_TRANSFER
-            && self.in_lease()
-        {
+
+        let is_vote_request = matches!(m.kind, T::MsgVote | T::MsgPreVote);
+        if is_vote_request && m.context != CAMPAIGN_TRANSFER && self.in_lease() {
             // The leader is active, so a node that cannot reach it must not depose it (Raft
             // dissertation, section 4.2.3).
             emit!(
@@ -142,11 +148,14 @@ impl Raft {
             );
             return false;
         }
+
         // Pre-vote requests and grants carry a future term, which must not be adopted. A rejection
         // carries the sender's actual term.
-        if m.kind == T::MsgPreVote || (m.kind == T::MsgPreVoteResp && !m.reject) {
+        let is_granted_pre_vote = m.kind == T::MsgPreVoteResp && !m.reject;
+        if m.kind == T::MsgPreVote || is_granted_pre_vote {
             return true;
         }
+
         emit!(
             self.logs,
             Info,
@@ -157,6 +166,7 @@ impl Raft {
             m.from,
             m.term
         );
+
         let leader = match m.kind {
             T::MsgApp | T::MsgHeartbeat | T::MsgSnap => m.from,
             _ => MemberId::NONE,
@@ -173,14 +183,16 @@ impl Raft {
 
     fn handle_lower_term(&mut self, m: &Message) {
         use MessageType as T;
-        let guarded = self.config.check_quorum || self.config.pre_vote;
+        let may_be_unable_to_rejoin = self.config.check_quorum || self.config.pre_vote;
+
         match m.kind {
             // This node's term is ahead of the leader's. It may be unable to rejoin by campaigning,
             // because vote requests are ignored during the leader lease. Responding makes the
             // leader step down and adopt the higher term.
-            T::MsgHeartbeat | T::MsgApp if guarded => {
+            T::MsgHeartbeat | T::MsgApp if may_be_unable_to_rejoin => {
                 self.send(Message { kind: T::MsgAppResp, to: m.from, ..Message::default() });
             }
+
             // Reject explicitly so that the pre-candidate learns the current term. This matters,
             // for example, just after PreVote was enabled in a cluster.
             T::MsgPreVote => {
@@ -195,9 +207,15 @@ impl Raft {
                     m.index,
                     self.term
                 );
-                let (kind, term) = (T::MsgPreVoteResp, self.term);
-                self.send(Message { kind, to: m.from, term, reject: true, ..Message::default() });
+                self.send(Message {
+                    kind: T::MsgPreVoteResp,
+                    to: m.from,
+                    term: self.term,
+                    reject: true,
+                    ..Message::default()
+                });
             }
+
             T::MsgStorageAppendResp => {
                 if m.index != LogIndex(0) {
                     // Do not mark entries as durable on a storage response from an older term,
@@ -216,6 +234,7 @@ impl Raft {
                 }
                 self.handle_storage_append_resp(m, false);
             }
+
             _ => emit!(
                 self.logs,
                 Info,
@@ -232,7 +251,8 @@ impl Raft {
     /// Formats the node's ID, last entry and vote for log messages, as in
     /// `1 [logterm: 1, index: 11, vote: 1]`.
     pub fn describe_log_and_vote(&self) -> String {
-        let (term, index) = (self.log.last_term(), self.log.last_index());
+        let term = self.log.last_term();
+        let index = self.log.last_index();
         format!("{:x} [logterm: {term}, index: {index}, vote: {:x}]", self.id, self.vote)
     }
 }
@@ -245,23 +265,28 @@ const TERM_OR_INDEX_MAX: u64 = u64::MAX >> 2;
 /// handlers can rely on them.
 fn well_formed(m: &Message) -> bool {
     use MessageType as T;
-    let snapshot = m.snapshot.as_ref().map_or((0, 0), |s| (s.metadata.index.0, s.metadata.term.0));
-    if [m.term.0, m.index.0, m.log_term.0, snapshot.0, snapshot.1]
-        .iter()
-        .any(|n| *n > TERM_OR_INDEX_MAX)
-    {
+
+    let (snapshot_index, snapshot_term) =
+        m.snapshot.as_ref().map_or((0, 0), |s| (s.metadata.index.0, s.metadata.term.0));
+    let numbers = [m.term.0, m.index.0, m.log_term.0, snapshot_index, snapshot_term];
+    if numbers.iter().any(|number| *number > TERM_OR_INDEX_MAX) {
         return false;
     }
+
     match m.kind {
         T::MsgApp => {
-            let indexes = m
+            let is_contiguous = m
                 .entries
                 .iter()
                 .enumerate()
-                .all(|(at, e)| e.index.offset_from(m.index) == Some(1 + at as u64));
-            let terms =
+                .all(|(position, e)| e.index.offset_from(m.index) == Some(1 + position as u64));
+
+            // Terms must not decrease from `log_term` through the entries to the message's term.
+            let last_term =
                 m.entries.iter().try_fold(m.log_term, |last, e| (e.term >= last).then_some(e.term));
-            m.term != Term(0) && indexes && terms.is_some_and(|last| last <= m.term)
+            let has_ordered_terms = last_term.is_some_and(|last| last <= m.term);
+
+            m.term != Term(0) && is_contiguous && has_ordered_terms
         }
         T::MsgSnap => {
             m.term != Term(0) && m.snapshot.as_ref().is_some_and(|s| s.metadata.term <= m.term)

@@ -61,8 +61,9 @@ impl MemoryStorage {
 
     /// Returns the latest raft snapshot if it is not empty and covers all compacted entries.
     pub(crate) fn snapshot_to_send(&self) -> Option<&Snapshot> {
-        (!self.snapshot.is_empty() && self.snapshot.metadata.index >= self.base.1)
-            .then_some(&self.snapshot)
+        let (_, base_index) = self.base;
+        let can_send = !self.snapshot.is_empty() && self.snapshot.metadata.index >= base_index;
+        can_send.then_some(&self.snapshot)
     }
 
     /// Returns the hard state that was loaded at startup.
@@ -77,21 +78,25 @@ impl MemoryStorage {
 
     /// Returns the index of the first entry, or of the next entry if the log is empty.
     pub fn first_index(&self) -> LogIndex {
-        self.base.1 + 1
+        let (_, base_index) = self.base;
+        base_index + 1
     }
 
     /// Returns the index of the last entry, or `first_index() - 1` if the log is empty.
     pub fn last_index(&self) -> LogIndex {
-        self.base.1 + self.entries.len() as u64
+        let (_, base_index) = self.base;
+        base_index + self.entries.len() as u64
     }
 
     /// Returns the term at `index`, or `None` if it is outside the log.
     pub fn term(&self, index: LogIndex) -> Option<Term> {
-        if index == self.base.1 {
-            return Some(self.base.0);
+        let (base_term, base_index) = self.base;
+        if index == base_index {
+            return Some(base_term);
         }
-        let at = index.offset_from(self.first_index())?;
-        self.entries.get(at as usize).map(|e| e.term)
+
+        let offset = index.offset_from(self.first_index())?;
+        self.entries.get(offset as usize).map(|e| e.term)
     }
 
     /// Appends entries, first truncating the log at the index of the first one.
@@ -107,9 +112,12 @@ impl MemoryStorage {
         let mut entries = entries.skip_while(|e| e.index < first_index).peekable();
         let Some(first) = entries.peek().map(|e| e.index) else { return };
         assert!(first <= self.last_index() + 1, "entries before {first} are missing");
-        for replaced in self.entries.drain((first - first_index) as usize..) {
+
+        let kept = (first - first_index) as usize;
+        for replaced in self.entries.drain(kept..) {
             self.bytes -= memory_size(&replaced);
         }
+
         self.entries.extend(entries.inspect(|entry| self.bytes += memory_size(entry)));
     }
 
@@ -120,9 +128,12 @@ impl MemoryStorage {
 
     /// Iterates over the stored entries within `[low, high)`.
     pub(crate) fn range(&self, low: LogIndex, high: LogIndex) -> impl Iterator<Item = &Entry> {
-        let at =
+        let offset_of =
             |index: LogIndex| (index.ahead_of(self.first_index()) as usize).min(self.entries.len());
-        self.entries.range(at(low)..at(high).max(at(low)))
+
+        let start = offset_of(low);
+        let end = offset_of(high).max(start);
+        self.entries.range(start..end)
     }
 
     /// Returns the entries in `[low, high)` that fit in `max_bytes`, always including the first
@@ -137,17 +148,24 @@ impl MemoryStorage {
             }
             found.push(entry.clone());
         }
+
         found
     }
 
     /// Discards entries up to `index - keep`, and then further entries up to `index` while the log
     /// uses more than `keep_bytes`. `index` must have been applied.
     pub fn compact(&mut self, index: LogIndex, keep: u64, keep_bytes: usize) {
-        let (to, last) = (index.saturating_sub(keep), index.min(self.last_index()));
-        while self.base.1 < last
-            && (self.base.1 < to || self.bytes > keep_bytes)
-            && let Some(entry) = self.entries.pop_front()
-        {
+        let required_index = index.saturating_sub(keep);
+        let max_index = index.min(self.last_index());
+
+        loop {
+            let (_, base_index) = self.base;
+            let should_discard = base_index < required_index || self.bytes > keep_bytes;
+            if base_index >= max_index || !should_discard {
+                break;
+            }
+
+            let Some(entry) = self.entries.pop_front() else { break };
             self.bytes -= memory_size(&entry);
             self.base = (entry.term, entry.index);
         }

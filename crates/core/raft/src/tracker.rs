@@ -45,6 +45,7 @@ impl MemberConfig {
 impl fmt::Display for MemberConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "voters={}", self.voters)?;
+
         if !self.learners.is_empty() {
             f.write_str(" learners=")?;
             write_ids(f, &self.learners)?;
@@ -53,6 +54,7 @@ impl fmt::Display for MemberConfig {
             f.write_str(" learners_next=")?;
             write_ids(f, &self.learners_next)?;
         }
+
         f.write_str(if self.auto_leave { " autoleave" } else { "" })
     }
 }
@@ -108,6 +110,7 @@ impl Tracker {
             }
             p.match_index
         };
+
         self.config.voters.committed_index(|id| self.progress.get(&id).map(acked))
     }
 
@@ -133,7 +136,8 @@ impl Tracker {
     /// Returns the numbers of granted and rejected votes, and the result. Votes from learners and
     /// non-members are ignored.
     pub(crate) fn tally_votes(&self) -> (usize, usize, VoteResult) {
-        let (mut granted, mut rejected) = (0, 0);
+        let mut granted = 0;
+        let mut rejected = 0;
         for (id, progress) in &self.progress {
             match self.votes.get(id) {
                 Some(_) if progress.is_learner => {}
@@ -142,6 +146,8 @@ impl Tracker {
                 None => {}
             }
         }
-        (granted, rejected, self.config.voters.vote_result(|id| self.votes.get(&id).copied()))
+
+        let result = self.config.voters.vote_result(|id| self.votes.get(&id).copied());
+        (granted, rejected, result)
     }
 }

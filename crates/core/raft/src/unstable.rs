@@ -50,14 +50,12 @@ impl Unstable {
 
     /// Returns the term of the unstable entry or raft snapshot at `index`, if there is one.
     pub fn term(&self, index: LogIndex) -> Option<Term> {
-        match index.offset_from(self.offset) {
-            Some(at) => self.entries.get(at as usize).map(|e| e.term),
-            None => self
-                .snapshot
-                .as_ref()
-                .filter(|s| s.metadata.index == index)
-                .map(|s| s.metadata.term),
+        if let Some(position) = index.offset_from(self.offset) {
+            return self.entries.get(position as usize).map(|e| e.term);
         }
+
+        let metadata = &self.snapshot.as_ref()?.metadata;
+        (metadata.index == index).then_some(metadata.term)
     }
 
     /// Iterates over the entries from index `low`, which must be at least `offset`.
@@ -76,7 +74,7 @@ impl Unstable {
 
     /// Returns the raft snapshot if it has not yet been issued for writing.
     pub fn next_snapshot(&self) -> Option<&Snapshot> {
-        self.snapshot.as_ref().filter(|_| !self.snapshot_in_progress)
+        if self.snapshot_in_progress { None } else { self.snapshot.as_ref() }
     }
 
     /// Marks everything returned by `next_entries` and `next_snapshot` as being written.
@@ -91,6 +89,7 @@ impl Unstable {
         let Some(first) = entries.first().map(|e| e.index) else { return };
         let next = self.last_index() + 1;
         assert!(first <= next, "entries before {first} are missing");
+
         if first <= self.offset && first < next {
             emit!(logs, Info, "replace the unstable entries from index {first}");
             self.entries.clear();
@@ -99,6 +98,7 @@ impl Unstable {
             emit!(logs, Info, "truncate the unstable entries before index {first}");
             self.entries.truncate((first - self.offset) as usize);
         }
+
         self.offset_in_progress = self.offset_in_progress.min(first);
         self.entries.extend(entries);
     }
@@ -135,10 +135,12 @@ impl Unstable {
             );
             return;
         }
+
         let count = (index + 1 - self.offset) as usize;
         storage.extend(self.entries.drain(..count));
         self.offset = index + 1;
         self.offset_in_progress = self.offset_in_progress.max(self.offset);
+
         // Release the capacity left over from a burst of entries.
         if self.entries.is_empty() && self.entries.capacity() > 4096 {
             self.entries.shrink_to(64);
@@ -148,9 +150,9 @@ impl Unstable {
     /// Moves the raft snapshot at `index` to `storage`, because it is now durable. Does nothing if
     /// a newer snapshot has replaced it.
     pub fn stable_snapshot_to(&mut self, index: LogIndex, storage: &mut MemoryStorage) {
-        if let Some(snapshot) = self.snapshot.take_if(|s| s.metadata.index == index) {
-            self.snapshot_in_progress = false;
-            storage.apply_snapshot(snapshot);
-        }
+        let Some(snapshot) = self.snapshot.take_if(|s| s.metadata.index == index) else { return };
+
+        self.snapshot_in_progress = false;
+        storage.apply_snapshot(snapshot);
     }
 }
