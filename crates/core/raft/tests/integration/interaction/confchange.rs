@@ -23,19 +23,23 @@ impl CommandHandler for ConfChangeEnv {
         let changes = parse_changes(c.input.iter().flat_map(|line| line.split_whitespace()));
         let changer = Changer::new(&self.tracker, LogIndex(self.index));
         self.index += 1;
+
         let changed = match c.name.as_str() {
             "simple" => changer.simple(&changes),
             "enter-joint" => changer.enter_joint(c.is_true("autoleave"), &changes),
             "leave-joint" => changer.leave_joint(),
             other => panic!("unknown command {other}"),
         };
+
         match changed {
             Err(error) => error,
             Ok((config, progress)) => {
                 let members: Vec<String> =
                     progress.iter().map(|(id, p)| format!("{id}: {p}\n")).collect();
                 let text = format!("{config}\n{}", members.concat());
-                (self.tracker.config, self.tracker.progress) = (config, progress);
+
+                self.tracker.config = config;
+                self.tracker.progress = progress;
                 text
             }
         }

@@ -18,8 +18,11 @@ fn node(id: MemberId) -> String {
 /// Formats a message. The result spans several lines if it has multiple entries, a raft snapshot or
 /// responses.
 pub fn message(m: &Message) -> String {
-    let (from, to, kind) = (node(m.from), node(m.to), m.kind.as_str_name());
+    let from = node(m.from);
+    let to = node(m.to);
+    let kind = m.kind.as_str_name();
     let mut text = format!("{from}->{to} {kind} Term:{} Log:{}/{}", m.term, m.log_term, m.index);
+
     if m.reject {
         let _ = write!(text, " Rejected (Hint: {})", m.reject_hint);
     }
@@ -29,6 +32,7 @@ pub fn message(m: &Message) -> String {
     if m.vote != MemberId::NONE {
         let _ = write!(text, " Vote:{}", m.vote);
     }
+
     match &m.entries[..] {
         [] => {}
         [one] => {
@@ -36,20 +40,26 @@ pub fn message(m: &Message) -> String {
         }
         several => {
             text += " Entries:[";
-            several.iter().for_each(|e| text += &format!("\n  {}", entry(e)));
+            for e in several {
+                text += &format!("\n  {}", entry(e));
+            }
             text += "\n]";
         }
     }
+
     if let Some(s) = &m.snapshot {
         let _ = write!(text, "\n  Snapshot: {}", snapshot(s));
     }
     if !m.responses.is_empty() {
         text += " Responses:[";
         for response in &m.responses {
-            message(response).lines().for_each(|line| text += &format!("\n  {line}"));
+            for line in message(response).lines() {
+                text += &format!("\n  {line}");
+            }
         }
         text += "\n]";
     }
+
     text
 }
 
@@ -65,6 +75,7 @@ pub fn entry(e: &Entry) -> String {
             ("EntryConfChangeV2", changes(&change.changes))
         }
     };
+
     format!("{}/{} {kind} {data}", e.term, e.index).trim_end().to_owned()
 }
 
@@ -88,6 +99,7 @@ pub fn parse_changes<'a>(words: impl Iterator<Item = &'a str>) -> Vec<ConfChange
         "u" => ConfChangeKind::UpdateNode,
         other => panic!("unknown change {other}"),
     };
+
     let parse = |word: &str| ConfChangeSingle {
         kind: kind(&word[..1]),
         node_id: MemberId(word[1..].parse().expect("a node's id")),
@@ -97,17 +109,19 @@ pub fn parse_changes<'a>(words: impl Iterator<Item = &'a str>) -> Vec<ConfChange
 
 fn snapshot(s: &Snapshot) -> String {
     let list = |ids: &[MemberId]| ids.iter().map(MemberId::to_string).collect::<Vec<_>>().join(" ");
-    let (m, c) = (&s.metadata, &s.metadata.conf_state);
+    let metadata = &s.metadata;
+    let conf = &metadata.conf_state;
+
     format!(
         "Index:{} Term:{} ConfState:Voters:[{}] VotersOutgoing:[{}] Learners:[{}] \
          LearnersNext:[{}] AutoLeave:{}",
-        m.index,
-        m.term,
-        list(&c.voters),
-        list(&c.voters_outgoing),
-        list(&c.learners),
-        list(&c.learners_next),
-        c.auto_leave
+        metadata.index,
+        metadata.term,
+        list(&conf.voters),
+        list(&conf.voters_outgoing),
+        list(&conf.learners),
+        list(&conf.learners_next),
+        conf.auto_leave
     )
 }
 
@@ -123,11 +137,13 @@ pub fn ready(ready: &Ready) -> String {
     let mut ready = ready.clone();
     if let Some(m) = to(LOCAL_APPEND_THREAD).cloned() {
         ready.hard_state = HardState { term: m.term, vote: m.vote, commit: m.commit };
-        (ready.entries, ready.snapshot) = (m.entries, m.snapshot);
+        ready.entries = m.entries;
+        ready.snapshot = m.snapshot;
     }
     if let Some(m) = ready.messages.iter().find(|m| m.to == LOCAL_APPLY_THREAD) {
         ready.committed_entries = m.entries.clone();
     }
+
     let mut lines = Vec::new();
     if let Some(soft) = &ready.soft_state {
         lines.push(format!("Lead:{} State:State{:?}", soft.leader, soft.role));
@@ -135,10 +151,12 @@ pub fn ready(ready: &Ready) -> String {
     if !ready.hard_state.is_empty() {
         lines.push(format!("HardState {}", hard_state(&ready.hard_state)));
     }
+
     push_section(&mut lines, "Entries:", ready.entries.iter().map(entry));
     lines.extend(ready.snapshot.iter().map(|s| format!("Snapshot {}", snapshot(s))));
     push_section(&mut lines, "CommittedEntries:", ready.committed_entries.iter().map(entry));
     push_section(&mut lines, "Messages:", ready.messages.iter().map(message));
+
     match lines.is_empty() {
         true => "<empty Ready>".into(),
         false => format!("Ready MustSync={}:\n{}", ready.must_sync, lines.join("\n")),

@@ -55,6 +55,7 @@ impl CommandHandler for Env {
         if let Err(error) = self.command(command) {
             self.output += &error;
         }
+
         match self.output.is_empty() {
             true => "ok".into(),
             false => self.output.clone(),
@@ -103,6 +104,7 @@ impl Env {
             }
             other => panic!("unknown command {other}"),
         }
+
         Ok(())
     }
 
@@ -113,6 +115,7 @@ impl Env {
     /// Runs `action` on a node and prints the log messages that it emitted.
     fn with_node<R>(&mut self, id: u64, action: impl FnOnce(&mut RawNode) -> R) -> R {
         let result = action(&mut self.node(id).raw);
+
         for line in self.node(id).raw.take_logs() {
             let shown = match self.verbosity {
                 Verbosity::Nothing => false,
@@ -127,6 +130,7 @@ impl Env {
                 ));
             }
         }
+
         result
     }
 
@@ -148,6 +152,7 @@ impl Env {
         if let [id] = ids {
             return action(self, *id);
         }
+
         for id in ids {
             self.print(&format!("> {id} {title}"));
             self.indented(|env| action(env, *id));
@@ -162,6 +167,7 @@ impl Env {
             learners: c.numbers("learners").into_iter().map(MemberId).collect(),
             ..ConfState::default()
         };
+
         for _ in 0..count {
             let mut snapshot = Snapshot::default();
             snapshot.metadata.index = LogIndex(index);
@@ -169,6 +175,7 @@ impl Env {
             snapshot.metadata.conf_state = conf_state.clone();
             let mut storage = MemoryStorage::new();
             storage.restore(snapshot, HardState::default());
+
             let config = self.config(c, index);
             let node = Node {
                 asynchronous: config.async_storage_writes,
@@ -177,9 +184,11 @@ impl Env {
                 append_work: VecDeque::new(),
                 apply_work: VecDeque::new(),
             };
+
             self.nodes.push(node);
             self.with_node(self.nodes.len() as u64, |_| ());
         }
+
         Ok(())
     }
 
@@ -214,9 +223,11 @@ impl Env {
 
     fn raft_log(&mut self, id: u64) {
         let disk = &self.node(id).disk;
-        let (first, last) = (disk.first_index(), disk.last_index());
+        let first = disk.first_index();
+        let last = disk.last_index();
         let entries: Vec<String> =
             disk.entries(first, last + 1, u64::MAX).iter().map(describe::entry).collect();
+
         match entries.is_empty() {
             true => self.print(&format!("log is empty: first index={first}, last index={last}")),
             false => self.print(&entries.join("\n")),
@@ -238,9 +249,12 @@ impl Env {
             } else {
                 "Non-Voter"
             };
-            let (role, term, leader) = (status.role, status.hard_state.term, status.leader);
+            let role = status.role;
+            let term = status.hard_state.term;
+            let leader = status.leader;
             lines.push(format!("{id}: State{role:?} ({voter}) Term:{term} Lead:{leader}"));
         }
+
         self.print(&lines.join("\n"));
     }
 
@@ -261,6 +275,7 @@ impl Env {
         let changes =
             describe::parse_changes(c.input.iter().flat_map(|line| line.split_whitespace()));
         let id = c.ids()[0];
+
         let proposed = if c.is_true("v1") {
             let change = ConfChange {
                 kind: changes[0].kind,
@@ -277,6 +292,7 @@ impl Env {
             let change = ConfChangeV2 { transition, changes, ..ConfChangeV2::default() };
             self.with_node(id, |raw| raw.propose_conf_change_v2(&change))
         };
+
         proposed.map_err(|e| e.to_string())
     }
 
@@ -290,12 +306,14 @@ impl Env {
             snapshot: Some(raw.storage().snapshot().clone()),
             ..Message::default()
         };
+
         self.print(&describe::message(&message));
         self.messages.push(message);
     }
 
     fn deliver_command(&mut self, c: &Command) {
         let kind = c.value("type").map(|t| MessageType::from_str_name(t).expect("a message type"));
+
         let mut count = 0;
         for id in c.ids() {
             count += self.deliver(id, kind, false);
@@ -303,6 +321,7 @@ impl Env {
         for id in c.numbers("drop") {
             count += self.deliver(id, kind, true);
         }
+
         if count == 0 {
             self.print("no messages");
         }
@@ -321,6 +340,7 @@ impl Env {
         let (chosen, rest): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|m| Env::is_for(m, to, kind, dropping));
         self.messages = rest;
+
         let count = chosen.len();
         for m in chosen {
             self.print(&format!(
@@ -332,6 +352,7 @@ impl Env {
                 self.print(&e.to_string());
             }
         }
+
         count
     }
 
@@ -339,10 +360,12 @@ impl Env {
         let mut ready = self.with_node(id, RawNode::ready);
         expand_apply_responses(&mut ready);
         self.print(&describe::ready(&ready));
+
         if self.node(id).asynchronous {
             self.enqueue(id, ready.messages);
             return;
         }
+
         write(&mut self.node(id).disk, ready.snapshot, &ready.entries);
         self.apply(id, &ready.committed_entries);
         self.messages.extend(ready.messages);
@@ -378,9 +401,11 @@ impl Env {
                     )
                 }
             };
+
             let storage = self.node(id).raw.storage_mut();
             let mut snapshot = storage.snapshot().clone();
-            (snapshot.metadata.index, snapshot.metadata.term) = (entry.index, entry.term);
+            snapshot.metadata.index = entry.index;
+            snapshot.metadata.term = entry.term;
             if let Some(conf_state) = conf_state {
                 snapshot.metadata.conf_state = conf_state;
             }
@@ -407,6 +432,7 @@ impl Env {
         let Some(mut m) = self.node(id).append_work.pop_front() else {
             return self.print("no append work to perform");
         };
+
         let responses = self.begin(&mut m);
         write(&mut self.node(id).disk, m.snapshot, &m.entries);
         self.respond(responses);
@@ -416,6 +442,7 @@ impl Env {
         let Some(mut m) = self.node(id).apply_work.pop_front() else {
             return self.print("no apply work to perform");
         };
+
         let responses = self.begin(&mut m);
         self.apply(id, &m.entries);
         self.respond(responses);
@@ -426,9 +453,11 @@ impl Env {
         if let Some(level) = c.value("log-level") {
             self.verbosity = verbosity(level);
         }
+
         let ids = c.ids();
         let ids = if ids.is_empty() { (1..=self.nodes.len() as u64).collect() } else { ids };
         while self.round(&ids) {}
+
         self.verbosity = before;
     }
 
@@ -446,11 +475,14 @@ impl Env {
                     }
                 }
             };
+
         phase(self, "handling Ready", |env, id| env.at(id).raw.has_ready(), Env::process_ready);
+
         let has_messages = |env: &Env, id: u64| env.messages.iter().any(|m| m.to == MemberId(id));
         phase(self, "receiving messages", has_messages, |env, id| {
             env.deliver(id, None, false);
         });
+
         phase(
             self,
             "processing append thread",
@@ -461,6 +493,7 @@ impl Env {
                 }
             },
         );
+
         phase(
             self,
             "processing apply thread",
@@ -471,6 +504,7 @@ impl Env {
                 }
             },
         );
+
         busy
     }
 
@@ -499,6 +533,8 @@ fn write(disk: &mut MemoryStorage, snapshot: Option<Snapshot>, entries: &[Entry]
 /// includes only the last entry.
 fn expand_apply_responses(ready: &mut Ready) {
     for m in ready.messages.iter_mut().filter(|m| m.to == LOCAL_APPLY_THREAD) {
-        m.responses.iter_mut().for_each(|r| r.entries = m.entries.clone());
+        for response in &mut m.responses {
+            response.entries = m.entries.clone();
+        }
     }
 }

@@ -19,6 +19,7 @@ impl CommandHandler for QuorumEnv {
         };
         let config = JointConfig { incoming, outgoing };
         let voters = config.ids();
+
         match c.name.as_str() {
             "committed" => {
                 committed(&config, joint, &acks(&mentioned(c, &voters), c.values("idx")))
@@ -37,12 +38,14 @@ fn mentioned(c: &Command, voters: &[MemberId]) -> Vec<MemberId> {
         .iter()
         .chain(c.values("cfgj"))
         .filter_map(|id| id.parse().ok().map(MemberId));
+
     let mut order: Vec<MemberId> = Vec::new();
-    named.for_each(|id| {
+    for id in named {
         if !order.contains(&id) {
             order.push(id);
         }
-    });
+    }
+
     assert_eq!(order.len(), voters.len());
     order
 }
@@ -60,6 +63,7 @@ fn votes(voters: &[MemberId], values: &[String]) -> BTreeMap<MemberId, bool> {
 fn committed(config: &JointConfig, joint: bool, acked: &BTreeMap<MemberId, LogIndex>) -> String {
     let ack = |id| acked.get(&id).copied();
     let index = config.committed_index(ack);
+
     if !joint {
         assert_eq!(
             config.incoming.committed_index(ack),
@@ -67,6 +71,7 @@ fn committed(config: &JointConfig, joint: bool, acked: &BTreeMap<MemberId, LogIn
             "an empty outgoing set must not affect the commit index"
         );
     }
+
     let swapped =
         JointConfig { incoming: config.outgoing.clone(), outgoing: config.incoming.clone() };
     assert_eq!(
@@ -79,6 +84,7 @@ fn committed(config: &JointConfig, joint: bool, acked: &BTreeMap<MemberId, LogIn
         slow_committed(config, acked),
         "the commit index must match the brute-force result"
     );
+
     format!(
         "{}{}\n",
         table(&config.ids(), acked),
@@ -92,12 +98,14 @@ fn slow_committed(config: &JointConfig, acked: &BTreeMap<MemberId, LogIndex>) ->
     if config.ids().is_empty() {
         return LogIndex::MAX;
     }
+
     let enough = |half: &MajorityConfig, index: LogIndex| {
         let count = half.iter().filter(|id| acked.get(id).is_some_and(|a| *a >= index)).count();
         half.is_empty() || count > half.len() / 2
     };
     let both =
         |index: &LogIndex| enough(&config.incoming, *index) && enough(&config.outgoing, *index);
+
     acked.values().copied().filter(both).max().unwrap_or(LogIndex(0))
 }
 
@@ -108,6 +116,7 @@ fn table(voters: &[MemberId], acked: &BTreeMap<MemberId, LogIndex>) -> String {
     if n == 0 {
         return "<empty majority quorum>".into();
     }
+
     let index = |id: &MemberId| acked.get(id).copied().unwrap_or(LogIndex(0));
     let mut text = format!("{:n$}    idx\n", "");
     for id in voters {
@@ -118,6 +127,7 @@ fn table(voters: &[MemberId], acked: &BTreeMap<MemberId, LogIndex>) -> String {
         };
         let _ = writeln!(text, "{bar} {:>5}    (id={id})", index(id));
     }
+
     text
 }
 

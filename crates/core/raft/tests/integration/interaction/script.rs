@@ -78,7 +78,6 @@ impl ScriptDir {
     /// # Panics
     /// Panics with a list of all failures, if there are any.
     pub fn run<D: CommandHandler>(&self, new_handler: impl Fn() -> D) {
-        let mut failures = Vec::new();
         let paths = self.scripts();
         assert!(!paths.is_empty(), "no scripts in {}", self.path);
         for (name, _) in self.expected_failures {
@@ -87,6 +86,8 @@ impl ScriptDir {
                 "{name} is listed as an expected failure, but does not exist"
             );
         }
+
+        let mut failures = Vec::new();
         for path in paths {
             let failure = run_script(&path, new_handler());
             let reason = self.expected_failures.iter().find(|(name, _)| path.ends_with(name));
@@ -98,6 +99,7 @@ impl ScriptDir {
                 _ => {}
             }
         }
+
         assert!(
             failures.is_empty(),
             "{} scripts failed\n\n{}",
@@ -135,6 +137,7 @@ fn run_script(path: &Path, mut handler: impl CommandHandler) -> Option<String> {
             ));
         }
     }
+
     None
 }
 
@@ -146,15 +149,19 @@ fn parse(text: &str) -> Vec<Command> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         let (name, args) = parse_command(line);
         let input = lines.by_ref().map(|(_, l)| l.to_owned()).take_while(|l| l != "----").collect();
+
         let mut expected = String::new();
         while let Some((_, line)) = lines.next_if(|(_, l)| !l.trim().is_empty()) {
             expected += line;
             expected.push('\n');
         }
+
         commands.push(Command { name, args, input, expected, line: at + 1 });
     }
+
     commands
 }
 
@@ -175,6 +182,7 @@ fn parse_command(line: &str) -> (String, Vec<Arg>) {
         }
         words.last_mut().expect("there is always a word").push(c);
     }
+
     let mut words = words.into_iter().filter(|w| !w.is_empty());
     let name = words.next().expect("the line is not empty");
     (name, words.map(|w| parse_arg(&w)).collect())
@@ -184,6 +192,7 @@ fn parse_arg(word: &str) -> Arg {
     let Some((key, value)) = word.split_once('=') else {
         return Arg { key: word.to_owned(), values: Vec::new() };
     };
+
     let list = value.strip_prefix('(').and_then(|v| v.strip_suffix(')')).unwrap_or(value);
     Arg {
         key: key.to_owned(),

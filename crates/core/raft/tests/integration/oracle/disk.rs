@@ -50,6 +50,7 @@ impl Disk {
                 at >= self.entries.len() || entry.index > self.hard_state.commit,
                 "a committed entry was overwritten"
             );
+
             self.entries.truncate(at);
             self.entries.push(entry.clone());
         }

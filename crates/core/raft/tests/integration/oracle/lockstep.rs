@@ -44,8 +44,16 @@ impl Cluster {
         let members: Vec<_> =
             (1..=size).map(|id| boot(kind, id, disk.clone(), settings, id)).collect();
         let applied = vec![vec![]; size as usize];
-        let (cut, reads, messages) = (BTreeSet::new(), BTreeMap::new(), VecDeque::new());
-        let mut cluster = Cluster { kind, settings, members, cut, applied, reads, messages };
+
+        let mut cluster = Cluster {
+            kind,
+            settings,
+            members,
+            cut: BTreeSet::new(),
+            applied,
+            reads: BTreeMap::new(),
+            messages: VecDeque::new(),
+        };
         cluster.set_timeouts();
         cluster
     }
@@ -68,11 +76,13 @@ impl Cluster {
 
     fn run(&mut self, op: &Op) {
         match op {
-            Op::Tick(ids) => ids.iter().for_each(|id| {
-                self.at(*id).tick();
-                self.stabilize();
-                self.set_timeouts();
-            }),
+            Op::Tick(ids) => {
+                for id in ids {
+                    self.at(*id).tick();
+                    self.stabilize();
+                    self.set_timeouts();
+                }
+            }
             Op::Campaign(id) => self.at(*id).campaign(),
             Op::Propose(id, number) => {
                 self.at(*id).propose(number.to_be_bytes().to_vec().into());
@@ -87,6 +97,7 @@ impl Cluster {
             Op::Partition(side, both_ways) => self.partition(side, *both_ways),
             Op::Heal => self.cut.clear(),
         }
+
         self.stabilize();
         self.set_timeouts();
     }
@@ -112,15 +123,21 @@ impl Cluster {
     fn stabilize(&mut self) {
         for rounds in 0.. {
             assert!(rounds < 10_000, "the cluster did not stabilize");
-            self.ids().for_each(|id| self.process_ready(id));
+            for id in self.ids() {
+                self.process_ready(id);
+            }
+
             let Some(message) = self.messages.pop_front() else { return };
-            let (from, to) = (message.from, message.to);
+            let from = message.from;
+            let to = message.to;
+
             // A node rejects a raft snapshot taken before it was added. Report it as lost, or the
             // leader would resend it endlessly.
             let conf = message.snapshot.as_ref().map(|s| &s.metadata.conf_state);
             let refused =
                 conf.is_some_and(|c| !c.voters.contains(&to) && !c.learners.contains(&to));
             let lost = refused || self.cut.contains(&(from.0, to.0));
+
             if message.kind == MessageType::MsgSnap {
                 self.at(from.0).report_snapshot(to.0, !lost);
             }
@@ -132,16 +149,19 @@ impl Cluster {
 
     fn process_ready(&mut self, id: u64) {
         let mut output = self.at(id).process_ready();
+
         // Sort by recipient, because raft-rs sends in hash map order.
         output.messages.sort_by_key(|m| m.to);
         self.messages.extend(output.messages);
         self.applied[id as usize - 1].extend(output.applied);
+
         for read in output.reads {
             let number = u64::from_be_bytes(
                 read.request_ctx[..].try_into().expect("the context is a read ID"),
             );
             self.reads.insert(number, (id, read.index.0));
         }
+
         if self.at(id).view().is_removed_leader(id) {
             self.restart(id);
         }
@@ -155,6 +175,7 @@ impl Cluster {
 fn random_op(random: &mut Random, size: u64, views: &[View], number: u64, reconfigure: bool) -> Op {
     let id = random.between(1, size);
     let other = random.between(1, size);
+
     match random.below(100) {
         0..48 => Op::Tick((1..=size).filter(|_| random.chance(75)).collect()),
         48..52 if views[id as usize - 1].conf.voters.contains(&MemberId(id)) => Op::Campaign(id),
@@ -184,7 +205,9 @@ fn random_op(random: &mut Random, size: u64, views: &[View], number: u64, reconf
 }
 
 fn run(seeds: std::ops::Range<u64>, size: u64, reconfigure: bool) {
-    let (mut terms, mut commits, mut reads) = (0, 0, 0);
+    let mut terms = 0;
+    let mut commits = 0;
+    let mut reads = 0;
     let count = seeds.clone().count() as u64;
     for seed in seeds {
         // Use inflight windows that never fill, because oxetcd and raft-rs send different messages
@@ -194,6 +217,7 @@ fn run(seeds: std::ops::Range<u64>, size: u64, reconfigure: bool) {
             max_size_per_msg: 1 << 20,
             ..Settings::from_seed(seed)
         };
+
         let mut random = Random::new(seed);
         let learners = if seed % 4 == 3 { vec![size] } else { vec![] };
         let voters = (1..=size - learners.len() as u64).map(MemberId).collect();
@@ -202,13 +226,16 @@ fn run(seeds: std::ops::Range<u64>, size: u64, reconfigure: bool) {
             learners: learners.into_iter().map(MemberId).collect(),
             ..ConfState::default()
         };
+
         let mut ours = Cluster::new(Kind::Ours, settings, size, &conf);
         let mut theirs = Cluster::new(Kind::Theirs, settings, size, &conf);
+
         let mut ops = Vec::new();
         for number in 0..400 {
             let op = random_op(&mut random, size, &ours.views(), number, reconfigure);
             ours.run(&op);
             theirs.run(&op);
+
             ops.push(op);
             let recent = &ops[ops.len().saturating_sub(12)..];
             compare(
@@ -218,12 +245,14 @@ fn run(seeds: std::ops::Range<u64>, size: u64, reconfigure: bool) {
                 &format!("seed {seed}, step {number}: {recent:?}"),
             );
         }
+
         let last =
             ours.views().iter().map(|v| v.disk.hard_state).max_by_key(|h| (h.term, h.commit));
         terms += last.map_or(0u64, |h| h.term.0);
         commits += last.map_or(0u64, |h| h.commit.0);
         reads += theirs.reads.len();
     }
+
     println!("{size} nodes, {count} seeds: {terms} terms, {commits} entries, {reads} reads");
     assert!(
         terms > count && commits > 10 * count && reads as u64 > count,
@@ -236,6 +265,7 @@ fn compare(ours: &Cluster, theirs: &Cluster, reconfigure: bool, context: &str) {
         assert_eq!(own, other, "node {id}, {context}");
     }
     assert_eq!(ours.applied, theirs.applied, "{context}");
+
     for ((id, own), other) in (1..).zip(&ours.members).zip(&theirs.members) {
         if own.view().role == Role::Leader {
             assert_eq!(
@@ -245,6 +275,7 @@ fn compare(ours: &Cluster, theirs: &Cluster, reconfigure: bool, context: &str) {
             );
         }
     }
+
     // oxetcd may confirm more reads than raft-rs: it queues reads before the term's first commit,
     // and one response can confirm several. During membership changes it may confirm fewer because,
     // like etcd-io/raft, it ignores responses from removed members.

@@ -51,9 +51,11 @@ struct World {
 
 impl World {
     fn new(seed: u64, size: u64, voters: u64) -> World {
-        let (mut random, settings) = (Random::new(seed), Settings::from_seed(seed));
+        let mut random = Random::new(seed);
+        let settings = Settings::from_seed(seed);
         let conf =
             ConfState { voters: (1..=voters).map(MemberId).collect(), ..ConfState::default() };
+
         // A bitmask of the nodes that run oxetcd; the others run raft-rs. The range ensures at
         // least one of each.
         let ours = random.between(1, (1 << size) - 2);
@@ -62,6 +64,7 @@ impl World {
             let member = boot(kind, id, Disk::new(conf.clone()), settings, seed + id);
             Node { member, kind, applied: 0, state: HardState::default() }
         });
+
         World {
             seed,
             nodes: nodes.collect(),
@@ -112,12 +115,14 @@ impl World {
     fn process_ready(&mut self, id: u64) {
         let output = self.node(id).member.process_ready();
         self.messages.extend(output.messages);
+
         for entry in &output.written {
             self.check_written(id, entry);
         }
         for applied in output.applied {
             self.check_applied(id, applied);
         }
+
         for read in output.reads {
             let number = u64::from_be_bytes(
                 read.request_ctx[..].try_into().expect("the context is a read ID"),
@@ -131,6 +136,7 @@ impl World {
             );
             self.history.reads_done += 1;
         }
+
         self.check_elections(id);
     }
 
@@ -143,6 +149,7 @@ impl World {
             // has replaced this entry on disk.
             return;
         }
+
         let Some(before) = disk.term((entry.index - 1).0) else { return };
         let seen = (entry.clone(), before);
         let known = self
@@ -160,6 +167,7 @@ impl World {
     fn check_applied(&mut self, id: u64, applied: Applied) {
         let seed = self.seed;
         let term = self.node(id).member.disk().hard_state.term;
+
         match applied {
             Applied::Snapshot(index, term) => {
                 let (known, _) = &self.history.applied[&index];
@@ -177,33 +185,41 @@ impl World {
                     LogIndex(self.node(id).applied + 1),
                     "seed {seed}: node {id} applies out of order"
                 );
+
                 let (known, _) =
                     self.history.applied.entry(index.0).or_insert_with(|| (entry.clone(), term.0));
                 assert_eq!(
                     *known, entry,
                     "seed {seed}: node {id} applied a different entry at {index}"
                 );
+
                 self.node(id).applied = index.0;
             }
         }
     }
 
     fn check_elections(&mut self, id: u64) {
-        let (seed, view) = (self.seed, self.node(id).member.view());
-        let (new, node) = (view.disk.hard_state, self.node(id));
-        let (old, kind) = (std::mem::replace(&mut node.state, new), node.kind);
+        let seed = self.seed;
+        let view = self.node(id).member.view();
+        let new = view.disk.hard_state;
+        let node = self.node(id);
+        let kind = node.kind;
+        let old = std::mem::replace(&mut node.state, new);
+
         assert!(
             new.term >= old.term && new.commit >= old.commit,
             "seed {seed}: hard state of node {id} regressed from {old:?} to {new:?}"
         );
         let changed = new.term == old.term && old.vote != MemberId::NONE && new.vote != old.vote;
         assert!(!changed, "seed {seed}: node {id} voted twice in term {}", new.term);
+
         if view.is_removed_leader(id) && kind == Kind::Theirs {
             self.crash(id);
         }
         if view.role != Role::Leader {
             return;
         }
+
         let known = self.history.leaders.insert(new.term.0, id);
         assert!(
             known.is_none_or(|k| k == id),
@@ -213,6 +229,7 @@ impl World {
         if known.is_some() {
             return;
         }
+
         self.history.led_by[kind as usize] += 1;
         for (index, (entry, applied_in)) in &self.history.applied {
             let has = *index < view.disk.base() || view.disk.term(*index) == Some(entry.term.0);
@@ -228,13 +245,16 @@ impl World {
         if self.messages.is_empty() {
             return;
         }
+
         let at = self.random.below(self.messages.len() as u64) as usize;
         let message = match self.random.chance(5) {
             true => self.messages[at].clone(),
             false => self.messages.swap_remove(at),
         };
+
         let lost = self.random.chance(5) || self.cut.contains(&(message.from.0, message.to.0));
         self.deliver(message, lost);
+
         if self.messages.len() > 500 {
             // Drop messages to keep the backlog bounded.
             self.messages.drain(..250);
@@ -242,11 +262,13 @@ impl World {
     }
 
     fn deliver(&mut self, message: Message, lost: bool) {
-        let (from, to) = (message.from, message.to);
+        let from = message.from;
+        let to = message.to;
         if message.kind == MessageType::MsgSnap {
             // Report the raft snapshot's delivery status to the sender, as a real transport does.
             self.node(from.0).member.report_snapshot(to.0, !lost);
         }
+
         if !lost {
             self.node(to.0).member.step(message);
             if self.healed || self.random.chance(70) {
@@ -271,7 +293,10 @@ impl World {
 
     /// Restarts a node from its disk, discarding unprocessed work.
     fn crash(&mut self, id: u64) {
-        let (settings, seed, node) = (self.settings, self.random.next_u64(), self.node(id));
+        let settings = self.settings;
+        let seed = self.random.next_u64();
+
+        let node = self.node(id);
         let disk = node.member.disk();
         node.applied = disk.base();
         node.state = HardState { commit: LogIndex(0), ..disk.hard_state };
@@ -283,8 +308,11 @@ impl World {
         if self.random.chance(40) {
             return;
         }
-        let (ids, one_way) = (1..=self.nodes.len() as u64, self.random.chance(30));
+
+        let ids = 1..=self.nodes.len() as u64;
+        let one_way = self.random.chance(30);
         let side: BTreeSet<u64> = ids.clone().filter(|_| self.random.chance(40)).collect();
+
         for a in &side {
             for b in ids.clone().filter(|b| !side.contains(b)) {
                 self.cut.insert((*a, b));
@@ -302,6 +330,7 @@ impl World {
             1 => ConfChangeKind::AddLearnerNode,
             _ => ConfChangeKind::AddNode,
         };
+
         self.counter += 1;
         let change = ConfChange {
             id: self.counter,
@@ -316,7 +345,10 @@ impl World {
     fn heal(&mut self) {
         self.healed = true;
         self.cut.clear();
-        let (ids, before) = (1..=self.nodes.len() as u64, self.history.applied.len());
+
+        let ids = 1..=self.nodes.len() as u64;
+        let before = self.history.applied.len();
+
         for round in 0..300 {
             for id in ids.clone() {
                 self.node(id).member.tick();
@@ -329,12 +361,16 @@ impl World {
                 self.deliver(message, false);
             }
         }
-        ids.for_each(|id| self.process_ready(id));
+        for id in ids {
+            self.process_ready(id);
+        }
+
         assert!(
             self.history.applied.len() > before,
             "seed {}: no progress after the network healed",
             self.seed
         );
+
         let last = self.history.applied.keys().next_back().copied();
         for (id, node) in (1..).zip(&self.nodes) {
             assert_eq!(Some(node.applied), last, "seed {}: node {id} did not catch up", self.seed);
@@ -345,7 +381,9 @@ impl World {
 /// Simulates one mixed cluster per seed. Also fails if the runs produced too few elections, entries
 /// or reads to be meaningful.
 fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, reconfigure: bool) {
-    let (mut led_by, mut applied, mut reads) = ([0; 2], 0, 0);
+    let mut led_by = [0; 2];
+    let mut applied = 0;
+    let mut reads = 0;
     let count = seeds.clone().count();
     for seed in seeds {
         let mut world = World::new(seed, size, voters);
@@ -355,11 +393,13 @@ fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, reconfigure: bool) {
         if !reconfigure {
             world.heal();
         }
+
         led_by[0] += world.history.led_by[0];
         led_by[1] += world.history.led_by[1];
         applied += world.history.applied.len();
         reads += world.history.reads_done;
     }
+
     println!(
         "{size} nodes, {count} seeds: oxetcd led {} terms, raft-rs {}; {applied} entries, {reads} \
          reads",

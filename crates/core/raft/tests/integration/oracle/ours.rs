@@ -31,11 +31,14 @@ impl Ours {
             max_inflight_msgs: settings.max_inflight_msgs,
             ..Config::default()
         };
+
         let mut storage = MemoryStorage::new();
         storage.restore(disk.snapshot.clone(), disk.hard_state);
         storage.append(&disk.entries);
         let raw = RawNode::new(config, storage).expect("the stored state is valid");
-        let (applied, conf) = (disk.base(), disk.snapshot.metadata.conf_state.clone());
+
+        let applied = disk.base();
+        let conf = disk.snapshot.metadata.conf_state.clone();
         Ours { raw, disk, applied, conf, output: Output::default() }
     }
 
@@ -48,6 +51,7 @@ impl Ours {
                 .applied
                 .push(Applied::Snapshot(snapshot.metadata.index.0, snapshot.metadata.term.0));
         }
+
         self.disk.write(entries);
         self.output.written.extend_from_slice(entries);
         if !state.is_empty() {
@@ -83,6 +87,7 @@ impl Ours {
         let ready = self.raw.ready();
         self.output.reads.extend(ready.read_states);
         self.persist(&ready.entries, ready.hard_state, ready.snapshot.as_ref());
+
         let mut threads = Vec::new();
         for message in ready.messages {
             match message.to {
@@ -90,8 +95,10 @@ impl Ours {
                 _ => self.output.messages.push(message),
             }
         }
+
         self.apply(&ready.committed_entries);
         self.raw.advance();
+
         for m in threads {
             if m.to == LOCAL_APPEND_THREAD {
                 let state = HardState { term: m.term, vote: m.vote, commit: m.commit };
@@ -164,6 +171,7 @@ impl Member for Ours {
         let status = self.raw.basic_status();
         let disk = Disk { hard_state: status.hard_state, ..self.disk.clone() };
         let conf = self.raw.member_config().conf_state();
+
         View {
             role: status.role,
             leader: status.leader.0,

@@ -51,6 +51,7 @@ impl History {
                     .to_vec(),
                 None => terms.last().map_or(vec![], |r| r.log.clone()),
             };
+
             // This term's log was copied from a random earlier leader and may conflict with entries
             // committed since. Overwrite its start with the committed entries.
             if let Some(last) = terms.last() {
@@ -59,6 +60,7 @@ impl History {
                     log = last.log.clone();
                 }
             }
+
             for _ in 0..random.between(1, 5) {
                 let data = vec![b'd'; random.below(30) as usize].into();
                 log.push(Entry {
@@ -68,6 +70,7 @@ impl History {
                     ..Entry::default()
                 });
             }
+
             let leader = random.between(2, conf.voters.len() as u64);
             let commit = if random.chance(60) {
                 random.between(committed, log.len() as u64)
@@ -76,6 +79,7 @@ impl History {
             };
             terms.push(LeaderTerm { term, leader, log, commit });
         }
+
         History(terms)
     }
 
@@ -112,6 +116,7 @@ impl Pair {
             label,
             compared: 0,
         };
+
         pair.set_timeouts();
         pair
     }
@@ -139,13 +144,16 @@ impl Pair {
     /// Processes all pending work on both nodes, asserts that the results are equal, and returns
     /// the oxetcd and raft-rs outputs.
     fn process_and_compare(&mut self, comparable: impl Fn(&Message) -> bool) -> (Output, Output) {
-        let (ours, theirs) = (self.ours.process_ready(), self.theirs.process_ready());
+        let ours = self.ours.process_ready();
+        let theirs = self.theirs.process_ready();
+
         assert_eq!(self.ours.view(), self.theirs.view(), "{}", self.failure_context());
-        let (own, other) =
-            (canonical(&ours.messages, &comparable), canonical(&theirs.messages, &comparable));
+        let own = canonical(&ours.messages, &comparable);
+        let other = canonical(&theirs.messages, &comparable);
         assert_eq!(own, other, "{}", self.failure_context());
         assert_eq!(ours.applied, theirs.applied, "{}", self.failure_context());
         assert_eq!(ours.reads, theirs.reads, "{}", self.failure_context());
+
         self.compared += own.len();
         self.set_timeouts();
         (ours, theirs)
@@ -156,10 +164,10 @@ impl Pair {
 /// hash map, and clears the implementation-specific heartbeat contexts.
 fn canonical(messages: &[Message], comparable: impl Fn(&Message) -> bool) -> Vec<Message> {
     let mut messages: Vec<_> = messages.iter().filter(|m| comparable(m)).cloned().collect();
-    messages
-        .iter_mut()
-        .filter(|m| m.kind == MessageType::MsgHeartbeat)
-        .for_each(|m| m.context = Bytes::new());
+    for message in messages.iter_mut().filter(|m| m.kind == MessageType::MsgHeartbeat) {
+        message.context = Bytes::new();
+    }
+
     messages.sort_by_key(|m| m.to);
     messages
 }
@@ -181,6 +189,7 @@ fn random_disk(random: &mut Random, leader_term: &LeaderTerm, conf: ConfState) -
     let mut disk = Disk::new(conf);
     disk.entries = leader_term.log[..random.below(leader_term.last() + 1) as usize].to_vec();
     let commit = random.below(leader_term.commit.min(disk.last()) + 1);
+
     disk.hard_state = HardState {
         term: Term(leader_term.term),
         vote: if random.chance(50) { MemberId(leader_term.leader) } else { MemberId::NONE },
@@ -193,7 +202,8 @@ fn random_disk(random: &mut Random, leader_term: &LeaderTerm, conf: ConfState) -
 fn random_message(random: &mut Random, history: &History, now: u64, disk: &Disk) -> Message {
     use MessageType as T;
     let leader_term = history.any(random, now.saturating_sub(2));
-    let (term, from) = (leader_term.term, leader_term.leader);
+    let term = leader_term.term;
+    let from = leader_term.leader;
     let base = |kind, from, term| Message {
         kind,
         from,
@@ -202,6 +212,7 @@ fn random_message(random: &mut Random, history: &History, now: u64, disk: &Disk)
         ..Message::default()
     };
     let peer = random.between(2, SIZE);
+
     match random.below(100) {
         0..40 => append(random, leader_term),
         40..52 => {
@@ -234,6 +245,7 @@ fn random_message(random: &mut Random, history: &History, now: u64, disk: &Disk)
                 .max(1);
             let context = if random.chance(20) { "CampaignTransfer".into() } else { Bytes::new() };
             let kind = if random.chance(50) { T::MsgVote } else { T::MsgPreVote };
+
             Message {
                 index: LogIndex(index),
                 log_term: Term(other.term_at(index)),
@@ -262,7 +274,8 @@ fn random_message(random: &mut Random, history: &History, now: u64, disk: &Disk)
         // Generate a `MsgReadIndexResp` whose index is already committed, because raft-rs, unlike
         // oxetcd, also treats the read index as a commit index.
         _ => {
-            let (index, entries) = (disk.hard_state.commit, vec![request(random)]);
+            let index = disk.hard_state.commit;
+            let entries = vec![request(random)];
             Message { index, entries, ..base(T::MsgReadIndexResp, MemberId(from), Term(term)) }
         }
     }
@@ -295,11 +308,13 @@ fn run_follower(seed: u64, compared: &mut usize) {
     let conf = conf(seed);
     let history = History::new(&mut random, &conf);
     let now = random.below(history.0.len() as u64);
+
     let mut disk = random_disk(&mut random, &history.0[now as usize], conf.clone());
     if disk.hard_state.commit > LogIndex(0) && random.chance(30) {
         disk.compact(random.between(1, disk.hard_state.commit.0), conf);
     }
     let is_learner = disk.snapshot.metadata.conf_state.learners.contains(&MemberId(NODE_ID));
+
     let mut pair = Pair::new(&disk, Settings::from_seed(seed), seed);
     for at in 0..200 {
         let now = now.max(at * history.0.len() as u64 / 200).min(history.0.len() as u64 - 1);
@@ -320,8 +335,10 @@ fn run_follower(seed: u64, compared: &mut usize) {
                 pair.step(message);
             }
         }
+
         pair.process_and_compare(|_| true);
     }
+
     *compared += pair.compared;
 }
 
@@ -337,14 +354,17 @@ fn elect(random: &mut Random, seed: u64) -> Option<Pair> {
     let leader_term = history.any(random, 0);
     let mut disk = random_disk(random, leader_term, conf.clone());
     disk.hard_state.vote = MemberId::NONE;
+
     let settings = Settings { max_inflight_msgs: 256, ..Settings::from_seed(seed) };
     let mut pair = Pair::new(&disk, settings, seed);
+
     pair.both("campaign", |m| m.campaign());
     for _ in 0..2 {
         let (own, _) = pair.process_and_compare(|_| true);
         let Some(vote_request) = own.messages.first().cloned() else { continue };
         let pre = vote_request.kind == MessageType::MsgPreVote;
         let kind = if pre { MessageType::MsgPreVoteResp } else { MessageType::MsgVoteResp };
+
         for from in conf
             .voters
             .iter()
@@ -361,6 +381,7 @@ fn elect(random: &mut Random, seed: u64) -> Option<Pair> {
             });
         }
     }
+
     pair.process_and_compare(is_comparable);
     (pair.ours.view().role == Role::Leader).then_some(pair)
 }
@@ -377,7 +398,8 @@ fn is_comparable(m: &Message) -> bool {
 fn random_leader_input(random: &mut Random, pair: &mut Pair, contexts: &[(u64, Bytes, Bytes)]) {
     use MessageType as T;
     let view = pair.ours.view();
-    let (term, last) = (view.disk.hard_state.term, view.disk.last());
+    let term = view.disk.hard_state.term;
+    let last = view.disk.last();
     let peer = random.between(2, 6);
     let known =
         pair.ours.match_indexes().iter().find(|(id, _)| *id == peer).map_or(0, |(_, index)| *index);
@@ -388,6 +410,7 @@ fn random_leader_input(random: &mut Random, pair: &mut Pair, contexts: &[(u64, B
         term,
         ..Message::default()
     };
+
     match random.below(100) {
         // Never acknowledge exactly the match index: etcd-io/raft treats that as a successful
         // probe, whereas raft-rs ignores it.
@@ -402,6 +425,7 @@ fn random_leader_input(random: &mut Random, pair: &mut Pair, contexts: &[(u64, B
             let index = random.between(known + 1, last);
             let reject_hint = random.between(known, index);
             let log_term = random.below(term.0);
+
             // Avoid hints that would make raft-rs probe below the match index (raft-rs issue 557).
             if (known + 1..=reject_hint).any(|at| view.disk.term(at) <= Some(log_term))
                 || reject_hint == known
@@ -416,9 +440,11 @@ fn random_leader_input(random: &mut Random, pair: &mut Pair, contexts: &[(u64, B
             }
         }
         40..50 => {
-            let (own, other) = (base(T::MsgHeartbeatResp), base(T::MsgHeartbeatResp));
+            let own = base(T::MsgHeartbeatResp);
+            let other = base(T::MsgHeartbeatResp);
             let at = random.below(contexts.len() as u64 + 1) as usize;
             let (_, ours, theirs) = contexts.get(at).cloned().unwrap_or_default();
+
             pair.inputs.push(format!("{own:?} {ours:?}"));
             pair.ours.step(Message { context: ours, ..own });
             pair.theirs.step(Message { context: theirs, ..other });
@@ -453,6 +479,7 @@ fn random_leader_input(random: &mut Random, pair: &mut Pair, contexts: &[(u64, B
 fn run_leader(seed: u64, compared: &mut usize) {
     let mut random = Random::new(seed);
     let Some(mut pair) = elect(&mut random, seed) else { return };
+
     // The contexts of the ReadIndex heartbeats sent so far, as (recipient, oxetcd context, raft-rs
     // context). The formats differ, so a simulated response must echo each node's own context.
     let mut contexts: Vec<(u64, Bytes, Bytes)> = Vec::new();
@@ -465,9 +492,11 @@ fn run_leader(seed: u64, compared: &mut usize) {
             "{}",
             pair.failure_context()
         );
+
         if pair.ours.view().role != Role::Leader {
             break;
         }
+
         let heartbeat_context = |output: &Output| {
             let mut found = output
                 .messages
@@ -484,23 +513,34 @@ fn run_leader(seed: u64, compared: &mut usize) {
             ),
         }
     }
+
     *compared += pair.compared;
 }
 
 #[test]
 fn followers_and_candidates_match_raft_rs() {
-    let (seeds, mut compared) = (seeds(1, 400), 0);
+    let seeds = seeds(1, 400);
     let count = seeds.clone().count();
-    seeds.for_each(|seed| run_follower(seed, &mut compared));
+
+    let mut compared = 0;
+    for seed in seeds {
+        run_follower(seed, &mut compared);
+    }
+
     println!("{count} seeds: {compared} messages compared");
     assert!(compared > 50 * count, "{compared}");
 }
 
 #[test]
 fn leaders_match_raft_rs() {
-    let (seeds, mut compared) = (seeds(10_000, 400), 0);
+    let seeds = seeds(10_000, 400);
     let count = seeds.clone().count();
-    seeds.for_each(|seed| run_leader(seed, &mut compared));
+
+    let mut compared = 0;
+    for seed in seeds {
+        run_leader(seed, &mut compared);
+    }
+
     println!("{count} seeds: {compared} messages compared");
     assert!(compared > 50 * count, "{compared}");
 }

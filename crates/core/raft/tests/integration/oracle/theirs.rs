@@ -40,6 +40,7 @@ impl Storage for DiskStorage {
         if low <= disk.base() {
             return Err(Error::Store(StorageError::Compacted));
         }
+
         let mut entries: Vec<_> = disk.range(low, high).iter().map(entry_to_theirs).collect();
         raft_oracle::util::limit_size(&mut entries, max_size.into());
         Ok(entries)
@@ -90,11 +91,15 @@ impl Theirs {
             pre_vote: settings.pre_vote,
             ..Config::default()
         };
-        let (applied, conf) = (disk.base(), disk.snapshot.metadata.conf_state.clone());
+
+        let applied = disk.base();
+        let conf = disk.snapshot.metadata.conf_state.clone();
         let disk = Rc::new(RefCell::new(disk));
+
         let logger = Logger::root(Discard, o!());
         let raw = RawNode::new(&config, DiskStorage(disk.clone()), &logger)
             .expect("the stored state is valid");
+
         Theirs { raw, disk, applied, conf, output: Output::default() }
     }
 
@@ -113,9 +118,11 @@ impl Theirs {
                 .push(Applied::Snapshot(snapshot.metadata.index.0, snapshot.metadata.term.0));
             self.conf = snapshot.metadata.conf_state;
         }
+
         let entries: Vec<_> = ready.entries().iter().map(entry_from_theirs).collect();
         disk.write(&entries);
         self.output.written.extend(entries);
+
         if let Some(state) = ready.hs() {
             disk.hard_state = state_from_theirs(state);
         }
@@ -141,9 +148,11 @@ impl Theirs {
             reads
                 .map(|r| ReadState { index: LogIndex(r.index), request_ctx: r.request_ctx.into() }),
         );
+
         self.send(ready.take_messages());
         self.persist(&ready);
         self.send(ready.take_persisted_messages());
+
         let committed = ready.take_committed_entries();
         // Apply entries only after `advance_append`, which a raft-rs leader cannot handle once it
         // has applied its own removal.
@@ -152,6 +161,7 @@ impl Theirs {
         if let Some(commit) = light.commit_index() {
             self.disk.borrow_mut().hard_state.commit = LogIndex(commit);
         }
+
         self.send(light.take_messages());
         self.apply(light.take_committed_entries());
         self.raw.advance_apply();
@@ -206,6 +216,7 @@ impl Member for Theirs {
             }
             return;
         }
+
         let _refused = self.raw.step(to_theirs(&message));
     }
 
@@ -230,6 +241,7 @@ impl Member for Theirs {
     fn view(&self) -> View {
         let raft = &self.raw.raft;
         let disk = Disk { hard_state: state_from_theirs(&raft.hard_state()), ..self.disk() };
+
         View {
             role: match raft.state {
                 StateRole::Follower => Role::Follower,

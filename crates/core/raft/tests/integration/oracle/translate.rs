@@ -27,8 +27,13 @@ trait Wire: protobuf_oracle::Message + Default {
 impl<T: protobuf_oracle::Message + Default> Wire for T {}
 
 pub fn change_to_theirs(change: &ConfChange) -> eraftpb::ConfChange {
-    let (id, node_id, context) = (change.id, change.node_id, change.context.clone());
-    let mut theirs = eraftpb::ConfChange { id, node_id: node_id.0, context, ..Default::default() };
+    let mut theirs = eraftpb::ConfChange {
+        id: change.id,
+        node_id: change.node_id.0,
+        context: change.context.clone(),
+        ..Default::default()
+    };
+
     theirs.set_change_type(match change.kind {
         ConfChangeKind::AddNode => eraftpb::ConfChangeType::AddNode,
         ConfChangeKind::RemoveNode => eraftpb::ConfChangeType::RemoveNode,
@@ -69,6 +74,7 @@ pub fn entry_from_theirs(theirs: &eraftpb::Entry) -> Entry {
         };
         entry.data = ours.encode().into();
     }
+
     entry
 }
 
@@ -85,6 +91,7 @@ pub fn from_theirs(mut theirs: eraftpb::Message) -> Message {
         entries,
         ..Message::decode(theirs.bytes()).expect("oxetcd can decode raft-rs's encoding")
     };
+
     if !matches!(message.kind, MessageType::MsgApp | MessageType::MsgHeartbeat) {
         message.commit = LogIndex(0);
     }
@@ -118,6 +125,7 @@ pub fn conf_from_theirs(theirs: &eraftpb::ConfState) -> ConfState {
         ids.sort_unstable();
         ids
     };
+
     ConfState {
         voters: sorted(&theirs.voters).into_iter().map(MemberId).collect(),
         learners: sorted(&theirs.learners).into_iter().map(MemberId).collect(),

@@ -22,6 +22,7 @@ fn vote_request_within_leader_lease_is_ignored_unless_transfer() {
         assert_eq!(step(&mut raw, request(kind, 3, 5)), [], "{kind:?}");
         assert_eq!((term(&raw), raw.leader()), (1, MemberId(2)));
     }
+
     let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
     step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
     let transfer =
@@ -36,6 +37,7 @@ fn vote_is_granted_after_leader_lease_expires() {
     step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
     raw.set_election_timeout(2 * ELECTION_TICK);
     ticks(&mut raw, ELECTION_TICK);
+
     let responses = step(&mut raw, request(MessageType::MsgVote, 3, 2));
     assert!(!responses[0].reject);
 }
@@ -47,6 +49,7 @@ fn stale_leader_gets_response_that_makes_it_step_down() {
         let responses = step(&mut raw, from(2, kind, 2));
         let expected = Message { to: MemberId(2), ..ack(&raw, 1, 0) };
         assert_eq!(responses, [expected]);
+
         let mut raw = voters(&[1, 2, 3]).terms(&[3]).build();
         assert_eq!(
             step(&mut raw, from(2, kind, 2)),
@@ -54,6 +57,7 @@ fn stale_leader_gets_response_that_makes_it_step_down() {
             "no response is needed without PreVote and CheckQuorum"
         );
     }
+
     let mut leader = voters(&[1, 2, 3]).etcd_defaults().build_leader();
     step(&mut leader, from(2, MessageType::MsgAppResp, 9));
     assert_eq!((role(&leader), term(&leader)), (Role::Follower, 9));
@@ -75,6 +79,7 @@ fn pre_vote_leaves_term_vote_and_timer_unchanged() {
     let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
     raw.set_election_timeout(5);
     ticks(&mut raw, 4);
+
     let responses = step(&mut raw, request(MessageType::MsgPreVote, 2, 2));
     assert!(
         !responses[0].reject && responses[0].term == Term(2),
@@ -82,6 +87,7 @@ fn pre_vote_leaves_term_vote_and_timer_unchanged() {
     );
     let state = raw.basic_status().hard_state;
     assert_eq!((state.term, state.vote), (Term(1), MemberId::NONE));
+
     raw.tick();
     assert_eq!(role(&raw), Role::PreCandidate, "the election timer must not be reset");
 
@@ -105,6 +111,7 @@ fn pre_candidate_increments_term_only_after_quorum() {
             && requests.iter().all(|m| m.kind == MessageType::MsgPreVote && m.term == Term(2))
     );
     assert_eq!(term(&raw), 1);
+
     let requests = step(&mut raw, from(2, MessageType::MsgPreVoteResp, 2));
     assert!(
         requests.len() == 2
@@ -119,8 +126,10 @@ fn candidate_steps_down_on_rejection_or_heartbeat() {
     let mut raw = voters(&[1, 2, 3]).build();
     raw.campaign();
     process_ready(&mut raw);
+
     step(&mut raw, reject(2));
     assert_eq!(role(&raw), Role::Candidate);
+
     step(&mut raw, reject(3));
     assert_eq!((role(&raw), raw.leader()), (Role::Follower, MemberId::NONE));
 
@@ -145,6 +154,7 @@ fn node_votes_once_per_term_and_only_for_up_to_date_log() {
             ..from(2, MessageType::MsgVote, 3)
         };
         assert_eq!(!step(&mut raw, request.clone())[0].reject, granted, "{log_term}/{index}");
+
         let other =
             Message { from: MemberId(3), index: LogIndex(9), log_term: Term(2), ..request.clone() };
         assert_eq!(
@@ -152,6 +162,7 @@ fn node_votes_once_per_term_and_only_for_up_to_date_log() {
             !granted,
             "a second candidate gets the vote only if the first did not"
         );
+
         let again = step(&mut raw, request);
         assert_eq!(!again[0].reject, granted, "a repeated request must get the same response");
     }
@@ -162,6 +173,7 @@ fn vote_is_sent_only_after_it_is_durable() {
     let mut raw = voters(&[1, 2, 3]).build();
     raw.step(request(MessageType::MsgVote, 2, 1)).expect("the message is accepted");
     let ready = raw.ready();
+
     let [append] = &ready.messages[..] else {
         panic!("expected only a storage message: {ready:?}")
     };
@@ -181,10 +193,12 @@ fn candidate_becomes_leader_only_after_own_vote_is_durable() {
     let mut raw = voters(&[1, 2, 3]).build();
     raw.campaign();
     let messages = raw.ready().messages;
+
     for peer in [2, 3] {
         raw.step(from(peer, MessageType::MsgVoteResp, 1)).expect("the message is accepted");
     }
     assert_eq!(role(&raw), Role::Candidate, "must not lead before its own vote is durable");
+
     deliver(&mut raw, messages.into_iter().flat_map(|m| m.responses).collect());
     assert_eq!(role(&raw), Role::Leader);
 }
@@ -196,6 +210,7 @@ fn candidate_requests_votes_only_after_log_is_durable() {
     raw.step(Message { entries, ..from(2, MessageType::MsgApp, 1) })
         .expect("the message is accepted");
     let pending_append = raw.ready().messages.remove(0);
+
     raw.campaign();
     let ready = raw.ready();
     assert_eq!(
@@ -203,6 +218,7 @@ fn candidate_requests_votes_only_after_log_is_durable() {
         [],
         "must not request votes before entry 1 is durable"
     );
+
     deliver(&mut raw, pending_append.responses);
     let requests =
         deliver(&mut raw, ready.messages.into_iter().flat_map(|m| m.responses).collect());
@@ -225,6 +241,7 @@ fn leader_steps_down_without_active_quorum() {
         ticks(&mut raw, ELECTION_TICK);
         assert_eq!(role(&raw), Role::Leader, "one active follower completes the quorum");
     }
+
     ticks(&mut raw, ELECTION_TICK);
     assert_eq!((role(&raw), raw.leader()), (Role::Follower, MemberId::NONE));
 }
@@ -243,8 +260,10 @@ fn unapplied_conf_change_prevents_campaign() {
         ..from(2, MessageType::MsgApp, 1)
     };
     raw.step(append).expect("the message is accepted");
+
     raw.campaign();
     assert_eq!(role(&raw), Role::Follower);
+
     process_ready(&mut raw);
     raw.campaign();
     assert_eq!(role(&raw), Role::Candidate, "can campaign once the conf change is applied");
@@ -257,8 +276,10 @@ fn pending_snapshot_prevents_campaign() {
         Message { snapshot: Some(snapshot(1, 9, &[1, 2, 3])), ..from(2, MessageType::MsgSnap, 1) };
     raw.step(snap).expect("the message is accepted");
     let ready = raw.ready();
+
     raw.campaign();
     assert_eq!(role(&raw), Role::Follower);
+
     let responses = ready.messages.into_iter().flat_map(|m| m.responses).collect();
     deliver(&mut raw, responses);
     raw.campaign();
@@ -270,6 +291,7 @@ fn timeout_now_starts_election_without_pre_vote() {
     let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
     step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
     let requests = step(&mut raw, from(2, MessageType::MsgTimeoutNow, 1));
+
     assert_eq!(requests.len(), 2);
     for m in requests {
         assert_eq!(
@@ -286,6 +308,7 @@ fn learner_votes_but_never_campaigns() {
     raw.campaign();
     step(&mut raw, from(2, MessageType::MsgTimeoutNow, 1));
     assert_eq!((role(&raw), term(&raw)), (Role::Follower, 1));
+
     let responses = step(&mut raw, request(MessageType::MsgVote, 2, 2));
     assert!(!responses[0].reject);
 }
@@ -295,6 +318,7 @@ fn transfer_blocks_proposals_and_aborts_after_election_timeout() {
     let mut raw = voters(&[1, 2, 3]).build_leader();
     raw.transfer_leader(MemberId(2));
     assert_eq!(raw.propose("x".into()), Err(raft::Error::ProposalDropped));
+
     ticks(&mut raw, ELECTION_TICK);
     assert_eq!(raw.basic_status().transferee, MemberId::NONE);
     assert_eq!(raw.propose("x".into()), Ok(()));
@@ -305,9 +329,11 @@ fn timeout_now_is_sent_when_transferee_catches_up() {
     let mut raw = voters(&[1, 2, 3]).build_leader();
     raw.transfer_leader(MemberId(2));
     assert_eq!(of_kind(&process_ready(&mut raw), MessageType::MsgTimeoutNow), []);
+
     let done = ack(&raw, 2, raw.last_index().0);
     let sent = step(&mut raw, done);
     assert_eq!(of_kind(&sent, MessageType::MsgTimeoutNow).len(), 1);
+
     let mut raw = voters(&[1, 2, 3]).learners(&[4]).build_leader();
     for (id, target) in [(1, "itself"), (4, "a learner"), (9, "a non-member")] {
         raw.transfer_leader(MemberId(id));
@@ -321,6 +347,7 @@ fn sole_voter_becomes_leader_after_vote_is_durable() {
     raw.campaign();
     let ready = raw.ready();
     assert_eq!(role(&raw), Role::Candidate, "its own vote is not durable yet");
+
     deliver(&mut raw, ready.messages.into_iter().flat_map(|m| m.responses).collect());
     assert_eq!(role(&raw), Role::Leader);
 }
@@ -334,6 +361,7 @@ fn election_timeouts_are_randomized_within_range() {
             role(&raw) == Role::Candidate
         })
     };
+
     let all: std::collections::BTreeSet<usize> = (0..200).filter_map(fired).collect();
     assert_eq!(all, (ELECTION_TICK..2 * ELECTION_TICK).collect());
 }

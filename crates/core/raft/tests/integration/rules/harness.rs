@@ -61,7 +61,10 @@ impl Setup {
 
     /// Enables PreVote and CheckQuorum, as etcd does.
     pub fn etcd_defaults(self) -> Setup {
-        self.with(|c| (c.pre_vote, c.check_quorum) = (true, true))
+        self.with(|c| {
+            c.pre_vote = true;
+            c.check_quorum = true;
+        })
     }
 
     pub fn build(self) -> RawNode {
@@ -72,9 +75,11 @@ impl Setup {
         let hard_state =
             HardState { term: Term(term), vote: MemberId::NONE, commit: LogIndex(self.commit) };
         storage.restore(Snapshot { metadata, ..Snapshot::default() }, hard_state);
+
         let entries: Vec<_> =
             (1..).zip(self.terms).map(|(index, term)| entry(term, index)).collect();
         storage.append(&entries);
+
         RawNode::new(Config { applied: LogIndex(self.commit), ..self.config }, storage)
             .expect("the setup is valid")
     }
@@ -82,10 +87,13 @@ impl Setup {
     /// Builds the node and elects it leader. Its first entry has been sent, but no peer has
     /// acknowledged it.
     pub fn build_leader(self) -> RawNode {
-        let (id, pre_vote, others) =
-            (self.config.id, self.config.pre_vote, self.conf.voters.clone());
+        let id = self.config.id;
+        let pre_vote = self.config.pre_vote;
+        let others = self.conf.voters.clone();
+
         let mut raw = self.build();
         raw.campaign();
+
         let kinds: &[MessageType] = match pre_vote {
             true => &[MessageType::MsgPreVoteResp, MessageType::MsgVoteResp],
             false => &[MessageType::MsgVoteResp],
@@ -97,6 +105,7 @@ impl Setup {
                 let _decided_already = raw.step(from(other.0, *kind, term.0));
             }
         }
+
         process_ready(&mut raw);
         assert_eq!(raw.leader(), id);
         raw
@@ -145,7 +154,9 @@ pub fn progress(raw: &RawNode, id: u64) -> Progress {
 }
 
 pub fn ticks(raw: &mut RawNode, count: usize) {
-    (0..count).for_each(|_| raw.tick());
+    for _ in 0..count {
+        raw.tick();
+    }
 }
 
 pub fn step(raw: &mut RawNode, message: Message) -> Vec<Message> {
@@ -160,6 +171,7 @@ pub fn process_ready(raw: &mut RawNode) -> Vec<Message> {
     while raw.has_ready() {
         let ready = raw.ready();
         assert_eq!(ready.read_states, [], "a read was confirmed unexpectedly");
+
         for message in ready.messages {
             match message.to {
                 LOCAL_APPEND_THREAD => out.extend(deliver(raw, message.responses)),
@@ -171,6 +183,7 @@ pub fn process_ready(raw: &mut RawNode) -> Vec<Message> {
             }
         }
     }
+
     out
 }
 

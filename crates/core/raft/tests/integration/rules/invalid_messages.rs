@@ -42,6 +42,7 @@ fn entries_with_gaps_or_invalid_terms_are_rejected() {
             entries,
             ..from(2, MessageType::MsgApp, 2)
         };
+
         assert_eq!(raw.step(append), Err(Error::Malformed));
         assert_eq!((raw.last_index(), term(&raw)), (LogIndex(1), 1));
     }
@@ -92,9 +93,11 @@ fn number(random: &mut Random, near: u64) -> u64 {
 
 fn message(random: &mut Random, raw: &RawNode) -> Message {
     let kind = MessageType::try_from(random.below(24) as i32).unwrap_or(MessageType::MsgApp);
-    let (term, last) = (term(raw), raw.last_index());
+    let term = term(raw);
+    let last = raw.last_index();
     let log_term = number(random, term);
     let index = number(random, last.0);
+
     let mut entries = Vec::new();
     for at in 0..random.below(4) {
         let index =
@@ -104,6 +107,7 @@ fn message(random: &mut Random, raw: &RawNode) -> Message {
             1 => EntryKind::ConfChangeV2,
             _ => EntryKind::Normal,
         };
+
         // Give half of the entries data that cannot be decoded as a conf change, and leave the
         // others empty.
         let data = if random.below(2) == 0 { vec![0x7f, random.next() as u8] } else { vec![] };
@@ -114,6 +118,7 @@ fn message(random: &mut Random, raw: &RawNode) -> Message {
             data: data.into(),
         });
     }
+
     let conf_state =
         ConfState { voters: (0..random.below(5)).map(MemberId).collect(), ..ConfState::default() };
     let metadata = SnapshotMetadata {
@@ -121,6 +126,7 @@ fn message(random: &mut Random, raw: &RawNode) -> Message {
         index: LogIndex(number(random, last.0)),
         term: Term(number(random, term)),
     };
+
     Message {
         kind,
         from: MemberId(random.below(5)),
@@ -145,11 +151,17 @@ fn random_messages_never_cause_a_panic() {
     for seed in 0..300 {
         let mut random = Random::new(seed);
         let setup = voters(&[1, 2, 3]).learners(&[4]).terms(&[1, 1, 2]).commit(1);
-        let setup = setup.with(|c| (c.seed, c.max_inflight_msgs) = (seed, 3));
+        let setup = setup.with(|c| {
+            c.seed = seed;
+            c.max_inflight_msgs = 3;
+        });
         let mut raw =
             if seed % 2 == 0 { setup.etcd_defaults().build() } else { setup.build_leader() };
+
         for _ in 0..300 {
-            let (before, applied) = (commit(&raw), raw.basic_status().applied);
+            let before = commit(&raw);
+            let applied = raw.basic_status().applied;
+
             match random.below(12) {
                 0 => raw.tick(),
                 1 => raw.campaign(),
@@ -163,6 +175,7 @@ fn random_messages_never_cause_a_panic() {
                     let _refused = raw.step(message);
                 }
             }
+
             assert!(commit(&raw) >= before && raw.basic_status().applied >= applied, "seed {seed}");
         }
     }

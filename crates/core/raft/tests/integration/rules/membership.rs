@@ -27,12 +27,14 @@ fn commit_conf_change(raw: &mut RawNode, change: &ConfChange, peers: &[u64]) -> 
 fn second_pending_conf_change_becomes_empty_entry() {
     let mut raw = voters(&[1]).build_leader();
     let update = change(ConfChangeKind::UpdateNode, 1);
+
     raw.propose_conf_change(&update).expect("the leader accepts proposals");
     raw.propose_conf_change(&update).expect("the proposal is accepted as an empty entry");
     process_ready(&mut raw);
     let kinds: Vec<_> =
         raw.storage().entries(LogIndex(2), LogIndex(4), u64::MAX).iter().map(|e| e.kind).collect();
     assert_eq!(kinds, [EntryKind::ConfChange, EntryKind::Normal]);
+
     raw.propose_conf_change(&update).expect("the leader accepts proposals");
     process_ready(&mut raw);
     assert_eq!(
@@ -49,6 +51,7 @@ fn new_leader_drops_conf_changes_until_earlier_entries_are_applied() {
         .expect("the leader accepts proposals");
     let acked = ack(&raw, 2, raw.last_index().0);
     step(&mut raw, acked);
+
     assert_eq!(
         raw.storage().entries(LogIndex(4), LogIndex(5), u64::MAX)[0].kind,
         EntryKind::Normal,
@@ -59,12 +62,14 @@ fn new_leader_drops_conf_changes_until_earlier_entries_are_applied() {
 #[test]
 fn new_member_starts_active_and_probing_at_last_index() {
     let mut raw = voters(&[1]).etcd_defaults().terms(&[1, 1]).commit(2).build_leader();
+
     commit_conf_change(&mut raw, &change(ConfChangeKind::AddNode, 2), &[]);
     let p = progress(&raw, 2);
     assert_eq!(
         (p.state, p.next, p.match_index, p.recent_active),
         (ProgressState::Probe, LogIndex(4), LogIndex(0), true)
     );
+
     ticks(&mut raw, ELECTION_TICK);
     assert_eq!(
         raw.basic_status().role,
@@ -78,6 +83,7 @@ fn promoted_learner_keeps_its_progress() {
     let mut raw = voters(&[1]).learners(&[2]).build_leader();
     let acked = ack(&raw, 2, 1);
     step(&mut raw, acked);
+
     commit_conf_change(&mut raw, &change(ConfChangeKind::AddNode, 2), &[]);
     let p = progress(&raw, 2);
     assert_eq!(
@@ -101,10 +107,12 @@ fn removal_can_advance_and_broadcast_commit_index() {
         let acked = ack(&raw, peer, 1);
         step(&mut raw, acked);
     }
+
     raw.propose_conf_change(&change(ConfChangeKind::RemoveNode, 4))
         .expect("the leader accepts proposals");
     raw.propose("x".into()).expect("the leader accepts proposals");
     process_ready(&mut raw);
+
     for (peer, index) in [(2, 3), (3, 2)] {
         let acked = ack(&raw, peer, index);
         let sent = step(&mut raw, acked);
@@ -124,12 +132,14 @@ fn removed_leader_keeps_leading_but_drops_proposals() {
     commit_conf_change(&mut raw, &change(ConfChangeKind::RemoveNode, 1), &[2]);
     assert_eq!(raw.basic_status().role, Role::Leader);
     assert_eq!(raw.propose("x".into()), Err(Error::ProposalDropped));
+
     raw.tick();
     assert_eq!(
         of_kind(&process_ready(&mut raw), MessageType::MsgHeartbeat).len(),
         2,
         "followers must still receive the commit index"
     );
+
     let mut raw = voters(&[1, 2, 3]).with(|c| c.step_down_on_removal = true).build_leader();
     commit_conf_change(&mut raw, &change(ConfChangeKind::RemoveNode, 1), &[2]);
     assert_eq!(raw.basic_status().role, Role::Follower);
@@ -141,6 +151,7 @@ fn transfer_to_removed_member_is_aborted() {
     raw.propose_conf_change(&change(ConfChangeKind::RemoveNode, 3))
         .expect("the leader accepts proposals");
     process_ready(&mut raw);
+
     raw.transfer_leader(MemberId(3));
     let acked = ack(&raw, 2, raw.last_index().0);
     step(&mut raw, acked);
@@ -183,6 +194,7 @@ fn malformed_conf_change_rejects_whole_proposal() {
     let broken = Entry { kind: EntryKind::ConfChange, data: "\u{7f}".into(), ..Entry::default() };
     let entries = vec![Entry { data: "x".into(), ..Entry::default() }, broken];
     let proposal = Message { entries, ..from(2, MessageType::MsgProp, 0) };
+
     assert_eq!(raw.step(proposal), Err(Error::Malformed));
     assert_eq!(raw.last_index(), LogIndex(1));
 }
@@ -194,6 +206,7 @@ fn restore(conf_state: ConfState) -> (RawNode, Message) {
     let mut incoming = snapshot(1, 9, &[]);
     incoming.metadata.conf_state = conf_state;
     let snap = Message { snapshot: Some(incoming), ..from(2, MessageType::MsgSnap, 1) };
+
     let response = step(&mut raw, snap).remove(0);
     (raw, response)
 }
@@ -204,6 +217,7 @@ fn snapshot_replaces_log_and_configuration() {
         voters: vec![MemberId(1), MemberId(2), MemberId(4)],
         ..ConfState::default()
     });
+
     assert_eq!((response.kind, response.index), (MessageType::MsgAppResp, LogIndex(9)));
     assert_eq!(
         (raw.storage().first_index(), raw.last_index(), commit(&raw)),
@@ -218,6 +232,7 @@ fn snapshot_is_restored_only_if_it_includes_this_node() {
     let (raw, response) =
         restore(ConfState { voters: vec![MemberId(2), MemberId(3)], ..ConfState::default() });
     assert_eq!((response.index, commit(&raw)), (LogIndex(3), 3));
+
     let (raw, response) = restore(ConfState {
         voters: vec![MemberId(2), MemberId(3)],
         learners: vec![MemberId(1)],
@@ -238,6 +253,7 @@ fn stale_snapshot_is_ignored_and_matching_snapshot_only_commits() {
         let response = step(&mut raw, snap).remove(0);
         (response.index, raw.storage().first_index())
     };
+
     assert_eq!(old(2, &[1, 1, 1], 3), (LogIndex(3), LogIndex(1)), "a stale snapshot is ignored");
     assert_eq!(
         old(3, &[1, 1, 1, 1], 1),

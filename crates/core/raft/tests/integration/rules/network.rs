@@ -72,6 +72,7 @@ impl Disk {
         let at = entry.index.0.checked_sub(self.base() + 1).expect("the entry follows the snapshot")
             as usize;
         assert!(at <= self.entries.len(), "a gap before {}", entry.index);
+
         self.entries.truncate(at);
         self.entries.push(entry.clone());
     }
@@ -132,6 +133,7 @@ impl World {
             counter: 0,
             healed: false,
         };
+
         for id in 1..=size {
             let metadata = SnapshotMetadata {
                 conf_state: conf_state.clone(),
@@ -143,6 +145,7 @@ impl World {
             let node = world.boot(id, disk);
             world.nodes.push(node);
         }
+
         world
     }
 
@@ -162,7 +165,9 @@ impl World {
             ..Config::default()
         };
         let raw = RawNode::new(config, disk.storage()).expect("the stored state is valid");
-        let (applied, conf_state) = (disk.base(), disk.snapshot.metadata.conf_state.clone());
+
+        let applied = disk.base();
+        let conf_state = disk.snapshot.metadata.conf_state.clone();
         Node { raw, disk, appends: VecDeque::new(), applies: VecDeque::new(), applied, conf_state }
     }
 
@@ -194,6 +199,7 @@ impl World {
             _ if reconfigure => self.change_members(id),
             _ => {}
         }
+
         self.collect(id);
         self.check_leader(id);
     }
@@ -215,6 +221,7 @@ impl World {
                 );
                 self.history.reads_done += 1;
             }
+
             for message in ready.messages {
                 match message.to {
                     LOCAL_APPEND_THREAD => self.node(id).appends.push_back(message),
@@ -229,23 +236,27 @@ impl World {
         if self.messages.is_empty() {
             return;
         }
+
         let at = self.random.below(self.messages.len() as u64) as usize;
         let message = match self.random.chance(5) && !self.healed {
             true => self.messages[at].clone(),
             false => self.messages.swap_remove(at),
         };
+
         let lost = !self.healed
             && (self.random.chance(5) || self.cut.contains(&(message.from.0, message.to.0)));
         self.deliver(message, lost);
     }
 
     fn deliver(&mut self, message: Message, lost: bool) {
-        let (from, to) = (message.from, message.to);
+        let from = message.from;
+        let to = message.to;
         if message.kind == MessageType::MsgSnap {
             // Report the raft snapshot's delivery status to the sender, as a real transport does.
             self.node(from.0).raw.report_snapshot(to, !lost);
             self.collect(from.0);
         }
+
         if !lost {
             let _refused = self.node(to.0).raw.step(message);
             self.collect(to.0);
@@ -266,6 +277,7 @@ impl World {
         let disk = &mut self.nodes[id as usize - 1].disk;
         let old = disk.unsynced.unwrap_or(disk.hard_state);
         let mut must_sync = !m.entries.is_empty() || m.snapshot.is_some();
+
         if m.term != Term(0) {
             assert!(m.term >= old.term, "seed {seed}: the term decreased");
             let changed = m.term == old.term && old.vote != MemberId::NONE && m.vote != old.vote;
@@ -274,25 +286,30 @@ impl World {
             disk.unsynced = Some(HardState { term: m.term, vote: m.vote, commit: m.commit });
             must_sync |= term_or_vote_changed;
         }
+
         // A write of only the commit index may stay unsynced. Any later sync makes it durable.
         if must_sync || !lazy {
             disk.hard_state = disk.unsynced.take().unwrap_or(disk.hard_state);
         }
+
         if let Some(snapshot) = &m.snapshot {
             disk.snapshot = snapshot.clone();
             disk.entries.clear();
             let node = &mut self.nodes[id as usize - 1];
             node.applied = snapshot.metadata.index.0;
             node.conf_state = snapshot.metadata.conf_state.clone();
+
             let (entry, _) = &self.history.applied[&snapshot.metadata.index.0];
             assert_eq!(
                 entry.term, snapshot.metadata.term,
                 "seed {seed}: the snapshot's term conflicts with the applied entry"
             );
         }
+
         let disk = &mut self.nodes[id as usize - 1].disk;
         for entry in &m.entries {
             disk.write(entry);
+
             let before = disk.term((entry.index - 1).0).expect("no gaps");
             let known = self
                 .history
@@ -329,23 +346,28 @@ impl World {
     }
 
     fn apply_entry(&mut self, id: u64, entry: &Entry) {
-        let (seed, index) = (self.seed, entry.index);
+        let seed = self.seed;
+        let index = entry.index;
         let node = &mut self.nodes[id as usize - 1];
         if index <= LogIndex(node.applied) {
             // A raft snapshot installed in the meantime already covers this entry.
             return;
         }
+
         assert_eq!(
             index,
             LogIndex(node.applied + 1),
             "seed {seed}: node {id} applies out of order"
         );
+
         let durable =
             index <= LogIndex(node.disk.base()) || node.disk.term(index.0) == Some(entry.term.0);
         assert!(durable, "seed {seed}: node {id} applied entry {index} before it was durable");
+
         let term = node.raw.basic_status().hard_state.term;
         let (known, _) = self.history.applied.entry(index.0).or_insert((entry.clone(), term.0));
         assert_eq!(known, entry, "seed {seed}: node {id} applied a different entry at {index}");
+
         node.applied = index.0;
         if entry.kind == EntryKind::ConfChange {
             let change = ConfChange::decode(entry.data.clone())
@@ -386,6 +408,7 @@ impl World {
             let side: BTreeSet<u64> =
                 (1..=self.nodes.len() as u64).filter(|_| self.random.chance(40)).collect();
             let one_way = self.random.chance(30);
+
             for a in 1..=self.nodes.len() as u64 {
                 for b in 1..=self.nodes.len() as u64 {
                     if side.contains(&a) && !side.contains(&b) {
@@ -402,10 +425,12 @@ impl World {
     fn compact(&mut self, id: u64) {
         let keep = self.random.below(6);
         let node = self.node(id);
-        let (index, disk) = (node.applied, &mut node.disk);
+        let index = node.applied;
+        let disk = &mut node.disk;
         if index <= disk.base() || node.raw.basic_status().applied < LogIndex(index) {
             return;
         }
+
         let term = disk.term(index).expect("applied entries are durable");
         let metadata = SnapshotMetadata {
             conf_state: node.conf_state.clone(),
@@ -413,6 +438,7 @@ impl World {
             term: Term(term),
         };
         let snapshot = Snapshot { metadata, ..Snapshot::default() };
+
         disk.entries.drain(..(index - disk.base()) as usize);
         disk.snapshot = snapshot.clone();
         node.raw.storage_mut().set_snapshot(snapshot);
@@ -426,6 +452,7 @@ impl World {
             1 => ConfChangeKind::AddLearnerNode,
             _ => ConfChangeKind::AddNode,
         };
+
         self.counter += 1;
         let change = ConfChange {
             id: self.counter,
@@ -442,6 +469,7 @@ impl World {
         if status.role != Role::Leader {
             return;
         }
+
         let term = status.hard_state.term;
         let known = self.history.leaders.insert(term.0, id);
         assert!(
@@ -449,6 +477,7 @@ impl World {
             "seed {}: both {known:?} and {id} are leader of term {term}",
             self.seed
         );
+
         if known.is_none() {
             let durable = self.nodes[id as usize - 1].disk.hard_state;
             assert_eq!(
@@ -457,6 +486,7 @@ impl World {
                 "seed {}: the leader's own vote is not durable",
                 self.seed
             );
+
             for (index, (entry, applied_in)) in &self.history.applied {
                 let own = raw.term(LogIndex(*index));
                 let has = own == Some(entry.term) || *index < raw.storage().first_index().0;
@@ -477,6 +507,7 @@ impl World {
     fn heal(&mut self) {
         self.healed = true;
         self.cut.clear();
+
         let before = self.history.applied.len();
         for round in 0..400 {
             for id in 1..=self.nodes.len() as u64 {
@@ -495,11 +526,13 @@ impl World {
                 self.deliver(message, false);
             }
         }
+
         assert!(
             self.history.applied.len() > before,
             "seed {}: no progress after the network healed",
             self.seed
         );
+
         let last = self.history.applied.keys().next_back().copied();
         for (id, node) in (1..).zip(&self.nodes) {
             assert_eq!(Some(node.applied), last, "seed {}: node {id} did not catch up", self.seed);
@@ -510,7 +543,9 @@ impl World {
 /// Simulates one cluster per seed. Also fails if the runs produced too few elections, entries or
 /// reads to be meaningful.
 fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, reconfigure: bool) {
-    let (mut leaders, mut applied, mut reads) = (0, 0, 0);
+    let mut leaders = 0;
+    let mut applied = 0;
+    let mut reads = 0;
     for seed in seeds.clone() {
         let mut world = World::new(seed, size, voters);
         for _ in 0..6000 {
@@ -519,10 +554,12 @@ fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, reconfigure: bool) {
         if !reconfigure {
             world.heal();
         }
+
         leaders += world.history.leaders.len();
         applied += world.history.applied.len();
         reads += world.history.reads_done;
     }
+
     let count = seeds.count();
     println!("{size} nodes, {count} seeds: {leaders} leaders, {applied} entries, {reads} reads");
     assert!(

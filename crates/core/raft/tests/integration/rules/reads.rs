@@ -46,6 +46,7 @@ fn read_is_confirmed_by_quorum_response_to_later_heartbeat() {
         8,
         "the heartbeat must carry a sequence number, not the caller's context"
     );
+
     let plain = heartbeat_resp(&raw, 3);
     raw.step(plain).expect("the message is accepted");
     assert_eq!(
@@ -53,6 +54,7 @@ fn read_is_confirmed_by_quorum_response_to_later_heartbeat() {
         [],
         "a response to an older heartbeat must not confirm the read"
     );
+
     let response = Message { context: sent.context, ..heartbeat_resp(&raw, 2) };
     raw.step(response).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw), [state(1, "a")]);
@@ -65,6 +67,7 @@ fn reused_context_is_not_confirmed_by_old_response() {
     let old = Message { context: first.context, ..heartbeat_resp(&raw, 2) };
     raw.step(old.clone()).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw).len(), 1);
+
     let second = request_read(&mut raw, "same");
     raw.step(old).expect("the message is accepted");
     assert_eq!(
@@ -72,6 +75,7 @@ fn reused_context_is_not_confirmed_by_old_response() {
         [],
         "a response from before the read must not confirm it (etcd #20418)"
     );
+
     let response = Message { context: second.context, ..heartbeat_resp(&raw, 2) };
     raw.step(response).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw), [state(1, "same")]);
@@ -83,9 +87,11 @@ fn heartbeat_response_confirms_only_earlier_reads() {
     request_read(&mut raw, "a");
     let second = request_read(&mut raw, "b");
     request_read(&mut raw, "c");
+
     let response = Message { context: second.context, ..heartbeat_resp(&raw, 2) };
     raw.step(response).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw), [state(1, "a"), state(1, "b")]);
+
     raw.tick();
     let again = of_kind(&process_ready(&mut raw), MessageType::MsgHeartbeat).remove(0);
     let response = Message { context: again.context, ..heartbeat_resp(&raw, 3) };
@@ -109,8 +115,10 @@ fn read_waits_for_first_commit_of_term() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1]).build_leader();
     raw.read_index("early".into());
     assert_eq!(of_kind(&process_ready(&mut raw), MessageType::MsgHeartbeat), []);
+
     let acked = ack(&raw, 2, 2);
     let sent = of_kind(&step(&mut raw, acked), MessageType::MsgHeartbeat).remove(0);
+
     let response = Message { context: sent.context, ..heartbeat_resp(&raw, 2) };
     raw.step(response).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw), [state(2, "early")]);
@@ -119,10 +127,14 @@ fn read_waits_for_first_commit_of_term() {
 #[test]
 fn reads_waiting_for_first_commit_share_one_heartbeat_round() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1]).build_leader();
-    (0..1000).for_each(|_| raw.read_index("early".into()));
+    for _ in 0..1000 {
+        raw.read_index("early".into());
+    }
+
     let acked = ack(&raw, 2, 2);
     let mut sent = of_kind(&step(&mut raw, acked), MessageType::MsgHeartbeat);
     assert_eq!(sent.len(), 2, "expected one heartbeat per follower");
+
     let response = Message { context: sent.remove(0).context, ..heartbeat_resp(&raw, 2) };
     raw.step(response).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw), vec![state(2, "early"); 1000]);
@@ -134,9 +146,11 @@ fn sole_voter_read_waits_for_first_commit_of_term() {
     raw.campaign();
     let vote = raw.ready().messages.remove(0);
     deliver(&mut raw, vote.responses);
+
     raw.read_index("early".into());
     let append = raw.ready();
     assert_eq!(append.read_states, [], "the commit index may be stale after a restart");
+
     deliver(&mut raw, append.messages.into_iter().flat_map(|m| m.responses).collect());
     assert_eq!(confirmed(&mut raw), [state(2, "early")]);
 }
@@ -146,6 +160,7 @@ fn removed_leader_needs_confirmation_for_reads() {
     let mut raw = voters(&[1, 2]).build_leader();
     let acked = ack(&raw, 2, 1);
     step(&mut raw, acked);
+
     let remove = ConfChange {
         kind: ConfChangeKind::RemoveNode,
         node_id: MemberId(1),
@@ -156,6 +171,7 @@ fn removed_leader_needs_confirmation_for_reads() {
     let acked = ack(&raw, 2, 2);
     step(&mut raw, acked);
     assert_eq!(raw.member_config().voters.ids(), [MemberId(2)]);
+
     let sent = request_read(&mut raw, "a");
     let response = Message { context: sent.context, ..heartbeat_resp(&raw, 2) };
     raw.step(response).expect("the message is accepted");
@@ -167,6 +183,7 @@ fn follower_forwards_read_and_receives_its_context() {
     let mut follower = voters(&[1, 2, 3]).terms(&[1]).build();
     follower.read_index("lost".into());
     assert_eq!(process_ready(&mut follower), [], "a read is dropped when there is no leader");
+
     step(&mut follower, from(2, MessageType::MsgHeartbeat, 1));
     follower.read_index("a".into());
     let request = process_ready(&mut follower).remove(0);
@@ -191,6 +208,7 @@ fn follower_forwards_read_and_receives_its_context() {
 fn pending_reads_are_dropped_on_step_down() {
     let mut raw = leader();
     let sent = request_read(&mut raw, "a");
+
     let higher = from(2, MessageType::MsgHeartbeat, term(&raw) + 1);
     raw.step(higher).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw), []);
@@ -201,6 +219,7 @@ fn pending_reads_are_dropped_on_step_down() {
     let vote = from(2, MessageType::MsgVoteResp, term(&raw));
     step(&mut raw, vote);
     assert_eq!(raw.leader(), MemberId(1));
+
     let response = Message { context: sent.context, ..heartbeat_resp(&raw, 2) };
     raw.step(response).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw), [], "the read must not survive into a later term");
@@ -208,11 +227,14 @@ fn pending_reads_are_dropped_on_step_down() {
 
 #[test]
 fn lease_based_read_is_confirmed_immediately() {
-    let lease =
-        |c: &mut raft::Config| (c.read_only, c.check_quorum) = (ReadOnlyOption::LeaseBased, true);
+    let lease = |c: &mut raft::Config| {
+        c.read_only = ReadOnlyOption::LeaseBased;
+        c.check_quorum = true;
+    };
     let mut raw = voters(&[1, 2, 3]).with(lease).build_leader();
     let acked = ack(&raw, 2, 1);
     step(&mut raw, acked);
+
     raw.read_index("a".into());
     assert_eq!(confirmed(&mut raw), [state(1, "a")]);
 }

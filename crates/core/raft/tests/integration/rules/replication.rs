@@ -18,6 +18,7 @@ fn rejection_hints_at_last_possibly_matching_index() {
         (&[2, 2, 2], (2, 1), (0, 0)), // no entry matches
         (&[], (3, 1), (0, 0)),
     ];
+
     for (terms, (index, log_term), hint) in table {
         let mut raw = voters(&[1, 2, 3]).terms(terms).build();
         let append = Message {
@@ -25,6 +26,7 @@ fn rejection_hints_at_last_possibly_matching_index() {
             log_term: Term(log_term),
             ..from(2, MessageType::MsgApp, 9)
         };
+
         let response = step(&mut raw, append).remove(0);
         assert!(response.reject && response.index == LogIndex(index), "{terms:?}");
         assert_eq!(
@@ -45,6 +47,7 @@ fn leader_skips_terms_ruled_out_by_hint() {
         (&[1, 1, 1, 4, 4, 5, 5, 6, 6, 6], (7, 4), 5),
         (&[1, 1, 1], (2, 0), 2), // older versions send a hint without a term
     ];
+
     for (terms, (reject_hint, log_term), index) in table {
         let mut raw = voters(&[1, 2, 3]).terms(terms).build_leader();
         let rejected = terms.len() as u64;
@@ -55,6 +58,7 @@ fn leader_skips_terms_ruled_out_by_hint() {
             log_term: Term(log_term),
             ..ack(&raw, 2, 0)
         };
+
         let probe = step(&mut raw, rejection).remove(0);
         assert_eq!(
             (probe.kind, probe.index),
@@ -70,6 +74,7 @@ fn stale_rejection_or_ack_is_ignored() {
     let acked = ack(&raw, 2, 4);
     step(&mut raw, acked);
     let before = progress(&raw, 2);
+
     let old = Message {
         index: LogIndex(3),
         reject: true,
@@ -78,6 +83,7 @@ fn stale_rejection_or_ack_is_ignored() {
         ..ack(&raw, 2, 0)
     };
     assert_eq!(step(&mut raw, old), []);
+
     let old = ack(&raw, 2, 2);
     assert_eq!(step(&mut raw, old), []);
     assert_eq!(progress(&raw, 2), before);
@@ -88,11 +94,13 @@ fn leader_counts_replicas_only_for_current_term() {
     // Figure 8 of the Raft paper: entry 2 from term 2 is on a majority, but commits only together
     // with entry 3 from the current term.
     let mut raw = voters(&[1, 2, 3, 4, 5]).terms(&[1, 2]).commit(1).build_leader();
+
     for peer in [2, 3] {
         let acked = ack(&raw, peer, 2);
         step(&mut raw, acked);
     }
     assert_eq!(commit(&raw), 1);
+
     for peer in [2, 3] {
         let acked = ack(&raw, peer, 3);
         step(&mut raw, acked);
@@ -106,13 +114,16 @@ fn leader_counts_own_entry_only_when_durable() {
     raw.propose("x".into()).expect("the leader accepts proposals");
     let ready = raw.ready();
     assert!(ready.messages.iter().any(|m| m.kind == MessageType::MsgStorageAppend));
+
     let acked = ack(&raw, 2, 1);
     raw.step(acked).expect("the message is accepted");
     assert_eq!(commit(&raw), 1, "entry 1 was already durable on the leader");
+
     let mut raw = voters(&[1]).build_leader();
     raw.propose("x".into()).expect("the leader accepts proposals");
     let append = raw.ready().messages.remove(0);
     assert_eq!(commit(&raw), 1);
+
     deliver(&mut raw, append.responses);
     assert_eq!(commit(&raw), 2);
 }
@@ -122,6 +133,7 @@ fn heartbeat_commit_is_capped_at_match_index() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 1]).commit(3).build_leader();
     let acked = ack(&raw, 2, 4);
     step(&mut raw, acked);
+
     raw.tick();
     let commits: Vec<_> = process_ready(&mut raw).iter().map(|m| (m.to, m.commit)).collect();
     assert_eq!(commits, [(MemberId(2), LogIndex(4)), (MemberId(3), LogIndex(0))]);
@@ -137,6 +149,7 @@ fn follower_commits_only_up_to_last_matched_entry() {
         commit: LogIndex(3),
         ..from(2, MessageType::MsgApp, 2)
     };
+
     step(&mut raw, append);
     assert_eq!(commit(&raw), 1);
 }
@@ -150,12 +163,14 @@ fn append_below_commit_index_is_acked_with_commit_index() {
         entries: vec![entry(1, 2)],
         ..from(2, MessageType::MsgApp, 1)
     };
+
     assert_eq!(step(&mut raw, append)[0].index, LogIndex(3));
 }
 
 #[test]
 fn follower_truncates_only_from_first_conflict() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 2, 2]).build();
+
     let same = Message {
         index: LogIndex(1),
         log_term: Term(1),
@@ -164,6 +179,7 @@ fn follower_truncates_only_from_first_conflict() {
     };
     step(&mut raw, same);
     assert_eq!(raw.last_index(), LogIndex(4), "a delayed append must not truncate the log");
+
     let other = vec![entry(1, 2), entry(3, 3)];
     let other = Message {
         index: LogIndex(1),
@@ -180,7 +196,11 @@ fn full_window_allows_one_empty_append_per_heartbeat_response() {
     let mut raw = voters(&[1, 2, 3]).with(|c| c.max_inflight_msgs = 2).build_leader();
     let acked = ack(&raw, 2, 1);
     step(&mut raw, acked);
-    (0..4).for_each(|_| raw.propose("x".into()).expect("the leader accepts proposals"));
+
+    for _ in 0..4 {
+        raw.propose("x".into()).expect("the leader accepts proposals");
+    }
+
     let sent: Vec<_> =
         process_ready(&mut raw).into_iter().filter(|m| m.to == MemberId(2)).collect();
     assert_eq!(
@@ -188,11 +208,13 @@ fn full_window_allows_one_empty_append_per_heartbeat_response() {
         2
     );
     assert!(progress(&raw, 2).is_paused());
+
     for _ in 0..2 {
         let alive = heartbeat_resp(&raw, 2);
         let sent = step(&mut raw, alive);
         assert!(sent.len() == 1 && sent[0].entries.is_empty(), "{sent:?}");
     }
+
     let acked = ack(&raw, 2, 2);
     assert_eq!(
         step(&mut raw, acked).iter().map(|m| m.entries.len()).sum::<usize>(),
@@ -206,6 +228,7 @@ fn only_one_probe_is_in_flight() {
     let mut raw = voters(&[1, 2, 3]).build_leader();
     raw.propose("x".into()).expect("the leader accepts proposals");
     assert_eq!(process_ready(&mut raw), [], "the first probe is still in flight");
+
     let alive = heartbeat_resp(&raw, 2);
     assert_eq!(
         step(&mut raw, alive)[0].entries.len(),
@@ -221,6 +244,7 @@ fn unreachable_follower_is_probed() {
     step(&mut raw, acked);
     raw.propose("x".into()).expect("the leader accepts proposals");
     process_ready(&mut raw);
+
     raw.report_unreachable(MemberId(2));
     let p = progress(&raw, 2);
     assert_eq!((p.state, p.next), (ProgressState::Probe, LogIndex(2)));
@@ -231,6 +255,7 @@ fn awaiting_snapshot() -> raft::RawNode {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 1, 1, 1]).commit(5).build_leader();
     raw.storage_mut().set_snapshot(snapshot(1, 3, &[1, 2, 3]));
     raw.storage_mut().compact(LogIndex(3), 0, usize::MAX);
+
     let rejection = Message { index: LogIndex(5), reject: true, ..ack(&raw, 2, 0) };
     let sent = step(&mut raw, rejection);
     assert_eq!(sent[0].kind, MessageType::MsgSnap);
@@ -268,9 +293,11 @@ fn inactive_follower_gets_no_snapshot() {
         .with(|c| c.check_quorum = true)
         .build_leader();
     raw.storage_mut().compact(LogIndex(3), 0, usize::MAX);
+
     // Follower 2 needs a raft snapshot, but none is available before it goes silent.
     let rejection = Message { index: LogIndex(3), reject: true, ..ack(&raw, 2, 0) };
     assert_eq!(step(&mut raw, rejection), []);
+
     ticks(&mut raw, ELECTION_TICK);
     let p = progress(&raw, 2);
     assert_eq!((p.recent_active, p.is_paused(), p.next), (false, false, LogIndex(1)));
@@ -278,6 +305,7 @@ fn inactive_follower_gets_no_snapshot() {
     raw.storage_mut().set_snapshot(snapshot(1, 3, &[1, 2, 3]));
     raw.propose("x".into()).expect("the leader accepts proposals");
     assert_eq!(of_kind(&process_ready(&mut raw), MessageType::MsgSnap), []);
+
     let alive = heartbeat_resp(&raw, 2);
     assert_eq!(of_kind(&step(&mut raw, alive), MessageType::MsgSnap).len(), 1);
 }
@@ -287,12 +315,14 @@ fn snapshot_older_than_compacted_index_is_not_sent() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 1]).commit(3).build_leader();
     raw.storage_mut().set_snapshot(snapshot(1, 2, &[1, 2, 3]));
     raw.storage_mut().compact(LogIndex(3), 0, usize::MAX);
+
     let rejection = Message { index: LogIndex(3), reject: true, ..ack(&raw, 2, 0) };
     assert_eq!(
         step(&mut raw, rejection),
         [],
         "the snapshot at index 2 does not cover all compacted entries"
     );
+
     raw.storage_mut().set_snapshot(snapshot(1, 3, &[1, 2, 3]));
     let alive = heartbeat_resp(&raw, 2);
     assert_eq!(of_kind(&step(&mut raw, alive), MessageType::MsgSnap).len(), 1);
@@ -302,9 +332,11 @@ fn snapshot_older_than_compacted_index_is_not_sent() {
 fn proposal_is_forwarded_or_dropped_without_leader() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1]).build();
     assert_eq!(raw.propose("x".into()), Err(raft::Error::ProposalDropped));
+
     step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
     raw.propose("x".into()).expect("the proposal is forwarded");
     let sent = process_ready(&mut raw).remove(0);
+
     let expected = Message {
         to: MemberId(2),
         entries: vec![Entry { data: "x".into(), ..Entry::default() }],
@@ -318,17 +350,21 @@ fn proposal_batch_uses_one_message_and_one_ack() {
     let mut raw = voters(&[1, 2, 3]).build_leader();
     let acked = ack(&raw, 2, 1);
     step(&mut raw, acked);
+
     raw.propose_batch(["a", "b", "c"].map(Into::into)).expect("the leader accepts proposals");
     let messages = raw.ready().messages;
+
     let sent = of_kind(&messages, MessageType::MsgApp);
     assert_eq!(
         sent.iter().map(|m| (m.to, m.entries.len())).collect::<Vec<_>>(),
         [(MemberId(2), 3)]
     );
+
     let append = of_kind(&messages, MessageType::MsgStorageAppend).remove(0);
     let acks: Vec<_> =
         of_kind(&append.responses, MessageType::MsgAppResp).iter().map(|m| m.index).collect();
     assert_eq!(acks, [LogIndex(4)]);
+
     assert_eq!(raw.propose_batch([]), Ok(()), "an empty batch is a no-op");
 }
 
@@ -338,6 +374,7 @@ fn proposals_over_uncommitted_limit_are_dropped_until_apply() {
     raw.propose("0123456789abcdef".into())
         .expect("an oversized proposal is accepted when nothing is uncommitted");
     assert_eq!(raw.propose("y".into()), Err(raft::Error::ProposalDropped));
+
     process_ready(&mut raw);
     assert_eq!(raw.propose("y".into()), Ok(()));
 }
@@ -345,10 +382,14 @@ fn proposals_over_uncommitted_limit_are_dropped_until_apply() {
 #[test]
 fn appends_respect_max_size_per_msg() {
     let mut raw = voters(&[1, 2, 3]).with(|c| c.max_size_per_msg = 100).build_leader();
-    (0..10).for_each(|_| raw.propose(vec![7; 40].into()).expect("the leader accepts proposals"));
+    for _ in 0..10 {
+        raw.propose(vec![7; 40].into()).expect("the leader accepts proposals");
+    }
     process_ready(&mut raw);
+
     let acked = ack(&raw, 2, 1);
     let sent = of_kind(&step(&mut raw, acked), MessageType::MsgApp);
+
     let sent: Vec<_> = sent
         .iter()
         .filter(|m| m.to == MemberId(2) && !m.entries.is_empty())

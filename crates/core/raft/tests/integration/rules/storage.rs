@@ -33,6 +33,7 @@ fn pipelined_appends_complete_in_order() {
         appends.push(next_storage_append(&mut raw));
     }
     assert!(!raw.has_ready(), "work must not be issued twice");
+
     for (at, a) in (1..).zip(appends) {
         assert_eq!(a.entries.len(), 1);
         let acks = deliver(&mut raw, a.responses);
@@ -48,8 +49,10 @@ fn stale_append_response_stabilizes_snapshot_but_not_entries() {
     let old = next_storage_append(&mut raw);
     raw.step(append(3, 2, 0, 0, 2)).expect("the message is accepted");
     let new = next_storage_append(&mut raw);
+
     deliver(&mut raw, old.responses);
     assert_eq!(raw.storage().last_index(), LogIndex(0), "replaced entries must not become stable");
+
     deliver(&mut raw, new.responses);
     assert_eq!(
         (raw.storage().last_index(), raw.storage().term(LogIndex(2))),
@@ -61,6 +64,7 @@ fn stale_append_response_stabilizes_snapshot_but_not_entries() {
         Message { snapshot: Some(snapshot(1, 9, &[1, 2, 3])), ..from(2, MessageType::MsgSnap, 1) };
     raw.step(snap).expect("the message is accepted");
     let old = next_storage_append(&mut raw);
+
     raw.step(from(3, MessageType::MsgHeartbeat, 2)).expect("the message is accepted");
     deliver(&mut raw, old.responses);
     assert_eq!(
@@ -78,6 +82,7 @@ fn append_response_for_replaced_entry_is_ignored() {
     raw.step(append(2, 1, 0, 0, 1)).expect("the message is accepted");
     let first = next_storage_append(&mut raw);
     raw.step(append(3, 3, 0, 0, 1)).expect("the message is accepted");
+
     let mut faked = first
         .responses
         .into_iter()
@@ -85,6 +90,7 @@ fn append_response_for_replaced_entry_is_ignored() {
         .expect("a storage response");
     faked.term = Term(3);
     raw.step(faked).expect("the message is accepted");
+
     assert_eq!(raw.storage().last_index(), LogIndex(0), "the replacement entry is not durable yet");
 }
 
@@ -99,6 +105,7 @@ fn entry_is_applied_only_when_committed_and_durable() {
         messages.iter().all(|m| m.to != LOCAL_APPLY_THREAD),
         "entries must not be applied before they are durable"
     );
+
     deliver(&mut raw, messages.into_iter().flat_map(|m| m.responses).collect());
     let apply = raw
         .ready()
@@ -108,6 +115,7 @@ fn entry_is_applied_only_when_committed_and_durable() {
         .expect("durable entries are applied");
     assert_eq!(apply.entries.len(), 2);
     assert_eq!(raw.basic_status().applied, LogIndex(0));
+
     deliver(&mut raw, apply.responses);
     assert_eq!(raw.basic_status().applied, LogIndex(2));
 }
@@ -115,9 +123,12 @@ fn entry_is_applied_only_when_committed_and_durable() {
 #[test]
 fn apply_batches_respect_size_limit() {
     let mut raw = voters(&[1]).with(|c| c.max_committed_size_per_ready = 30).build_leader();
-    (0..5).for_each(|_| raw.propose(vec![7; 20].into()).expect("the leader accepts proposals"));
+    for _ in 0..5 {
+        raw.propose(vec![7; 20].into()).expect("the leader accepts proposals");
+    }
     let append = raw.ready().messages.remove(0);
     deliver(&mut raw, append.responses);
+
     let mut sizes = Vec::new();
     while raw.has_ready() {
         let mut messages = raw.ready().messages;
@@ -128,6 +139,7 @@ fn apply_batches_respect_size_limit() {
         sizes.push(apply.entries.len());
         deliver(&mut raw, apply.responses);
     }
+
     assert_eq!(sizes, [1, 1, 1, 1, 1]);
     assert_eq!(raw.basic_status().applied, LogIndex(6));
 }
@@ -136,10 +148,12 @@ fn apply_batches_respect_size_limit() {
 fn commit_index_update_does_not_require_sync() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1]).build();
     step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
+
     raw.step(Message { commit: LogIndex(2), ..from(2, MessageType::MsgHeartbeat, 1) })
         .expect("the message is accepted");
     let ready = raw.ready();
     assert!(!ready.must_sync);
+
     let append = of_kind(&ready.messages, MessageType::MsgStorageAppend).remove(0);
     assert_eq!(
         (append.term, append.commit),
@@ -163,6 +177,7 @@ fn restart_persists_commit_index_implied_by_applied_index() {
     storage.restore(snapshot(1, 3, &[1]), hard_state);
     let config = raft::Config { id: MemberId(1), applied: LogIndex(3), ..raft::Config::default() };
     let mut raw = RawNode::new(config, storage).expect("the stored state is valid");
+
     assert_eq!(next_storage_append(&mut raw).commit, LogIndex(3));
 }
 
@@ -177,6 +192,7 @@ fn log_missing_committed_or_applied_entries_is_rejected() {
         RawNode::new(raft::Config { id: MemberId(1), applied, ..raft::Config::default() }, storage)
             .err()
     };
+
     assert!(build(LogIndex(9), LogIndex(3)).is_some_and(|e| e.contains("lost entries")));
     assert!(build(LogIndex(3), LogIndex(9)).is_some_and(|e| e.contains("is applied")));
     assert_eq!(build(LogIndex(3), LogIndex(3)), None);
@@ -189,19 +205,24 @@ fn invalid_config_is_rejected() {
         change(&mut config);
         RawNode::new(config, raft::MemoryStorage::new()).is_err()
     };
+
     assert!(!refused(|_| ()));
     assert!(refused(|c| c.id = MemberId::NONE));
     assert!(refused(|c| c.id = MemberId(u64::MAX)));
     assert!(refused(|c| c.heartbeat_tick = 0));
     assert!(refused(|c| c.election_tick = 1));
     assert!(refused(|c| c.max_inflight_msgs = 0));
-    assert!(refused(|c| (c.read_only, c.check_quorum) = (raft::ReadOnlyOption::LeaseBased, false)));
+    assert!(refused(|c| {
+        c.read_only = raft::ReadOnlyOption::LeaseBased;
+        c.check_quorum = false;
+    }));
 }
 
 #[test]
 fn synchronous_ready_uses_no_storage_messages() {
     let mut raw = voters(&[1]).with(|c| c.async_storage_writes = false).build();
     raw.campaign();
+
     let mut applied = 0;
     while raw.has_ready() {
         let ready = raw.ready();
@@ -209,6 +230,7 @@ fn synchronous_ready_uses_no_storage_messages() {
         applied += ready.committed_entries.len();
         raw.advance();
     }
+
     assert_eq!((raw.leader(), applied, raw.storage().last_index()), (MemberId(1), 1, LogIndex(1)));
 }
 
