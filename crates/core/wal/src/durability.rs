@@ -170,6 +170,7 @@ pub(crate) fn find_loss(
     if !has_later_records && !watermark.covers(tail.name.seq, end) {
         return Ok(None);
     }
+
     Ok(Some(Loss { path: tail.path.clone(), offset: end, has_later_records }))
 }
 
@@ -184,8 +185,10 @@ pub(crate) fn next_sync_marker(
     // Chunks overlap, so that each marker is complete in the chunk in which it begins.
     let zeros = vec![0; len.min((READ_CHUNK + SYNC_MARKER_BYTES) as u64) as usize];
     let mut buffer = zeros.clone();
+
     for start in (offset + FRAME_HEADER_BYTES..len).step_by(READ_CHUNK) {
-        let chunk = &mut buffer[..zeros.len().min((len - start) as usize)];
+        let chunk_len = zeros.len().min((len - start) as usize);
+        let chunk = &mut buffer[..chunk_len];
         disk::read_around_errors(segment.file.as_ref(), chunk, start)
             .map_err(io_at(&segment.path, "read"))?;
         if *chunk == zeros[..chunk.len()] {
@@ -197,5 +200,6 @@ pub(crate) fn next_sync_marker(
             return Ok(Some(start + at as u64));
         }
     }
+
     Ok(None)
 }

@@ -59,13 +59,15 @@ pub fn inspect(
     let mut names = disk.read_dir(dir).map_err(io_at(dir, "list"))?;
     names.retain(|name| name.ends_with(".wal"));
     names.sort_unstable();
+
     let mut crc = 0;
-    for (n, name) in names.iter().enumerate() {
+    for (position, name) in names.iter().enumerate() {
         let path = dir.join(name);
         let file = disk.open(&path, OpenOptions::read()).map_err(io_at(&path, "open"))?;
         let len = file.len().map_err(io_at(&path, "stat"))?;
-        let mut segment =
-            Segment { file: &*file, name, len, offset: 0, is_last: n + 1 == names.len() };
+        let is_last = position + 1 == names.len();
+        let mut segment = Segment { file: &*file, name, len, offset: 0, is_last };
+
         loop {
             match segment.next(&mut crc).map_err(io_at(&path, "read"))? {
                 Step::Record(record) => visit(record),
@@ -74,6 +76,7 @@ pub fn inspect(
             }
         }
     }
+
     Ok(WalEnd::Clean)
 }
 
@@ -98,30 +101,29 @@ impl Segment<'_> {
 
     fn next(&mut self, crc: &mut u32) -> std::io::Result<Step> {
         let remaining = self.len - self.offset;
-        let mut word = [0; 8];
         if remaining == 0 {
             return Ok(Step::End);
         }
         if remaining < FRAME_HEADER_BYTES {
-            return Ok(Step::Stop(WalEnd::Truncated(format!(
-                "unexpected EOF: {}",
-                self.location()
-            ))));
+            let message = format!("unexpected EOF: {}", self.location());
+            return Ok(Step::Stop(WalEnd::Truncated(message)));
         }
+
+        let mut word = [0; 8];
         self.file.read_exact_at(&mut word, self.offset)?;
         let word = u64::from_le_bytes(word);
         if word == 0 {
             return Ok(Step::End);
         }
+
         let (size, padding, _) = decode_frame_header(word);
-        if size.saturating_add(padding) > remaining - FRAME_HEADER_BYTES || size > RECORD_BYTES_MAX
-        {
+        let exceeds_file = size.saturating_add(padding) > remaining - FRAME_HEADER_BYTES;
+        if exceeds_file || size > RECORD_BYTES_MAX {
             let prefix = "unexpected EOF: [wal] max entry size limit exceeded: a record of";
-            return Ok(Step::Stop(WalEnd::Truncated(format!(
-                "{prefix} {size} bytes {}",
-                self.location()
-            ))));
+            let message = format!("{prefix} {size} bytes {}", self.location());
+            return Ok(Step::Stop(WalEnd::Truncated(message)));
         }
+
         // The size is at most 512 MiB, so it fits in `usize`.
         let mut payload = vec![0; (size + padding) as usize];
         self.file.read_exact_at(&mut payload, self.offset + FRAME_HEADER_BYTES)?;
@@ -129,23 +131,31 @@ impl Segment<'_> {
     }
 
     fn record(&mut self, payload: &[u8], size: usize, crc: &mut u32) -> Step {
-        let torn = self.is_last && has_zero_sector(payload, self.offset + FRAME_HEADER_BYTES);
+        let may_be_torn =
+            self.is_last && has_zero_sector(payload, self.offset + FRAME_HEADER_BYTES);
         let truncated =
             |location: String| Step::Stop(WalEnd::Truncated(format!("unexpected EOF: {location}")));
+
         let record = match walpb::Record::decode(&payload[..size]) {
             Ok(record) => record,
-            Err(_) if torn => return truncated(self.location()),
+            Err(_) if may_be_torn => return truncated(self.location()),
             Err(e) => return Step::Stop(WalEnd::Unreadable(format!("{e}: {}", self.location()))),
         };
         let stored = record.crc();
-        let (kind, data) = (record.r#type(), record.data.unwrap_or_default());
-        let crc_valid = kind == 4 || crc32c::crc32c_append(*crc, &data) == stored;
-        if !crc_valid && torn {
+        let kind = record.r#type();
+        let data = record.data.unwrap_or_default();
+
+        let is_crc_record = kind == 4;
+        let crc_valid = is_crc_record || crc32c::crc32c_append(*crc, &data) == stored;
+        if !crc_valid && may_be_torn {
             return truncated(self.location());
         }
+
         // Like Go etcd, continue with the computed CRC after a mismatch, not with the stored one.
-        *crc = if kind == 4 { stored } else { crc32c::crc32c_append(*crc, &data) };
-        let (file, offset) = (self.name.to_owned(), self.offset);
+        *crc = if is_crc_record { stored } else { crc32c::crc32c_append(*crc, &data) };
+
+        let file = self.name.to_owned();
+        let offset = self.offset;
         match decode_content(kind, stored, data) {
             Ok(content) => {
                 self.offset += FRAME_HEADER_BYTES + payload.len() as u64;

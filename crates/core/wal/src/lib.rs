@@ -68,11 +68,11 @@ impl WalSnapshot {
     }
 
     fn decode(bytes: Bytes) -> Result<WalSnapshot, Malformed> {
-        let s = walpb::Snapshot::decode(bytes)?;
+        let snapshot = walpb::Snapshot::decode(bytes)?;
         Ok(WalSnapshot {
-            index: LogIndex(s.index()),
-            term: Term(s.term()),
-            conf_state: s.conf_state.map(ConfState::from_pb),
+            index: LogIndex(snapshot.index()),
+            term: Term(snapshot.term()),
+            conf_state: snapshot.conf_state.map(ConfState::from_pb),
         })
     }
 }

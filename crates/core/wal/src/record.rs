@@ -84,6 +84,9 @@ impl Encoder {
                 limit: RECORD_BYTES_MAX - 128,
             });
         }
+
+        // Encode the protobuf fields that precede the payload: type (key 0x08), term (0x10), index
+        // (0x18), and the key (0x22) and length of the data.
         let mut head = std::mem::take(&mut self.scratch);
         head.clear();
         if entry.kind != EntryKind::Normal {
@@ -98,14 +101,18 @@ impl Encoder {
             head.push(0x22);
             encode_varint(entry.data.len() as u64, &mut head);
         }
-        self.crc = crc32c::crc32c_append(crc32c::crc32c_append(self.crc, &head), &entry.data);
+
+        self.crc = crc32c::crc32c_append(self.crc, &head);
+        self.crc = crc32c::crc32c_append(self.crc, &entry.data);
         self.frame(Kind::Entry, Some((&head, &entry.data)));
+
         self.scratch = head;
         Ok(())
     }
 
     fn frame(&mut self, kind: Kind, data: Option<(&[u8], &[u8])>) {
         let start = self.begin_frame(kind);
+
         if let Some((head, body)) = data {
             let out = &mut self.buffer;
             out.push(0x1a);
@@ -113,6 +120,7 @@ impl Encoder {
             out.extend_from_slice(head);
             out.extend_from_slice(body);
         }
+
         self.end_frame(start);
     }
 
@@ -132,6 +140,7 @@ impl Encoder {
         let size = (out.len() - start) as u64 - FRAME_HEADER_BYTES;
         let padding = padding(size);
         out.resize(out.len() + padding as usize, 0);
+
         let flag = if padding == 0 { 0 } else { (0x80 | padding) << 56 };
         out[start..start + 8].copy_from_slice(&(size | flag).to_le_bytes());
     }
@@ -222,20 +231,23 @@ impl<'a> Reader<'a> {
 
     /// Reads the next record and updates the running `crc`.
     pub(crate) fn next(&mut self, crc: &mut u32) -> Result<Step, WalError> {
-        let at = self.offset;
-        let remaining = self.len - at;
+        let frame_offset = self.offset;
+        let remaining = self.len - frame_offset;
         if remaining == 0 {
             return Ok(Step::End);
         }
         if remaining < FRAME_HEADER_BYTES {
             return self.unexpected_eof("the segment ends inside a length field");
         }
+
+        // A length field of zero marks the start of the segment's unused space.
         let mut word = [0; 8];
-        word.copy_from_slice(self.bytes(at, 8)?);
+        word.copy_from_slice(self.bytes(frame_offset, 8)?);
         let word = u64::from_le_bytes(word);
         if word == 0 {
             return Ok(Step::End);
         }
+
         let (size, padding, well_formed) = decode_frame_header(word);
         if size > RECORD_BYTES_MAX {
             return Err(self.corrupt(format!(
@@ -248,17 +260,17 @@ impl<'a> Reader<'a> {
         if size + padding > remaining - FRAME_HEADER_BYTES {
             return self.unexpected_eof("the record extends past the end of the file");
         }
+
         // Only the last segment can end in a record that a crash left partially written.
-        let torn_possible = self.last_segment;
-        let payload = self.bytes(at + FRAME_HEADER_BYTES, (size + padding) as usize)?;
+        let may_be_torn = self.last_segment;
+        let payload_offset = frame_offset + FRAME_HEADER_BYTES;
+        let payload = self.bytes(payload_offset, (size + padding) as usize)?;
         match parse(&payload[..size as usize], crc) {
             Ok((kind, data)) => {
-                self.offset = at + FRAME_HEADER_BYTES + size + padding;
+                self.offset = payload_offset + size + padding;
                 Ok(Step::Record(kind, data))
             }
-            Err(_) if torn_possible && has_zero_sector(payload, at + FRAME_HEADER_BYTES) => {
-                Ok(Step::Torn)
-            }
+            Err(_) if may_be_torn && has_zero_sector(payload, payload_offset) => Ok(Step::Torn),
             Err(reason) => Err(self.corrupt(reason)),
         }
     }
@@ -274,19 +286,21 @@ impl<'a> Reader<'a> {
     /// Returns `n` bytes at offset `at`, refilling the buffer if needed. The caller must check that
     /// the file is long enough.
     fn bytes(&mut self, at: u64, n: usize) -> Result<&[u8], WalError> {
-        let inside =
-            at >= self.chunk_at && at + n as u64 <= self.chunk_at + self.chunk.len() as u64;
-        if !inside {
-            let want = n.max(READ_CHUNK).min((self.len - at) as usize);
+        let chunk_end = self.chunk_at + self.chunk.len() as u64;
+        let is_buffered = at >= self.chunk_at && at + n as u64 <= chunk_end;
+        if !is_buffered {
+            let chunk_len = n.max(READ_CHUNK).min((self.len - at) as usize);
             self.chunk.clear();
-            self.chunk.resize(want, 0);
+            self.chunk.resize(chunk_len, 0);
             self.chunk_at = at;
+
             let result = match self.skips_bad_sectors {
                 true => disk::read_around_errors(self.file, &mut self.chunk, at),
                 false => self.file.read_exact_at(&mut self.chunk, at),
             };
             result.map_err(io_at(&self.path, "read"))?;
         }
+
         let start = (at - self.chunk_at) as usize;
         Ok(&self.chunk[start..start + n])
     }
@@ -295,9 +309,13 @@ impl<'a> Reader<'a> {
 /// Decodes a frame's length field into the record size, the padding, and whether the field is well
 /// formed.
 pub(crate) fn decode_frame_header(word: u64) -> (u64, u64, bool) {
-    let (size, top) = (word & !(0xff << 56), word >> 56);
+    let size = word & !(0xff << 56);
+    let top_byte = word >> 56;
+
     let padding = padding(size);
-    (size, padding, top == if padding == 0 { 0 } else { 0x80 | padding })
+    let expected_top_byte = if padding == 0 { 0 } else { 0x80 | padding };
+
+    (size, padding, top_byte == expected_top_byte)
 }
 
 /// A record whose checksum has not been verified, because the running CRC before it is unknown.
@@ -315,12 +333,14 @@ impl UnverifiedRecord {
         if size == 0 || !well_formed || size + padding > rest.len() as u64 {
             return None;
         }
+
         let record = walpb::Record::decode(&rest[..size as usize]).ok()?;
-        let (kind, crc) = (Kind::from_number(record.r#type())?, record.crc());
-        Some((
-            UnverifiedRecord { kind, data: record.data.unwrap_or_default(), crc },
-            (FRAME_HEADER_BYTES + size + padding) as usize,
-        ))
+        let kind = Kind::from_number(record.r#type())?;
+        let crc = record.crc();
+        let data = record.data.unwrap_or_default();
+
+        let frame_size = (FRAME_HEADER_BYTES + size + padding) as usize;
+        Some((UnverifiedRecord { kind, data, crc }, frame_size))
     }
 
     pub(crate) fn follows(&self, prev: &UnverifiedRecord) -> bool {
@@ -333,20 +353,26 @@ fn parse(bytes: &[u8], crc: &mut u32) -> Result<(Kind, Bytes), String> {
     let record = walpb::Record::decode(bytes).map_err(|e| format!("cannot decode record: {e}"))?;
     let kind = Kind::from_number(record.r#type())
         .ok_or_else(|| format!("unknown record type {}", record.r#type()))?;
-    let (stored, data) = (record.crc(), record.data.unwrap_or_default());
+    let stored = record.crc();
+    let data = record.data.unwrap_or_default();
+
     if kind == Kind::Crc {
         // A segment's CRC record must equal the running CRC of the earlier segments. Skip the
         // comparison if that is still 0, which means that reading started at this segment.
-        if *crc != 0 && *crc != stored || !data.is_empty() {
+        let is_mismatch = *crc != 0 && *crc != stored;
+        if is_mismatch || !data.is_empty() {
             return Err(format!("crc mismatch: running crc {:08x}, stored {stored:08x}", *crc));
         }
+
         *crc = stored;
         return Ok((kind, data));
     }
+
     let computed = crc32c::crc32c_append(*crc, &data);
     if computed != stored {
         return Err(format!("crc mismatch: computed {computed:08x}, stored {stored:08x}"));
     }
+
     *crc = computed;
     Ok((kind, data))
 }
@@ -354,8 +380,9 @@ fn parse(bytes: &[u8], crc: &mut u32) -> Result<(Kind, Bytes), String> {
 /// Returns whether the payload, which starts at file offset `at`, is all zeros within any disk
 /// sector. Go etcd detects torn writes the same way.
 pub(crate) fn has_zero_sector(payload: &[u8], at: u64) -> bool {
-    let first = ((SECTOR - at % SECTOR) as usize).min(payload.len());
-    let (head, rest) = payload.split_at(first);
-    let zero = |chunk: &[u8]| !chunk.is_empty() && chunk.iter().all(|b| *b == 0);
-    zero(head) || rest.chunks(SECTOR as usize).any(zero)
+    let head_len = ((SECTOR - at % SECTOR) as usize).min(payload.len());
+    let (head, rest) = payload.split_at(head_len);
+
+    let is_zero = |chunk: &[u8]| !chunk.is_empty() && chunk.iter().all(|b| *b == 0);
+    is_zero(head) || rest.chunks(SECTOR as usize).any(is_zero)
 }

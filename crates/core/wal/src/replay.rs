@@ -64,14 +64,17 @@ pub(crate) fn scan(
     visit: &mut dyn FnMut(Location<'_>, Kind, Bytes) -> Result<(), WalError>,
 ) -> Result<End, WalError> {
     let mut end = End { offset: 0, crc: 0, torn: false };
-    for (i, s) in segments.iter().enumerate() {
-        Location { path: &s.path, offset: 0 }.check_counter("sequence number", s.name.seq)?;
-        let mut reader = Reader::new(&s.path, s.file.as_ref(), i + 1 == segments.len())?;
+    for (position, segment) in segments.iter().enumerate() {
+        let path = &segment.path;
+        Location { path, offset: 0 }.check_counter("sequence number", segment.name.seq)?;
+
+        let is_last = position + 1 == segments.len();
+        let mut reader = Reader::new(path, segment.file.as_ref(), is_last)?;
         loop {
             let offset = reader.offset();
             match reader.next(&mut end.crc)? {
                 Step::Record(Kind::Crc, _) => {}
-                Step::Record(kind, data) => visit(Location { path: &s.path, offset }, kind, data)?,
+                Step::Record(kind, data) => visit(Location { path, offset }, kind, data)?,
                 Step::End => break,
                 Step::Torn => {
                     end.torn = true;
@@ -79,8 +82,10 @@ pub(crate) fn scan(
                 }
             }
         }
+
         end.offset = reader.offset();
     }
+
     Ok(end)
 }
 
@@ -96,6 +101,7 @@ pub(crate) fn torn_record(segments: &[Segment], end: End) -> Result<Option<TornR
     if !end.torn {
         return Ok(None);
     }
+
     let tail = segments.last().expect("list_from returns at least one segment");
     let commit = max_commit_after(tail, end.offset)?;
     Ok(Some(TornRecord { path: tail.path.clone(), offset: end.offset, commit }))
@@ -108,25 +114,31 @@ fn max_commit_after(tail: &Segment, offset: u64) -> Result<LogIndex, WalError> {
     let len = tail.file.len().map_err(io_at(&tail.path, "stat"))?;
     let mut bytes = vec![0; (len - offset).min(TORN_SCAN_BYTES_MAX) as usize];
     tail.file.read_exact_at(&mut bytes, offset).map_err(io_at(&tail.path, "read"))?;
-    let (mut commit, mut at) = (LogIndex(0), FRAME_HEADER_BYTES as usize);
-    while let Some(rest) = bytes.get(at..).filter(|rest| !rest.is_empty()) {
-        let (chained, end) = chain_at(rest);
+
+    let mut commit = LogIndex(0);
+    let mut position = FRAME_HEADER_BYTES as usize;
+    while position < bytes.len() {
+        let (chained, chain_bytes) = chain_at(&bytes[position..]);
+
         // Skip the first record, because its checksum cannot be verified without its predecessor.
         let states = chained.iter().skip(1).filter(|record| record.kind == Kind::State);
         let commits = states
             .filter_map(|record| HardState::decode(record.data.clone()).ok())
             .map(|state| state.commit);
         commit = commits.fold(commit, LogIndex::max);
+
         // Frames are aligned to eight bytes.
-        at += end.max(FRAME_HEADER_BYTES as usize);
+        position += chain_bytes.max(FRAME_HEADER_BYTES as usize);
     }
+
     Ok(commit)
 }
 
 /// Returns the run of records with consistent CRCs at the start of `bytes`, and its length in
 /// bytes. A run of fewer than two records is returned as empty.
 fn chain_at(bytes: &[u8]) -> (Vec<UnverifiedRecord>, usize) {
-    let (mut chain, mut end) = (Vec::<UnverifiedRecord>::new(), 0);
+    let mut chain = Vec::<UnverifiedRecord>::new();
+    let mut end = 0;
     while let Some((record, size)) = UnverifiedRecord::parse(&bytes[end..]) {
         if chain.last().is_some_and(|before| !record.follows(before)) {
             break;
@@ -134,6 +146,7 @@ fn chain_at(bytes: &[u8]) -> (Vec<UnverifiedRecord>, usize) {
         chain.push(record);
         end += size;
     }
+
     if chain.len() < 2 { (Vec::new(), 0) } else { (chain, end) }
 }
 
@@ -153,12 +166,11 @@ pub(crate) struct Collector<'a> {
 
 impl<'a> Collector<'a> {
     pub(crate) fn new(start: &'a WalSnapshot) -> Collector<'a> {
-        let (hard_state, entries) = (HardState::default(), Vec::new());
         Collector {
             start,
             metadata: None,
-            hard_state,
-            entries,
+            hard_state: HardState::default(),
+            entries: Vec::new(),
             replaced: None,
             matched: false,
             last_index: start.index,
@@ -174,14 +186,17 @@ impl<'a> Collector<'a> {
         match kind {
             Kind::Metadata => self.metadata(location, data),
             Kind::Entry => {
-                self.entry(location, Entry::decode(data).map_err(|e| location.corrupt(&e))?)
+                let entry = Entry::decode(data).map_err(|e| location.corrupt(&e))?;
+                self.entry(location, entry)
             }
             Kind::State => {
                 self.hard_state = decode_state(location, data)?;
                 Ok(())
             }
-            Kind::Snapshot => self
-                .snapshot(location, &WalSnapshot::decode(data).map_err(|e| location.corrupt(&e))?),
+            Kind::Snapshot => {
+                let snapshot = WalSnapshot::decode(data).map_err(|e| location.corrupt(&e))?;
+                self.snapshot(location, &snapshot)
+            }
             Kind::Crc => Ok(()),
         }
     }
@@ -193,6 +208,7 @@ impl<'a> Collector<'a> {
                 offset: location.offset,
             });
         }
+
         self.metadata = Some(data);
         Ok(())
     }
@@ -207,17 +223,23 @@ impl<'a> Collector<'a> {
     fn entry(&mut self, location: &Location<'_>, entry: Entry) -> Result<(), WalError> {
         location.check_counter("entry index", entry.index.0)?;
         self.last_index = entry.index;
-        let (start, index) = (self.start, entry.index);
+
+        let start = self.start;
+        let index = entry.index;
         let term_conflicts =
             index == start.index && start.term > Term(0) && entry.term != start.term;
         let is_older = index > start.index && entry.term < start.term;
         let follows_replaced = self.replaced.is_some_and(|last| last + 1 == index);
-        self.replaced = Some(index).filter(|_| term_conflicts || is_older || follows_replaced);
+        let is_stale = term_conflicts || is_older || follows_replaced;
+        self.replaced = is_stale.then_some(index);
+
         let Some(position) = index.offset_from(start.index.saturating_add(1)) else {
+            // An entry at or before the snapshot overwrites all entries after the snapshot.
             self.entries.clear();
             return Ok(());
         };
-        if self.replaced.is_none() && position > self.entries.len() as u64 {
+
+        if !is_stale && position > self.entries.len() as u64 {
             let expected = start.index + self.entries.len() as u64 + 1;
             let reason = format!("found entry {index}, but entry {expected} is missing");
             return Err(WalError::Gap {
@@ -226,30 +248,32 @@ impl<'a> Collector<'a> {
                 reason,
             });
         }
+
         self.entries.truncate(usize::try_from(position).unwrap_or(usize::MAX));
-        if self.replaced.is_none() {
+        if !is_stale {
             self.entries.push(entry);
         }
+
         Ok(())
     }
 
     fn snapshot(&mut self, location: &Location<'_>, s: &WalSnapshot) -> Result<(), WalError> {
         location.check_counter("snapshot index", s.index.0)?;
         self.last_index = self.last_index.max(s.index);
+
         if s.index != self.start.index {
             return Ok(());
         }
         if s.term != self.start.term {
-            let (path, offset, expected_term) =
-                (location.path.to_path_buf(), location.offset, self.start.term);
             return Err(WalError::SnapshotMismatch {
-                path,
-                offset,
+                path: location.path.to_path_buf(),
+                offset: location.offset,
                 index: s.index,
                 term: s.term,
-                expected_term,
+                expected_term: self.start.term,
             });
         }
+
         self.matched = true;
         // A snapshot record after stale entries came from the leader. Later entries follow the
         // snapshot and are valid.
@@ -259,12 +283,17 @@ impl<'a> Collector<'a> {
 
     pub(crate) fn finish(self, dir: &Path) -> Result<Replay, WalError> {
         if !self.matched {
-            let (index, term) = (self.start.index, self.start.term);
-            return Err(WalError::SnapshotNotFound { dir: dir.to_path_buf(), index, term });
+            return Err(WalError::SnapshotNotFound {
+                dir: dir.to_path_buf(),
+                index: self.start.index,
+                term: self.start.term,
+            });
         }
+
         let reason = "the WAL has no metadata record";
         let metadata =
             self.metadata.ok_or(WalError::NotFound { dir: dir.to_path_buf(), reason })?;
+
         Ok(Replay { metadata, hard_state: self.hard_state, entries: self.entries })
     }
 }
@@ -276,6 +305,7 @@ pub(crate) fn decode_state(location: &Location<'_>, data: Bytes) -> Result<HardS
     if state.encode() != data {
         return Err(WalError::corrupt(location.path, location.offset, "invalid HardState record"));
     }
+
     location.check_counter("term", state.term.0)?;
     Ok(state)
 }
@@ -291,9 +321,12 @@ pub(crate) fn read_only(
     let segments: Result<Vec<_>, _> =
         names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
     let segments = segments?;
+
     let mut collector = Collector::new(at);
     let end = scan(&segments, &mut |location, kind, data| collector.visit(&location, kind, data))?;
-    Ok((collector.finish(dir)?, segments, end))
+
+    let replay = collector.finish(dir)?;
+    Ok((replay, segments, end))
 }
 
 /// Reads the metadata, the last `HardState` and the entries in `first..end` without modifying or
@@ -311,6 +344,7 @@ pub fn read_between(
     let names = segment::list_from(disk.as_ref(), dir, before.index)?;
     let segments: Result<Vec<_>, _> =
         names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
+
     let mut collector = Collector::new(&before);
     collector.matched = true;
     scan(&segments?, &mut |location, kind, data| match kind {
@@ -318,13 +352,13 @@ pub fn read_between(
         Kind::Entry => {
             let entry = Entry::decode(data.clone()).map_err(|e| location.corrupt(&e))?;
             if end.is_some_and(|end| entry.index >= end) {
-                Ok(())
-            } else {
-                collector.visit(&location, kind, data)
+                return Ok(());
             }
+            collector.visit(&location, kind, data)
         }
         _ => collector.visit(&location, kind, data),
     })?;
+
     collector.finish(dir)
 }
 
@@ -333,6 +367,7 @@ pub fn exists(disk: &SharedDisk, dir: &Path) -> Result<bool, WalError> {
     if !disk.exists(dir).map_err(io_at(dir, "stat"))? {
         return Ok(false);
     }
+
     Ok(!segment::list(disk.as_ref(), dir)?.is_empty())
 }
 
@@ -344,11 +379,14 @@ pub fn valid_snapshots(disk: &SharedDisk, dir: &Path) -> Result<Vec<WalSnapshot>
     segment::check_sequence(dir, &names)?;
     let segments: Result<Vec<_>, _> =
         names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
-    let (mut snapshots, mut commit) = (Vec::new(), LogIndex(0));
+
+    let mut snapshots = Vec::new();
+    let mut commit = LogIndex(0);
     scan(&segments?, &mut |location, kind, data| {
         match kind {
             Kind::Snapshot => {
-                snapshots.push(WalSnapshot::decode(data).map_err(|e| location.corrupt(&e))?)
+                let snapshot = WalSnapshot::decode(data).map_err(|e| location.corrupt(&e))?;
+                snapshots.push(snapshot);
             }
             Kind::State => commit = decode_state(&location, data)?.commit,
             // If the member crashed between recording a leader's snapshot and the `HardState` that
@@ -362,6 +400,7 @@ pub fn valid_snapshots(disk: &SharedDisk, dir: &Path) -> Result<Vec<WalSnapshot>
         }
         Ok(())
     })?;
+
     snapshots.retain(|s| s.index <= commit);
     Ok(snapshots)
 }

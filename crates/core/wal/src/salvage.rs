@@ -50,8 +50,10 @@ pub fn salvage(disk: &SharedDisk, dir: &Path, base: LogPosition) -> Result<Salva
 
     let mut scan = Scan::new(base, watermark);
     for (position, segment) in segments.iter().enumerate() {
-        scan.read_segment(segment, position + 1 == segments.len())?;
+        let is_last = position + 1 == segments.len();
+        scan.read_segment(segment, is_last)?;
     }
+
     Ok(scan.finish(segments))
 }
 
@@ -112,9 +114,13 @@ impl Scan {
             let location = Location { path: &segment.path, offset: reader.offset() };
             let is_garbled = match reader.next(&mut crc) {
                 Ok(Step::Record(kind, data)) => {
-                    if location.offset == 0 && self.previous != Some((crc, seq.wrapping_sub(1))) {
+                    // Records are missing unless a segment continues the CRC and the sequence
+                    // number of the previous one.
+                    let is_first_record = location.offset == 0;
+                    if is_first_record && self.previous != Some((crc, seq.wrapping_sub(1))) {
                         self.on_hole(seq, 0);
                     }
+
                     match self.visit(&location, kind, data) {
                         Ok(()) => continue,
                         Err(WalError::Corrupt { .. }) => true,
@@ -126,6 +132,7 @@ impl Scan {
                 Err(e) => return Err(e),
             };
 
+            // A later sync marker proves that the bytes before it were synced, so they are a hole.
             let marker = match self.watermark {
                 Some(watermark) => next_sync_marker(segment, location.offset, watermark.tag)?,
                 None => None,
@@ -138,9 +145,11 @@ impl Scan {
             }
 
             // In an earlier segment, the next one's CRC reveals whether records are missing.
-            if is_garbled || is_last && self.is_synced(seq, location.offset) {
+            let is_cut_short = is_last && self.is_synced(seq, location.offset);
+            if is_garbled || is_cut_short {
                 self.on_hole(seq, location.offset);
             }
+
             self.previous = Some((crc, seq));
             return Ok(());
         }
@@ -164,7 +173,8 @@ impl Scan {
         match kind {
             Kind::Crc => {}
             Kind::Metadata => {
-                if self.metadata.get_or_insert(data.clone()) != &data {
+                let first_seen = self.metadata.get_or_insert(data.clone());
+                if *first_seen != data {
                     let path = location.path.to_path_buf();
                     return Err(WalError::MetadataConflict { path, offset: location.offset });
                 }
@@ -182,15 +192,19 @@ impl Scan {
                 self.on_snapshot(snapshot.position());
             }
         }
+
         Ok(())
     }
 
     fn on_hard_state(&mut self, state: HardState) {
         self.hard_state = state;
         self.is_hard_state_current = true;
+
         if self.is_attached {
-            self.commit = self.commit.max(state.commit.min(self.last().index));
+            let recovered_commit = state.commit.min(self.last().index);
+            self.commit = self.commit.max(recovered_commit);
         }
+
         if let Some((first, last)) = self.latest_run
             && (first..=last.index).contains(&state.commit)
         {
@@ -201,8 +215,9 @@ impl Scan {
     fn on_entry(&mut self, entry: Entry) {
         self.highest = self.highest.max(entry.position());
         self.is_end_hidden = false;
+
         let first = match self.latest_run {
-            Some((first, last)) if (last.term, last.index + 1) == (entry.term, entry.index) => {
+            Some((first, last)) if last.term == entry.term && last.index + 1 == entry.index => {
                 first
             }
             _ => entry.index,
@@ -223,9 +238,11 @@ impl Scan {
             Some(term) => term == entry.term,
             None => false,
         };
+
         if self.is_attached {
             self.commit = self.commit.min(entry.index - 1);
-            self.entries.truncate((entry.index - self.base.index - 1) as usize);
+            let kept = (entry.index - self.base.index - 1) as usize;
+            self.entries.truncate(kept);
             self.entries.push(entry);
         }
     }
@@ -244,6 +261,7 @@ impl Scan {
             // The leader has replaced the log.
             self.is_attached = false;
         }
+
         if snapshot.index == LogIndex(0) {
             // This record begins the WAL, so nothing before it is missing.
             self.is_hard_state_current = true;
@@ -267,8 +285,9 @@ impl Scan {
         let synced_last = self.watermark.map(|watermark| watermark.last).unwrap_or_default();
         let synced_term = self.watermark.map(|watermark| watermark.term).unwrap_or_default();
         let former_last = self.highest.max(synced_last);
-        let term = self.hard_state.term.max(synced_term).max(former_last.term).max(self.base.term);
 
+        // A vote is valid only in the term in which it was cast.
+        let term = self.hard_state.term.max(synced_term).max(former_last.term).max(self.base.term);
         let vote = if term == self.hard_state.term { self.hard_state.vote } else { MemberId::NONE };
 
         Salvage {

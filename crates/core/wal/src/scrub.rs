@@ -44,6 +44,7 @@ pub fn scrub(
     let Some(name) = names.iter().find(|name| name.seq >= cursor.seq) else {
         return Ok(ScrubOutcome::Done);
     };
+
     let cursor = match name.seq == cursor.seq {
         true => cursor,
         false => ScrubCursor { seq: name.seq, ..ScrubCursor::default() },

@@ -30,8 +30,11 @@ impl SegmentName {
 
 /// Parses exactly 16 hexadecimal digits.
 pub(crate) fn hex16(text: &str) -> Option<u64> {
-    let digits = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
-    digits.then(|| u64::from_str_radix(text, 16).ok())?
+    let is_hex16 = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
+    if !is_hex16 {
+        return None;
+    }
+    u64::from_str_radix(text, 16).ok()
 }
 
 /// An open WAL segment. Dropping it releases its lock, if any.
@@ -69,23 +72,25 @@ pub(crate) fn list_from(
             reason: "no WAL segment in the directory",
         });
     }
+
     let reason = "no segment covers the start index";
     let first = names.iter().rposition(|n| n.index <= index);
     let first = first.ok_or(WalError::NotFound { dir: dir.to_path_buf(), reason })?;
     names.drain(..first);
+
     check_sequence(dir, &names)?;
     Ok(names)
 }
 
 /// Checks that the segments have consecutive sequence numbers.
 pub(crate) fn check_sequence(dir: &Path, names: &[SegmentName]) -> Result<(), WalError> {
-    for pair in names.windows(2) {
-        if pair[0].seq.checked_add(1) != Some(pair[1].seq) {
-            let reason =
-                format!("segment {:016x} follows segment {:016x}", pair[1].seq, pair[0].seq);
-            return Err(WalError::Gap { path: pair[1].path(dir), offset: 0, reason });
+    for (previous, next) in names.iter().zip(names.iter().skip(1)) {
+        if previous.seq.checked_add(1) != Some(next.seq) {
+            let reason = format!("segment {:016x} follows segment {:016x}", next.seq, previous.seq);
+            return Err(WalError::Gap { path: next.path(dir), offset: 0, reason });
         }
     }
+
     Ok(())
 }
 
@@ -113,8 +118,9 @@ pub(crate) fn open_locked(
 }
 
 pub(crate) fn lock(path: &Path, file: &dyn File) -> Result<(), WalError> {
-    match file.try_lock(LockKind::OfdExclusive).map_err(io_at(path, "lock"))? {
-        true => Ok(()),
-        false => Err(WalError::Locked { path: path.to_path_buf() }),
+    let is_acquired = file.try_lock(LockKind::OfdExclusive).map_err(io_at(path, "lock"))?;
+    if !is_acquired {
+        return Err(WalError::Locked { path: path.to_path_buf() });
     }
+    Ok(())
 }

@@ -38,11 +38,15 @@ impl Snapshotter {
         if snapshot.is_empty() {
             return Ok(());
         }
+
         let data = Bytes::from(snapshot.encode());
         let crc = crc32c::crc32c(&data);
         let bytes = snappb::Snapshot { crc: Some(crc), data: Some(data) }.encode_to_vec();
+
         let name = format!("{:016x}-{:016x}.snap", snapshot.metadata.term, snapshot.metadata.index);
-        let (path, temporary) = (self.dir.join(&name), self.dir.join(format!("tmp.{name}")));
+        let path = self.dir.join(&name);
+        let temporary = self.dir.join(format!("tmp.{name}"));
+
         let options = OpenOptions::create().mode(FILE_MODE);
         let file = self.disk.open(&temporary, options).map_err(io_at(&temporary, "create"))?;
         file.set_len(0).map_err(io_at(&temporary, "truncate"))?;
@@ -50,8 +54,12 @@ impl Snapshotter {
         if !failpoint::mutant!("snapSyncSkipped") {
             file.sync_all().map_err(io_at(&temporary, "sync"))?;
         }
+
         self.disk.rename(&temporary, &path).map_err(io_at(&path, "rename to"))?;
-        if failpoint::mutant!("snapNameSyncSkipped") { Ok(()) } else { self.sync_dir() }
+        if !failpoint::mutant!("snapNameSyncSkipped") {
+            self.sync_dir()?;
+        }
+        Ok(())
     }
 
     /// Reads and verifies the `.snap` file with the given name.
@@ -59,16 +67,20 @@ impl Snapshotter {
         let path = self.dir.join(name);
         let bytes = self.disk.read(&path, SNAP_BYTES_MAX).map_err(io_at(&path, "read"))?;
         let broken = |reason: String| WalError::corrupt(&path, 0, reason);
+
         let wrapped =
             snappb::Snapshot::decode(bytes.as_slice()).map_err(|e| broken(e.to_string()))?;
-        let (crc, data) = (wrapped.crc(), wrapped.data.unwrap_or_default());
+        let crc = wrapped.crc();
+        let data = wrapped.data.unwrap_or_default();
         if data.is_empty() || crc == 0 {
             return Err(broken("empty snapshot".to_owned()));
         }
+
         let computed = crc32c::crc32c(&data);
         if crc != computed {
             return Err(broken(format!("crc mismatch: computed {computed:08x}, stored {crc:08x}")));
         }
+
         Snapshot::decode(data).map_err(|e| broken(e.to_string()))
     }
 
@@ -85,10 +97,11 @@ impl Snapshotter {
     pub fn newest_available(&self, recorded: &[WalSnapshot]) -> Result<Option<Snapshot>, WalError> {
         for name in self.list()? {
             match self.load(&name) {
-                Ok(s) => {
-                    let position = (s.metadata.term, s.metadata.index);
-                    if recorded.iter().any(|r| (r.term, r.index) == position) {
-                        return Ok(Some(s));
+                Ok(snapshot) => {
+                    let position = (snapshot.metadata.term, snapshot.metadata.index);
+                    let is_recorded = recorded.iter().any(|r| (r.term, r.index) == position);
+                    if is_recorded {
+                        return Ok(Some(snapshot));
                     }
                 }
                 Err(WalError::Corrupt { path, reason, .. }) => {
@@ -97,6 +110,7 @@ impl Snapshotter {
                 Err(e) => return Err(e),
             }
         }
+
         Ok(None)
     }
 
@@ -108,16 +122,19 @@ impl Snapshotter {
     /// record.
     pub fn purge(&self, max: usize, applied: LogIndex, recorded: LogIndex) -> Result<(), WalError> {
         let names = self.names()?;
+
         let snaps: Vec<&String> = names.iter().filter(|n| is_snap(n)).collect();
         let surplus = if max == 0 { 0 } else { snaps.len().saturating_sub(max) };
         let older = snaps[..surplus]
             .iter()
             .copied()
             .filter(|n| snap_index(n).is_some_and(|index| index < recorded));
+
         let db_snapshots =
             names.iter().filter(|n| db_snapshot_index(n).is_some_and(|index| index <= applied));
-        let all: Vec<&String> = older.chain(db_snapshots).collect();
-        self.remove(&all, "purged")
+
+        let obsolete: Vec<&String> = older.chain(db_snapshots).collect();
+        self.remove(&obsolete, "purged")
     }
 
     /// Deletes temporary files left by an interrupted snapshot save, snapshot transfer or defrag.
@@ -130,6 +147,7 @@ impl Snapshotter {
                 db_snapshot_index(name).is_some_and(|index| Some(index) != keep_index);
             is_unwanted || name.starts_with("tmp") || name.starts_with("db.tmp")
         };
+
         let leftovers: Vec<&String> = names.iter().filter(is_leftover).collect();
         self.remove(&leftovers, "deleted orphaned file")
     }
@@ -145,6 +163,7 @@ impl Snapshotter {
             self.disk.remove_file(&path).map_err(io_at(&path, "remove"))?;
             tracing::info!(path = %path.display(), "{message}");
         }
+
         if names.is_empty() { Ok(()) } else { self.sync_dir() }
     }
 
@@ -153,6 +172,7 @@ impl Snapshotter {
         broken.push(".broken");
         self.disk.rename(path, Path::new(&broken)).map_err(io_at(path, "rename"))?;
         tracing::warn!(path = %path.display(), broken_path = %broken.display(), error = reason, "renamed to a broken snap file");
+
         self.sync_dir()
     }
 

@@ -80,10 +80,12 @@ impl Wal {
             let source = std::io::ErrorKind::AlreadyExists.into();
             return Err(WalError::Io { path: dir.to_path_buf(), op: "create a WAL in", source });
         }
+
         let mut encoder = Encoder::new(0);
         encoder.crc_record();
         encoder.record(Kind::Metadata, &metadata);
         encoder.record(Kind::Snapshot, &WalSnapshot::default().encode());
+
         let name = SegmentName { seq: 0, index: LogIndex(0) };
         let file =
             create_directory(disk.as_ref(), dir, name, &encoder.buffer, options.segment_bytes)?;
@@ -110,6 +112,7 @@ impl Wal {
             poisoned: false,
         };
         wal.reset_watermark()?;
+
         Ok(wal)
     }
 
@@ -126,13 +129,15 @@ impl Wal {
         options: WalOptions,
     ) -> Result<(Wal, Replay), WalError> {
         let (recovery, replay) = Recovery::open(disk, dir, at)?;
-        Ok((recovery.finish(options)?, replay))
+        let wal = recovery.finish(options)?;
+        Ok((wal, replay))
     }
 
     /// Replays the WAL without locking or modifying it. A torn record is treated as the end of the
     /// WAL.
     pub fn read_only(disk: &SharedDisk, dir: &Path, at: &WalSnapshot) -> Result<Replay, WalError> {
-        Ok(read_only(disk, dir, at)?.0)
+        let (replay, _segments, _end) = read_only(disk, dir, at)?;
+        Ok(replay)
     }
 
     /// Like [`Wal::read_only`], but also describes the torn record that ended the replay, if any.
@@ -146,7 +151,8 @@ impl Wal {
         at: &WalSnapshot,
     ) -> Result<(Replay, Option<TornRecord>), WalError> {
         let (replay, segments, end) = read_only(disk, dir, at)?;
-        Ok((replay, torn_record(&segments, end)?))
+        let torn = torn_record(&segments, end)?;
+        Ok((replay, torn))
     }
 
     /// Returns whether synced records are missing from the end of the WAL, without locking it. See
@@ -161,7 +167,8 @@ impl Wal {
     ) -> Result<bool, WalError> {
         let (_, segments, end) = read_only(disk, dir, at)?;
         let tail = segments.last().expect("list_from returns at least one segment");
-        Ok(durability::find_loss(disk.as_ref(), dir, tail, end.offset)?.is_some())
+        let loss = durability::find_loss(disk.as_ref(), dir, tail, end.offset)?;
+        Ok(loss.is_some())
     }
 
     /// Buffers entries, then the hard state unless it is empty. Durable after [`Wal::sync`].
@@ -174,6 +181,7 @@ impl Wal {
         if !state.is_empty() {
             self.assert_no_regression(state);
         }
+
         for entry in entries {
             self.begin_record(entry.data.len())?;
             self.encoder.entry(entry)?;
@@ -181,11 +189,13 @@ impl Wal {
             self.last_position = entry.position();
             self.flush_if_large()?;
         }
+
         if !state.is_empty() {
             self.begin_record(0)?;
             self.encoder.record(Kind::State, &state.encode());
             self.hard_state = *state;
         }
+
         self.flush_if_large()
     }
 
@@ -201,6 +211,7 @@ impl Wal {
             first.index,
             self.last_index
         );
+
         for (prev, entry) in entries.iter().zip(rest) {
             assert_eq!(entry.index, prev.index + 1, "WAL entries are not contiguous");
             assert!(entry.term >= prev.term, "the term decreases at entry {}", entry.index);
@@ -228,23 +239,27 @@ impl Wal {
         if self.encoder.buffer.is_empty() {
             return Ok(());
         }
+
         let tail = self.tail();
         let result = tail
             .file
             .write_at(&self.encoder.buffer, self.offset)
             .map_err(io_at(&tail.path, "write to"));
         self.poison_on_error(result)?;
+
         let written = self.encoder.buffer.len() as u64;
         self.offset += written;
         self.encoder.buffer.clear();
         self.encoder.buffer.shrink_to(self.options.buffer_bytes);
         self.unsynced = true;
+
         if written <= SMALL_WRITE { self.zero_ahead() } else { Ok(()) }
     }
 
     /// Makes everything appended so far durable. Begins a new segment when this one is full.
     pub fn sync(&mut self) -> Result<(), WalError> {
         self.flush()?;
+
         if self.unsynced {
             let tail = self.tail();
             failpoint::point!("walBeforeSync");
@@ -257,10 +272,12 @@ impl Wal {
                 file.advance(&self.current_watermark(file.tag()));
             }
         }
+
         if self.offset >= self.options.segment_bytes {
             let result = self.cut();
             self.poison_on_error(result)?;
         }
+
         Ok(())
     }
 
@@ -272,19 +289,30 @@ impl Wal {
             snapshot.index == LogIndex(0) || snapshot.conf_state.is_some(),
             "a WAL snapshot record must have a ConfState"
         );
+
         let record = snapshot.encode();
         self.begin_record(record.len())?;
         self.encoder.record(Kind::Snapshot, &record);
+
         self.last_position = self.last_position.max(snapshot.position());
         self.last_index = self.last_index.max(snapshot.index);
-        if failpoint::mutant!("snapshotRecordSyncSkipped") { self.flush() } else { self.sync() }
+
+        if failpoint::mutant!("snapshotRecordSyncSkipped") {
+            return self.flush();
+        }
+        self.sync()
     }
 
     /// Returns the remaining and total size of the tail segment in bytes, or `None` if the next
     /// segment is already preallocated.
     pub fn tail_space(&self) -> Option<(u64, u64)> {
-        let bytes = self.options.segment_bytes;
-        self.next.is_none().then(|| (bytes.saturating_sub(self.offset), bytes))
+        if self.next.is_some() {
+            return None;
+        }
+
+        let total = self.options.segment_bytes;
+        let remaining = total.saturating_sub(self.offset);
+        Some((remaining, total))
     }
 
     /// Returns the preallocated size of a segment, in bytes.
@@ -304,7 +332,9 @@ impl Wal {
     pub fn append_capacity(&self, available: u64) -> u64 {
         let segment = self.options.segment_bytes;
         let remaining = segment.saturating_sub(self.offset);
-        match u64::from(self.next.is_some()) + available / segment {
+
+        let further_segments = u64::from(self.next.is_some()) + available / segment;
+        match further_segments {
             0 => remaining,
             segments => remaining.max(segment).max(segments.saturating_mul(segment / 2)),
         }
@@ -317,16 +347,21 @@ impl Wal {
         if self.next.is_some() {
             return Ok(());
         }
+
         let path = self.dir.join(format!("{}.tmp", self.prepared % 2));
         let file = new_file(self.disk.as_ref(), &path, self.options.segment_bytes)?;
+
         self.prepared += 1;
         self.next = Some(PreallocatedSegment { path, file });
+
         Ok(())
     }
 
     /// Unlocks the segments that are not needed to replay from the raft snapshot at `index`.
     pub fn release_to(&mut self, index: LogIndex) -> Result<(), WalError> {
         self.check_not_poisoned()?;
+
+        // Keep the last segment that starts before `index`, because it may hold that entry.
         let first_after =
             self.segments.iter().position(|s| s.name.index >= index).unwrap_or(self.segments.len());
         self.segments.drain(..first_after.saturating_sub(1));
@@ -336,27 +371,36 @@ impl Wal {
     /// Deletes the oldest unlocked segments until at most `max` remain. A `max` of 0 keeps all.
     pub fn purge(&mut self, max: usize) -> Result<(), WalError> {
         self.check_not_poisoned()?;
+
         let names = segment::list(self.disk.as_ref(), &self.dir)?;
         let surplus = if max == 0 { 0 } else { names.len().saturating_sub(max) };
+
         for name in &names[..surplus] {
-            let locked_by_us = self.segments.iter().any(|s| s.name == *name);
-            if locked_by_us
-                || matches!(
-                    segment::open_locked(self.disk.as_ref(), &self.dir, *name),
-                    Err(WalError::Locked { .. })
-                )
-            {
+            let is_locked_by_us = self.segments.iter().any(|s| s.name == *name);
+            if is_locked_by_us {
                 break;
             }
+
+            let is_locked_by_other = matches!(
+                segment::open_locked(self.disk.as_ref(), &self.dir, *name),
+                Err(WalError::Locked { .. })
+            );
+            if is_locked_by_other {
+                break;
+            }
+
             let path = name.path(&self.dir);
             self.disk.remove_file(&path).map_err(io_at(&path, "remove"))?;
+
             // Delete oldest first and sync after each file, so that a crash cannot leave a gap in
             // the sequence.
             if !failpoint::mutant!("purgeSyncSkipped") {
                 self.disk.sync_dir(&self.dir).map_err(io_at(&self.dir, "sync"))?;
             }
+
             tracing::info!(path = %path.display(), "purged");
         }
+
         Ok(())
     }
 
@@ -365,15 +409,22 @@ impl Wal {
     /// [`Wal::release_to`] with an index that is at least two beyond the current last one.
     pub fn retire(&mut self, seq: u64) -> Result<bool, WalError> {
         self.sync()?;
+
+        // The tail cannot be taken out of use, so start a new segment.
         if self.tail().name.seq == seq {
-            let result = self.prepare_next().map(|()| self.cut());
-            match result {
+            match self.prepare_next() {
+                Ok(()) => {
+                    let result = self.cut();
+                    self.poison_on_error(result)?;
+                }
                 // The WAL stays usable if there is no space for the next segment.
                 Err(e) if e.is_disk_full() => {}
-                result => self.poison_on_error(result.flatten())?,
+                Err(e) => self.poison_on_error(Err(e))?,
             }
         }
-        if self.segments.iter().any(|segment| segment.name.seq <= seq) {
+
+        let is_needed = self.segments.iter().any(|segment| segment.name.seq <= seq);
+        if is_needed {
             return Ok(false);
         }
 
@@ -389,19 +440,23 @@ impl Wal {
             }
             self.disk.sync_dir(&self.dir).map_err(io_at(&self.dir, "sync"))?;
         }
+
         Ok(true)
     }
 
     /// Syncs the WAL and deletes the preallocated next segment.
     pub fn close(mut self) -> Result<(), WalError> {
         self.sync()?;
+
         if let Some(file) = &self.watermark {
             file.sync();
         }
+
         if let Some(next) = self.next.take() {
             self.disk.remove_file(&next.path).map_err(io_at(&next.path, "remove"))?;
             self.disk.sync_dir(&self.dir).map_err(io_at(&self.dir, "sync"))?;
         }
+
         Ok(())
     }
 
@@ -413,6 +468,7 @@ impl Wal {
         };
 
         self.cut_if_needed(bytes + SYNC_MARKER_BYTES)?;
+
         if !self.unsynced && self.encoder.buffer.is_empty() {
             self.encoder.sync_marker(tag);
         }
@@ -434,8 +490,10 @@ impl Wal {
     /// synced.
     fn reset_watermark(&mut self) -> Result<(), WalError> {
         let Some(new_tag) = self.options.sync_tag else { return Ok(()) };
+
         let stored = Watermark::read(self.disk.as_ref(), &self.dir)?;
-        let watermark = self.current_watermark(stored.map_or(new_tag, |stored| stored.tag));
+        let tag = stored.map_or(new_tag, |stored| stored.tag);
+        let watermark = self.current_watermark(tag);
 
         match WatermarkFile::create(self.disk.as_ref(), &self.dir, &watermark) {
             Ok(file) => self.watermark = Some(file),
@@ -446,6 +504,7 @@ impl Wal {
             ),
             Err(e) => return Err(e),
         }
+
         Ok(())
     }
 
@@ -454,19 +513,23 @@ impl Wal {
     /// extends past that size.
     fn cut_if_needed(&mut self, bytes: usize) -> Result<(), WalError> {
         let end = self.offset + self.encoder.buffer.len() as u64;
-        if end + (bytes + RECORD_OVERHEAD_BYTES) as u64 <= self.options.segment_bytes
-            || end <= self.header_end
-        {
+        let fits = end + (bytes + RECORD_OVERHEAD_BYTES) as u64 <= self.options.segment_bytes;
+        let holds_only_header = end <= self.header_end;
+        if fits || holds_only_header {
             return Ok(());
         }
+
         match failpoint::mutant!("fullSegmentSyncSkipped") {
             true => self.flush()?,
             false => self.sync()?,
         }
+
+        // The sync has already started a new segment if the tail was full.
         if self.offset > self.header_end {
             let result = self.cut();
             self.poison_on_error(result)?;
         }
+
         Ok(())
     }
 
@@ -478,19 +541,23 @@ impl Wal {
         if self.offset <= self.zeroed || self.offset >= self.options.segment_bytes {
             return Ok(());
         }
+
         let step = ZEROS_AHEAD.min(self.options.segment_bytes.div_ceil(4));
         self.zeroed = self.offset.next_multiple_of(step).min(self.options.segment_bytes);
+
         let tail = self.tail();
         let result = tail
             .file
             .write_zeros(self.offset, self.zeroed - self.offset)
             .map_err(io_at(&tail.path, "write to"));
+
         // Ignore a full disk, because writing zeros ahead is only an optimization. On btrfs and
         // zfs, preallocation does not reserve space, so the zeros may not fit although records
         // still do.
         if result.as_ref().is_err_and(WalError::is_disk_full) {
             return Ok(());
         }
+
         self.poison_on_error(result)
     }
 
@@ -498,32 +565,44 @@ impl Wal {
     /// durable.
     fn cut(&mut self) -> Result<(), WalError> {
         assert!(self.encoder.buffer.is_empty(), "cannot cut a segment with buffered records");
+
+        // Trim the unused space off the old segment.
         let tail = self.tail();
         tail.file.set_len(self.offset).map_err(io_at(&tail.path, "truncate"))?;
         if !failpoint::mutant!("fullSegmentSyncSkipped") {
             tail.file.sync_all().map_err(io_at(&tail.path, "sync"))?;
         }
+
         let name = SegmentName { seq: tail.name.seq + 1, index: self.last_index + 1 };
         self.prepare_next()?;
         let PreallocatedSegment { path, file } =
             self.next.take().expect("prepare_next sets the next segment");
+
+        // Write the new segment's header under its temporary name, so that a crash cannot leave a
+        // segment without a header.
         self.encoder.crc_record();
         self.encoder.record(Kind::Metadata, &self.metadata);
         if !self.hard_state.is_empty() {
             self.encoder.record(Kind::State, &self.hard_state.encode());
         }
+
         file.write_at(&self.encoder.buffer, 0).map_err(io_at(&path, "write to"))?;
         if !failpoint::mutant!("cutSyncSkipped") {
             file.sync_all().map_err(io_at(&path, "sync"))?;
         }
+
         let target = name.path(&self.dir);
         self.disk.rename(&path, &target).map_err(io_at(&target, "rename to"))?;
         if !failpoint::mutant!("cutNameSyncSkipped") {
             self.disk.sync_dir(&self.dir).map_err(io_at(&self.dir, "sync"))?;
         }
+
+        // Continue appending in the new segment.
         self.offset = self.encoder.buffer.len() as u64;
-        (self.header_end, self.zeroed) = (self.offset, 0);
+        self.header_end = self.offset;
+        self.zeroed = 0;
         self.encoder.buffer.clear();
+
         tracing::info!(path = %target.display(), "created a new WAL segment");
         self.segments.push(Segment { name, path: target, file });
         Ok(())
@@ -535,10 +614,9 @@ impl Wal {
 
     fn check_not_poisoned(&self) -> Result<(), WalError> {
         if self.poisoned {
-            Err(WalError::Poisoned { path: self.tail().path.clone() })
-        } else {
-            Ok(())
+            return Err(WalError::Poisoned { path: self.tail().path.clone() });
         }
+        Ok(())
     }
 
     fn poison_on_error(&mut self, result: Result<(), WalError>) -> Result<(), WalError> {
@@ -579,25 +657,24 @@ impl Recovery {
         let segments: Result<Vec<_>, _> =
             names.iter().map(|n| segment::open_locked(disk.as_ref(), dir, *n)).collect();
         let segments = segments?;
+
         let mut collector = Collector::new(at);
         let end =
             scan(&segments, &mut |location, kind, data| collector.visit(&location, kind, data))?;
         let last_index = collector.last_index;
         let replay = collector.finish(dir)?;
-        let (metadata, hard_state) = (replay.metadata.clone(), replay.hard_state);
-        Ok((
-            Recovery {
-                disk,
-                dir: dir.to_path_buf(),
-                segments,
-                end,
-                last_index,
-                last_position: replay.last_position(at),
-                metadata,
-                hard_state,
-            },
-            replay,
-        ))
+
+        let recovery = Recovery {
+            disk,
+            dir: dir.to_path_buf(),
+            segments,
+            end,
+            last_index,
+            last_position: replay.last_position(at),
+            metadata: replay.metadata.clone(),
+            hard_state: replay.hard_state,
+        };
+        Ok((recovery, replay))
     }
 
     /// Describes the torn record that ended the replay, if any. A corrupted length or sector in the
@@ -629,6 +706,7 @@ impl Recovery {
     pub fn finish(self, options: WalOptions) -> Result<Wal, WalError> {
         let Recovery { disk, dir, segments, end, last_index, last_position, metadata, hard_state } =
             self;
+
         remove_temp_segments(disk.as_ref(), &dir)?;
         let tail = segments.last().expect("list_from returns at least one segment");
         repair_tail(disk.as_ref(), &dir, tail, end, options.segment_bytes)?;
@@ -654,6 +732,7 @@ impl Recovery {
             prepared: 0,
             poisoned: false,
         };
+
         wal.reset_watermark()?;
         Ok(wal)
     }
@@ -673,27 +752,29 @@ pub struct TornRecord {
 /// Removes unused preallocated segments (`0.tmp` and `1.tmp`, the same names as in Go etcd).
 fn remove_temp_segments(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     for name in disk.read_dir(dir).map_err(io_at(dir, "list"))? {
-        let prepared =
+        let is_preallocated =
             name.strip_suffix(".tmp").is_some_and(|n| n.bytes().all(|b| b.is_ascii_digit()));
-        if prepared {
+        if is_preallocated {
             let path = dir.join(name);
             disk.remove_file(&path).map_err(io_at(&path, "remove"))?;
         }
     }
+
     Ok(())
 }
 
 /// Fails if the directory contains anything other than `.tmp` files, `.broken` files and
 /// `lost+found`, which ext4 creates at the root of a file system.
 fn check_dir_unused(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
-    let names = disk.read_dir(dir).map_err(io_at(dir, "list"))?;
-    match names
-        .into_iter()
-        .find(|n| !n.ends_with(".tmp") && !n.ends_with(".broken") && n != "lost+found")
-    {
-        Some(name) => Err(WalError::DirNotEmpty { dir: dir.to_path_buf(), name }),
-        None => Ok(()),
+    for name in disk.read_dir(dir).map_err(io_at(dir, "list"))? {
+        let is_allowed =
+            name.ends_with(".tmp") || name.ends_with(".broken") || name == "lost+found";
+        if !is_allowed {
+            return Err(WalError::DirNotEmpty { dir: dir.to_path_buf(), name });
+        }
     }
+
+    Ok(())
 }
 
 /// Creates the WAL directory and its first segment, which is renamed into place once complete. Go
@@ -715,11 +796,13 @@ fn create_directory(
     if !failpoint::mutant!("newLogSyncSkipped") {
         file.sync_all().map_err(io_at(&temporary, "sync"))?;
     }
+
     let path = name.path(dir);
     disk.rename(&temporary, &path).map_err(io_at(&path, "rename to"))?;
     if !failpoint::mutant!("newLogNameSyncSkipped") {
         disk.sync_dir(dir).map_err(io_at(dir, "sync"))?;
     }
+
     Ok(file)
 }
 
@@ -728,16 +811,18 @@ fn new_file(disk: &dyn Disk, path: &Path, bytes: u64) -> Result<Box<dyn File>, W
     if disk.exists(path).map_err(io_at(path, "stat"))? {
         disk.remove_file(path).map_err(io_at(path, "remove"))?;
     }
-    let file = disk
-        .open(path, OpenOptions::create_new().mode(FILE_MODE))
-        .map_err(io_at(path, "create"))?;
+
+    let options = OpenOptions::create_new().mode(FILE_MODE);
+    let file = disk.open(path, options).map_err(io_at(path, "create"))?;
     segment::lock(path, file.as_ref())?;
+
     if let Err(e) = file.allocate(bytes) {
         // Remove the partially allocated file so that it does not use space on a full disk. A
         // failure here is harmless.
-        drop(disk.remove_file(path));
+        let _ = disk.remove_file(path);
         return Err(io_at(path, "allocate")(e));
     }
+
     Ok(file)
 }
 
@@ -755,28 +840,36 @@ fn repair_tail(
         back_up_torn_segment(disk, tail)?;
         tracing::info!(path = %tail.path.display(), offset = end.offset, error = "unexpected EOF", "repaired WAL");
     }
+
     // After a failed sync, the kernel marks the unwritten pages clean. Rewrite them so that the
     // next sync persists them.
     if !failpoint::mutant!("tailRewriteSkipped") {
         copy_bytes(tail, end.offset, &tail.path, tail.file.as_ref())?;
     }
-    let len = end.offset.max(segment_bytes);
-    if tail.file.len().map_err(io_at(&tail.path, "stat"))? > len {
-        tail.file.set_len(len).map_err(io_at(&tail.path, "truncate"))?;
+
+    let max_len = end.offset.max(segment_bytes);
+    let len = tail.file.len().map_err(io_at(&tail.path, "stat"))?;
+    if len > max_len {
+        tail.file.set_len(max_len).map_err(io_at(&tail.path, "truncate"))?;
     }
+
     // Evict the file so that the next read comes from disk. If a sync failed during the previous
     // startup, the zeros written then exist only in the page cache.
     tail.file.evict();
     clear_from(tail, end.offset)?;
+
     if end.offset < segment_bytes {
         tail.file.allocate(segment_bytes).map_err(io_at(&tail.path, "allocate"))?;
     }
+
     if !failpoint::mutant!("openedLogSyncSkipped") {
         tail.file.sync_all().map_err(io_at(&tail.path, "sync"))?;
     }
+
     // Evict the segment from the page cache again. Reading it made Linux cache it in large units
     // (folios), which make small appends about 20% more expensive.
     tail.file.evict();
+
     if failpoint::mutant!("openedLogNamesSyncSkipped") {
         return Ok(());
     }
@@ -786,17 +879,21 @@ fn repair_tail(
 /// Zeroes any nonzero data from `offset` to the end of the segment.
 fn clear_from(tail: &Segment, offset: u64) -> Result<(), WalError> {
     let len = tail.file.len().map_err(io_at(&tail.path, "stat"))?;
-    let mut chunk = vec![0; COPY_CHUNK.min(len.saturating_sub(offset) as usize)];
-    let mut at = offset;
-    while at < len {
-        let n = chunk.len().min((len - at) as usize);
-        tail.file.read_exact_at(&mut chunk[..n], at).map_err(io_at(&tail.path, "read"))?;
-        if chunk[..n].iter().any(|byte| *byte != 0) {
-            chunk[..n].fill(0);
-            tail.file.write_at(&chunk[..n], at).map_err(io_at(&tail.path, "write to"))?;
+    let mut buffer = vec![0; COPY_CHUNK.min(len.saturating_sub(offset) as usize)];
+
+    let mut position = offset;
+    while position < len {
+        let chunk_len = buffer.len().min((len - position) as usize);
+        let chunk = &mut buffer[..chunk_len];
+        tail.file.read_exact_at(chunk, position).map_err(io_at(&tail.path, "read"))?;
+
+        if chunk.iter().any(|byte| *byte != 0) {
+            chunk.fill(0);
+            tail.file.write_at(chunk, position).map_err(io_at(&tail.path, "write to"))?;
         }
-        at += n as u64;
+        position += chunk_len as u64;
     }
+
     Ok(())
 }
 
@@ -809,13 +906,17 @@ fn broken_path(segment: &Path) -> PathBuf {
 /// full, because recovery does not need it.
 fn back_up_torn_segment(disk: &dyn Disk, tail: &Segment) -> Result<(), WalError> {
     let broken = broken_path(&tail.path);
-    let copy = disk
-        .open(&broken, OpenOptions::create().mode(FILE_MODE))
-        .map_err(io_at(&broken, "create"))?;
+    let options = OpenOptions::create().mode(FILE_MODE);
+    let copy = disk.open(&broken, options).map_err(io_at(&broken, "create"))?;
     copy.set_len(0).map_err(io_at(&broken, "truncate"))?;
+
     let len = tail.file.len().map_err(io_at(&tail.path, "stat"))?;
-    let written = copy_bytes(tail, len, &broken, copy.as_ref());
-    match written.and_then(|()| copy.sync_all().map_err(io_at(&broken, "sync"))) {
+    let mut result = copy_bytes(tail, len, &broken, copy.as_ref());
+    if result.is_ok() {
+        result = copy.sync_all().map_err(io_at(&broken, "sync"));
+    }
+
+    match result {
         Err(e) if e.is_disk_full() => {
             drop(copy);
             tracing::warn!(path = %broken.display(), "disk is full; repairing the torn WAL segment without a backup copy");
@@ -828,13 +929,17 @@ fn back_up_torn_segment(disk: &dyn Disk, tail: &Segment) -> Result<(), WalError>
 /// Copies the first `len` bytes of a segment to the same offsets in `to`, which may be the segment
 /// itself.
 fn copy_bytes(from: &Segment, len: u64, to_path: &Path, to: &dyn File) -> Result<(), WalError> {
-    let mut chunk = vec![0; COPY_CHUNK.min(len as usize)];
-    let mut at = 0;
-    while at < len {
-        let n = chunk.len().min((len - at) as usize);
-        from.file.read_exact_at(&mut chunk[..n], at).map_err(io_at(&from.path, "read"))?;
-        to.write_at(&chunk[..n], at).map_err(io_at(to_path, "write to"))?;
-        at += n as u64;
+    let mut buffer = vec![0; COPY_CHUNK.min(len as usize)];
+
+    let mut position = 0;
+    while position < len {
+        let chunk_len = buffer.len().min((len - position) as usize);
+        let chunk = &mut buffer[..chunk_len];
+
+        from.file.read_exact_at(chunk, position).map_err(io_at(&from.path, "read"))?;
+        to.write_at(chunk, position).map_err(io_at(to_path, "write to"))?;
+        position += chunk_len as u64;
     }
+
     Ok(())
 }

@@ -173,7 +173,8 @@ fn watermark_reveals_a_lost_last_batch_and_a_deleted_segment() {
     log.lose_sector_of(1, 15);
     assert!(!log.loss().unwrap().has_later_records);
 
-    log.disk.shared().remove_file(&log.segments().pop().unwrap()).unwrap();
+    let last_segment = log.segments().pop().unwrap();
+    log.disk.shared().remove_file(&last_segment).unwrap();
     assert!(log.loss().is_some());
     let salvage = log.salvage(LogPosition::default());
     assert_eq!(salvage.former_last, Some(position(1, 15)));
@@ -241,10 +242,12 @@ fn scrubbed_damage_is_retired_once_a_snapshot_covers_it() {
     let mut log = Fixture::new(0);
     log.write(1, 1..=15);
     assert_eq!(log.scrub(), None);
+
     log.lose_sector_of(1, 14);
     assert_eq!(log.scrub(), Some(1));
 
     assert!(!log.wal().retire(1).unwrap(), "replay still needs the segment");
+
     log.write(1, 16..=17);
     let state = HardState { term: Term(1), vote: MemberId(7), commit: LogIndex(17) };
     let conf_state = Some(ConfState::default());
@@ -252,6 +255,7 @@ fn scrubbed_damage_is_retired_once_a_snapshot_covers_it() {
     log.wal().append(&state, &[]).unwrap();
     log.wal().save_snapshot(&snapshot).unwrap();
     log.wal().release_to(snapshot.index).unwrap();
+
     assert!(log.wal().retire(1).unwrap());
 
     assert_eq!(log.scrub(), None);

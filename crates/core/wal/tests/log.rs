@@ -18,6 +18,7 @@ fn sim(seed: u64) -> (SimDisk, SharedDisk) {
     disk.create_dir_all(Path::new("/m/snap"), 0o700).unwrap();
     disk.sync_dir(Path::new("/m")).unwrap();
     disk.sync_dir(Path::new("/")).unwrap();
+
     (sim, disk)
 }
 
@@ -58,11 +59,13 @@ fn new_segment_matches_go_format() {
     wal.append(&HardState { term: Term(1), vote: MemberId::NONE, commit: LogIndex(1) }, &[])
         .unwrap();
     wal.sync().unwrap();
+
     let bytes =
         sim.read_whole(&Path::new(DIR).join("0000000000000000-0000000000000000.wal")).unwrap();
     assert_eq!(bytes.len(), 2048);
     assert_eq!(bytes[..16], [4, 0, 0, 0, 0, 0, 0, 0x84, 0x08, 4, 0x10, 0, 0, 0, 0, 0]);
     assert_eq!(bytes[24..27], [0x08, 1, 0x10]);
+
     let tail = bytes.iter().rposition(|b| *b != 0).unwrap() + 1;
     assert!(
         bytes[..tail].windows(6).any(|w| w == [0x1a, 4, 0x08, 0, 0x10, 0]),
@@ -81,6 +84,7 @@ fn reads_segment_written_by_go() {
     let fixture = include_bytes!("fixtures/go-3.7.wal");
     let path = Path::new(DIR).join("0000000000000000-0000000000000000.wal");
     disk.open(&path, disk::OpenOptions::create()).unwrap().write_at(fixture, 0).unwrap();
+
     let replay = Wal::read_only(&disk, Path::new(DIR), &start()).unwrap();
     assert!(replay.entries.len() >= 4 && replay.hard_state.commit >= LogIndex(4), "{replay:?}");
     assert_eq!(replay.entries[0].kind, EntryKind::ConfChange);
@@ -95,6 +99,7 @@ fn reads_segment_written_by_go() {
             .unwrap();
     wal.append(&HardState::default(), &replay.entries[..1]).unwrap();
     wal.sync().unwrap();
+
     let ours = again.read_whole(&path).unwrap();
     let used = ours.iter().rposition(|b| *b != 0).unwrap();
     assert_eq!(ours[..used], fixture[..used]);
@@ -109,6 +114,7 @@ fn records_round_trip_across_segments() {
     let (sim, disk) = sim(1);
     let mut wal = create(&disk).unwrap();
     let entries: Vec<Entry> = (1..=60).map(|i| entry(1, i, (i as usize * 37) % 400)).collect();
+
     for e in &entries {
         wal.append(
             &HardState { term: Term(1), vote: MemberId(1), commit: e.index - 1 },
@@ -118,9 +124,11 @@ fn records_round_trip_across_segments() {
         wal.prepare_next().unwrap();
         wal.sync().unwrap();
     }
+
     wal.save_snapshot(&at(40, 1)).unwrap();
     wal.append(&HardState::default(), &[entry(2, 58, 9)]).unwrap();
     wal.close().unwrap();
+
     assert!(
         sim.list().len() > 4
             && sim.list().iter().all(|p| p.extension().is_some_and(|e| e == "wal"))
@@ -131,12 +139,14 @@ fn records_round_trip_across_segments() {
     expected.push(entry(2, 58, 9));
     let whole = Wal::read_only(&disk, Path::new(DIR), &start()).unwrap();
     assert_eq!((whole.entries, whole.metadata), (expected.clone(), metadata()));
+
     let (mut wal, replay) = open(&disk, &at(40, 1)).unwrap();
     assert_eq!(replay.entries, expected[40..]);
     assert_eq!(
         replay.hard_state,
         HardState { term: Term(1), vote: MemberId(1), commit: LogIndex(59) }
     );
+
     assert!(matches!(open(&disk, &at(40, 1)), Err(WalError::Locked { .. })));
     assert!(matches!(
         Wal::read_only(&disk, Path::new(DIR), &at(40, 2)),
@@ -151,8 +161,10 @@ fn records_round_trip_across_segments() {
     wal.release_to(LogIndex(40)).unwrap();
     wal.purge(before - 2).unwrap();
     assert_eq!(sim.list().len(), before - 2);
+
     wal.purge(1).unwrap();
     assert!(sim.list().len() > 1, "purge must keep locked segments");
+
     drop(wal);
     assert_eq!(open(&disk, &at(40, 1)).unwrap().1.entries, expected[40..]);
 }
@@ -172,16 +184,20 @@ fn replay_from_snapshot_drops_overwritten_entries() {
         .unwrap();
         wal.sync().unwrap();
     };
+
     append(&mut wal, 1, 1..=13);
     append(&mut wal, 2, 5..=9);
     wal.save_snapshot(&at(9, 2)).unwrap();
     drop(wal);
+
     let (mut wal, replay) = open(&disk, &at(9, 2)).unwrap();
     assert_eq!(replay.entries, []);
     append(&mut wal, 3, 10..=11);
+
     // A snapshot from the leader replaces the whole raft log.
     wal.save_snapshot(&at(10, 4)).unwrap();
     drop(wal);
+
     assert_eq!(
         Wal::read_only(&disk, Path::new(DIR), &at(9, 2)).unwrap().entries,
         [entry(3, 10, 9), entry(3, 11, 9)]
@@ -205,9 +221,11 @@ fn replay_drops_entries_appended_after_overwritten_entries() {
         // replaces the whole log.
         (&[(4, 1..=6), (6, 7..=7)], &[]),
     ];
+
     for (history, expected) in cases {
         let (_sim, disk) = sim(1);
         let mut wal = create(&disk).unwrap();
+
         for (term, range) in history {
             let entries: Vec<Entry> = range.clone().map(|index| entry(*term, index, 9)).collect();
             wal.append(
@@ -217,11 +235,13 @@ fn replay_drops_entries_appended_after_overwritten_entries() {
             .unwrap();
         }
         wal.save_snapshot(&at(5, 5)).unwrap();
+
         let found = |disk: &SharedDisk| -> Vec<(u64, u64)> {
             let replay = Wal::read_only(disk, Path::new(DIR), &at(5, 5)).unwrap();
             replay.entries.iter().map(|entry| (entry.term.0, entry.index.0)).collect()
         };
         assert_eq!(found(&disk), expected, "{history:?}");
+
         // Entries appended after the snapshot are replayed.
         wal.append(&HardState::default(), &[entry(9, 6, 9), entry(9, 7, 9)]).unwrap();
         wal.sync().unwrap();
@@ -233,6 +253,7 @@ fn replay_drops_entries_appended_after_overwritten_entries() {
 fn failed_sync_poisons_wal_and_reopen_persists_tail() {
     let (sim, disk) = sim(1);
     let mut wal = create(&disk).unwrap();
+
     // The entry must span several pages, because truncating the file would rewrite the last page
     // anyway.
     wal.append(
@@ -240,16 +261,20 @@ fn failed_sync_poisons_wal_and_reopen_persists_tail() {
         &[entry(1, 1, 9000)],
     )
     .unwrap();
+
     sim.inject(Fault::Sync { after: 0 });
     assert!(matches!(wal.sync(), Err(WalError::Io { .. })));
     assert!(matches!(wal.sync(), Err(WalError::Poisoned { .. })));
+
     assert!(matches!(
         wal.append(&HardState::default(), &[entry(1, 2, 1)]),
         Err(WalError::Poisoned { .. })
     ));
+
     drop(wal);
     let (_, replay) = open(&disk, &start()).unwrap();
     assert_eq!(replay.entries, [entry(1, 1, 9000)]);
+
     sim.reboot(Crash::Lose);
     assert_eq!(
         open(&disk, &start()).unwrap().1.entries,
@@ -263,22 +288,26 @@ fn open_zeroes_tail_again_after_failed_sync() {
     const PAGE: u64 = 4096;
     let (sim, disk) = sim(1);
     let options = WalOptions { segment_bytes: 4 * PAGE, ..OPTIONS };
-    append_one_by_one(
-        &mut Wal::create(disk.clone(), Path::new(DIR), metadata(), options).unwrap(),
-        1..=3,
-    );
+    let mut wal = Wal::create(disk.clone(), Path::new(DIR), metadata(), options).unwrap();
+    append_one_by_one(&mut wal, 1..=3);
+    drop(wal);
+
     // Simulate a torn write whose first sectors were lost in a power failure.
     let path = sim.list()[0].clone();
     let file = disk.open(&path, disk::OpenOptions::write()).unwrap();
-    file.write_at(&[7; 512], 2 * PAGE).and_then(|()| file.sync_data()).unwrap();
+    file.write_at(&[7; 512], 2 * PAGE).unwrap();
+    file.sync_data().unwrap();
+
     sim.inject(Fault::Evict);
     sim.inject(Fault::Sync { after: 0 });
     let open = || {
         Wal::open(disk.clone(), Path::new(DIR), &start(), options)
             .map(|(_, replay)| replay.entries.len())
     };
+
     assert!(matches!(open(), Err(WalError::Io { .. })));
     assert_eq!(open().unwrap(), 3);
+
     sim.reboot(Crash::Lose);
     let unused = &sim.read_whole(&path).unwrap()[PAGE as usize..];
     assert!(
@@ -299,18 +328,22 @@ struct Model {
 fn run_workload(disk: &SharedDisk, model: &mut Model) -> Result<(), WalError> {
     let mut wal = create(disk)?;
     model.created = true;
+
     for round in 0..14u64 {
         let state = HardState { term: Term(1), vote: MemberId(1), commit: LogIndex(round * 2) };
         let entries =
             [entry(1, round * 2 + 1, (round as usize * 97) % 900), entry(1, round * 2 + 2, 600)];
         model.appended.push(entries.to_vec());
         wal.append(&state, &entries)?;
+
         if round % 3 == 1 {
             wal.flush()?;
             continue;
         }
+
         wal.sync()?;
         model.synced = model.appended.len();
+
         if round == 6 {
             wal.save_snapshot(&at(8, 1))?;
             wal.release_to(LogIndex(8))?;
@@ -319,6 +352,7 @@ fn run_workload(disk: &SharedDisk, model: &mut Model) -> Result<(), WalError> {
             wal.prepare_next()?;
         }
     }
+
     wal.close()?;
     model.synced = model.appended.len();
     Ok(())
@@ -330,9 +364,11 @@ fn crash_at_any_operation_recovers_a_prefix_with_all_synced_entries() {
         for n in 0.. {
             let (sim, disk) = sim(n * 31 + 7);
             let mut model = Model::default();
+
             sim.crash_after(n);
             let finished = run_workload(&disk, &mut model).is_ok();
             sim.reboot(crash);
+
             check_recovery(&sim, &disk, &model, crash, n);
             if finished {
                 break;
@@ -344,13 +380,18 @@ fn crash_at_any_operation_recovers_a_prefix_with_all_synced_entries() {
 /// Reopens the WAL, crashing once more during the repair, and compares its contents with the model.
 fn check_recovery(sim: &SimDisk, disk: &SharedDisk, model: &Model, crash: Crash, n: u64) {
     if !model.created && !wal::exists(disk, Path::new(DIR)).unwrap() {
-        return create(disk).map(drop).unwrap();
+        let wal = create(disk).unwrap();
+        drop(wal);
+        return;
     }
+
     sim.crash_after(n % 5);
-    drop(open(disk, &start()));
+    let _ = open(disk, &start());
     sim.reboot(crash);
+
     let (mut wal, replay) =
         open(disk, &start()).unwrap_or_else(|e| panic!("{crash:?} after {n}: {e}"));
+
     let all: Vec<Entry> = model.appended.concat();
     let synced: usize = model.appended[..model.synced].iter().map(Vec::len).sum();
     assert!(
@@ -360,10 +401,12 @@ fn check_recovery(sim: &SimDisk, disk: &SharedDisk, model: &Model, crash: Crash,
     );
     assert_eq!(replay.entries, all[..replay.entries.len()], "{crash:?} after {n}");
     assert_eq!(replay.metadata, metadata());
+
     let next = entry(2, replay.entries.len() as u64 + 1, 300);
     wal.append(&HardState { term: Term(2), ..replay.hard_state }, std::slice::from_ref(&next))
         .unwrap();
     wal.sync().unwrap();
+
     sim.reboot(Crash::Lose);
     let after = Wal::read_only(disk, Path::new(DIR), &start()).unwrap();
     assert_eq!(after.entries.last(), Some(&next));
@@ -376,20 +419,24 @@ fn flipped_bits_are_reported_or_harmless() {
     let mut model = Model::default();
     run_workload(&disk, &mut model).unwrap();
     let all = model.appended.concat();
+
     let mut reported = 0;
     for path in sim.list() {
         for offset in 0..sim.read_whole(&path).unwrap().len() as u64 {
             let xor = 1 << (offset % 8);
             sim.corrupt(&path, offset, xor);
+
             match Wal::read_only(&disk, Path::new(DIR), &start()) {
                 Ok(replay) => {
                     assert_eq!(replay.entries, all[..replay.entries.len()], "{path:?} {offset}")
                 }
                 Err(_) => reported += 1,
             }
+
             sim.corrupt(&path, offset, xor);
         }
     }
+
     assert!(reported > 5000, "{reported}");
 }
 
@@ -398,9 +445,11 @@ fn truncation_is_tolerated_only_in_last_segment() {
     let (sim, disk) = sim(1);
     run_workload(&disk, &mut Model::default()).unwrap();
     let paths: Vec<PathBuf> = sim.list();
+
     for (i, path) in paths.iter().enumerate() {
         let whole = sim.read_whole(path).unwrap();
         let file = disk.open(path, disk::OpenOptions::write()).unwrap();
+
         for len in (1..whole.len() as u64).step_by(13) {
             file.set_len(len).unwrap();
             let result = Wal::read_only(&disk, Path::new(DIR), &start());
@@ -410,6 +459,7 @@ fn truncation_is_tolerated_only_in_last_segment() {
             if i + 1 < paths.len() {
                 assert!(result.is_err(), "{path:?} {len}");
             }
+
             file.write_at(&whole, 0).unwrap();
         }
     }
@@ -428,22 +478,27 @@ fn snap_files_round_trip_and_corrupted_ones_are_renamed() {
             term: Term(2),
         },
     };
+
     for index in [5, 6, 7] {
         snaps.save(&make(LogIndex(index))).unwrap();
     }
     sim.reboot(Crash::Lose);
+
     assert_eq!(snaps.list().unwrap()[0], "0000000000000002-0000000000000007.snap");
     let recorded = [at(5, 2), at(6, 2)];
     assert_eq!(snaps.newest_available(&recorded).unwrap(), Some(make(LogIndex(6))));
+
     sim.corrupt(&dir.join("0000000000000002-0000000000000006.snap"), 20, 1);
     assert_eq!(snaps.newest_available(&recorded).unwrap(), Some(make(LogIndex(5))));
     assert!(
         sim.list().iter().any(|p| p.ends_with("0000000000000002-0000000000000006.snap.broken"))
     );
+
     disk.open(&dir.join("tmp123"), disk::OpenOptions::create()).unwrap();
     disk.open(&dir.join("0000000000000004.snap.db"), disk::OpenOptions::create()).unwrap();
     disk.open(&dir.join("0000000000000006.snap.db"), disk::OpenOptions::create()).unwrap();
     snaps.remove_orphans(Some(LogIndex(6))).unwrap();
+
     assert!(
         sim.list().iter().any(|p| p.ends_with("0000000000000006.snap.db")),
         "the database snapshot to be installed must be kept"
@@ -452,6 +507,7 @@ fn snap_files_round_trip_and_corrupted_ones_are_renamed() {
         !sim.list().iter().any(|p| p.ends_with("0000000000000004.snap.db")),
         "an orphaned database snapshot must be deleted"
     );
+
     for name in ["0000000000000008.snap.db", "0000000000000009.snap.db"] {
         disk.open(&dir.join(name), disk::OpenOptions::create()).unwrap();
     }
@@ -461,6 +517,7 @@ fn snap_files_round_trip_and_corrupted_ones_are_renamed() {
         2,
         "snapshot 5 must be kept because it is the newest in the WAL"
     );
+
     snaps.purge(1, LogIndex(8), LogIndex(7)).unwrap();
     assert_eq!(snaps.list().unwrap(), ["0000000000000002-0000000000000007.snap"]);
     assert!(
@@ -490,17 +547,22 @@ fn later_commits_distinguish_corrupted_length_from_torn_write() {
     append_one_by_one(&mut wal, 1..=12);
     drop(wal);
     sim.reboot(Crash::Keep);
+
     let path = Path::new(DIR).join("0000000000000000-0000000000000000.wal");
     let (clean, _) = Recovery::open(disk.clone(), Path::new(DIR), &start()).unwrap();
     assert_eq!(clean.torn_record().unwrap(), None);
     assert_eq!(Wal::inspect(&disk, Path::new(DIR), &start()).unwrap().1, None);
     drop(clean);
+
     let bytes = disk.read(&path, 1 << 20).unwrap();
+
     // For each frame in turn, flip a bit so that its length extends past the end of the file.
-    let (mut at, mut detected) = (0, 0);
+    let mut at = 0;
+    let mut detected = 0;
     while let Some(head) = bytes.get(at..at + 8).filter(|head| head.iter().any(|b| *b != 0)) {
         let word = u64::from_le_bytes(head.try_into().unwrap());
         let size = (word & 0xff_ffff_ffff_ffff) as usize;
+
         assert!(sim.corrupt(&path, at as u64 + 3, 0x08));
         if let Ok((recovery, replay)) = Recovery::open(disk.clone(), Path::new(DIR), &start()) {
             let torn = recovery
@@ -508,11 +570,13 @@ fn later_commits_distinguish_corrupted_length_from_torn_write() {
                 .unwrap()
                 .expect("a length past the end of the file must be reported as a torn record");
             assert_eq!(torn.offset, at as u64);
+
             let last = replay.entries.last().map_or(LogIndex(0), |e| e.index);
             // Corruption in the last two entries is undetectable, because no verifiable record with
             // a higher commit index follows them.
             assert!(torn.commit > last || last >= LogIndex(10), "at {at}: {torn:?}, last {last}");
             detected += usize::from(torn.commit > last);
+
             // The read-only `Wal::inspect` must report the same replay and torn record as
             // `Recovery`.
             assert_eq!(
@@ -520,9 +584,11 @@ fn later_commits_distinguish_corrupted_length_from_torn_write() {
                 (replay, Some(torn))
             );
         }
+
         assert!(sim.corrupt(&path, at as u64 + 3, 0x08));
         at += 8 + size.next_multiple_of(8);
     }
+
     assert!(detected > 15, "{detected}");
 }
 
@@ -532,6 +598,7 @@ fn torn_write_is_not_followed_by_a_higher_commit_index() {
         let (sim, disk) = sim(seed);
         let mut wal = create(&disk).unwrap();
         append_one_by_one(&mut wal, 1..=5);
+
         // Write one large batch without a final sync, so that the crash below keeps only some of
         // its sectors.
         let batch: Vec<_> = (6..=40).map(|index| entry(1, index, 700)).collect();
@@ -540,13 +607,16 @@ fn torn_write_is_not_followed_by_a_higher_commit_index() {
         wal.flush().unwrap();
         drop(wal);
         sim.reboot(Crash::Random);
+
         let Ok((recovery, replay)) = Recovery::open(disk.clone(), Path::new(DIR), &start()) else {
             continue;
         };
+
         let last = replay.entries.last().map_or(LogIndex(0), |e| e.index);
         if let Some(torn) = recovery.torn_record().unwrap() {
             assert!(torn.commit <= last, "seed {seed}: {torn:?}, last {last}");
         }
+
         recovery.finish(WalOptions::default()).unwrap();
     }
 }
@@ -555,16 +625,19 @@ fn torn_write_is_not_followed_by_a_higher_commit_index() {
 fn full_disk_fails_preallocation_but_not_appends() {
     let (sim, disk) = sim(1);
     let mut wal = create(&disk).unwrap();
+
     sim.inject(Fault::Full(0));
     assert!(wal.prepare_next().is_err());
     assert!(
         disk.read_dir(Path::new(DIR)).unwrap().iter().all(|name| !name.ends_with(".tmp")),
         "a failed preallocation must not leave a temporary file"
     );
+
     append_one_by_one(&mut wal, 1..=3);
     sim.inject(Fault::Heal);
     wal.prepare_next().unwrap();
     assert_eq!(wal.tail_space(), None);
+
     drop(wal);
     assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), 3);
 }
@@ -576,6 +649,7 @@ fn torn_segment_is_backed_up_unless_disk_is_full() {
         let mut wal = create(&disk).unwrap();
         append_one_by_one(&mut wal, 1..=3);
         drop(wal);
+
         let path = Path::new(DIR).join("0000000000000000-0000000000000000.wal");
         let bytes = disk.read(&path, 1 << 20).unwrap();
         let mut end = 0;
@@ -584,11 +658,13 @@ fn torn_segment_is_backed_up_unless_disk_is_full() {
         {
             end += 8 + (size as usize).next_multiple_of(8);
         }
+
         // Append a length field that extends past the end of the file.
         let file = disk.open(&path, disk::OpenOptions::write()).unwrap();
         file.write_at(&(1_u64 << 27).to_le_bytes(), end as u64).unwrap();
         sim.reboot(Crash::Keep);
         sim.inject(fault.clone());
+
         assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), 3);
         let copied =
             sim.list().iter().any(|path| path.extension().is_some_and(|end| end == "broken"));
@@ -603,9 +679,11 @@ fn valid_snapshots_excludes_snapshot_that_was_never_installed() {
     let (_sim, disk) = sim(1);
     let mut wal = create(&disk).unwrap();
     append_one_by_one(&mut wal, 1..=5);
+
     wal.save_snapshot(&at(4, 1)).unwrap();
     wal.save_snapshot(&at(9, 1)).unwrap();
     append_one_by_one(&mut wal, 6..=12);
+
     assert_eq!(valid_snapshots(&disk, Path::new(DIR)).unwrap(), [start(), at(4, 1)]);
 }
 
@@ -613,9 +691,11 @@ fn valid_snapshots_excludes_snapshot_that_was_never_installed() {
 fn create_accepts_existing_empty_directory() {
     let (_, disk) = sim(1);
     disk.create_dir_all(Path::new(DIR), 0o700).unwrap();
+
     let mut wal = create(&disk).unwrap();
     append_one_by_one(&mut wal, 1..=3);
     drop(wal);
+
     assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), 3);
 }
 
@@ -628,6 +708,7 @@ fn appends_within_capacity_succeed_on_full_disk() {
         let mut wal = create(&disk).unwrap();
         wal.prepare_next().unwrap();
         sim.inject(Fault::Full(0));
+
         let mut index = 0;
         while wal.append_capacity(0) >= (size + wal::RECORD_OVERHEAD_BYTES) as u64 {
             index += 1;
@@ -635,10 +716,12 @@ fn appends_within_capacity_succeed_on_full_disk() {
             wal.append(&state, &[entry(1, index, size)]).unwrap();
             wal.sync().unwrap();
         }
+
         assert!(
             index as usize * size > 2048,
             "{index} entries of {size} bytes do not fill a segment"
         );
+
         drop(wal);
         // The WAL must also reopen while the disk is still full.
         assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), index as usize);
@@ -664,17 +747,20 @@ fn only_small_writes_trigger_zeroing_ahead() {
         let (sim, disk) = sim(1);
         let options = WalOptions { segment_bytes: segment as u64, ..WalOptions::default() };
         let mut wal = Wal::create(disk.clone(), Path::new(DIR), metadata(), options).unwrap();
+
         let before = sim.operations();
         let entries: Vec<Entry> = (1..=count).map(|index| entry(1, index, size)).collect();
         for one in entries.chunks(1) {
             wal.append(&HardState::default(), one).unwrap();
             wal.sync().unwrap();
         }
+
         assert_eq!(
             sim.operations() - before,
             2 * count + zeroings,
             "expected one write and one sync per {size}-byte entry, plus the zeroing writes"
         );
+
         sim.reboot(Crash::Lose);
         assert_eq!(
             sim.read_whole(&sim.list()[0]).unwrap().len(),
@@ -692,9 +778,11 @@ fn zeroing_ahead_ignores_disk_full_but_not_io_errors() {
     {
         let (sim, disk) = sim(1);
         let mut wal = create(&disk).unwrap();
+
         sim.inject(fault);
         wal.append(&HardState::default(), &[entry(1, 1, 10)]).unwrap();
         assert_eq!([wal.sync().is_ok(), wal.sync().is_ok()], [succeeds; 2]);
+
         sim.reboot(Crash::Lose);
         assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), usize::from(succeeds));
     }
@@ -716,12 +804,15 @@ fn counters_that_would_overflow_are_reported_as_corruption() {
             disk.rename(&path(0), &path(u64::MAX)).unwrap();
         },
     ];
+
     for corrupt in cases {
         let (_sim, disk) = sim(1);
         let mut wal = create(&disk).unwrap();
         append_one_by_one(&mut wal, 1..=2);
+
         corrupt(&mut wal, &disk);
         wal.close().unwrap();
+
         for snapshot in [start(), at(u64::MAX, 1)] {
             assert!(matches!(open(&disk, &snapshot), Err(WalError::Corrupt { .. })));
         }
@@ -743,9 +834,11 @@ fn append_that_breaks_an_invariant_panics_before_writing() {
         let (_sim, disk) = sim(1);
         let mut wal = create(&disk).unwrap();
         wal.append(&state, &[entry(1, 1, 1)]).unwrap();
+
         let append = std::panic::AssertUnwindSafe(|| wal.append(&next, &entries));
         let message = std::panic::catch_unwind(append).unwrap_err().downcast::<String>().unwrap();
         assert!(message.contains(expected), "{message}");
+
         wal.close().unwrap();
         let replay = open(&disk, &start()).unwrap().1;
         assert_eq!((replay.hard_state, replay.entries.len()), (state, 1));
