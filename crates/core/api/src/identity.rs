@@ -14,6 +14,7 @@ fn truncate_to_u64(digest: &[u8]) -> u64 {
 pub fn member_id(peer_urls: &[String], token: &str, added_s: Option<u64>) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
     urls.sort_unstable();
+
     let mut hash = Sha1::new();
     for url in urls {
         hash.update(url);
@@ -22,6 +23,7 @@ pub fn member_id(peer_urls: &[String], token: &str, added_s: Option<u64>) -> Mem
     if let Some(seconds) = added_s {
         hash.update(seconds.to_string());
     }
+
     MemberId(truncate_to_u64(&hash.finalize()))
 }
 
@@ -29,10 +31,12 @@ pub fn member_id(peer_urls: &[String], token: &str, added_s: Option<u64>) -> Mem
 pub fn cluster_id(members: &[MemberId]) -> ClusterId {
     let mut ids = members.to_vec();
     ids.sort_unstable();
+
     let mut hash = Sha1::new();
     for id in ids {
         hash.update(id.0.to_be_bytes());
     }
+
     ClusterId(truncate_to_u64(&hash.finalize()))
 }
 
@@ -73,6 +77,7 @@ mod tests {
                 .iter()
                 .all(|id| http_ids.contains(&MemberId(*id)))
         );
+
         let id = |ip: &str| member_id(&[format!("https://{ip}:2380")], "etcd-cluster", None);
         let https_ids = ["172.16.68.218", "172.16.68.219", "172.16.68.220"].map(id);
         assert!(
@@ -84,7 +89,9 @@ mod tests {
 
     #[test]
     fn ids_are_independent_of_input_order() {
-        let (a, b) = ("http://a:1".to_owned(), "http://b:1".to_owned());
+        let a = "http://a:1".to_owned();
+        let b = "http://b:1".to_owned();
+
         assert_eq!(member_id(&[a.clone(), b.clone()], "t", None), member_id(&[b, a], "t", None));
         assert_eq!(
             cluster_id(&[MemberId(1), MemberId(2)]),

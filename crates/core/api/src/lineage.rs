@@ -56,6 +56,7 @@ impl Lineage {
         if self == Lineage::UNKNOWN || other == Lineage::UNKNOWN {
             return false;
         }
+
         if self.is_complete() && other.is_complete() {
             return self != other;
         }

@@ -68,6 +68,7 @@ impl Entry {
             2 => EntryKind::ConfChangeV2,
             other => return Err(Malformed(format!("unknown entry type {other}"))),
         };
+
         Ok(Entry {
             term: Term(e.term()),
             index: LogIndex(e.index()),
@@ -114,11 +115,11 @@ impl HardState {
     }
 
     pub fn decode(bytes: Bytes) -> Result<HardState, Malformed> {
-        let h = pb::HardState::decode(bytes)?;
+        let state = pb::HardState::decode(bytes)?;
         Ok(HardState {
-            term: Term(h.term()),
-            vote: MemberId(h.vote()),
-            commit: LogIndex(h.commit()),
+            term: Term(state.term()),
+            vote: MemberId(state.vote()),
+            commit: LogIndex(state.commit()),
         })
     }
 }
@@ -190,13 +191,13 @@ impl Snapshot {
     }
 
     pub fn from_pb(s: pb::Snapshot) -> Snapshot {
-        let m = s.metadata.unwrap_or_default();
+        let metadata = s.metadata.unwrap_or_default();
         Snapshot {
             data: s.data.unwrap_or_default(),
             metadata: SnapshotMetadata {
-                index: LogIndex(m.index()),
-                term: Term(m.term()),
-                conf_state: ConfState::from_pb(m.conf_state.unwrap_or_default()),
+                index: LogIndex(metadata.index()),
+                term: Term(metadata.term()),
+                conf_state: ConfState::from_pb(metadata.conf_state.unwrap_or_default()),
             },
         }
     }
@@ -335,19 +336,20 @@ impl ConfChange {
     }
 
     pub fn decode(bytes: Bytes) -> Result<ConfChange, Malformed> {
-        let c = pb::ConfChange::decode(bytes)?;
-        let kind = match c.r#type.unwrap_or(0) {
+        let change = pb::ConfChange::decode(bytes)?;
+        let kind = match change.r#type.unwrap_or(0) {
             0 => ConfChangeKind::AddNode,
             1 => ConfChangeKind::RemoveNode,
             2 => ConfChangeKind::UpdateNode,
             3 => ConfChangeKind::AddLearnerNode,
             other => return Err(Malformed(format!("unknown conf change type {other}"))),
         };
+
         Ok(ConfChange {
-            id: c.id(),
+            id: change.id(),
             kind,
-            node_id: MemberId(c.node_id()),
-            context: c.context.unwrap_or_default(),
+            node_id: MemberId(change.node_id()),
+            context: change.context.unwrap_or_default(),
         })
     }
 }
@@ -365,8 +367,10 @@ mod tests {
             data: Bytes::from_static(b"x"),
         };
         assert_eq!(e.encode(), [0x10, 2, 0x18, 3, 0x22, 1, b'x']);
+
         let noop = Entry { term: Term(2), index: LogIndex(4), ..Entry::default() };
         assert_eq!(noop.encode(), [0x10, 2, 0x18, 4]);
+
         let cc = Entry {
             term: Term(1),
             index: LogIndex(1),
@@ -374,6 +378,7 @@ mod tests {
             data: Bytes::new(),
         };
         assert_eq!(cc.encode(), [0x08, 1, 0x10, 1, 0x18, 1]);
+
         assert_eq!(Entry::decode(e.encode().into()).unwrap(), e);
     }
 

@@ -24,6 +24,7 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
             return end.into();
         }
     }
+
     Bytes::from_static(&[0])
 }
 
@@ -112,6 +113,7 @@ pub fn enqueue_txn(name: &[u8], lease: i64, value: Bytes) -> pb::TxnRequest {
     let key = session_key(name, lease);
     let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
     let owner = || op(Op::RequestRange(oldest(&key_prefix(name))));
+
     pb::TxnRequest {
         compare: vec![created_at(&key, 0)],
         failure: vec![op(Op::RequestRange(get)), owner()],
@@ -137,14 +139,18 @@ pub struct QueuePosition {
 impl QueuePosition {
     /// Extracts the position from the response to [`enqueue_txn`].
     pub fn from_response(response: pb::TxnResponse) -> QueuePosition {
-        let mut ranges = response.responses.into_iter().filter_map(|r| match r.response {
-            Some(OpResponse::ResponseRange(r)) => Some(r.kvs.into_iter().next()),
+        let mut ranges = response.responses.into_iter().filter_map(|op| match op.response {
+            Some(OpResponse::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
             _ => None,
         });
+
+        // The transaction reads the session's key only if that key already existed.
         let existing = if response.succeeded { None } else { ranges.next().flatten() };
         let owner = ranges.next().flatten();
-        let now = response.header.as_ref().map_or(0, |h| h.revision);
-        let revision = existing.as_ref().map_or(now, |kv| kv.create_revision);
+
+        let current_revision = response.header.as_ref().map_or(0, |h| h.revision);
+        let revision = existing.as_ref().map_or(current_revision, |kv| kv.create_revision);
+
         QueuePosition { revision, header: response.header, existing, owner }
     }
 

@@ -25,9 +25,15 @@ impl Version {
     pub fn parse(text: &str) -> Option<Version> {
         let core = text.split(['-', '+']).next()?;
         let mut parts = core.split('.').map(|p| p.parse::<u64>().ok());
-        let (major, minor) = (parts.next()??, parts.next()??);
+
+        let major = parts.next()??;
+        let minor = parts.next()??;
         let patch = parts.next().unwrap_or(Some(0))?;
-        parts.next().is_none().then_some(Version { major, minor, patch })
+        if parts.next().is_some() {
+            return None;
+        }
+
+        Some(Version { major, minor, patch })
     }
 }
 
@@ -46,6 +52,7 @@ mod tests {
         assert_eq!(Version::parse("3.7.5").unwrap().to_string(), "3.7.5");
         assert_eq!(Version::parse("3.6").unwrap().to_string(), "3.6.0");
         assert_eq!(Version::parse("3.7.0-rc.1").unwrap().to_string(), "3.7.0");
+
         assert!(
             Version::parse("3").is_none()
                 && Version::parse("a.b").is_none()

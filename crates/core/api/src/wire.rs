@@ -119,7 +119,11 @@ fn decode_with_rules<M: Message>(
     if let Ok(message) = M::decode(input.clone()) {
         return Ok(message);
     }
-    let known_fields = normalize(schema::lookup(&M::full_name()), input.as_ref(), rules)?;
+
+    // prost is stricter than Go, so retry without the fields that Go treats as unknown.
+    let schema = schema::lookup(&M::full_name());
+    let known_fields = normalize(schema, input.as_ref(), rules)?;
+
     let mut message = M::default();
     nested::merge(&mut message, &known_fields)?;
     Ok(message)

@@ -20,9 +20,12 @@ const OP_TXN: u32 = 4;
 /// Appends `message` to `out`, as [`Message::encode_raw`] does, in time that is linear in its size.
 pub fn encode<M: Message + 'static>(message: &M, out: &mut impl BufMut) {
     let any: &dyn Any = message;
-    if let Some(request) = any.downcast_ref::<TxnRequest>().filter(|txn| has_nested(*txn)) {
+    if let Some(request) = any.downcast_ref::<TxnRequest>()
+        && has_nested(request)
+    {
         write_outermost(request, out);
-    } else if let Some(response) = any.downcast_ref::<TxnResponse>().filter(|txn| has_nested(*txn))
+    } else if let Some(response) = any.downcast_ref::<TxnResponse>()
+        && has_nested(response)
     {
         write_outermost(response, out);
     } else {
@@ -33,10 +36,12 @@ pub fn encode<M: Message + 'static>(message: &M, out: &mut impl BufMut) {
 /// Returns the data of the log entry for `request`, in time that is linear in its size.
 pub fn encode_entry(mut request: InternalRaftRequest) -> Vec<u8> {
     let mut out = Vec::with_capacity(request.encoded_len());
+
     if let Some(txn) = request.txn.take_if(|txn| has_nested(txn)) {
         write_prefix(ENTRY_TXN, txn.encoded_len(), &mut out);
         write_outermost(&txn, &mut out);
     }
+
     request.encode_raw(&mut out);
     out
 }
@@ -64,7 +69,9 @@ impl Txn for TxnRequest {
     }
 
     fn ops(&self) -> impl Iterator<Item = (u32, &RequestOp)> {
-        self.success.iter().map(|op| (2, op)).chain(self.failure.iter().map(|op| (3, op)))
+        let success = self.success.iter().map(|op| (2, op));
+        let failure = self.failure.iter().map(|op| (3, op));
+        success.chain(failure)
     }
 
     fn nested(op: &RequestOp) -> Option<&TxnRequest> {
@@ -101,7 +108,10 @@ fn has_nested<T: Txn>(txn: &T) -> bool {
 fn write_outermost(txn: &impl Txn, out: &mut impl BufMut) {
     let mut lengths = Vec::new();
     measure(txn, &mut lengths);
-    write(txn, &mut lengths.into_iter().skip(1), out);
+
+    // The outermost transaction has no length prefix, so skip its length.
+    let mut nested_lengths = lengths.into_iter().skip(1);
+    write(txn, &mut nested_lengths, out);
 }
 
 /// Returns the encoded length of `txn`. Appends that length to `lengths`, followed by those of the
@@ -109,23 +119,30 @@ fn write_outermost(txn: &impl Txn, out: &mut impl BufMut) {
 fn measure<T: Txn>(txn: &T, lengths: &mut Vec<usize>) -> usize {
     let slot = lengths.len();
     lengths.push(txn.head().encoded_len());
+
     for (number, op) in txn.ops() {
         let op_length = match T::nested(op) {
-            Some(nested) => field_length(OP_TXN, measure(nested, lengths)),
+            Some(nested) => {
+                let nested_length = measure(nested, lengths);
+                field_length(OP_TXN, nested_length)
+            }
             None => op.encoded_len(),
         };
         lengths[slot] += field_length(number, op_length);
     }
+
     lengths[slot]
 }
 
 fn write<T: Txn>(txn: &T, lengths: &mut impl Iterator<Item = usize>, out: &mut impl BufMut) {
     txn.head().encode_raw(out);
+
     for (number, op) in txn.ops() {
         match T::nested(op) {
             Some(nested) => {
                 let length =
                     lengths.next().expect("measure visits the transactions in the same order");
+
                 write_prefix(number, field_length(OP_TXN, length), out);
                 write_prefix(OP_TXN, length, out);
                 write(nested, lengths, out);

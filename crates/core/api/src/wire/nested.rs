@@ -30,12 +30,14 @@ fn merge_recursive(message: &mut dyn Recursive, mut input: &[u8]) -> Result<(), 
     while !input.is_empty() {
         let Field { number, value, .. } = Field::parse(input, Rules::Stored)?;
         let (field, rest) = input.split_at(value.end);
+
         match message.child(number) {
             Some(child) => merge_recursive(child, &field[value])?,
             None => message.merge_fields(field)?,
         }
         input = rest;
     }
+
     Ok(())
 }
 
@@ -82,6 +84,7 @@ impl Recursive for RequestOp {
         if number == 4 && !matches!(self.request, Some(RequestTxn(_))) {
             self.request = Some(RequestTxn(TxnRequest::default()));
         }
+
         match (number, &mut self.request) {
             (4, Some(RequestTxn(txn))) => Some(txn),
             _ => None,
@@ -104,6 +107,7 @@ impl Recursive for ResponseOp {
         if number == 4 && !matches!(self.response, Some(ResponseTxn(_))) {
             self.response = Some(ResponseTxn(TxnResponse::default()));
         }
+
         match (number, &mut self.response) {
             (4, Some(ResponseTxn(txn))) => Some(txn),
             _ => None,

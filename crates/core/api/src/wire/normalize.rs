@@ -46,10 +46,15 @@ impl Field {
         let mut reader = Reader { input, at: 0, rules };
         let (number, wire_type) = reader.tag(NUMBER_MAX)?;
         let tag_end = reader.at;
+
         let start = match wire_type {
-            START_GROUP => reader.skip_group(number).map(|()| tag_end)?,
+            START_GROUP => {
+                reader.skip_group(number)?;
+                tag_end
+            }
             _ => reader.skip_value(wire_type)?,
         };
+
         Ok(Field { number, wire_type, tag_end, value: start..reader.at })
     }
 }
@@ -69,22 +74,28 @@ impl Reader<'_> {
 
     fn varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0;
-        for (n, byte) in self.input[self.at..].iter().take(10).enumerate() {
-            value |= u64::from(byte & 0x7f) << (7 * n);
+        for (position, byte) in self.input[self.at..].iter().take(10).enumerate() {
+            value |= u64::from(byte & 0x7f) << (7 * position);
+
             if *byte < 0x80 {
-                self.require(n < 9 || *byte <= 1)?;
-                self.at += n + 1;
+                // The tenth byte may hold only the 64th bit.
+                self.require(position < 9 || *byte <= 1)?;
+                self.at += position + 1;
                 return Ok(value);
             }
         }
+
         Err(DecodeError::Malformed)
     }
 
     /// Reads a tag. Returns its field number and its wire type.
     fn tag(&mut self, number_max: u64) -> Result<(u64, u64), DecodeError> {
         let tag = self.varint()?;
-        self.require((1..=number_max).contains(&(tag >> 3)))?;
-        Ok((tag >> 3, tag & 7))
+        let number = tag >> 3;
+        let wire_type = tag & 7;
+
+        self.require((1..=number_max).contains(&number))?;
+        Ok((number, wire_type))
     }
 
     /// Skips a value that is not a group. Returns the offset at which it starts, after any length
@@ -93,17 +104,22 @@ impl Reader<'_> {
         let length = match wire_type {
             VARINT => {
                 let start = self.at;
-                return self.varint().map(|_| start);
+                self.varint()?;
+                return Ok(start);
             }
             FIXED64 => 8,
             FIXED32 => 4,
             LENGTH_DELIMITED => self.varint()?,
             _ => return Err(DecodeError::Malformed),
         };
+
         let start = self.at;
-        let length =
-            usize::try_from(length).ok().filter(|length| *length <= self.input.len() - start);
-        self.at += length.ok_or(DecodeError::Malformed)?;
+        let length = usize::try_from(length).map_err(|_| DecodeError::Malformed)?;
+        if length > self.input.len() - start {
+            return Err(DecodeError::Malformed);
+        }
+
+        self.at += length;
         Ok(start)
     }
 
@@ -120,9 +136,12 @@ impl Reader<'_> {
                     self.require(number == innermost)?;
                     open.pop();
                 }
-                (_, wire_type) => drop(self.skip_value(wire_type)?),
+                (_, wire_type) => {
+                    self.skip_value(wire_type)?;
+                }
             }
         }
+
         Ok(())
     }
 }
@@ -149,31 +168,37 @@ pub fn normalize(
         Rules::Client => DEPTH_MAX - 1,
         Rules::Stored => DEPTH_MAX,
     };
+
     let mut output = Vec::with_capacity(input.len());
     let mut open = vec![OpenMessage { schema, end: input.len(), prefix: 0..0 }];
-    let mut at = 0;
+    let mut offset = 0;
+
     while let Some(message) = open.last() {
-        let rest = &input[at..message.end];
+        let rest = &input[offset..message.end];
         if rest.is_empty() {
+            // The message is complete, so its length without the unknown fields is now known.
             let length = output.len() - message.prefix.end;
             write_padded_varint(length, &mut output[message.prefix.clone()]);
             open.pop();
             continue;
         }
+
         let Field { number, wire_type, tag_end, value } = Field::parse(rest, rules)?;
         match (message.schema.get(&number), wire_type) {
             (Some(FieldType::Message(name)), LENGTH_DELIMITED) => {
                 if open.len() == depth_max {
                     return Err(DecodeError::TooDeep);
                 }
+
+                // Copy only the tag and the length prefix, and continue with the message's fields.
                 let prefix = output.len() + tag_end..output.len() + value.start;
                 output.extend_from_slice(&rest[..value.start]);
                 open.push(OpenMessage {
                     schema: schema::lookup(name),
-                    end: at + value.end,
+                    end: offset + value.end,
                     prefix,
                 });
-                at += value.start;
+                offset += value.start;
                 continue;
             }
             (Some(FieldType::String), LENGTH_DELIMITED) => {
@@ -186,8 +211,10 @@ pub fn normalize(
             }
             _ => {}
         }
-        at += value.end;
+
+        offset += value.end;
     }
+
     Ok(output)
 }
 
@@ -196,9 +223,11 @@ fn copy_string(string: &[u8], rules: Rules, output: &mut Vec<u8>) -> Result<(), 
         if rules == Rules::Client && !chunk.invalid().is_empty() {
             return Err(DecodeError::InvalidUtf8);
         }
+
         output.extend_from_slice(chunk.valid().as_bytes());
         output.extend(chunk.invalid().iter().map(|_| b'?'));
     }
+
     Ok(())
 }
 
@@ -206,8 +235,9 @@ fn copy_string(string: &[u8], rules: Rules, output: &mut Vec<u8>) -> Result<(), 
 /// value always fits, because removing unknown fields only shrinks a message.
 fn write_padded_varint(mut value: usize, slot: &mut [u8]) {
     let width = slot.len();
-    for (n, byte) in slot.iter_mut().enumerate() {
-        *byte = (value & 0x7f) as u8 | if n + 1 < width { 0x80 } else { 0 };
+    for (position, byte) in slot.iter_mut().enumerate() {
+        let continuation_bit = if position + 1 < width { 0x80 } else { 0 };
+        *byte = (value & 0x7f) as u8 | continuation_bit;
         value >>= 7;
     }
 }

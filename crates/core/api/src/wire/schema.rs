@@ -26,8 +26,11 @@ static SCHEMAS: LazyLock<BTreeMap<String, Schema>> = LazyLock::new(|| {
     let files = FileDescriptorSet::decode(crate::pb::DESCRIPTORS)
         .expect("the descriptors are generated")
         .file;
+
     let mut schemas = BTreeMap::new();
-    files.iter().for_each(|file| register(file.package(), &file.message_type, &mut schemas));
+    for file in &files {
+        register(file.package(), &file.message_type, &mut schemas);
+    }
     schemas
 });
 
@@ -65,7 +68,9 @@ fn fields(message: &DescriptorProto) -> Schema {
                 panic!("{}.{} has the unsupported type {other:?}", message.name(), field.name())
             }
         };
+
         (u64::from(field.number().unsigned_abs()), field_type)
     });
+
     fields.collect()
 }

@@ -34,6 +34,7 @@ fn field_with_unexpected_wire_type_is_ignored() {
 fn unknown_field_does_not_select_oneof_variant() {
     // Field 3 of RequestOp would replace the put with a delete if it were a message.
     let op = [field(2, &put_k().encode_to_vec()), b"\x18\x01".to_vec()].concat();
+
     let txn: pb::TxnRequest = decode(&field(2, &op)[..]).unwrap();
     assert_eq!(
         txn.success,
@@ -45,6 +46,7 @@ fn unknown_field_does_not_select_oneof_variant() {
 fn repeated_occurrences_of_a_message_are_merged() {
     let nested = field(4, &field(2, &field(2, &put_k().encode_to_vec())));
     let valid = field(2, &[&nested[..], &nested].concat());
+
     let txn: pb::TxnRequest = decode(&[&valid[..], b"\x08\x01"].concat()[..]).unwrap();
     assert_eq!(txn, pb::TxnRequest::decode(&valid[..]).unwrap());
 }
@@ -52,6 +54,7 @@ fn repeated_occurrences_of_a_message_are_merged() {
 #[test]
 fn lengths_shrink_when_unknown_fields_are_removed() {
     let put = [put_k().encode_to_vec(), field(3, &[0; 20_000])].concat();
+
     let entry = decode_entry(&[field(4, &put), b"\x08\x05".to_vec()].concat().into()).unwrap();
     assert_eq!(entry, pb::InternalRaftRequest { id: 5, put: Some(put_k()), ..Default::default() });
 }
@@ -65,9 +68,11 @@ fn repeated_enums_may_be_packed_or_not() {
 #[test]
 fn unknown_groups_nest_as_deeply_as_in_go() {
     let groups = |depth: usize| [vec![0x7b; depth], vec![0x7c; depth]].concat();
+
     assert_eq!(put_with(&groups(DEPTH_MAX + 1), Rules::Client), Ok(put_k()));
     assert_eq!(put_with(&groups(DEPTH_MAX + 2), Rules::Client), Err(DecodeError::Malformed));
     assert_eq!(put_with(&groups(500_000), Rules::Stored), Ok(put_k()));
+
     // Inside an unknown group, Go accepts field numbers up to 2^31 - 1, the number encoded here.
     assert_eq!(put_with(b"\x7b\xf8\xff\xff\xff\x3f\x00\x7c", Rules::Client), Ok(put_k()));
 }
@@ -81,6 +86,7 @@ fn gogo_only_input_is_accepted_from_storage_but_not_from_clients() {
         assert_eq!(put_with(extra, Rules::Client), Err(DecodeError::Malformed), "{extra:?}");
         assert_eq!(put_with(extra, Rules::Stored), Ok(put_k()), "{extra:?}");
     }
+
     let latin1 = &b"\x0a\x04j\xf6rg"[..];
     assert_eq!(decode::<pb::AuthUserAddRequest>(latin1), Err(DecodeError::InvalidUtf8));
     assert_eq!(decode_stored::<pb::AuthUserAddRequest>(latin1).unwrap().name, "j?rg");
@@ -121,8 +127,10 @@ fn deepest_accepted_request_decodes_from_log_entry() {
         while let Some(pb::RequestOp { request: Some(request_op::Request::RequestTxn(inner)) }) =
             txn.success.first()
         {
-            (txn, levels) = (inner, levels + 1);
+            txn = inner;
+            levels += 1;
         }
+
         assert_eq!(levels, 4999);
         assert!(decode_entry(&field(6, &deepest).into()).is_ok());
 
@@ -130,6 +138,7 @@ fn deepest_accepted_request_decodes_from_log_entry() {
         assert_eq!(decode::<pb::TxnRequest>(&too_deep[..]).err(), Some(DecodeError::TooDeep));
         assert_eq!(decode_entry(&field(6, &too_deep).into()).err(), Some(DecodeError::TooDeep));
     };
+
     std::thread::Builder::new().stack_size(STACK_BYTES).spawn(check).unwrap().join().unwrap();
 }
 
@@ -160,6 +169,7 @@ fn nested_transactions_encode_as_with_prost() {
         .concat()
     };
     let bytes = (0..60).fold(Vec::new(), |inner, _| level(inner));
+
     let request: pb::TxnRequest = decode(&bytes[..]).unwrap();
     let mut encoded = Vec::new();
     encode(&request, &mut encoded);
@@ -173,6 +183,7 @@ fn nested_transactions_encode_as_with_prost() {
         [field(1, b"\x18\x05"), b"\x10\x01".to_vec(), field(3, &field(4, &inner))].concat()
     };
     let bytes = (0..60).fold(field(3, &field(2, b"")), |inner, _| level(inner));
+
     let mut encoded = Vec::new();
     encode(&decode::<pb::TxnResponse>(&bytes[..]).unwrap(), &mut encoded);
     assert_eq!(encoded, bytes);
