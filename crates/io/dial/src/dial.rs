@@ -21,31 +21,36 @@ pub async fn dial(
     from: Option<IpAddr>,
 ) -> io::Result<TcpStream> {
     let mut remaining = addresses.into_iter().peekable();
-    let (mut attempts, mut first_error) = (JoinSet::new(), None);
+    let mut attempts = JoinSet::new();
+    let mut first_error = None;
+
     loop {
         if let Some(to) = remaining.next() {
             attempts.spawn(connect(to, from));
         }
+
+        // Start the next attempt when one fails, or after the delay if none has finished.
         let result = tokio::select! {
             result = attempts.join_next() => result,
             () = tokio::time::sleep(FALLBACK_DELAY), if remaining.peek().is_some() => continue,
         };
-        let e = match result {
+
+        let error = match result {
             Some(Ok(Ok(stream))) => return Ok(stream),
             Some(Ok(Err(e))) => e,
             Some(Err(e)) => io::Error::other(e),
             None => {
-                return Err(
-                    first_error.unwrap_or_else(|| io::Error::other("no suitable address found"))
-                );
+                let no_address = || io::Error::other("no suitable address found");
+                return Err(first_error.unwrap_or_else(no_address));
             }
         };
-        first_error.get_or_insert(e);
+        first_error.get_or_insert(error);
     }
 }
 
 async fn connect(to: SocketAddr, from: Option<IpAddr>) -> io::Result<TcpStream> {
     let Some(from) = from else { return TcpStream::connect(to).await };
+
     let socket = if from.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.bind(SocketAddr::new(from, 0))?;
     socket.connect(to).await
@@ -61,6 +66,7 @@ mod tests {
         let listener =
             std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
         let reachable = listener.local_addr().expect("listener has an address");
+
         // Fill the listen backlog so that the kernel drops further connection attempts.
         let blackhole = TcpSocket::new_v4().expect("failed to create a socket");
         blackhole.bind("127.0.0.1:0".parse().expect("invalid address")).expect("failed to bind");
@@ -72,6 +78,7 @@ mod tests {
         {
             full.push(stream);
         }
+
         let started = Instant::now();
         let stream =
             dial([unresponsive, reachable], None).await.expect("the second address is reachable");
@@ -86,6 +93,7 @@ mod tests {
         let listener =
             std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
         let reachable = listener.local_addr().expect("listener has an address");
+
         assert!(dial([closed, reachable], Some([127, 0, 0, 1].into())).await.is_ok());
         assert_eq!(
             dial([closed], None).await.expect_err("the port is closed").kind(),

@@ -33,16 +33,20 @@ where
         "CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n",
         authorization.unwrap_or_default()
     );
+
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
+
     // Read one byte at a time, because the bytes after the header belong to the tunneled protocol.
     let mut header = Vec::new();
     while !header.ends_with(b"\n\r\n") && !header.ends_with(b"\n\n") {
         if header.len() == HEADER_BYTES_MAX {
             return Err(io::Error::other("the response to CONNECT is too long"));
         }
-        header.push(stream.read_u8().await?);
+        let byte = stream.read_u8().await?;
+        header.push(byte);
     }
+
     let header = String::from_utf8_lossy(&header);
     let status = header.lines().next().unwrap_or_default();
     match status.split(' ').collect::<Vec<_>>()[..] {
@@ -67,10 +71,13 @@ where
     const IPV4: u8 = 1;
     const NAME: u8 = 3;
     const IPV6: u8 = 4;
+
     let with_length = |bytes: &[u8]| match u8::try_from(bytes.len()) {
         Ok(length) => Ok([&[length], bytes].concat()),
         Err(_) => Err(io::Error::other("SOCKS5 limits names and passwords to 255 bytes")),
     };
+
+    // Negotiate the authentication method, and log in if the proxy asks for it.
     let methods: &[u8] = if proxy.user.is_some() {
         &[VERSION, 2, NO_AUTH, PASSWORD]
     } else {
@@ -79,18 +86,19 @@ where
     match (exchange(stream, methods).await?, &proxy.user) {
         ([VERSION, NO_AUTH], _) => {}
         ([VERSION, PASSWORD], Some((name, password))) => {
-            let login = [
-                vec![1],
-                with_length(name)?,
-                with_length(password.as_deref().unwrap_or_default())?,
-            ]
-            .concat();
-            if !matches!(exchange(stream, &login).await?, [_, 0]) {
+            let name = with_length(name)?;
+            let password = with_length(password.as_deref().unwrap_or_default())?;
+            let login = [vec![1], name, password].concat();
+
+            let [_, status] = exchange(stream, &login).await?;
+            if status != 0 {
                 return Err(io::Error::other("username/password authentication failed"));
             }
         }
         _ => return Err(io::Error::other("no acceptable authentication methods")),
     }
+
+    // Request the tunnel.
     let address = match host.parse() {
         Ok(IpAddr::V4(ip)) => [&[IPV4], &ip.octets()[..]].concat(),
         Ok(IpAddr::V6(ip)) => [&[IPV6], &ip.octets()[..]].concat(),
@@ -105,7 +113,11 @@ where
             return Err(io::Error::other(format!("CONNECT was refused with SOCKS5 reply {code}")));
         }
     };
-    stream.read_exact(&mut vec![0; bound_address_bytes + size_of::<u16>()]).await.map(drop)
+
+    // Skip the bound address and port, because the tunneled bytes follow them.
+    let mut bound = vec![0; bound_address_bytes + size_of::<u16>()];
+    stream.read_exact(&mut bound).await?;
+    Ok(())
 }
 
 async fn exchange<S, const N: usize>(stream: &mut S, request: &[u8]) -> io::Result<[u8; N]>
@@ -113,6 +125,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     stream.write_all(request).await?;
+
     let mut response = [0; N];
     stream.read_exact(&mut response).await?;
     Ok(response)
