@@ -97,7 +97,8 @@ impl Owner {
 
     /// Makes the connection close, which releases its memory.
     pub(crate) fn evict(&self) {
-        if !self.0.is_evicted.swap(true, Ordering::AcqRel) {
+        let was_evicted = self.0.is_evicted.swap(true, Ordering::AcqRel);
+        if !was_evicted {
             crate::conn_policy::log_eviction(self.0.remote);
             self.0.waker.wake();
         }
@@ -115,13 +116,16 @@ impl Owner {
     /// Call this after expensive work. Tasks run in the order in which they were woken, so a
     /// connection with hundreds of expensive calls would otherwise finish all of them first.
     pub(crate) fn yield_thread(&self) {
-        if !self.0.is_yielding.swap(true, Ordering::Relaxed) {
-            let owner = self.clone();
-            tokio::spawn(async move {
-                tokio::task::yield_now().await;
-                owner.0.is_yielding.store(false, Ordering::Relaxed);
-            });
+        let was_yielding = self.0.is_yielding.swap(true, Ordering::Relaxed);
+        if was_yielding {
+            return;
         }
+
+        let owner = self.clone();
+        tokio::spawn(async move {
+            tokio::task::yield_now().await;
+            owner.0.is_yielding.store(false, Ordering::Relaxed);
+        });
     }
 
     /// Completes when the connection's calls may run; see [`Owner::yield_thread`].
@@ -129,6 +133,7 @@ impl Owner {
         if !self.0.is_yielding.load(Ordering::Relaxed) {
             return Poll::Ready(());
         }
+
         cx.waker().wake_by_ref();
         Poll::Pending
     }
@@ -202,33 +207,40 @@ impl Usage {
     /// new total.
     fn change(&mut self, owner: &Owner, before: usize, after: usize) -> usize {
         self.total = self.total - before + after;
+
         let holders = self.hosts.entry(owner.host()).or_default();
         let holder =
             holders.entry(owner.key()).or_insert_with(|| Holder { owner: owner.clone(), bytes: 0 });
         holder.bytes = holder.bytes - before + after;
         let held = holder.bytes;
+
         if held == 0 {
             holders.remove(&owner.key());
             if holders.is_empty() {
                 self.hosts.remove(&owner.host());
             }
         }
+
         held
     }
 
     /// Evicts owners, starting with the one that exceeds its fair share the most, until the rest
     /// hold at most `target`.
     fn evict_down_to(&self, target: usize) {
-        let weighted = self
-            .hosts
-            .values()
-            .flat_map(|host| host.values().map(|h| (h.bytes.saturating_mul(host.len()), h)));
+        // A host's share is divided among its connections, so weight each one by their number.
+        let weighted = self.hosts.values().flat_map(|host| {
+            host.values().map(|holder| (holder.bytes.saturating_mul(host.len()), holder))
+        });
         let mut live: Vec<_> = weighted.filter(|(_, holder)| !holder.owner.is_evicted()).collect();
         let mut total: usize = live.iter().map(|(_, holder)| holder.bytes).sum();
+
         if total > target {
             live.sort_unstable_by_key(|(weight, _)| *weight);
         }
-        while let Some((_, holder)) = live.pop().filter(|_| total > target) {
+
+        while total > target
+            && let Some((_, holder)) = live.pop()
+        {
             holder.owner.evict();
             total -= holder.bytes;
         }
@@ -247,32 +259,23 @@ impl Budget {
 
     /// Returns the sum of the claims of `owner`, in bytes.
     pub fn held_by(&self, owner: &Owner) -> usize {
-        self.usage
-            .lock()
-            .hosts
-            .get(&owner.host())
-            .and_then(|host| host.get(&owner.key()))
-            .map_or(0, |h| h.bytes)
+        let usage = self.usage.lock();
+        let holder = usage.hosts.get(&owner.host()).and_then(|host| host.get(&owner.key()));
+        holder.map_or(0, |holder| holder.bytes)
     }
 
     /// Returns the sum of the claims of all connections from the host of `owner`, in bytes.
     pub fn held_by_host(&self, owner: &Owner) -> usize {
-        self.usage
-            .lock()
-            .hosts
-            .get(&owner.host())
-            .map_or(0, |host| host.values().map(|holder| holder.bytes).sum())
+        let usage = self.usage.lock();
+        let host = usage.hosts.get(&owner.host());
+        host.map_or(0, |host| host.values().map(|holder| holder.bytes).sum())
     }
 
     /// Returns the owners that hold a part of this budget.
     pub fn owners(&self) -> Vec<Owner> {
-        self.usage
-            .lock()
-            .hosts
-            .values()
-            .flat_map(BTreeMap::values)
-            .map(|holder| holder.owner.clone())
-            .collect()
+        let usage = self.usage.lock();
+        let holders = usage.hosts.values().flat_map(BTreeMap::values);
+        holders.map(|holder| holder.owner.clone()).collect()
     }
 
     /// Changes a claim of `owner` from `before` to `after` bytes, and returns whether that was
@@ -288,16 +291,19 @@ impl Budget {
         if after <= before || usage.total <= self.limit {
             return true;
         }
+
         let part = self.limit / 16;
         let fair_share = self.limit / usage.hosts.len() / usage.hosts[&owner.host()].len();
         let reserve = if held <= part / 16 { 3 * part } else { 2 * part };
         let is_allowed =
             held <= fair_share && !owner.is_evicted() && usage.total <= self.limit + reserve;
+
         if !is_allowed {
             usage.change(owner, after, before);
         } else if usage.total > self.limit + part {
             usage.evict_down_to(self.limit);
         }
+
         is_allowed
     }
 }
@@ -364,6 +370,7 @@ impl Claim {
             self.release();
             return Ok(());
         }
+
         self.resize(budget, bytes)
     }
 
@@ -375,9 +382,13 @@ impl Claim {
     fn resize(&mut self, budget: &'static Budget, bytes: usize) -> Result<(), Status> {
         let share =
             self.share.get_or_insert_with(|| Box::new(Share { budget, bytes: 0, timer: None }));
-        if bytes != share.bytes && !budget.try_change(&self.owner, share.bytes, bytes) {
-            return Err(status(&api::Error::RequestTooManyRequests));
+        if bytes != share.bytes {
+            let is_allowed = budget.try_change(&self.owner, share.bytes, bytes);
+            if !is_allowed {
+                return Err(status(&api::Error::RequestTooManyRequests));
+            }
         }
+
         share.bytes = bytes;
         Ok(())
     }
@@ -402,6 +413,7 @@ impl Claim {
     pub fn poll_overdue(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         let Some(share) = &mut self.share else { return Poll::Pending };
         let timer = share.timer.get_or_insert_with(|| Box::pin(sleep(CLIENT_TIMEOUT)));
+
         loop {
             ready!(timer.as_mut().poll(cx));
             if share.budget.total() > share.budget.limit / 2 {
@@ -410,6 +422,7 @@ impl Claim {
                      memory; retry and send the request without pausing",
                 ));
             }
+
             timer.as_mut().reset(Instant::now() + CLIENT_TIMEOUT);
         }
     }
@@ -447,6 +460,7 @@ impl Account {
         let (total, claim) = &mut *self.0.lock();
         claim.hold_in(&STREAM_STATE, *total + bytes)?;
         *total += bytes;
+
         Ok(Charge { account: self.clone(), bytes })
     }
 }
@@ -455,6 +469,7 @@ impl Drop for Charge {
     fn drop(&mut self) {
         let (total, claim) = &mut *self.account.0.lock();
         *total -= self.bytes;
+
         let shrunk = claim.hold_in(&STREAM_STATE, *total);
         debug_assert!(shrunk.is_ok(), "a claim can always shrink");
     }
@@ -467,6 +482,7 @@ impl Drop for Charge {
 pub fn claimed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
     let mut claim = Claim::new(owner);
     claim.hold(data.len())?;
+
     Ok(if claim.is_exempt() { data } else { guarded(data, claim) })
 }
 
@@ -495,7 +511,8 @@ mod tests {
     /// Claims `bytes` for a new connection from the host 10.0.0.`host`.
     fn claim_from(host: u8, budget: &'static Budget, bytes: usize) -> Result<Claim, Status> {
         let mut claim = Claim::new(&Owner::new(Some(([10, 0, 0, host], 1).into())));
-        claim.resize(budget, bytes).map(|()| claim)
+        claim.resize(budget, bytes)?;
+        Ok(claim)
     }
 
     fn claim(budget: &'static Budget, bytes: usize) -> Result<Claim, Status> {
@@ -510,6 +527,7 @@ mod tests {
     fn a_full_budget_refuses_only_owners_above_their_share() {
         static BUDGET: Budget = Budget::new(1600);
         let mut greedy = claim(&BUDGET, 1600).unwrap();
+
         assert_eq!(
             greedy.resize(&BUDGET, 1601).unwrap_err().message(),
             "etcdserver: too many requests"
@@ -518,9 +536,11 @@ mod tests {
             Claim::new(greedy.owner()).resize(&BUDGET, 1).is_err(),
             "the claims of an owner add up"
         );
+
         let modest = claim(&BUDGET, 100).unwrap();
         assert!(!greedy.owner.is_evicted());
         greedy.resize(&BUDGET, 1599).unwrap();
+
         drop((greedy, modest));
         assert_eq!((BUDGET.total(), BUDGET.usage.lock().hosts.len()), (0, 0));
     }
@@ -530,6 +550,7 @@ mod tests {
         static BUDGET: Budget = Budget::new(1600);
         let greedy = claim(&BUDGET, 1600).unwrap();
         let other = claim(&BUDGET, 200).unwrap();
+
         assert!(greedy.owner.is_evicted() && !other.owner.is_evicted());
         assert!(claim(&BUDGET, 7).is_err());
         let small: Vec<_> = std::iter::from_fn(|| claim(&BUDGET, 5).ok()).collect();
@@ -541,6 +562,7 @@ mod tests {
         static BUDGET: Budget = Budget::new(1600);
         let mut large = claim_from(1, &BUDGET, 500).unwrap();
         let many: Vec<_> = std::iter::from_fn(|| claim_from(2, &BUDGET, 10).ok()).collect();
+
         large.resize(&BUDGET, 650).unwrap();
         assert!(!large.owner.is_evicted());
         assert_eq!(many.iter().filter(|claim| claim.owner.is_evicted()).count(), 15);
@@ -551,8 +573,10 @@ mod tests {
         static BUDGET: Budget = Budget::new(100);
         let mut slow = claim(&BUDGET, 50).unwrap();
         assert!(!is_overdue_within(&mut slow, CLIENT_TIMEOUT * 100).await);
+
         let _other = claim(&BUDGET, 1).unwrap();
         assert!(is_overdue_within(&mut slow, CLIENT_TIMEOUT * 2).await);
+
         assert!(
             !is_overdue_within(&mut Claim::default(), CLIENT_TIMEOUT * 2).await,
             "an empty claim is never overdue"
@@ -564,8 +588,10 @@ mod tests {
         static BUDGET: Budget = Budget::new(100);
         let mut claim = claim(&BUDGET, 60).unwrap();
         assert!(!is_overdue_within(&mut claim, CLIENT_TIMEOUT * 2 / 3).await);
+
         claim.renew();
         assert!(!is_overdue_within(&mut claim, CLIENT_TIMEOUT * 2 / 3).await);
+
         claim.resize(&BUDGET, 61).unwrap();
         assert!(is_overdue_within(&mut claim, CLIENT_TIMEOUT * 2 / 3).await);
     }

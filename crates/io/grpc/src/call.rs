@@ -134,17 +134,20 @@ impl<M: MemberApi> Future for Call<M> {
                 }
                 Poll::Ready(Ok(take_response(response)))
             }
+
             State::Active(call) => {
                 let mut outcome = ready!(call.poll(cx));
                 if let Ok(body) = &mut outcome {
                     body.split_large();
                 }
                 call.record_metrics(&outcome);
+
                 let content_type = call.content_type.clone();
-                Poll::Ready(Ok(match outcome {
+                let response = match outcome {
                     Ok(body) => ok_response(content_type, call.gzip, body),
                     Err(err) => error_response(StatusCode::OK, content_type, &err),
-                }))
+                };
+                Poll::Ready(Ok(response))
             }
         }
     }
@@ -158,6 +161,7 @@ impl<M: MemberApi> ActiveCall<M> {
     fn record_metrics(&mut self, outcome: &Result<Body, Status>) {
         // A streaming body records its own metrics.
         let Some(call_metrics) = &mut self.call_metrics else { return };
+
         if let Some(kind) = self.request_kind {
             // As in Go etcd, a write that the store rejected still counts as a successful request.
             let is_unprocessed = |err: &Status| {
@@ -166,18 +170,20 @@ impl<M: MemberApi> ActiveCall<M> {
                     Code::Unavailable | Code::DeadlineExceeded | Code::Unknown | Code::Internal
                 )
             };
-            let read = matches!(kind, RequestKind::Range | RequestKind::ReadonlyTxn);
+            let is_read = matches!(kind, RequestKind::Range | RequestKind::ReadonlyTxn);
             // Go etcd also counts a read-only transaction that fails authorization as successful.
-            let forbidden = |err: &Status| {
+            let is_forbidden = |err: &Status| {
                 let codes = [Code::PermissionDenied, Code::Unauthenticated, Code::InvalidArgument];
                 kind == RequestKind::ReadonlyTxn && codes.contains(&err.code())
             };
-            let success = outcome
-                .as_ref()
-                .err()
-                .is_none_or(|err| !read && !is_unprocessed(err) || forbidden(err));
+
+            let success = match outcome {
+                Ok(_) => true,
+                Err(err) => (!is_read && !is_unprocessed(err)) || is_forbidden(err),
+            };
             metrics::REQUEST.get(kind, success).observe_seconds(call_metrics.recorder.elapsed());
         }
+
         match outcome {
             Ok(body) => {
                 call_metrics.sent(1, body.message_bytes());
@@ -192,13 +198,13 @@ impl<M: MemberApi> ActiveCall<M> {
                 call_metrics.fail(err);
             }
         }
-        let slow = self.log_record.log(
-            call_metrics,
-            self.server.limits.slow_call,
-            outcome.as_ref().ok().map(Body::message_bytes),
-        );
+
+        let response_bytes = outcome.as_ref().ok().map(Body::message_bytes);
+        let slow = self.log_record.log(call_metrics, self.server.limits.slow_call, response_bytes);
+
         // Lock and Campaign are expected to wait.
-        if let Some(slow) = slow.filter(|_| !self.method.long_lived)
+        if let Some(slow) = slow
+            && !self.method.long_lived
             && let Some(usage) = self.server.services.0.usage()
         {
             usage.recorder().record_slow(slow);
@@ -212,37 +218,45 @@ impl<M: MemberApi> ActiveCall<M> {
         {
             return Poll::Ready(Err(err));
         }
+
         ready!(self.messages.owner().poll_runnable(cx));
+
         loop {
             let message = match &mut self.step {
                 Step::Reading { first, .. } if self.method.kind.is_stream() => {
                     ready!(poll_single_request(&mut self.messages, first, cx))
                 }
                 Step::Reading { .. } => {
-                    ready!(self.messages.poll_message(cx)).map_err(read_error_status).and_then(
-                        // grpc-go returns this error for a unary call without a request message.
-                        |message| message.ok_or_else(|| Status::unknown("EOF")),
-                    )
+                    let message = ready!(self.messages.poll_message(cx)).map_err(read_error_status);
+                    // grpc-go returns this error for a unary call without a request message.
+                    message.and_then(|message| message.ok_or_else(|| Status::unknown("EOF")))
                 }
+
                 Step::AwaitingMember(receiver, reader) => {
                     self.messages.discard_available(cx);
                     let result =
                         ready!(Pin::new(receiver).poll(cx)).unwrap_or(Err(api::Error::Stopped));
                     let reader = reader.take();
+
                     self.log_record.set_response(&result);
-                    if result.as_ref().err().is_some_and(|err| {
-                        self.request_kind.is_some_and(|kind| is_rejected_early(kind, err))
-                    }) {
+                    if let Err(err) = &result
+                        && let Some(kind) = self.request_kind
+                        && is_rejected_early(kind, err)
+                    {
                         self.request_kind = None;
                     }
+
                     self.step = self.respond(result, reader);
                     continue;
                 }
+
                 Step::Retrying(read) => {
                     self.messages.discard_available(cx);
-                    self.step = Step::ending(ready!(read.as_mut().poll(cx)));
+                    let result = ready!(read.as_mut().poll(cx));
+                    self.step = Step::ending(result);
                     continue;
                 }
+
                 Step::AwaitingService(work) => {
                     self.messages.discard_available(cx);
                     let result =
@@ -250,18 +264,16 @@ impl<M: MemberApi> ActiveCall<M> {
                     self.step = Step::ending(result);
                     continue;
                 }
+
                 Step::Ending(result, timer) => {
                     if self.messages.poll_end(cx).is_pending() {
-                        ready!(
-                            timer
-                                .get_or_insert_with(|| Box::pin(sleep(END_TIMEOUT)))
-                                .as_mut()
-                                .poll(cx)
-                        );
+                        let timer = timer.get_or_insert_with(|| Box::pin(sleep(END_TIMEOUT)));
+                        ready!(timer.as_mut().poll(cx));
                     }
                     return Poll::Ready(result.take().expect("future polled after completion"));
                 }
             };
+
             match message.and_then(|message| self.start(message)) {
                 Ok(None) => {}
                 Ok(Some(stream)) => return Poll::Ready(Ok(stream)),
@@ -281,18 +293,26 @@ impl<M: MemberApi> ActiveCall<M> {
             | Step::AwaitingService(_)
             | Step::Ending(..) => Caller::default(),
         };
-        self.yield_after(message.len());
-        self.messages.hold(
-            message.len() + decoded_footprint(self.method.name, &message) + caller.token_len(),
-        )?;
+
+        let bytes = message.len();
+        self.yield_after(bytes);
+        let footprint = bytes + decoded_footprint(self.method.name, &message) + caller.token_len();
+        self.messages.hold(footprint)?;
         self.log_record.set_request(&message);
-        let (bytes, mut meter) =
-            (message.len(), self.call_metrics.as_mut().and_then(CallMetrics::meter));
-        if let Some(meter) = meter.take_if(|_| !matches!(self.method.kind, Kind::Unary(_))) {
-            let range = (self.method.name == "RangeStream")
-                .then(|| api::wire::decode(message.clone()).ok());
-            meter.received(range.flatten().map(member::Request::Range).as_ref(), bytes);
+
+        // A request for the member is metered below, once it has been decoded.
+        let mut meter = self.call_metrics.as_mut().and_then(CallMetrics::meter);
+        if !matches!(self.method.kind, Kind::Unary(_))
+            && let Some(meter) = &mut meter
+        {
+            let range = if self.method.name == "RangeStream" {
+                api::wire::decode(message.clone()).ok().map(member::Request::Range)
+            } else {
+                None
+            };
+            meter.received(range.as_ref(), bytes);
         }
+
         self.step = match &self.method.kind {
             Kind::Unary(codec) => {
                 let request = (codec.decode)(message).map_err(|e| malformed(&e))?;
@@ -300,11 +320,12 @@ impl<M: MemberApi> ActiveCall<M> {
                     meter.received(Some(&request), bytes);
                 }
                 self.request_kind = kind_of(&request);
-                let reader = matches!(
+                let is_read = matches!(
                     self.request_kind,
                     Some(RequestKind::Range | RequestKind::ReadonlyTxn)
-                )
-                .then(|| caller.clone());
+                );
+                let reader = is_read.then(|| caller.clone());
+
                 match request {
                     member::Request::LeaseTimeToLive(r) if r.keys => {
                         self.list_leases(caller, request)
@@ -313,14 +334,18 @@ impl<M: MemberApi> ActiveCall<M> {
                     _ => Step::AwaitingMember(services.call(caller, request), reader),
                 }
             }
-            Kind::UnaryService(serve) => Step::AwaitingService(
-                serve(services, caller, message, self.gzip).map_err(|e| malformed(&e))?,
-            ),
+            Kind::UnaryService(serve) => {
+                let work =
+                    serve(services, caller, message, self.gzip).map_err(|e| malformed(&e))?;
+                Step::AwaitingService(work)
+            }
             Kind::ServerStreaming(open) => {
                 let cancellation =
                     self.cancellation.take().expect("a streaming response is started only once");
-                let (claim, call_metrics) = (self.messages.take_claim(), self.call_metrics.take());
+                let claim = self.messages.take_claim();
+                let call_metrics = self.call_metrics.take();
                 let options = StreamOptions { gzip: self.gzip, cancellation, claim, call_metrics };
+
                 return open(services, caller, message, options)
                     .map(Some)
                     .map_err(|e| crate::streams::malformed(&e));
@@ -331,21 +356,27 @@ impl<M: MemberApi> ActiveCall<M> {
                 ));
             }
         };
+
         Ok(None)
     }
 
     /// Serves LeaseLeases, or LeaseTimeToLive with keys, within the connection's limit on such
     /// concurrent calls; see [`crate::Owner::lease_lists`].
     fn list_leases(&self, caller: Caller, request: member::Request) -> Step {
-        let (services, method, gzip) = (self.server.services.clone(), self.method, self.gzip);
+        let services = self.server.services.clone();
+        let method = self.method;
+        let gzip = self.gzip;
         let owner = self.messages.owner().clone();
+
         Step::AwaitingService(Box::pin(async move {
             let permit = owner.lease_lists().acquire_owned().await;
+
             // The task keeps the permit if the call is canceled, because the member builds the
             // response anyway.
             let member = services.clone();
             let task = tokio::spawn(async move { (member.request(caller, request).await, permit) });
             let (response, _permit) = task.await.map_err(|_| status(&api::Error::Stopped))?;
+
             match encode(&services, &owner, method, response, gzip)? {
                 Body::Message(Some(framed)) => Ok(framed),
                 _ => Err(Status::internal("a lease response must be a single message")),
@@ -373,34 +404,39 @@ impl<M: MemberApi> ActiveCall<M> {
         result: Result<member::Response, api::Error>,
         reader: Option<Caller>,
     ) -> Step {
-        let body = match encode(
-            &self.server.services,
-            self.messages.owner(),
-            self.method,
-            result,
-            self.gzip,
-        ) {
+        let encoded =
+            encode(&self.server.services, self.messages.owner(), self.method, result, self.gzip);
+        let body = match encoded {
             Ok(Body::Message(Some(framed))) if reader.is_none() => {
                 return Step::ending(self.undelayed(framed));
             }
             Ok(body) if Unsent::counts(body.memory_bytes()) => body,
             small => return Step::ending(small),
         };
+
         let bytes = body.memory_bytes();
         let owner = self.messages.owner().clone();
         let (Some(caller), Kind::Unary(codec)) = (reader, &self.method.kind) else {
             return Step::ending(Ok(body));
         };
+
         if let Some(unsent) = responses::try_admit(&owner, bytes) {
             return Step::ending(Ok(body.track(unsent)));
         }
-        let (services, method, gzip) = (self.server.services.clone(), self.method, self.gzip);
-        let (message, decode) = (self.log_record.encoded_request(), codec.decode);
+
+        // There is no memory for the response, so discard it and repeat the read when there is.
+        let services = self.server.services.clone();
+        let method = self.method;
+        let gzip = self.gzip;
+        let message = self.log_record.encoded_request();
+        let decode = codec.decode;
         Step::Retrying(Box::pin(async move {
             let (permit, _exclusive) = responses::wait(&owner, bytes).await;
+
             let request = decode(message).map_err(|e| malformed(&e))?;
             let result = services.call(caller, request).await.unwrap_or(Err(api::Error::Stopped));
             let body = encode(&services, &owner, method, result, gzip)?;
+
             let unsent = Unsent::new(&owner, body.memory_bytes(), Some(permit));
             Ok(body.track(unsent))
         }))
@@ -412,12 +448,18 @@ impl<M: MemberApi> Drop for ActiveCall<M> {
     /// the member's queues when its call is canceled or times out.
     fn drop(&mut self) {
         let claim = self.messages.take_claim();
-        if !claim.is_exempt()
-            && let Step::AwaitingMember(receiver, _) =
-                std::mem::replace(&mut self.step, Step::Ending(None, None))
+        if claim.is_exempt() {
+            return;
+        }
+
+        let step = std::mem::replace(&mut self.step, Step::Ending(None, None));
+        if let Step::AwaitingMember(receiver, _) = step
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            runtime.spawn(async move { drop((receiver.await, claim)) });
+            runtime.spawn(async move {
+                let _ = receiver.await;
+                drop(claim);
+            });
         }
     }
 }
@@ -430,12 +472,14 @@ fn encode<M: MemberApi>(
     gzip: bool,
 ) -> Result<Body, Status> {
     let response = result.map_err(|e| status(&e))?;
+
     if let member::Response::LargeRange(range) = response {
         let rest = range
             .rest
             .map(|cursor| (cursor.bytes_left(), services.0.range_rest(cursor, owner.clone())));
         return Body::from_encoded(range.first, rest, gzip);
     }
+
     match &method.kind {
         Kind::Unary(codec) => (codec.encode)(response, gzip),
         _ => Err(crate::services::unexpected(&response)),
@@ -527,6 +571,7 @@ fn poll_single_request(
         let kept = first.as_ref().map_or(0, Bytes::len);
         let message = ready!(messages.poll_message_retaining(kept, cx))
             .map_err(crate::streams::read_error_status)?;
+
         match (message, first.take()) {
             (Some(message), None) => *first = Some(message),
             (None, Some(message)) => return Poll::Ready(Ok(message)),

@@ -79,7 +79,9 @@ impl CallMetrics {
 
     fn finish(&mut self, code: Code, message: &str) {
         self.recorder.end(code);
-        if let Some(span) = self.observers.as_mut().and_then(|observers| observers.span.take()) {
+
+        let span = self.observers.as_mut().and_then(|observers| observers.span.take());
+        if let Some(span) = span {
             span.end(code, message);
         }
     }

@@ -51,6 +51,7 @@ impl Cancellation {
             (Some(stop), None) => Signal::Stop(stop),
             (Some(stop), leader) => Signal::Waiting(Box::pin(shutdown_or_no_leader(stop, leader))),
         };
+
         Cancellation { deadline, signal }
     }
 
@@ -62,9 +63,12 @@ impl Cancellation {
     /// Completes when a stream must end. A shutdown ends it at once unless it owes its client a
     /// response.
     pub fn poll_stream(&mut self, owes_response: bool, cx: &mut Context<'_>) -> Poll<Status> {
-        if self.deadline.as_mut().is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) {
+        if let Some(deadline) = &mut self.deadline
+            && deadline.as_mut().poll(cx).is_ready()
+        {
             return Poll::Ready(deadline_exceeded());
         }
+
         loop {
             self.signal = match &mut self.signal {
                 Signal::Nothing => return Poll::Pending,
@@ -98,11 +102,15 @@ async fn shutdown_or_no_leader(
     leader: Option<LeaderMonitor>,
 ) -> api::Error {
     // A dropped sender also counts as a shutdown.
-    let stopped = async { drop(stop.wait_for(|stop| *stop).await) };
+    let stopped = async {
+        let _ = stop.wait_for(|stop| *stop).await;
+    };
+
     let Some((known, timeout)) = leader else {
         stopped.await;
         return api::Error::Stopped;
     };
+
     tokio::select! {
         () = stopped => api::Error::Stopped,
         () = no_leader_for(known, timeout) => api::Error::NoLeader,
@@ -111,10 +119,12 @@ async fn shutdown_or_no_leader(
 
 async fn no_leader_for(mut known: watch::Receiver<bool>, timeout: Duration) {
     while known.wait_for(|known| !*known).await.is_ok() {
-        if tokio::time::timeout(timeout, known.wait_for(|known| *known)).await.is_err() {
+        let regained = known.wait_for(|known| *known);
+        if tokio::time::timeout(timeout, regained).await.is_err() {
             return;
         }
     }
+
     // The member has exited, so the shutdown signal will end the stream.
     std::future::pending().await
 }
@@ -135,6 +145,7 @@ mod tests {
         let (leader, known) = watch::channel(true);
         let second = Duration::from_secs(1);
         let begin = tokio::time::Instant::now();
+
         let finite = tokio::spawn(canceled(Cancellation::new(
             Some(60 * second),
             None,
@@ -146,13 +157,16 @@ mod tests {
             Some((known, 3 * second)),
         )));
         let ignores_leader = tokio::spawn(canceled(Cancellation::new(None, Some(stopped), None)));
+
         for known in [false, true, false] {
             tokio::time::sleep(2 * second).await;
             leader.send_replace(known);
         }
+
         assert_eq!(finite.await.unwrap().message(), "etcdserver: no leader");
         assert_eq!(requires_leader.await.unwrap().message(), "etcdserver: no leader");
         assert_eq!(begin.elapsed().as_secs(), 6 + 3, "regaining a leader must reset the timeout");
+
         stop.send_replace(true);
         assert_eq!(ignores_leader.await.unwrap().message(), "etcdserver: server stopped");
     }
@@ -163,6 +177,7 @@ mod tests {
         let expired =
             canceled(Cancellation::new(Some(Duration::from_millis(500)), None, None)).await;
         assert_eq!((expired.code(), begin.elapsed().as_millis()), (Code::DeadlineExceeded, 500));
+
         let (_stop, stopped) = watch::channel(false);
         let expired =
             canceled(Cancellation::new(Some(Duration::from_millis(500)), Some(stopped), None))
@@ -180,6 +195,7 @@ mod tests {
             Some(stopped),
             Some((known, Duration::from_secs(1))),
         )));
+
         drop(stop);
         assert_eq!(ended.await.unwrap().code(), Code::Unavailable);
     }

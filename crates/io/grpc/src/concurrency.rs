@@ -54,8 +54,8 @@ fn unexpected(response: &Response) -> Error {
 
 /// Returns whether the same request may succeed at this member later.
 fn is_transient(error: &Error) -> bool {
-    [Error::RequestTooManyRequests, Error::NOT_PROPOSED].contains(error)
-        || error.code() == api::Code::Unavailable && *error != Error::Stopped
+    let is_rejected = [Error::RequestTooManyRequests, Error::NOT_PROPOSED].contains(error);
+    is_rejected || (error.code() == api::Code::Unavailable && *error != Error::Stopped)
 }
 
 fn revision_of(header: Option<pb::ResponseHeader>) -> i64 {
@@ -72,11 +72,8 @@ fn if_created(key: &Bytes, revision: i64, request: Op) -> pb::TxnRequest {
 }
 
 fn delete_if_created(key: &Bytes, revision: i64) -> pb::TxnRequest {
-    if_created(
-        key,
-        revision,
-        Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() }),
-    )
+    let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
+    if_created(key, revision, Op::RequestDeleteRange(delete))
 }
 
 /// Returns a watch on `key` that starts after `revision`.
@@ -90,6 +87,7 @@ async fn next_events(stream: &mut WatchStream) -> Result<Option<pb::WatchRespons
     loop {
         let message = stream.responses.recv().await.ok_or(Error::Stopped)?;
         stream.taken.fetch_add(1, Ordering::Relaxed);
+
         let response = match message {
             WatchOutput::Response(response) => response,
             // A burst holds one response per matching watcher. Lock and election watchers on one
@@ -97,6 +95,7 @@ async fn next_events(stream: &mut WatchStream) -> Result<Option<pb::WatchRespons
             WatchOutput::Burst(burst) => burst.responses().next().unwrap_or_default(),
             WatchOutput::Revoked(err) => return Err(err),
         };
+
         match response {
             // The watch was rejected at creation. Retrying would be rejected again, forever.
             pb::WatchResponse { created: true, canceled: true, cancel_reason, .. } => {
@@ -132,6 +131,7 @@ impl<M: MemberApi> Waiter<M> {
         deleted_message: &'static str,
     ) -> Result<Option<pb::ResponseHeader>, Error> {
         let mut header = self.position.header;
+
         if !self.position.is_first() {
             let principal = self.services.0.authenticate(caller.clone()).await.long_lived();
             let revoked = self.services.0.write_revoked(principal.clone(), self.key.clone());
@@ -142,6 +142,7 @@ impl<M: MemberApi> Waiter<M> {
                 header = self.wait(&caller, deleted_message) => header?,
             };
         }
+
         self.delete_on_drop = false;
         Ok(header)
     }
@@ -151,38 +152,45 @@ impl<M: MemberApi> Waiter<M> {
         caller: &Caller,
         deleted_message: &'static str,
     ) -> Result<Option<pb::ResponseHeader>, Error> {
-        let older =
+        let older_request =
             recipes::newest_before(&recipes::key_prefix(&self.name), self.position.revision);
-        let own = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
+        let own_request = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
+
         loop {
-            let older = self.services.read_with_retry(caller, &older).await?;
-            let own = self.services.read_with_retry(caller, &own).await?;
+            let older = self.services.read_with_retry(caller, &older_request).await?;
+            let own = self.services.read_with_retry(caller, &own_request).await?;
             if own.kvs.first().is_none_or(|kv| kv.create_revision != self.position.revision) {
                 self.delete_on_drop = false;
                 return Err(Error::Other(deleted_message.into()));
             }
+
             let Some(ahead) = older.kvs.into_iter().next() else { return Ok(own.header) };
+
+            // Read again once the key ahead or the waiter's own key has been deleted.
             let deletion = |key, header| pb::WatchCreateRequest {
                 filters: vec![FilterType::Noput as i32],
                 ..watch_after(key, revision_of(header))
             };
             let watches = [deletion(&ahead.key, older.header), deletion(&self.key, own.header)];
             self.ahead = Some(ahead);
-            next_events(&mut self.services.open_watch(caller, watches).await?).await?;
+            let mut stream = self.services.open_watch(caller, watches).await?;
+            next_events(&mut stream).await?;
         }
     }
 }
 
 impl<M: MemberApi> Drop for Waiter<M> {
     fn drop(&mut self) {
-        // Without a runtime the member is exiting, and the key stays until its lease expires.
-        let Some(runtime) =
-            tokio::runtime::Handle::try_current().ok().filter(|_| self.delete_on_drop)
-        else {
+        if !self.delete_on_drop {
             return;
-        };
-        let (services, ahead) = (self.services.clone(), self.ahead.take());
+        }
+        // Without a runtime the member is exiting, and the key stays until its lease expires.
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+
+        let services = self.services.clone();
+        let ahead = self.ahead.take();
         let mut delete = delete_if_created(&self.key, self.position.revision);
+
         runtime.spawn(async move {
             // The member deletes the key itself, because the caller may have lost the permission
             // that created it.
@@ -190,8 +198,12 @@ impl<M: MemberApi> Drop for Waiter<M> {
             let should_retry = |result: Result<_, Error>| {
                 result.is_err_and(|error| is_transient(&error) || error == Error::AuthOldRevision)
             };
-            let failed = should_retry(services.txn(&member, delete.clone()).await);
-            let Some(ahead) = ahead.filter(|_| failed) else { return };
+
+            if !should_retry(services.txn(&member, delete.clone()).await) {
+                return;
+            }
+            let Some(ahead) = ahead else { return };
+
             // By now the client may be waiting on the same key at another member. Retry the delete
             // only while the older key `ahead` exists, because until then the client cannot hold
             // the lock.
@@ -238,14 +250,13 @@ impl<M: MemberApi> Services<M> {
         watches: [pb::WatchCreateRequest; N],
     ) -> Result<WatchStream, Error> {
         let stream = self.0.watch(caller.clone(), "lock or election service".into());
+
         for create in watches {
             let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-            stream
-                .requests
-                .send(pb::WatchRequest { request_union })
-                .await
-                .map_err(|_| Error::Stopped)?;
+            let request = pb::WatchRequest { request_union };
+            stream.requests.send(request).await.map_err(|_| Error::Stopped)?;
         }
+
         Ok(stream)
     }
 
@@ -254,13 +265,9 @@ impl<M: MemberApi> Services<M> {
         if lease != 0 {
             return Ok(lease);
         }
-        match self
-            .request(
-                caller.clone(),
-                Request::LeaseGrant(pb::LeaseGrantRequest { ttl: SESSION_TTL, id: 0 }),
-            )
-            .await?
-        {
+
+        let grant = pb::LeaseGrantRequest { ttl: SESSION_TTL, id: 0 };
+        match self.request(caller.clone(), Request::LeaseGrant(grant)).await? {
             Response::LeaseGrant(response) => Ok(response.id),
             other => Err(unexpected(&other)),
         }
@@ -275,26 +282,26 @@ impl<M: MemberApi> Services<M> {
         lease: i64,
         value: Bytes,
     ) -> Result<Waiter<M>, Error> {
-        let (services, caller, name) = (self.clone(), caller.clone(), name.clone());
+        let services = self.clone();
+        let caller = caller.clone();
+        let name = name.clone();
         let (out, waiter) = oneshot::channel();
+
         // A separate task, so that the key is also deleted if the call is canceled while the
         // transaction is in flight.
         tokio::spawn(async move {
             let response = services.txn(&caller, recipes::enqueue_txn(&name, lease, value)).await;
-            drop(out.send(response.map(QueuePosition::from_response).map(|position| {
+            let waiter = response.map(QueuePosition::from_response).map(|position| {
                 // Canceling a repeated call of the current holder must not release the lock.
                 let delete_on_drop = position.existing.is_none() || !position.is_first();
-                let ahead = position.owner.clone().filter(|_| !position.is_first());
-                Waiter {
-                    services,
-                    key: recipes::session_key(&name, lease),
-                    name,
-                    position,
-                    ahead,
-                    delete_on_drop,
-                }
-            })));
+                let ahead = if position.is_first() { None } else { position.owner.clone() };
+                let key = recipes::session_key(&name, lease);
+                Waiter { services, key, name, position, ahead, delete_on_drop }
+            });
+
+            let _ = out.send(waiter);
         });
+
         waiter.await.unwrap_or(Err(Error::Stopped))
     }
 
@@ -306,6 +313,7 @@ impl<M: MemberApi> Services<M> {
         let lease = self.session(caller, r.lease).await.map_err(unknown)?;
         let waiter = self.enqueue(caller, &r.name, lease, Bytes::new()).await.map_err(unknown)?;
         let key = waiter.key.clone();
+
         let header = waiter.win(caller, SESSION_EXPIRED).await.map_err(unknown)?;
         Ok(lock::LockResponse { header, key })
     }
@@ -330,15 +338,18 @@ impl<M: MemberApi> Services<M> {
         let lease = self.session(caller, r.lease).await.map_err(unknown)?;
         let waiter =
             self.enqueue(caller, &r.name, lease, r.value.clone()).await.map_err(unknown)?;
+
         let leader = elect::LeaderKey {
             name: r.name,
             key: waiter.key.clone(),
             rev: waiter.position.revision,
             lease,
         };
+
         if waiter.position.existing.as_ref().is_some_and(|kv| kv.value != r.value) {
             self.set_value(caller, &leader, r.value).await?;
         }
+
         // Go etcd returns the header of the transaction that queued the candidate.
         let header = waiter.position.header;
         waiter.win(caller, NOT_LEADER).await.map_err(unknown)?;
@@ -351,7 +362,8 @@ impl<M: MemberApi> Services<M> {
         r: elect::ProclaimRequest,
     ) -> Result<elect::ProclaimResponse, Status> {
         let leader = r.leader.ok_or_else(|| Status::unknown(NO_LEADER_FIELD))?;
-        Ok(elect::ProclaimResponse { header: self.set_value(caller, &leader, r.value).await? })
+        let header = self.set_value(caller, &leader, r.value).await?;
+        Ok(elect::ProclaimResponse { header })
     }
 
     async fn set_value(
@@ -370,10 +382,12 @@ impl<M: MemberApi> Services<M> {
             ignore_lease: *lease == 0,
             ..Default::default()
         };
+
         // Create revision 0 would match a missing key, and the put would then create it.
         let rev = if *rev == 0 { -1 } else { *rev };
-        let response =
-            self.txn(caller, if_created(key, rev, Op::RequestPut(put))).await.map_err(unknown)?;
+
+        let txn = if_created(key, rev, Op::RequestPut(put));
+        let response = self.txn(caller, txn).await.map_err(unknown)?;
         if response.succeeded { Ok(response.header) } else { Err(Status::unknown(NOT_LEADER)) }
     }
 
@@ -383,8 +397,8 @@ impl<M: MemberApi> Services<M> {
         r: elect::ResignRequest,
     ) -> Result<elect::ResignResponse, Status> {
         let leader = r.leader.ok_or_else(|| Status::unknown(NO_LEADER_FIELD))?;
-        let response =
-            self.txn(caller, delete_if_created(&leader.key, leader.rev)).await.map_err(unknown)?;
+        let delete = delete_if_created(&leader.key, leader.rev);
+        let response = self.txn(caller, delete).await.map_err(unknown)?;
         Ok(elect::ResignResponse { header: response.header })
     }
 
@@ -393,13 +407,12 @@ impl<M: MemberApi> Services<M> {
         caller: &Caller,
         r: elect::LeaderRequest,
     ) -> Result<elect::LeaderResponse, Status> {
-        let response =
-            self.read(caller, oldest(&recipes::key_prefix(&r.name))).await.map_err(unknown)?;
-        let kv = response
-            .kvs
-            .into_iter()
-            .next()
-            .ok_or_else(|| Status::unknown("election: no leader"))?;
+        let prefix = recipes::key_prefix(&r.name);
+        let response = self.read(caller, oldest(&prefix)).await.map_err(unknown)?;
+
+        let Some(kv) = response.kvs.into_iter().next() else {
+            return Err(Status::unknown("election: no leader"));
+        };
         Ok(elect::LeaderResponse { header: response.header, kv: Some(kv) })
     }
 
@@ -407,29 +420,34 @@ impl<M: MemberApi> Services<M> {
         let prefix = recipes::key_prefix(&r.name);
         let (out, leaders) = mpsc::channel(1);
         let services = self.clone();
+
         tokio::spawn(async move {
             let observe = async {
                 // If the first read is refused, Go etcd ends the stream with OK.
                 let Ok(first) = services.read_with_retry(&caller, &oldest(&prefix)).await else {
                     return;
                 };
-                let caller =
-                    Caller::authenticated(services.0.authenticate(caller).await.long_lived());
+
+                let principal = services.0.authenticate(caller).await.long_lived();
+                let caller = Caller::authenticated(principal);
                 let observer =
                     Observer { services: &services, caller, prefix, out: &out, last_sent: None };
                 let Err(error) = observer.run(first).await;
+
                 let status = if error == Error::Stopped {
                     crate::services::status(&error)
                 } else {
                     unknown(error)
                 };
-                drop(out.send(Err(status)).await);
+                let _ = out.send(Err(status)).await;
             };
+
             tokio::select! {
                 () = observe => {}
                 () = out.closed() => {}
             }
         });
+
         StreamEncoder::body(ReceiverStream::new(leaders), options)
     }
 }
@@ -459,6 +477,7 @@ impl<M: MemberApi> Observer<'_, M> {
             if let Some((header, kv)) = leader {
                 self.follow(header, kv).await?;
             }
+
             current = self.services.read_with_retry(&self.caller, &oldest(&self.prefix)).await?;
         }
     }
@@ -474,8 +493,10 @@ impl<M: MemberApi> Observer<'_, M> {
             filters: vec![FilterType::Nodelete as i32],
             ..watch_after(&self.prefix, revision)
         };
+
         let mut stream = self.services.open_watch(&self.caller, [puts]).await?;
         let Some(response) = next_events(&mut stream).await? else { return Ok(None) };
+
         let kv = response.events.into_iter().find_map(|event| event.kv);
         Ok(kv.map(|kv| (header_at(response.header, &kv), kv)))
     }
@@ -488,6 +509,7 @@ impl<M: MemberApi> Observer<'_, M> {
     ) -> Result<(), Error> {
         let changes = watch_after(&leader.key, revision_of(header));
         self.send(header, leader).await?;
+
         let mut stream = self.services.open_watch(&self.caller, [changes]).await?;
         while let Some(response) = next_events(&mut stream).await? {
             for event in response.events {
@@ -495,6 +517,7 @@ impl<M: MemberApi> Observer<'_, M> {
                 self.send(header_at(response.header, &kv), kv).await?;
             }
         }
+
         Ok(())
     }
 
@@ -507,11 +530,10 @@ impl<M: MemberApi> Observer<'_, M> {
         if self.last_sent == version {
             return Ok(());
         }
+
         self.last_sent = version;
-        self.out
-            .send(Ok(elect::LeaderResponse { header, kv: Some(kv) }))
-            .await
-            .map_err(|_| Error::Canceled)
+        let response = elect::LeaderResponse { header, kv: Some(kv) };
+        self.out.send(Ok(response)).await.map_err(|_| Error::Canceled)
     }
 }
 

@@ -151,6 +151,7 @@ struct Closing {
 impl State {
     fn on_received(&mut self, frame: Frame, header_size: usize, min_time: Option<Duration>) {
         self.backlog += usize::from(self.is_write_blocked);
+
         match frame.kind {
             Kind::Headers => {
                 let mut cost = header_size;
@@ -160,6 +161,7 @@ impl State {
                     self.drain_timer = None;
                     cost += STREAM_COST;
                 }
+
                 self.burst += cost;
                 if let Some(total) = self.open.get_mut(&frame.stream) {
                     *total += cost;
@@ -182,10 +184,12 @@ impl State {
         if frame.kind == Kind::Reset || frame.ends_stream() {
             self.close_stream(frame.stream);
         }
+
         // In a GOAWAY frame, the error code follows the last stream ID.
         let from_code =
             if frame.kind == Kind::GoAway { payload.get(4..).unwrap_or_default() } else { payload };
         let Some((code, debug_data)) = from_code.split_first_chunk() else { return };
+
         match (frame.kind, u32::from_be_bytes(*code)) {
             (Kind::GoAway, frames::NO_ERROR) => self.is_draining = true,
             (Kind::GoAway, code) => {
@@ -199,14 +203,17 @@ impl State {
     }
 
     fn close_stream(&mut self, stream: u32) {
-        self.open_cost -= self.open.remove(&stream).unwrap_or(0);
+        let cost = self.open.remove(&stream).unwrap_or(0);
+        self.open_cost -= cost;
     }
 
     fn on_ping(&mut self, now: Instant, min_time: Duration) {
         let min_time = if self.open.is_empty() { IDLE_MIN_TIME } else { min_time };
         let is_early = self.last_ping.is_some_and(|last| now < last + min_time);
         self.last_ping = Some(now);
-        if std::mem::take(&mut self.responded) {
+
+        if self.responded {
+            self.responded = false;
             self.strikes = 0;
         } else if is_early {
             self.strikes = self.strikes.saturating_add(1);
@@ -215,14 +222,12 @@ impl State {
 
     /// Returns whether a draining connection has been idle for [`DRAIN_IDLE`].
     fn poll_drained(&mut self, cx: &mut Context<'_>) -> bool {
-        self.is_draining
-            && self.open.is_empty()
-            && self
-                .drain_timer
-                .get_or_insert_with(|| Box::pin(sleep(DRAIN_IDLE)))
-                .as_mut()
-                .poll(cx)
-                .is_ready()
+        if !self.is_draining || !self.open.is_empty() {
+            return false;
+        }
+
+        let timer = self.drain_timer.get_or_insert_with(|| Box::pin(sleep(DRAIN_IDLE)));
+        timer.as_mut().poll(cx).is_ready()
     }
 }
 
@@ -245,12 +250,15 @@ impl LogLimiter {
     /// suppressed too.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if self.period_start.is_none_or(|start| now >= start + Self::PERIOD) {
-            (self.period_start, self.logged) = (Some(now), 0);
+            self.period_start = Some(now);
+            self.logged = 0;
         }
+
         if self.logged == Self::BURST {
             self.suppressed += 1;
             return None;
         }
+
         self.logged += 1;
         Some(std::mem::take(&mut self.suppressed))
     }
@@ -261,10 +269,9 @@ impl LogLimiter {
 fn log_error(remote: Option<SocketAddr>, stream: Option<u32>, code: u32, reason: &str) {
     // Separate limits keep a flood of resets from hiding why connections are closed.
     static LIMITERS: [Mutex<LogLimiter>; 2] = [const { Mutex::new(LogLimiter::new()) }; 2];
-    let Some(suppressed) = LIMITERS[usize::from(stream.is_some())].lock().admit(Instant::now())
-    else {
-        return;
-    };
+    let limiter = &LIMITERS[usize::from(stream.is_some())];
+    let Some(suppressed) = limiter.lock().admit(Instant::now()) else { return };
+
     let remote = remote_text(remote);
     let code = frames::error_name(code);
     match stream {
@@ -289,6 +296,7 @@ fn log_error(remote: Option<SocketAddr>, stream: Option<u32>, code: u32, reason:
 pub(crate) fn log_eviction(remote: Option<SocketAddr>) {
     static LIMITER: Mutex<LogLimiter> = Mutex::new(LogLimiter::new());
     let Some(suppressed) = LIMITER.lock().admit(Instant::now()) else { return };
+
     let remote = remote_text(remote);
     tracing::warn!(
         "remote-addr" = remote,
@@ -312,7 +320,8 @@ impl<S> PolicyStream<S> {
         remote: Option<SocketAddr>,
     ) -> PolicyStream<S> {
         let phase = Phase::Preface(0, Box::pin(sleep(PREFACE_TIMEOUT)));
-        let (unread, claim) = (VecDeque::new(), Claim::new(&Owner::new(remote)));
+        let unread = VecDeque::new();
+        let claim = Claim::new(&Owner::new(remote));
         PolicyStream { stream, min_time, remote, phase, unread, claim, closing: None, _slot: None }
     }
 
@@ -338,6 +347,7 @@ impl<S> PolicyStream<S> {
     /// Processes bytes from the client. Returns how many leading bytes hyper may read unchanged.
     /// Filtered output that must follow them is left in `self.unread`.
     fn on_read(&mut self, bytes: &[u8]) -> usize {
+        // The connection is HTTP/2 only if it starts with the complete preface.
         let mut preface_len = 0;
         if let Phase::Preface(matched, _) = &mut self.phase {
             preface_len = bytes.len().min(PREFACE.len() - *matched);
@@ -349,6 +359,7 @@ impl<S> PolicyStream<S> {
                 *matched += preface_len;
             }
         }
+
         let Http2 { inbound, state, .. } = match &mut self.phase {
             Phase::Http2(http2) => &mut **http2,
             Phase::Preface(..) => return bytes.len(),
@@ -360,10 +371,14 @@ impl<S> PolicyStream<S> {
                 return bytes.len();
             }
         };
-        let (min_time, mut rest) = (self.min_time, Vec::new());
-        match inbound.filter(&bytes[preface_len..], &mut rest, |frame, size| {
+
+        let min_time = self.min_time;
+        let mut rest = Vec::new();
+        let filtered = inbound.filter(&bytes[preface_len..], &mut rest, |frame, size| {
             state.on_received(frame, size, min_time)
-        }) {
+        });
+
+        match filtered {
             Ok(unchanged) => {
                 if state.strikes > STRIKES_MAX {
                     self.close(GoAway::TOO_MANY_PINGS, LINGER);
@@ -385,7 +400,8 @@ impl<S> PolicyStream<S> {
                 outbound.feed(bytes, |frame, payload| state.on_sent(frame, payload, self.remote));
             }
             Phase::Http1(http1) => {
-                (http1.read_since_write, http1.is_get) = (0, false);
+                http1.read_since_write = 0;
+                http1.is_get = false;
                 if let Some(timer) = &mut http1.half_close {
                     timer.as_mut().reset(Instant::now() + LINGER);
                 }
@@ -406,6 +422,7 @@ impl<S> PolicyStream<S> {
                     + http2.inbound.buffered()
             }
         };
+
         let cost = cost + self.unread.capacity();
         self.claim.hold_in(&CONNECTIONS, cost - cost % CHARGE_STEP).is_ok()
     }
@@ -416,6 +433,7 @@ impl<S> PolicyStream<S> {
         if goaway.code != frames::NO_ERROR {
             log_error(self.remote, None, goaway.code, goaway.reason);
         }
+
         self.closing = Some(Closing::new(goaway.frame(http2.state.last_stream), linger));
     }
 
@@ -468,9 +486,8 @@ impl Closing {
         let mut scratch = [0; 8 << 10];
         while self.check_deadline(cx).is_ok() {
             let mut buf = ReadBuf::new(&mut scratch);
-            if ready!(Pin::new(&mut *stream).poll_read(cx, &mut buf)).is_err()
-                || buf.filled().is_empty()
-            {
+            let result = ready!(Pin::new(&mut *stream).poll_read(cx, &mut buf));
+            if result.is_err() || buf.filled().is_empty() {
                 break;
             }
         }
@@ -486,14 +503,18 @@ impl Closing {
         if self.is_shut_down {
             return Poll::Ready(Ok(()));
         }
+
         self.check_deadline(cx)?;
+
         let mut stream = Pin::new(stream);
         while !self.unsent.is_empty() {
-            match ready!(stream.as_mut().poll_write(cx, &self.unsent))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                n => drop(self.unsent.drain(..n)),
+            let written = ready!(stream.as_mut().poll_write(cx, &self.unsent))?;
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
+            self.unsent.drain(..written);
         }
+
         ready!(stream.as_mut().poll_flush(cx))?;
         ready!(stream.poll_shutdown(cx))?;
         self.is_shut_down = true;
@@ -509,24 +530,32 @@ impl<S: AsyncRead + Unpin> AsyncRead for PolicyStream<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_evicted(cx)?;
+
         let start = buf.filled().len();
         loop {
+            // Return the input that has already been filtered before reading more.
             if !this.unread.is_empty() {
-                let front = this.unread.as_slices().0;
+                let (front, _) = this.unread.as_slices();
                 let len = front.len().min(buf.remaining());
                 buf.put_slice(&front[..len]);
                 this.unread.drain(..len);
+
                 if this.unread.is_empty() {
+                    // Free the buffer, whose capacity is charged to the connection.
                     this.unread = VecDeque::new();
                 }
                 return Poll::Ready(Ok(()));
             }
+
             if buf.filled().len() > start {
                 return Poll::Ready(Ok(()));
             }
+
             if let Some(closing) = &mut this.closing {
                 return closing.poll_linger(&mut this.stream, cx).map(|()| Err(closed_by_server()));
             }
+
+            // Yield, so that h2 hands out the requests that it has read so far.
             if let Phase::Http2(http2) = &mut this.phase
                 && http2.state.burst > BURST_MAX
             {
@@ -534,26 +563,30 @@ impl<S: AsyncRead + Unpin> AsyncRead for PolicyStream<S> {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            if Pin::new(&mut this.stream).poll_read(cx, buf)?.is_pending() {
+
+            let read = Pin::new(&mut this.stream).poll_read(cx, buf)?;
+            if read.is_pending() {
                 return this.poll_idle(cx);
             }
+
+            // The client has closed its direction, but a GET or HEAD must still be served.
             if buf.filled().len() == start {
                 if let Phase::Http1(Http1 { is_get, half_close, .. }) = &mut this.phase
                     && (*is_get || half_close.is_some())
                 {
-                    ready!(
-                        half_close
-                            .get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_MAX)))
-                            .as_mut()
-                            .poll(cx)
-                    );
+                    let timer = half_close.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_MAX)));
+                    ready!(timer.as_mut().poll(cx));
                 }
                 return Poll::Ready(Ok(()));
             }
+
             let unchanged = this.on_read(&buf.filled()[start..]);
             buf.set_filled(start + unchanged);
-            if !this.update_charge() {
+
+            let is_within_budget = this.update_charge();
+            if !is_within_budget {
                 this.close(GoAway::OUT_OF_MEMORY, LINGER);
+                // Only HTTP/2 has a GOAWAY frame; any other connection fails at once.
                 if this.closing.is_none() {
                     return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
                 }
@@ -578,22 +611,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for PolicyStream<S> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_evicted(cx)?;
+
         if let Some(closing) = &mut this.closing {
             closing.check_deadline(cx)?;
             if closing.is_shut_down {
                 return Poll::Ready(Ok(bufs.iter().map(|buf| buf.len()).sum()));
             }
         }
+
         let result = Pin::new(&mut this.stream).poll_write_vectored(cx, bufs);
         this.set_write_blocked(result.is_pending());
         let written = ready!(result)?;
         this.claim.owner().add_sent(written);
+
         let mut left = written;
         for buf in bufs {
             let taken = left.min(buf.len());
             this.on_written(&buf[..taken]);
             left -= taken;
         }
+
         Poll::Ready(Ok(written))
     }
 
@@ -604,9 +641,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for PolicyStream<S> {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_evicted(cx)?;
+
         // Writing only lowers the charge, so this cannot fail for a connection that is not already
         // closing.
         this.update_charge();
+
         let (is_between_frames, is_drained) = match &mut this.phase {
             Phase::Http2(http2) => (http2.outbound.between_frames(), http2.state.poll_drained(cx)),
             Phase::Preface(..) | Phase::Http1(_) => (false, false),
@@ -614,12 +653,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for PolicyStream<S> {
         if is_drained {
             this.close(GoAway::GRACEFUL, DRAIN_LINGER);
         }
+
         if let Some(closing) = &mut this.closing {
             closing.check_deadline(cx)?;
             if is_between_frames {
                 return closing.poll_shutdown(&mut this.stream, cx);
             }
         }
+
         Pin::new(&mut this.stream).poll_flush(cx)
     }
 
@@ -633,6 +674,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for PolicyStream<S> {
                 return Poll::Ready(Ok(()));
             }
         }
+
         let closing = this
             .closing
             .get_or_insert_with(|| Closing { is_shut_down: true, ..Closing::new(vec![], LINGER) });

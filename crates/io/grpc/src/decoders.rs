@@ -51,6 +51,7 @@ pub fn messages(
     let mut messages =
         MessageReader::new(ReadyChunks(chunks), &crate::Owner::default(), limit, gzip);
     let mut cx = Context::from_waker(Waker::noop());
+
     let mut decoded = Vec::new();
     loop {
         match messages.poll_message(&mut cx) {
@@ -80,21 +81,27 @@ pub fn inflate(compressed: &[u8], limit: usize) -> Result<Bytes, Status> {
 /// Returns the number of HTTP/2 frames that start in `bytes`, and whether the input ends at a frame
 /// boundary.
 pub fn frames(bytes: &[u8], chunk_len: usize) -> (usize, bool) {
-    let (mut scanner, mut seen) = (frames::Scanner::default(), 0);
-    bytes.chunks(chunk_len.max(1)).for_each(|chunk| scanner.feed(chunk, |_, _| seen += 1));
+    let mut scanner = frames::Scanner::default();
+    let mut seen = 0;
+    for chunk in bytes.chunks(chunk_len.max(1)) {
+        scanner.feed(chunk, |_, _| seen += 1);
+    }
     (seen, scanner.between_frames())
 }
 
 /// Returns what h2 receives when the client's frames arrive in chunks of `chunk` bytes, or `None`
 /// if they end the connection.
 pub fn filtered_frames(bytes: &[u8], chunk: usize) -> Option<Vec<u8>> {
-    let (mut inbound, mut out) = (crate::inbound::Inbound::default(), Vec::new());
+    let mut inbound = crate::inbound::Inbound::default();
+    let mut out = Vec::new();
+
     for input in bytes.chunks(chunk.max(1)) {
         let mut rest = Vec::new();
         let unchanged = inbound.filter(input, &mut rest, |_, _| {}).ok()?;
         out.extend_from_slice(&input[..unchanged]);
         out.append(&mut rest);
     }
+
     Some(out)
 }
 
@@ -132,10 +139,10 @@ pub enum Decoded {
 
 /// Returns the `/service/method` paths of all gRPC methods.
 pub fn methods<M: MemberApi>() -> Vec<String> {
-    let of = |service: &'static Service<M>| {
-        service.methods.iter().map(|m| format!("/{}/{}", service.name, m.name))
+    let paths_of = |service: &'static Service<M>| {
+        service.methods.iter().map(|method| format!("/{}/{}", service.name, method.name))
     };
-    Service::<M>::ALL.iter().flat_map(of).collect()
+    Service::<M>::ALL.iter().flat_map(paths_of).collect()
 }
 
 /// Decodes a request with the decoder of the method `path`.

@@ -85,6 +85,7 @@ impl<M: MemberApi> hyper::service::Service<Request<Incoming>> for ConnectionHand
         if self.server.diagnostics.log_headers && request.version() == http::Version::HTTP_2 {
             header_log::print(&request);
         }
+
         dispatch(&self.server, self.protocols, &self.conn, request)
     }
 }
@@ -110,6 +111,7 @@ fn dispatch<M: MemberApi>(
         Protocols::Grpc => true,
         Protocols::All => !conn.is_encrypted || has_grpc_content_type(),
     };
+
     if request.version() != http::Version::HTTP_2 || !is_grpc {
         return Call::boxed((server.http)(server.clone(), protocols, conn.clone(), request));
     }
@@ -130,6 +132,7 @@ pub(crate) fn grpc<M: MemberApi, B>(
             return Call::ready(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, GRPC, &err));
         }
     };
+
     match admit(server, conn, &request, &fields) {
         Ok(call) => start_call(server, conn, content_type, call, requests(request.into_body())),
         Err((code, err)) => Call::ready(error_response(code, content_type, &err)),
@@ -162,32 +165,33 @@ fn admit<M: MemberApi, B>(
         );
         return Err((StatusCode::METHOD_NOT_ALLOWED, Status::internal(text)));
     }
+
     // grpc-go treats a query string as part of the method name.
     let path = request.uri().path_and_query().map_or("", |path| path.as_str());
     let with_http_ok = |err| (StatusCode::OK, err);
     let (index, method) = find_indexed(path).map_err(with_http_ok)?;
+
     let mut call_metrics = CallMetrics::begin(index);
     metrics::count_client_version(method.kind.is_stream(), fields.version.and_then(text));
     if let (Some(tracer), Some(call_metrics)) = (&server.diagnostics.tracer, &mut call_metrics) {
         call_metrics.start_span(&**tracer, &fields.origin(conn));
     }
-    let checked = check(server, method, fields).map_err(with_http_ok).and_then(|()| {
+
+    let mut checked = check(server, method, fields).map_err(with_http_ok).and_then(|()| {
         let malformed = |err| Status::internal(format!("malformed grpc-timeout: {err}"));
         parse_grpc_timeout(fields.timeout).map_err(|err| (StatusCode::BAD_REQUEST, malformed(err)))
     });
     // Do not start a call whose deadline has already expired.
-    let checked = checked.and_then(|timeout| {
-        if timeout == Some(Duration::ZERO) {
-            Err(with_http_ok(deadline_exceeded()))
-        } else {
-            Ok(timeout)
-        }
-    });
+    if let Ok(Some(Duration::ZERO)) = checked {
+        checked = Err(with_http_ok(deadline_exceeded()));
+    }
     if let (Err((_, err)), Some(call_metrics)) = (&checked, &mut call_metrics) {
         call_metrics.fail(err);
     }
     let timeout = checked?;
-    let (gzip, requires_leader) = (fields.gzip(), fields.requires_leader());
+
+    let gzip = fields.gzip();
+    let requires_leader = fields.requires_leader();
     let span = call_metrics.as_ref().and_then(CallMetrics::span);
     let caller = Caller {
         common_name: fields.common_name(conn),
@@ -196,6 +200,7 @@ fn admit<M: MemberApi, B>(
         reads_ranges_in_parts: !gzip,
         ..fields.caller()
     };
+
     // A stream always gets a meter, because counting may start while it is open.
     if let (Some(usage), Some(call_metrics)) = (server.services.0.usage(), &mut call_metrics)
         && (method.kind.is_stream() || usage.recorder().is_counting())
@@ -206,6 +211,7 @@ fn admit<M: MemberApi, B>(
         }
         call_metrics.set_meter(meter);
     }
+
     Ok(Admitted { method, call_metrics, caller, timeout, gzip, requires_leader })
 }
 
@@ -217,31 +223,31 @@ fn start_call<M: MemberApi>(
     body: RequestBody,
 ) -> Call<M> {
     let Admitted { method, call_metrics, caller, timeout, gzip, requires_leader } = call;
+
     let stop = method.long_lived.then(|| server.stop.clone());
     let leader = (requires_leader && method.kind.is_stream())
         .then(|| (server.services.0.leader_known(), server.limits.no_leader_timeout()));
     let cancellation = Cancellation::new(timeout, stop, leader);
+
     let meter = call_metrics.as_ref().map(|call| call.recorder.request_meter());
     let messages =
         MessageReader::new(body, &conn.owner, server.limits.max_message(), gzip).with_meter(meter);
+
     if let Kind::BidiStreaming(stream) = &method.kind {
-        let body = stream(
-            &server.services,
-            caller,
-            messages,
-            StreamOptions { gzip, cancellation, claim: Claim::new(&conn.owner), call_metrics },
-        );
+        let claim = Claim::new(&conn.owner);
+        let options = StreamOptions { gzip, cancellation, claim, call_metrics };
+        let body = stream(&server.services, caller, messages, options);
         return Call::streaming(ok_response(content_type, gzip, body));
     }
+
     let step = Step::Reading { caller, first: None };
-    let (server, cancellation) = (server.clone(), Some(cancellation));
     let log_record = LogRecord::new(conn.remote.clone());
     Call::active(ActiveCall {
-        server,
+        server: server.clone(),
         method,
         content_type,
         gzip,
-        cancellation,
+        cancellation: Some(cancellation),
         call_metrics,
         log_record,
         request_kind: None,
@@ -286,6 +292,7 @@ impl GrpcHeaders<'_> {
             };
             field.get_or_insert(value);
         }
+
         fields
     }
 
@@ -343,16 +350,19 @@ pub(crate) fn grpc_content_type(value: Option<&HeaderValue>) -> Result<HeaderVal
     if value.is_some_and(|v| v.as_bytes() == GRPC.as_bytes()) {
         return Ok(GRPC);
     }
+
     let given = value.and_then(text).unwrap_or("");
     let lower = given.to_ascii_lowercase();
-    let normalized =
-        match lower.strip_prefix("application/grpc").map(|rest| rest.split_at_checked(1)) {
-            Some(None) => Some(GRPC),
-            Some(Some(("+" | ";", subtype))) => {
-                HeaderValue::from_str(&format!("application/grpc+{subtype}")).ok()
-            }
-            _ => None,
-        };
+    let suffix = lower.strip_prefix("application/grpc");
+    let normalized = match suffix.map(|suffix| suffix.split_at_checked(1)) {
+        // Nothing follows `application/grpc`.
+        Some(None) => Some(GRPC),
+        Some(Some(("+" | ";", subtype))) => {
+            HeaderValue::from_str(&format!("application/grpc+{subtype}")).ok()
+        }
+        _ => None,
+    };
+
     normalized.ok_or_else(|| {
         Status::invalid_argument(format!("invalid gRPC request content-type {given:?}"))
     })
@@ -370,20 +380,20 @@ fn find_indexed<M: MemberApi>(path: &str) -> Result<(usize, &'static Method<M>),
     let Some((service, method)) = name else {
         return Err(Status::unimplemented(format!("malformed method name: {path:?}")));
     };
-    let mut before = 0;
-    let known = Service::<M>::ALL.iter().find(|known| {
-        let found = known.name == service;
-        before += if found { 0 } else { known.methods.len() };
-        found
-    });
-    let Some(known) = known else {
+
+    let services = Service::<M>::ALL;
+    let Some(service_index) = services.iter().position(|known| known.name == service) else {
         return Err(Status::unimplemented(format!("unknown service {service}")));
     };
+    let known = &services[service_index];
+
     let unknown =
         || Status::unimplemented(format!("unknown method {method} for service {service}"));
     let position =
         known.methods.iter().position(|known| known.name == method).ok_or_else(unknown)?;
-    Ok((before + position, &known.methods[position]))
+
+    let methods_before: usize = services[..service_index].iter().map(|s| s.methods.len()).sum();
+    Ok((methods_before + position, &known.methods[position]))
 }
 
 /// Rejects a call with an unknown encoding or an invalid client API version, a call that a learner
@@ -400,18 +410,22 @@ fn check<M: MemberApi>(
         let text = format!("grpc: Decompressor is not installed for grpc-encoding \"{encoding}\"");
         return Err(Status::unimplemented(text));
     }
+
     if !method.learner_allowed && server.services.0.is_learner() {
         return Err(status(&api::Error::NotSupportedForLearner));
     }
+
     if fields.version.is_some_and(|v| std::str::from_utf8(v.as_bytes()).is_err()) {
         return Err(status(&api::Error::InvalidClientAPIVersion));
     }
+
     // Skip the leader check during startup. A client that reconnects to a restarted member would
     // treat the error as final and close its watch.
     let member = &server.services.0;
     if fields.requires_leader() && !*member.leader_known().borrow() && !member.is_starting() {
         return Err(status(&api::Error::NoLeader));
     }
+
     Ok(())
 }
 
@@ -428,6 +442,7 @@ pub fn parse_grpc_timeout(value: Option<&HeaderValue>) -> Result<Option<Duration
     if text.len() > 9 {
         return Err(format!("transport: timeout string is too long: {text:?}"));
     }
+
     let unknown = || format!("transport: timeout unit is not recognized: {text:?}");
     let (digits, unit) = text.split_at_checked(text.len() - 1).ok_or_else(unknown)?;
     let unit = match unit {
@@ -439,13 +454,12 @@ pub fn parse_grpc_timeout(value: Option<&HeaderValue>) -> Result<Option<Duration
         "n" => Duration::from_nanos(1),
         _ => return Err(unknown()),
     };
-    let plain = !digits.starts_with('+');
-    let n: u32 = digits
-        .parse()
-        .ok()
-        .filter(|_| plain)
-        .ok_or_else(|| format!("strconv.ParseUint: parsing {digits:?}: invalid syntax"))?;
-    Ok(Some(unit * n))
+
+    // Rust's parser accepts a leading plus sign, but Go's does not.
+    match digits.parse::<u32>() {
+        Ok(count) if !digits.starts_with('+') => Ok(Some(unit * count)),
+        _ => Err(format!("strconv.ParseUint: parsing {digits:?}: invalid syntax")),
+    }
 }
 
 #[cfg(test)]
@@ -457,6 +471,7 @@ mod tests {
         use crate::call::tests::FakeMember;
         let names: Vec<_> = crate::decoders::methods::<FakeMember>();
         assert_eq!(metrics::methods().iter().map(|m| m.path()).collect::<Vec<_>>(), names);
+
         for (index, name) in names.iter().enumerate() {
             let (found, method) = find_indexed::<FakeMember>(name).unwrap();
             assert_eq!(found, index);
@@ -474,10 +489,12 @@ mod tests {
         let parse = |text: &'static str| {
             parse_grpc_timeout(Some(&HeaderValue::from_bytes(text.as_bytes()).unwrap()))
         };
+
         assert_eq!(parse("5S"), Ok(Some(Duration::from_secs(5))));
         assert_eq!(parse("1500m"), Ok(Some(Duration::from_millis(1500))));
         assert_eq!(parse("99999999H"), Ok(Some(Duration::from_secs(99_999_999 * 3600))));
         assert_eq!(parse_grpc_timeout(None), Ok(None));
+
         for bad in ["", "S", "5x", "123456789S", "+5S", "-5S", "1 S", "\u{e9}"] {
             assert!(parse(bad).is_err(), "{bad}");
         }
@@ -487,6 +504,7 @@ mod tests {
     fn content_type_is_normalized_like_grpc_go() {
         let normalized =
             |text: &str| grpc_content_type(Some(&HeaderValue::from_str(text).unwrap()));
+
         for (given, expected) in [
             ("application/grpc", "application/grpc"),
             ("Application/gRPC", "application/grpc"),
@@ -495,6 +513,7 @@ mod tests {
         ] {
             assert_eq!(normalized(given).unwrap(), expected);
         }
+
         for bad in ["", "application/grpcs", "text/plain"] {
             let text = format!("invalid gRPC request content-type {bad:?}");
             assert_eq!(normalized(bad).unwrap_err().message(), text);
@@ -506,6 +525,7 @@ mod tests {
         let conn = ConnectionInfo { common_name: Some("etcd".into()), ..ConnectionInfo::default() };
         let mut headers = HeaderMap::new();
         assert_eq!(GrpcHeaders::parse(&headers).common_name(&conn).as_deref(), Some("etcd"));
+
         headers.insert("grpcgateway-accept", HeaderValue::from_static("*/*"));
         assert_eq!(GrpcHeaders::parse(&headers).common_name(&conn), None);
     }
@@ -515,6 +535,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert("traceparent", HeaderValue::from_static("00-1-2-01"));
         headers.insert("tracestate", HeaderValue::from_str(&"a=b,".repeat(1000)).unwrap());
+
         let fields = GrpcHeaders::parse(&headers);
         let origin = fields.origin(&ConnectionInfo::default());
         assert_eq!((origin.traceparent, origin.tracestate), (Some("00-1-2-01"), None));
@@ -527,6 +548,7 @@ mod tests {
         {
             headers.append(name, HeaderValue::from_static(value));
         }
+
         assert_eq!(GrpcHeaders::parse(&headers).caller().token.as_deref(), Some("one"));
         headers.remove("token");
         assert_eq!(GrpcHeaders::parse(&headers).caller().token.as_deref(), Some("three"));

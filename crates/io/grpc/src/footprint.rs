@@ -44,30 +44,41 @@ fn scan_txn(mut message: &[u8]) -> Option<usize> {
     // `RequestOp`.
     let mut enclosing = Vec::new();
     let mut elements = 0;
+
     loop {
         while message.is_empty() {
             let Some(rest) = enclosing.pop() else { return Some(elements) };
             message = rest;
         }
+
         let (field, wire_type) = decode_key(&mut message).ok()?;
         let len = match wire_type {
-            WireType::Varint => decode_varint(&mut message).ok().map(|_| 0)?,
+            WireType::Varint => {
+                decode_varint(&mut message).ok()?;
+                0
+            }
             WireType::ThirtyTwoBit => 4,
             WireType::SixtyFourBit => 8,
-            WireType::LengthDelimited => usize::try_from(decode_varint(&mut message).ok()?).ok()?,
+            WireType::LengthDelimited => {
+                let len = decode_varint(&mut message).ok()?;
+                usize::try_from(len).ok()?
+            }
             WireType::StartGroup | WireType::EndGroup => return None,
         };
         let payload = message.split_off(..len)?;
+
         let in_txn = enclosing.len() % 2 == 0;
         // The fields of `TxnRequest` are `compare`, `success` and `failure`.
         elements += usize::from(in_txn && field <= 3);
         if !in_txn && field == REQUEST_TXN {
             elements += NESTED_TXN_ELEMENTS;
         }
-        if wire_type == WireType::LengthDelimited
-            && matches!((in_txn, field), (true, 2 | 3) | (false, REQUEST_TXN))
-        {
-            enclosing.push(std::mem::replace(&mut message, payload));
+
+        // Descend into the operations of `success` and `failure`, and into nested transactions.
+        let can_nest = matches!((in_txn, field), (true, 2 | 3) | (false, REQUEST_TXN));
+        if wire_type == WireType::LengthDelimited && can_nest {
+            enclosing.push(message);
+            message = payload;
         }
     }
 }
@@ -89,6 +100,7 @@ mod tests {
         };
         let outer =
             pb::TxnRequest { failure: vec![op(Request::RequestTxn(inner.clone())); 2], ..inner };
+
         assert_eq!(scan_txn(&outer.encode_to_vec()), Some(6 + 2 * (6 + NESTED_TXN_ELEMENTS)));
     }
 

@@ -89,8 +89,10 @@ impl Frame {
             CONTINUATION => Kind::Continuation,
             _ => Kind::Other,
         };
+
         let len = u32::from_be_bytes([0, l0, l1, l2]) as usize;
-        Frame { kind, flags, stream: u32::from_be_bytes([s0 & 0x7f, s1, s2, s3]), len }
+        let stream = u32::from_be_bytes([s0 & 0x7f, s1, s2, s3]);
+        Frame { kind, flags, stream, len }
     }
 
     pub fn ends_stream(self) -> bool {
@@ -161,20 +163,21 @@ impl Scanner {
             let skipped = self.skip.min(bytes.len());
             self.skip -= skipped;
             bytes = &bytes[skipped..];
-            let Some(header) =
-                self.fill(FRAME_HEADER_LEN, &mut bytes).and_then(<[u8]>::first_chunk)
-            else {
-                return;
-            };
+
+            let buffered = self.fill(FRAME_HEADER_LEN, &mut bytes);
+            let Some(header) = buffered.and_then(<[u8]>::first_chunk) else { return };
             let frame = Frame::parse(header);
+
             let excerpt = if matches!(frame.kind, Kind::Reset | Kind::GoAway) {
                 frame.len.min(EXCERPT_LEN)
             } else {
                 0
             };
             let Some(start) = self.fill(FRAME_HEADER_LEN + excerpt, &mut bytes) else { return };
+
             observe(frame, &start[FRAME_HEADER_LEN..]);
-            (self.filled, self.skip) = (0, frame.len - excerpt);
+            self.filled = 0;
+            self.skip = frame.len - excerpt;
         }
     }
 
@@ -186,10 +189,12 @@ impl Scanner {
     /// Moves input into the buffer and returns the first `len` bytes of the frame once they are
     /// there.
     fn fill(&mut self, len: usize, input: &mut &[u8]) -> Option<&[u8]> {
-        let (taken, rest) = input.split_at(input.len().min(len.saturating_sub(self.filled)));
+        let missing = len.saturating_sub(self.filled);
+        let (taken, rest) = input.split_at(input.len().min(missing));
+        *input = rest;
+
         self.buffer[self.filled..][..taken.len()].copy_from_slice(taken);
         self.filled += taken.len();
-        *input = rest;
         self.buffer[..self.filled].get(..len)
     }
 }
@@ -206,6 +211,7 @@ mod tests {
         {
             write_frame(&mut bytes, kind, flags, stream, &vec![0xff; len]);
         }
+
         let expected = [
             (Frame { kind: Kind::Other, flags: 0, stream: 0, len: 12 }, vec![]),
             (Frame { kind: Kind::Headers, flags: 5, stream: 1, len: 300 }, vec![]),
@@ -213,11 +219,14 @@ mod tests {
             (Frame { kind: Kind::Reset, flags: 0, stream: 3, len: 4 }, vec![0xff; 4]),
             (Frame { kind: Kind::GoAway, flags: 0, stream: 0, len: 50 }, vec![0xff; EXCERPT_LEN]),
         ];
+
         for chunk in 1..bytes.len() {
-            let (mut scanner, mut seen) = (Scanner::default(), Vec::new());
+            let mut scanner = Scanner::default();
+            let mut seen = Vec::new();
             for part in bytes.chunks(chunk) {
                 scanner.feed(part, |frame, excerpt| seen.push((frame, excerpt.to_vec())));
             }
+
             assert_eq!(seen, expected, "chunks of {chunk}");
             assert!(scanner.between_frames());
             scanner.feed(&[0], |_, _| {});

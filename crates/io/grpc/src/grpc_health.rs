@@ -31,7 +31,8 @@ impl<M: MemberApi> Services<M> {
         _: &Caller,
         _: pb::HealthListRequest,
     ) -> Result<pb::HealthListResponse, Status> {
-        let statuses = [(String::new(), health_response(*self.0.serving().borrow()))].into();
+        let overall = health_response(*self.0.serving().borrow());
+        let statuses = [(String::new(), overall)].into();
         Ok(pb::HealthListResponse { statuses })
     }
 
@@ -43,12 +44,12 @@ impl<M: MemberApi> Services<M> {
     ) -> Body {
         if request.service.is_empty() {
             let states = WatchStream::new(self.0.serving());
-            return StreamEncoder::body(
-                states.map(|serving| Ok(health_response(serving))),
-                options,
-            );
+            let responses = states.map(|serving| Ok(health_response(serving)));
+            return StreamEncoder::body(responses, options);
         }
+
         let unknown = pb::HealthCheckResponse { status: ServingStatus::ServiceUnknown as i32 };
-        StreamEncoder::body(tokio_stream::once(Ok(unknown)).chain(tokio_stream::pending()), options)
+        let responses = tokio_stream::once(Ok(unknown)).chain(tokio_stream::pending());
+        StreamEncoder::body(responses, options)
     }
 }

@@ -14,7 +14,9 @@ const LEVEL: u32 = 6;
 pub(crate) fn inflate(compressed: &[u8], limit: usize) -> Result<Bytes, Status> {
     let mut plain = Vec::new();
     let mut unzip = MultiGzDecoder::new(compressed);
+    // Read one byte more than the limit, to detect a message that exceeds it.
     let result = (&mut unzip).take(limit as u64 + 1).read_to_end(&mut plain);
+
     match result {
         Ok(_) if plain.len() > limit => Err(Status::resource_exhausted(format!(
             "grpc: received message after decompression larger than max {limit}"
@@ -36,5 +38,6 @@ pub(crate) fn inflate(compressed: &[u8], limit: usize) -> Result<Bytes, Status> 
 pub(crate) fn deflate(plain: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     let mut zip = GzEncoder::new(out, Compression::new(LEVEL));
     zip.write_all(plain)?;
-    zip.finish().map(drop)
+    zip.finish()?;
+    Ok(())
 }

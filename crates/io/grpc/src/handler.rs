@@ -58,7 +58,8 @@ impl<M: MemberApi> ServerState<M> {
 
     /// Returns the type of the method `/service/method`, or `None` if it is unknown.
     pub fn method_type(&self, path: &str) -> Option<MethodType> {
-        Some(match dispatch::find::<M>(path).ok()?.kind {
+        let method = dispatch::find::<M>(path).ok()?;
+        Some(match method.kind {
             Kind::Unary(_) | Kind::UnaryService(_) => MethodType::Unary,
             Kind::ServerStreaming(_) => MethodType::ServerStreaming,
             Kind::BidiStreaming(_) => MethodType::BidiStreaming,

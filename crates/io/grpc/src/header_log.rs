@@ -13,7 +13,9 @@ const GATEWAY_PREFIX: &str = "grpc-metadata-";
 pub(crate) fn print<B>(request: &Request<B>) {
     let time = jiff::Timestamp::now().strftime("%Y/%m/%d %H:%M:%S");
     for (name, value) in fields(request) {
-        let (name, value) = (gocompat::quote(&name), gocompat::quote(&value));
+        let name = gocompat::quote(&name);
+        let value = gocompat::quote(&value);
+
         // Ignore errors, because stderr may be closed.
         let _ = writeln!(
             std::io::stderr(),
@@ -30,17 +32,22 @@ fn fields<B>(request: &Request<B>) -> Vec<(String, String)> {
         (":path", uri.path_and_query().map_or("", |path| path.as_str())),
         (":authority", uri.authority().map_or("", |authority| authority.as_str())),
     ];
+
     let is_secret = |name: &HeaderName| {
         SECRET.contains(&name.as_str().strip_prefix(GATEWAY_PREFIX).unwrap_or(name.as_str()))
     };
-    let text = |name: &HeaderName, value: &http::HeaderValue| match is_secret(name) {
-        true => "…".to_owned(),
-        false => String::from_utf8_lossy(value.as_bytes()).into_owned(),
+    let text = |name: &HeaderName, value: &http::HeaderValue| {
+        if is_secret(name) {
+            "…".to_owned()
+        } else {
+            String::from_utf8_lossy(value.as_bytes()).into_owned()
+        }
     };
-    let pseudo = pseudo.map(|(name, value)| (name.to_owned(), value.to_owned())).into_iter();
-    pseudo
-        .chain(request.headers().iter().map(|(name, value)| (name.to_string(), text(name, value))))
-        .collect()
+
+    let pseudo = pseudo.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let regular =
+        request.headers().iter().map(|(name, value)| (name.to_string(), text(name, value)));
+    pseudo.into_iter().chain(regular).collect()
 }
 
 #[cfg(test)]
@@ -54,9 +61,11 @@ mod tests {
             .header("te", "b")
             .header("Grpc-Metadata-Token", "c")
             .body(());
+
         let fields = fields(&request.expect("the test request is valid"));
         let printed: Vec<_> =
             fields.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+
         let pseudo =
             [(":method", "POST"), (":scheme", "http"), (":path", "/b"), (":authority", "a:1")];
         assert_eq!(

@@ -182,16 +182,23 @@ impl HeaderFilter {
     /// grow by more than [`EXPANSION_MAX`]. The connection must then be closed, because the state
     /// of the client's table is unknown.
     pub fn filter(&mut self, block: &[u8]) -> Option<Filtered> {
+        // Apply the table size updates, which precede the first field.
         let mut rest = block;
         while rest.first().is_some_and(|first| first & 0xe0 == 0x20) {
             self.table_limit = decode_integer(&mut rest, 5).filter(|limit| *limit <= TABLE_MAX)?;
             self.evict();
         }
+
+        // `out` stays `None` for as long as the block can reach h2 unchanged.
         let first_field = if self.diverged { 0 } else { block.len() - rest.len() };
         let mut out = self.diverged.then(|| Vec::with_capacity(512));
-        let (mut size, mut has_path, mut has_scheme, mut is_grpc) = (0, false, false, false);
+        let mut size = 0;
+        let mut has_path = false;
+        let mut has_scheme = false;
+        let mut is_grpc = false;
         let mut content_lengths = Vec::new();
         let mut scratch = std::mem::take(&mut self.scratch);
+
         while !rest.is_empty() {
             let before = &block[..block.len() - rest.len()];
             let field = self.decode_field(&mut rest, &mut scratch)?;
@@ -200,11 +207,16 @@ impl HeaderFilter {
             if size > 2 * HEADER_LIST_MAX {
                 return None;
             }
+
             has_path |= field.kind == Kind::Path;
             has_scheme |= field.kind == Kind::Scheme;
             is_grpc |= field.kind == Kind::ContentType;
-            if matches!(field.kind, Kind::Ignored | Kind::Malformed | Kind::ContentLength) {
-                out.get_or_insert_with(|| before.to_vec());
+
+            // Rewriting starts with a copy of the fields that came before this one.
+            let needs_rewrite =
+                matches!(field.kind, Kind::Ignored | Kind::Malformed | Kind::ContentLength);
+            if needs_rewrite && out.is_none() {
+                out = Some(before.to_vec());
             }
             if let Some(out) = &mut out {
                 match field.kind {
@@ -213,28 +225,39 @@ impl HeaderFilter {
                     // Set `content-length` aside. It is dropped only from gRPC requests, and
                     // `content-type` may come later in the block.
                     Kind::ContentLength => content_lengths.extend(field.parts.concat()),
-                    _ => field.parts.iter().for_each(|part| out.extend_from_slice(part)),
+                    _ => {
+                        for part in field.parts {
+                            out.extend_from_slice(part);
+                        }
+                    }
                 }
                 if out.len() + content_lengths.len() > block.len() + EXPANSION_MAX {
                     return None;
                 }
             }
+
             if let Some(entry) = field.entry {
                 self.table_size += entry.size;
                 self.table.push_front(entry);
                 self.evict();
             }
         }
+
         if scratch.capacity() <= TABLE_MAX {
             self.scratch = scratch;
         }
+
         self.diverged = out.is_some();
-        if let Some(out) = out.as_mut().filter(|_| !is_grpc) {
+        if !is_grpc && let Some(out) = &mut out {
             out.append(&mut content_lengths);
         }
+
+        // h2 resets a request without `:scheme`, which grpc-go accepts.
         if has_path && !has_scheme {
-            out.get_or_insert_with(|| block.to_vec()).insert(first_field, SCHEME_HTTP);
+            let out = out.get_or_insert_with(|| block.to_vec());
+            out.insert(first_field, SCHEME_HTTP);
         }
+
         Some(Filtered { size, rewritten: out })
     }
 
@@ -262,6 +285,8 @@ impl HeaderFilter {
             _ => (false, false, 4),
         };
         let index = decode_integer(input, prefix_bits)?;
+
+        // Find the name. An indexed field has no value of its own, so it is complete at this point.
         let (name, name_parts): (Name, [&[u8]; 2]) = match index {
             0 if is_indexed => return None,
             0 => {
@@ -276,12 +301,8 @@ impl HeaderFilter {
                     // Of the values in the static table, only those of `:scheme` matter here.
                     let kind = if kind == Kind::Scheme { kind } else { kind.with_value(b"") };
                     let parts = [&start[..start.len() - input.len()], &[], &[]];
-                    return Some(Field {
-                        kind,
-                        size: FIELD_OVERHEAD + name.len(),
-                        parts,
-                        entry: None,
-                    });
+                    let size = FIELD_OVERHEAD + name.len();
+                    return Some(Field { kind, size, parts, entry: None });
                 }
                 (Name { kind, len: name.len() }, [static_name_reference(index), &[]])
             }
@@ -294,14 +315,17 @@ impl HeaderFilter {
                 (entry.name, [&entry.literal[..entry.value_offset], &[]])
             }
         };
+
         let value = Literal::split_off(input)?;
-        let (kind, value_len) = if adds_entry || !value.is_huffman || name.kind.depends_on_value() {
+        let needs_text = adds_entry || !value.is_huffman || name.kind.depends_on_value();
+        let (kind, value_len) = if needs_text {
             let text = value.text(scratch)?;
             (name.kind.with_value(text), text.len())
         } else {
             // Bound the decoded length without decoding: the shortest Huffman code has five bits.
             (name.kind, value.payload.len() * 8 / 5)
         };
+
         let size = FIELD_OVERHEAD + name.len + value_len;
         let parts = [name_parts[0], name_parts[1], value.encoded];
         let value_offset = parts[0].len() + parts[1].len();
@@ -319,24 +343,29 @@ impl HeaderFilter {
 /// Returns the start of a literal without indexing whose name is entry `index` of the static table.
 fn static_name_reference(index: usize) -> &'static [u8] {
     static REFERENCES: [[u8; 2]; 62] = {
-        let (mut references, mut index) = ([[0; 2]; 62], 0);
+        let mut references = [[0; 2]; 62];
+        let mut index = 0;
         while index < 62 {
             references[index as usize] = if index < 15 { [index, 0] } else { [15, index - 15] };
             index += 1;
         }
         references
     };
-    &REFERENCES[index][..if index < 15 { 1 } else { 2 }]
+
+    let len = if index < 15 { 1 } else { 2 };
+    &REFERENCES[index][..len]
 }
 
 /// Decodes an integer with a prefix of `prefix_bits` bits (RFC 7541, section 5.1) and advances
 /// `input` past it.
 fn decode_integer(input: &mut &[u8], prefix_bits: u32) -> Option<usize> {
     let mask = (1 << prefix_bits) - 1;
-    let mut value = usize::from(*input.split_off_first()?) & mask;
+    let first = *input.split_off_first()?;
+    let mut value = usize::from(first) & mask;
     if value < mask {
         return Some(value);
     }
+
     // Like h2, accept at most four continuation bytes.
     for shift in [0, 7, 14, 21] {
         let byte = *input.split_off_first()?;
@@ -345,6 +374,7 @@ fn decode_integer(input: &mut &[u8], prefix_bits: u32) -> Option<usize> {
             return Some(value);
         }
     }
+
     None
 }
 
@@ -361,6 +391,7 @@ impl<'a> Literal<'a> {
         let start = *input;
         let len = decode_integer(input, 7)?;
         let payload = input.split_off(..len)?;
+
         Some(Literal {
             encoded: &start[..start.len() - input.len()],
             payload,
@@ -372,6 +403,7 @@ impl<'a> Literal<'a> {
         if !self.is_huffman {
             return Some(self.payload);
         }
+
         scratch.clear();
         huffman::decode(self.payload, scratch)?;
         Some(scratch)

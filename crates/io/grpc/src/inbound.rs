@@ -39,25 +39,33 @@ struct Output<'a> {
 
 impl Output<'_> {
     fn pass(&mut self, bytes: &[u8]) {
-        match self.diverged {
-            true => self.rest.extend_from_slice(bytes),
-            false => self.unchanged += bytes.len(),
+        if self.diverged {
+            self.rest.extend_from_slice(bytes);
+        } else {
+            self.unchanged += bytes.len();
         }
     }
 
     /// Writes `block` as a replacement for the header block that began with `first`.
     fn write_block(&mut self, first: Frame, block: &[u8]) {
         self.diverged = true;
-        let (mut kind, mut flags, mut rest) =
-            (frames::HEADERS, first.flags & frames::END_STREAM, block);
+
+        let mut kind = frames::HEADERS;
+        let mut flags = first.flags & frames::END_STREAM;
+        let mut rest = block;
         loop {
             let (fragment, after) = rest.split_at(rest.len().min(FRAME_MAX));
-            flags |= if after.is_empty() { frames::END_HEADERS } else { 0 };
+            if after.is_empty() {
+                flags |= frames::END_HEADERS;
+            }
             frames::write_frame(self.rest, kind, flags, first.stream, fragment);
+
             if after.is_empty() {
                 return;
             }
-            (kind, flags, rest) = (frames::CONTINUATION, 0, after);
+            kind = frames::CONTINUATION;
+            flags = 0;
+            rest = after;
         }
     }
 }
@@ -79,6 +87,8 @@ impl Inbound {
     ) -> Result<usize, GoAway> {
         // Many small header blocks in one read must not add up to an output without bound.
         let output_max = input.len() + self.buffered() + HEADER_LIST_MAX;
+
+        // Prepend the incomplete frame that the previous read left over.
         let mut joined = std::mem::take(&mut self.partial);
         let mut out = Output { unchanged: 0, diverged: !joined.is_empty(), rest };
         let mut input = input;
@@ -86,44 +96,58 @@ impl Inbound {
             joined.extend_from_slice(input);
             input = &joined;
         }
+
         loop {
+            // Pass on the rest of the current frame's payload.
             let (payload, after) = input.split_at(self.remaining.min(input.len()));
             out.pass(payload);
             self.remaining -= payload.len();
             input = after;
+
             let Some((header, after)) = input.split_first_chunk::<FRAME_HEADER_LEN>() else {
                 break;
             };
             let frame = Frame::parse(header);
-            let continues = self.block.as_ref().map(|(first, _)| first.stream);
-            if continues != (frame.kind == Kind::Continuation).then_some(frame.stream) {
+
+            // A CONTINUATION frame of the same stream must follow an unfinished header block, and
+            // is not allowed anywhere else.
+            let unfinished_stream = self.block.as_ref().map(|(first, _)| first.stream);
+            let continued_stream = (frame.kind == Kind::Continuation).then_some(frame.stream);
+            if unfinished_stream != continued_stream {
                 return Err(GoAway::BAD_CONTINUATION);
             }
+
             if !matches!(frame.kind, Kind::Headers | Kind::Continuation) {
                 observe(frame, 0);
-                match frame.kind == Kind::Data
-                    && frame.len == 0
-                    && frame.stream != 0
-                    && !frame.ends_stream()
-                {
-                    true => out.diverged = true,
-                    false => out.pass(header),
+
+                let is_empty_data = frame.kind == Kind::Data && frame.len == 0;
+                let should_drop = is_empty_data && frame.stream != 0 && !frame.ends_stream();
+                if should_drop {
+                    out.diverged = true;
+                } else {
+                    out.pass(header);
                 }
-                (self.remaining, input) = (frame.len, after);
+
+                self.remaining = frame.len;
+                input = after;
                 continue;
             }
+
+            // The filter needs HEADERS and CONTINUATION frames whole.
             if frame.len > FRAME_MAX {
                 return Err(GoAway::FRAME_TOO_LARGE);
             }
             let Some((whole, after)) = input.split_at_checked(FRAME_HEADER_LEN + frame.len) else {
                 break;
             };
+
             self.filter_header_frame(frame, whole, &mut out, &mut observe)?;
             if out.rest.len() > output_max {
                 return Err(GoAway::BAD_HEADER_BLOCK);
             }
             input = after;
         }
+
         self.partial = input.to_vec();
         Ok(out.unchanged)
     }
@@ -143,6 +167,8 @@ impl Inbound {
         let fragment =
             fragment(frame, &whole[FRAME_HEADER_LEN..]).ok_or(GoAway::BAD_HEADER_BLOCK)?;
         let is_last = frame.flags & frames::END_HEADERS != 0;
+
+        // A block that fits in one frame needs no buffering.
         if is_last && self.block.is_none() {
             let filtered = self.headers.filter(fragment).ok_or(GoAway::BAD_HEADER_BLOCK)?;
             observe(frame, filtered.size);
@@ -152,19 +178,24 @@ impl Inbound {
             }
             return Ok(());
         }
+
+        // Withhold the fragments until the block is complete.
         out.diverged = true;
         let (first, mut block) = self.block.take().unwrap_or((frame, Vec::new()));
         block.extend_from_slice(fragment);
         if block.len() > 2 * HEADER_LIST_MAX {
             return Err(GoAway::BAD_HEADER_BLOCK);
         }
+
         if !is_last {
             self.block = Some((first, block));
             return Ok(());
         }
+
         let filtered = self.headers.filter(&block).ok_or(GoAway::BAD_HEADER_BLOCK)?;
         observe(first, filtered.size);
-        out.write_block(first, &filtered.rewritten.unwrap_or(block));
+        let block = filtered.rewritten.unwrap_or(block);
+        out.write_block(first, &block);
         Ok(())
     }
 }
@@ -174,9 +205,10 @@ impl Inbound {
 fn fragment(frame: Frame, mut payload: &[u8]) -> Option<&[u8]> {
     let has = |flag| frame.kind == Kind::Headers && frame.flags & flag != 0;
     let padding = if has(frames::PADDED) { usize::from(*payload.split_off_first()?) } else { 0 };
-    payload.get(
-        if has(frames::PRIORITY) { PRIORITY_LEN } else { 0 }..payload.len().checked_sub(padding)?,
-    )
+
+    let start = if has(frames::PRIORITY) { PRIORITY_LEN } else { 0 };
+    let end = payload.len().checked_sub(padding)?;
+    payload.get(start..end)
 }
 
 #[cfg(test)]

@@ -75,6 +75,7 @@ impl<M: MemberApi> Services<M> {
             pending: VecDeque::new(),
             failed: None,
         };
+
         StreamEncoder::with_pending_check(stream, |stream| !stream.pending.is_empty(), options)
     }
 }
@@ -87,7 +88,8 @@ fn submit<M: MemberApi>(
     message: Result<Option<Bytes>, ReadError>,
 ) -> Result<Option<ResponseReceiver>, Status> {
     let request = read(message).inspect_err(|err| count_failure("lease-keepalive", err))?;
-    Ok(request.map(|request| services.call(caller.clone(), Request::LeaseKeepAlive(request))))
+    let Some(request) = request else { return Ok(None) };
+    Ok(Some(services.call(caller.clone(), Request::LeaseKeepAlive(request))))
 }
 
 fn read(
@@ -110,15 +112,18 @@ async fn read_loop<M: MemberApi>(
         // leases.
         let charge = account.charge(QUEUED_COST).ok();
         let slots = if charge.is_some() { 1 } else { submitted.max_capacity() };
+
         let reserved = tokio::select! {
             biased;
             reserved = submitted.reserve_many(slots) => reserved,
             err = requests.stalled() => {
                 drop(requests);
-                return drop(submitted.send(Err(err)).await);
+                let _ = submitted.send(Err(err)).await;
+                return;
             }
         };
         let Some(permit) = reserved.ok().and_then(|mut permits| permits.next()) else { return };
+
         let message = tokio::select! {
             message = requests.message() => message,
             () = submitted.closed() => return,
@@ -147,15 +152,19 @@ impl<M: MemberApi> KeepAlive<M> {
                 }
                 ReadState::Ended => return,
             };
-            self.requests =
-                match (std::mem::replace(&mut self.requests, ReadState::Ended), &submitted) {
-                    (_, Ok(None) | Err(_)) => ReadState::Ended,
-                    (ReadState::First(requests), _) => ReadState::Second(requests),
-                    (ReadState::Second(requests), _) => self.spawn_reader(requests),
-                    (later, _) => later,
-                };
+
+            // After the second request, a separate task takes over reading.
+            let previous = std::mem::replace(&mut self.requests, ReadState::Ended);
+            self.requests = match (previous, &submitted) {
+                (_, Ok(None) | Err(_)) => ReadState::Ended,
+                (ReadState::First(requests), _) => ReadState::Second(requests),
+                (ReadState::Second(requests), _) => self.spawn_reader(requests),
+                (later, _) => later,
+            };
+
             match submitted {
-                Ok(receiver) => self.pending.extend(receiver),
+                Ok(Some(queued)) => self.pending.push_back(queued),
+                Ok(None) => {}
                 Err(err) => self.failed = Some(err),
             }
         }
@@ -174,14 +183,18 @@ impl<M: MemberApi> Stream for KeepAlive<M> {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         this.submit_ready(cx);
+
         let Some((first, _)) = this.pending.front_mut() else {
-            return match (&this.requests, this.failed.take()) {
-                (ReadState::Ended, failed) => Poll::Ready(failed.map(Err)),
+            let failed = this.failed.take();
+            return match this.requests {
+                ReadState::Ended => Poll::Ready(failed.map(Err)),
                 _ => Poll::Pending,
             };
         };
+
         let result = ready!(Pin::new(first).poll(cx)).unwrap_or(Err(api::Error::Stopped));
         this.pending.pop_front();
+
         Poll::Ready(Some(match result {
             Ok(Response::LeaseKeepAlive(response)) => Ok(response),
             Ok(other) => Err(unexpected(&other)),

@@ -108,9 +108,10 @@ where
     ) -> Poll<Result<Option<Bytes>, ReadError>> {
         loop {
             let message = self.split().map_err(ReadError::Rejected)?;
-            let bytes =
-                retained + message.as_ref().map_or(0, Bytes::len) + self.buffer.bytes().len();
-            self.claim.hold(bytes).map_err(ReadError::Rejected)?;
+            let message_len = message.as_ref().map_or(0, Bytes::len);
+            let held = retained + message_len + self.buffer.bytes().len();
+            self.claim.hold(held).map_err(ReadError::Rejected)?;
+
             if let Some(message) = message {
                 self.claim.renew();
                 if let Some(meter) = self.meter {
@@ -118,6 +119,7 @@ where
                 }
                 return Poll::Ready(Ok(Some(message)));
             }
+
             let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
                 return self.claim.poll_overdue(cx).map(|err| Err(ReadError::Rejected(err)));
             };
@@ -126,6 +128,7 @@ where
                 Some(Err(e)) => return Poll::Ready(Err(ReadError::Rejected(body_error(e.into())))),
                 None => None,
             };
+
             match data {
                 Some(data) => self.buffer.add(data),
                 // As in grpc-go, an incomplete prefix counts as a clean end of the stream.
@@ -152,9 +155,9 @@ where
 
     /// Discards what the client has sent after its only request, so that it does not pile up in h2.
     pub fn discard_available(&mut self, cx: &mut Context<'_>) {
-        while !self.body.is_end_stream()
-            && matches!(Pin::new(&mut self.body).poll_frame(cx), Poll::Ready(Some(Ok(_))))
-        {}
+        while !self.body.is_end_stream() {
+            let Poll::Ready(Some(Ok(_))) = Pin::new(&mut self.body).poll_frame(cx) else { return };
+        }
     }
 
     /// Charges the stream's unread input to the memory budget while the caller cannot take more
@@ -174,11 +177,10 @@ where
                     Poll::Ready(None) | Poll::Pending => break,
                 }
             }
-            match self.hold(if self.buffer.bytes().len() > SMALL {
-                STREAM_WINDOW as usize
-            } else {
-                0
-            }) {
+
+            let is_behind = self.buffer.bytes().len() > SMALL;
+            let unread = if is_behind { STREAM_WINDOW as usize } else { 0 };
+            match self.hold(unread) {
                 Ok(()) => self.claim.poll_overdue(cx),
                 Err(err) => Poll::Ready(err),
             }
@@ -197,29 +199,31 @@ where
         else {
             return Ok(None);
         };
+
         let length = u32::from_be_bytes(*length) as usize;
         if length > self.limit {
             let text =
                 format!("grpc: received message larger than max ({length} vs. {})", self.limit);
             return Err(Status::resource_exhausted(text));
         }
+
         match flag {
             0 => {}
             1 if self.gzip => {}
             1 => {
-                return Err(Status::internal(
-                    "grpc: compressed flag set with identity or empty encoding",
-                ));
+                let text = "grpc: compressed flag set with identity or empty encoding";
+                return Err(Status::internal(text));
             }
             flag => {
-                return Err(Status::internal(format!(
-                    "grpc: received unexpected payload format {flag}"
-                )));
+                let text = format!("grpc: received unexpected payload format {flag}");
+                return Err(Status::internal(text));
             }
         }
+
         if rest.len() < length {
             return Ok(None);
         }
+
         let message = self.buffer.take(PREFIX_LEN + length).slice(PREFIX_LEN..);
         if flag == 0 {
             Ok(Some(message))
@@ -232,9 +236,10 @@ where
 /// Converts an error of a request body. As in grpc-go, a call is canceled when its stream is reset
 /// or its connection ends.
 fn body_error(error: Box<dyn Error + Send + Sync>) -> Status {
-    match error.is::<hyper::Error>() {
-        true => Status::cancelled("context canceled"),
-        false => Status::from_error(error),
+    if error.is::<hyper::Error>() {
+        Status::cancelled("context canceled")
+    } else {
+        Status::from_error(error)
     }
 }
 
@@ -263,6 +268,7 @@ impl ReadBuffer {
             ReadBuffer::Joined(bytes) => Bytes::from(std::mem::take(bytes)),
         };
         let rest = first.split_off(n);
+
         // Copy a small remainder. It would otherwise keep a large buffer alive that the budget no
         // longer counts.
         let should_copy = n > SMALL && rest.len() < n;

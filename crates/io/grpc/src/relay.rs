@@ -68,18 +68,16 @@ impl Metered {
         if request.headers().get("grpc-encoding").is_some_and(|value| value.is_empty()) {
             request.headers_mut().remove("grpc-encoding");
         }
+
         let gzip = request.headers().get("grpc-encoding").is_some_and(|value| value == "gzip");
         let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
         let owner = Owner::of(&request);
+
         request.map(|body| {
             let messages = MessageReader::new(body, &owner, limit, gzip);
-            Metered(Arc::new(Mutex::new(MeteredState {
-                messages,
-                method,
-                is_unary,
-                is_finished: false,
-                pending: None,
-            })))
+            let state =
+                MeteredState { messages, method, is_unary, is_finished: false, pending: None };
+            Metered(Arc::new(Mutex::new(state)))
         })
     }
 }
@@ -99,17 +97,20 @@ impl Body for Metered {
         if state.is_finished {
             return state.messages.poll_end(cx).map(|()| None);
         }
-        let Some(message) =
-            ready!(state.messages.poll_message(cx)).map_err(crate::streams::read_error_status)?
-        else {
-            return Poll::Ready(None);
-        };
+
+        let message =
+            ready!(state.messages.poll_message(cx)).map_err(crate::streams::read_error_status)?;
+        let Some(message) = message else { return Poll::Ready(None) };
+
         // Charge for three copies of the message, because the proxy's decoder and its upstream
         // client each copy it.
-        state.messages.hold(3 * message.len() + 2 * decoded_footprint(&state.method, &message))?;
+        let footprint = 3 * message.len() + 2 * decoded_footprint(&state.method, &message);
+        state.messages.hold(footprint)?;
+
         let mut prefix = vec![0; PREFIX_LEN];
         prefix[1..].copy_from_slice(&(message.len() as u32).to_be_bytes());
-        (state.pending, state.is_finished) = (Some(message), state.is_unary);
+        state.pending = Some(message);
+        state.is_finished = state.is_unary;
         Poll::Ready(Some(Ok(Frame::data(prefix.into()))))
     }
 }
@@ -120,7 +121,9 @@ pub async fn relay(
     limits: Limits,
     relay: impl Relay,
 ) {
-    let (builder, handshakes) = (Arc::new(builder(&limits)), tls::HandshakeLimiter::default());
+    let builder = Arc::new(builder(&limits));
+    let handshakes = tls::HandshakeLimiter::default();
+
     while let Some(connection) = connections.recv().await {
         let server = Server {
             builder: builder.clone(),
@@ -128,14 +131,16 @@ pub async fn relay(
             limits,
             relay: relay.clone(),
         };
+
         let opened = match connection.stream {
-            Stream::Tcp(s) => TcpStream::from_std(s).map(|s| {
-                drop(tokio::spawn(server.connect(s, connection.security, connection.slot)))
+            Stream::Tcp(stream) => TcpStream::from_std(stream).map(|stream| {
+                tokio::spawn(server.connect(stream, connection.security, connection.slot));
             }),
-            Stream::Unix(s) => UnixStream::from_std(s).map(|s| {
-                drop(tokio::spawn(server.connect(s, connection.security, connection.slot)))
+            Stream::Unix(stream) => UnixStream::from_std(stream).map(|stream| {
+                tokio::spawn(server.connect(stream, connection.security, connection.slot));
             }),
         };
+
         if let Err(e) = opened {
             tracing::warn!(error = %e, "failed to serve a client connection");
         }
@@ -177,10 +182,10 @@ impl<R: Relay> Server<R> {
     ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
+        let min_time = Some(self.limits.min_client_ping_interval());
         let (stream, cork) = tls::cork(stream);
-        let stream =
-            PolicyStream::new(stream, Some(self.limits.min_client_ping_interval()), remote)
-                .with_permit(slot);
+        let stream = PolicyStream::new(stream, min_time, remote).with_permit(slot);
+
         let relay = self.relay;
         let owner = stream.owner();
         let service = service_fn(move |mut request: Request<Incoming>| {
@@ -188,9 +193,9 @@ impl<R: Relay> Server<R> {
             let response = relay.handle(request, is_encrypted);
             async move { Ok::<_, Infallible>(response.await) }
         });
-        if let Err(e) =
-            cork.drive(self.builder.serve_connection(TokioIo::new(stream), service)).await
-        {
+
+        let connection = self.builder.serve_connection(TokioIo::new(stream), service);
+        if let Err(e) = cork.drive(connection).await {
             tracing::debug!(error = %e, "client connection ended");
         }
     }

@@ -41,6 +41,7 @@ pub(crate) fn ok_response(content_type: HeaderValue, gzip: bool, body: Body) -> 
     if gzip {
         headers.insert(GRPC_ENCODING, HeaderValue::from_static("gzip"));
     }
+
     *response.headers_mut() = headers;
     response
 }
@@ -53,9 +54,11 @@ pub(crate) fn error_response(
 ) -> Response<Body> {
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = code;
+
     let mut headers = HeaderMap::with_capacity(3);
     headers.insert(CONTENT_TYPE, content_type);
     add_status_headers(status, &mut headers);
+
     *response.headers_mut() = headers;
     response
 }
@@ -107,12 +110,15 @@ pub(crate) fn append(
         api::wire::encode(message, &mut plain);
         return append_compressed(out, &plain);
     }
+
     let prefix = checked_len(length)?.to_be_bytes();
-    match out.is_empty() {
+    if out.is_empty() {
         // Most buffers hold a single message, so do not over-allocate.
-        true => out.reserve_exact(PREFIX_LEN + length),
-        false => out.reserve(PREFIX_LEN + length),
+        out.reserve_exact(PREFIX_LEN + length);
+    } else {
+        out.reserve(PREFIX_LEN + length);
     }
+
     out.put_u8(0);
     out.put_slice(&prefix);
     api::wire::encode(message, out);
@@ -125,6 +131,7 @@ pub(crate) fn append_chunks(out: &mut Vec<u8>, chunks: &[&[u8]], gzip: bool) -> 
     if gzip && length > 0 {
         return append_compressed(out, &chunks.concat());
     }
+
     out.reserve(PREFIX_LEN + length);
     append_partial(out, chunks, 0)
 }
@@ -136,19 +143,26 @@ pub(crate) fn append_partial(
     chunks: &[&[u8]],
     rest: usize,
 ) -> Result<(), Status> {
-    let length = checked_len(chunks.iter().map(|chunk| chunk.len()).sum::<usize>() + rest)?;
+    let chunks_len: usize = chunks.iter().map(|chunk| chunk.len()).sum();
+    let length = checked_len(chunks_len + rest)?;
+
     out.put_u8(0);
     out.put_u32(length);
-    chunks.iter().for_each(|chunk| out.extend_from_slice(chunk));
+    for chunk in chunks {
+        out.extend_from_slice(chunk);
+    }
     Ok(())
 }
 
 fn append_compressed(out: &mut Vec<u8>, plain: &[u8]) -> Result<(), Status> {
+    // The length in the prefix is filled in after compression.
     let begin = out.len();
     out.extend_from_slice(&[1, 0, 0, 0, 0]);
+
     let compressed = crate::gzip::deflate(plain, out)
         .map_err(|e| Status::internal(format!("grpc: error while compressing: {e}")))
         .and_then(|()| checked_len(out.len() - begin - PREFIX_LEN));
+
     match compressed {
         Ok(length) => out[begin + 1..begin + PREFIX_LEN].copy_from_slice(&length.to_be_bytes()),
         Err(_) => out.truncate(begin),
@@ -199,6 +213,7 @@ impl ChunkedMessage {
                 end => return Poll::Ready(end),
             }
         }
+
         let chunk = self.part.split_to(self.part.len().min(CHUNK_SIZE));
         Poll::Ready(Some(Ok(guarded(chunk, self.unsent.clone()))))
     }
@@ -241,7 +256,8 @@ impl Body {
         if let Body::Message(Some(framed)) = self
             && framed.len() > CHUNK_SIZE
         {
-            let (bytes, framed) = (framed.len(), std::mem::take(framed));
+            let bytes = framed.len();
+            let framed = std::mem::take(framed);
             *self = Body::chunked(framed, Box::pin(tokio_stream::empty()), bytes, bytes);
         }
     }
@@ -283,11 +299,14 @@ impl Body {
             append_compressed(&mut prefix, &first)?;
             return Ok(Body::message(prefix.into()));
         }
+
         let (rest_bytes, rest) = rest.unwrap_or_else(|| (0, Box::pin(tokio_stream::empty())));
         let bytes = first.len() + rest_bytes;
         append_partial(&mut prefix, &[], bytes)?;
+
         // One part is being sent while the next is read.
         let memory_bytes = bytes.min(2 * first.len());
+
         let parts = Box::pin(tokio_stream::once(Ok(first)).chain(rest));
         Ok(Body::chunked(prefix.into(), parts, PREFIX_LEN + bytes, memory_bytes))
     }
@@ -314,8 +333,8 @@ impl http_body::Body for Body {
             Body::Stream(stream) => return stream.poll_frame(cx).map(|frame| frame.map(Ok)),
             Body::Empty => return Poll::Ready(None),
             Body::Text(text) => Frame::data(std::mem::take(text)),
-            Body::Message(message) => match message {
-                Some(_) => return Poll::Ready(message.take().map(|last| Ok(Frame::data(last)))),
+            Body::Message(message) => match message.take() {
+                Some(last) => return Poll::Ready(Some(Ok(Frame::data(last)))),
                 None => Frame::trailers(ok_trailers()),
             },
             Body::Chunked(chunked) => match ready!(chunked.poll_next(cx)) {
@@ -324,6 +343,8 @@ impl http_body::Body for Body {
                 None => Frame::trailers(ok_trailers()),
             },
         };
+
+        // This is the last frame of the body.
         *this = Body::Empty;
         Poll::Ready(Some(Ok(frame)))
     }
@@ -448,20 +469,18 @@ where
     /// there is neither.
     fn advance(&mut self, cx: &mut Context<'_>) -> Result<(), NotReady> {
         let Phase::Streaming(messages) = &mut self.phase else { return Ok(()) };
-        if let Poll::Ready(status) = fill_batch(
-            messages,
-            self.append,
-            (&mut self.data, &mut self.rest, self.last_batch_len),
-            self.gzip,
-            cx,
-        ) {
+
+        let buffers = (&mut self.data, &mut self.rest, self.last_batch_len);
+        if let Poll::Ready(status) = fill_batch(messages, self.append, buffers, self.gzip, cx) {
             self.phase = Phase::Ended(status);
             return Ok(());
         }
+
         if !self.data.is_empty() {
             self.has_responded = true;
             return Ok(());
         }
+
         let response_pending = (self.response_pending)(messages);
         match self.cancellation.poll_stream(response_pending || !self.has_responded, cx) {
             Poll::Ready(status) => self.phase = Phase::Ended(status),
@@ -478,6 +497,7 @@ where
                 _ => call_metrics.fail(status),
             }
         }
+
         match std::mem::replace(&mut self.phase, Phase::Finished) {
             Phase::Ended(status) if status.code() == Code::Ok => Some(ok_trailers()),
             Phase::Ended(status) => Some(trailers(&status)),
@@ -505,27 +525,38 @@ where
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
+        // The tail of a large message must be sent before any further message is encoded.
         if self.sending.is_empty() && self.data.is_empty() && !self.rest.is_empty() {
             self.sending = std::mem::take(&mut self.rest);
         }
-        if self.sending.is_empty() && self.data.is_empty() && self.advance(cx).is_err() {
+
+        let has_nothing_to_send = self.sending.is_empty() && self.data.is_empty();
+        if has_nothing_to_send && self.advance(cx).is_err() {
             return Poll::Pending;
         }
+
         if !self.data.is_empty() {
             if let Some(call_metrics) = &mut self.call_metrics {
                 let (messages, bytes) = count_messages(&self.data);
                 call_metrics.sent(messages, bytes);
             }
+
             self.last_batch_len = self.data.len().min(BATCH_BYTES);
-            match responses::undelayed(self.claim.owner(), std::mem::take(&mut self.data).into()) {
+            let batch = std::mem::take(&mut self.data);
+            match responses::undelayed(self.claim.owner(), batch.into()) {
                 Ok(data) => self.sending = data,
-                Err(status) => (self.phase, self.rest) = (Phase::Ended(status), Bytes::new()),
+                Err(status) => {
+                    self.phase = Phase::Ended(status);
+                    self.rest = Bytes::new();
+                }
             }
         }
-        Poll::Ready(match self.sending.len() {
-            0 => self.trailers().map(Frame::trailers),
-            length => Some(Frame::data(self.sending.split_to(length.min(CHUNK_SIZE)))),
-        })
+
+        if self.sending.is_empty() {
+            return Poll::Ready(self.trailers().map(Frame::trailers));
+        }
+        let chunk = self.sending.split_to(self.sending.len().min(CHUNK_SIZE));
+        Poll::Ready(Some(Frame::data(chunk)))
     }
 
     fn is_finished(&self) -> bool {
@@ -536,12 +567,15 @@ where
 /// Returns the number of length-prefixed messages in `framed`, and their total size in bytes
 /// without prefixes.
 fn count_messages(mut framed: &[u8]) -> (u64, u64) {
-    let (mut messages, mut bytes) = (0, 0);
+    let mut messages = 0;
+    let mut bytes = 0;
     while let Some(([_, length @ ..], rest)) = framed.split_first_chunk::<PREFIX_LEN>() {
         let length = u32::from_be_bytes(*length) as usize;
-        (messages, bytes) = (messages + 1, bytes + length as u64);
+        messages += 1;
+        bytes += length as u64;
         framed = rest.get(length..).unwrap_or_default();
     }
+
     (messages, bytes)
 }
 
@@ -565,6 +599,7 @@ where
                     Ok(tail) => *rest = tail,
                     Err(status) => return Poll::Ready(status),
                 }
+
                 // Compress one message per batch, because the output size does not bound the CPU
                 // time spent.
                 if gzip {
@@ -575,6 +610,7 @@ where
             None => return Poll::Ready(Status::ok("")),
         }
     }
+
     Poll::Pending
 }
 

@@ -100,11 +100,13 @@ pub fn undelayed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
     if data.len() <= UNDELAYED_EXEMPT {
         return Ok(data);
     }
+
     let mut claim = Claim::new(owner);
     if claim.hold_in(&UNDELAYED, data.len().min(HARD_LIMIT)).is_err() {
         owner.evict();
         return Err(status(&api::Error::Timeout));
     }
+
     Ok(guarded(data, claim))
 }
 
@@ -126,6 +128,8 @@ impl StreamStep {
         if let Some(unsent) = try_admit(owner, LARGE + 1) {
             return StreamStep { unsent, _permit: permit, _exclusive: None };
         }
+
+        // Give the permit back, so that other streams are not blocked while this one waits.
         drop(permit);
         let (read_permit, exclusive) = wait(owner, LARGE + 1).await;
         StreamStep {
@@ -155,6 +159,7 @@ pub(crate) fn try_admit(owner: &Owner, bytes: usize) -> Option<Unsent> {
     if unsent > HARD_LIMIT && is_limited(owner, bytes) {
         return None;
     }
+
     let permit =
         if unsent > SOFT_LIMIT { Some(owner.delayed_reads().try_lock_owned().ok()?) } else { None };
     Some(Unsent::new(owner, bytes, permit))
@@ -172,23 +177,29 @@ pub(crate) async fn wait(
     if !is_limited(owner, bytes) {
         return (permit, None);
     }
+
     let guard = LARGE_READS.lock().await;
     while UNSENT.total() > HARD_LIMIT {
-        let before: Vec<_> =
+        let sent_before: Vec<_> =
             UNSENT.owners().into_iter().map(|owner| (owner.sent(), owner)).collect();
+
         let freed = async {
             while UNSENT.total() > HARD_LIMIT {
                 RELEASED.notified().await;
             }
         };
-        if timeout(STALL_TIME, freed).await.is_err() {
-            for (sent, owner) in before {
-                if owner.sent() - sent < STALL_BYTES && UNSENT.held_by(&owner) as u64 > STALL_BYTES
-                {
-                    owner.evict();
-                }
+        if timeout(STALL_TIME, freed).await.is_ok() {
+            continue;
+        }
+
+        // Memory was not freed in time, so close the connections that have stopped reading.
+        for (sent, owner) in sent_before {
+            let is_stalled = owner.sent() - sent < STALL_BYTES;
+            if is_stalled && UNSENT.held_by(&owner) as u64 > STALL_BYTES {
+                owner.evict();
             }
         }
     }
+
     (permit, Some(guard))
 }

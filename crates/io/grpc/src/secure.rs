@@ -64,7 +64,8 @@ pub(crate) trait Socket: AsyncRead + AsyncWrite + Unpin + Send + Sync + 'static 
 impl Socket for TcpStream {
     async fn peek(&self) -> io::Result<Option<u8>> {
         let mut first = [0];
-        Ok((TcpStream::peek(self, &mut first).await? > 0).then_some(first[0]))
+        let len = TcpStream::peek(self, &mut first).await?;
+        Ok((len > 0).then_some(first[0]))
     }
 
     fn remote(&self) -> Option<std::net::SocketAddr> {
@@ -84,9 +85,14 @@ fn canonical(address: std::net::SocketAddr) -> std::net::SocketAddr {
 impl Socket for UnixStream {
     async fn peek(&self) -> io::Result<Option<u8>> {
         let mut first = [0];
-        let peek =
-            || Ok(rustix::net::recv(self, &mut first, RecvFlags::PEEK | RecvFlags::DONTWAIT)?.0);
-        Ok((self.async_io(Interest::READABLE, peek).await? > 0).then_some(first[0]))
+        let peek = || {
+            let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
+            let (len, _) = rustix::net::recv(self, &mut first, flags)?;
+            Ok(len)
+        };
+
+        let len = self.async_io(Interest::READABLE, peek).await?;
+        Ok((len > 0).then_some(first[0]))
     }
 
     fn remote(&self) -> Option<std::net::SocketAddr> {
@@ -110,7 +116,8 @@ impl Security {
             Security::Plain => Some(Secured::Plain(stream)),
             Security::Tls(policy) => policy.accept(stream, handshakes).await,
             Security::Either(policy) => {
-                match handshakes.await_first(timeout(PREFACE_TIMEOUT, stream.peek())).await {
+                let first_byte = timeout(PREFACE_TIMEOUT, stream.peek());
+                match handshakes.await_first(first_byte).await {
                     Ok(Ok(Ok(Some(HANDSHAKE)))) => policy.accept(stream, handshakes).await,
                     Ok(Ok(Ok(Some(_)))) => Some(Secured::Plain(stream)),
                     // The client disconnected, timed out, or was evicted in favor of newer
@@ -128,21 +135,22 @@ impl TlsPolicy {
         stream: S,
         handshakes: &HandshakeLimiter,
     ) -> Option<Secured<S>> {
-        let (remote, local) = (stream.remote(), stream.local());
+        let remote = stream.remote();
+        let local = stream.local();
+
         let result = match self.server.handshake(stream, handshakes).await {
-            Ok(stream) => self
-                .admit(&stream, remote)
-                .await
-                .map(|conn| (stream, ConnectionInfo { local, ..conn })),
+            Ok(stream) => {
+                let admitted = self.admit(&stream, remote).await;
+                admitted.map(|conn| (stream, ConnectionInfo { local, ..conn }))
+            }
             Err(rejected) => Err(rejected),
         };
+
         match result {
             Ok((stream, conn)) => Some(Secured::Tls(Box::new(stream), conn)),
             Err(rejected) => {
-                rejected.log(
-                    "client",
-                    &remote.map_or_else(|| "@".to_owned(), |address| address.to_string()),
-                );
+                let remote = remote.map_or_else(|| "@".to_owned(), |address| address.to_string());
+                rejected.log("client", &remote);
                 None
             }
         }
@@ -155,13 +163,17 @@ impl TlsPolicy {
     ) -> Result<ConnectionInfo, Rejected> {
         const SKIP_OPTION: &str =
             "client-transport-security.skip-client-san-verification in the configuration file";
+
         let names = tls::peer_cert_names(stream);
         if let (Some(names_of), Some(names), Some(remote)) = (&self.addresses, &names, remote) {
             let result = check_address(names, remote.ip(), names_of, SKIP_OPTION).await;
             result.map_err(|error| Rejected::after_handshake(stream, error))?;
         }
-        let common_name =
-            names.filter(|_| self.client_cert_auth).map(|names| names.common_name.into());
+
+        let common_name = match names {
+            Some(names) if self.client_cert_auth => Some(names.common_name.into()),
+            _ => None,
+        };
         Ok(ConnectionInfo {
             is_encrypted: true,
             common_name,

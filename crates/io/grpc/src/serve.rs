@@ -141,12 +141,15 @@ pub(crate) enum Stream {
 impl Listener {
     async fn accept(&self) -> io::Result<Stream> {
         match self {
-            Listener::Tcp(l) => {
-                let (stream, _) = l.accept().await?;
+            Listener::Tcp(listener) => {
+                let (stream, _) = listener.accept().await?;
                 stream.set_nodelay(true)?;
                 Ok(Stream::Tcp(stream.into_std()?))
             }
-            Listener::Unix(l) => Ok(Stream::Unix(l.accept().await?.0.into_std()?)),
+            Listener::Unix(listener) => {
+                let (stream, _) = listener.accept().await?;
+                Ok(Stream::Unix(stream.into_std()?))
+            }
         }
     }
 }
@@ -174,6 +177,7 @@ impl ConnectionLimit {
         const RESERVED_MAX: usize = 8;
         let reserved = (count / listeners.max(1)).clamp(1, RESERVED_MAX);
         let shared = Arc::new(Semaphore::new(count.saturating_sub(reserved * listeners)));
+
         (0..listeners).map(move |_| ConnectionLimit {
             reserved: Arc::new(Semaphore::new(reserved)),
             shared: shared.clone(),
@@ -203,11 +207,13 @@ pub async fn accept(
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
     let security = Arc::new(security);
+
     for thread in threads.iter().cycle() {
         let slot = tokio::select! {
             slot = limit.acquire() => slot?,
             _ = stop.wait_for(|stop| *stop) => break,
         };
+
         let stream = loop {
             let stream = tokio::select! {
                 stream = listener.accept() => stream,
@@ -223,9 +229,12 @@ pub async fn accept(
                 }
             }
         };
+
         let security = security.clone();
-        thread.send(Connection { stream, protocols, security, slot }).map_err(io::Error::other)?;
+        let connection = Connection { stream, protocols, security, slot };
+        thread.send(connection).map_err(io::Error::other)?;
     }
+
     Ok(())
 }
 
@@ -233,6 +242,7 @@ pub(crate) fn builder(limits: &Limits) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(300));
     builder.http1().max_buf_size(HTTP1_HEAD_MAX).max_headers(HTTP1_FIELDS_MAX);
+
     let streams =
         if limits.max_concurrent_streams == 0 { u32::MAX } else { limits.max_concurrent_streams };
     let mut http2 = builder.http2();
@@ -248,6 +258,7 @@ pub(crate) fn builder(limits: &Limits) -> auto::Builder<TokioExecutor> {
         .max_pending_accept_reset_streams(usize::MAX)
         .max_local_error_reset_streams(None)
         .max_send_buf_size(SEND_BUFFER);
+
     let (interval, timeout) = limits.server_pings();
     http2.keep_alive_interval(interval).keep_alive_timeout(timeout);
     builder
@@ -269,26 +280,29 @@ pub async fn serve<M: MemberApi>(
     let graceful = GracefulShutdown::new();
     let state =
         ServerState { services: Services(member), limits, diagnostics, http, stop: stop.clone() };
-    let (builders, handshakes) =
-        (Arc::new(Builders::new(&limits)), tls::HandshakeLimiter::default());
+    let builders = Arc::new(Builders::new(&limits));
+    let handshakes = tls::HandshakeLimiter::default();
     let server = Server { builders, state: Arc::new(state), handshakes };
+
     loop {
         let connection = tokio::select! {
             connection = connections.recv() => connection,
             _ = stop.wait_for(|stop| *stop) => break,
         };
         let Some(Connection { stream, protocols, security, slot }) = connection else { break };
+
         let watcher = graceful.watcher();
         let opened = match stream {
-            Stream::Tcp(s) => TcpStream::from_std(s)
-                .map(|s| server.connect(s, (protocols, security), watcher, slot)),
-            Stream::Unix(s) => UnixStream::from_std(s)
-                .map(|s| server.connect(s, (protocols, security), watcher, slot)),
+            Stream::Tcp(stream) => TcpStream::from_std(stream)
+                .map(|stream| server.connect(stream, (protocols, security), watcher, slot)),
+            Stream::Unix(stream) => UnixStream::from_std(stream)
+                .map(|stream| server.connect(stream, (protocols, security), watcher, slot)),
         };
         if let Err(e) = opened {
             tracing::warn!(error = %e, "failed to serve a client connection");
         }
     }
+
     drop(connections);
     tokio::select! {
         () = graceful.shutdown() => {}
@@ -313,6 +327,7 @@ where
     let (_running, stop) = watch::channel(false);
     let diagnostics = Diagnostics::default();
     let state = ServerState { services: Services(member), limits, diagnostics, http, stop };
+
     let (stream, cork) = tls::cork(stream);
     let stream = PolicyStream::new(stream, Some(limits.min_client_ping_interval()), None);
     let handler = ConnectionHandler {
@@ -320,6 +335,7 @@ where
         protocols: Protocols::All,
         conn: ConnectionInfo { owner: stream.owner(), ..ConnectionInfo::default() },
     };
+
     let builder = builder(&limits);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), handler);
     cork.drive(connection.into_owned()).await.map_err(|e| e.to_string())
@@ -385,6 +401,7 @@ impl<M: MemberApi> Server<M> {
             tokio::spawn(self.clone().serve_connection(stream, protocols, conn, watcher, slot));
             return;
         }
+
         let server = self.clone();
         tokio::spawn(async move {
             let mut stop = server.state.stop.clone();
@@ -392,6 +409,7 @@ impl<M: MemberApi> Server<M> {
                 secured = security.accept(stream, &server.handshakes) => secured,
                 _ = stop.wait_for(|stop| *stop) => return,
             };
+
             match secured {
                 Some(Secured::Plain(stream)) => {
                     let conn = ConnectionInfo::plain(&stream);
@@ -421,6 +439,7 @@ impl<M: MemberApi> Server<M> {
         let (stream, cork) = tls::cork(stream);
         let stream =
             PolicyStream::new(stream, min_time, conn.remote.as_deref().copied()).with_permit(slot);
+
         let builder = self.builders.select(protocols, conn.is_encrypted);
         let service = ConnectionHandler {
             server: self.state,
@@ -428,19 +447,20 @@ impl<M: MemberApi> Server<M> {
             conn: ConnectionInfo { owner: stream.owner(), ..conn },
         };
         let io = TokioIo::new(stream);
+
         // hyper-util ignores `http1_only` and `http2_only` when upgrades are enabled. Only the
         // gateway needs upgrades.
         let result = match protocols {
             Protocols::Grpc | Protocols::Metrics => {
-                cork.drive(watcher.watch(builder.serve_connection(io, service).into_owned())).await
+                let connection = builder.serve_connection(io, service).into_owned();
+                cork.drive(watcher.watch(connection)).await
             }
             Protocols::All | Protocols::Http => {
-                cork.drive(
-                    watcher.watch(builder.serve_connection_with_upgrades(io, service).into_owned()),
-                )
-                .await
+                let connection = builder.serve_connection_with_upgrades(io, service).into_owned();
+                cork.drive(watcher.watch(connection)).await
             }
         };
+
         if let Err(e) = result {
             tracing::debug!(error = %e, "client connection ended");
         }

@@ -36,15 +36,20 @@ pub(crate) fn unexpected(response: &Response) -> Status {
 impl<M: MemberApi> Services<M> {
     /// Sends a request to the member, within a child span if the call is sampled.
     pub fn call(&self, mut caller: Caller, request: Request) -> ResponseReceiver {
-        match caller.span.take().and_then(|parent| spans::request_span(&*parent, &request)) {
-            Some(span) => spans::end_on_response(span, self.0.call(caller, request)),
-            None => self.0.call(caller, request),
+        let span = caller.span.take().and_then(|parent| spans::request_span(&*parent, &request));
+        let response = self.0.call(caller, request);
+
+        match span {
+            Some(span) => spans::end_on_response(span, response),
+            None => response,
         }
     }
 
     pub async fn request(&self, caller: Caller, request: Request) -> Result<Response, api::Error> {
         let caller = Caller { reads_ranges_in_parts: false, ..caller };
-        match self.call(caller, request).await.unwrap_or(Err(api::Error::Stopped))? {
+        let response = self.call(caller, request).await.unwrap_or(Err(api::Error::Stopped))?;
+
+        match response {
             Response::LargeRange(encoded) => {
                 let range = pb::RangeResponse::decode(encoded.first);
                 range.map(Response::Range).map_err(|e| api::Error::Other(e.to_string().into()))
@@ -70,10 +75,10 @@ impl<M: MemberApi> Services<M> {
             }
             status(&e)
         };
-        StreamEncoder::body(
-            self.0.range_stream(caller, request, options.claim.owner().clone()).map_err(failed),
-            options,
-        )
+
+        let owner = options.claim.owner().clone();
+        let responses = self.0.range_stream(caller, request, owner).map_err(failed);
+        StreamEncoder::body(responses, options)
     }
 
     pub fn snapshot(&self, caller: Caller, _: pb::SnapshotRequest, options: StreamOptions) -> Body {
@@ -87,13 +92,16 @@ impl<M: MemberApi> Services<M> {
             .map(|parent| WatchSpans::new(parent, Account::new(requests.owner())));
         let client = options.call_metrics.as_ref().and_then(|call| call.client());
         let stream = self.0.watch(caller, client.unwrap_or_default().to_owned());
+
         let (failed, failure) = oneshot::channel();
         let ledger = crate::watch_ledger::WatchLedger::new(requests.owner());
         let responses =
             WatchResponseStream::new(stream.responses, stream.taken, failure, ledger.clone());
+
         // Read requests in a separate task, so that they are processed even while the client is not
         // reading responses.
         tokio::spawn(forward(requests, stream.requests, failed, ledger, spans.clone()));
+
         StreamEncoder::with_encoder(
             responses.traced(spans),
             crate::streams::ResponseBatch::append,

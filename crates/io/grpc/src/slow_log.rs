@@ -92,16 +92,19 @@ impl LogRecord {
         bytes: Option<u64>,
     ) -> Option<SlowRequest> {
         let elapsed = call_metrics.recorder.elapsed();
-        let slow = elapsed > slow;
-        if !slow && !tracing::enabled!(tracing::Level::DEBUG) {
+        let is_slow = elapsed > slow;
+        if !is_slow && !tracing::enabled!(tracing::Level::DEBUG) {
             return None;
         }
+
         let method = call_metrics.recorder.method().path();
         let stats = request_stats(&method, &self.request, self.summary);
+
         let spent = gocompat::format_duration(elapsed);
         let start =
             jiff::Timestamp::now() - jiff::SignedDuration::try_from(elapsed).unwrap_or_default();
         let start = start.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
+
         let remote = self
             .remote
             .as_ref()
@@ -110,6 +113,7 @@ impl LogRecord {
             (UNKNOWN, _) => UNKNOWN,
             (_, bytes) => i64::try_from(bytes.unwrap_or(0)).unwrap_or(i64::MAX),
         };
+
         macro_rules! line {
             ($level:ident) => {
                 tracing::$level!(
@@ -126,16 +130,24 @@ impl LogRecord {
                 )
             };
         }
+
         // As in Go etcd, even slow calls are logged at debug level when that level is enabled.
         if tracing::enabled!(tracing::Level::DEBUG) {
             line!(debug)
         } else {
             line!(warn)
         }
-        slow.then(|| SlowRequest {
-            client: call_metrics
-                .client()
-                .map_or_else(|| client_name(None, self.remote.as_deref()), str::to_owned),
+
+        if !is_slow {
+            return None;
+        }
+
+        let client = match call_metrics.client() {
+            Some(client) => client.to_owned(),
+            None => client_name(None, self.remote.as_deref()),
+        };
+        Some(SlowRequest {
+            client,
             method: call_metrics.recorder.method().method.to_owned(),
             request: stats.content,
             duration_ms: elapsed.as_millis() as u64,
@@ -152,27 +164,25 @@ fn request_stats(method: &str, request: &Bytes, summary: ResponseSummary) -> Req
         response_count: UNKNOWN,
         content: String::new(),
     };
-    let bytes = |len: usize| i64::try_from(len).unwrap_or(i64::MAX);
-    let build = |request_count, response_count, content| RequestStats {
-        request_count,
-        request_size: bytes(request.len()),
-        response_count,
-        content,
-    };
+
     if method == "/etcdserverpb.KV/Txn" {
-        return wire::decode::<pb::TxnRequest>(request.clone())
-            .map_or_else(|_| unknown(), |r| txn_stats(&r, summary));
+        let Ok(txn) = wire::decode::<pb::TxnRequest>(request.clone()) else { return unknown() };
+        return txn_stats(&txn, summary);
     }
-    let response_count = summary.count();
-    format_request(method, request).map_or_else(unknown, |content| {
-        build(i64::from(method.ends_with("Put")), response_count, content)
-    })
+
+    let Some(content) = format_request(method, request) else { return unknown() };
+    RequestStats {
+        request_count: i64::from(method.ends_with("Put")),
+        request_size: i64::try_from(request.len()).unwrap_or(i64::MAX),
+        response_count: summary.count(),
+        content,
+    }
 }
 
 /// Formats a Range, Put, DeleteRange or Txn request for the log. Returns `None` for other methods
 /// and invalid requests.
 fn format_request(method: &str, request: &Bytes) -> Option<String> {
-    match method {
+    let text = match method {
         "/etcdserverpb.KV/Range" => {
             wire::decode::<pb::RangeRequest>(request.clone()).map(|r| range_text(&r))
         }
@@ -186,8 +196,8 @@ fn format_request(method: &str, request: &Bytes) -> Option<String> {
             wire::decode::<pb::TxnRequest>(request.clone()).map(|r| txn_text(&r))
         }
         _ => return None,
-    }
-    .ok()
+    };
+    text.ok()
 }
 
 /// Returns the statistics of a transaction, counting only the branch that was executed.
@@ -200,8 +210,10 @@ fn txn_stats(r: &pb::TxnRequest, summary: ResponseSummary) -> RequestStats {
             content: String::new(),
         };
     }
+
     let executed = if summary == ResponseSummary::txn(true) { &r.success } else { &r.failure };
     let bytes: usize = executed.iter().map(prost::Message::encoded_len).sum();
+
     let count = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
     RequestStats {
         request_count: count(executed.len()),
@@ -268,6 +280,7 @@ fn escaped(bytes: &[u8]) -> String {
             }
         }
     }
+
     out
 }
 
@@ -324,13 +337,17 @@ pub fn txn_text(r: &pb::TxnRequest) -> String {
 fn write_txn(r: &pb::TxnRequest, out: &mut String) {
     out.push_str("compare:<");
     out.push_str(&r.compare.iter().map(compare_text).collect::<Vec<_>>().join(" "));
+
     for (opening, ops) in [("> success:<", &r.success), ("> failure:<", &r.failure)] {
         out.push_str(opening);
-        for (n, op) in ops.iter().enumerate() {
-            out.push_str(if n > 0 { " " } else { "" });
+        for (index, op) in ops.iter().enumerate() {
+            if index > 0 {
+                out.push(' ');
+            }
             write_op(op, out);
         }
     }
+
     out.push('>');
 }
 
@@ -340,6 +357,7 @@ fn compare_text(c: &pb::Compare) -> String {
         .enum_value("result", c.result, c.result().as_str_name())
         .enum_value("target", c.target, c.target().as_str_name())
         .bytes("key", &c.key);
+
     let text = match &c.target_union {
         Some(TargetUnion::Value(value)) => {
             text.number("value_size", i64::try_from(value.len()).unwrap_or(i64::MAX))
@@ -350,6 +368,7 @@ fn compare_text(c: &pb::Compare) -> String {
         Some(TargetUnion::Lease(n)) => text.number("lease", *n),
         None => text,
     };
+
     text.bytes("range_end", &c.range_end).0
 }
 
@@ -386,6 +405,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(put_text(&put), "key:\"a\" value_size:6 lease:7 ");
+
         let range = pb::RangeRequest {
             key: "\"\u{1}".into(),
             limit: 2,
@@ -393,6 +413,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(range_text(&range), "key:\"\\\"\\001\" limit:2 keys_only:true");
+
         let compare = pb::Compare {
             key: "k".into(),
             target: pb::compare::CompareTarget::Value as i32,
@@ -404,6 +425,7 @@ mod tests {
         let text = "compare:<target:VALUE key:\"k\" value_size:6> success:<request_put:<key:\"a\" \
                     value_size:6 lease:7 >> failure:<>";
         assert_eq!(txn_text(&txn), text);
+
         let stats = request_stats(
             "/etcdserverpb.KV/Txn",
             &txn.encode_to_vec().into(),
@@ -432,6 +454,7 @@ mod tests {
                 content: String::new()
             }
         );
+
         let range =
             Bytes::from(pb::RangeRequest { key: "a".into(), ..Default::default() }.encode_to_vec());
         let stats = request_stats("/etcdserverpb.KV/Range", &range, ResponseSummary(5));

@@ -74,7 +74,8 @@ pub enum Attribute {
 }
 
 fn text(bytes: &[u8]) -> Attribute {
-    Attribute::Text(String::from_utf8_lossy(&bytes[..bytes.len().min(KEY_MAX)]).into_owned())
+    let truncated = &bytes[..bytes.len().min(KEY_MAX)];
+    Attribute::Text(String::from_utf8_lossy(truncated).into_owned())
 }
 
 fn child<const N: usize>(
@@ -140,13 +141,17 @@ fn txn_span(parent: &dyn Span, r: &pb::TxnRequest) -> Box<dyn Span> {
             Op::RequestTxn(_) => ("txn", &[][..], None),
         })
     };
+
     let compare_key = r.compare.iter().map(|compare| &compare.key[..]).find(|key| !key.is_empty());
     let success_key = ops().map(|(_, key, _)| key).find(|key| !key.is_empty());
+    let success_type = ops().next().map_or("", |(kind, ..)| kind);
+    let success_lease = ops().find_map(|(.., lease)| lease).unwrap_or(-1);
+
     let attributes = [
         ("compare_first_key", text(compare_key.unwrap_or_default())),
         ("success_first_key", text(success_key.unwrap_or_default())),
-        ("success_first_type", text(ops().next().map_or("", |(kind, ..)| kind).as_bytes())),
-        ("success_first_lease", Int(ops().find_map(|(.., lease)| lease).unwrap_or(-1))),
+        ("success_first_type", text(success_type.as_bytes())),
+        ("success_first_lease", Int(success_lease)),
         ("compare_len", Int(r.compare.len() as i64)),
         ("success_len", Int(r.success.len() as i64)),
         ("failure_len", Int(r.failure.len() as i64)),
@@ -163,14 +168,17 @@ pub(crate) fn end_on_response(span: Box<dyn Span>, response: ResponseReceiver) -
             result = response => result.unwrap_or(Err(api::Error::Stopped)),
             () = sender.closed() => return span.record_error("context canceled"),
         };
+
         match &result {
             Ok(Response::LeaseGrant(granted)) => span.set("id", Int(granted.id)),
             Ok(_) => {}
             Err(e) => span.record_error(e.message()),
         }
+
         drop(span);
-        drop(sender.send(result));
+        let _ = sender.send(result);
     });
+
     receiver
 }
 
@@ -203,6 +211,7 @@ impl WatchSpans {
         let Some(pb::watch_request::RequestUnion::CreateRequest(r)) = &request.request_union else {
             return;
         };
+
         // Normalize the range as Go etcd does for its span: an empty key becomes `\0`, and a range
         // end of `\0` becomes empty.
         let attributes = [
@@ -213,19 +222,26 @@ impl WatchSpans {
             ("prev_kv", Bool(r.prev_kv)),
             ("fragment", Bool(r.fragment)),
         ];
+
         let Watchers { parent, account, creating, .. } = &mut *self.0.lock();
-        let charge = account.charge(SPAN_COST).ok();
-        creating.push_back(charge.map(|charge| (child(&**parent, "watch", attributes), charge)));
+        let span = match account.charge(SPAN_COST) {
+            Ok(charge) => Some((child(&**parent, "watch", attributes), charge)),
+            Err(_) => None,
+        };
+        creating.push_back(span);
     }
 
     /// Ends the span of a watcher that was refused or canceled.
     pub fn on_response(&self, response: &pb::WatchResponse) {
         let Watchers { creating, by_id, .. } = &mut *self.0.lock();
-        match (response.created, response.canceled) {
-            (true, false) => drop(by_id.insert(response.watch_id, creating.pop_front().flatten())),
-            (true, true) => drop(creating.pop_front()),
-            (false, true) => drop(by_id.remove(&response.watch_id)),
-            (false, false) => {}
+
+        if response.created {
+            let span = creating.pop_front().flatten();
+            if !response.canceled {
+                by_id.insert(response.watch_id, span);
+            }
+        } else if response.canceled {
+            by_id.remove(&response.watch_id);
         }
     }
 }

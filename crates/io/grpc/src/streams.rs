@@ -81,24 +81,30 @@ impl BurstResponses {
 
     fn append(&self, out: &mut Vec<u8>, gzip: bool) -> Result<Bytes, Status> {
         let events = self.burst.events.encoded();
-        let (mut header, mut id) = ([0; HEADER_MAX], [0; ID_MAX]);
-        let header = field(&mut header, |buffer| {
+        let mut header_buffer = [0; HEADER_MAX];
+        let mut id_buffer = [0; ID_MAX];
+        let header = field(&mut header_buffer, |buffer| {
             prost::encoding::message::encode(HEADER, &self.burst.header, buffer)
         });
+
         // Encode fields in field number order, like standard protobuf encoders.
         if let [watch_id] = self.watch_ids()
             && events.len() > CHUNK_SIZE
             && !gzip
         {
-            return append_partial(out, &[header, id_field(&mut id, *watch_id)], events.len())
-                .map(|()| events.clone());
+            let id = id_field(&mut id_buffer, *watch_id);
+            append_partial(out, &[header, id], events.len())?;
+            return Ok(events.clone());
         }
+
         if !gzip {
             out.reserve(self.watch_ids().len() * self.max_response_len());
         }
         for watch_id in self.watch_ids() {
-            append_chunks(out, &[header, id_field(&mut id, *watch_id), events], gzip)?;
+            let id = id_field(&mut id_buffer, *watch_id);
+            append_chunks(out, &[header, id, events], gzip)?;
         }
+
         Ok(Bytes::new())
     }
 
@@ -109,8 +115,12 @@ impl BurstResponses {
         if count >= self.watch_ids().len() {
             return None;
         }
-        let (header, events) = (self.burst.header, self.burst.events.clone());
-        let burst = Burst { header, watch_ids: self.watch_ids()[..count].to_vec(), events };
+
+        let burst = Burst {
+            header: self.burst.header,
+            events: self.burst.events.clone(),
+            watch_ids: self.watch_ids()[..count].to_vec(),
+        };
         self.sent += count;
         Some(BurstResponses { burst, sent: 0 })
     }
@@ -127,8 +137,8 @@ fn id_field(buffer: &mut [u8; ID_MAX], watch_id: i64) -> &[u8] {
 fn field(buffer: &mut [u8], encode: impl FnOnce(&mut &mut [u8])) -> &[u8] {
     let mut left = &mut *buffer;
     encode(&mut left);
-    let left = left.len();
-    &buffer[..buffer.len() - left]
+    let unused = left.len();
+    &buffer[..buffer.len() - unused]
 }
 
 impl WatchResponseStream {
@@ -156,13 +166,19 @@ impl WatchResponseStream {
 
     /// Returns the next batch of responses from the current burst, if there is one.
     fn next_batch(&mut self) -> Option<BurstResponses> {
-        self.burst.as_mut()?.split(BATCH_BYTES).or_else(|| self.burst.take())
+        let burst = self.burst.as_mut()?;
+        match burst.split(BATCH_BYTES) {
+            Some(batch) => Some(batch),
+            // All the remaining responses fit in one batch.
+            None => self.burst.take(),
+        }
     }
 
     /// Returns the error that ended the request side of the stream, if any.
     fn poll_failed(&mut self, cx: &mut Context<'_>) -> Option<Status> {
         let failed = self.failed.as_mut()?;
         let Poll::Ready(result) = Pin::new(failed).poll(cx) else { return None };
+
         self.failed = None;
         result.ok()
     }
@@ -180,15 +196,18 @@ impl Stream for WatchResponseStream {
             this.ended = true;
             return Poll::Ready(Some(Err(err)));
         }
+
         let (responses, count) = loop {
             if let Some(batch) = this.next_batch() {
                 let count = batch.watch_ids().len();
                 break (ResponseBatch::Burst(batch), count);
             }
+
             let Poll::Ready(output) = this.outbox.poll_recv(cx) else {
                 this.ledger.on_outbox_empty();
                 return Poll::Pending;
             };
+
             match output {
                 Some(WatchOutput::Response(response)) => {
                     this.ledger.on_response(&response);
@@ -214,6 +233,7 @@ impl Stream for WatchResponseStream {
                 }
             }
         };
+
         this.taken.fetch_add(count, Ordering::Relaxed);
         Poll::Ready(Some(Ok(responses)))
     }
@@ -233,33 +253,34 @@ pub(crate) async fn forward(
             message = incoming.message() => message.map_err(read_error_status),
             () = requests.closed() => return,
         };
+
         // Decode from a slice to copy the fields, so that watchers do not keep a whole frame alive.
-        let request = message.and_then(|message| {
-            message
-                .map(|bytes| api::wire::decode::<pb::WatchRequest>(&bytes[..]))
-                .transpose()
-                .map_err(|e| malformed(&e))
-        });
-        let request = match request {
-            Ok(Some(request)) => request,
+        let request = match message {
+            Ok(Some(bytes)) => match api::wire::decode::<pb::WatchRequest>(&bytes[..]) {
+                Ok(request) => request,
+                Err(e) => break malformed(&e),
+            },
             Ok(None) => return,
             Err(err) => break err,
         };
+
         if let Err(err) = ledger.on_request(&request) {
             break err;
         }
         if let Some(spans) = &spans {
             spans.on_request(&request);
         }
+
         tokio::select! {
             biased;
             sent = requests.send(request) => if sent.is_err() { return },
             err = incoming.stalled() => break err,
         }
     };
+
     count_failure("watch", &err);
     // Sending fails only if the client has disconnected.
-    drop(failed.send(err));
+    let _ = failed.send(err);
 }
 
 /// Records a failure to receive a stream request in the metrics, unless the client canceled the
@@ -296,6 +317,7 @@ mod tests {
         let (failed, failure) = oneshot::channel();
         let mut stream =
             WatchResponseStream::new(incoming, Arc::default(), failure, WatchLedger::default());
+
         failed.send(Status::internal("bad")).unwrap();
         assert_eq!(stream.next().await.unwrap().err().unwrap().message(), "bad");
         assert!(stream.next().await.is_none());
@@ -305,6 +327,7 @@ mod tests {
         let (failed, failure) = oneshot::channel();
         let mut stream =
             WatchResponseStream::new(incoming, Arc::default(), failure, WatchLedger::default());
+
         drop(failed);
         responses.send(WatchOutput::Response(pb::WatchResponse::default())).await.unwrap();
         assert!(stream.next().await.unwrap().is_ok());
@@ -325,8 +348,12 @@ mod tests {
             progress_interval_ms: 1000,
             outbox_max: 128,
         };
-        let (mut hub, stream, mut out) = (Hub::new(config), StreamId(1), Vec::new());
+
+        let mut hub = Hub::new(config);
+        let stream = StreamId(1);
+        let mut out = Vec::new();
         hub.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut out);
+
         for _ in 0..3 {
             let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
             let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
@@ -340,6 +367,7 @@ mod tests {
             );
         }
         out.clear();
+
         let kv = Arc::new(KeyValue {
             key: "k".into(),
             value: vec![7; value].into(),
@@ -354,6 +382,7 @@ mod tests {
             Input::Published { revision: Revision(2), term: Term::MAX, changes: vec![change] },
             &mut out,
         );
+
         match out.pop() {
             Some(Effect::SendBurst { burst, .. }) => (burst.clone(), burst.responses().collect()),
             other => unreachable!("{other:?}"),
@@ -367,13 +396,15 @@ mod tests {
             let (burst, individual) = make_burst(value);
             let ids: Vec<_> = individual.iter().map(|r| (r.watch_id, r.events.len())).collect();
             assert_eq!(ids, [(0, 1), (1, 1), (2, 1)]);
+
             let (outbox, incoming) = mpsc::channel(8);
             let (_failed, failure) = oneshot::channel();
             let taken = Arc::<AtomicUsize>::default();
             let mut stream =
                 WatchResponseStream::new(incoming, taken.clone(), failure, WatchLedger::default());
             outbox.send(WatchOutput::Burst(burst.clone())).await.unwrap();
-            let (mut actual, mut expected) = (Vec::new(), Vec::new());
+
+            let mut actual = Vec::new();
             for index in 1..=batches {
                 let batch = stream.next().await.unwrap().unwrap_or_else(|e| unreachable!("{e}"));
                 let rest = batch.append(&mut actual, gzip).unwrap();
@@ -385,9 +416,11 @@ mod tests {
                 actual.extend(rest);
                 assert_eq!(taken.load(Ordering::Relaxed), individual.len() * index / batches);
             }
-            individual
-                .iter()
-                .for_each(|individual| append(&mut expected, individual, gzip).unwrap());
+
+            let mut expected = Vec::new();
+            for response in &individual {
+                append(&mut expected, response, gzip).unwrap();
+            }
             assert_eq!(actual, expected, "{value} bytes, gzip {gzip}");
         }
     }

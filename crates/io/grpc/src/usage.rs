@@ -89,11 +89,13 @@ pub(crate) struct LastUser(Mutex<Option<(u64, String)>>);
 
 impl LastUser {
     fn get(&self, usage: &dyn UsageApi, token: &str) -> Option<String> {
-        let (hash, mut last) =
-            (BuildHasherDefault::<DefaultHasher>::new().hash_one(token), self.0.lock());
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(token);
+
+        let mut last = self.0.lock();
         if last.as_ref().is_none_or(|(known, _)| *known != hash) {
             *last = usage.user(token).map(|user| (hash, user));
         }
+
         last.as_ref().map(|(_, user)| user.clone())
     }
 }
@@ -116,6 +118,7 @@ impl UsageMeter {
             Some(token) => conn.owner.last_user().get(usage, token),
             None => caller.common_name.as_deref().map(str::to_owned),
         };
+
         UsageMeter {
             recorder: usage.recorder().clone(),
             client: client_name(user, conn.remote.as_deref()),
@@ -138,11 +141,15 @@ impl UsageMeter {
     }
 
     fn record(&self, traffic: &pb::Traffic) {
-        if self.recorder.is_counting() {
-            let mut activity = self.recorder.activity.lock();
-            if !activity.record(self.recorder.now_ms(), &self.client, &self.prefix, traffic) {
-                self.recorder.is_counting.store(false, Ordering::Relaxed);
-            }
+        if !self.recorder.is_counting() {
+            return;
+        }
+
+        let mut activity = self.recorder.activity.lock();
+        let is_counting =
+            activity.record(self.recorder.now_ms(), &self.client, &self.prefix, traffic);
+        if !is_counting {
+            self.recorder.is_counting.store(false, Ordering::Relaxed);
         }
     }
 }
@@ -154,8 +161,10 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(&dyn UsageApi, api::pb::etcdserverpb::ResponseHeader), Status> {
         let usage =
             self.0.usage().ok_or(Status::unimplemented("unknown service oxetcdpb.Usage"))?;
+
         let principal = self.0.authenticate(caller.clone()).await;
-        Ok((usage, usage.check_admin(principal).await.map_err(|e| status(&e))?))
+        let header = usage.check_admin(principal).await.map_err(|e| status(&e))?;
+        Ok((usage, header))
     }
 
     pub(crate) async fn activity(
@@ -177,6 +186,7 @@ impl<M: MemberApi> Services<M> {
         caller: &Caller,
         request: pb::SizeRequest,
     ) -> Result<pb::SizeResponse, Status> {
-        self.usage_for(caller).await?.0.prefix_sizes(request.prefix).await.map_err(|e| status(&e))
+        let (usage, _) = self.usage_for(caller).await?;
+        usage.prefix_sizes(request.prefix).await.map_err(|e| status(&e))
     }
 }

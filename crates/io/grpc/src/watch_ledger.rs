@@ -35,10 +35,8 @@ struct Charges {
 
 impl WatchLedger {
     pub fn new(owner: &Owner) -> WatchLedger {
-        WatchLedger(Arc::new(Mutex::new(Charges {
-            account: Account::new(owner),
-            ..Charges::default()
-        })))
+        let charges = Charges { account: Account::new(owner), ..Charges::default() };
+        WatchLedger(Arc::new(Mutex::new(charges)))
     }
 
     /// Charges for a request that is about to be forwarded to the member.
@@ -47,12 +45,17 @@ impl WatchLedger {
     /// As [`Account::charge`].
     pub fn on_request(&self, request: &pb::WatchRequest) -> Result<(), Status> {
         let Charges { account, creating, unread, .. } = &mut *self.0.lock();
+
         if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
-            creating.push_back(account.charge(watcher_footprint(create))?);
+            let charge = account.charge(watcher_footprint(create))?;
+            creating.push_back(charge);
         }
+
         if unread.len() < UNREAD_MAX {
-            unread.push(account.charge(RESPONSE_COST)?);
+            let charge = account.charge(RESPONSE_COST)?;
+            unread.push(charge);
         }
+
         Ok(())
     }
 
@@ -61,10 +64,15 @@ impl WatchLedger {
         if !response.created && !response.canceled {
             return;
         }
+
         let Charges { creating, watchers, .. } = &mut *self.0.lock();
         if !response.created {
             watchers.remove(&response.watch_id);
-        } else if let Some(charge) = creating.pop_front().filter(|_| !response.canceled) {
+            return;
+        }
+
+        let Some(charge) = creating.pop_front() else { return };
+        if !response.canceled {
             watchers.insert(response.watch_id, charge);
         }
     }
@@ -85,7 +93,10 @@ mod tests {
         let create = pb::WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(Default::default())),
         };
-        (0..3).for_each(|_| ledger.on_request(&create).unwrap());
+        for _ in 0..3 {
+            ledger.on_request(&create).unwrap();
+        }
+
         for (watch_id, created, canceled) in
             [(0, true, false), (-1, true, true), (1, true, false), (0, false, true)]
         {
@@ -97,6 +108,7 @@ mod tests {
             });
         }
         ledger.on_outbox_empty();
+
         let charges = ledger.0.lock();
         assert!(charges.watchers.keys().eq([&1]));
         assert!(charges.creating.is_empty() && charges.unread.is_empty());

@@ -44,7 +44,7 @@ impl MemberApi for FakeMember {
                 let response = pb::LeaseKeepAliveResponse { id: r.id, ttl: r.id, header: None };
                 tokio::spawn(async move {
                     tokio::time::sleep(Duration::from_secs(u64::from(r.id == 0))).await;
-                    drop(out.send(Ok(MemberResponse::LeaseKeepAlive(response))));
+                    let _ = out.send(Ok(MemberResponse::LeaseKeepAlive(response)));
                 });
                 return receiver;
             }
@@ -57,6 +57,7 @@ impl MemberApi for FakeMember {
             }
             _ => Err(api::Error::Stopped),
         };
+
         out.send(result).unwrap();
         receiver
     }
@@ -83,16 +84,12 @@ impl MemberApi for FakeMember {
         let (out, responses) = mpsc::channel(1);
         tokio::spawn(async move {
             while incoming.recv().await.is_some() {
-                drop(
-                    out.send(WatchOutput::Response(pb::WatchResponse {
-                        watch_id: 7,
-                        ..Default::default()
-                    }))
-                    .await,
-                );
+                let response = pb::WatchResponse { watch_id: 7, ..Default::default() };
+                let _ = out.send(WatchOutput::Response(response)).await;
             }
             out.closed().await;
         });
+
         WatchStream { requests, responses, taken: Arc::default() }
     }
 
@@ -169,6 +166,7 @@ impl Server {
     async fn with(client: &h2::client::Builder) -> Server {
         let (server_io, client_io) = tokio::io::duplex(1 << 16);
         let (stop, stopped) = watch::channel(false);
+
         let limits = Limits {
             max_request_bytes: 1000,
             max_concurrent_streams: 100,
@@ -178,6 +176,7 @@ impl Server {
             slow_call: Duration::MAX,
             election_timeout: Duration::from_secs(1),
         };
+
         let services = Services(Arc::new(FakeMember {
             leader: watch::channel(true).0,
             renewed: Arc::default(),
@@ -189,6 +188,7 @@ impl Server {
             http: Arc::new(|_, _, _, _| unreachable!("these tests only send gRPC")),
             stop: stopped,
         });
+
         let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
         let handler = ConnectionHandler {
             server: state.clone(),
@@ -196,6 +196,7 @@ impl Server {
             conn: ConnectionInfo::default(),
         };
         tokio::spawn(builder.serve_connection(TokioIo::new(server_io), handler));
+
         let (client, connection) = client.handshake(client_io).await.unwrap();
         tokio::spawn(connection);
         Server { client, stop, state }
@@ -214,6 +215,7 @@ impl Server {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
+
         let mut client = self.client.clone().ready().await.unwrap();
         let (response, mut stream) = client.send_request(request.body(()).unwrap(), false).unwrap();
         stream.send_data(Bytes::copy_from_slice(body), !more).unwrap();
@@ -226,7 +228,8 @@ impl Server {
         headers: &[(&'static str, &'static str)],
         body: &[u8],
     ) -> CallResult {
-        read_result(self.send(path, headers, body, false).await.0).await
+        let (response, _stream) = self.send(path, headers, body, false).await;
+        read_result(response).await
     }
 
     /// Makes a call and returns only its status code and message.
@@ -241,11 +244,14 @@ async fn read_result(response: ResponseFuture) -> CallResult {
     let mut result = CallResult::default();
     let text =
         |map: &http::HeaderMap, name: &str| map.get(name).map(|v| v.to_str().unwrap().to_owned());
+
     assert_eq!(text(&head.headers, "content-type").unwrap(), "application/grpc");
     result.encoding = text(&head.headers, "grpc-encoding");
+
     while let Some(data) = body.data().await {
         result.data.extend_from_slice(&data.unwrap());
     }
+
     let last = body.trailers().await.unwrap().unwrap_or(head.headers);
     result.code = text(&last, "grpc-status").unwrap();
     result.text = text(&last, "grpc-message").unwrap_or_default().replace("%20", " ");
@@ -284,12 +290,16 @@ async fn unary_call_responds_to_first_complete_message() {
     let server = Server::start().await;
     let ok =
         |count_: i64| CallResult { data: count(count_), code: "0".into(), ..Default::default() };
+
     assert_eq!(server.call(RANGE, &[], &key(3)).await, ok(3));
+
     // As in grpc-go, data after the first message is ignored.
     let (response, mut stream) = server.send(RANGE, &[], &key(4), true).await;
     stream.send_data(Bytes::from_static(&[0xff; 9]), true).unwrap();
     assert_eq!(read_result(response).await, ok(4));
+
     assert_eq!(server.call(RANGE, &[], &[key(5), vec![0xff; 9]].concat()).await, ok(5));
+
     let (response, mut stream) = server.send(RANGE, &[], &key(6)[..7], true).await;
     stream.send_data(Bytes::copy_from_slice(&key(6)[7..]), true).unwrap();
     assert_eq!(read_result(response).await, ok(6));
@@ -305,9 +315,11 @@ async fn late_half_close_does_not_hit_reset_limit() {
         for _ in 0..100 {
             calls.push(server.send(RANGE, &[], &key(2), true).await);
         }
+
         for (_, stream) in &mut calls {
             stream.send_data(Bytes::new(), true).unwrap();
         }
+
         for (response, _) in calls {
             assert_eq!(read_result(response).await.code, "0");
         }
@@ -326,6 +338,7 @@ async fn malformed_requests_return_grpc_go_errors() {
     let server = Server::start().await;
     let status = |code: &str, text: &str| (code.to_owned(), text.to_owned());
     let none = "cardinality violation: received no request message from non-client-streaming RPC";
+
     for (bytes, unary, stream) in [
         (&b""[..], status("2", "EOF"), status("13", none)),
         (b"\0", status("2", "EOF"), status("13", none)),
@@ -334,6 +347,7 @@ async fn malformed_requests_return_grpc_go_errors() {
         assert_eq!(server.call_status(RANGE, bytes).await, unary);
         assert_eq!(server.call_status(RANGE_STREAM, bytes).await, stream);
     }
+
     let huge = status("8", "grpc: received message larger than max (4294967295 vs. 525288)");
     let flag = status("13", "grpc: received unexpected payload format 7");
     let compressed = status("13", "grpc: compressed flag set with identity or empty encoding");
@@ -341,6 +355,7 @@ async fn malformed_requests_return_grpc_go_errors() {
         assert_eq!(server.call_status(path, b"\0\xff\xff\xff\xff").await, huge, "{path}");
         assert_eq!(server.call_status(path, b"\x07\0\0\0\0").await, flag, "{path}");
         assert_eq!(server.call_status(path, b"\x01\0\0\0\x01x").await, compressed, "{path}");
+
         let (code, text) = server.call_status(path, b"\0\0\0\0\x02\xff\xff").await;
         let begin = if path == RANGE {
             "grpc: error unmarshalling request: "
@@ -349,10 +364,12 @@ async fn malformed_requests_return_grpc_go_errors() {
         };
         assert!(code == "13" && text.starts_with(begin), "{path}: {text}");
     }
+
     assert_eq!(
         server.call_status(KEEP_ALIVE, b"\0\0\0\0\x64\x01").await,
         status("13", "unexpected EOF")
     );
+
     let many =
         "cardinality violation: received multiple request messages for non-client-streaming RPC";
     assert_eq!(
@@ -370,6 +387,7 @@ async fn compressed_request_gets_compressed_response() {
         &pb::RangeRequest { key: vec![0; 900].into(), ..Default::default() },
         true,
     );
+
     for body in [&request.unwrap()[..], &key(900)] {
         let result = server.call(RANGE, &gzip, body).await;
         assert_eq!(
@@ -379,11 +397,13 @@ async fn compressed_request_gets_compressed_response() {
         let plain = crate::gzip::inflate(&result.data[5..], 100).unwrap();
         assert_eq!(pb::RangeResponse::decode(plain).unwrap().count, 900);
     }
+
     let result = server.call(KEEP_ALIVE, &gzip, &lease(9)).await;
     assert_eq!(
         (result.code.as_str(), result.encoding.as_deref(), result.data[0]),
         ("0", Some("gzip"), 1)
     );
+
     let result = server.call(RANGE, &[("grpc-encoding", "identity")], &key(1)).await;
     assert_eq!(
         (result.code.as_str(), result.encoding.as_deref(), result.data),
@@ -394,19 +414,23 @@ async fn compressed_request_gets_compressed_response() {
 #[tokio::test]
 async fn keepalive_responses_are_ordered_and_precede_errors() {
     let server = Server::start().await;
+
     let result = server.call(KEEP_ALIVE, &[], &[lease(1), lease(2), lease(3)].concat()).await;
     assert_eq!(
         (result.data, result.code.as_str()),
         ([renewed(1), renewed(2), renewed(3)].concat(), "0")
     );
+
     let result = server.call(KEEP_ALIVE, &[], &[&lease(4)[..], b"\x09\0\0\0\0"].concat()).await;
     assert_eq!((result.data, result.code.as_str()), (renewed(4), "13"));
+
     assert_eq!(server.call(KEEP_ALIVE, &[], b"").await.code, "0");
+
     // Send more keepalives than the in-flight limit.
-    let (ids, mut data) = (1..=3000, Vec::new());
-    let result =
-        server.call(KEEP_ALIVE, &[], &ids.clone().flat_map(lease).collect::<Vec<u8>>()).await;
-    ids.for_each(|id| data.extend(renewed(id)));
+    let ids = 1..=3000;
+    let requests: Vec<u8> = ids.clone().flat_map(lease).collect();
+    let result = server.call(KEEP_ALIVE, &[], &requests).await;
+    let data: Vec<u8> = ids.flat_map(renewed).collect();
     assert!(result.data == data && result.code == "0");
 }
 
@@ -419,6 +443,7 @@ async fn keepalive_headers_wait_only_for_pending_response() {
     let (silent, mut stream) = server.send(KEEP_ALIVE, &[], b"", true).await;
     let mut body = silent.await.unwrap().into_body();
     assert_eq!(begin.elapsed().as_secs(), 0);
+
     stream.send_data(lease(3).into(), false).unwrap();
     assert_eq!(body.data().await.unwrap().unwrap(), renewed(3));
 
@@ -439,11 +464,13 @@ async fn keepalive_headers_wait_only_for_pending_response() {
 async fn keepalives_renew_leases_while_responses_are_unread() {
     let server = Server::with(h2::client::Builder::new().initial_window_size(50)).await;
     let (response, mut stream) = server.send(KEEP_ALIVE, &[], &lease(1), true).await;
+
     for id in 2..=500 {
         stream.send_data(lease(id).into(), false).unwrap();
         // Let earlier responses fill the flow control window before the next request arrives.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
+
     assert_eq!(server.state.services.0.renewed.load(Ordering::Relaxed), 500);
     drop(response);
 }
@@ -453,6 +480,7 @@ async fn shutdown_completes_in_flight_keepalives() {
     let server = Server::start().await;
     let (response, _stream) = server.send(KEEP_ALIVE, &[], &lease(0), true).await;
     tokio::time::sleep(Duration::from_millis(1)).await;
+
     server.stop.send_replace(true);
     let result = read_result(response).await;
     assert_eq!((result.data, result.code.as_str()), (renewed(0), "14"));
@@ -462,12 +490,14 @@ async fn shutdown_completes_in_flight_keepalives() {
 async fn deadline_cancels_every_call_kind() {
     let server = Server::start().await;
     let begin = tokio::time::Instant::now();
+
     for path in ["/etcdserverpb.KV/Put", WATCH, KEEP_ALIVE] {
         let (response, _stream) =
             server.send(path, &[("grpc-timeout", "100m")], &[0; 5], true).await;
         assert_eq!(read_result(response).await.code, "4", "{path}");
     }
     assert_eq!(begin.elapsed().as_millis(), 300);
+
     for path in [RANGE, WATCH, RANGE_STREAM] {
         assert_eq!(server.call(path, &[("grpc-timeout", "0n")], &key(1)).await.code, "4");
     }
@@ -480,16 +510,19 @@ async fn shutdown_cancels_long_lived_streams_but_not_unary_calls() {
     let (watching, mut requests) = server.send(WATCH, &[], &[0; 5], true).await;
     let (put, _put) = server.send("/etcdserverpb.KV/Put", &[], &[0; 5], true).await;
     let (health, _health) = server.send("/grpc.health.v1.Health/Watch", &[], &[0; 5], false).await;
+
     let mut body = watching.await.unwrap().into_body();
     assert_eq!(
         body.data().await.unwrap().unwrap(),
         framed(&pb::WatchResponse { watch_id: 7, ..Default::default() })
     );
+
     // Half-closing does not end a watch stream.
     requests.send_data(Bytes::new(), true).unwrap();
     server.stop.send_replace(true);
     assert_eq!(body.trailers().await.unwrap().unwrap()["grpc-status"], "14");
     assert_eq!(read_result(health).await.code, "14");
+
     assert!(
         tokio::time::timeout(Duration::from_secs(60), put).await.is_err(),
         "shutdown must not cancel a pending put"
@@ -501,9 +534,11 @@ async fn shutdown_cancels_long_lived_streams_but_not_unary_calls() {
 async fn stream_opened_during_shutdown_gets_first_response() {
     let server = Server::start().await;
     server.stop.send_replace(true);
+
     let (response, mut stream) = server.send(KEEP_ALIVE, &[], b"", true).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     stream.send_data(lease(3).into(), false).unwrap();
+
     let result = read_result(response).await;
     assert_eq!((result.data, result.code.as_str()), (renewed(3), "14"));
 }
@@ -512,10 +547,12 @@ async fn stream_opened_during_shutdown_gets_first_response() {
 async fn require_leader_calls_fail_without_leader() {
     let server = Server::start().await;
     server.state.services.0.leader.send_replace(false);
+
     for path in [RANGE, WATCH] {
         let result = server.call(path, &[("hasleader", "true")], &key(1)).await;
         assert_eq!((result.code.as_str(), result.text.as_str()), ("14", "etcdserver: no leader"));
     }
+
     assert_eq!(server.call(RANGE, &[], &key(1)).await.code, "0");
 }
 

@@ -55,6 +55,7 @@ impl TestConnection {
     /// Sends `bytes` from the client. The server then reads and flushes, as h2 does.
     async fn client_sends(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.client.write_all(bytes).await?;
+
         let mut read = vec![0; bytes.len()];
         self.server.read_exact(&mut read).await?;
         assert_eq!(read, bytes);
@@ -63,6 +64,7 @@ impl TestConnection {
 
     async fn server_sends(&mut self, bytes: &[u8]) {
         self.server.write_all(bytes).await.unwrap();
+
         let mut read = vec![0; bytes.len()];
         self.client.read_exact(&mut read).await.unwrap();
         assert_eq!(read, bytes);
@@ -93,10 +95,13 @@ impl TestConnection {
 async fn third_ping_strike_closes_connection() {
     let mut conn = TestConnection::established().await;
     conn.client_sends(&headers(7, true)).await.unwrap();
+
     conn.pings(3).await;
     assert_eq!(conn.strikes(), 2, "the first ping is never a strike");
+
     conn.pings(1).await;
     assert_eq!(conn.read_to_end().await, goaway(7));
+
     // After the GOAWAY, output is dropped, and input is discarded until the client disconnects.
     conn.client.write_all(&headers(9, true)).await.unwrap();
     conn.server.write_all(b"what h2 still had to say").await.unwrap();
@@ -109,6 +114,7 @@ async fn third_ping_strike_closes_connection() {
 async fn linger_ends_after_one_second() {
     let mut conn = TestConnection::established().await;
     conn.pings(4).await;
+
     let begin = Instant::now();
     conn.server.read(&mut [0; 64]).await.unwrap_err();
     assert_eq!(begin.elapsed().as_secs(), LINGER.as_secs());
@@ -119,11 +125,13 @@ async fn linger_ends_after_one_second() {
 async fn pings_at_min_interval_are_not_strikes() {
     let mut conn = TestConnection::established().await;
     conn.client_sends(&headers(1, true)).await.unwrap();
+
     for _ in 0..100 {
         conn.pings(1).await;
         advance(MIN_TIME).await;
     }
     assert_eq!(conn.strikes(), 0);
+
     for _ in 0..100 {
         conn.client_sends(&frame(6, 1, 0, 8)).await.unwrap();
     }
@@ -139,18 +147,21 @@ async fn min_ping_interval_is_two_hours_without_streams() {
         advance(MIN_TIME).await;
         conn.pings(1).await;
         assert_eq!(conn.strikes(), 0, "stream {stream} is open");
+
         conn.server_sends(&end).await;
         advance(MIN_TIME).await;
         conn.pings(1).await;
         advance(MIN_TIME).await;
         conn.pings(1).await;
         assert!(conn.strikes() > 0, "stream {stream} has ended");
+
         advance(IDLE_MIN_TIME).await;
         let before = conn.strikes();
         conn.pings(1).await;
         assert_eq!(conn.strikes(), before);
         conn.server_sends(&headers(99, false)).await;
     }
+
     conn.client_sends(&headers(7, false)).await.unwrap();
     conn.client_sends(&headers(7, true)).await.unwrap();
     conn.client_sends(&frame(3, 0, 7, 4)).await.unwrap();
@@ -164,12 +175,14 @@ async fn min_ping_interval_is_two_hours_without_streams() {
 async fn server_data_and_headers_reset_strikes() {
     let mut conn = TestConnection::established().await;
     conn.client_sends(&headers(1, true)).await.unwrap();
+
     for response in [headers(1, false), frame(0, 0, 1, 100)] {
         conn.pings(2).await;
         conn.server_sends(&response).await;
         conn.pings(1).await;
         assert_eq!(conn.strikes(), 0);
     }
+
     conn.pings(2).await;
     conn.server_sends(&frame(8, 0, 0, 4)).await;
     conn.server_sends(&frame(4, 1, 0, 0)).await;
@@ -182,10 +195,12 @@ async fn goaway_waits_for_the_end_of_a_frame() {
     let mut conn = TestConnection::established().await;
     conn.client_sends(&headers(1, true)).await.unwrap();
     let data = frame(0, 0, 1, 50);
+
     conn.pings(1).await;
     conn.server_sends(&headers(1, false)).await;
     conn.server_sends(&data[..30]).await;
     conn.pings(4).await;
+
     conn.server.write_all(&data[30..]).await.unwrap();
     conn.server.flush().await.unwrap();
     assert_eq!(conn.read_to_end().await, [&data[30..], &goaway(1)].concat());
@@ -196,6 +211,7 @@ async fn http1_is_exempt_from_ping_enforcement() {
     let mut conn = TestConnection::before_preface();
     conn.client_sends(b"PRI * HTTP/2").await.unwrap();
     conn.client_sends(b"GET").await.unwrap();
+
     conn.pings(10).await;
     assert!(conn.server.closing.is_none());
     conn.server_sends(&ping()).await;
@@ -208,6 +224,7 @@ async fn incomplete_preface_times_out() {
         if is_unlimited {
             conn.server = PolicyStream::new(conn.server.stream, None, None);
         }
+
         let begin = Instant::now();
         conn.client_sends(sent).await.unwrap();
         let end = conn.server.read(&mut [0; 64]).await.unwrap_err();
@@ -216,6 +233,7 @@ async fn incomplete_preface_times_out() {
             (io::ErrorKind::TimedOut, PREFACE_TIMEOUT.as_secs())
         );
     }
+
     for sent in [&b"G"[..], PREFACE] {
         let mut conn = TestConnection::before_preface();
         conn.client_sends(sent).await.unwrap();
@@ -229,10 +247,13 @@ async fn incomplete_preface_times_out() {
 async fn vectored_writes_are_tracked() {
     let mut conn = TestConnection::established().await;
     conn.client_sends(&headers(1, true)).await.unwrap();
-    let (head, data) = (headers(1, false), frame(0, 1, 1, 10));
+    let head = headers(1, false);
+    let data = frame(0, 1, 1, 10);
     let bufs = [IoSlice::new(&head), IoSlice::new(&[]), IoSlice::new(&data)];
+
     assert!(conn.server.is_write_vectored());
     assert_eq!(conn.server.write_vectored(&bufs).await.unwrap(), head.len() + data.len());
+
     let Phase::Http2(http2) = &conn.server.phase else { panic!("not HTTP/2") };
     assert!(http2.state.open.is_empty() && http2.state.open_cost == 0 && http2.state.responded);
 }
@@ -242,12 +263,14 @@ async fn a_draining_connection_gets_its_final_goaway_only_when_idle() {
     let mut conn = TestConnection::established().await;
     conn.server_sends(&GoAway::GRACEFUL.frame(u32::MAX >> 1)).await;
     conn.server.flush().await.unwrap();
+
     conn.client_sends(&headers(5, true)).await.unwrap();
     advance(10 * DRAIN_IDLE).await;
     conn.server.flush().await.unwrap();
     conn.server_sends(&headers(5, true)).await;
     conn.server.flush().await.unwrap();
     assert!(conn.server.closing.is_none());
+
     advance(2 * DRAIN_IDLE).await;
     conn.server.flush().await.unwrap();
     assert_eq!(conn.read_to_end().await, GoAway::GRACEFUL.frame(5));
@@ -261,6 +284,7 @@ async fn shutdown_lingers_until_the_client_closes_or_a_deadline_passes() {
         if client_closes {
             conn.client.shutdown().await.unwrap();
         }
+
         let start = Instant::now();
         conn.server.shutdown().await.unwrap();
         assert_eq!(start.elapsed().as_secs(), expected.as_secs());
@@ -269,7 +293,9 @@ async fn shutdown_lingers_until_the_client_closes_or_a_deadline_passes() {
 
 #[tokio::test(start_paused = true)]
 async fn the_log_limiter_reports_how_many_lines_it_suppressed() {
-    let (mut limiter, now) = (LogLimiter::new(), Instant::now());
+    let mut limiter = LogLimiter::new();
+    let now = Instant::now();
+
     assert_eq!((0..100).filter_map(|_| limiter.admit(now)).count(), LogLimiter::BURST as usize);
     assert_eq!(limiter.admit(now + LogLimiter::PERIOD), Some(100 - u64::from(LogLimiter::BURST)));
 }

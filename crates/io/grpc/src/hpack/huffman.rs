@@ -32,7 +32,10 @@ struct Tables {
 static TABLES: Tables = {
     let mut tables =
         Tables { symbols: [0; 257], end_code: [0; LONGEST + 1], end_index: [0; LONGEST + 1] };
-    let (mut length, mut code, mut index) = (SHORTEST, 0, 0);
+    let mut length = SHORTEST;
+    let mut code = 0;
+    let mut index = 0;
+
     while length <= LONGEST {
         let mut symbol = 0;
         while symbol < LENGTHS.len() {
@@ -43,11 +46,13 @@ static TABLES: Tables = {
             }
             symbol += 1;
         }
+
         tables.end_code[length] = code;
         tables.end_index[length] = index;
         code <<= 1;
         length += 1;
     }
+
     tables
 };
 
@@ -58,7 +63,9 @@ static TABLES: Tables = {
 pub(super) fn decode(encoded: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let mut bytes = encoded.iter();
     // The `available` most significant bits of `window` are undecoded input.
-    let (mut window, mut available) = (0_u64, 0);
+    let mut window = 0_u64;
+    let mut available = 0;
+
     loop {
         while available < LONGEST
             && let Some(byte) = bytes.next()
@@ -66,17 +73,21 @@ pub(super) fn decode(encoded: &[u8], out: &mut Vec<u8>) -> Option<()> {
             window |= u64::from(*byte) << (56 - available);
             available += 8;
         }
+
+        // Find the length of the next code.
         let code = |length: usize| (window >> (64 - length)) as u32;
         let mut length = SHORTEST;
         while code(length) >= TABLES.end_code[length] {
             length += 1;
         }
+
         if length > available {
             let is_padding = available < 8 && window.leading_ones() as usize == available;
             return is_padding.then_some(());
         }
-        let symbol = TABLES.symbols
-            [TABLES.end_index[length] - (TABLES.end_code[length] - code(length)) as usize];
+
+        let codes_from_end = (TABLES.end_code[length] - code(length)) as usize;
+        let symbol = TABLES.symbols[TABLES.end_index[length] - codes_from_end];
         out.push(u8::try_from(symbol).ok()?);
         window <<= length;
         available -= length;
@@ -89,7 +100,8 @@ mod tests {
 
     fn decoded(encoded: &[u8]) -> Option<Vec<u8>> {
         let mut out = Vec::new();
-        decode(encoded, &mut out).map(|()| out)
+        decode(encoded, &mut out)?;
+        Some(out)
     }
 
     #[test]

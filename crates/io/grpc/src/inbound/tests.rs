@@ -17,6 +17,7 @@ const POST: &[u8] = &[0x83, 0x86, 0x84];
 async fn encoded_by_h2(requests: &[HeaderMap]) -> Vec<u8> {
     let (ours, mut theirs) = duplex(1 << 24);
     let (mut client, mut connection) = h2::client::handshake(ours).await.unwrap();
+
     let mut streams = Vec::new();
     for fields in requests {
         let mut request = Request::post("http://etcd:2379/a").body(()).unwrap();
@@ -25,6 +26,7 @@ async fn encoded_by_h2(requests: &[HeaderMap]) -> Vec<u8> {
         // With the clock paused, the timeout expires once the connection has written everything.
         tokio::time::timeout(std::time::Duration::from_secs(1), &mut connection).await.unwrap_err();
     }
+
     drop(connection);
     let mut bytes = Vec::new();
     theirs.read_to_end(&mut bytes).await.unwrap();
@@ -36,6 +38,7 @@ async fn decoded_by_h2(frames: &[u8]) -> Vec<HeaderMap> {
     let (ours, mut theirs) = duplex(1 << 24);
     theirs.write_all(&[PREFACE, frames].concat()).await.unwrap();
     let mut server = h2::server::handshake(ours).await.unwrap();
+
     let mut requests = Vec::new();
     while let Ok(accepted) =
         tokio::time::timeout(std::time::Duration::from_secs(1), server.accept()).await
@@ -66,6 +69,7 @@ fn fields() -> impl Strategy<Value = HeaderMap> {
         8 => prop::collection::vec(byte, 0..600),
         1 => Just(vec![b'~'; 20_000]),
     ];
+
     let field = (name, value)
         .prop_map(|(n, v)| (HeaderName::from_static(n), HeaderValue::from_bytes(&v).unwrap()));
     prop::collection::vec(field, 0..6).prop_map(HeaderMap::from_iter)
@@ -82,10 +86,12 @@ proptest! {
         if let Some(fields) = sent.get_mut(odd) {
             fields.insert("content-length", HeaderValue::from_static("not a number"));
         }
+
         let mut expected = requests;
         for fields in sent.iter_mut().chain(&mut expected) {
             fields.insert("content-type", HeaderValue::from_static("application/grpc"));
         }
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         let frames = filtered_frames(&runtime.block_on(encoded_by_h2(&sent)), chunk).unwrap();
         prop_assert_eq!(runtime.block_on(decoded_by_h2(&frames)), expected);
@@ -97,8 +103,10 @@ async fn ordinary_requests_are_not_copied() {
     let timeout =
         |n| HeaderMap::from_iter([(HeaderName::from_static("grpc-timeout"), HeaderValue::from(n))]);
     let frames = encoded_by_h2(&(0..300).map(timeout).collect::<Vec<_>>()).await;
-    let (mut rest, mut requests) = (Vec::new(), 0);
+    let mut rest = Vec::new();
+    let mut requests = 0;
     let count = |frame: Frame, _| requests += usize::from(frame.kind == Kind::Headers);
+
     assert_eq!(Inbound::default().filter(&frames, &mut rest, count), Ok(frames.len()));
     assert_eq!((rest.capacity(), requests), (0, 300));
 }
@@ -114,6 +122,7 @@ async fn rewriting_handles_padding_priority_and_table_size_updates() {
     let frames =
         [SETTINGS, &headers(1, end | PADDED | PRIORITY, &first), &headers(3, end, &second)]
             .concat();
+
     let requests = decoded_by_h2(&filtered_frames(&frames, usize::MAX).unwrap()).await;
     assert_eq!(requests.iter().map(|fields| &fields["a"]).collect::<Vec<_>>(), ["b", "b"]);
     assert_eq!(requests[1]["content-length"], "0", "requests other than gRPC keep their length");
@@ -121,7 +130,9 @@ async fn rewriting_handles_padding_priority_and_table_size_updates() {
 
 #[test]
 fn an_unfinished_header_block_is_withheld_and_counted() {
-    let (mut inbound, mut rest) = (Inbound::default(), Vec::new());
+    let mut inbound = Inbound::default();
+    let mut rest = Vec::new();
+
     assert_eq!(inbound.filter(&headers(1, 0, &[0x83; 1000]), &mut rest, |_, _| {}), Ok(0));
     assert_eq!((rest.len(), inbound.buffered()), (0, 1000));
     assert_eq!(inbound.filter(SETTINGS, &mut rest, |_, _| {}), Err(GoAway::BAD_CONTINUATION));
@@ -131,6 +142,7 @@ fn an_unfinished_header_block_is_withheld_and_counted() {
 fn undecodable_and_hugely_expanding_blocks_end_the_connection() {
     let large_entry = [&b"\x40\x01a\x7f\xa1\x1e"[..], &[b'v'; 4000]].concat();
     let expanding = [large_entry, vec![0xbe; 10_000]].concat();
+
     for block in
         [&[0x80][..], &[0xbe], &[0x83, 0x20], &[0x3f, 0xff, 0x7f], b"\x00\x05a", &expanding]
     {
@@ -147,12 +159,14 @@ fn rewriting_cannot_amplify_the_input_without_bound() {
         frames::write_frame(&mut frame, frames::HEADERS, frames::END_HEADERS, 1, block);
         frame
     };
+
     // `te: x` starts the rewriting. The second field, with a value of 4,000 bytes, enters the
     // dynamic table.
     let first = headers(&[&b"\x00\x02te\x01x\x40\x01a\x7f\xa1\x1e"[..], &[b'v'; 4000]].concat());
     let filter = |more: Vec<u8>| {
         Inbound::default().filter(&[first.clone(), more].concat(), &mut Vec::new(), |_, _| ())
     };
+
     // Each 0xbe byte refers to the 4,000-byte entry of the dynamic table.
     assert!(filter(headers(&[0xbe; 10]).repeat(100)).is_ok());
     assert!(filter(headers(&[0xbe; 1000])).is_err());

@@ -61,6 +61,7 @@ fn messages_are_decoded_at_any_frame_size() {
         let (decoded, end) = read(&frames, false);
         assert_eq!(decoded, [&b"one"[..], b"", b"three"], "frame size {size}");
         assert!(end.is_none());
+
         // Interleaved empty frames must not affect the result.
         let frames: Vec<&[u8]> = frames.into_iter().flat_map(|frame| [&[][..], frame]).collect();
         assert_eq!(read(&frames, false).0.len(), 3);
@@ -72,6 +73,7 @@ fn single_frame_message_is_not_copied() {
     let frame = Bytes::from_static(b"\0\0\0\0\x03one\0\0\0\0\x03two");
     let mut messages =
         MessageReader::new(FrameBody([frame.clone()].into()), &Owner::default(), LIMIT, false);
+
     for at in [5, 13] {
         match messages.poll_message(&mut Context::from_waker(std::task::Waker::noop())) {
             Poll::Ready(Ok(Some(message))) => assert_eq!(message.as_ptr(), frame[at..].as_ptr()),
@@ -85,6 +87,7 @@ fn body_ending_mid_message_is_truncated() {
     for frames in [&[&b"\0\0\0\0\x03"[..]][..], &[b"\0\0\0\0\x03on"], &[b"\0\0\0", b"\0\x03o"]] {
         assert!(matches!(read(frames, false), (_, Some(ReadError::Truncated))), "{frames:?}");
     }
+
     let (decoded, end) = read(&[b"\0\0\0\0\x03one\0\0\0\0"], false);
     assert_eq!(decoded, [&b"one"[..]]);
     assert!(end.is_none(), "an incomplete prefix must count as a clean end, as in grpc-go");
@@ -99,6 +102,7 @@ fn oversized_message_is_rejected_from_its_prefix() {
         rejection(&[b"\x09\xff\xff\xff\xff"], false),
         (Code::ResourceExhausted, text(u32::MAX))
     );
+
     let whole = [b"\0\0\0\0\x14", &[7; 20][..]].concat();
     assert_eq!(read(&[&whole], false).0, [&[7; 20][..]]);
 }
@@ -107,9 +111,11 @@ fn oversized_message_is_rejected_from_its_prefix() {
 fn invalid_compressed_flag_is_rejected() {
     let text = "grpc: compressed flag set with identity or empty encoding";
     assert_eq!(rejection(&[b"\x01\0\0\0\x01x"], false), (Code::Internal, text.to_owned()));
+
     let text = "grpc: received unexpected payload format 255";
     assert_eq!(rejection(&[b"\xff\0\0\0\x01x"], false), (Code::Internal, text.to_owned()));
     assert_eq!(rejection(&[b"\xff\0\0\0\x01x"], true), (Code::Internal, text.to_owned()));
+
     assert_eq!(
         read(&[b"\0\0\0\0\x01x"], true).0,
         [&b"x"[..]],
@@ -143,9 +149,11 @@ fn decompression_enforces_limit_and_reports_errors() {
             other => panic!("{other:?}"),
         }
     };
+
     assert_eq!(read(&compressed(1000), 1000).unwrap(), [0; 1000][..]);
     let text = "grpc: received message after decompression larger than max 999".to_owned();
     assert_eq!(read(&compressed(1000), 999), Err((Code::ResourceExhausted, text)));
+
     for (bytes, err) in [
         (&b"\x01\0\0\0\x0anot gzip!!"[..], "gzip: invalid header"),
         (b"\x01\0\0\0\x03not", "unexpected EOF"),
@@ -154,6 +162,7 @@ fn decompression_enforces_limit_and_reports_errors() {
         let text = format!("grpc: failed to decompress the message: {err}");
         assert_eq!(read(bytes, 999), Err((Code::Internal, text)));
     }
+
     let mut truncated = compressed(1000);
     truncated.truncate(truncated.len() - 9);
     truncated[4] -= 9;

@@ -39,6 +39,7 @@ async fn unary_body_is_one_frame_followed_by_ok_trailers() {
     let body = Body::Message(Some(frame(&MESSAGE, false).unwrap()));
     assert!(!body.is_end_stream());
     assert_eq!(body.size_hint().exact(), None, "no content-length");
+
     let collected = collect_frames(body).await;
     assert_eq!(collected[0].as_ref().unwrap(), GOLDEN);
     assert_eq!(status_of(collected[1].as_ref().unwrap_err()), ("0", None));
@@ -52,6 +53,7 @@ fn compressed_message_has_flag_and_compressed_length() {
     assert_eq!(prefix[0], 1);
     assert_eq!(prefix[1..], u32::try_from(compressed.len()).unwrap().to_be_bytes());
     assert_eq!(crate::gzip::inflate(compressed, 100).unwrap(), GOLDEN[PREFIX_LEN..]);
+
     assert_eq!(
         frame(&HealthCheckResponse::default(), true).unwrap(),
         [0; PREFIX_LEN][..],
@@ -65,6 +67,7 @@ fn ok_and_error_responses_have_grpc_headers() {
     let response = ok_response(content_type.clone(), true, Body::Empty);
     assert_eq!(response.headers()["content-type"], "application/grpc+proto");
     assert_eq!(response.headers()["grpc-encoding"], "gzip");
+
     let response =
         error_response(StatusCode::BAD_REQUEST, content_type, &Status::internal("a, \u{e9}"));
     assert_eq!(response.status(), 400);
@@ -79,6 +82,7 @@ async fn ready_stream_messages_are_batched() {
     out.send(Ok(MESSAGE)).await.unwrap();
     out.send(Ok(MESSAGE)).await.unwrap();
     drop(out);
+
     let collected =
         collect_frames(StreamEncoder::body(ReceiverStream::new(messages), options(false, never())))
             .await;
@@ -93,6 +97,7 @@ async fn error_ends_stream_after_earlier_messages() {
     for message in [Ok(MESSAGE), Err(Status::not_found("gone")), Ok(MESSAGE)] {
         out.send(message).await.unwrap();
     }
+
     let collected =
         collect_frames(StreamEncoder::body(ReceiverStream::new(messages), options(false, never())))
             .await;
@@ -107,6 +112,7 @@ async fn canceled_stream_sends_ready_messages_first() {
     let (out, messages) = mpsc::channel(8);
     out.send(Ok(MESSAGE)).await.unwrap();
     let cancellation = Cancellation::new(Some(std::time::Duration::from_secs(1)), None, None);
+
     let collected = collect_frames(StreamEncoder::body(
         ReceiverStream::new(messages),
         options(true, cancellation),
@@ -131,6 +137,7 @@ async fn chunked_message_equals_unchunked_message() {
     let store::RangeOutput::Large(encoded) = store::RangeOutput::new(range.clone(), &|_| ()) else {
         unreachable!("a 1 MB range response must use the large encoding")
     };
+
     for gzip in [false, true] {
         let whole = collect_frames(Body::encode(&range, gzip).unwrap()).await;
         let chunks =
@@ -138,6 +145,7 @@ async fn chunked_message_equals_unchunked_message() {
         let data = |frames: &[Result<Bytes, HeaderMap>]| {
             frames.iter().flatten().flatten().copied().collect::<Vec<_>>()
         };
+
         assert!(data(&chunks) == data(&whole), "gzip {gzip}");
         assert!(gzip || chunks.len() > 10);
         assert_eq!(status_of(chunks.last().unwrap().as_ref().unwrap_err()), ("0", None));
@@ -152,14 +160,20 @@ async fn zero_copy_tail_is_sent_in_order() {
         true => append_partial(out, &[b"head"], value.len()).map(|()| value.clone()),
         false => append_chunks(out, &[b"head", value], false).map(|()| Bytes::new()),
     };
+
     let body = StreamEncoder::with_encoder(
         tokio_stream::iter(values.clone().map(Ok)),
         uncopied,
         |_| false,
         options(false, never()),
     );
-    let (frames, mut whole) = (collect_frames(body).await, Vec::new());
-    values.iter().for_each(|value| append_chunks(&mut whole, &[b"head", value], false).unwrap());
+
+    let frames = collect_frames(body).await;
+    let mut whole = Vec::new();
+    for value in &values {
+        append_chunks(&mut whole, &[b"head", value], false).unwrap();
+    }
+
     assert!(frames.iter().flatten().flatten().eq(&whole));
     assert!(frames.iter().flatten().any(|frame| frame.as_ptr() == values[1].as_ptr()));
     assert_eq!(status_of(frames.last().unwrap().as_ref().unwrap_err()), ("0", None));
