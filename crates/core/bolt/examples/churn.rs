@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let [_, file, seed, transactions] = args.as_slice() else {
         return Err("usage: churn FILE SEED TRANSACTIONS".into());
     };
+
     let mut random: u64 = seed.parse::<u64>()? * 2 + 1;
     let mut draw = |n: u64| {
         random ^= random << 13;
@@ -17,12 +18,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         random ^= random << 17;
         random % n
     };
+
     let db = Db::open(RealDisk::shared(), file.as_ref(), Options::default())?;
     for _ in 0..transactions.parse::<u64>()? {
         let mut tx = db.begin()?;
         for name in [&b"key"[..], b"meta", b"lease"] {
             tx.create_bucket(name)?;
         }
+
         for _ in 0..draw(500) {
             let bucket = [&b"key"[..], b"key", b"meta", b"lease"][draw(4) as usize];
             let key = Bytes::from(format!("{:06}", draw(20_000)));
@@ -32,8 +35,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 tx.put(bucket, key, vec![b'x'; draw(400) as usize].into(), Fill::Half)?;
             }
         }
+
         tx.commit()?;
     }
+
     db.check()?;
     println!("{} bytes, {} in use", db.size(), db.in_use_bytes());
     Ok(())

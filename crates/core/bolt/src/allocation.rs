@@ -47,28 +47,43 @@ impl FreePages {
     /// previous one, or allocates or frees a page twice. The set is then unusable.
     #[must_use]
     pub fn apply(&mut self, allocation: &Allocation) -> bool {
-        let previous = self.txid.replace(allocation.commit.txid);
+        let previous = self.txid;
+        self.txid = Some(allocation.commit.txid);
+
         if allocation.is_complete {
             self.is_free.clear();
         } else if previous.is_none_or(|txid| txid + 1 != allocation.commit.txid) {
             return false;
         }
+
         allocation.allocated.iter().all(|run| self.flip(*run, false))
             && allocation.freed.iter().all(|run| self.flip(*run, true))
     }
 
     fn flip(&mut self, (start, len): (u64, u64), to: bool) -> bool {
-        let (start, end) = (start as usize, (start + len) as usize);
+        let end = (start + len) as usize;
         self.is_free.resize(end.max(self.is_free.len()), false);
-        self.is_free[start..end].iter_mut().all(|page| std::mem::replace(page, to) != to)
+
+        for is_free in &mut self.is_free[start as usize..end] {
+            if *is_free == to {
+                return false;
+            }
+            *is_free = to;
+        }
+        true
     }
 
     /// Returns the runs of pages in use below the high-water mark `hwm`, without the meta pages.
     pub(crate) fn into_used(mut self, hwm: u64) -> Vec<(u64, u64)> {
         self.is_free.resize(hwm as usize, false);
-        let (mut used, mut start) = (Vec::new(), 2);
+
+        let mut used = Vec::new();
+        let mut start = 2;
         for run in self.is_free[2..].chunk_by(|a, b| a == b) {
-            used.extend((!run[0]).then_some((start, run.len() as u64)));
+            let is_free = run[0];
+            if !is_free {
+                used.push((start, run.len() as u64));
+            }
             start += run.len() as u64;
         }
         used
@@ -80,15 +95,21 @@ impl Inner {
     pub fn commit_id(&self, meta: &Meta) -> Result<CommitId, Error> {
         let mut hasher = fnv::FnvHasher::default();
         hasher.write(&meta.encode(0));
+
         // The root bucket has several pages if its inline buckets do not fit into one. `seen` ends
         // the walk in a damaged file whose pages form a cycle.
-        let (mut pending, mut seen) = (vec![meta.root], BTreeSet::new());
+        let mut pending = vec![meta.root];
+        let mut seen = BTreeSet::new();
         while let Some(id) = pending.pop() {
             let page = self.page(id, meta.hwm)?;
             hasher.write(page.bytes());
+
             for i in 0..page.count() {
                 if !page.is_leaf() {
-                    pending.extend(seen.insert(page.child(i)).then(|| page.child(i)));
+                    let child = page.child(i);
+                    if seen.insert(child) {
+                        pending.push(child);
+                    }
                 } else if page.flags(i) & BUCKET_FLAG != 0
                     && let (Root::Page(root), _) = parse_bucket(id, &page.value(i))?
                 {
@@ -96,6 +117,7 @@ impl Inner {
                 }
             }
         }
+
         Ok(CommitId { txid: meta.txid, fingerprint: hasher.finish() })
     }
 
@@ -110,15 +132,18 @@ impl Inner {
             let page = self.page_for_scan(id, hwm)?;
             for i in 0..page.count() {
                 hasher.write(page.key_slice(i));
-                match page.is_leaf() {
-                    true => hasher.write(page.value(i).chunks(VALUE_PREFIX).next().unwrap_or(&[])),
-                    false => hasher.write(&page.child(i).to_le_bytes()),
+                if page.is_leaf() {
+                    let value = page.value(i);
+                    hasher.write(&value[..value.len().min(VALUE_PREFIX)]);
+                } else {
+                    hasher.write(&page.child(i).to_le_bytes());
                 }
             }
-            match page.count().checked_sub(1).filter(|_| !page.is_leaf()) {
-                Some(last) => id = page.child(last),
-                None => break,
+
+            if page.is_leaf() || page.count() == 0 {
+                break;
             }
+            id = page.child(page.count() - 1);
         }
         Ok(())
     }
@@ -134,8 +159,11 @@ impl Db {
         if state.writing {
             return Err(Error::Misuse("another write transaction is in progress"));
         }
-        let (meta, freed) = (state.meta, state.free.runs());
+
+        let meta = state.meta;
+        let freed = state.free.runs();
         drop(state);
+
         let commit = self.0.commit_id(&meta)?;
         Ok(Allocation { commit, is_complete: true, allocated: Vec::new(), freed })
     }

@@ -41,37 +41,48 @@ pub(crate) struct Cache {
 
 impl Cache {
     pub fn new(budget: usize) -> Cache {
-        let (young, old, retired) =
-            (Pages::default(), Pages::default(), Pages::default().into_values());
-        Cache { budget, young, old, young_bytes: 0, retired, last_rejected: None, offers: 0 }
+        Cache {
+            budget,
+            young: Pages::default(),
+            old: Pages::default(),
+            young_bytes: 0,
+            retired: Pages::default().into_values(),
+            last_rejected: None,
+            offers: 0,
+        }
     }
 
     pub fn find(&mut self, id: u64) -> Option<Arc<Page>> {
-        if let Some(page) =
-            self.young.get(&id).or(self.last_rejected.as_ref().filter(|page| page.id == id))
-        {
+        let rejected = self.last_rejected.as_ref().filter(|page| page.id == id);
+        if let Some(page) = self.young.get(&id).or(rejected) {
             return Some(page.clone());
         }
+
+        // A hit in the old generation promotes the page to the young one.
         let page = self.old.remove(&id)?;
         self.insert(page.clone());
         Some(page)
     }
 
     pub fn insert(&mut self, page: Arc<Page>) {
+        // Free about as many retired bytes as this page adds.
         let mut freed = 0;
         while freed < page.len()
             && let Some(retired) = self.retired.next()
         {
             freed += retired.len();
         }
+
         self.young_bytes += page.len();
-        if let Some(before) = self.young.insert(page.id, page) {
-            self.young_bytes -= before.len();
+        if let Some(replaced) = self.young.insert(page.id, page) {
+            self.young_bytes -= replaced.len();
         }
+
         if self.young_bytes > self.budget / 2 {
             self.young_bytes = 0;
-            self.retired =
-                std::mem::replace(&mut self.old, std::mem::take(&mut self.young)).into_values();
+            let young = std::mem::take(&mut self.young);
+            let old = std::mem::replace(&mut self.old, young);
+            self.retired = old.into_values();
         }
     }
 
@@ -80,19 +91,22 @@ impl Cache {
     /// on another thread.
     pub fn offer(&mut self, page: Arc<Page>) {
         self.offers += 1;
-        if self.old.is_empty()
+
+        let is_admitted = self.old.is_empty()
             || !page.is_leaf()
             || page.overflow > 0
-            || self.offers.is_multiple_of(ADMISSION_INTERVAL)
-        {
-            return self.insert(page);
+            || self.offers.is_multiple_of(ADMISSION_INTERVAL);
+        if is_admitted {
+            self.insert(page);
+        } else {
+            self.last_rejected = Some(page);
         }
-        self.last_rejected = Some(page);
     }
 
     /// Removes a page from the cache, because its contents are about to change.
     pub fn invalidate(&mut self, id: u64) {
         self.last_rejected.take_if(|page| page.id == id);
+
         if let Some(page) = self.young.remove(&id) {
             self.young_bytes -= page.len();
         }
@@ -130,13 +144,16 @@ mod tests {
 
     #[test]
     fn pages_are_freed_incrementally_within_budget() {
-        let (mut cache, mut before) = (Cache::new(200 * SIZE), 0);
+        let mut cache = Cache::new(200 * SIZE);
+        let mut before = 0;
+
         for id in 0..5000 {
             misses(&mut cache, id);
             let held = cache.young.len() + cache.old.len() + cache.retired.len();
             assert!((before..=202).contains(&held), "the cache went from {before} to {held} pages");
             before = held;
         }
+
         assert_eq!(before, 202);
     }
 
@@ -144,10 +161,12 @@ mod tests {
     fn hot_pages_are_admitted_and_survive_cold_reads() {
         let mut cache = Cache::new(200 * SIZE);
         count_misses(&mut cache, 1000..2000);
+
         let rounds = (0..100).position(|_| count_misses(&mut cache, 0..48) == 0);
         // Each round admits 1/8 of the remaining pages, so about 8 × (1 + 1/2 + … + 1/48) = 36
         // rounds are expected.
         assert!(rounds.is_some_and(|rounds| rounds <= 40), "{rounds:?}");
+
         count_misses(&mut cache, 2000..2400);
         assert!(
             count_misses(&mut cache, 0..48) <= 1,
@@ -159,6 +178,7 @@ mod tests {
     fn last_rejected_leaf_is_served_until_invalidated() {
         let mut cache = Cache::new(200 * SIZE);
         count_misses(&mut cache, 1000..2000);
+
         for id in 0..2 * ADMISSION_INTERVAL {
             assert_eq!([misses(&mut cache, id), misses(&mut cache, id)], [true, false]);
             cache.invalidate(id);

@@ -30,13 +30,15 @@ pub(crate) fn reachable_only_from(db: &Inner, meta: &Meta, used: &[(u64, u64)]) 
     while let Some(id) = stack.pop() {
         // Skip pages that the current tree also uses. Pages are copy-on-write, so the whole subtree
         // of such a page is shared too.
-        let at = used.partition_point(|(start, _)| *start <= id);
-        if at > 0 && used[at - 1].0 + used[at - 1].1 > id || extents.contains_key(&id) {
+        let next_used = used.partition_point(|(start, _)| *start <= id);
+        let is_shared = used[..next_used].last().is_some_and(|(start, len)| start + len > id);
+        if is_shared || extents.contains_key(&id) {
             continue;
         }
+
         let Ok(page) = db.page_for_scan(id, meta.hwm) else { continue };
         let len = 1 + u64::from(page.overflow);
-        let overlaps_used = used.get(at).is_some_and(|(start, _)| *start < id + len);
+        let overlaps_used = used.get(next_used).is_some_and(|(start, _)| *start < id + len);
         let overlaps_found = extents
             .range(..id + len)
             .next_back()
@@ -44,19 +46,20 @@ pub(crate) fn reachable_only_from(db: &Inner, meta: &Meta, used: &[(u64, u64)]) 
         if overlaps_used || overlaps_found {
             continue;
         }
+
         extents.insert(id, len);
-        match page.is_leaf() {
-            false => stack.extend((0..page.count()).map(|i| page.child(i))),
-            true => stack.extend(
-                (0..page.count()).filter(|i| page.flags(*i) & BUCKET_FLAG != 0).filter_map(|i| {
-                    match parse_bucket(page.id, &page.value(i)).ok()?.0 {
-                        Root::Page(root) => Some(root),
-                        Root::Inline(_) => None,
-                    }
-                }),
-            ),
+
+        for i in 0..page.count() {
+            if !page.is_leaf() {
+                stack.push(page.child(i));
+            } else if page.flags(i) & BUCKET_FLAG != 0
+                && let Ok((Root::Page(root), _)) = parse_bucket(page.id, &page.value(i))
+            {
+                stack.push(root);
+            }
         }
     }
+
     extents.into_iter().collect()
 }
 
@@ -72,25 +75,32 @@ impl Walk<'_> {
         if depth > DEPTH_MAX {
             return Err(Error::too_deep(id));
         }
+
         let page = self.db.page_for_scan(id, self.hwm)?;
         self.claim(&page)?;
         check_bounds(&page, low, high)?;
+
         if page.is_leaf() {
             return self.buckets_in(&page, depth);
         }
+
         for i in 0..page.count() {
-            let next = if i + 1 < page.count() { Some(page.key_slice(i + 1)) } else { high };
-            self.tree(page.child(i), Some(page.key_slice(i)), next, depth + 1)?;
+            let child_low = Some(page.key_slice(i));
+            let child_high = if i + 1 < page.count() { Some(page.key_slice(i + 1)) } else { high };
+            self.tree(page.child(i), child_low, child_high, depth + 1)?;
         }
         Ok(())
     }
 
     fn claim(&mut self, page: &Page) -> Result<(), Error> {
-        let (start, len) = (page.id, 1 + u64::from(page.overflow));
-        let before = self.used.range(..start + len).next_back();
-        if before.is_some_and(|(s, n)| s + n > start) {
+        let start = page.id;
+        let len = 1 + u64::from(page.overflow);
+
+        let previous = self.used.range(..start + len).next_back();
+        if previous.is_some_and(|(first, count)| first + count > start) {
             return Err(Error::corrupt(start, 0, "page is referenced twice"));
         }
+
         self.used.insert(start, len);
         Ok(())
     }
@@ -99,11 +109,13 @@ impl Walk<'_> {
         if depth > DEPTH_MAX {
             return Err(Error::corrupt(page.id, 0, "buckets are nested too deeply"));
         }
+
         for i in 0..page.count() {
             if page.flags(i) & BUCKET_FLAG == 0 {
                 continue;
             }
-            match parse_bucket(page.id, &page.value(i))?.0 {
+            let (root, _) = parse_bucket(page.id, &page.value(i))?;
+            match root {
                 Root::Page(root) => self.tree(root, None, None, depth + 1)?,
                 Root::Inline(inline) => self.buckets_in(&inline, depth + 1)?,
             }
@@ -114,6 +126,7 @@ impl Walk<'_> {
 
 fn check_bounds(page: &Page, low: Option<&[u8]>, high: Option<&[u8]>) -> Result<(), Error> {
     let Some(last) = page.count().checked_sub(1) else { return Ok(()) };
+
     if low.is_some_and(|low| page.key_slice(0) < low) {
         return Err(Error::corrupt(
             page.id,
@@ -121,6 +134,7 @@ fn check_bounds(page: &Page, low: Option<&[u8]>, high: Option<&[u8]>) -> Result<
             "first key is less than the page's key in the parent branch",
         ));
     }
+
     if high.is_some_and(|high| page.key_slice(last) >= high) {
         return Err(Error::corrupt(
             page.id,
@@ -128,6 +142,7 @@ fn check_bounds(page: &Page, low: Option<&[u8]>, high: Option<&[u8]>) -> Result<
             "last key is not less than the next key in the parent branch",
         ));
     }
+
     Ok(())
 }
 
@@ -135,13 +150,17 @@ impl Db {
     /// Verifies every page of the last commit, and checks that each page below the high-water mark
     /// is either in use or free.
     pub fn check(&self) -> Result<(), Error> {
+        // The view keeps later commits from reusing pages during the walk.
         let view = self.view();
         let (meta, free) = {
             let state = self.0.state();
             (state.meta, state.free.pages())
         };
-        let used: u64 = reachable(&self.0, &meta)?.iter().map(|(_, n)| n).sum();
+
+        let extents = reachable(&self.0, &meta)?;
+        let used: u64 = extents.iter().map(|(_, len)| len).sum();
         drop(view);
+
         // A read-only handle has no freelist, so only the tree can be checked.
         if !self.0.options.read_only && used + free + 2 != meta.hwm {
             let reason = format!(

@@ -86,26 +86,37 @@ impl Table {
     fn set(&mut self, page: u64, checksum: u32) {
         let block = page as usize / BLOCK_PAGES;
         self.by_page.resize(self.by_page.len().max((block + 1) * BLOCK_PAGES), UNKNOWN);
+
         self.by_page[page as usize] = checksum;
         self.dirty.insert(HEADER_BLOCKS + block);
     }
 
     fn encode_block(&self, number: usize, out: &mut Vec<u8>) {
-        let (start, first) = (out.len(), (number - HEADER_BLOCKS) * BLOCK_PAGES);
-        out.extend(self.by_page[first..][..BLOCK_PAGES].iter().flat_map(|sum| sum.to_le_bytes()));
-        out.extend(of_block(number, &out[start..]).to_le_bytes());
+        let start = out.len();
+        let first_page = (number - HEADER_BLOCKS) * BLOCK_PAGES;
+        let checksums = &self.by_page[first_page..][..BLOCK_PAGES];
+        out.extend(checksums.iter().flat_map(|sum| sum.to_le_bytes()));
+
+        let block_checksum = of_block(number, &out[start..]);
+        out.extend(block_checksum.to_le_bytes());
     }
 
     /// Reads the side file if it belongs to the commit with this meta page and stamp.
     fn read(file: &dyn File, meta: &Meta, stamp: u64) -> io::Result<Table> {
         let mut header = [0; META_BYTES];
         file.read_exact_at(&mut header, meta.slot() * BLOCK_BYTES as u64)?;
-        let is_current = header == meta.encode_stamped(stamp)[..META_BYTES];
-        if !is_current && !failpoint::mutant!("staleChecksumsTrusted") {
+
+        let mut is_stale = header != meta.encode_stamped(stamp)[..META_BYTES];
+        if failpoint::mutant!("staleChecksumsTrusted") {
+            is_stale = false;
+        }
+        if is_stale {
             return Err(io::Error::other("the database has changed since they were saved"));
         }
+
         let mut blocks = vec![0; (meta.hwm as usize).div_ceil(BLOCK_PAGES) * BLOCK_BYTES];
         file.read_at(&mut blocks, (HEADER_BLOCKS * BLOCK_BYTES) as u64)?;
+
         let mut table = Table::default();
         for (number, block) in (HEADER_BLOCKS..).zip(blocks.chunks(BLOCK_BYTES)) {
             let is_intact = of_block(number, block) == u32_at(block, 4 * BLOCK_PAGES);
@@ -200,7 +211,8 @@ impl PageChecksums {
             let mut table = self.table();
             match table.get(id) {
                 UNKNOWN => table.set(id, found),
-                expected if expected == found || failpoint::mutant!("pageChecksumIgnored") => {}
+                expected if expected == found => {}
+                _ if failpoint::mutant!("pageChecksumIgnored") => {}
                 _ => return Err(mismatch(id)),
             }
         }
@@ -210,7 +222,10 @@ impl PageChecksums {
     /// Drops the checksums of pages that may be overwritten from now on.
     pub fn forget(&self, pages: Range<u64>) {
         let by_page = &mut self.table().by_page;
-        let [start, end] = [pages.start, pages.end].map(|id| id.min(by_page.len() as u64) as usize);
+        let table_len = by_page.len() as u64;
+        let start = pages.start.min(table_len) as usize;
+        let end = pages.end.min(table_len) as usize;
+
         by_page[start..end].fill(UNKNOWN);
     }
 
@@ -218,23 +233,29 @@ impl PageChecksums {
     /// the stamp for its meta page.
     pub fn commit(&self, meta: &Meta, written: &[(u64, u32)]) -> u64 {
         let mut side = self.side();
+
         let mut hasher = fnv::FnvHasher::default();
         hasher.write(&side.stamp.to_le_bytes());
         for &(id, checksum) in written {
             self.table().set(id, checksum);
             hasher.write(&checksum.to_le_bytes());
         }
-        side.stamp =
-            hasher.finish().max(1 << u16::BITS) & !u64::from(u16::MAX) | u64::from(side.writer_tag);
+
+        // The hash fills the high 48 bits, which are never all zero, and the writer tag the rest.
+        let hash_bits = hasher.finish().max(1 << u16::BITS) & !u64::from(u16::MAX);
+        side.stamp = hash_bits | u64::from(side.writer_tag);
+
         side.retry_in = side.retry_in.saturating_sub(1);
         if side.retry_in == 0 {
             self.save(&mut side, meta);
         }
+
         side.stamp
     }
 
     fn save(&self, side: &mut SideFile, meta: &Meta) {
         let Some(path) = side.path.clone() else { return };
+
         if let Err(error) = self.write(side, &path, meta) {
             tracing::warn!(
                 path = %path.display(),
@@ -242,6 +263,7 @@ impl PageChecksums {
                 "failed to save page checksums; until a later attempt succeeds, a restart \
                  recomputes them"
             );
+
             // Use another stamp, because the file may have this one without all of its checksums.
             side.stamp = side.writer_tag.into();
             side.retry_in = RETRY_COMMITS;
@@ -249,7 +271,10 @@ impl PageChecksums {
     }
 
     fn write(&self, side: &mut SideFile, path: &Path, meta: &Meta) -> io::Result<()> {
-        let mut dirty = Vec::from_iter(std::mem::take(&mut self.table().dirty));
+        let dirty = std::mem::take(&mut self.table().dirty);
+        let mut dirty = Vec::from_iter(dirty);
+
+        // The file is put back only on success, so that the next attempt starts from scratch.
         let file = match side.file.take() {
             Some(file) => file,
             None => {
@@ -258,21 +283,29 @@ impl PageChecksums {
                 file.set_len(0)?;
                 file.sync_data()?;
                 side.disk.sync_dir(disk::parent_dir(path))?;
-                dirty = (HEADER_BLOCKS..).take(self.table().by_page.len() / BLOCK_PAGES).collect();
+
+                let blocks = self.table().by_page.len() / BLOCK_PAGES;
+                dirty = (HEADER_BLOCKS..).take(blocks).collect();
                 file
             }
         };
+
         let runs = dirty.chunk_by(|a, b| a + 1 == *b);
         for run in runs.flat_map(|run| run.chunks(IO_BYTES / BLOCK_BYTES)) {
             let mut bytes = Vec::with_capacity(run.len() * BLOCK_BYTES);
-            run.iter().for_each(|number| self.table().encode_block(*number, &mut bytes));
+            for number in run {
+                self.table().encode_block(*number, &mut bytes);
+            }
             file.write_at(&bytes, (run[0] * BLOCK_BYTES) as u64)?;
         }
+
         let header = meta.encode_stamped(side.stamp);
         file.write_at(&header[..BLOCK_BYTES], meta.slot() * BLOCK_BYTES as u64)?;
+
         if !failpoint::mutant!("checksumSyncSkipped") {
             file.sync_data()?;
         }
+
         side.file = Some(file);
         Ok(())
     }
@@ -295,10 +328,14 @@ impl Inner {
     /// `(first page ID, page count)`.
     pub fn complete_checksums(&self, used: &[(u64, u64)]) -> Result<(), Error> {
         let Some(checksums) = &self.checksums else { return Ok(()) };
-        let (mut next, mut page) = (0, vec![0; self.page_size]);
+
+        // The empty run at the end clears the checksums that follow the last page in use.
+        let mut next = 0;
+        let mut page = vec![0; self.page_size];
         for &(start, len) in used.iter().chain(&[(u64::MAX, 0)]) {
             checksums.forget(next..start);
             next = start + len;
+
             for id in (start..next).filter(|id| checksums.table().get(*id) == UNKNOWN) {
                 self.read_verified(&mut page, id * self.page_size as u64)?;
                 checksums.table().set(id, of_page(&page));
@@ -313,6 +350,8 @@ impl Inner {
         let read =
             |buf: &mut [u8]| self.file.read_exact_at(buf, offset).map_err(Error::io("read a page"));
         let Some(checksums) = &self.checksums else { return read(buf) };
+
+        // Checksums cover whole pages, so widen an unaligned read to page boundaries.
         let skipped = offset as usize % self.page_size;
         if skipped > 0 || !buf.len().is_multiple_of(self.page_size) {
             let mut pages = vec![0; (skipped + buf.len()).next_multiple_of(self.page_size)];
@@ -320,15 +359,15 @@ impl Inner {
             buf.copy_from_slice(&pages[skipped..][..buf.len()]);
             return Ok(());
         }
+
         let ids = (offset / self.page_size as u64..).take(buf.len() / self.page_size);
         let before = Vec::from_iter(ids.map(|id| (id, checksums.table().get(id))));
         read(buf)?;
+
         for ((id, expected), page) in before.into_iter().zip(buf.chunks(self.page_size)) {
+            let is_mismatch = expected != UNKNOWN && expected != of_page(page);
             // If the checksum has changed during the read, a commit has reused the page.
-            if expected != UNKNOWN
-                && expected != of_page(page)
-                && expected == checksums.table().get(id)
-            {
+            if is_mismatch && expected == checksums.table().get(id) {
                 return Err(mismatch(id));
             }
         }
@@ -354,8 +393,12 @@ impl Db {
     /// failure is only logged. Must not be called during a commit.
     pub fn save_checksums(&self, path: &Path) {
         let Some(checksums) = &self.0.checksums else { return };
-        let (meta, mut side) = (self.view().meta(), checksums.side());
-        (side.path, side.file) = (Some(path.to_owned()), None);
+        let meta = self.view().meta();
+
+        let mut side = checksums.side();
+        side.path = Some(path.to_owned());
+        side.file = None;
+
         checksums.save(&mut side, &meta);
     }
 }
@@ -369,16 +412,18 @@ impl View {
     pub fn scrub(&self, bytes: Range<u64>, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         let db = self.db();
         let Some(checksums) = &db.checksums else { return Ok(()) };
-        let [first, end] =
-            [bytes.start, bytes.end.min(self.size())].map(|at| at.div_ceil(db.page_size as u64));
+
+        let page_size = db.page_size as u64;
+        let first = bytes.start.div_ceil(page_size);
+        let end = bytes.end.min(self.size()).div_ceil(page_size);
+
         // Skip free pages, because an unreadable sector there is harmless.
         let used = Vec::from_iter((first..end).filter(|id| checksums.table().get(*id) != UNKNOWN));
-        for run in used
-            .chunk_by(|a, b| a + 1 == *b)
-            .flat_map(|run| run.chunks(IO_BYTES.div_ceil(db.page_size)))
-        {
+
+        let runs = used.chunk_by(|a, b| a + 1 == *b);
+        for run in runs.flat_map(|run| run.chunks(IO_BYTES.div_ceil(db.page_size))) {
             let mut pages = vec![0; run.len() * db.page_size];
-            db.read_verified(&mut pages, run[0] * db.page_size as u64)?;
+            db.read_verified(&mut pages, run[0] * page_size)?;
             yield_hook(pages.len());
         }
         Ok(())

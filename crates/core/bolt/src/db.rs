@@ -120,10 +120,12 @@ impl Db {
         let open = if options.read_only { OpenOptions::read() } else { OpenOptions::create() };
         let file =
             disk.open(path, open.mode(0o600)).map_err(Error::io("open the database file"))?;
+
         let lock = if options.read_only { LockKind::FlockShared } else { LockKind::FlockExclusive };
         if !options.unlocked && !file.try_lock(lock).map_err(Error::io("lock the database file"))? {
             return Err(Error::Locked { path: path.to_path_buf() });
         }
+
         if is_new(&*file, &options)? {
             if options.read_only {
                 return Err(Error::NotADatabase {
@@ -133,10 +135,12 @@ impl Db {
             }
             create(&*file, &options)?;
         }
+
         let (meta, prev_meta) = read_metas(&*file, path)?;
         if !options.read_only && !options.no_sync {
             sync_on_open(&disk, &*file, path, meta.page_size)?;
         }
+
         let reserved = meta.hwm * u64::from(meta.page_size);
         let state = State {
             meta,
@@ -150,11 +154,14 @@ impl Db {
         };
         let cache = Mutex::new(Cache::new(options.cache_bytes));
         let page_size = meta.page_size as usize;
+
         let mut stamp = [0; 8];
-        file.read_exact_at(&mut stamp, meta.slot() * page_size as u64 + STAMP_OFFSET as u64)
-            .map_err(Error::io("read a meta page"))?;
+        let stamp_offset = meta.slot() * page_size as u64 + STAMP_OFFSET as u64;
+        file.read_exact_at(&mut stamp, stamp_offset).map_err(Error::io("read a meta page"))?;
+        let checksums = PageChecksums::open(&disk, &options, &meta, u64::from_le_bytes(stamp))?;
+
         let inner = Inner {
-            checksums: PageChecksums::open(&disk, &options, &meta, u64::from_le_bytes(stamp))?,
+            checksums,
             file,
             path: path.to_path_buf(),
             page_size,
@@ -163,6 +170,7 @@ impl Db {
             cache,
         };
         let db = Db(Arc::new(inner));
+
         if db.0.options.read_only {
             return Ok((db, false));
         }
@@ -173,6 +181,7 @@ impl Db {
             Some(used) if db.0.has_checksums_for(&used) => (used, true),
             _ => (reachable(&db.0, &meta)?, false),
         };
+
         db.rebuild_freelist(used, &meta, prev_meta.as_ref())?;
         Ok((db, is_accepted))
     }
@@ -191,19 +200,25 @@ impl Db {
             NO_FREELIST => 2..2,
             id => id..id + self.0.extent_len(id, FREELIST, meta.hwm)?,
         };
-        if used.iter().any(|&(start, len)| start < stored.end && stored.start < start + len) {
+        let overlaps_stored =
+            |start: u64, len: u64| start < stored.end && stored.start < start + len;
+        if used.iter().any(|&(start, len)| overlaps_stored(start, len)) {
             return Err(Error::corrupt(
                 stored.start,
                 0,
                 "the stored freelist overlaps pages in use",
             ));
         }
-        let is_disjoint =
-            |&(start, len): &(u64, u64)| start >= stored.end || stored.start >= start + len;
-        let mut pending = prev_meta
-            .map_or(Vec::new(), |prev_meta| reachable_only_from(&self.0, prev_meta, &used));
-        pending.retain(|extent| is_disjoint(extent) && extent.0 + extent.1 <= meta.hwm);
+
+        let mut pending = match prev_meta {
+            Some(prev_meta) => reachable_only_from(&self.0, prev_meta, &used),
+            None => Vec::new(),
+        };
+        pending.retain(|&(start, len)| !overlaps_stored(start, len) && start + len <= meta.hwm);
+
         self.0.complete_checksums(&used)?;
+
+        // The gaps between the extents that either tree uses are free immediately.
         let mut taken: Vec<(u64, u64)> = used.into_iter().chain(pending.iter().copied()).collect();
         taken.sort_unstable();
         let mut free = Freelist::default();
@@ -212,12 +227,16 @@ impl Db {
             free_without(&mut free, next, start, &stored);
             next = start + len;
         }
-        pending.into_iter().for_each(|(start, len)| free.add_pending(meta.txid, start, len));
+
+        for (start, len) in pending {
+            free.add_pending(meta.txid, start, len);
+        }
         if !stored.is_empty() {
             // The current meta page references the stored freelist, so its pages must be kept until
             // a newer meta page is durable.
             free.add_pending(meta.txid + 1, stored.start, stored.end - stored.start);
         }
+
         self.0.state().free = free;
         Ok(())
     }
@@ -265,6 +284,7 @@ impl Db {
 fn free_without(free: &mut Freelist, from: u64, to: u64, taken: &std::ops::Range<u64>) {
     let low = to.min(taken.start.max(from));
     free.add(from, low - from);
+
     let high = from.max(taken.end.min(to)).max(low);
     free.add(high, to - high);
 }
@@ -276,14 +296,19 @@ fn new_page_size(options: &Options) -> u32 {
 /// Returns whether the file is uninitialized: it is empty, or a crash interrupted [`create`] before
 /// it wrote a meta page.
 fn is_new(file: &dyn File, options: &Options) -> Result<bool, Error> {
-    let (len, page) =
-        (file.len().map_err(Error::io("stat the database file"))?, new_page_size(options));
-    if len == 0 || !(2 * u64::from(page)..=4 * u64::from(page)).contains(&len) {
-        return Ok(len == 0);
+    let len = file.len().map_err(Error::io("stat the database file"))?;
+    if len == 0 {
+        return Ok(true);
     }
-    let mut metas = vec![0; 2 * page as usize];
-    let n = file.read_at(&mut metas, 0).map_err(Error::io("read a meta page"))?;
-    Ok(n == metas.len() && metas.iter().all(|b| *b == 0))
+
+    let page_size = u64::from(new_page_size(options));
+    if !(2 * page_size..=4 * page_size).contains(&len) {
+        return Ok(false);
+    }
+
+    let mut metas = vec![0; 2 * page_size as usize];
+    let bytes_read = file.read_at(&mut metas, 0).map_err(Error::io("read a meta page"))?;
+    Ok(bytes_read == metas.len() && metas.iter().all(|b| *b == 0))
 }
 
 /// Makes the opened file and its directory entry durable. A killed process may have left an
@@ -298,14 +323,16 @@ fn sync_on_open(
     path: &Path,
     page_size: u32,
 ) -> Result<(), Error> {
-    for at in [0, u64::from(page_size)] {
+    for offset in [0, u64::from(page_size)] {
         let mut meta = [0; META_BYTES];
-        let n = file.read_at(&mut meta, at).map_err(Error::io("read a meta page"))?;
-        file.write_at(&meta[..n], at).map_err(Error::io("rewrite a meta page"))?;
+        let len = file.read_at(&mut meta, offset).map_err(Error::io("read a meta page"))?;
+        file.write_at(&meta[..len], offset).map_err(Error::io("rewrite a meta page"))?;
     }
+
     if !failpoint::mutant!("openedPagesSyncSkipped") {
         file.sync_data().map_err(Error::io("sync the database file"))?;
     }
+
     if failpoint::mutant!("openedPagesNameSyncSkipped") {
         return Ok(());
     }
@@ -319,19 +346,22 @@ fn create(file: &dyn File, options: &Options) -> Result<(), Error> {
     if !size.is_power_of_two() || !(1024..=65_536).contains(&size) {
         return Err(Error::Misuse("page size must be a power of two from 1024 to 65536"));
     }
+
     let mut body = Vec::with_capacity(2 * size as usize);
     for (id, flags) in [(2, FREELIST), (3, LEAF)] {
         let mut page = vec![0; size as usize];
         page::put_header(&mut page, id, flags, 0, 0);
         body.extend(page);
     }
+
     let mut metas = Vec::with_capacity(2 * size as usize);
     for txid in 0..2 {
         let meta = Meta { page_size: size, root: 3, sequence: 0, freelist: 2, hwm: 4, txid };
         metas.extend(meta.encode(txid));
     }
-    for (part, at) in [(body, 2 * u64::from(size)), (metas, 0)] {
-        file.write_at(&part, at).map_err(Error::io("write a new database file"))?;
+
+    for (part, offset) in [(body, 2 * u64::from(size)), (metas, 0)] {
+        file.write_at(&part, offset).map_err(Error::io("write a new database file"))?;
         if !failpoint::mutant!("newPagesSyncSkipped") {
             file.sync_data().map_err(Error::io("sync a new database file"))?;
         }
@@ -344,19 +374,20 @@ fn create(file: &dyn File, options: &Options) -> Result<(), Error> {
 /// 1 is tried.
 fn read_metas(file: &dyn File, path: &Path) -> Result<(Meta, Option<Meta>), Error> {
     let len = file.len().map_err(Error::io("stat the database file"))?;
-    let read = |at: u64| {
-        let mut b = [0; META_BYTES];
-        let n = file.read_at(&mut b, at).map_err(Error::io("read a meta page"))?;
-        Ok::<_, Error>(Meta::parse(&b[..n]))
+    let read = |offset: u64| {
+        let mut bytes = [0; META_BYTES];
+        let bytes_read = file.read_at(&mut bytes, offset).map_err(Error::io("read a meta page"))?;
+        Ok::<_, Error>(Meta::parse(&bytes[..bytes_read]))
     };
+
     let first = read(0)?;
     let second = match first {
         Ok(meta) => read(u64::from(meta.page_size))?,
         Err(_) => {
             let mut found = Err("no second meta page");
-            for at in (0..8).map(|i| 1024_u64 << i) {
-                if let Ok(meta) = read(at)?
-                    && u64::from(meta.page_size) == at
+            for offset in (0..8).map(|i| 1024_u64 << i) {
+                if let Ok(meta) = read(offset)?
+                    && u64::from(meta.page_size) == offset
                 {
                     found = Ok(meta);
                 }
@@ -364,18 +395,21 @@ fn read_metas(file: &dyn File, path: &Path) -> Result<(Meta, Option<Meta>), Erro
             found
         }
     };
+
     let (meta, prev_meta) = match (first, second) {
-        (Ok(a), Ok(b)) if b.txid > a.txid => Ok((b, Some(a))),
-        (Ok(a), Ok(b)) => Ok((a, Some(b))),
-        (Ok(m), Err(_)) | (Err(_), Ok(m)) => Ok((m, None)),
+        (Ok(first), Ok(second)) if second.txid > first.txid => (second, Some(first)),
+        (Ok(first), Ok(second)) => (first, Some(second)),
+        (Ok(only), Err(_)) | (Err(_), Ok(only)) => (only, None),
         (Err(reason), Err(_)) => {
-            Err(Error::NotADatabase { path: path.to_path_buf(), reason: reason.into() })
+            return Err(Error::NotADatabase { path: path.to_path_buf(), reason: reason.into() });
         }
-    }?;
+    };
+
     if meta.hwm * u64::from(meta.page_size) > len {
         let reason = format!("file has {len} bytes, but pages up to {} are in use", meta.hwm);
         return Err(Error::NotADatabase { path: path.to_path_buf(), reason });
     }
+
     // Ignore an older meta page with a different page size, because its page IDs were validated for
     // that size and could overflow a file offset with the current one.
     Ok((meta, prev_meta.filter(|prev| prev.page_size == meta.page_size)))
@@ -400,6 +434,7 @@ impl Inner {
         if let Some(page) = self.cached(id) {
             return Ok(page);
         }
+
         let page = self.read(id, hwm)?;
         self.add_to_cache(&page);
         Ok(page)
@@ -410,6 +445,7 @@ impl Inner {
         if let Some(page) = self.cached(id) {
             return Ok(page);
         }
+
         let page = self.read(id, hwm)?;
         if !page.is_leaf() {
             self.add_to_cache(&page);
@@ -422,10 +458,12 @@ impl Inner {
         if let Some(page) = self.cached(id) {
             return Ok(page);
         }
+
         let bytes = self.read_extent(id, hwm, |file, buf, at| match file.try_read_at(buf, at)? {
             true => Ok(()),
             false => Err(io::ErrorKind::WouldBlock.into()),
         });
+
         match bytes {
             Ok(bytes) => {
                 let page = Arc::new(Page::parse(id, bytes)?);
@@ -457,6 +495,7 @@ impl Inner {
         if id < 2 || id >= hwm {
             return Err(Error::corrupt(id, 0, format!("page is outside [2, {hwm})")));
         }
+
         let mut bytes = Vec::new();
         let read_to = |end: usize, bytes: &mut Vec<u8>| {
             let from = bytes.len();
@@ -464,9 +503,11 @@ impl Inner {
                 return Ok(());
             }
             bytes.resize(end, 0);
-            let at = id * self.page_size as u64 + from as u64;
-            read(&*self.file, &mut bytes[from..], at).map_err(Error::io("read a page"))
+            let offset = id * self.page_size as u64 + from as u64;
+            read(&*self.file, &mut bytes[from..], offset).map_err(Error::io("read a page"))
         };
+
+        // The header in the first page gives the length of the whole extent.
         read_to(self.page_size, &mut bytes)?;
         let (_, count, overflow) = page::check_header(id, &bytes)?;
         if u64::from(overflow) >= hwm - id {
@@ -476,16 +517,19 @@ impl Inner {
                 format!("{overflow} overflow pages extend past the high-water mark"),
             ));
         }
-        let (len, elements_end) =
-            (self.page_size * (1 + overflow as usize), HEADER + count * ELEMENT);
+
+        let len = self.page_size * (1 + overflow as usize);
+        let elements_end = HEADER + count * ELEMENT;
         if elements_end > len {
             return Err(Error::corrupt(id, 10, format!("{count} elements do not fit in the page")));
         }
+
         if len > UNCHECKED_BYTES {
             read_to(elements_end, &mut bytes)?;
             page::check_overflow(id, &bytes, self.page_size)?;
         }
         read_to(len, &mut bytes)?;
+
         if let Some(checksums) = &self.checksums {
             checksums.verify(id, &bytes, self.page_size)?;
         }
@@ -498,9 +542,11 @@ impl Inner {
         if id < 2 || id >= hwm {
             return Err(Error::corrupt(id, 0, format!("page is outside [2, {hwm})")));
         }
+
         let mut bytes = [0; HEADER];
-        let at = id * self.page_size as u64;
-        self.file.read_exact_at(&mut bytes, at).map_err(Error::io("read a page"))?;
+        let offset = id * self.page_size as u64;
+        self.file.read_exact_at(&mut bytes, offset).map_err(Error::io("read a page"))?;
+
         let (found, _, overflow) = page::check_header(id, &bytes)?;
         if found != flags {
             return Err(Error::corrupt(id, 8, format!("flags are {found:#x}, not {flags:#x}")));
@@ -512,6 +558,7 @@ impl Inner {
                 format!("{overflow} overflow pages extend past the high-water mark"),
             ));
         }
+
         Ok(1 + u64::from(overflow))
     }
 }
@@ -525,10 +572,12 @@ mod tests {
         let disk = disk::SimDisk::new(disk::SimOptions { seed: 1, capacity: u64::MAX }).shared();
         let open = || Db::open(disk.clone(), Path::new("/db"), Options::default()).unwrap();
         let db = open();
+
         let hwm = u64::MAX / 512;
         let older = Meta { page_size: 512, root: hwm - 1, hwm, txid: 0, ..db.view().meta() };
         db.0.file.write_at(&older.encode(1), 4096).unwrap();
         drop(db);
+
         open().check().unwrap();
     }
 }

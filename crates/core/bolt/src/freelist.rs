@@ -60,24 +60,28 @@ pub(crate) struct TxFreelist {
 
 impl Extents {
     fn overlaps(&self, start: u64, len: u64) -> bool {
-        self.by_start.range(..start + len).next_back().is_some_and(|(first, n)| first + n > start)
+        let previous = self.by_start.range(..start + len).next_back();
+        previous.is_some_and(|(first, count)| first + count > start)
     }
 
     fn add(&mut self, mut start: u64, mut len: u64) {
         if len == 0 {
             return;
         }
-        if let Some((&before, &n)) = self.by_start.range(..start).next_back()
-            && before + n == start
+
+        if let Some((&left_start, &left_len)) = self.by_start.range(..start).next_back()
+            && left_start + left_len == start
         {
-            self.remove(before, n);
-            start = before;
-            len += n;
+            self.remove(left_start, left_len);
+            start = left_start;
+            len += left_len;
         }
-        if let Some(&n) = self.by_start.get(&(start + len)) {
-            self.remove(start + len, n);
-            len += n;
+
+        if let Some(&right_len) = self.by_start.get(&(start + len)) {
+            self.remove(start + len, right_len);
+            len += right_len;
         }
+
         self.by_start.insert(start, len);
         self.by_class.insert((size_class(len), start));
     }
@@ -94,9 +98,12 @@ impl Extents {
         if len >= n {
             return Some(first);
         }
+
         let class = size_class(n);
         let same = self.by_class.range((class, 0)..(class + 1, 0)).take(CLASS_SCAN_MAX);
         let same = same.copied().find(|(_, start)| self.by_start[start] >= n);
+
+        // Every extent of a larger class fits, so only the lowest of each class is a candidate.
         let next_class = |class: u64| self.by_class.range((class + 1, 0)..).next().copied();
         let larger = std::iter::successors(next_class(class), |(class, _)| next_class(*class));
         larger.chain(same).map(|(_, start)| start).min()
@@ -105,6 +112,7 @@ impl Extents {
     fn allocate(&mut self, n: u64) -> Option<u64> {
         let start = self.first_fit(n)?;
         let len = self.by_start[&start];
+
         self.remove(start, len);
         self.add(start + n, len - n);
         Some(start)
@@ -116,7 +124,7 @@ impl Freed {
         // Merge consecutive extents, because a compaction frees thousands of pages in order, and
         // releasing them individually takes milliseconds.
         match self.extents.last_mut() {
-            Some((before, n)) if *before + *n == start => *n += len,
+            Some((last_start, last_len)) if *last_start + *last_len == start => *last_len += len,
             _ => self.extents.push((start, len)),
         }
         self.pages += len;
@@ -126,8 +134,9 @@ impl Freed {
 impl Freelist {
     /// Returns all free and pending pages as `(start, length)`, in no particular order.
     pub fn runs(&self) -> Vec<(u64, u64)> {
+        let free = self.extents.by_start.iter().map(|(start, len)| (*start, *len));
         let pending = self.pending.values().flat_map(|freed| freed.extents.iter().copied());
-        self.extents.by_start.iter().map(|(start, len)| (*start, *len)).chain(pending).collect()
+        free.chain(pending).collect()
     }
 
     /// Returns the number of free and pending pages.
@@ -159,13 +168,14 @@ impl Freelist {
     /// `oldest`.
     pub fn begin(&mut self, oldest: u64) -> (TxFreelist, Vec<Freed>) {
         let mut released = Vec::new();
-        while let Some(first) = self.pending.first_entry().filter(|first| *first.key() <= oldest) {
+        while let Some(first) = self.pending.first_entry()
+            && *first.key() <= oldest
+        {
             released.push(first.remove());
         }
-        (
-            TxFreelist { extents: std::mem::take(&mut self.extents), ..TxFreelist::default() },
-            released,
-        )
+
+        let extents = std::mem::take(&mut self.extents);
+        (TxFreelist { extents, ..TxFreelist::default() }, released)
     }
 
     /// Applies the allocations and frees of transaction `txid`, which must be durable.
@@ -173,11 +183,14 @@ impl Freelist {
         self.pages += tx_free.freed.pages;
         self.pages -= tx_free.allocated.iter().map(|(_, len)| len).sum::<u64>();
         self.extents = tx_free.extents;
+
         let pending = self.pending.entry(txid).or_default();
         // Keep any pages that are already pending under `txid`. That happens only on the first
         // commit after opening, for the pages that held a persisted freelist.
         let before = std::mem::replace(pending, tx_free.freed);
-        before.extents.into_iter().for_each(|(start, len)| pending.push(start, len));
+        for (start, len) in before.extents {
+            pending.push(start, len);
+        }
     }
 
     /// Restores the free extents of an aborted transaction, as returned by `TxFreelist::undo`.
@@ -249,7 +262,9 @@ impl TxFreelist {
 
     /// Reverts all allocations and returns the extents that the transaction started with.
     pub fn undo(mut self) -> Extents {
-        self.allocated.into_iter().for_each(|(start, len)| self.extents.add(start, len));
+        for (start, len) in self.allocated {
+            self.extents.add(start, len);
+        }
         self.extents
     }
 }
@@ -267,6 +282,7 @@ mod tests {
         free.add(30, 3);
         free.add(100, 32);
         free.add(200, 33);
+
         assert_eq!([33, 3, 32, 3, 3].map(|n| free.allocate(n).unwrap()), [200, 10, 100, 13, 30]);
         assert_eq!((free.allocate(1), free), (None, Extents::default()));
     }
@@ -282,17 +298,21 @@ mod tests {
         let mut free = Freelist::default();
         free.add_pending(5, 20, 1);
         free.add_pending(6, 30, 2);
+
         let mut tx_free = begin(&mut free, 4);
         assert_eq!(
             (tx_free.allocate(1), free.pages(), free.pinned(4), free.pinned(5)),
             (None, 3, 3, 2)
         );
+
         tx_free.free_later(40, 3);
         free.commit(6, tx_free);
         assert_eq!((free.pages(), free.pinned(4), free.pinned(5), free.pinned(6)), (6, 6, 5, 0));
+
         let mut tx_free = begin(&mut free, 5);
         assert_eq!((tx_free.allocate(1), tx_free.allocate(1)), (Some(20), None));
         free.commit(7, tx_free);
+
         let mut tx_free = begin(&mut free, 6);
         assert_eq!(
             (free.pages(), tx_free.allocate(3), tx_free.allocate(2)),
@@ -303,17 +323,24 @@ mod tests {
     #[test]
     fn rollback_restores_extents() {
         let mut free = Freelist::default();
-        (0..50).for_each(|n| free.add(10 * n, 1 + n % 7));
-        let before = (free.pages(), begin(&mut free, 0).undo());
+        for n in 0..50 {
+            free.add(10 * n, 1 + n % 7);
+        }
+        let pages_before = free.pages();
+        let extents_before = begin(&mut free, 0).undo();
+
         free.add_pending(1, 1000, 1);
-        (0..50).for_each(|n| free.add(10 * n, 1 + n % 7));
+        for n in 0..50 {
+            free.add(10 * n, 1 + n % 7);
+        }
         let mut tx_free = begin(&mut free, 0);
         assert!((0..70).filter_map(|n| tx_free.allocate(1 + n % 4)).count() > 50);
         tx_free.free_later(2000, 9);
+
         let extents = tx_free.undo();
-        assert_eq!(extents, before.1);
+        assert_eq!(extents, extents_before);
         free.rollback(extents);
-        assert_eq!((free.pinned(0), free.pages()), (1, 2 * before.0 + 1));
+        assert_eq!((free.pinned(0), free.pages()), (1, 2 * pages_before + 1));
     }
 
     #[test]
@@ -321,6 +348,7 @@ mod tests {
         let mut free = Freelist::default();
         free.add(10, 3);
         free.add_pending(1, 12, 2);
+
         let (mut tx_free, released) = free.begin(1);
         assert!(tx_free.release(released).is_err());
     }

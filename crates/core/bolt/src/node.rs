@@ -58,16 +58,15 @@ impl Node {
     }
 
     pub fn decode(page: &Page) -> Node {
-        let kind = match page.is_leaf() {
-            true => Kind::Leaf(
-                (0..page.count())
-                    .map(|i| Item { key: page.key(i), value: page.value(i), flags: page.flags(i) })
-                    .collect(),
-            ),
-            false => Kind::Branch(
-                (0..page.count()).map(|i| (page.key(i), Child::Page(page.child(i)))).collect(),
-            ),
+        let indexes = 0..page.count();
+        let kind = if page.is_leaf() {
+            let item = |i| Item { key: page.key(i), value: page.value(i), flags: page.flags(i) };
+            Kind::Leaf(indexes.map(item).collect())
+        } else {
+            let child = |i| (page.key(i), Child::Page(page.child(i)));
+            Kind::Branch(indexes.map(child).collect())
         };
+
         Node { kind, unbalanced: false }
     }
 
@@ -93,14 +92,14 @@ impl Node {
     }
 
     fn is_small(&self, page_size: usize) -> bool {
-        let keys = if matches!(self.kind, Kind::Leaf(_)) { 1 } else { 2 };
-        self.size() <= page_size * 2 / 5 || self.len() < keys
+        let keys_min = if matches!(self.kind, Kind::Leaf(_)) { 1 } else { 2 };
+        self.size() <= page_size * 2 / 5 || self.len() < keys_min
     }
 
     fn is_sorted(&self) -> bool {
         match &self.kind {
             Kind::Leaf(items) => items.is_sorted_by(|a, b| a.key < b.key),
-            Kind::Branch(children) => children.is_sorted_by(|a, b| a.0 < b.0),
+            Kind::Branch(children) => children.is_sorted_by(|(left, _), (right, _)| left < right),
         }
     }
 
@@ -118,23 +117,28 @@ impl Node {
         for _ in 0..DEPTH_MAX {
             match &mut node.kind {
                 Kind::Leaf(items) => {
-                    match items.last() {
-                        Some(last) if last.key >= item.key => {
-                            match items.binary_search_by(|i| i.key.as_ref().cmp(&item.key)) {
-                                Ok(at) => items[at] = item,
-                                Err(at) => items.insert(at, item),
-                            }
-                        }
-                        _ => items.push(item),
+                    // Appending needs no search.
+                    if items.last().is_none_or(|last| last.key < item.key) {
+                        items.push(item);
+                        return Ok(());
+                    }
+
+                    match items.binary_search_by(|i| i.key.as_ref().cmp(&item.key)) {
+                        Ok(index) => items[index] = item,
+                        Err(index) => items.insert(index, item),
                     }
                     return Ok(());
                 }
+
                 Kind::Branch(children) => {
-                    let at = child_index(children, &item.key);
-                    if item.key < children[at].0 {
-                        children[at].0 = item.key.clone();
+                    let index = child_index(children, &item.key);
+                    let (child_key, child) = &mut children[index];
+
+                    // A child's key must remain a lower bound of its subtree.
+                    if item.key < *child_key {
+                        *child_key = item.key.clone();
                     }
-                    node = load(&mut children[at].1, pages)?;
+                    node = load(child, pages)?;
                 }
             }
         }
@@ -147,17 +151,21 @@ impl Node {
         for _ in 0..DEPTH_MAX {
             match &mut node.kind {
                 Kind::Leaf(items) => {
-                    let Ok(at) = items.binary_search_by(|i| i.key.as_ref().cmp(key)) else {
+                    let Ok(index) = items.binary_search_by(|i| i.key.as_ref().cmp(key)) else {
                         return Ok(false);
                     };
-                    items.remove(at);
+
+                    items.remove(index);
                     node.unbalanced = true;
                     return Ok(true);
                 }
+
                 Kind::Branch(children) => {
                     node.unbalanced = true;
-                    let at = child_index(children, key);
-                    node = load(&mut children[at].1, pages)?;
+
+                    let index = child_index(children, key);
+                    let (_, child) = &mut children[index];
+                    node = load(child, pages)?;
                 }
             }
         }
@@ -175,25 +183,25 @@ impl Node {
         if depth > DEPTH_MAX {
             return Err(Error::too_deep(0));
         }
+
         self.unbalanced = true;
         yield_hook(self.size());
+
         match &mut self.kind {
             Kind::Leaf(items) => {
                 items.retain(|item| keys.binary_search_by(|key| key[..].cmp(&item.key)).is_err());
             }
             Kind::Branch(children) => {
                 while let Some((first, later)) = keys.split_first() {
-                    let at = child_index(children, first);
-                    let end = children.get(at + 1).map(|(key, _)| key);
-                    let (inside, rest) = keys.split_at(
-                        1 + later.partition_point(|key| end.is_none_or(|end| key[..] < end[..])),
-                    );
-                    load(&mut children[at].1, pages)?.delete_sorted(
-                        pages,
-                        inside,
-                        yield_hook,
-                        depth + 1,
-                    )?;
+                    // Split off the keys that belong to the same child as the first one.
+                    let index = child_index(children, first);
+                    let end = children.get(index + 1).map(|(key, _)| key);
+                    let is_inside = |key: &Vec<u8>| end.is_none_or(|end| key[..] < end[..]);
+                    let (inside, rest) = keys.split_at(1 + later.partition_point(is_inside));
+
+                    let (_, child) = &mut children[index];
+                    let child = load(child, pages)?;
+                    child.delete_sorted(pages, inside, yield_hook, depth + 1)?;
                     keys = rest;
                 }
             }
@@ -208,12 +216,15 @@ impl Node {
             match &node.kind {
                 Kind::Leaf(items) => {
                     let found = items.binary_search_by(|i| i.key.as_ref().cmp(key));
-                    return Ok(found.ok().map(|at| items[at].value.clone()));
+                    return Ok(found.ok().map(|index| items[index].value.clone()));
                 }
-                Kind::Branch(children) => match &children[child_index(children, key)].1 {
-                    Child::Node(child) => node = child,
-                    Child::Page(id) => return pages.get(*id, key),
-                },
+                Kind::Branch(children) => {
+                    let (_, child) = &children[child_index(children, key)];
+                    match child {
+                        Child::Node(child) => node = child,
+                        Child::Page(id) => return pages.get(*id, key),
+                    }
+                }
             }
         }
         Err(Error::too_deep(0))
@@ -225,6 +236,7 @@ impl Node {
         if !self.unbalanced {
             return Ok(());
         }
+
         // Rebalance all children first, because a merge adopts a sibling's children without
         // revisiting them.
         for (_, child) in children.iter_mut() {
@@ -232,14 +244,15 @@ impl Node {
                 node.rebalance(pages, yield_hook)?;
             }
         }
+
         merge_modified_leaves(children);
         merge_small(children, pages, yield_hook)
     }
 
     fn append(&mut self, other: Node) -> Result<(), Error> {
         match (&mut self.kind, other.kind) {
-            (Kind::Leaf(a), Kind::Leaf(b)) => a.extend(b),
-            (Kind::Branch(a), Kind::Branch(b)) => a.extend(b),
+            (Kind::Leaf(left), Kind::Leaf(right)) => left.extend(right),
+            (Kind::Branch(left), Kind::Branch(right)) => left.extend(right),
             _ => {
                 return Err(Error::corrupt(
                     0,
@@ -267,45 +280,49 @@ impl Node {
         fill: Fill,
         yield_hook: YieldHook<'_>,
     ) -> Result<Vec<(Bytes, u64)>, Error> {
-        let size = pages.page_size();
-        let splits = match self.kind {
+        let page_size = pages.page_size();
+        let splits: Vec<Kind> = match self.kind {
             Kind::Leaf(items) => {
                 let lens: Vec<usize> =
                     items.iter().map(|i| ELEMENT + i.key.len() + i.value.len()).collect();
+                let counts = split(&lens, page_size, fill);
+
                 let mut items = items.into_iter();
-                let counts = split(&lens, size, fill);
-                counts
-                    .into_iter()
-                    .map(|n| Kind::Leaf(items.by_ref().take(n).collect()))
-                    .collect::<Vec<_>>()
+                let next_leaf = |count| Kind::Leaf(items.by_ref().take(count).collect());
+                counts.into_iter().map(next_leaf).collect()
             }
+
             Kind::Branch(children) => {
+                // Spill the children first, because this node stores their page IDs.
                 let mut spilled = Vec::with_capacity(children.len());
                 for (key, child) in children {
                     match child {
                         Child::Page(id) => spilled.push((key, Child::Page(id))),
                         Child::Node(node) => {
                             let parts = node.spill(pages, fill, yield_hook)?;
-                            spilled
-                                .extend(parts.into_iter().map(|(key, id)| (key, Child::Page(id))));
+                            let parts = parts.into_iter().map(|(key, id)| (key, Child::Page(id)));
+                            spilled.extend(parts);
                         }
                     }
                 }
+
                 let lens: Vec<usize> = spilled.iter().map(|(key, _)| ELEMENT + key.len()).collect();
+                let counts = split(&lens, page_size, fill);
+
                 let mut spilled = spilled.into_iter();
-                let counts = split(&lens, size, fill);
-                counts
-                    .into_iter()
-                    .map(|n| Kind::Branch(spilled.by_ref().take(n).collect()))
-                    .collect()
+                let next_branch = |count| Kind::Branch(spilled.by_ref().take(count).collect());
+                counts.into_iter().map(next_branch).collect()
             }
         };
+
         let mut written = Vec::with_capacity(splits.len());
         for kind in splits {
             let node = Node { kind, unbalanced: false };
             if node.len() > 0 {
-                written.push((node.first_key(), node.write(pages)));
-                yield_hook(size);
+                let first_key = node.first_key();
+                let id = node.write(pages);
+                written.push((first_key, id));
+                yield_hook(page_size);
             }
         }
         Ok(written)
@@ -319,36 +336,36 @@ impl Node {
         if !self.is_sorted() {
             return Err(Error::corrupt(id, 0, "the keys to write are out of order"));
         }
+
         let len = self.size();
         let pages = len.div_ceil(page_size);
-        let mut out = vec![0; if page_size == 1 { len } else { pages * page_size }];
-        let overflow = if page_size == 1 { 0 } else { (pages - 1) as u32 };
+        let is_inline = page_size == 1;
+        let mut out = vec![0; if is_inline { len } else { pages * page_size }];
+
+        let overflow = if is_inline { 0 } else { (pages - 1) as u32 };
         let count = u16::try_from(self.len()).ok().filter(|c| *c < u16::MAX);
         let count = count
             .ok_or(Error::Misuse("a B+tree node has more elements than a page header can count"))?;
         let flags = if matches!(self.kind, Kind::Leaf(_)) { LEAF } else { BRANCH };
         page::put_header(&mut out, id, flags, count, overflow);
+
+        // The element headers come first, followed by the keys and values that they point to.
         let mut data = HEADER + self.len() * ELEMENT;
         match &self.kind {
             Kind::Leaf(items) => {
                 for (i, item) in items.iter().enumerate() {
-                    let at = HEADER + i * ELEMENT;
-                    put_words(
-                        &mut out,
-                        at,
-                        [
-                            item.flags,
-                            (data - at) as u32,
-                            item.key.len() as u32,
-                            item.value.len() as u32,
-                        ],
-                    );
+                    let element = HEADER + i * ELEMENT;
+                    let pos = (data - element) as u32;
+                    let words = [item.flags, pos, item.key.len() as u32, item.value.len() as u32];
+                    put_words(&mut out, element, words);
+
                     out[data..data + item.key.len()].copy_from_slice(&item.key);
                     data += item.key.len();
                     out[data..data + item.value.len()].copy_from_slice(&item.value);
                     data += item.value.len();
                 }
             }
+
             Kind::Branch(children) => {
                 for (i, (key, child)) in children.iter().enumerate() {
                     let Child::Page(child) = child else {
@@ -356,22 +373,18 @@ impl Node {
                             "a B+tree node was not written before its parent",
                         ));
                     };
-                    let at = HEADER + i * ELEMENT;
-                    put_words(
-                        &mut out,
-                        at,
-                        [
-                            (data - at) as u32,
-                            key.len() as u32,
-                            *child as u32,
-                            (*child >> 32) as u32,
-                        ],
-                    );
+
+                    let element = HEADER + i * ELEMENT;
+                    let pos = (data - element) as u32;
+                    let words = [pos, key.len() as u32, *child as u32, (*child >> 32) as u32];
+                    put_words(&mut out, element, words);
+
                     out[data..data + key.len()].copy_from_slice(key);
                     data += key.len();
                 }
             }
         }
+
         Ok(out)
     }
 }
@@ -386,8 +399,12 @@ fn merge_modified_leaves(children: &mut Vec<(Bytes, Child)>) {
             _ => None,
         }
     }
+
+    // `dedup_by` removes the right leaf if the closure returns `true`.
     children.dedup_by(|(_, right), (_, left)| {
-        items(left).zip(items(right)).map(|(left, right)| left.append(right)).is_some()
+        let (Some(left), Some(right)) = (items(left), items(right)) else { return false };
+        left.append(right);
+        true
     });
 }
 
@@ -396,26 +413,32 @@ fn merge_small(
     pages: &mut Pages,
     yield_hook: YieldHook<'_>,
 ) -> Result<(), Error> {
-    let mut at = 0;
-    while at < children.len() {
+    let mut index = 0;
+    while index < children.len() {
         yield_hook(pages.page_size() / 4);
-        match &children[at].1 {
+
+        let (_, child) = &children[index];
+        match child {
             Child::Node(node) if node.len() == 0 => {
-                children.remove(at);
+                children.remove(index);
             }
             Child::Node(node)
                 if node.unbalanced && node.is_small(pages.page_size()) && children.len() > 1 =>
             {
-                let left = at.saturating_sub(1);
-                load(&mut children[left].1, pages)?;
-                load(&mut children[left + 1].1, pages)?;
+                // Merge with the left sibling, or with the right one if this is the first child.
+                let left = index.saturating_sub(1);
+                for (_, child) in &mut children[left..=left + 1] {
+                    load(child, pages)?;
+                }
+
                 let (_, right) = children.remove(left + 1);
-                if let (Child::Node(into), Child::Node(right)) = (&mut children[left].1, right) {
+                let (_, into) = &mut children[left];
+                if let (Child::Node(into), Child::Node(right)) = (into, right) {
                     into.append(*right)?;
                 }
-                at = left + 1;
+                index = left + 1;
             }
-            _ => at += 1,
+            _ => index += 1,
         }
     }
     Ok(())
@@ -435,8 +458,10 @@ pub(crate) fn child_index(children: &[(Bytes, Child)], key: &[u8]) -> usize {
 /// commit writes it to a new page.
 pub(crate) fn load<'a>(child: &'a mut Child, pages: &mut Pages) -> Result<&'a mut Node, Error> {
     if let Child::Page(id) = child {
-        *child = Child::Node(Box::new(pages.take(*id)?));
+        let node = pages.take(*id)?;
+        *child = Child::Node(Box::new(node));
     }
+
     match child {
         Child::Node(node) => Ok(node),
         Child::Page(_) => Err(Error::Misuse("a B+tree page was modified before it was loaded")),
@@ -447,23 +472,27 @@ pub(crate) fn load<'a>(child: &'a mut Child, pages: &mut Pages) -> Result<&'a mu
 /// and is filled according to `fill`.
 fn split(lens: &[usize], page_size: usize, fill: Fill) -> Vec<usize> {
     const KEYS_MIN: usize = 2;
+
     let mut counts = Vec::new();
     let mut start = 0;
-    let mut rest: usize = HEADER + lens.iter().sum::<usize>();
-    while lens.len() - start > 2 * KEYS_MIN && rest >= page_size {
+    let mut remaining_bytes: usize = HEADER + lens.iter().sum::<usize>();
+    while lens.len() - start > 2 * KEYS_MIN && remaining_bytes >= page_size {
+        // Fill one page, and leave enough elements for the last one.
         let mut size = HEADER;
-        let mut n = 0;
+        let mut count = 0;
         for len in &lens[start..lens.len() - KEYS_MIN] {
-            if n >= KEYS_MIN && size + len > fill.bytes(page_size) {
+            if count >= KEYS_MIN && size + len > fill.bytes(page_size) {
                 break;
             }
             size += len;
-            n += 1;
+            count += 1;
         }
-        counts.push(n);
-        start += n;
-        rest = rest - size + HEADER;
+
+        counts.push(count);
+        start += count;
+        remaining_bytes = remaining_bytes - size + HEADER;
     }
+
     counts.push(lens.len() - start);
     counts
 }

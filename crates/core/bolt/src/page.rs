@@ -73,6 +73,7 @@ impl Meta {
         if u64_at(b, 72) != fnv1a(&b[16..72]) {
             return Err("checksum mismatch");
         }
+
         let meta = Meta {
             page_size: u32_at(b, 24),
             root: u64_at(b, 32),
@@ -81,20 +82,22 @@ impl Meta {
             hwm: u64_at(b, 56),
             txid: u64_at(b, 64),
         };
-        let sane = meta.page_size.is_power_of_two() && (512..=1 << 20).contains(&meta.page_size);
-        if !sane {
+
+        let is_page_size_valid =
+            meta.page_size.is_power_of_two() && (512..=1 << 20).contains(&meta.page_size);
+        if !is_page_size_valid {
             return Err("page size is out of range");
         }
-        if meta.hwm < 3
-            || meta.hwm > u64::MAX / u64::from(meta.page_size)
-            || meta.root >= meta.hwm
-            || meta.root < 2
-        {
+
+        let is_hwm_valid = (3..=u64::MAX / u64::from(meta.page_size)).contains(&meta.hwm);
+        let is_root_valid = (2..meta.hwm).contains(&meta.root);
+        if !is_hwm_valid || !is_root_valid {
             return Err("root or high-water mark is out of range");
         }
         if meta.txid > TXID_MAX {
             return Err("transaction id is out of range");
         }
+
         Ok(meta)
     }
 
@@ -114,18 +117,20 @@ impl Meta {
     pub fn encode(&self, id: u64) -> Vec<u8> {
         let mut b = vec![0; self.page_size as usize];
         put_header(&mut b, id, META, 0, 0);
+
         b[16..20].copy_from_slice(&MAGIC.to_le_bytes());
         b[20..24].copy_from_slice(&VERSION.to_le_bytes());
         b[24..28].copy_from_slice(&self.page_size.to_le_bytes());
-        for (at, v) in [
+        for (offset, field) in [
             (32, self.root),
             (40, self.sequence),
             (48, self.freelist),
             (56, self.hwm),
             (64, self.txid),
         ] {
-            b[at..at + 8].copy_from_slice(&v.to_le_bytes());
+            b[offset..offset + 8].copy_from_slice(&field.to_le_bytes());
         }
+
         let sum = fnv1a(&b[16..72]);
         b[72..80].copy_from_slice(&sum.to_le_bytes());
         b
@@ -165,6 +170,7 @@ pub(crate) fn check_header(id: u64, b: &[u8]) -> Result<(u16, usize, u32), Error
     if u64_at(b, 0) != id {
         return Err(Error::corrupt(id, 0, format!("header has page ID {}", u64_at(b, 0))));
     }
+
     Ok((u16_at(b, 8), u16_at(b, 10) as usize, u32_at(b, 12)))
 }
 
@@ -206,19 +212,18 @@ fn compare(a: &[u8], b: &[u8]) -> Ordering {
 pub(crate) fn check_overflow(id: u64, b: &[u8], page_size: usize) -> Result<(), Error> {
     let (flags, count, overflow) = check_header(id, b)?;
     let leaf = is_leaf(id, flags)?;
+
     let ends =
         (0..count).map(|i| extent(b, leaf, i)).map(|(start, klen, vlen)| start + klen + vlen);
     let end = ends.max().unwrap_or(HEADER);
-    match overflow as usize > end / page_size {
-        true => Err(Error::corrupt(
-            id,
-            12,
-            format!(
-                "the page claims {overflow} overflow pages, too many for its {end} bytes of data"
-            ),
-        )),
-        false => Ok(()),
+
+    if overflow as usize > end / page_size {
+        let reason = format!(
+            "the page claims {overflow} overflow pages, too many for its {end} bytes of data"
+        );
+        return Err(Error::corrupt(id, 12, reason));
     }
+    Ok(())
 }
 
 impl Page {
@@ -227,12 +232,14 @@ impl Page {
     pub fn parse(id: u64, bytes: Bytes) -> Result<Page, Error> {
         let (flags, count, overflow) = check_header(id, &bytes)?;
         let page = Page { id, overflow, leaf: is_leaf(id, flags)?, count, bytes };
+
         if HEADER + count * ELEMENT > page.bytes.len() {
             return Err(Error::corrupt(id, 10, format!("{count} elements do not fit in the page")));
         }
         if !page.leaf && count == 0 {
             return Err(Error::corrupt(id, 10, "branch page without elements"));
         }
+
         page.check_elements()?;
         Ok(page)
     }
@@ -240,23 +247,19 @@ impl Page {
     fn check_elements(&self) -> Result<(), Error> {
         let mut prev = None;
         for i in 0..self.count {
-            let at = HEADER + i * ELEMENT;
+            let offset = HEADER + i * ELEMENT;
             let (start, klen, vlen) = self.extent(i);
             if start + klen + vlen > self.bytes.len() {
-                return Err(Error::corrupt(
-                    self.id,
-                    at,
-                    format!("element {i} points outside the page"),
-                ));
+                let reason = format!("element {i} points outside the page");
+                return Err(Error::corrupt(self.id, offset, reason));
             }
+
             let key = &self.bytes[start..start + klen];
-            if prev.replace(key).is_some_and(|prev| compare(prev, key).is_ge()) {
-                return Err(Error::corrupt(
-                    self.id,
-                    at,
-                    format!("key {i} is not greater than the previous key"),
-                ));
+            if prev.is_some_and(|prev| compare(prev, key).is_ge()) {
+                let reason = format!("key {i} is not greater than the previous key");
+                return Err(Error::corrupt(self.id, offset, reason));
             }
+            prev = Some(key);
         }
         Ok(())
     }
@@ -308,7 +311,9 @@ impl Page {
 
     /// Returns `Ok` with the index of the key, or `Err` with its insertion position.
     pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let (mut low, mut high) = (0, self.count);
+        let mut low = 0;
+        let mut high = self.count;
+
         while low < high {
             let mid = low + (high - low) / 2;
             match compare(self.key_slice(mid), key) {
@@ -343,9 +348,12 @@ mod tests {
             let item = Item { key: "k".into(), value: vec![0; value].into(), flags: 0 };
             let node = Node { kind: Kind::Leaf(vec![item]), unbalanced: false };
             let mut page = node.encode(7, SIZE).unwrap();
+
             assert!(check_overflow(7, &page, SIZE).is_ok());
+
             put_header(&mut page, 7, LEAF, 1, pages - 1);
             assert!(check_overflow(7, &page[..SIZE], SIZE).is_ok(), "{value}");
+
             put_header(&mut page, 7, LEAF, 1, pages);
             assert!(check_overflow(7, &page[..SIZE], SIZE).is_err(), "{value}");
         }
@@ -355,8 +363,10 @@ mod tests {
     fn meta_with_out_of_range_fields_is_rejected() {
         let meta = Meta { page_size: 4096, root: 3, sequence: 0, freelist: 2, hwm: 4, txid: 1 };
         assert_eq!(Meta::parse(&meta.encode(0)), Ok(meta));
+
         let last = Meta { txid: u64::MAX, ..meta };
         assert_eq!(Meta::parse(&last.encode(0)), Err("transaction id is out of range"));
+
         let high = Meta { hwm: u64::MAX / 4096 + 1, ..meta };
         assert_eq!(Meta::parse(&high.encode(0)), Err("root or high-water mark is out of range"));
     }

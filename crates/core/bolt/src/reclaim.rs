@@ -51,31 +51,41 @@ impl Mover<'_> {
         if depth > DEPTH_MAX {
             return Err(Error::too_deep(id));
         }
+
         let page = pages.read(id)?;
         self.budget = self.budget.saturating_sub(page.len());
         (self.yield_hook)(page.len());
-        let (mut node, mut changed) = (Node::decode(&page), false);
+
+        let mut node = Node::decode(&page);
+        let mut has_moved_child = false;
         if let Kind::Branch(children) = &mut node.kind {
             // Always visit the first child, so that every step makes progress. It also shows
             // whether the others are leaves, which need to be read only if they move.
-            let (first, mut has_leaves) = (page.child_index(from), false);
+            let first = page.child_index(from);
+            let mut has_leaves = false;
             for (i, (key, child)) in children.iter_mut().enumerate().skip(first) {
-                if has_leaves && page.child(i) < self.boundary {
+                let child_id = page.child(i);
+                if has_leaves && child_id < self.boundary {
                     continue;
                 }
                 if i > first && self.budget == 0 {
                     self.stopped_at.get_or_insert_with(|| key.clone());
                     break;
                 }
-                let moved;
-                (moved, has_leaves) = self.relocate(pages, page.child(i), from, depth + 1)?;
-                changed |= moved != page.child(i);
-                *child = Child::Page(moved);
+
+                let (new_id, is_leaf) = self.relocate(pages, child_id, from, depth + 1)?;
+                has_leaves = is_leaf;
+                has_moved_child |= new_id != child_id;
+                *child = Child::Page(new_id);
             }
         }
-        if changed || id >= self.boundary && pages.fits_below(&node, id) {
+
+        // The parent of a moved page must be rewritten wherever it is.
+        let must_move = has_moved_child || (id >= self.boundary && pages.fits_below(&node, id));
+        if must_move {
             pages.free(&page);
-            return Ok((node.write(pages), page.is_leaf()));
+            let new_id = node.write(pages);
+            return Ok((new_id, page.is_leaf()));
         }
         Ok((id, page.is_leaf()))
     }
@@ -91,19 +101,25 @@ impl Db {
     pub fn shrink(&self, len: u64, max_bytes: u64) -> Result<(), Error> {
         let mut state = self.0.state();
         assert!(!state.writing, "cannot truncate the file during a write transaction");
+
         let views = state.views.keys().map(|(_, hwm)| *hwm);
         let mut hwm = views.fold(state.meta.hwm.max(state.fallback_hwm), u64::max);
         if failpoint::mutant!("truncatedUnderViews") {
             hwm = state.meta.hwm;
         }
+
         let page_size = self.0.page_size as u64;
-        let len = len.max(state.file_len.saturating_sub(max_bytes.max(page_size)));
+        let step_bytes = max_bytes.max(page_size);
+        let len = len.max(state.file_len.saturating_sub(step_bytes));
         let len = hwm.max(len.div_ceil(page_size)) * page_size;
         if len >= state.file_len {
             return Ok(());
         }
-        (state.file_len, state.reserved) = (len, state.reserved.min(len));
+
+        state.file_len = len;
+        state.reserved = state.reserved.min(len);
         drop(state);
+
         self.0.file.set_len(len).map_err(Error::io("truncate the database file"))
     }
 }

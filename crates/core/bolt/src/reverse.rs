@@ -26,7 +26,8 @@ impl RangeRev {
         start: Bound<&[u8]>,
         end: Bound<&[u8]>,
     ) -> RangeRev {
-        let (start, end) = (start.map(<[u8]>::to_vec), end.map(<[u8]>::to_vec));
+        let start = start.map(<[u8]>::to_vec);
+        let end = end.map(<[u8]>::to_vec);
         RangeRev { view, root, start, end, stack: Vec::new(), failed: false }
     }
 
@@ -35,29 +36,35 @@ impl RangeRev {
             let page = self.view.load(&root)?;
             self.descend(page, true)?;
         }
+
         loop {
             let Some((page, remaining)) = self.stack.last_mut() else { return Ok(None) };
             if *remaining == 0 {
                 self.stack.pop();
                 continue;
             }
+
             *remaining -= 1;
-            let (page, at) = (page.clone(), *remaining);
+            let page = page.clone();
+            let index = *remaining;
+
             if !page.is_leaf() {
-                let child = self.view.page_for_scan(page.child(at))?;
+                let child = self.view.page_for_scan(page.child(index))?;
                 self.descend(child, false)?;
                 continue;
             }
-            let before = match &self.start {
-                Bound::Included(start) => page.key_slice(at) < start.as_slice(),
-                Bound::Excluded(start) => page.key_slice(at) <= start.as_slice(),
+
+            let is_before_start = match &self.start {
+                Bound::Included(start) => page.key_slice(index) < start.as_slice(),
+                Bound::Excluded(start) => page.key_slice(index) <= start.as_slice(),
                 Bound::Unbounded => false,
             };
-            if before {
+            if is_before_start {
                 self.stack.clear();
                 return Ok(None);
             }
-            return Ok(Some((page.key(at), page.value(at))));
+
+            return Ok(Some((page.key(index), page.value(index))));
         }
     }
 
@@ -68,6 +75,7 @@ impl RangeRev {
             if self.stack.len() >= DEPTH_MAX {
                 return Err(Error::too_deep(page.id));
             }
+
             let remaining = match (&self.end, seek) {
                 (Bound::Unbounded, _) | (_, false) => page.count(),
                 (Bound::Included(key) | Bound::Excluded(key), true) if !page.is_leaf() => {
@@ -76,10 +84,12 @@ impl RangeRev {
                 (Bound::Included(key), true) => page.search(key).map_or_else(|i| i, |i| i + 1),
                 (Bound::Excluded(key), true) => page.search(key).unwrap_or_else(|i| i),
             };
+
             if page.is_leaf() {
                 self.stack.push((page, remaining));
                 return Ok(());
             }
+
             // `Page::parse` guarantees that a branch has at least one element.
             let child = self.view.page_for_scan(page.child(remaining - 1))?;
             self.stack.push((page, remaining - 1));
@@ -95,6 +105,7 @@ impl Iterator for RangeRev {
         if self.failed {
             return None;
         }
+
         let next = self.advance().transpose();
         self.failed = matches!(next, Some(Err(_)));
         next

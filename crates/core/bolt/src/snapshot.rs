@@ -49,6 +49,7 @@ impl DbSnapshot {
         let mut head = meta.encode(0);
         let older = Meta { txid: meta.txid.saturating_sub(1), ..meta };
         head.extend(older.encode(1));
+
         DbSnapshot { len: view.size(), source: Source::Pages(view), head }
     }
 
@@ -85,13 +86,16 @@ impl DbSnapshot {
         if offset.saturating_add(buf.len() as u64) > self.len {
             return Err(Error::Misuse("read past the end of a database snapshot"));
         }
-        let in_head =
-            (self.head.len() as u64).saturating_sub(offset).min(buf.len() as u64) as usize;
+
+        // The two meta pages come from `head`, because later commits overwrite those in the file.
+        let head_remaining = (self.head.len() as u64).saturating_sub(offset);
+        let in_head = head_remaining.min(buf.len() as u64) as usize;
         let (first, rest) = buf.split_at_mut(in_head);
         if in_head > 0 {
-            let at = offset as usize;
-            first.copy_from_slice(&self.head[at..at + in_head]);
+            let start = offset as usize;
+            first.copy_from_slice(&self.head[start..start + in_head]);
         }
+
         let offset = offset + in_head as u64;
         match &self.source {
             Source::Pages(view) => view.read_raw(rest, offset),
@@ -121,12 +125,14 @@ impl DbSnapshot {
             .map_err(Error::io("create the temporary copy of a database snapshot"))?;
         disk.remove_file(path)
             .map_err(Error::io("unlink the temporary copy of a database snapshot"))?;
-        self.for_each_chunk(from, &mut |chunk, at| {
-            file.write_at(chunk, at - from)
+
+        self.for_each_chunk(from, &mut |chunk, offset| {
+            file.write_at(chunk, offset - from)
                 .map_err(Error::io("write the temporary copy of a database snapshot"))?;
             yield_hook(chunk.len());
             Ok(())
         })?;
+
         self.source = Source::Copy(file, from);
         Ok(())
     }
@@ -137,12 +143,12 @@ impl DbSnapshot {
     /// # Errors
     /// Stops at the first error from a read or from `f`.
     pub(crate) fn for_each_chunk(&self, from: u64, f: ChunkSink<'_>) -> Result<(), Error> {
-        let mut at = from;
-        while at < self.len {
-            let mut chunk = vec![0; CHUNK.min(self.len - at) as usize];
-            self.read_at(&mut chunk, at)?;
-            f(&chunk, at)?;
-            at += chunk.len() as u64;
+        let mut offset = from;
+        while offset < self.len {
+            let mut chunk = vec![0; CHUNK.min(self.len - offset) as usize];
+            self.read_at(&mut chunk, offset)?;
+            f(&chunk, offset)?;
+            offset += chunk.len() as u64;
         }
         Ok(())
     }

@@ -55,16 +55,19 @@ impl Pages {
     /// Allocates `n` contiguous pages from the freelist, or else at the high-water mark. Returns
     /// the ID of the first.
     pub fn allocate(&mut self, n: u64) -> u64 {
-        self.free.allocate(n).unwrap_or_else(|| {
-            let id = self.hwm;
-            self.hwm += n;
-            id
-        })
+        if let Some(id) = self.free.allocate(n) {
+            return id;
+        }
+
+        let id = self.hwm;
+        self.hwm += n;
+        id
     }
 
     /// Returns whether `node` would be written to free pages before page `id`.
     pub fn fits_below(&self, node: &Node, id: u64) -> bool {
-        self.free.first_fit(node.pages(self.page_size())).is_some_and(|start| start < id)
+        let len = node.pages(self.page_size());
+        self.free.first_fit(len).is_some_and(|start| start < id)
     }
 
     /// Looks up `key` in the unmodified subtree rooted at page `id`.
@@ -108,7 +111,9 @@ impl Pages {
         if depth > DEPTH_MAX {
             return Err(Error::too_deep(id));
         }
-        if let Kind::Branch(children) = self.take(id)?.kind {
+
+        let node = self.take(id)?;
+        if let Kind::Branch(children) = node.kind {
             for (_, child) in children {
                 if let Child::Page(id) = child {
                     self.free_tree(id, depth + 1)?;
@@ -142,9 +147,11 @@ impl Pages {
     fn commit(&mut self, meta: Meta) {
         self.committed = true;
         let free = std::mem::take(&mut self.free);
+
         let mut state = self.db.state();
         state.free.commit(meta.txid, free);
-        state.fallback_hwm = std::mem::replace(&mut state.meta, meta).hwm;
+        state.fallback_hwm = state.meta.hwm;
+        state.meta = meta;
         state.writing = false;
     }
 }
@@ -152,7 +159,9 @@ impl Pages {
 impl Drop for Pages {
     fn drop(&mut self) {
         if !self.committed {
-            let extents = std::mem::take(&mut self.free).undo();
+            let free = std::mem::take(&mut self.free);
+            let extents = free.undo();
+
             let mut state = self.db.state();
             state.free.rollback(extents);
             state.writing = false;
@@ -183,7 +192,7 @@ pub struct WriteTx {
 impl WriteTx {
     pub(crate) fn begin(db: Arc<Inner>) -> Result<WriteTx, Error> {
         let base = View::open(db.clone());
-        let (meta, (free, released)) = {
+        let (meta, free, released) = {
             let mut state = db.state();
             if state.poisoned {
                 return Err(Error::Poisoned);
@@ -192,22 +201,34 @@ impl WriteTx {
                 return Err(Error::Misuse("another write transaction is in progress"));
             }
             state.writing = true;
+
             let newest = state.meta.txid;
             let oldest = state.views.keys().next().map_or(newest, |(txid, _)| *txid);
             // The previous meta page is the fallback if the latest one is corrupted. Unlike bbolt,
             // do not reuse the pages of its tree until it is overwritten.
-            let oldest = oldest.min(newest.saturating_sub(1));
-            let oldest = if failpoint::mutant!("pagesTakenFromViews") { newest } else { oldest };
-            (state.meta, state.free.begin(oldest))
+            let mut oldest = oldest.min(newest.saturating_sub(1));
+            if failpoint::mutant!("pagesTakenFromViews") {
+                oldest = newest;
+            }
+
+            let (free, released) = state.free.begin(oldest);
+            (state.meta, free, released)
         };
+
         let mut pages =
             Pages { db: db.clone(), hwm: meta.hwm, free, dirty: BTreeMap::new(), committed: false };
+
+        // The released pages may be overwritten from now on, so their checksums no longer apply.
         if let Some(checksums) = &db.checksums {
             for (start, len) in released.iter().flat_map(|freed| &freed.extents) {
                 checksums.forget(*start..start + len);
             }
         }
-        pages.free.release(released).inspect_err(|_| db.state().poisoned = true)?;
+        if let Err(error) = pages.free.release(released) {
+            db.state().poisoned = true;
+            return Err(error);
+        }
+
         // The root bucket is small (etcd has ten buckets), so every transaction decodes and
         // rewrites it.
         let root = pages.take(meta.root)?;
@@ -224,9 +245,11 @@ impl WriteTx {
                 Root::Page(id) => Child::Page(id),
                 Root::Inline(page) => Child::Node(Box::new(Node::decode(&page))),
             };
+
             let bucket = Bucket { root, sequence, fill: Fill::Half, changed: false };
             self.buckets.insert(Bytes::copy_from_slice(name), bucket);
         }
+
         self.buckets.get_mut(name).ok_or(Error::Misuse("no such bucket"))
     }
 
@@ -237,6 +260,7 @@ impl WriteTx {
         {
             return Ok(());
         }
+
         let bucket = Bucket {
             root: Child::Node(Box::new(Node::empty())),
             sequence: 0,
@@ -254,8 +278,10 @@ impl WriteTx {
         {
             return Ok(false);
         }
+
         self.bucket(name)?;
         let Some(bucket) = self.buckets.remove(name) else { return Ok(false) };
+
         self.free_child(bucket.root)?;
         self.root.delete(&mut self.pages, name)?;
         Ok(true)
@@ -267,7 +293,10 @@ impl WriteTx {
             Child::Node(node) => match node.kind {
                 Kind::Leaf(_) => Ok(()),
                 Kind::Branch(children) => {
-                    children.into_iter().try_for_each(|(_, child)| self.free_child(child))
+                    for (_, child) in children {
+                        self.free_child(child)?;
+                    }
+                    Ok(())
                 }
             },
         }
@@ -285,11 +314,14 @@ impl WriteTx {
         if value.len() > VALUE_MAX {
             return Err(Error::Misuse("a value is too large"));
         }
+
         self.bucket(bucket)?;
         failpoint::point!("beforeBucketPut");
         let bucket = self.buckets.get_mut(bucket).ok_or(Error::Misuse("no such bucket"))?;
+
         bucket.fill = fill;
         bucket.changed = true;
+
         let root = crate::node::load(&mut bucket.root, &mut self.pages)?;
         root.put(&mut self.pages, Item { key, value, flags: 0 })
     }
@@ -317,6 +349,7 @@ impl WriteTx {
         self.bucket(bucket)?;
         let bucket = self.buckets.get_mut(bucket).ok_or(Error::Misuse("no such bucket"))?;
         bucket.changed = true;
+
         let root = crate::node::load(&mut bucket.root, &mut self.pages)?;
         root.delete(&mut self.pages, key)
     }
@@ -334,12 +367,9 @@ impl WriteTx {
         let bucket = self.buckets.get_mut(bucket).ok_or(Error::Misuse("no such bucket"))?;
         bucket.fill = Fill::Append;
         bucket.changed = true;
-        crate::node::load(&mut bucket.root, &mut self.pages)?.delete_sorted(
-            &mut self.pages,
-            keys,
-            yield_hook,
-            0,
-        )
+
+        let root = crate::node::load(&mut bucket.root, &mut self.pages)?;
+        root.delete_sorted(&mut self.pages, keys, yield_hook, 0)
     }
 
     /// Performs one step of online reclaim: lowers the high-water mark over trailing free pages,
@@ -352,22 +382,30 @@ impl WriteTx {
         yield_hook: YieldHook<'_>,
     ) -> Result<ReclaimCursor, Error> {
         assert!(self.buckets.is_empty(), "reclaim needs a transaction of its own");
+
         if !failpoint::mutant!("highWaterMarkKept") {
             self.pages.hwm = self.pages.free.trim(self.pages.hwm);
         }
+
+        // The file would end at this page if it had no free pages.
         let boundary = (self.base.size() - self.base.free_bytes()) / self.db.page_size as u64;
         let mut mover = Mover { boundary, budget: bytes, stopped_at: None, yield_hook };
-        let remaining = |name: &Bytes| !cursor.is_done && *name >= cursor.bucket;
-        for name in self.base.buckets()?.into_iter().filter(remaining) {
+
+        let is_remaining = |name: &Bytes| !cursor.is_done && *name >= cursor.bucket;
+        for name in self.base.buckets()?.into_iter().filter(is_remaining) {
             let Child::Page(root) = self.bucket(&name)?.root else { continue };
             let from = if name == cursor.bucket { &cursor.key[..] } else { &[] };
-            let (moved, _) = mover.relocate(&mut self.pages, root, from, 0)?;
+            let (new_root, _) = mover.relocate(&mut self.pages, root, from, 0)?;
+
             let bucket = self.bucket(&name)?;
-            (bucket.root, bucket.changed) = (Child::Page(moved), moved != root);
+            bucket.root = Child::Page(new_root);
+            bucket.changed = new_root != root;
+
             if let Some(key) = mover.stopped_at {
                 return Ok(ReclaimCursor { bucket: name, key, is_done: false });
             }
         }
+
         Ok(ReclaimCursor { is_done: true, ..ReclaimCursor::default() })
     }
 
@@ -394,19 +432,19 @@ impl WriteTx {
     ) -> Result<(), Error> {
         let result = self.write_out(yield_hook).and_then(|meta| {
             if let Some(observer) = observer {
-                let (allocated, freed) =
-                    (self.pages.free.allocated().to_vec(), self.pages.free.freed().to_vec());
-                observer(&Allocation {
-                    commit: self.db.commit_id(&meta)?,
-                    is_complete: false,
-                    allocated,
-                    freed,
-                });
+                let allocated = self.pages.free.allocated().to_vec();
+                let freed = self.pages.free.freed().to_vec();
+                let commit = self.db.commit_id(&meta)?;
+                observer(&Allocation { commit, is_complete: false, allocated, freed });
             }
-            self.write_meta(&meta).map(|()| meta)
+
+            self.write_meta(&meta)?;
+            Ok(meta)
         });
+
         match result {
             Ok(meta) => self.pages.commit(meta),
+            // Dropping the transaction rolls it back, and the database remains usable.
             Err(Error::NoSpace { .. }) => {}
             Err(_) => self.db.state().poisoned = true,
         }
@@ -420,11 +458,13 @@ impl WriteTx {
                 self.root.put(&mut self.pages, Item { key: name, value, flags: BUCKET_FLAG })?;
             }
         }
+
         let root = std::mem::replace(&mut self.root, Node::empty());
         let root = match spill_tree(root, &mut self.pages, Fill::Half, yield_hook)? {
             Child::Page(id) => id,
             Child::Node(node) => node.write(&mut self.pages),
         };
+
         let meta = Meta {
             root,
             freelist: NO_FREELIST,
@@ -444,10 +484,12 @@ impl WriteTx {
             value.extend(bucket.sequence.to_le_bytes());
             value
         };
+
         let node = match bucket.root {
             Child::Page(id) => return Ok(header(id).into()),
             Child::Node(node) => *node,
         };
+
         match spill_tree(node, &mut self.pages, bucket.fill, yield_hook)? {
             Child::Page(id) => Ok(header(id).into()),
             Child::Node(node) if fits_inline(&node, self.db.page_size) => {
@@ -455,68 +497,88 @@ impl WriteTx {
                 value.extend(node.encode(0, 1)?);
                 Ok(value.into())
             }
-            Child::Node(node) => Ok(header(node.write(&mut self.pages)).into()),
+            Child::Node(node) => {
+                let id = node.write(&mut self.pages);
+                Ok(header(id).into())
+            }
         }
     }
 
     fn write_pages(&mut self, meta: &Meta, yield_hook: YieldHook<'_>) -> Result<(), Error> {
-        let size = self.db.page_size as u64;
+        let page_size = self.db.page_size as u64;
         let current = self.db.state().meta;
         assert_eq!(meta.txid, current.txid + 1, "transactions must commit in order");
         self.pages.check_freed()?;
-        self.db.reserve(meta.hwm * size)?;
+        self.db.reserve(meta.hwm * page_size)?;
+
+        // Contiguous pages are collected in `run`, so that they take a single write.
         let dirty = std::mem::take(&mut self.pages.dirty);
         let mut run: Vec<u8> = Vec::new();
-        let (mut at, mut unsynced, mut written) = (0, 0, Vec::new());
+        let mut run_offset = 0;
+        let mut unsynced_bytes = 0;
+        let mut page_checksums = Vec::new();
         for (id, node) in dirty {
             let bytes = node.encode(id, self.db.page_size)?;
-            self.pages.assert_writable(id, bytes.len() as u64 / size);
-            assert!(id * size >= at + run.len() as u64, "page {id} overlaps the previous node");
+            let page_count = bytes.len() as u64 / page_size;
+            self.pages.assert_writable(id, page_count);
+
+            let offset = id * page_size;
+            let run_end = run_offset + run.len() as u64;
+            assert!(offset >= run_end, "page {id} overlaps the previous node");
+
             self.db.invalidate(id);
-            for inner in 1..bytes.len() as u64 / size {
-                self.db.invalidate(id + inner);
+            for overflow in 1..page_count {
+                self.db.invalidate(id + overflow);
             }
-            if !run.is_empty() && (at + run.len() as u64 != id * size || run.len() >= WRITE_MAX) {
-                self.write_run(&run, at)?;
-                unsynced += run.len();
+
+            let ends_run = run_end != offset || run.len() >= WRITE_MAX;
+            if !run.is_empty() && ends_run {
+                self.write_run(&run, run_offset)?;
+                unsynced_bytes += run.len();
                 run.clear();
-                if unsynced >= SYNC_EVERY {
+
+                if unsynced_bytes >= SYNC_EVERY {
                     self.sync()?;
-                    unsynced = 0;
+                    unsynced_bytes = 0;
                 }
             }
+
             if run.is_empty() {
-                at = id * size;
+                run_offset = offset;
             }
             if self.db.checksums.is_some() {
-                written.extend((id..).zip(bytes.chunks(self.db.page_size).map(checksum::of_page)));
+                let checksums = bytes.chunks(self.db.page_size).map(checksum::of_page);
+                page_checksums.extend((id..).zip(checksums));
             }
             yield_hook(bytes.len());
             run.extend(bytes);
         }
+
         if !run.is_empty() {
-            self.write_run(&run, at)?;
+            self.write_run(&run, run_offset)?;
         }
+
+        // The pages and their checksums must be durable before a meta page refers to them.
         failpoint::point!("beforeSyncDataPages");
         if !failpoint::mutant!("pagesSyncSkipped") {
             self.sync()?;
         }
+
         if let Some(checksums) = &self.db.checksums {
-            self.stamp = checksums.commit(meta, &written);
+            self.stamp = checksums.commit(meta, &page_checksums);
         }
         Ok(())
     }
 
     fn write_meta(&self, meta: &Meta) -> Result<(), Error> {
-        let size = self.db.page_size as u64;
         failpoint::point!("beforeWriteMetaError", |v| return Err(Error::io("write a meta page")(
             injected(&v)
         )));
 
-        self.db
-            .file
-            .write_at(&meta.encode_stamped(self.stamp), meta.slot() * size)
-            .map_err(Error::io("write a meta page"))?;
+        let page = meta.encode_stamped(self.stamp);
+        let offset = meta.slot() * self.db.page_size as u64;
+        self.db.file.write_at(&page, offset).map_err(Error::io("write a meta page"))?;
+
         failpoint::point!("beforeSyncMetaPage");
         if failpoint::mutant!("metaSyncSkipped") { Ok(()) } else { self.sync() }
     }
@@ -531,10 +593,10 @@ impl WriteTx {
     }
 
     fn sync(&self) -> Result<(), Error> {
-        match self.db.options.no_sync {
-            true => Ok(()),
-            false => self.db.file.sync_data().map_err(Error::io("sync the database file")),
+        if self.db.options.no_sync {
+            return Ok(());
         }
+        self.db.file.sync_data().map_err(Error::io("sync the database file"))
     }
 }
 
@@ -546,29 +608,36 @@ impl Inner {
         if needed <= reserved {
             return Ok(());
         }
+
         failpoint::point!("lackOfDiskSpace", |v| return Err(Error::io("grow the database file")(
             injected(&v)
         )));
         failpoint::point!("resizeFileError", |v| return Err(Error::io("grow the database file")(
             injected(&v)
         )));
+
         let len = self.file.len().map_err(Error::io("stat the database file"))?;
         let preferred =
             if needed <= len { len.min(grown_size(needed)) } else { grown_size(needed) };
+
+        // If there is no space for a whole growth step, try exactly what is needed.
         for target in [preferred, needed] {
             match self.file.allocate(target) {
                 Ok(()) => {
                     let mut state = self.state();
-                    (state.reserved, state.file_len) = (target, len.max(target));
+                    state.reserved = target;
+                    state.file_len = len.max(target);
                     return Ok(());
                 }
                 Err(e) if disk::is_full(&e) => {}
                 Err(e) => return Err(Error::io("grow the database file")(e)),
             }
+
             // Truncate the file to release any space that the failed preallocation took. If
             // truncation fails, the next attempt reuses that space.
-            drop(self.file.set_len(len));
+            let _ = self.file.set_len(len);
         }
+
         Err(Error::NoSpace { bytes: needed - reserved })
     }
 }
@@ -600,8 +669,9 @@ fn find(root: &mut Node, pages: &mut Pages, key: &[u8]) -> Result<Option<Bytes>,
                 return Ok(found.map(|i| i.value.clone()));
             }
             Kind::Branch(children) => {
-                let at = crate::node::child_index(children, key);
-                node = crate::node::load(&mut children[at].1, pages)?;
+                let index = crate::node::child_index(children, key);
+                let (_, child) = &mut children[index];
+                node = crate::node::load(child, pages)?;
             }
         }
     }
@@ -617,29 +687,37 @@ fn spill_tree(
     yield_hook: YieldHook<'_>,
 ) -> Result<Child, Error> {
     node.rebalance(pages, yield_hook)?;
+
     loop {
         match &mut node.kind {
             Kind::Branch(children) if children.is_empty() => {
                 return Ok(Child::Node(Box::new(Node::empty())));
             }
-            Kind::Branch(children) if children.len() == 1 => match children.remove(0).1 {
-                Child::Page(id) => return Ok(Child::Page(id)),
-                Child::Node(child) => {
-                    node = *child;
-                    continue;
+            // A root with a single child is replaced by that child.
+            Kind::Branch(children) if children.len() == 1 => {
+                let (_, only_child) = children.remove(0);
+                match only_child {
+                    Child::Page(id) => return Ok(Child::Page(id)),
+                    Child::Node(child) => {
+                        node = *child;
+                        continue;
+                    }
                 }
-            },
+            }
             Kind::Leaf(items) if items.len() <= 4 || fits_in_page(items, pages.page_size()) => {
                 return Ok(Child::Node(Box::new(node)));
             }
             _ => {}
         }
+
         let parts = node.spill(pages, fill, yield_hook)?;
         match parts.as_slice() {
             [] => return Ok(Child::Node(Box::new(Node::empty()))),
             [(_, id)] => return Ok(Child::Page(*id)),
             _ => {}
         }
+
+        // The root was split, so the tree grows by one level.
         let children = parts.into_iter().map(|(key, id)| (key, Child::Page(id))).collect();
         node = Node { kind: Kind::Branch(children), unbalanced: false };
     }
@@ -647,7 +725,8 @@ fn spill_tree(
 
 /// Returns whether a leaf fits in one page without a split.
 fn fits_in_page(items: &[Item], page_size: usize) -> bool {
-    HEADER + items.iter().map(|i| ELEMENT + i.key.len() + i.value.len()).sum::<usize>() < page_size
+    let content: usize = items.iter().map(|i| ELEMENT + i.key.len() + i.value.len()).sum();
+    HEADER + content < page_size
 }
 
 /// Returns whether a bucket can be stored inline. As in bbolt, it must be a leaf without
@@ -689,8 +768,11 @@ impl Db {
         for name in view.buckets()? {
             let mut tx = target.begin()?;
             tx.create_bucket(&name)?;
-            let (mut keys, mut bytes) = (0, 0);
-            tx.set_sequence(&name, view.sequence(&name)?.unwrap_or(0))?;
+            let sequence = view.sequence(&name)?.unwrap_or(0);
+            tx.set_sequence(&name, sequence)?;
+
+            let mut keys = 0;
+            let mut bytes = 0;
             let mut range = view.range(&name, Bound::Unbounded, Bound::Unbounded)?;
             while let Some((key, value, flags)) = range.advance()? {
                 if flags & BUCKET_FLAG != 0 {
@@ -698,21 +780,27 @@ impl Db {
                         "copying nested buckets is not supported; etcd does not create them",
                     ));
                 }
+
                 yield_hook(key.len() + value.len());
                 if !keep(&name, &key, &value) {
                     continue;
                 }
+
                 keys += 1;
                 bytes += key.len() + value.len();
                 tx.put(&name, key, value, Fill::Append)?;
+
                 if keys == COPY_KEYS || bytes >= COPY_BYTES {
                     tx.commit_throttled(yield_hook)?;
-                    (keys, bytes) = (0, 0);
+                    keys = 0;
+                    bytes = 0;
                     tx = target.begin()?;
                 }
             }
+
             tx.commit_throttled(yield_hook)?;
         }
+
         // Commit once more so that both meta pages describe the complete copy. Otherwise, falling
         // back to the older meta page would expose a partial copy.
         target.begin()?.commit_throttled(yield_hook)
@@ -729,12 +817,14 @@ impl Db {
         if disk.exists(path).map_err(Error::io("stat the target file"))? {
             return Err(Error::Misuse("the target file exists"));
         }
-        let options = Options { page_size: Some(self.page_size()), ..self.0.options.clone() };
-        let target = Db::open(
-            disk,
-            path,
-            Options { read_only: false, checksums: crate::Checksums::Off, ..options },
-        )?;
+
+        let options = Options {
+            page_size: Some(self.page_size()),
+            read_only: false,
+            checksums: crate::Checksums::Off,
+            ..self.0.options.clone()
+        };
+        let target = Db::open(disk, path, options)?;
         self.copy_to(&target, yield_hook)
     }
 }
@@ -753,7 +843,7 @@ mod tests {
     fn node_is_not_written_to_a_meta_page() {
         let mut tx = begin();
         tx.pages.write(1, Node::empty());
-        drop(tx.commit());
+        let _ = tx.commit();
     }
 
     #[test]
@@ -761,7 +851,7 @@ mod tests {
     fn node_is_not_written_past_the_high_water_mark() {
         let mut tx = begin();
         tx.pages.write(99, Node::empty());
-        drop(tx.commit());
+        let _ = tx.commit();
     }
 
     #[test]

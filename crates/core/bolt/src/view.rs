@@ -31,9 +31,9 @@ impl Drop for ViewInner {
     fn drop(&mut self) {
         let mut state = self.db.state();
         let key = (self.meta.txid, self.meta.hwm);
-        if let Some(n) = state.views.get_mut(&key) {
-            *n -= 1;
-            if *n == 0 {
+        if let Some(count) = state.views.get_mut(&key) {
+            *count -= 1;
+            if *count == 0 {
                 state.views.remove(&key);
             }
         }
@@ -69,14 +69,15 @@ pub(crate) fn parse_bucket(page: u64, value: &Bytes) -> Result<(Root, u64), Erro
     if value.len() < 16 {
         return Err(Error::corrupt(page, 0, "bucket header is shorter than 16 bytes"));
     }
+
     let sequence = u64_at(value, 8);
     match u64_at(value, 0) {
         0 => {
             let inline = Page::parse(0, value.slice(16..))?;
-            match inline.is_leaf() {
-                true => Ok((Root::Inline(Arc::new(inline)), sequence)),
-                false => Err(Error::corrupt(page, 0, "inline bucket is not a leaf")),
+            if !inline.is_leaf() {
+                return Err(Error::corrupt(page, 0, "inline bucket is not a leaf"));
             }
+            Ok((Root::Inline(Arc::new(inline)), sequence))
         }
         root => Ok((Root::Page(root), sequence)),
     }
@@ -95,9 +96,11 @@ impl View {
                 drop(state);
                 state = db.state();
             }
+
             *state.views.entry((meta.txid, meta.hwm)).or_insert(0) += 1;
             (meta, state.free.pages())
         };
+
         View(Arc::new(ViewInner { db, meta, free_pages, roots: OnceLock::new() }))
     }
 
@@ -151,11 +154,13 @@ impl View {
             Root::Page(id) => fetch(self, *id)?,
             Root::Inline(page) => page.clone(),
         };
+
         for _ in 0..DEPTH_MAX {
             if page.is_leaf() {
                 return Ok(page);
             }
-            page = fetch(self, page.child(page.child_index(key)))?;
+            let child = page.child(page.child_index(key));
+            page = fetch(self, child)?;
         }
         Err(Error::too_deep(page.id))
     }
@@ -175,10 +180,12 @@ impl View {
         let root = self.0.meta.root;
         let mut range =
             Range::new(self.clone(), Some(Root::Page(root)), Bound::Unbounded, Bound::Unbounded);
+
         let mut roots = Vec::new();
         while let Some((key, value, flags)) = range.advance()? {
             if flags & BUCKET_FLAG != 0 {
-                roots.push((key, parse_bucket(root, &value)?.0));
+                let (bucket_root, _) = parse_bucket(root, &value)?;
+                roots.push((key, bucket_root));
             }
         }
         Ok(roots)
@@ -191,21 +198,21 @@ impl View {
 
     /// Returns the value of `key`, or `None` if the bucket or the key does not exist.
     pub fn get(&self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, Error> {
-        match self.bucket(bucket)? {
-            Some(root) => Ok(self.find(root, key, View::page)?.map(|(value, _)| value)),
-            None => Ok(None),
-        }
+        let Some(root) = self.bucket(bucket)? else { return Ok(None) };
+        let found = self.find(root, key, View::page)?;
+        Ok(found.map(|(value, _)| value))
     }
 
     /// Like `get`, but fails with [`Error::NotInMemory`] instead of blocking on the disk.
     pub fn try_get(&self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, Error> {
+        // Loading the bucket roots could block unless they are all on one page that is in memory.
         if self.0.roots.get().is_none() && !self.try_page(self.0.meta.root)?.is_leaf() {
             return Err(Error::NotInMemory);
         }
-        match self.bucket(bucket)? {
-            Some(root) => Ok(self.find(root, key, View::try_page)?.map(|(value, _)| value)),
-            None => Ok(None),
-        }
+
+        let Some(root) = self.bucket(bucket)? else { return Ok(None) };
+        let found = self.find(root, key, View::try_page)?;
+        Ok(found.map(|(value, _)| value))
     }
 
     /// Returns a reader for one-time lookups of many nearby keys in a bucket. Unlike [`View::get`],
@@ -247,7 +254,8 @@ impl View {
         let root = self.0.meta.root;
         match self.find(&Root::Page(root), name, View::page)? {
             Some((value, flags)) if flags & BUCKET_FLAG != 0 => {
-                Ok(Some(parse_bucket(root, &value)?.1))
+                let (_, sequence) = parse_bucket(root, &value)?;
+                Ok(Some(sequence))
             }
             _ => Ok(None),
         }
@@ -316,11 +324,16 @@ impl ScanReader<'_> {
     /// Returns the value of `key`, or `None` if the bucket or the key does not exist.
     pub fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let Some(root) = self.root else { return Ok(None) };
+
         let value = |leaf: &Arc<Page>| leaf.search(key).ok().map(|i| leaf.value(i));
         if let Some(value) = self.leaf.as_ref().and_then(value) {
             return Ok(Some(value));
         }
-        Ok(value(self.leaf.insert(self.view.leaf(root, key, View::page_for_scan)?)))
+
+        let leaf = self.view.leaf(root, key, View::page_for_scan)?;
+        let found = value(&leaf);
+        self.leaf = Some(leaf);
+        Ok(found)
     }
 }
 
@@ -357,29 +370,35 @@ impl Range {
             let page = self.view.load(&root)?;
             self.descend(page, true)?;
         }
+
         loop {
             let Some((page, next)) = self.stack.last_mut() else { return Ok(None) };
             if *next >= page.count() {
                 self.stack.pop();
                 continue;
             }
-            let (page, at) = (page.clone(), *next);
+
+            let page = page.clone();
+            let index = *next;
             *next += 1;
+
             if !page.is_leaf() {
-                let child = self.view.page_for_scan(page.child(at))?;
+                let child = self.view.page_for_scan(page.child(index))?;
                 self.descend(child, false)?;
                 continue;
             }
-            let past = match &self.end {
-                Bound::Included(end) => page.key_slice(at) > end.as_slice(),
-                Bound::Excluded(end) => page.key_slice(at) >= end.as_slice(),
+
+            let is_past_end = match &self.end {
+                Bound::Included(end) => page.key_slice(index) > end.as_slice(),
+                Bound::Excluded(end) => page.key_slice(index) >= end.as_slice(),
                 Bound::Unbounded => false,
             };
-            if past {
+            if is_past_end {
                 self.stack.clear();
                 return Ok(None);
             }
-            return Ok(Some((page.key(at), page.value(at), page.flags(at))));
+
+            return Ok(Some((page.key(index), page.value(index), page.flags(index))));
         }
     }
 
@@ -390,6 +409,7 @@ impl Range {
             if self.stack.len() >= DEPTH_MAX {
                 return Err(Error::too_deep(page.id));
             }
+
             let from = match (&self.start, seek) {
                 (Bound::Unbounded, _) | (_, false) => 0,
                 (Bound::Included(key) | Bound::Excluded(key), true) if !page.is_leaf() => {
@@ -398,10 +418,12 @@ impl Range {
                 (Bound::Included(key), true) => page.search(key).unwrap_or_else(|i| i),
                 (Bound::Excluded(key), true) => page.search(key).map_or_else(|i| i, |i| i + 1),
             };
+
             if page.is_leaf() {
                 self.stack.push((page, from));
                 return Ok(());
             }
+
             let child = self.view.page_for_scan(page.child(from))?;
             self.stack.push((page, from + 1));
             page = child;
@@ -416,6 +438,7 @@ impl Iterator for Range {
         if self.failed {
             return None;
         }
+
         match self.advance() {
             Ok(pair) => pair.map(|(key, value, _)| Ok((key, value))),
             Err(e) => {

@@ -38,6 +38,7 @@ fn check_views(db: &Db, first: u64) {
             pairs.map(|pair| pair.expect("the view's pages must be intact").1).collect::<Vec<_>>()
         };
         let written = format!("{:0>200}", view.txid() - first);
+
         for _ in 0..2 {
             let values = all();
             assert_eq!(values.len() as u64, KEYS);
@@ -53,6 +54,7 @@ fn scenario() {
     let db = Db::open(disk.shared(), Path::new("/db"), options).unwrap();
     commit(&db, 0);
     let first = db.view().txid();
+
     let readers: Vec<_> = (0..2)
         .map(|_| {
             let db = db.clone();
@@ -62,8 +64,11 @@ fn scenario() {
     for n in 1..=COMMITS {
         commit(&db, n);
     }
-    readers.into_iter().for_each(|reader| reader.join().unwrap());
+    for reader in readers {
+        reader.join().unwrap();
+    }
     db.check().unwrap();
+
     // With all views dropped, commits reuse their pages instead of growing the file.
     commit(&db, COMMITS + 1);
     let size = db.size();
@@ -78,6 +83,7 @@ fn explore_schedules(seed: u64, iterations: usize, started: &Arc<AtomicUsize>) {
     let mut config = Config::new();
     config.stack_size = 1 << 20;
     let started = started.clone();
+
     Runner::new(PctScheduler::new_from_seed(seed, 3, iterations), config).run(move || {
         started.fetch_add(1, Relaxed);
         scenario();
@@ -96,6 +102,7 @@ fn concurrency_mutants_are_detected() {
         switch_to(Some(mutant)).unwrap();
         let found = catch_unwind(AssertUnwindSafe(|| explore_schedules(2, 2000, &started)));
         switch_to(None).unwrap();
+
         assert!(found.is_err(), "mutant {mutant} was not detected");
         println!("mutant {mutant} detected in schedule {}", started.load(Relaxed));
     }

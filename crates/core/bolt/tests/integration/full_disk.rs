@@ -44,7 +44,9 @@ fn content(db: &Db) -> State {
 /// Returns a database whose keys were overwritten several times, so that it has free pages.
 fn db_with_free_pages(disk: &SimDisk) -> Db {
     let db = open(disk);
-    b"abcd".iter().for_each(|byte| put(&db, 0..200, *byte).unwrap());
+    for byte in b"abcd" {
+        put(&db, 0..200, *byte).unwrap();
+    }
     db
 }
 
@@ -58,6 +60,7 @@ fn commit_on_full_disk_rolls_back_and_can_be_retried() {
         let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
         let mut db = db_with_free_pages(&disk);
         let before = (content(&db), db.size(), db.in_use_bytes(), file_len(&disk));
+
         disk.inject(Fault::Full(0));
         for _ in 0..3 {
             let refused = put(&db, 100..5000, b'x').unwrap_err();
@@ -68,10 +71,12 @@ fn commit_on_full_disk_rolls_back_and_can_be_retried() {
                 db = open(&disk);
             }
         }
+
         delete(&db, 0..100).unwrap();
         let mut expected = before.0;
         expected.retain(|key, _| key.as_ref() >= &b"00100"[..]);
         assert!(content(&db) == expected);
+
         disk.inject(Fault::Heal);
         put(&db, 100..5000, b'x').unwrap();
         drop(db);
@@ -84,6 +89,7 @@ fn commit_on_full_disk_rolls_back_and_can_be_retried() {
 fn file_grows_by_exact_amount_when_disk_is_nearly_full() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let db = db_with_free_pages(&disk);
+
     disk.inject(Fault::Full(0));
     let mut free_bytes = 0;
     while let Err(e) = put(&db, 1000..12_000, b'y') {
@@ -91,8 +97,10 @@ fn file_grows_by_exact_amount_when_disk_is_nearly_full() {
         free_bytes += 1 << 20;
         disk.inject(Fault::Full(free_bytes));
     }
+
     assert_eq!(content(&db).len(), 11_200);
     assert_eq!(file_len(&disk) as u64, db.size(), "the file must grow only by the required amount");
+
     disk.inject(Fault::Heal);
     put(&db, 12_000..13_000, b'z').unwrap();
     assert_eq!(
@@ -106,6 +114,7 @@ fn file_grows_by_exact_amount_when_disk_is_nearly_full() {
 fn empty_commit_succeeds_on_full_disk_and_releases_freed_pages() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let db = db_with_free_pages(&disk);
+
     disk.inject(Fault::Full(0));
     let mut next = 1000;
     for batch in [1000, 100, 10, 1] {
@@ -114,14 +123,17 @@ fn empty_commit_succeeds_on_full_disk_and_releases_freed_pages() {
         }
     }
     assert!(put(&db, next..next + 1, b'x').is_err());
+
     for _ in 0..20 {
         db.begin().unwrap().commit().unwrap();
     }
+
     // Delete in small batches, because each modified leaf needs a new page before its old one is
     // freed.
     for from in (0..200).step_by(2) {
         delete(&db, from..from + 2).unwrap();
     }
+
     db.begin().unwrap().commit().unwrap();
     put(&db, next..next + 100, b'y').unwrap();
     content(&db);
@@ -133,6 +145,7 @@ fn disk_full_during_page_write_rolls_back() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let mut db = db_with_free_pages(&disk);
     let before = content(&db);
+
     let mut refused = 0;
     loop {
         disk.inject(Fault::FullWrite { after: refused });
@@ -143,8 +156,10 @@ fn disk_full_during_page_write_rolls_back() {
         }
         assert!(content(&db) == before);
     }
+
     // A failed meta page write may be partial, so it poisons the database.
     assert!(refused > 3 && matches!(db.begin(), Err(Error::Poisoned)));
+
     drop(db);
     db = open(&disk);
     assert!(content(&db) == before);

@@ -62,23 +62,33 @@ fn check_fallback_after_crash(operations: u64, reopened: bool) -> bool {
         commit(&db, round, &mut state).unwrap();
         states.insert(db.view().txid(), state.clone());
     }
+
     if reopened {
         drop(db);
         db = open(&disk).unwrap();
     }
+
     let next = db.view().txid() + 1;
     disk.crash_after(operations);
     let interrupted = commit(&db, 6, &mut state).is_err();
     states.insert(next, state);
+
     drop(db);
     disk.crash_now();
     disk.reboot(Crash::Keep);
-    let (a, b) = (txid_of(&disk, 0), txid_of(&disk, 1));
-    assert!(disk.corrupt(Path::new(PATH), u64::from(b > a) * PAGE + 70, 0x10));
+
+    let txid_0 = txid_of(&disk, 0);
+    let txid_1 = txid_of(&disk, 1);
+    let latest_slot = u64::from(txid_1 > txid_0);
+    let fallback_txid = txid_0.min(txid_1);
+    assert!(disk.corrupt(Path::new(PATH), latest_slot * PAGE + 70, 0x10));
+
     let db = open(&disk).unwrap();
-    assert_eq!(db.view().txid(), a.min(b));
+    assert_eq!(db.view().txid(), fallback_txid);
     db.check().unwrap();
-    let (found, expected) = (content(&db), &states[&a.min(b)]);
+
+    let found = content(&db);
+    let expected = &states[&fallback_txid];
     let sizes = (found.len(), expected.len());
     assert!(
         found == *expected,
@@ -93,13 +103,18 @@ fn check_fallback_after_crash(operations: u64, reopened: bool) -> bool {
 #[test]
 fn copy_is_complete_under_either_meta_page() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
-    let (db, mut state) = (open(&disk).unwrap(), State::new());
-    (0..4).for_each(|round| commit(&db, round, &mut state).unwrap());
+    let db = open(&disk).unwrap();
+    let mut state = State::new();
+    for round in 0..4 {
+        commit(&db, round, &mut state).unwrap();
+    }
+
     for slot in 0..2 {
         let path = format!("/copy{slot}");
         let path = Path::new(&path);
         db.compact_to(disk.shared(), path, &|_| ()).unwrap();
         assert!(disk.corrupt(path, slot * PAGE + 70, 0x10));
+
         let copy = Db::open(disk.shared(), path, Options::default()).unwrap();
         copy.check().unwrap();
         let found = content(&copy);
@@ -141,8 +156,10 @@ fn commit_id_covers_every_bucket() {
             tx.put(&[bucket], "key".into(), value.into(), Fill::Half).unwrap();
         }
         tx.commit().unwrap();
+
         db.allocation().unwrap().commit
     };
+
     assert_eq!(commit_id(None), commit_id(None));
     for bucket in [0, 1, 100, 199] {
         assert_ne!(commit_id(Some(bucket)), commit_id(None), "bucket {bucket}");

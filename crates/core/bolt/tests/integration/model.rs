@@ -40,6 +40,7 @@ fn random_txn(db: &Db, map: &Map, rng: &mut Rng) -> (Map, Result<(), bolt::Error
             tx.create_bucket(name.as_bytes())?;
             next.entry(name.into()).or_default();
         }
+
         let big = rng.below(8) == 0;
         for _ in 0..rng.below(if big { 300 } else { 12 }) {
             let bucket = ["key", "key", "key", "meta", "lease"][rng.below(5) as usize];
@@ -55,10 +56,12 @@ fn random_txn(db: &Db, map: &Map, rng: &mut Rng) -> (Map, Result<(), bolt::Error
                 entries.insert(key, value);
             }
         }
+
         if rng.below(6) == 0 {
             let from = format!("{:04}", rng.below(600));
             sweep(&mut tx, next.get_mut(&b"key"[..]).unwrap(), from.into(), rng)?;
         }
+
         tx.commit()
     })();
     (next, result)
@@ -71,11 +74,19 @@ fn sweep(
     from: Bytes,
     rng: &mut Rng,
 ) -> Result<(), bolt::Error> {
-    let (count, share) =
-        (rng.below(1 + map.len() as u64) as usize, [0, 1, 19, 20][rng.below(4) as usize]);
-    let keys = map.range(from..).take(count).filter(|_| rng.below(20) < share);
-    let keys = Vec::from_iter(keys.map(|(key, _)| key.to_vec()));
-    keys.iter().for_each(|key| drop(map.remove(&key[..])));
+    let count = rng.below(1 + map.len() as u64) as usize;
+    let share = [0, 1, 19, 20][rng.below(4) as usize];
+
+    let mut keys = Vec::new();
+    for (key, _) in map.range(from..).take(count) {
+        if rng.below(20) < share {
+            keys.push(key.to_vec());
+        }
+    }
+
+    for key in &keys {
+        map.remove(&key[..]);
+    }
     tx.delete_sorted(b"key", &keys, &|_| ())
 }
 
@@ -89,6 +100,7 @@ fn content(view: &View) -> Map {
                 .unwrap()
                 .map(Result::unwrap)
                 .collect();
+
             let mut reader = view.scan_reader(&name).unwrap();
             for key in
                 pairs.keys().step_by(3).flat_map(|key| [key.to_vec(), [key, &b"\0"[..]].concat()])
@@ -109,12 +121,15 @@ fn random_transactions_match_model_for_all_page_sizes() {
         let mut map = Map::new();
         let mut db = open(&disk, page_size);
         let mut held: Vec<(View, Map)> = Vec::new();
+
         for round in 0..150 {
             let (next, result) = random_txn(&db, &map, &mut rng);
             result.unwrap();
             map = next;
+
             let view = db.view();
             assert_eq!(content(&view), map, "seed {seed} round {round}");
+
             let from = Bytes::from(format!("{:04}", rng.below(600)));
             let some: Vec<_> = view
                 .range(b"key", Bound::Excluded(&from), Bound::Included(b"0500"))
@@ -127,6 +142,7 @@ fn random_transactions_match_model_for_all_page_sizes() {
                 .cloned()
                 .collect();
             assert_eq!(some, expected);
+
             let mut back: Vec<_> = view
                 .range_rev(b"key", Bound::Excluded(&from), Bound::Included(b"0500"))
                 .unwrap()
@@ -134,15 +150,18 @@ fn random_transactions_match_model_for_all_page_sizes() {
                 .collect();
             back.reverse();
             assert_eq!(back, expected);
+
             assert_eq!(
                 view.last(b"key").unwrap().map(|p| p.0),
                 map[&b"key"[..]].keys().next_back().cloned()
             );
+
             held.push((view, map.clone()));
             if held.len() > 5 {
                 let (view, before) = held.remove(rng.below(5) as usize);
                 assert_eq!(content(&view), before, "a held view changed");
             }
+
             db.check().unwrap();
             if rng.below(30) == 0 {
                 held.clear();
@@ -164,6 +183,7 @@ fn crash_at_any_operation_recovers_last_or_in_flight_commit() {
             let disk = sim.shared();
             let mut rng = Rng(77);
             let mut map = Map::new();
+
             sim.crash_after(at);
             let mut in_flight = None;
             if let Ok(db) = Db::open(disk.clone(), Path::new("/db"), options(4096)) {
@@ -176,18 +196,22 @@ fn crash_at_any_operation_recovers_last_or_in_flight_commit() {
                     map = next;
                 }
             }
+
             let crashed = sim.crashed();
             sim.reboot(crash);
+
             let db = Db::open(disk.clone(), Path::new("/db"), options(4096))
                 .expect("the database must open after any crash");
             let found = content(&db.view());
             assert!(found == map || Some(&found) == in_flight.as_ref(), "{crash:?} at {at}");
             db.check().unwrap();
+
             if !crashed {
                 break;
             }
             at += 1;
         }
+
         assert!(at > 40, "the workload has too few disk operations: {at}");
     }
 }
@@ -215,11 +239,13 @@ fn check_fault_then_power_loss(first_max: u64, first: impl Fn(&SimDisk, u64)) {
         let mut rng = Rng(77);
         let mut states = vec![Map::new()];
         let mut durable = 0;
+
         for crash in [Crash::Keep, Crash::Lose] {
             match crash {
                 Crash::Keep => first(&sim, failed_at),
                 _ => sim.crash_after(power_loss_at),
             }
+
             if let Ok(db) = Db::open(disk.clone(), Path::new("/db"), options(4096)) {
                 let found = content(&db.view());
                 durable = states
@@ -236,9 +262,11 @@ fn check_fault_then_power_loss(first_max: u64, first: impl Fn(&SimDisk, u64)) {
                     durable += 1;
                 }
             }
+
             sim.crash_now();
             sim.reboot(crash);
         }
+
         let db = Db::open(disk, Path::new("/db"), options(4096))
             .expect("the database must open after any crash");
         db.check().unwrap();
@@ -263,7 +291,9 @@ fn bit_flips_never_panic() {
     }
     let size = db.size();
     drop(db);
-    let (mut refused, mut read) = (0, 0);
+
+    let mut refused = 0;
+    let mut read = 0;
     for offset in 0..size {
         sim.corrupt(Path::new("/db"), offset, 1 << (offset % 8));
         match Db::open(
@@ -276,14 +306,16 @@ fn bit_flips_never_panic() {
                 let view = db.view();
                 for name in view.buckets().unwrap_or_default() {
                     if let Ok(range) = view.range(&name, Bound::Unbounded, Bound::Unbounded) {
-                        range.take_while(Result::is_ok).for_each(drop);
+                        for _ in range.take_while(Result::is_ok) {}
                     }
                 }
             }
             Err(_) => refused += 1,
         }
+
         sim.corrupt(Path::new("/db"), offset, 1 << (offset % 8));
     }
+
     assert!(refused > 100 && read > 100, "{refused} opens failed, {read} succeeded");
 }
 
@@ -292,6 +324,7 @@ fn failed_sync_poisons_database() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let disk = sim.shared();
     let db = open(&disk, 4096);
+
     sim.inject(disk::Fault::Sync { after: 0 });
     let (_, result) = random_txn(&db, &Map::new(), &mut Rng(3));
     assert!(result.is_err() && matches!(db.begin(), Err(bolt::Error::Poisoned)));
@@ -315,9 +348,11 @@ fn deep_trees_grow_and_shrink() {
         let db = open(&sim.shared(), 1024);
         let mut rng = Rng(seed * 31);
         let mut map: BTreeMap<Bytes, Bytes> = BTreeMap::new();
+
         for _ in 0..60 {
             let mut tx = db.begin().unwrap();
             tx.create_bucket(b"key").unwrap();
+
             let from = rng.below(3000);
             let remove = rng.below(2) == 0;
             for n in from..from + rng.below(1500) {
@@ -330,11 +365,13 @@ fn deep_trees_grow_and_shrink() {
                 }
                 assert_eq!(tx.get(b"key", &key).unwrap().as_ref(), map.get(&key));
             }
+
             if rng.below(3) == 0 {
                 sweep(&mut tx, &mut map, format!("{:0100}", rng.below(3000)).into(), &mut rng)
                     .unwrap();
             }
             tx.commit().unwrap();
+
             db.check().unwrap();
             let found: BTreeMap<_, _> = db
                 .view()
@@ -353,14 +390,16 @@ fn sweep_rewrites_only_modified_pages() {
     let db = open(&sim.shared(), 4096);
     let mut tx = db.begin().unwrap();
     tx.create_bucket(b"key").unwrap();
-    (0..10_000).for_each(|n| {
-        tx.put(b"key", format!("{n:05}").into(), vec![7; 300].into(), Fill::Append).unwrap()
-    });
+    for n in 0..10_000 {
+        tx.put(b"key", format!("{n:05}").into(), vec![7; 300].into(), Fill::Append).unwrap();
+    }
     tx.commit().unwrap();
+
     let before = db.size();
     let mut tx = db.begin().unwrap();
     tx.delete_sorted(b"key", &[b"05000".into()], &|_| ()).unwrap();
     tx.commit().unwrap();
+
     assert!(
         db.size() - before <= 4 * 4096,
         "expected at most 4 new pages: a leaf, two branches and the root bucket"
@@ -373,10 +412,12 @@ fn copy_and_snapshot_match_source() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let disk = sim.shared();
     let db = open(&disk, 4096);
-    let (mut map, mut rng) = (Map::new(), Rng(5));
+    let mut map = Map::new();
+    let mut rng = Rng(5);
     for _ in 0..40 {
         map = random_txn(&db, &map, &mut rng).0;
     }
+
     db.compact_to(disk.clone(), Path::new("/copy"), &|_| ()).unwrap();
     let copy = Db::open(disk.clone(), Path::new("/copy"), options(4096)).unwrap();
     copy.check().unwrap();
@@ -392,6 +433,7 @@ fn copy_and_snapshot_match_source() {
         })
         .unwrap();
     assert_eq!(at, db.size());
+
     let snapshot = Db::open(disk, Path::new("/image"), options(4096)).unwrap();
     snapshot.check().unwrap();
     assert!(content(&snapshot.view()) == map);
@@ -409,9 +451,11 @@ fn copy_splits_large_values_across_commits() {
         tx.put(b"key", format!("{n:02}").into(), vec![b'v'; 1 << 20].into(), Fill::Append).unwrap();
     }
     tx.commit().unwrap();
+
     let copy = Db::open(disk, Path::new("/copy"), options).unwrap();
     let before = copy.view().txid();
     db.copy_to(&copy, &|_| ()).unwrap();
+
     // The copy commits every 16 MiB, so 40 values of 1 MiB take three commits. An empty commit
     // follows, to update the other meta page.
     assert_eq!(copy.view().txid() - before, 4);
@@ -423,8 +467,10 @@ fn copy_splits_large_values_across_commits() {
 fn aborted_transactions_have_no_effect() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let db = open(&sim.shared(), 1024);
-    let (mut map, mut rng) = (Map::new(), Rng(11));
+    let mut map = Map::new();
+    let mut rng = Rng(11);
     let mut held = Vec::new();
+
     for round in 0..200 {
         let sizes = (db.size(), db.in_use_bytes());
         let mut dropped = db.begin().unwrap();
@@ -434,6 +480,7 @@ fn aborted_transactions_have_no_effect() {
         }
         assert_eq!((db.size(), db.in_use_bytes()), sizes, "sizes must reflect the last commit");
         drop(dropped);
+
         let full = rng.below(2) == 0;
         if full {
             sim.inject(disk::Fault::FullWrite { after: 0 });
@@ -445,8 +492,10 @@ fn aborted_transactions_have_no_effect() {
             }
             result => map = result.map(|()| next).unwrap(),
         }
+
         db.check().unwrap();
         assert!(content(&db.view()) == map, "round {round}");
+
         held.push((db.view(), map.clone()));
         if held.len() > 4 {
             let (view, before) = held.remove(rng.below(4) as usize);
@@ -466,11 +515,13 @@ fn excessive_overflow_count_is_rejected() {
     tx.put(b"key", "large".into(), vec![b'v'; 5 << 20].into(), Fill::Half).unwrap();
     tx.commit().unwrap();
     drop(db);
+
     let file = sim.read_whole(Path::new("/db")).unwrap();
     let is_small_leaf = |id: &u64| {
         let header = &file[*id as usize * 4096..][..16];
         header[..10] == [&id.to_le_bytes()[..], &[2, 0]].concat() && header[12..] == [0; 4]
     };
+
     let mut refused = 0;
     for id in (4..100).filter(is_small_leaf) {
         // Add 512 to the page's overflow count.
@@ -487,8 +538,10 @@ fn excessive_overflow_count_is_rejected() {
             // references.
             Ok(_) => {}
         }
+
         sim.corrupt(Path::new("/db"), id * 4096 + 13, 2);
     }
+
     assert!(refused > 2, "{refused}");
     open(&disk, 4096).check().unwrap();
 }
@@ -498,12 +551,14 @@ fn truncated_file_is_rejected() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let disk = sim.shared();
     let db = open(&disk, 1024);
-    let (mut map, mut rng) = (Map::new(), Rng(5));
+    let mut map = Map::new();
+    let mut rng = Rng(5);
     for _ in 0..5 {
         map = random_txn(&db, &map, &mut rng).0;
     }
     let size = db.size();
     drop(db);
+
     let file = disk.open(Path::new("/db"), disk::OpenOptions::write()).unwrap();
     for len in (1..size).rev().step_by(7) {
         file.set_len(len).unwrap();
@@ -518,14 +573,17 @@ fn truncated_file_is_rejected() {
 fn delete_bucket_frees_all_its_pages() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let db = open(&sim.shared(), 1024);
-    let (mut map, mut rng) = (Map::new(), Rng(5));
+    let mut map = Map::new();
+    let mut rng = Rng(5);
     for _ in 0..20 {
         map = random_txn(&db, &map, &mut rng).0;
     }
+
     let mut tx = db.begin().unwrap();
     assert!(tx.delete_bucket(b"key").unwrap() && !tx.delete_bucket(b"none").unwrap());
     tx.commit().unwrap();
     map.remove(&b"key"[..]);
+
     db.check().unwrap();
     assert!(content(&db.view()) == map && !db.view().bucket_exists(b"key").unwrap());
 }
@@ -550,6 +608,7 @@ fn snapshot_pins_pages_until_spilled() {
     let expected = content(&db.view());
     let mut snapshot = db.view().db_snapshot();
     assert_eq!(snapshot.pinned_bytes(), 0);
+
     for byte in b"bcde" {
         rewrite(&db, 500, *byte);
     }
@@ -564,10 +623,12 @@ fn snapshot_pins_pages_until_spilled() {
     let from = 4096 * 7 + 5;
     let mut first = vec![0; from as usize];
     snapshot.read_at(&mut first, 0).unwrap();
+
     let reported = std::cell::Cell::new(0);
     snapshot.spill_to(&*disk, copy, from, &|bytes| reported.set(reported.get() + bytes)).unwrap();
     assert_eq!(reported.get() as u64, snapshot.len() - from);
     assert!(!disk.exists(copy).unwrap() && snapshot.is_spilled() && snapshot.pinned_bytes() == 0);
+
     // The snapshot no longer pins pages, so further commits reuse them and the file stops growing.
     for byte in b"fghi" {
         rewrite(&db, 500, *byte);
@@ -580,6 +641,7 @@ fn snapshot_pins_pages_until_spilled() {
     sent.write_at(&[first, rest].concat(), 0).unwrap();
     let sent = Db::open(disk.clone(), Path::new("/sent"), options(4096)).unwrap();
     assert!(content(&sent.view()) == expected, "spilling must not change the snapshot's contents");
+
     assert!(
         snapshot.read_at(&mut [0], from - 1).is_err()
             && snapshot.read_at(&mut [0], snapshot.len()).is_err()
@@ -593,7 +655,9 @@ fn failed_spill_leaves_snapshot_readable() {
     let db = open(&disk, 4096);
     rewrite(&db, 50, b'a');
     let mut snapshot = db.view().db_snapshot();
+
     assert!(snapshot.spill_to(&*disk, Path::new("/no/such/dir/copy"), 0, &|_| ()).is_err());
+
     let mut whole = vec![0; snapshot.len() as usize];
     snapshot.read_at(&mut whole, 0).unwrap();
     assert!(!snapshot.is_spilled() && whole.windows(1000).any(|bytes| bytes == [b'a'; 1000]));

@@ -18,14 +18,18 @@ fn churn(path: &Path, page_size: u32, seed: u64) {
         random ^= random << 17;
         random % n
     };
+
     let options = Options { page_size: Some(page_size), no_sync: true, ..Options::default() };
     let db = Db::open(RealDisk::shared(), path, options).unwrap();
+
     for _ in 0..60 {
         let mut tx = db.begin().unwrap();
         for name in [&b"key"[..], b"meta", b"lease"] {
             tx.create_bucket(name).unwrap();
         }
-        let (from, remove) = (draw(6000), draw(3) == 0);
+
+        let from = draw(6000);
+        let remove = draw(3) == 0;
         for n in from..from + draw(1500) {
             let bucket = [&b"key"[..], b"key", b"key", b"meta"][draw(4) as usize];
             let key = Bytes::from(format!("{n:040}"));
@@ -36,6 +40,7 @@ fn churn(path: &Path, page_size: u32, seed: u64) {
                 tx.put(bucket, key, vec![b'x'; len as usize].into(), Fill::Append).unwrap();
             }
         }
+
         tx.commit().unwrap();
     }
 }
@@ -45,10 +50,10 @@ pub fn bbolt() -> Option<PathBuf> {
     let Some(reference) = std::env::var_os("OXETCD_REFERENCE") else {
         // Write to stderr directly, because the test harness hides `println!` output of passing
         // tests.
-        drop(writeln!(
+        let _ = writeln!(
             std::io::stderr(),
             "SKIPPED: OXETCD_REFERENCE is not set to a directory of reference binaries"
-        ));
+        );
         return None;
     };
     Some(Path::new(&reference).join("tools/bbolt"))

@@ -48,10 +48,14 @@ fn sparse_db(seed: u64) -> (SimDisk, Db) {
     let disk = SimDisk::new(SimOptions { seed, capacity: u64::MAX });
     let db = open(&disk).unwrap();
     put_all(&db, 1);
+
     let mut tx = db.begin().unwrap();
     let deleted = Vec::from_iter((0..KEYS - 100).filter(|n| n % 15 != 0).map(|n| key(n).to_vec()));
-    BUCKETS.iter().for_each(|bucket| tx.delete_sorted(bucket, &deleted, &|_| ()).unwrap());
+    for bucket in BUCKETS {
+        tx.delete_sorted(bucket, &deleted, &|_| ()).unwrap();
+    }
     tx.commit().unwrap();
+
     db.begin().unwrap().commit().unwrap();
     (disk, db)
 }
@@ -61,7 +65,8 @@ fn contents(view: &View) -> Result<Vec<Vec<(Bytes, Bytes)>>, Error> {
 }
 
 fn reclaim(db: &Db) -> Result<(), Error> {
-    let (mut cursor, mut final_steps) = (ReclaimCursor::default(), 0);
+    let mut cursor = ReclaimCursor::default();
+    let mut final_steps = 0;
     while final_steps < 5 {
         let mut tx = db.begin()?;
         cursor = tx.reclaim(&cursor, 24 << 10, &|_| ())?;
@@ -82,8 +87,10 @@ fn reclaim_shrinks_the_file_on_a_full_disk() {
     let (disk, db) = sparse_db(1);
     let before = contents(&db.view()).unwrap();
     assert!(db.size() > 4 * db.in_use_bytes());
+
     disk.inject(Fault::Full(0));
     reclaim(&db).unwrap();
+
     assert_compact(&disk, &db);
     assert_eq!(contents(&db.view()).unwrap(), before);
 }
@@ -91,10 +98,13 @@ fn reclaim_shrinks_the_file_on_a_full_disk() {
 #[test]
 fn file_is_not_truncated_under_an_open_view() {
     let (disk, db) = sparse_db(1);
-    let (view, before) = (db.view(), contents(&db.view()).unwrap());
+    let view = db.view();
+    let before = contents(&db.view()).unwrap();
+
     reclaim(&db).unwrap();
     assert_eq!(contents(&view).unwrap(), before);
     view.write_to(&mut |_| Ok(())).unwrap();
+
     drop(view);
     reclaim(&db).unwrap();
     assert_compact(&disk, &db);
@@ -108,12 +118,15 @@ fn crash_at_any_step_of_reclaim_leaves_a_valid_and_protected_file() {
     {
         let (disk, db) = sparse_db(n);
         let before = contents(&db.view()).unwrap();
+
         disk.crash_after(n);
         if reclaim(&db).is_ok() && !disk.crashed() {
             return assert!(n > 50, "reclaim took only {n} operations");
         }
+
         drop(db);
         disk.reboot(crash);
+
         let file = disk.read_whole(Path::new(DB)).unwrap();
         if let Some(bbolt) = &bbolt {
             let path =
@@ -121,14 +134,19 @@ fn crash_at_any_step_of_reclaim_leaves_a_valid_and_protected_file() {
             std::fs::write(&path, &file).unwrap();
             reference::check_and_remove(bbolt, &path);
         }
+
         // The checksums have survived the crash if they detect damage to the values.
         let flip_values = || {
             let offsets =
                 (2048..file.len() - 9).step_by(512).filter(|at| file[*at..][..9] == [1; 9]);
-            offsets.for_each(|at| assert!(disk.corrupt(Path::new(DB), at as u64 + 4, 2)));
+            for at in offsets {
+                assert!(disk.corrupt(Path::new(DB), at as u64 + 4, 2));
+            }
         };
+
         flip_values();
         assert!(matches!(open(&disk), Err(Error::Corrupt { .. })), "{crash:?} after {n}");
+
         flip_values();
         let db = open(&disk).unwrap_or_else(|e| panic!("{crash:?} after {n}: {e}"));
         db.check().unwrap();
@@ -141,19 +159,25 @@ fn crash_at_any_step_of_reclaim_leaves_a_valid_and_protected_file() {
 fn thousand_flipped_bytes_are_harmless_or_detected() {
     let (disk, db) = sparse_db(1);
     reclaim(&db).unwrap();
-    let (expected, len) = (contents(&db.view()).unwrap(), db.size());
+    let expected = contents(&db.view()).unwrap();
+    let len = db.size();
     drop(db);
-    let (mut random, mut detected) = (1_u64, 0);
+
+    let mut random = 1_u64;
+    let mut detected = 0;
     for _ in 0..1000 {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let (at, xor) = ((random >> 33) % len, ((random >> 20) as u8).max(1));
+        let at = (random >> 33) % len;
+        let xor = ((random >> 20) as u8).max(1);
         let db = open(&disk).unwrap();
         assert!(disk.corrupt(Path::new(DB), at, xor));
+
         let while_open = contents(&db.view());
         let scrubbed = db.view().scrub(0..len, &|_| ());
         let copied = db.view().write_to(&mut |_| Ok(()));
         drop(db);
         let reopened = open(&disk).and_then(|db| contents(&db.view()));
+
         assert_eq!([scrubbed.is_err(), copied.is_err()], [reopened.is_err(); 2], "byte {at}");
         detected += u32::from(reopened.is_err());
         for read in [while_open, reopened] {
@@ -162,8 +186,10 @@ fn thousand_flipped_bytes_are_harmless_or_detected() {
                 Err(e) => assert!(matches!(e, Error::Corrupt { .. }), "{e}"),
             }
         }
+
         disk.corrupt(Path::new(DB), at, xor);
     }
+
     println!("{detected} of 1000 flips were detected, and the rest were harmless");
     assert!(detected > 500);
 }
@@ -172,6 +198,7 @@ fn thousand_flipped_bytes_are_harmless_or_detected() {
 fn damaged_checksum_file_causes_no_false_alarm() {
     let (disk, db) = sparse_db(1);
     drop(db);
+
     let path = Path::new(CHECKSUMS);
     for at in (0..disk.read_whole(path).unwrap().len() as u64).step_by(7) {
         assert!(disk.corrupt(path, at, 0x10));
@@ -182,12 +209,16 @@ fn damaged_checksum_file_causes_no_false_alarm() {
 
 #[test]
 fn foreign_commit_with_identical_meta_fields_is_recognized() {
-    let ((ours, db), (theirs, other)) = (sparse_db(1), sparse_db(1));
+    let (ours, db) = sparse_db(1);
+    let (theirs, other) = sparse_db(1);
     drop((db, other));
+
     put_all(&open(&ours).unwrap(), 2);
     put_all(&open_with(&theirs, Checksums::Off).unwrap(), 3);
+
     let [a, b] = [&ours, &theirs].map(|disk| disk.read_whole(Path::new(DB)).unwrap());
     assert_eq!((&a[..80], &a[1024..1104]), (&b[..80], &b[1024..1104]));
+
     let file = ours.shared().open(Path::new(DB), disk::OpenOptions::write()).unwrap();
     file.write_at(&b, 0).unwrap();
     assert_eq!(open(&ours).unwrap().view().get(b"key", &key(1)).unwrap().unwrap()[0], 3);
@@ -198,8 +229,11 @@ fn scrub_reads_only_pages_in_use() {
     let (disk, db) = sparse_db(1);
     drop(db);
     let db = open(&disk).unwrap();
+
     let before = disk.bytes_read();
-    (0..db.size()).step_by(5000).for_each(|at| db.view().scrub(at..at + 5000, &|_| ()).unwrap());
+    for at in (0..db.size()).step_by(5000) {
+        db.view().scrub(at..at + 5000, &|_| ()).unwrap();
+    }
     assert_eq!(disk.bytes_read() - before, db.in_use_bytes() - 2 * 1024);
 }
 
