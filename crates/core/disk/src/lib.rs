@@ -54,10 +54,11 @@ pub fn read_around_errors(file: &dyn File, buf: &mut [u8], offset: u64) -> io::R
 
     let mut done = 0;
     while done < buf.len() {
-        let at = offset + done as u64;
-        let len = ((SECTOR - at % SECTOR) as usize).min(buf.len() - done);
+        let position = offset + done as u64;
+        let len = ((SECTOR - position % SECTOR) as usize).min(buf.len() - done);
         let sector = &mut buf[done..done + len];
-        match file.read_exact_at(sector, at) {
+
+        match file.read_exact_at(sector, position) {
             Err(e) if is_device_error(&e) => sector.fill(0),
             result => result?,
         }
@@ -240,6 +241,7 @@ pub trait Disk: Send + Sync {
                 format!("{} is {len} bytes long, more than the limit of {limit}", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
+
         let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];
         file.read_exact_at(&mut bytes, 0)?;
         Ok(bytes)

@@ -41,19 +41,22 @@ impl Disk for RealDisk {
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
-        let m = fs::metadata(path)?;
+        let metadata = fs::metadata(path)?;
         Ok(Metadata {
-            is_dir: m.is_dir(),
-            len: if m.is_dir() { 0 } else { m.len() },
-            mode: m.permissions().mode() & 0o777,
+            is_dir: metadata.is_dir(),
+            len: if metadata.is_dir() { 0 } else { metadata.len() },
+            mode: metadata.permissions().mode() & 0o777,
         })
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(path)? {
-            names.extend(entry?.file_name().into_string().ok());
+            if let Ok(name) = entry?.file_name().into_string() {
+                names.push(name);
+            }
         }
+
         names.sort();
         Ok(names)
     }
@@ -64,6 +67,7 @@ impl Disk for RealDisk {
             .take_while(|p| !p.as_os_str().is_empty() && !p.exists())
             .collect::<Vec<_>>();
         fs::DirBuilder::new().recursive(true).mode(mode).create(path)?;
+
         for created in missing.into_iter().rev() {
             match self.sync_dir(crate::parent_dir(created)) {
                 // Ignore a denied sync of the parent directory, because its permissions can allow
@@ -92,8 +96,8 @@ impl Disk for RealDisk {
     }
 
     fn available(&self, path: &Path) -> io::Result<u64> {
-        let s = rustix::fs::statvfs(path)?;
-        Ok(s.f_bavail.saturating_mul(s.f_frsize))
+        let stats = rustix::fs::statvfs(path)?;
+        Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 }
 
@@ -145,9 +149,13 @@ impl File for RealFile {
         // Write 16 KiB at a time. Linux caches a larger write in larger units (folios), which slows
         // down later small writes and syncs because each walks all blocks of its folio.
         static ZEROS: [u8; 16 << 10] = [0; _];
+
         let end = offset + len;
-        let chunk = |at: u64| &ZEROS[..(end - at).min(ZEROS.len() as u64) as usize];
-        (offset..end).step_by(ZEROS.len()).try_for_each(|at| self.write_at(chunk(at), at))
+        for start in (offset..end).step_by(ZEROS.len()) {
+            let chunk_len = (end - start).min(ZEROS.len() as u64) as usize;
+            self.write_at(&ZEROS[..chunk_len], start)?;
+        }
+        Ok(())
     }
 
     fn evict(&self) {

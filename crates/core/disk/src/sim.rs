@@ -188,26 +188,26 @@ impl SimDisk {
     }
 
     pub fn inject(&self, fault: Fault) {
-        let mut s = self.state();
+        let mut state = self.state();
         match fault {
-            Fault::Sync { after } => s.fail_sync = Some(after),
-            Fault::Write { after } => s.fail_write = Some(after),
-            Fault::FullWrite { after } => s.full_write = Some(after),
-            Fault::Read { path, offset } => s.bad_reads.push((path, offset)),
-            Fault::Unreadable(path) => s.unreadable.push(path),
-            Fault::ColdCache => s.cold = true,
-            Fault::Evict => s.evicts = true,
-            Fault::Full(bytes) => s.limit = s.used().saturating_add(bytes),
+            Fault::Sync { after } => state.fail_sync = Some(after),
+            Fault::Write { after } => state.fail_write = Some(after),
+            Fault::FullWrite { after } => state.full_write = Some(after),
+            Fault::Read { path, offset } => state.bad_reads.push((path, offset)),
+            Fault::Unreadable(path) => state.unreadable.push(path),
+            Fault::ColdCache => state.cold = true,
+            Fault::Evict => state.evicts = true,
+            Fault::Full(bytes) => state.limit = state.used().saturating_add(bytes),
             Fault::Heal => {
-                s.fail_sync = None;
-                s.fail_write = None;
-                s.full_write = None;
-                s.bad_reads.clear();
-                s.unreadable.clear();
-                s.cold = false;
-                s.evicts = false;
-                s.limit = s.capacity;
-                s.crash_at = None;
+                state.fail_sync = None;
+                state.fail_write = None;
+                state.full_write = None;
+                state.bad_reads.clear();
+                state.unreadable.clear();
+                state.cold = false;
+                state.evicts = false;
+                state.limit = state.capacity;
+                state.crash_at = None;
             }
         }
     }
@@ -215,23 +215,24 @@ impl SimDisk {
     /// XORs one byte in both the cached and the synced contents of a file. Returns `false` if the
     /// byte does not exist.
     pub fn corrupt(&self, path: &Path, offset: u64, xor: u8) -> bool {
-        let mut s = self.state();
-        let Some(Node::File(id)) = s.names.get(path).copied() else { return false };
-        let Some(inode) = s.inodes.get_mut(&id) else { return false };
-        let at = offset as usize;
+        let mut state = self.state();
+        let Some(Node::File(id)) = state.names.get(path).copied() else { return false };
+        let Some(inode) = state.inodes.get_mut(&id) else { return false };
+
+        let offset = offset as usize;
         for content in [&mut inode.current, &mut inode.synced] {
-            if let Some(byte) = content.get_mut(at) {
+            if let Some(byte) = content.get_mut(offset) {
                 *byte ^= xor;
             }
         }
-        at < inode.current.len()
+        offset < inode.current.len()
     }
 
     /// Returns the contents of a file, including unsynced writes.
     pub fn read_whole(&self, path: &Path) -> Option<Vec<u8>> {
-        let s = self.state();
-        match s.names.get(path)? {
-            Node::File(id) => s.inodes.get(id).map(|i| i.current.clone()),
+        let state = self.state();
+        match state.names.get(path)? {
+            Node::File(id) => state.inodes.get(id).map(|i| i.current.clone()),
             Node::Dir => None,
         }
     }
@@ -240,12 +241,14 @@ impl SimDisk {
     /// new value, but the disk keeps the old one, regardless of later syncs, until the page is
     /// written again.
     pub fn first_lost_write(&self, path: &Path) -> Option<u64> {
-        let s = self.state();
-        let Node::File(id) = s.names.get(path)? else { return None };
-        let Inode { current, synced, failed_pages, .. } = s.inodes.get(id)?;
-        let mut bytes =
+        let state = self.state();
+        let Node::File(id) = state.names.get(path)? else { return None };
+        let Inode { current, synced, failed_pages, .. } = state.inodes.get(id)?;
+
+        let mut offsets =
             failed_pages.iter().flat_map(|page| page * PAGE..current.len().min((page + 1) * PAGE));
-        bytes.find(|at| current[*at] != synced.get(*at).copied().unwrap_or(0)).map(|at| at as u64)
+        let lost = offsets.find(|at| current[*at] != synced.get(*at).copied().unwrap_or(0))?;
+        Some(lost as u64)
     }
 
     /// Returns whether the directory entry at `path` would be the same after a power loss.
@@ -256,12 +259,9 @@ impl SimDisk {
 
     /// Returns the paths of all files.
     pub fn list(&self) -> Vec<PathBuf> {
-        self.state()
-            .names
-            .iter()
-            .filter(|(_, n)| **n != Node::Dir)
-            .map(|(p, _)| p.clone())
-            .collect()
+        let state = self.state();
+        let files = state.names.iter().filter(|(_, node)| **node != Node::Dir);
+        files.map(|(path, _)| path.clone()).collect()
     }
 }
 
@@ -282,6 +282,8 @@ impl Inode {
             // Reuse the buffer, because allocating a copy of a large file for every sync is slow.
             return self.synced.clone_from(&self.current);
         }
+
+        // The pages that a failed sync marked clean keep their old contents on the disk.
         let before = std::mem::replace(&mut self.synced, self.current.clone());
         for page in &self.failed_pages {
             let end = ((page + 1) * PAGE).min(self.synced.len());
@@ -305,6 +307,7 @@ impl Inode {
                 .get(page * PAGE..)
                 .map_or(Vec::new(), |rest| rest[..PAGE.min(rest.len())].to_vec())
         };
+
         let dirty = pages(0..self.current.len())
             .filter(|page| bytes(&self.current, *page) != bytes(&self.synced, *page));
         self.failed_pages.extend(dirty.collect::<Vec<_>>());
@@ -345,11 +348,11 @@ impl State {
     }
 
     fn used(&self) -> u64 {
-        let named = self
-            .names
-            .values()
-            .filter_map(|n| if let Node::File(id) = n { self.inodes.get(id) } else { None });
-        named.map(|i| i.current.len() as u64).sum()
+        let named = self.names.values().filter_map(|node| match node {
+            Node::File(id) => self.inodes.get(id),
+            Node::Dir => None,
+        });
+        named.map(|inode| inode.current.len() as u64).sum()
     }
 
     /// Counts a mutating operation. Fails once the scheduled crash point is reached.
@@ -361,6 +364,7 @@ impl State {
             self.crashed = true;
             return Err(crashed());
         }
+
         self.operations += 1;
         Ok(())
     }
@@ -395,11 +399,14 @@ impl State {
             Crash::Keep => {}
             Crash::Lose => {
                 self.names = self.synced_names.clone();
-                self.inodes.values_mut().for_each(|i| i.current = i.synced.clone());
+                for inode in self.inodes.values_mut() {
+                    inode.current = inode.synced.clone();
+                }
             }
             Crash::Random => self.reboot_random(),
         }
         drop_unreachable(&mut self.names);
+
         for inode in self.inodes.values_mut() {
             if crash != Crash::Keep {
                 inode.synced = inode.current.clone();
@@ -409,13 +416,16 @@ impl State {
             inode.flock_exclusive = None;
             inode.flock_shared.clear();
         }
+
         // If only the process exited, unsynced renames stay unsynced.
         if crash != Crash::Keep {
             self.synced_names = self.names.clone();
             self.renamed.clear();
         }
+
         let live: Vec<u64> = self.file_ids();
         self.inodes.retain(|id, _| live.contains(id));
+
         self.generation += 1;
         self.crashed = false;
         self.crash_at = None;
@@ -430,6 +440,8 @@ impl State {
         let mut paths: Vec<PathBuf> =
             self.names.keys().chain(self.synced_names.keys()).cloned().collect();
         let mut names = self.synced_names.clone();
+
+        // Each rename survives or is lost as a whole.
         for (from, to) in self.unsynced_renames() {
             if self.random_bool()
                 && let Some(node) = names.remove(&from)
@@ -438,17 +450,21 @@ impl State {
             }
             paths.retain(|path| *path != from && *path != to);
         }
+
+        // Every other unsynced change of a name survives or is lost on its own.
         for path in paths {
-            let (current, synced) =
-                (self.names.get(&path).copied(), self.synced_names.get(&path).copied());
+            let current = self.names.get(&path).copied();
+            let synced = self.synced_names.get(&path).copied();
             if current != synced && self.random_bool() {
                 match current {
-                    Some(node) => drop(names.insert(path, node)),
-                    None => drop(names.remove(&path)),
-                }
+                    Some(node) => names.insert(path, node),
+                    None => names.remove(&path),
+                };
             }
         }
+
         self.names = names;
+
         let ids: Vec<u64> = self.inodes.keys().copied().collect();
         for id in ids {
             self.tear(id);
@@ -475,14 +491,17 @@ impl State {
     fn unsynced_renames(&self) -> Vec<(PathBuf, PathBuf)> {
         let is_move = |(from, to): &&(PathBuf, PathBuf)| {
             let moved = self.synced_names.get(from);
-            let once = self
-                .renamed
-                .iter()
-                .filter(|(a, b)| [a, b].iter().any(|p| [from, to].contains(p)))
-                .count()
-                == 1;
-            once && moved.is_some() && self.names.get(to) == moved && !self.names.contains_key(from)
+            let shares_a_name = |(other_from, other_to): &&(PathBuf, PathBuf)| {
+                [other_from, other_to].iter().any(|path| [from, to].contains(path))
+            };
+            let is_only_rename = self.renamed.iter().filter(shares_a_name).count() == 1;
+
+            is_only_rename
+                && moved.is_some()
+                && self.names.get(to) == moved
+                && !self.names.contains_key(from)
         };
+
         self.renamed.iter().filter(is_move).cloned().collect()
     }
 
@@ -493,28 +512,32 @@ impl State {
         if inode.current == inode.synced {
             return;
         }
+
         let mut content = inode.synced.clone();
         if inode.current.len() != content.len() && self.random_bool() {
             content.resize(inode.current.len(), 0);
         }
+
         for start in (0..content.len()).step_by(SECTOR) {
             let end = (start + SECTOR).min(content.len()).min(inode.current.len());
-            let dirty = start < end && content[start..end] != inode.current[start..end];
-            if dirty && !inode.failed_pages.contains(&(start / PAGE)) && self.random_bool() {
+            let is_dirty = start < end && content[start..end] != inode.current[start..end];
+            if is_dirty && !inode.failed_pages.contains(&(start / PAGE)) && self.random_bool() {
                 content[start..end].copy_from_slice(&inode.current[start..end]);
             }
         }
-        if let Some(i) = self.inodes.get_mut(&id) {
-            i.current = content;
+
+        if let Some(inode) = self.inodes.get_mut(&id) {
+            inode.current = content;
         }
     }
 }
 
 impl Disk for SimDisk {
     fn open(&self, path: &Path, options: OpenOptions) -> io::Result<Box<dyn File>> {
-        let mut s = self.state();
-        s.check_not_crashed()?;
-        let inode = match s.names.get(path).copied() {
+        let mut state = self.state();
+        state.check_not_crashed()?;
+
+        let inode = match state.names.get(path).copied() {
             Some(Node::Dir) => {
                 return Err(io::Error::other(format!("{} is a directory", path.display())));
             }
@@ -523,20 +546,22 @@ impl Disk for SimDisk {
             }
             Some(Node::File(id)) => id,
             None if options.create || options.create_new => {
-                s.parent_is_dir(path)?;
-                s.mutate()?;
-                let id = s.next_inode;
-                s.next_inode += 1;
+                state.parent_is_dir(path)?;
+                state.mutate()?;
+
+                let id = state.next_inode;
+                state.next_inode += 1;
                 let mode = if options.mode == 0 { 0o600 } else { options.mode };
-                s.inodes.insert(id, Inode { mode, ..Inode::default() });
-                s.names.insert(path.to_path_buf(), Node::File(id));
+                state.inodes.insert(id, Inode { mode, ..Inode::default() });
+                state.names.insert(path.to_path_buf(), Node::File(id));
                 id
             }
             None => return Err(not_found(path)),
         };
-        let handle = s.next_handle;
-        s.next_handle += 1;
-        let generation = s.generation;
+
+        let handle = state.next_handle;
+        state.next_handle += 1;
+        let generation = state.generation;
         Ok(Box::new(SimFile {
             disk: self.clone(),
             path: path.to_path_buf(),
@@ -548,12 +573,12 @@ impl Disk for SimDisk {
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
-        let s = self.state();
-        s.check_not_crashed()?;
-        match s.names.get(path) {
+        let state = self.state();
+        state.check_not_crashed()?;
+        match state.names.get(path) {
             Some(Node::Dir) => Ok(Metadata { is_dir: true, len: 0, mode: 0o700 }),
             Some(Node::File(id)) => {
-                let inode = s.inodes.get(id).ok_or_else(|| not_found(path))?;
+                let inode = state.inodes.get(id).ok_or_else(|| not_found(path))?;
                 Ok(Metadata { is_dir: false, len: inode.current.len() as u64, mode: inode.mode })
             }
             None => Err(not_found(path)),
@@ -561,54 +586,60 @@ impl Disk for SimDisk {
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
-        let s = self.state();
-        s.check_not_crashed()?;
-        if s.names.get(path) != Some(&Node::Dir) {
+        let state = self.state();
+        state.check_not_crashed()?;
+        if state.names.get(path) != Some(&Node::Dir) {
             return Err(not_found(path));
         }
-        let inside = s.names.keys().filter(|p| p.parent() == Some(path));
+
+        let inside = state.names.keys().filter(|p| p.parent() == Some(path));
         Ok(inside.filter_map(|p| Some(p.file_name()?.to_str()?.to_owned())).collect())
     }
 
     fn create_dir_all(&self, path: &Path, _mode: u32) -> io::Result<()> {
-        let mut s = self.state();
-        s.check_not_crashed()?;
+        let mut state = self.state();
+        state.check_not_crashed()?;
+
         let missing: Vec<PathBuf> = path
             .ancestors()
-            .take_while(|p| !s.names.contains_key(*p))
+            .take_while(|p| !state.names.contains_key(*p))
             .map(Path::to_path_buf)
             .collect();
+
         for dir in missing.into_iter().rev() {
-            s.mutate()?;
-            s.names.insert(dir.clone(), Node::Dir);
-            s.synced_names.insert(dir, Node::Dir);
+            state.mutate()?;
+            state.names.insert(dir.clone(), Node::Dir);
+            state.synced_names.insert(dir, Node::Dir);
         }
         Ok(())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut s = self.state();
-        s.check_not_crashed()?;
-        let node = s.names.get(from).copied().ok_or_else(|| not_found(from))?;
-        s.parent_is_dir(to)?;
-        s.mutate()?;
-        s.names.remove(from);
-        s.names.insert(to.to_path_buf(), node);
+        let mut state = self.state();
+        state.check_not_crashed()?;
+        let node = state.names.get(from).copied().ok_or_else(|| not_found(from))?;
+        state.parent_is_dir(to)?;
+        state.mutate()?;
+
+        state.names.remove(from);
+        state.names.insert(to.to_path_buf(), node);
         if node != Node::Dir {
-            s.renamed.push((from.to_path_buf(), to.to_path_buf()));
+            state.renamed.push((from.to_path_buf(), to.to_path_buf()));
         }
+
         let inside: Vec<PathBuf> =
-            s.names.keys().filter(|p| p.starts_with(from)).cloned().collect();
+            state.names.keys().filter(|p| p.starts_with(from)).cloned().collect();
         for path in inside {
             let moved = to.join(path.strip_prefix(from).map_err(io::Error::other)?);
-            if let Some(node) = s.names.remove(&path) {
-                s.names.insert(moved, node);
+            if let Some(node) = state.names.remove(&path) {
+                state.names.insert(moved, node);
             }
         }
+
         // Copy a renamed directory's synced entries to the new path. They stay durable under either
         // name, because on ext4 a rename changes only the directory's own entry.
         if node == Node::Dir {
-            let inside: Vec<PathBuf> = s
+            let inside: Vec<PathBuf> = state
                 .synced_names
                 .keys()
                 .filter(|p| p.starts_with(from) && *p != from)
@@ -616,8 +647,8 @@ impl Disk for SimDisk {
                 .collect();
             for path in inside {
                 let moved = to.join(path.strip_prefix(from).map_err(io::Error::other)?);
-                if let Some(node) = s.synced_names.get(&path).copied() {
-                    s.synced_names.insert(moved, node);
+                if let Some(node) = state.synced_names.get(&path).copied() {
+                    state.synced_names.insert(moved, node);
                 }
             }
         }
@@ -625,57 +656,63 @@ impl Disk for SimDisk {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        let mut s = self.state();
-        s.check_not_crashed()?;
-        match s.names.get(path) {
+        let mut state = self.state();
+        state.check_not_crashed()?;
+        match state.names.get(path) {
             Some(Node::File(_)) => {}
             _ => return Err(not_found(path)),
         }
-        s.mutate()?;
-        s.names.remove(path);
+
+        state.mutate()?;
+        state.names.remove(path);
         Ok(())
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        let mut s = self.state();
-        s.check_not_crashed()?;
-        if s.names.get(path) != Some(&Node::Dir) {
+        let mut state = self.state();
+        state.check_not_crashed()?;
+        if state.names.get(path) != Some(&Node::Dir) {
             return Err(not_found(path));
         }
-        s.mutate()?;
-        s.names.retain(|p, _| !p.starts_with(path));
+
+        state.mutate()?;
+        state.names.retain(|p, _| !p.starts_with(path));
         Ok(())
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        let mut s = self.state();
-        s.check_not_crashed()?;
-        s.mutate()?;
-        if State::count_down(&mut s.fail_sync) {
+        let mut state = self.state();
+        state.check_not_crashed()?;
+        state.mutate()?;
+        if State::count_down(&mut state.fail_sync) {
             return Err(io::Error::other("injected sync failure"));
         }
-        if s.names.get(path) != Some(&Node::Dir) {
+
+        if state.names.get(path) != Some(&Node::Dir) {
             return Err(not_found(path));
         }
-        let inside = |p: &Path| p.parent() == Some(path);
-        s.sync_renames(inside);
-        s.synced_names.retain(|p, _| !inside(p));
-        let names: Vec<_> =
-            s.names.iter().filter(|(p, _)| inside(p)).map(|(p, n)| (p.clone(), *n)).collect();
-        s.synced_names.extend(names);
+
+        let is_inside = |entry: &Path| entry.parent() == Some(path);
+        state.sync_renames(is_inside);
+        state.synced_names.retain(|entry, _| !is_inside(entry));
+
+        let entries = state.names.iter().filter(|(entry, _)| is_inside(entry));
+        let entries: Vec<_> = entries.map(|(entry, node)| (entry.clone(), *node)).collect();
+        state.synced_names.extend(entries);
+
         // On every file system that etcd runs on, syncing a directory also makes it and its
         // ancestors durable.
         for dir in path.ancestors() {
-            s.synced_names.insert(dir.to_path_buf(), Node::Dir);
+            state.synced_names.insert(dir.to_path_buf(), Node::Dir);
         }
-        drop_unreachable(&mut s.synced_names);
+        drop_unreachable(&mut state.synced_names);
         Ok(())
     }
 
     fn available(&self, _path: &Path) -> io::Result<u64> {
-        let s = self.state();
-        s.check_not_crashed()?;
-        Ok(s.limit.saturating_sub(s.used()))
+        let state = self.state();
+        state.check_not_crashed()?;
+        Ok(state.limit.saturating_sub(state.used()))
     }
 }
 
@@ -690,30 +727,33 @@ struct SimFile {
 
 impl SimFile {
     fn state(&self) -> io::Result<MutexGuard<'_, State>> {
-        let s = self.disk.state();
-        s.check_not_crashed()?;
-        match s.generation == self.generation {
-            true => Ok(s),
-            false => Err(io::Error::other("stale file handle: opened before the simulated crash")),
+        let state = self.disk.state();
+        state.check_not_crashed()?;
+        if state.generation != self.generation {
+            return Err(io::Error::other("stale file handle: opened before the simulated crash"));
         }
+        Ok(state)
     }
 
-    fn inode<'a>(&self, s: &'a mut State) -> io::Result<&'a mut Inode> {
-        s.inodes.get_mut(&self.inode).ok_or_else(|| not_found(&self.path))
+    fn inode<'a>(&self, state: &'a mut State) -> io::Result<&'a mut Inode> {
+        state.inodes.get_mut(&self.inode).ok_or_else(|| not_found(&self.path))
     }
 
     fn resize(&self, len: u64, shrink: bool) -> io::Result<()> {
-        let mut s = self.state()?;
-        s.mutate()?;
-        let (used, limit) = (s.used(), s.limit);
-        let inode = self.inode(&mut s)?;
-        let old = inode.current.len() as u64;
-        if len > old && used + (len - old) > limit {
+        let mut state = self.state()?;
+        state.mutate()?;
+
+        let used = state.used();
+        let limit = state.limit;
+        let inode = self.inode(&mut state)?;
+        let old_len = inode.current.len() as u64;
+        if len > old_len && used + (len - old_len) > limit {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        if shrink || len > old {
+
+        if shrink || len > old_len {
             inode.current.resize(len as usize, 0);
-            inode.mark_dirty(len.min(old) as usize..len.max(old) as usize);
+            inode.mark_dirty(len.min(old_len) as usize..len.max(old_len) as usize);
         }
         Ok(())
     }
@@ -721,47 +761,58 @@ impl SimFile {
 
 impl File for SimFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        let mut s = self.state()?;
+        let mut state = self.state()?;
         let covered = offset..offset + buf.len() as u64;
-        if s.bad_reads.iter().any(|(path, at)| *path == self.path && covered.contains(at)) {
+        if state.bad_reads.iter().any(|(path, at)| *path == self.path && covered.contains(at)) {
             return Err(io::Error::other(BAD_SECTOR));
         }
-        if s.unreadable.iter().any(|path| self.path.starts_with(path)) {
+        if state.unreadable.iter().any(|path| self.path.starts_with(path)) {
             return Err(io::Error::from_raw_os_error(crate::EIO));
         }
-        let content = &self.inode(&mut s)?.current;
+
+        let content = &self.inode(&mut state)?.current;
         let start = (offset as usize).min(content.len());
-        let n = buf.len().min(content.len() - start);
-        buf[..n].copy_from_slice(&content[start..start + n]);
-        s.bytes_read += n as u64;
-        Ok(n)
+        let len = buf.len().min(content.len() - start);
+        buf[..len].copy_from_slice(&content[start..start + len]);
+
+        state.bytes_read += len as u64;
+        Ok(len)
     }
 
     fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
         // Treat every third sector as absent from the page cache, so that misses are deterministic.
-        let cached = !self.state()?.cold && !(offset / SECTOR as u64).is_multiple_of(3);
-        Ok(cached && self.read_at(buf, offset)? == buf.len())
+        let is_cached = !self.state()?.cold && !(offset / SECTOR as u64).is_multiple_of(3);
+        if !is_cached {
+            return Ok(false);
+        }
+
+        let bytes_read = self.read_at(buf, offset)?;
+        Ok(bytes_read == buf.len())
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         if !self.write {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let mut s = self.state()?;
-        s.mutate()?;
-        if State::count_down(&mut s.fail_write) {
+
+        let mut state = self.state()?;
+        state.mutate()?;
+        if State::count_down(&mut state.fail_write) {
             return Err(io::Error::other("injected write failure"));
         }
-        if State::count_down(&mut s.full_write) {
+        if State::count_down(&mut state.full_write) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let (used, limit) = (s.used(), s.limit);
-        let inode = self.inode(&mut s)?;
+
+        let used = state.used();
+        let limit = state.limit;
+        let inode = self.inode(&mut state)?;
         let end = offset as usize + buf.len();
         let growth = end.saturating_sub(inode.current.len()) as u64;
         if growth > 0 && used + growth > limit {
             return Err(io::ErrorKind::StorageFull.into());
         }
+
         if end > inode.current.len() {
             inode.current.resize(end, 0);
         }
@@ -771,10 +822,11 @@ impl File for SimFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut s = self.state()?;
-        s.mutate()?;
-        let fails = State::count_down(&mut s.fail_sync);
-        let inode = self.inode(&mut s)?;
+        let mut state = self.state()?;
+        state.mutate()?;
+        let fails = State::count_down(&mut state.fail_sync);
+        let inode = self.inode(&mut state)?;
+
         if fails {
             inode.fail_to_sync();
             return Err(io::Error::other("injected sync failure"));
@@ -788,8 +840,8 @@ impl File for SimFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        let mut s = self.state()?;
-        Ok(self.inode(&mut s)?.current.len() as u64)
+        let mut state = self.state()?;
+        Ok(self.inode(&mut state)?.current.len() as u64)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -805,9 +857,9 @@ impl File for SimFile {
     }
 
     fn evict(&self) {
-        if let Ok(mut s) = self.state()
-            && s.evicts
-            && let Ok(inode) = self.inode(&mut s)
+        if let Ok(mut state) = self.state()
+            && state.evicts
+            && let Ok(inode) = self.inode(&mut state)
         {
             inode.evict();
         }
@@ -815,51 +867,54 @@ impl File for SimFile {
 
     fn try_lock(&self, kind: LockKind) -> io::Result<bool> {
         let handle = self.handle;
-        let mut s = self.state()?;
-        let inode = self.inode(&mut s)?;
-        let others = |held: &Option<u64>| held.is_some_and(|h| h != handle);
-        let free = match kind {
-            LockKind::OfdExclusive => !others(&inode.ofd),
+        let mut state = self.state()?;
+        let inode = self.inode(&mut state)?;
+
+        let is_other = |holder: &Option<u64>| holder.is_some_and(|holder| holder != handle);
+        let is_free = match kind {
+            LockKind::OfdExclusive => !is_other(&inode.ofd),
             LockKind::FlockExclusive => {
-                !others(&inode.flock_exclusive) && inode.flock_shared.iter().all(|h| *h == handle)
+                !is_other(&inode.flock_exclusive) && inode.flock_shared.iter().all(|h| *h == handle)
             }
-            LockKind::FlockShared => !others(&inode.flock_exclusive),
+            LockKind::FlockShared => !is_other(&inode.flock_exclusive),
         };
-        if free {
+
+        if is_free {
             match kind {
                 LockKind::OfdExclusive => inode.ofd = Some(handle),
                 LockKind::FlockExclusive => inode.flock_exclusive = Some(handle),
                 LockKind::FlockShared => inode.flock_shared.push(handle),
             }
         }
-        Ok(free)
+        Ok(is_free)
     }
 
     fn unlock(&self, kind: LockKind) -> io::Result<()> {
-        let mut s = self.state()?;
-        release(self.inode(&mut s)?, self.handle, Some(kind));
+        let mut state = self.state()?;
+        release(self.inode(&mut state)?, self.handle, Some(kind));
         Ok(())
     }
 }
 
 fn release(inode: &mut Inode, handle: u64, kind: Option<LockKind>) {
-    let is = |k: LockKind| kind.is_none_or(|kind| kind == k);
-    if is(LockKind::OfdExclusive) && inode.ofd == Some(handle) {
+    let releases = |lock: LockKind| kind.is_none_or(|kind| kind == lock);
+
+    if releases(LockKind::OfdExclusive) && inode.ofd == Some(handle) {
         inode.ofd = None;
     }
-    if is(LockKind::FlockExclusive) && inode.flock_exclusive == Some(handle) {
+    if releases(LockKind::FlockExclusive) && inode.flock_exclusive == Some(handle) {
         inode.flock_exclusive = None;
     }
-    if is(LockKind::FlockShared) {
+    if releases(LockKind::FlockShared) {
         inode.flock_shared.retain(|h| *h != handle);
     }
 }
 
 impl Drop for SimFile {
     fn drop(&mut self) {
-        let mut s = self.disk.state();
-        if s.generation == self.generation
-            && let Some(inode) = s.inodes.get_mut(&self.inode)
+        let mut state = self.disk.state();
+        if state.generation == self.generation
+            && let Some(inode) = state.inodes.get_mut(&self.inode)
         {
             release(inode, self.handle, None);
         }
@@ -886,9 +941,11 @@ mod tests {
         file.write_at(b"one", 0).unwrap();
         file.sync_data().unwrap();
         disk.sync_dir(Path::new("/d")).unwrap();
+
         file.write_at(b"two", 0).unwrap();
         disk.rename(path, Path::new("/d/g")).unwrap();
         sim.reboot(Crash::Lose);
+
         assert_eq!(sim.read_whole(path).unwrap(), b"one");
         assert!(sim.read_whole(Path::new("/d/g")).is_none());
         assert!(file.len().is_err(), "a reboot must invalidate open handles");
@@ -900,15 +957,19 @@ mod tests {
         let path = Path::new("/d/f");
         let file = disk.open(path, OpenOptions::create()).unwrap();
         disk.sync_dir(Path::new("/d")).unwrap();
+
         file.write_at(&[1; 3 * PAGE], 0).unwrap();
         file.sync_data().unwrap();
+
         file.write_at(&[2; 3 * PAGE], 0).unwrap();
         sim.inject(Fault::Sync { after: 0 });
         file.sync_data().unwrap_err();
+
         file.write_at(&[3], PAGE as u64).unwrap();
         file.sync_data().unwrap();
         assert_eq!(sim.read_whole(path).unwrap()[..2], [2, 2]);
         assert_eq!(sim.first_lost_write(path), Some(0));
+
         sim.reboot(Crash::Lose);
         assert_eq!(sim.first_lost_write(path), None);
         let contents = sim.read_whole(path).unwrap();
@@ -941,11 +1002,13 @@ mod tests {
                 file.sync_data().unwrap();
             }
             disk.sync_dir(dir).unwrap();
+
             disk.rename(from, to).unwrap();
             if process_exited {
                 sim.reboot(Crash::Keep);
             }
             sim.reboot(Crash::Random);
+
             outcomes.insert((sim.read_whole(from), sim.read_whole(to).unwrap()));
         }
         outcomes.into_iter().collect()
@@ -955,9 +1018,11 @@ mod tests {
     fn scheduled_crash_fails_all_operations_until_reboot() {
         let (sim, disk) = disk();
         let file = disk.open(Path::new("/d/f"), OpenOptions::create()).unwrap();
+
         sim.crash_after(1);
         file.write_at(b"a", 0).unwrap();
         assert!(file.write_at(b"b", 1).is_err() && file.len().is_err() && sim.crashed());
+
         sim.reboot(Crash::Keep);
         assert_eq!(sim.read_whole(Path::new("/d/f")).unwrap(), b"a");
     }
@@ -970,12 +1035,14 @@ mod tests {
             disk.create_dir_all(&dir, 0o700).unwrap();
             let a = disk.open(&dir.join("f"), OpenOptions::create()).unwrap();
             let b = disk.open(&dir.join("f"), OpenOptions::write()).unwrap();
+
             assert!(a.try_lock(LockKind::FlockExclusive).unwrap());
             assert!(!b.try_lock(LockKind::FlockShared).unwrap());
             assert!(
                 b.try_lock(LockKind::OfdExclusive).unwrap()
                     && !a.try_lock(LockKind::OfdExclusive).unwrap()
             );
+
             drop(a);
             assert!(b.try_lock(LockKind::FlockExclusive).unwrap());
             disk.remove_dir_all(&dir).unwrap();
@@ -999,11 +1066,13 @@ mod tests {
             let mut buf = [9; 8];
             assert_eq!(file.read_at(&mut buf, 9_998).unwrap(), 4);
             assert_eq!(buf, [0, b'a', b'b', b'c', 9, 9, 9, 9]);
+
             disk.rename(&dir.join("x"), &dir.join("z")).unwrap();
             assert_eq!(disk.read_dir(&dir.join("z")).unwrap(), ["f", "y"]);
             assert!(
                 !disk.exists(&dir.join("x/f")).unwrap() && disk.exists(&dir.join("z/f")).unwrap()
             );
+
             disk.sync_dir(&dir).unwrap();
             disk.remove_dir_all(&dir).unwrap();
         }
@@ -1014,6 +1083,7 @@ mod tests {
         let (sim, disk) = disk();
         let file = disk.open(Path::new("/d/f"), OpenOptions::create()).unwrap();
         file.allocate(1024).unwrap();
+
         sim.inject(Fault::Full(0));
         file.write_at(b"inside", 0).unwrap();
         assert_eq!(file.write_at(b"x", 1024).unwrap_err().kind(), io::ErrorKind::StorageFull);
