@@ -31,8 +31,11 @@ pub fn is_enabled() -> bool {
         Ok("always") => true,
         Ok("never") => false,
         _ => {
-            let merged = file_id(io::stdout().as_fd()) == file_id(io::stderr().as_fd());
-            !merged || io::stderr().is_terminal() && !MACHINE_READABLE.load(Ordering::Relaxed)
+            let is_merged = file_id(io::stdout().as_fd()) == file_id(io::stderr().as_fd());
+            if !is_merged {
+                return true;
+            }
+            io::stderr().is_terminal() && !MACHINE_READABLE.load(Ordering::Relaxed)
         }
     }
 }
@@ -47,6 +50,7 @@ pub fn hint(text: impl std::fmt::Display) {
 
 /// Returns the device and inode that a descriptor refers to.
 fn file_id(fd: BorrowedFd<'_>) -> Option<(u64, u64)> {
-    let metadata = File::from(fd.try_clone_to_owned().ok()?).metadata().ok()?;
+    let file = File::from(fd.try_clone_to_owned().ok()?);
+    let metadata = file.metadata().ok()?;
     Some((metadata.dev(), metadata.ino()))
 }

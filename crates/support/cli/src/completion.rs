@@ -35,46 +35,49 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 /// Runs `__complete WORD…`, which prints the candidates for the last word. Returns the exit code.
 pub fn complete(program: &'static Program, words: Vec<OsString>, with_descriptions: bool) -> u8 {
     let (candidates, directive) = candidates(program, words);
-    let line = |(word, description): (String, String)| match with_descriptions
-        && !description.is_empty()
-    {
-        true => format!("{word}\t{description}\n"),
-        false => format!("{word}\n"),
+
+    let line = |(word, description): (String, String)| {
+        if with_descriptions && !description.is_empty() {
+            format!("{word}\t{description}\n")
+        } else {
+            format!("{word}\n")
+        }
     };
+
     let lines: String = candidates.into_iter().map(line).collect();
     finish(print(format!("{lines}:{directive}\n")))
 }
 
 fn candidates(program: &'static Program, mut words: Vec<OsString>) -> (Vec<(String, String)>, u8) {
-    let last = words.pop().unwrap_or_default().to_string_lossy().into_owned();
+    let last = words.pop().unwrap_or_default();
+    let last = last.to_string_lossy().into_owned();
     let previous = words.last().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
     let (path, positional) = completion_context(program, words);
     let Some(command) = path.last() else { return (Vec::new(), FILES) };
+
     if let Some(values) = values(&path, &previous, &last) {
         // Like cobra, return every candidate for the flag's value and let the shell filter them by
         // what the user has typed.
         return (values.iter().map(|value| ((*value).to_owned(), String::new())).collect(), FILES);
     }
+
     if last.starts_with('-') {
         return (names(&path, &last), NO_FILES);
     }
-    let named = |c: &&Command| !c.hidden && c.name().starts_with(&last);
-    let mut found: Vec<(String, String)> = match positional {
-        0 => command
-            .commands
-            .iter()
-            .filter(named)
-            .map(|c| (c.name().to_owned(), c.short.to_owned()))
-            .collect(),
-        _ => Vec::new(),
-    };
-    found.sort();
+
+    // Subcommands and fixed arguments can only be the first positional argument.
+    let mut found: Vec<(String, String)> = Vec::new();
     if positional == 0 {
+        let commands = command.commands.iter().filter(|c| !c.hidden && c.name().starts_with(&last));
+        found.extend(commands.map(|c| (c.name().to_owned(), c.short.to_owned())));
+        found.sort();
+
         let words = command.valid_args.iter().filter(|word| word.starts_with(&last));
         found.extend(words.map(|word| ((*word).to_owned(), String::new())));
     }
-    let directive =
-        if command.commands.is_empty() && command.valid_args.is_empty() { FILES } else { NO_FILES };
+
+    let takes_files = command.commands.is_empty() && command.valid_args.is_empty();
+    let directive = if takes_files { FILES } else { NO_FILES };
     (found, directive)
 }
 
@@ -91,11 +94,14 @@ fn values(
         // In a group of short flags such as `-iw`, only the last can take a value.
         None => flags.iter().find(|flag| flag.short == word.chars().last()),
     };
+
     if last.starts_with('-') {
         let (word, _) = last.split_once('=')?;
         return Some(named(word).map_or(&[], |flag| flag.values));
     }
-    if !previous.starts_with('-') || previous.contains('=') || ["-", "--"].contains(&previous) {
+
+    let is_previous_a_flag = previous.starts_with('-') && !["-", "--"].contains(&previous);
+    if !is_previous_a_flag || previous.contains('=') {
         return None;
     }
     match named(previous) {
@@ -107,14 +113,13 @@ fn values(
 
 fn names(path: &[&'static Command], last: &str) -> Vec<(String, String)> {
     let Some((command, parents)) = path.split_last() else { return Vec::new() };
-    let all = command
-        .flags
-        .iter()
-        .chain(command.persistent)
-        .chain(parents.iter().flat_map(|c| c.persistent));
+
+    let inherited = parents.iter().flat_map(|parent| parent.persistent);
+    let all = command.flags.iter().chain(command.persistent).chain(inherited);
     let visible = all
         .filter(|flag| !flag.hidden)
         .map(|flag| (format!("--{}", flag.name), flag.help.to_owned()));
+
     let mut found: Vec<_> = visible.filter(|(name, _)| name.starts_with(last)).collect();
     found.sort();
     found

@@ -196,8 +196,11 @@ impl Parsed {
             (Some(Value::List(list)), Value::List(more)) if self.changed.contains(&flag.name) => {
                 list.extend(more)
             }
-            (_, value) => drop(self.values.insert(flag.name, value)),
+            (_, value) => {
+                self.values.insert(flag.name, value);
+            }
         }
+
         if !self.changed.contains(&flag.name) {
             self.changed.push(flag.name);
         }
@@ -221,8 +224,10 @@ pub fn for_command(path: &[&'static Command]) -> Vec<&'static Flag> {
 pub fn parse(flags: &[&'static Flag], args: &[OsString]) -> Result<Parsed, String> {
     let mut parsed = Parsed::default();
     for flag in flags.iter().rev() {
-        parsed.values.insert(flag.name, Value::parse(flag.kind, flag.default)?);
+        let default = Value::parse(flag.kind, flag.default)?;
+        parsed.values.insert(flag.name, default);
     }
+
     let mut args = args.iter();
     while let Some(arg) = args.next() {
         let text = arg.to_string_lossy();
@@ -231,6 +236,7 @@ pub fn parse(flags: &[&'static Flag], args: &[OsString]) -> Result<Parsed, Strin
             parsed.args.extend(args.map(|arg| arg.as_bytes().to_vec()));
             return Ok(parsed);
         }
+
         if let Some(long) = text.strip_prefix("--") {
             long_flag(&mut parsed, flags, &text, long, &mut args)?;
         } else if text.len() > 1 && text.starts_with('-') {
@@ -252,6 +258,7 @@ fn long_flag<'a>(
     if long.starts_with(['-', '=']) {
         return Err(format!("bad flag syntax: {arg}"));
     }
+
     let (name, value) = match long.split_once('=') {
         Some((name, value)) => (name, Some(value.to_owned())),
         None => (long, None),
@@ -260,6 +267,7 @@ fn long_flag<'a>(
         .iter()
         .find(|flag| flag.name == name)
         .ok_or_else(|| format!("unknown flag: --{name}"))?;
+
     let value = match (value, flag.kind) {
         (Some(value), _) => value,
         (None, Kind::Bool) => "true".into(),
@@ -278,10 +286,12 @@ fn short_flags<'a>(
     while let Some(letter) = rest.chars().next() {
         let cluster = format!("-{rest}");
         rest = &rest[letter.len_utf8()..];
+
         let flag = flags
             .iter()
             .find(|flag| flag.short == Some(letter))
             .ok_or_else(|| format!("unknown shorthand flag: '{letter}' in {cluster}"))?;
+
         if let Some(value) = rest.strip_prefix('=') {
             return set(parsed, flag, value);
         }
@@ -289,6 +299,8 @@ fn short_flags<'a>(
             set(parsed, flag, "true")?;
             continue;
         }
+
+        // The value is the rest of the cluster, as in `-wjson`, or else the next argument.
         let value = match rest {
             "" => next_arg(args)
                 .ok_or_else(|| format!("flag needs an argument: '{letter}' in {cluster}"))?,
@@ -311,6 +323,7 @@ fn set(parsed: &mut Parsed, flag: &Flag, text: &str) -> Result<(), String> {
         };
         format!("invalid argument {} for \"{name}\" flag: {reason}", gocompat::quote(text))
     })?;
+
     parsed.set(flag, value);
     Ok(())
 }
@@ -336,6 +349,7 @@ fn positional_indexes(args: &[OsString], path: &[&'static Command]) -> Vec<usize
         if arg.contains('=') {
             return false;
         }
+
         match arg.strip_prefix("--") {
             Some(name) => !flags.iter().any(|f| f.name == name && f.kind == Kind::Bool),
             None if arg.len() == 2 && arg.starts_with('-') => {
@@ -344,6 +358,7 @@ fn positional_indexes(args: &[OsString], path: &[&'static Command]) -> Vec<usize
             None => false,
         }
     };
+
     let mut positional = Vec::new();
     let mut index = 0;
     while index < args.len() {
@@ -351,6 +366,7 @@ fn positional_indexes(args: &[OsString], path: &[&'static Command]) -> Vec<usize
         if arg == "--" {
             break;
         }
+
         if takes_value(arg) {
             index += 1;
         } else if !arg.is_empty() && !arg.as_bytes().starts_with(b"-") {

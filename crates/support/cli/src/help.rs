@@ -10,21 +10,25 @@ pub fn help(program: &Program, path: &[&'static Command]) -> String {
     let Some(command) = path.last() else { return String::new() };
     let about = if command.long.is_empty() { command.short } else { command.long };
     let about = about.trim_end();
+
     let head = if about.is_empty() { String::new() } else { format!("{about}\n\n") };
     let footer = if program.help_footer.is_empty() {
         String::new()
     } else {
         format!("{}\n", program.help_footer)
     };
+
     format!("{head}{}{footer}", usage(program, path))
 }
 
 /// Returns the usage block, which is part of the help and also follows a usage error.
 pub fn usage(program: &Program, path: &[&'static Command]) -> String {
     let Some(command) = path.last() else { return String::new() };
+
     let mut text = String::from("Usage:");
     let parents = command_path(&path[..path.len() - 1]);
     let prefix = if path.len() > 1 { format!("{parents} ") } else { String::new() };
+
     if command.run.is_some() {
         // Omit `[flags]` for a command with a fixed set of valid arguments.
         let flags = if command.valid_args.is_empty() { " [flags]" } else { "" };
@@ -33,11 +37,13 @@ pub fn usage(program: &Program, path: &[&'static Command]) -> String {
     if !command.commands.is_empty() {
         text += &format!("\n  {prefix}{} [command]", command.name());
     }
+
     if !command.example.is_empty() {
         text += &format!("\n\nExamples:\n{}", command.example);
     }
     text += &lists(program, command, path.len() == 1);
     text += &flag_blocks(path);
+
     if !command.commands.is_empty() {
         let words = command_path(path);
         text +=
@@ -52,11 +58,13 @@ fn lists(program: &Program, command: &Command, is_root: bool) -> String {
     if commands.is_empty() {
         return String::new();
     }
+
     let width = commands.iter().map(|c| c.name().len()).max().unwrap_or_default().max(NAME_WIDTH);
     let rows = |group: Option<&str>| -> String {
         let of_group = commands.iter().filter(|c| group.is_none_or(|group| c.group == group));
         of_group.map(|c| format!("\n  {:width$} {}", c.name(), c.short)).collect()
     };
+
     if is_root && !program.groups.is_empty() {
         return program
             .groups
@@ -69,21 +77,18 @@ fn lists(program: &Program, command: &Command, is_root: bool) -> String {
 
 fn flag_blocks(path: &[&'static Command]) -> String {
     let Some((command, parents)) = path.split_last() else { return String::new() };
+
     let about = format!("help for {}", command.name());
-    let own = command
-        .flags
-        .iter()
-        .chain(command.persistent)
-        .filter(|flag| !flag.hidden)
-        .map(FlagHelp::from);
-    let own: Vec<FlagHelp> =
-        own.chain((!help_is_hidden(path)).then(|| FlagHelp::help(&about))).collect();
-    let inherited: Vec<FlagHelp> = parents
-        .iter()
-        .flat_map(|c| c.persistent)
-        .filter(|flag| !flag.hidden)
-        .map(FlagHelp::from)
-        .collect();
+    let own = command.flags.iter().chain(command.persistent);
+    let mut own: Vec<FlagHelp> = own.filter(|flag| !flag.hidden).map(FlagHelp::from).collect();
+    if !help_is_hidden(path) {
+        own.push(FlagHelp::help(&about));
+    }
+
+    let inherited = parents.iter().flat_map(|parent| parent.persistent);
+    let inherited: Vec<FlagHelp> =
+        inherited.filter(|flag| !flag.hidden).map(FlagHelp::from).collect();
+
     let mut text = String::new();
     if !own.is_empty() {
         text += &format!("\n\nFlags:\n{}", usages(own).trim_end());
@@ -141,6 +146,7 @@ fn usages(mut flags: Vec<FlagHelp>) -> String {
     flags.sort_by_key(|flag| flag.name);
     let heads: Vec<String> = flags.iter().map(head).collect();
     let width = heads.iter().map(String::len).max().unwrap_or_default();
+
     let rows = flags.iter().zip(&heads);
     rows.map(|(flag, head)| format!("{head:width$}   {}{}\n", flag.help, default_text(flag)))
         .collect()
@@ -151,6 +157,7 @@ fn head(flag: &FlagHelp) -> String {
         Some(short) => format!("  -{short}, --{}", flag.name),
         None => format!("      --{}", flag.name),
     };
+
     match flag.kind {
         Kind::Bool => name,
         Kind::Text => name + " string",

@@ -189,11 +189,8 @@ impl Call {
     /// Returns a positional argument, lossily converted to UTF-8, or an empty string if it is
     /// missing.
     pub fn arg(&self, index: usize) -> String {
-        self.parsed
-            .args
-            .get(index)
-            .map(|arg| String::from_utf8_lossy(arg).into_owned())
-            .unwrap_or_default()
+        let Some(arg) = self.parsed.args.get(index) else { return String::new() };
+        String::from_utf8_lossy(arg).into_owned()
     }
 }
 
@@ -209,6 +206,7 @@ pub fn run_with(program: &'static Program, mut args: Vec<OsString>, before_error
         args.remove(0);
         return completion::complete(program, args, with_descriptions);
     }
+
     let (path, rest) = find(program, args);
     let command = path.last().copied().unwrap_or(&program.root);
     if path.len() == 1
@@ -217,11 +215,13 @@ pub fn run_with(program: &'static Program, mut args: Vec<OsString>, before_error
     {
         return unknown_command(program, arg, &rest);
     }
+
     let flags = flags::for_command(&path);
     let parsed = match parse(&flags, &rest) {
         Ok(parsed) => parsed,
         Err(text) => return usage_error(program, &path, &text),
     };
+
     if parsed.is_true("help") {
         return print_help(program, &path);
     }
@@ -231,8 +231,13 @@ pub fn run_with(program: &'static Program, mut args: Vec<OsString>, before_error
     if let Err(text) = check(&path, &parsed) {
         return usage_error(program, &path, &text);
     }
+
     let mut call = Call { program, path, parsed };
-    finish(action(&mut call).inspect_err(|_| before_error()))
+    let result = action(&mut call);
+    if result.is_err() {
+        before_error();
+    }
+    finish(result)
 }
 
 /// Recognizes the hidden commands that cobra's shell completion scripts call. Returns whether the
@@ -271,13 +276,15 @@ pub fn finish(result: Result<(), Exit>) -> u8 {
 
 fn check(path: &[&'static Command], parsed: &Parsed) -> Result<(), String> {
     let Some(command) = path.last() else { return Ok(()) };
+
     let count = parsed.args.len();
-    if let Some(expected) =
-        command.exact_args.or_else(|| (!command.valid_args.is_empty()).then_some(1))
+    let implied_count = if command.valid_args.is_empty() { None } else { Some(1) };
+    if let Some(expected) = command.exact_args.or(implied_count)
         && count != expected
     {
         return Err(format!("accepts {expected} arg(s), received {count}"));
     }
+
     match command.range_args {
         (min, None) if count < min => {
             return Err(format!("requires at least {min} arg(s), only received {count}"));
@@ -287,7 +294,10 @@ fn check(path: &[&'static Command], parsed: &Parsed) -> Result<(), String> {
         }
         _ => {}
     }
-    if let (Some(arg), false) = (parsed.args.first(), command.valid_args.is_empty()) {
+
+    if !command.valid_args.is_empty()
+        && let Some(arg) = parsed.args.first()
+    {
         let arg = String::from_utf8_lossy(arg);
         if !command.valid_args.contains(&arg.as_ref()) {
             return Err(format!(
@@ -297,6 +307,7 @@ fn check(path: &[&'static Command], parsed: &Parsed) -> Result<(), String> {
             ));
         }
     }
+
     let missing: Vec<String> = flags::for_command(path)
         .iter()
         .filter(|flag| flag.required && !parsed.is_set(flag.name))
@@ -326,6 +337,7 @@ fn find(
         let Some(next) = positional.first().and_then(|arg| child(command, arg)) else {
             return (path, args);
         };
+
         if let Some(index) = flags::first_positional(&args, &path) {
             args.remove(index);
         }
@@ -339,17 +351,21 @@ fn child(command: &'static Command, arg: &str) -> Option<&'static Command> {
     if let Some(exact) = command.commands.iter().find(|c| c.name() == arg) {
         return Some(exact);
     }
+
     let mut matches = command
         .commands
         .iter()
         .filter(|c| !c.hidden && !c.is_extension && c.name().starts_with(arg));
-    matches.next().filter(|_| matches.next().is_none() && !arg.is_empty())
+    let first = matches.next()?;
+    let is_unique = matches.next().is_none();
+    (is_unique && !arg.is_empty()).then_some(first)
 }
 
 /// Prints a hint with the replacement if one of `args` is a removed command or flag.
 fn hint_removed(program: &Program, path: &[&Command], args: &[&str]) {
     let command = command_path(path.get(1..).unwrap_or_default());
     let row = |old: &str| program.removed.iter().find(|(row, _)| *row == old);
+
     for old in args {
         if let Some((_, new)) = row(&format!("{command} {old}")).or_else(|| row(old)) {
             return advice::hint(format!("{old} was removed; replacement: {new}"));
@@ -370,27 +386,29 @@ fn unknown_command(program: &'static Program, arg: &str, args: &[OsString]) -> u
     if arg.is_empty() {
         return print_help(program, &[&program.root]);
     }
+
+    let is_similar = |name: &&str| {
+        distance(arg, name) <= SUGGESTED_DISTANCE || name.starts_with(&arg.to_lowercase())
+    };
+    let commands = program.root.commands.iter().filter(|c| !c.hidden && !c.is_extension);
+    let suggestions: Vec<&str> = commands.map(Command::name).filter(is_similar).collect();
+
     let mut text = format!("unknown command {} for \"{root}\"", gocompat::quote(arg));
-    let suggestions: Vec<&str> = program
-        .root
-        .commands
-        .iter()
-        .filter(|c| !c.hidden && !c.is_extension)
-        .map(Command::name)
-        .filter(|name| {
-            distance(arg, name) <= SUGGESTED_DISTANCE || name.starts_with(&arg.to_lowercase())
-        })
-        .collect();
     if !suggestions.is_empty() {
         text += "\n\nDid you mean this?\n";
-        suggestions.iter().for_each(|name| text += &format!("\t{name}\n"));
+        for name in &suggestions {
+            text += &format!("\t{name}\n");
+        }
     }
+
     eprint_line(format!("Error: {text}\nRun '{root} --help' for usage."));
     program.repeats_errors.print(&text);
+
     // Look for removed flags as well as removed commands. A removed flag may have consumed the real
     // command name as its value, which causes this "unknown command" error.
     let flags = args.iter().filter_map(|arg| arg.to_str()).filter(|arg| arg.starts_with('-'));
-    hint_removed(program, &[], &[arg].into_iter().chain(flags).collect::<Vec<_>>());
+    let suspects: Vec<&str> = [arg].into_iter().chain(flags).collect();
+    hint_removed(program, &[], &suspects);
     1
 }
 
@@ -399,24 +417,28 @@ const SUGGESTED_DISTANCE: usize = 2;
 
 /// Returns the case-insensitive Levenshtein distance.
 fn distance(a: &str, b: &str) -> usize {
-    let (a, b) = (a.to_lowercase(), b.to_lowercase());
-    let b: Vec<char> = b.chars().collect();
+    let a = a.to_lowercase();
+    let b: Vec<char> = b.to_lowercase().chars().collect();
+
+    // `row[j]` is the distance from the part of `a` seen so far to the first `j` characters of `b`.
     let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.chars().enumerate() {
+    for (i, a_char) in a.chars().enumerate() {
         let mut diagonal = row[0];
         row[0] = i + 1;
-        for (j, y) in b.iter().enumerate() {
-            let substituted = diagonal + usize::from(x != *y);
+        for (j, b_char) in b.iter().enumerate() {
+            let substituted = diagonal + usize::from(a_char != *b_char);
             diagonal = row[j + 1];
             row[j + 1] = substituted.min(diagonal + 1).min(row[j] + 1);
         }
     }
+
     row.last().copied().unwrap_or_default()
 }
 
 fn usage_error(program: &Program, path: &[&'static Command], text: &str) -> u8 {
     eprint_line(format!("Error: {text}\n{}", usage(program, path)));
     program.repeats_errors.print(text);
+
     if let Some(flag) = unknown_flag(text) {
         hint_removed(program, path, &[&flag]);
     }
@@ -436,6 +458,7 @@ pub fn help_command(call: &mut Call) -> Result<(), Exit> {
     let args: Vec<OsString> = (0..call.args().len()).map(|i| OsString::from(call.arg(i))).collect();
     let quoted: Vec<String> =
         (0..call.args().len()).map(|i| format!("`{}`", call.arg(i))).collect();
+
     let (path, rest) = find(call.program, args);
     if path.len() == 1 && !rest.is_empty() {
         eprint_line(format!(
@@ -445,6 +468,7 @@ pub fn help_command(call: &mut Call) -> Result<(), Exit> {
         ));
         return Ok(());
     }
+
     print(help::help(call.program, &path))
 }
 
@@ -463,6 +487,7 @@ mod tests {
             ],
             ..Command::EMPTY
         };
+
         for (arg, expected) in [
             ("s", Some("save")),
             ("st", None),

@@ -20,7 +20,8 @@ const SIGNAL_EXIT_BASE: i32 = 128;
 /// Fails if stdout cannot be written. See [`Out::line`].
 pub fn print(text: impl AsRef<[u8]>) -> Result<(), Exit> {
     let mut out = io::stdout().lock();
-    out.write_all(text.as_ref()).and_then(|()| out.flush()).map_err(|e| failed(&e))
+    out.write_all(text.as_ref()).map_err(|e| failed(&e))?;
+    out.flush().map_err(|e| failed(&e))
 }
 
 /// Prints a line to stdout and flushes.
@@ -95,7 +96,7 @@ fn exit_with_sigpipe() -> ! {
     // raising SIGPIPE and exits with the equivalent status, 141.
     if std::process::id() != 1 {
         // This does not return, because SIGPIPE's default action terminates the process.
-        drop(emulate_default_handler(SIGPIPE));
+        let _ = emulate_default_handler(SIGPIPE);
     }
     std::process::exit(SIGNAL_EXIT_BASE + SIGPIPE)
 }

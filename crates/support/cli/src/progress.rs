@@ -13,14 +13,16 @@ pub struct Progress(ProgressBar);
 
 impl Progress {
     fn new(message: String, template: &str, total: u64) -> Progress {
-        let target = match crate::advice::is_enabled() {
-            true => ProgressDrawTarget::stderr(),
-            false => ProgressDrawTarget::hidden(),
+        let target = if crate::advice::is_enabled() {
+            ProgressDrawTarget::stderr()
+        } else {
+            ProgressDrawTarget::hidden()
         };
         let bar = ProgressBar::with_draw_target(Some(total), target)
             .with_style(ProgressStyle::with_template(template).expect("the templates are valid"))
             .with_message(message)
             .with_finish(ProgressFinish::AndClear);
+
         if !bar.is_hidden() {
             bar.tick();
             bar.enable_steady_tick(REDRAW_INTERVAL);

@@ -23,18 +23,22 @@ pub fn password(label: &str) -> Result<String, Exit> {
     let failed = |e: io::Error| {
         Exit::error(format!("failed during password entry: {}", gocompat::format_os_error(&e)))
     };
+
     // Disable echo before printing the prompt, because input may follow it immediately.
     let hidden = Modes::set(&HIDDEN).map_err(failed)?;
     let ends: &[u8] = if hidden.is_some() { &[b'\n', CTRL_C] } else { b"\n" };
+
     print(label)?;
     let line = read_line(io::stdin().lock(), ends);
     drop(hidden);
     print("\n")?;
+
     let line = line.map_err(failed)?;
-    match ends.contains(&CTRL_C) && line.ends_with(char::from(CTRL_C)) {
-        true => Err(Exit::code(INTERRUPTED)),
-        false => Ok(line.trim().to_owned()),
+    let is_interrupted = ends.contains(&CTRL_C) && line.ends_with(char::from(CTRL_C));
+    if is_interrupted {
+        return Err(Exit::code(INTERRUPTED));
     }
+    Ok(line.trim().to_owned())
 }
 
 /// Prompts twice for a user's new password.
@@ -47,10 +51,12 @@ pub fn new_password(user: &str) -> Result<String, Exit> {
     if typed.is_empty() {
         return Err(Exit::arguments("empty password"));
     }
-    match password(&format!("Type password of {user} again for confirmation: "))? == typed {
-        true => Ok(typed),
-        false => Err(Exit::arguments("given passwords are different")),
+
+    let confirmation = password(&format!("Type password of {user} again for confirmation: "))?;
+    if confirmation != typed {
+        return Err(Exit::arguments("given passwords are different"));
     }
+    Ok(typed)
 }
 
 /// Reads the first word of the next line of standard input without a prompt, for use in scripts.

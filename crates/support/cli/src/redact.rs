@@ -28,8 +28,9 @@ pub fn redact_flag_value(flag: &str, value: &str) -> String {
 /// `--flag=value` and as the value of the preceding flag, because this function does not know which
 /// flags take a value.
 fn redact_args(args: impl Iterator<Item = String>) -> Vec<String> {
+    let mut redacted_args = Vec::new();
     let mut previous_flag = String::new();
-    let redact = |arg: String| {
+    for arg in args {
         let flag = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).unwrap_or_default();
         let (redacted, bare_flag) = match flag.split_once('=') {
             Some((name, value)) => {
@@ -38,9 +39,11 @@ fn redact_args(args: impl Iterator<Item = String>) -> Vec<String> {
             }
             None => (arg.clone(), flag),
         };
-        redact_flag_value(&std::mem::replace(&mut previous_flag, bare_flag.to_owned()), &redacted)
-    };
-    args.map(redact).collect()
+
+        redacted_args.push(redact_flag_value(&previous_flag, &redacted));
+        previous_flag = bare_flag.to_owned();
+    }
+    redacted_args
 }
 
 #[cfg(test)]

@@ -13,15 +13,18 @@ pub fn draw(headers: &[&str], rows: &[Vec<String>]) -> String {
             cells.chain([headers[column].chars().count()]).max().unwrap_or_default()
         })
         .collect();
+
     let rule = |left: &str, middle: &str, right: &str| {
         let lines: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
         format!("{left}{}{right}\n", lines.join(middle))
     };
     let line = |cells: Vec<String>| format!("│{}│\n", cells.join("│"));
+
     let mut text = rule("┌", "┬", "┐");
-    text += &line(
-        headers.iter().zip(&widths).map(|(header, width)| format!(" {header:^width$} ")).collect(),
-    );
+    let header_cells =
+        headers.iter().zip(&widths).map(|(header, width)| format!(" {header:^width$} "));
+    text += &line(header_cells.collect());
+
     if !rows.is_empty() {
         text += &rule("├", "┼", "┤");
     }
@@ -32,6 +35,7 @@ pub fn draw(headers: &[&str], rows: &[Vec<String>]) -> String {
             .map(|(column, width)| format!(" {:>width$} ", cell(row, column)));
         text += &line(cells.collect());
     }
+
     text + &rule("└", "┴", "┘")
 }
 

@@ -18,7 +18,9 @@ impl Modes {
         if !io::stdin().is_terminal() {
             return Ok(None);
         }
-        let before = Modes { before: stty(&["-g"])?.trim().to_owned() };
+
+        let saved = stty(&["-g"])?;
+        let before = Modes { before: saved.trim().to_owned() };
         stty(modes)?;
         Ok(Some(before))
     }
@@ -28,15 +30,16 @@ impl Drop for Modes {
     fn drop(&mut self) {
         // Ignore a failure to restore the terminal modes. It is unlikely, because `stty` worked
         // when they were changed.
-        drop(stty(&[&self.before]));
+        let _ = stty(&[&self.before]);
     }
 }
 
 fn stty(arguments: &[&str]) -> io::Result<String> {
     let output = Command::new("stty").args(arguments).stdin(Stdio::inherit()).output()?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    match output.status.success() {
-        true => Ok(text(&output.stdout)),
-        false => Err(io::Error::other(text(&output.stderr).trim().to_owned())),
+
+    if !output.status.success() {
+        return Err(io::Error::other(text(&output.stderr).trim().to_owned()));
     }
+    Ok(text(&output.stdout))
 }
