@@ -41,6 +41,7 @@ pub fn report_bad_type(name: &str, value: &Value, expected: Kind) {
         Kind::Unit => "struct{}",
         Kind::Text => "string",
     };
+
     print_line(format_args!(
         "failpoint: {name:?} got value {value} of type {found:?} but expected type {expected:?}"
     ));
@@ -64,6 +65,7 @@ fn sleep(point: &Point, value: &Value) {
             None
         }
     };
+
     if let Some(time) = time {
         std::thread::sleep(time);
     }
@@ -77,6 +79,7 @@ fn panic(registry: &Registry, point: &Point, value: &Value) -> ! {
         Value::Unit => format!("{}/{}", point.package, point.name),
         value => value.to_string(),
     };
+
     let _closed = writeln!(std::io::stderr(), "panic: failpoint panic: {line}");
     std::process::exit(PANIC_CODE)
 }
@@ -84,13 +87,15 @@ fn panic(registry: &Registry, point: &Point, value: &Value) -> ! {
 /// Starts gdb on this process.
 fn debug() {
     let gdb = std::env::current_exe().and_then(|program| {
-        std::process::Command::new("gdb").arg(program).arg(std::process::id().to_string()).spawn()
+        let pid = std::process::id().to_string();
+        std::process::Command::new("gdb").arg(program).arg(pid).spawn()
     });
+
     match gdb {
         Ok(mut gdb) => {
             std::thread::sleep(DEBUGGER_PAUSE);
             // Reap gdb when it exits, so that it does not remain a zombie.
-            drop(std::thread::Builder::new().name("gdb".into()).spawn(move || gdb.wait()));
+            let _ = std::thread::Builder::new().name("gdb".into()).spawn(move || gdb.wait());
         }
         Err(e) => print_line(format_args!("failpoint: cannot start gdb: {e}")),
     }

@@ -32,7 +32,9 @@ pub fn serve(listener: &TcpListener, registry: &Registry) {
     for connection in listener.incoming() {
         match connection {
             // An error affects only this connection, so ignore it.
-            Ok(stream) => drop(serve_connection(&stream, registry)),
+            Ok(stream) => {
+                let _ = serve_connection(&stream, registry);
+            }
             Err(_) => std::thread::sleep(ACCEPT_PAUSE),
         }
     }
@@ -42,6 +44,7 @@ fn serve_connection(stream: &TcpStream, registry: &Registry) -> io::Result<()> {
     stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
     let mut reader =
         Reader { stream, deadline: Instant::now() + REQUEST_TIMEOUT, bytes: Vec::new() };
+
     let request = match read_request(&mut reader) {
         Ok(request) => request,
         Err(RequestError::Io(e)) => return Err(e),
@@ -50,8 +53,10 @@ fn serve_connection(stream: &TcpStream, registry: &Registry) -> io::Result<()> {
             return reader.drain();
         }
     };
+
     let _until_sent = registry.block_panics();
-    send(stream, &handle(registry, &request))
+    let response = handle(registry, &request);
+    send(stream, &response)
 }
 
 fn send(mut stream: &TcpStream, response: &Response) -> io::Result<()> {
@@ -94,6 +99,7 @@ impl Response {
             431 => "Request Header Fields Too Large",
             _ => "Internal Server Error",
         };
+
         let kind = "Content-Type: text/plain; charset=utf-8\r\n";
         let headers = match code {
             204 => String::new(),
@@ -109,6 +115,7 @@ impl Response {
                 body.len()
             ),
         };
+
         format!("HTTP/1.1 {code} {reason}\r\n{headers}Connection: close\r\n\r\n{body}")
     }
 }
@@ -117,6 +124,7 @@ fn handle(registry: &Registry, request: &Request) -> Response {
     let Some(key) = request.target.strip_prefix('/') else {
         return Response::error(400, "malformed request URI");
     };
+
     match request.method.as_str() {
         "PUT" => put(registry, key, &request.body),
         "GET" => get(registry, key),
@@ -129,24 +137,28 @@ fn handle(registry: &Registry, request: &Request) -> Response {
 }
 
 fn put(registry: &Registry, key: &str, body: &str) -> Response {
-    let settings = match key.eq_ignore_ascii_case("failpoints") {
-        true => split_settings(body),
-        false => Ok([(key, body)].into()),
+    let settings = if key.eq_ignore_ascii_case("failpoints") {
+        match split_settings(body) {
+            Ok(settings) => settings,
+            Err(e) => return Response::error(400, format_args!("fail to parse failpoint: {e}")),
+        }
+    } else {
+        [(key, body)].into()
     };
-    let settings = match settings {
-        Ok(settings) => settings,
-        Err(e) => return Response::error(400, format_args!("fail to parse failpoint: {e}")),
-    };
-    match settings.into_iter().try_for_each(|(name, term)| registry.enable(name, term)) {
-        Ok(()) => Response { code: 204, body: String::new() },
-        Err(e) => Response::error(400, format_args!("fail to set failpoint: {e}")),
+
+    for (name, term) in settings {
+        if let Err(e) = registry.enable(name, term) {
+            return Response::error(400, format_args!("fail to set failpoint: {e}"));
+        }
     }
+    Response { code: 204, body: String::new() }
 }
 
 fn get(registry: &Registry, key: &str) -> Response {
     if key.is_empty() {
         return Response::ok(registry.listing());
     }
+
     let error = |code, e| Response::error(code, format_args!("failed to GET: {e}"));
     if let Some(name) = key.strip_suffix("/count") {
         return match registry.status(name) {
@@ -155,6 +167,7 @@ fn get(registry: &Registry, key: &str) -> Response {
             Err(e) => error(500, e),
         };
     }
+
     match registry.status(key) {
         Ok((term, _)) => Response::ok(format!("{term}\n")),
         // The body ends in two newlines to match gofail, which writes the error line and then still
@@ -202,15 +215,18 @@ fn read_request(reader: &mut Reader<'_>) -> Result<Request, RequestError> {
     if !version.starts_with("HTTP/1.") {
         return Err(bad_request());
     }
+
     let (framing, expects_continue) = read_headers(reader, head_left)?;
     if expects_continue {
         reader.stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n")?;
     }
+
     let body = match framing {
         Framing::Length(n) if n > BODY_BYTES_MAX => return Err(too_large(413)),
         Framing::Length(n) => reader.take(n)?,
         Framing::Chunked => read_chunks(reader)?,
     };
+
     let body = String::from_utf8_lossy(&body).into_owned();
     Ok(Request { method: method.to_owned(), target: target.to_owned(), body })
 }
@@ -221,12 +237,15 @@ fn read_headers(
     reader: &mut Reader<'_>,
     mut remaining: usize,
 ) -> Result<(Framing, bool), RequestError> {
-    let (mut framing, mut expects_continue) = (Framing::Length(0), false);
+    let mut framing = Framing::Length(0);
+    let mut expects_continue = false;
+
     loop {
         let line = reader.line(&mut remaining)?;
         if line.is_empty() {
             return Ok((framing, expects_continue));
         }
+
         let (name, value) = line.split_once(':').ok_or_else(bad_request)?;
         let value = value.trim();
         if name.eq_ignore_ascii_case("content-length") && !matches!(framing, Framing::Chunked) {
@@ -245,21 +264,27 @@ fn read_headers(
 fn read_chunks(reader: &mut Reader<'_>) -> Result<Vec<u8>, RequestError> {
     let mut body = Vec::new();
     let mut remaining = HEAD_BYTES_MAX;
+
     loop {
         let line = reader.line(&mut remaining)?;
         let digits = line.split(';').next().unwrap_or_default().trim();
-        let n = usize::from_str_radix(digits, 16).map_err(|_| bad_request())?;
-        if n > BODY_BYTES_MAX - body.len() {
+        let chunk_len = usize::from_str_radix(digits, 16).map_err(|_| bad_request())?;
+        if chunk_len > BODY_BYTES_MAX - body.len() {
             return Err(too_large(413));
         }
-        if n == 0 {
+
+        if chunk_len == 0 {
             // Skip the HTTP trailer fields after the last chunk, up to the blank line that ends the
             // request.
             while !reader.line(&mut remaining)?.is_empty() {}
             return Ok(body);
         }
-        body.extend(reader.take(n)?);
-        if !reader.line(&mut remaining)?.is_empty() {
+
+        let chunk = reader.take(chunk_len)?;
+        body.extend(chunk);
+
+        let rest_of_line = reader.line(&mut remaining)?;
+        if !rest_of_line.is_empty() {
             return Err(bad_request());
         }
     }
@@ -279,15 +304,16 @@ impl Reader<'_> {
         if remaining.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
+
         self.stream.set_read_timeout(Some(remaining))?;
         let mut chunk = [0; 4096];
-        match self.stream.read(&mut chunk)? {
-            0 => Err(io::ErrorKind::UnexpectedEof.into()),
-            n => {
-                self.bytes.extend(&chunk[..n]);
-                Ok(())
-            }
+        let bytes_read = self.stream.read(&mut chunk)?;
+        if bytes_read == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
+        self.bytes.extend(&chunk[..bytes_read]);
+        Ok(())
     }
 
     /// Reads a line without its terminator and deducts its length from the `remaining` byte budget.
@@ -302,6 +328,7 @@ impl Reader<'_> {
                 None => self.fill()?,
             }
         };
+
         *remaining -= end;
         let line = self.take(end + 1)?;
         let line = line.strip_suffix(b"\n").unwrap_or(&line);
@@ -324,6 +351,7 @@ impl Reader<'_> {
         while self.bytes.len() < n {
             self.fill()?;
         }
+
         let rest = self.bytes.split_off(n);
         Ok(std::mem::replace(&mut self.bytes, rest))
     }
@@ -345,6 +373,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
         let address = listener.local_addr().expect("a bound socket has an address");
         let registry = Arc::new(Registry::new(&POINTS, 1));
+
         let served = registry.clone();
         std::thread::spawn(move || serve(&listener, &served));
         (address, registry)
@@ -354,6 +383,7 @@ mod tests {
     fn raw(address: SocketAddr, request: &str) -> String {
         let mut stream = TcpStream::connect(address).expect("failed to connect");
         stream.write_all(request.as_bytes()).expect("failed to send the request");
+
         let mut text = String::new();
         stream.read_to_string(&mut text).expect("failed to read the response");
         text
@@ -379,14 +409,20 @@ mod tests {
         let (address, registry) = server();
         let get = |path| call(address, "GET", path, "");
         assert_eq!(get("/"), (200, "one=\ntwo=\n".into()));
+
         assert_eq!(call(address, "PUT", "/one", "2*return"), (204, String::new()));
         assert_eq!(get("/one"), (200, "2*return\n".into()));
         assert_eq!(get("/"), (200, "one=2*return\ntwo=\n".into()));
+
         assert_eq!(get("/one/count"), (200, "0".into()));
-        (0..5).for_each(|_| drop(registry.hit("one")));
+        for _ in 0..5 {
+            registry.hit("one");
+        }
         assert_eq!(get("/one/count"), (200, "2".into()));
+
         assert_eq!(call(address, "PUT", "/go/pkg/one", "off"), (204, String::new()));
         assert_eq!(get("/go/pkg/one/count"), (200, "0".into()));
+
         assert_eq!(call(address, "DELETE", "/one", ""), (204, String::new()));
         assert_eq!(get("/"), (200, "one=\ntwo=\n".into()));
     }
@@ -399,10 +435,12 @@ mod tests {
             (204, String::new())
         );
         assert_eq!(call(address, "GET", "/", ""), (200, "one=sleep(\"1ms\")\ntwo=off\n".into()));
+
         assert_eq!(
             call(address, "PUT", "/FailPoints", "one"),
             (400, "fail to parse failpoint: bad failpoint \"one\"\n".into())
         );
+
         let unknown = "fail to set failpoint: failpoint: failpoint does not exist\n";
         assert_eq!(call(address, "PUT", "/failpoints", "none=off"), (400, unknown.into()));
     }
@@ -447,13 +485,16 @@ mod tests {
         let (address, _) = server();
         let head = "Connection: close\r\n\r\n";
         let plain = "Content-Type: text/plain; charset=utf-8\r\n";
+
         let list = raw(address, "GET / HTTP/1.1\r\n\r\n");
         assert_eq!(
             list,
             format!("HTTP/1.1 200 OK\r\n{plain}Content-Length: 10\r\n{head}one=\ntwo=\n")
         );
+
         let set = raw(address, "PUT /one HTTP/1.1\r\ncontent-length: 3\r\n\r\noff");
         assert_eq!(set, format!("HTTP/1.1 204 No Content\r\n{head}"));
+
         let method = raw(address, "PATCH /one HTTP/1.0\r\n\r\n");
         let allow = format!(
             "Allow: PUT\r\n{plain}X-Content-Type-Options: nosniff\r\nContent-Length: 19\r\n"
@@ -471,6 +512,7 @@ mod tests {
                        chunked\r\n\r\n2;x=y\r\n3*\r\n3\r\noff\r\n0\r\nt: u\r\n\r\n";
         assert!(raw(address, chunked).starts_with("HTTP/1.1 204 "));
         assert_eq!(registry.status("one"), Ok(("3*off".into(), 0)));
+
         let expecting =
             "PUT /one HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\nprint";
         assert!(raw(address, expecting).starts_with("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 "));
@@ -516,6 +558,7 @@ mod tests {
             .write_all(b"PUT /one HTTP/1.1\r\nContent-Length: 9\r\n\r\noff")
             .expect("failed to send the request");
         stream.shutdown(Shutdown::Both).expect("failed to shut down the socket");
+
         assert_eq!(call(address, "GET", "/one", "").0, 404);
     }
 }

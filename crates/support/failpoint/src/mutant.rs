@@ -223,11 +223,14 @@ fn from_environment() -> Option<&'static str> {
 /// # Errors
 /// Fails if no mutant has this name.
 pub fn switch_to(name: Option<&str>) -> Result<(), String> {
-    let found = name.map(|name| {
-        let known = MUTANTS.iter().chain(INTERLEAVED).find(|(known, _)| *known == name);
-        known.map(|(known, _)| *known).ok_or(format!("unknown mutant {name}"))
-    });
-    ON.set(found.transpose()?);
+    let Some(name) = name else {
+        ON.set(None);
+        return Ok(());
+    };
+
+    let found = MUTANTS.iter().chain(INTERLEAVED).find(|(known, _)| *known == name);
+    let (known, _) = found.ok_or(format!("unknown mutant {name}"))?;
+    ON.set(Some(known));
     Ok(())
 }
 

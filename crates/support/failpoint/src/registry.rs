@@ -63,8 +63,11 @@ impl Registry {
     /// Looks up a failpoint by its bare name or, as before gofail 0.1.0, by its package-qualified
     /// name.
     fn slot(&self, name: &str) -> Result<&Slot, RegistryError> {
-        let (package, bare) =
-            name.rsplit_once('/').map_or((None, name), |(package, bare)| (Some(package), bare));
+        let (package, bare) = match name.rsplit_once('/') {
+            Some((package, bare)) => (Some(package), bare),
+            None => (None, name),
+        };
+
         let slot = self.slots.get(bare).ok_or(RegistryError::Unknown)?;
         if package.is_none_or(|p| p == slot.point.package) {
             Ok(slot)
@@ -84,6 +87,7 @@ impl Registry {
             ));
             return Err(RegistryError::BadTerm);
         };
+
         let armed =
             Armed { text: text.to_owned(), count: AtomicU64::new(0), terms: Mutex::new(terms) };
         *slot.armed.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(armed));
@@ -92,8 +96,14 @@ impl Registry {
 
     /// Disables a failpoint. An action that is already running continues.
     pub fn disable(&self, name: &str) -> Result<(), RegistryError> {
-        let mut armed = self.slot(name)?.armed.write().unwrap_or_else(PoisonError::into_inner);
-        armed.take().map(drop).ok_or(RegistryError::Disabled)
+        let slot = self.slot(name)?;
+        let mut armed = slot.armed.write().unwrap_or_else(PoisonError::into_inner);
+        if armed.is_none() {
+            return Err(RegistryError::Disabled);
+        }
+
+        *armed = None;
+        Ok(())
     }
 
     /// Returns the text that a failpoint was enabled with, such as `sleep(100)`, and how many times
@@ -118,9 +128,11 @@ impl Registry {
     pub fn hit(&self, name: &str) -> Option<Value> {
         let slot = self.slot(name).ok()?;
         let armed = slot.armed()?;
+
         let mut terms = armed.terms.lock().unwrap_or_else(PoisonError::into_inner);
         let action = terms.evaluate(&mut || self.random())?;
         armed.count.fetch_add(1, Ordering::Relaxed);
+
         let value = act::perform(self, slot.point, action)?;
         match (slot.point.kind, &value) {
             (Kind::Unit, Value::Unit) | (Kind::Text, Value::Text(_)) => Some(value),
@@ -200,14 +212,18 @@ mod tests {
         assert_eq!(r.status("unit"), Err(RegistryError::Disabled));
         assert_eq!(r.disable("unit"), Err(RegistryError::Disabled));
         assert_eq!(r.hit("unit"), None);
+
         r.enable("unit", "2*return->1*off").expect("valid term");
         let hits: Vec<_> = (0..4).map(|_| r.hit("unit")).collect();
         assert_eq!(hits, [Some(Value::Unit), Some(Value::Unit), None, None]);
         assert_eq!(r.status("unit"), Ok(("2*return->1*off".into(), 3)));
+
         assert_eq!(r.enable("unit", "nonsense"), Err(RegistryError::BadTerm));
         assert_eq!(r.listing(), "text=\nunit=2*return->1*off\n");
+
         assert_eq!(r.enable("unit", "off"), Ok(()));
         assert_eq!(r.status("unit"), Ok(("off".into(), 0)));
+
         assert_eq!(r.disable("unit"), Ok(()));
         assert_eq!(r.listing(), "text=\nunit=\n");
     }
@@ -248,6 +264,7 @@ mod tests {
             r.enable("unit", "25%return").expect("valid term");
             (0..4000).map(|_| r.hit("unit").is_some()).collect::<Vec<_>>()
         };
+
         let first = draw();
         assert_eq!(first, draw());
         let share = first.iter().filter(|h| **h).count();

@@ -96,15 +96,20 @@ impl Terms {
             chain.push(term);
             rest = if after.is_empty() { after } else { after.strip_prefix("->")? };
         }
+
         (!chain.is_empty()).then_some(Terms(chain))
     }
 
     /// Returns the action of the first term that passes its probability check and has not used up
     /// its count, and decrements that count. `random` must return a number in `[0, 1)`.
     pub fn evaluate(&mut self, random: &mut dyn FnMut() -> f64) -> Option<Action> {
-        self.0.iter_mut().find_map(|t| {
-            t.modifiers.iter_mut().all(|m| m.allows(random)).then(|| t.action.clone())
-        })
+        for term in &mut self.0 {
+            let is_allowed = term.modifiers.iter_mut().all(|modifier| modifier.allows(random));
+            if is_allowed {
+                return Some(term.action.clone());
+            }
+        }
+        None
     }
 }
 
@@ -126,6 +131,7 @@ fn term(text: &str) -> Option<(Term, &str)> {
     let (verb, rest) =
         VERBS.iter().find_map(|(word, verb)| Some((*verb, rest.strip_prefix(word)?)))?;
     let (value, rest) = if rest.starts_with('(') { value(rest)? } else { (Value::Unit, rest) };
+
     Some((Term { modifiers, action: Action { verb, value } }, rest))
 }
 
@@ -135,6 +141,7 @@ fn modifiers(text: &str) -> Option<(Vec<Modifier>, &str)> {
     while rest.starts_with(|c: char| c.is_ascii_digit()) {
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let (number, after) = rest.split_at(end);
+
         match after.strip_prefix('%') {
             Some(after) => {
                 found.push(Modifier::Chance(number.parse::<f64>().ok()? / 100.0));
@@ -146,6 +153,7 @@ fn modifiers(text: &str) -> Option<(Vec<Modifier>, &str)> {
             }
         }
     }
+
     Some((found, rest))
 }
 
@@ -164,6 +172,7 @@ fn value(text: &str) -> Option<(Value, &str)> {
             (bare(word)?, &inside[word.len()..])
         }
     };
+
     Some((value, rest.strip_prefix(')')?))
 }
 
@@ -179,16 +188,20 @@ fn bare(word: &str) -> Option<Value> {
 fn quoted(text: &str) -> Option<(Value, &str)> {
     let mut out = String::new();
     let mut chars = text.char_indices();
-    while let Some((at, c)) = chars.next() {
+    while let Some((index, c)) = chars.next() {
         match c {
-            '"' => return Some((Value::Text(out), &text[at + 1..])),
-            '\\' => out.push(match chars.next()?.1 {
-                'n' => '\n',
-                'r' => '\r',
-                't' => '\t',
-                same @ ('"' | '\\') => same,
-                _ => return None,
-            }),
+            '"' => return Some((Value::Text(out), &text[index + 1..])),
+            '\\' => {
+                let (_, escape) = chars.next()?;
+                let unescaped = match escape {
+                    'n' => '\n',
+                    'r' => '\r',
+                    't' => '\t',
+                    same @ ('"' | '\\') => same,
+                    _ => return None,
+                };
+                out.push(unescaped);
+            }
             '\n' => return None,
             _ => out.push(c),
         }
