@@ -13,7 +13,7 @@ const NS_PER_S: u128 = 1_000_000_000;
 /// Returns Go's message, such as `time: missing unit in duration "5"`.
 pub fn parse_duration(text: &str) -> Result<i64, String> {
     let invalid = || format!("time: invalid duration {}", quote(text));
-    let (negative, mut rest) = match text.as_bytes().first() {
+    let (is_negative, mut rest) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
         _ => (false, text),
@@ -24,13 +24,15 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
     if rest.is_empty() {
         return Err(invalid());
     }
+
     let mut total: u128 = 0;
     while !rest.is_empty() {
         let (ns, next) = duration_part(text, rest)?;
         total = total.checked_add(ns).filter(|t| *t <= 1 << 63).ok_or_else(invalid)?;
         rest = next;
     }
-    let signed = if negative { -(total as i128) } else { total as i128 };
+
+    let signed = if is_negative { -(total as i128) } else { total as i128 };
     i64::try_from(signed).map_err(|_| invalid())
 }
 
@@ -38,6 +40,8 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
 /// remaining input.
 fn duration_part<'a>(text: &str, rest: &'a str) -> Result<(u128, &'a str), String> {
     let invalid = || format!("time: invalid duration {}", quote(text));
+
+    // Either the whole part or the fraction may be empty, as in `.5s` and `1.s`.
     let whole_end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
     let (whole, mut rest) = rest.split_at(whole_end);
     let mut fraction = "";
@@ -48,6 +52,7 @@ fn duration_part<'a>(text: &str, rest: &'a str) -> Result<(u128, &'a str), Strin
     if whole.is_empty() && fraction.is_empty() {
         return Err(invalid());
     }
+
     let unit_end = rest.find(|c: char| c == '.' || c.is_ascii_digit()).unwrap_or(rest.len());
     let (unit, rest) = rest.split_at(unit_end);
     let scale: u128 = match unit {
@@ -60,6 +65,7 @@ fn duration_part<'a>(text: &str, rest: &'a str) -> Result<(u128, &'a str), Strin
         "h" => 3600 * NS_PER_S,
         _ => return Err(format!("time: unknown unit {} in duration {}", quote(unit), quote(text))),
     };
+
     let whole: u128 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| invalid())? };
     let mut ns = whole.checked_mul(scale).filter(|n| *n <= 1 << 63).ok_or_else(invalid)?;
     ns += fraction_ns(fraction, scale);
@@ -70,7 +76,9 @@ fn duration_part<'a>(text: &str, rest: &'a str) -> Result<(u128, &'a str), Strin
 /// identical.
 fn fraction_ns(digits: &str, unit: u128) -> u128 {
     const LIMIT: u64 = (1 << 63) - 1;
-    let (mut value, mut scale) = (0u64, 1f64);
+
+    let mut value = 0u64;
+    let mut scale = 1f64;
     for digit in digits.bytes() {
         if value > LIMIT / 10 {
             break;
@@ -78,6 +86,7 @@ fn fraction_ns(digits: &str, unit: u128) -> u128 {
         value = value * 10 + u64::from(digit - b'0');
         scale *= 10.0;
     }
+
     (value as f64 * (unit as f64 / scale)) as u128
 }
 
@@ -101,12 +110,14 @@ pub fn format_duration(d: Duration) -> String {
         _ if ns < NS_PER_MS => format!("{}µs", decimal(ns, NS_PER_US)),
         _ if ns < NS_PER_S => format!("{}ms", decimal(ns, NS_PER_MS)),
         _ => {
-            let (hours, minutes) = (ns / (3600 * NS_PER_S), ns / (60 * NS_PER_S) % 60);
+            let hours = ns / (3600 * NS_PER_S);
+            let minutes = ns / (60 * NS_PER_S) % 60;
             let seconds = decimal(ns % (60 * NS_PER_S), NS_PER_S);
+
             match (hours, minutes) {
                 (0, 0) => format!("{seconds}s"),
-                (0, m) => format!("{m}m{seconds}s"),
-                (h, m) => format!("{h}h{m}m{seconds}s"),
+                (0, _) => format!("{minutes}m{seconds}s"),
+                _ => format!("{hours}h{minutes}m{seconds}s"),
             }
         }
     }
@@ -116,6 +127,7 @@ pub fn format_duration(d: Duration) -> String {
 fn decimal(ns: u128, unit: u128) -> String {
     let width = unit.ilog10() as usize;
     let fraction = format!("{:0width$}", ns % unit);
+
     match fraction.trim_end_matches('0') {
         "" => (ns / unit).to_string(),
         fraction => format!("{}.{fraction}", ns / unit),
@@ -160,6 +172,7 @@ mod tests {
             ("1x", Err("time: unknown unit \"x\" in duration \"1x\"")),
             ("1 s", Err("time: unknown unit \" s\" in duration \"1 s\"")),
         ];
+
         for (text, want) in cases {
             assert_eq!(
                 parse_duration(text).as_ref().map_err(String::as_str),
@@ -188,9 +201,11 @@ mod tests {
             (7_200_000_000_000, "2h0m0s"),
             (3_723_004_000_000, "1h2m3.004s"),
         ];
+
         for (ns, text) in cases {
             assert_eq!(format_duration(Duration::from_nanos(*ns)), *text);
         }
+
         assert_eq!(
             (format_nanoseconds(-1_000_000_000), format_nanoseconds(0)),
             ("-1s".into(), "0s".into())

@@ -36,6 +36,7 @@ impl<'a, T: AsRef<OsStr>> Scanner<'a, T> {
             return Ok(None);
         };
         self.rest = rest;
+
         let flag = flag.strip_prefix('-').unwrap_or(flag);
         if flag.is_empty() {
             return Ok(None);
@@ -43,10 +44,13 @@ impl<'a, T: AsRef<OsStr>> Scanner<'a, T> {
         if flag.starts_with(['-', '=']) {
             return Err(ParseError::Invalid(format!("bad flag syntax: {arg}")));
         }
-        (self.name, self.inline_value) = match flag.split_once('=') {
-            Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
-            None => (flag.to_owned(), None),
+
+        let (name, inline_value) = match flag.split_once('=') {
+            Some((name, value)) => (name, Some(value.to_owned())),
+            None => (flag, None),
         };
+        self.name = name.to_owned();
+        self.inline_value = inline_value;
         Ok(Some(self.name.clone()))
     }
 
@@ -55,9 +59,14 @@ impl<'a, T: AsRef<OsStr>> Scanner<'a, T> {
     /// # Errors
     /// Fails if there is no value.
     pub fn value(&mut self) -> Result<String, ParseError> {
-        let next = || Some(self.rest.split_off_first()?.as_ref().to_string_lossy().into_owned());
-        let value = self.inline_value.take().or_else(next);
-        value.ok_or_else(|| ParseError::Invalid(format!("flag needs an argument: -{}", self.name)))
+        if let Some(value) = self.inline_value.take() {
+            return Ok(value);
+        }
+
+        let Some(next) = self.rest.split_off_first() else {
+            return Err(ParseError::Invalid(format!("flag needs an argument: -{}", self.name)));
+        };
+        Ok(next.as_ref().to_string_lossy().into_owned())
     }
 
     /// Returns the current flag's value as a boolean, which is `true` if there is no `=`.
@@ -67,7 +76,9 @@ impl<'a, T: AsRef<OsStr>> Scanner<'a, T> {
     pub fn bool_value(&self) -> Result<bool, ParseError> {
         let Some(text) = &self.inline_value else { return Ok(true) };
         crate::parse_bool(text).map_err(|e| {
-            let (text, name, reason) = (crate::quote(text), &self.name, e.flag_text());
+            let text = crate::quote(text);
+            let name = &self.name;
+            let reason = e.flag_text();
             ParseError::Invalid(format!("invalid boolean value {text} for -{name}: {reason}"))
         })
     }
@@ -157,6 +168,7 @@ pub fn parse(flags: &'static [Flag], args: Vec<OsString>) -> Result<ParsedFlags,
     while let Some(name) = scanner.next_flag()? {
         let flag = flags.iter().find(|flag| flag.name == name);
         let flag = flag.ok_or_else(|| ParseError::undefined(&name))?;
+
         let value = match flag.kind {
             Kind::Bool => scanner.bool_value()?.to_string(),
             Kind::Text | Kind::Uint => scanner.value()?,
@@ -165,8 +177,10 @@ pub fn parse(flags: &'static [Flag], args: Vec<OsString>) -> Result<ParsedFlags,
             crate::parse_uint(&value, 0, 64)
                 .map_err(|e| ParseError::invalid_value(&name, &value, e.flag_text()))?;
         }
+
         values.insert(flag.name, value);
     }
+
     Ok(ParsedFlags { values, args: scanner.rest().to_vec() })
 }
 
@@ -174,6 +188,7 @@ pub fn parse(flags: &'static [Flag], args: Vec<OsString>) -> Result<ParsedFlags,
 pub fn usage(program: &str, flags: &[Flag]) -> String {
     let mut flags: Vec<&Flag> = flags.iter().collect();
     flags.sort_by_key(|flag| flag.name);
+
     let mut text = format!("Usage of {program}:\n");
     for flag in flags {
         let (kind, default) = match (flag.kind, flag.default) {
@@ -183,11 +198,9 @@ pub fn usage(program: &str, flags: &[Flag]) -> String {
             (Kind::Uint, "0") => (" uint", String::new()),
             (Kind::Uint, default) => (" uint", format!(" (default {default})")),
         };
-        text += &format!(
-            "  -{}{kind}\n    \t{}{default}\n",
-            flag.name,
-            flag.help.replace('\n', "\n    \t")
-        );
+
+        let help = flag.help.replace('\n', "\n    \t");
+        text += &format!("  -{}{kind}\n    \t{help}{default}\n", flag.name);
     }
     text
 }
@@ -214,11 +227,13 @@ mod tests {
             (7, "there", true)
         );
         assert_eq!(parsed.args, ["a", "-start", "9"]);
+
         let parsed = read("-raw=false -- -raw").unwrap();
         assert!(
             !parsed.is_true(FLAGS, "raw") && parsed.args == ["-raw"] && !parsed.is_set("start")
         );
         assert_eq!(parsed.text(FLAGS, "dir"), "here");
+
         assert_eq!(read("-dir -- - -raw").unwrap().args, ["-", "-raw"]);
     }
 
@@ -233,7 +248,9 @@ mod tests {
         ] {
             assert_eq!(read(line).unwrap_err(), ParseError::Invalid(text.into()), "{line}");
         }
+
         assert_eq!(read("-h").unwrap_err(), ParseError::Help);
+
         let usage = usage("x", FLAGS);
         assert!(
             usage.starts_with("Usage of x:\n  -dir string\n    \twhere (default \"here\")\n"),

@@ -60,6 +60,7 @@ impl MemberUrl {
         else {
             return Err(format!("URL scheme must be http, https, unix, or unixs: {text}"));
         };
+
         if matches!(scheme, Scheme::Http | Scheme::Https) {
             if split_host_port(&url.host).is_none() {
                 return Err(format!("URL address does not have the form \"host:port\": {text}"));
@@ -68,6 +69,7 @@ impl MemberUrl {
                 return Err(format!("URL must not contain a path: {text}"));
             }
         }
+
         let (host, port) = url.host_and_port();
         Ok(MemberUrl {
             text: url.to_string(),
@@ -139,8 +141,8 @@ impl MemberUrl {
     /// Returns the socket file of a unix URL. `unix://localhost:20000` names the file
     /// `localhost:20000` in the working directory.
     pub fn socket_path(&self) -> Option<String> {
-        matches!(self.scheme, Scheme::Unix | Scheme::Unixs)
-            .then(|| format!("{}{}", self.authority, self.path))
+        let is_unix = matches!(self.scheme, Scheme::Unix | Scheme::Unixs);
+        is_unix.then(|| format!("{}{}", self.authority, self.path))
     }
 
     /// Returns the same URL with another host.
@@ -168,11 +170,13 @@ mod tests {
             (u.scheme, u.host.as_str(), u.port, u.as_str()),
             (Scheme::Http, "127.0.0.1", 2379, "http://127.0.0.1:2379")
         );
+
         let u = MemberUrl::parse("https://[::1]:0").unwrap();
         assert_eq!(
             (u.host.as_str(), u.port, u.is_tls(), u.authority()),
             ("::1", 0, true, "[::1]:0")
         );
+
         assert_eq!(MemberUrl::parse("http://u@127.0.0.1:1").unwrap().host, "127.0.0.1");
         assert_eq!(
             MemberUrl::parse("http://127.0.0.1:1?").unwrap().as_str(),
@@ -180,11 +184,13 @@ mod tests {
         );
         assert_eq!(MemberUrl::parse("http://[fe80::1%25eth0]:1").unwrap().host, "fe80::1%eth0");
         assert_eq!(MemberUrl::parse("http://:80").unwrap().host, "");
+
         let u = MemberUrl::parse("http://127.0.0.1:99999").unwrap();
         assert_eq!(
             (u.has_port(), u.port_text(), u.as_str()),
             (false, Some("99999"), "http://127.0.0.1:99999")
         );
+
         assert!(
             MemberUrl::parse("http://a:0").unwrap().has_port()
                 && MemberUrl::parse("http://a:").unwrap().has_port()
@@ -209,6 +215,7 @@ mod tests {
                 "{url}"
             );
         }
+
         assert_eq!(MemberUrl::parse("http://a:1").unwrap().socket_path(), None);
     }
 

@@ -73,33 +73,37 @@ pub fn parse_uint(text: &str, base: u32, bits: u32) -> Result<u64, NumberError> 
 /// # Errors
 /// Fails if the text is not a number or is out of range.
 pub fn parse_int(text: &str, base: u32) -> Result<i64, NumberError> {
-    let (negative, digits) = match text.as_bytes().first() {
+    let (is_negative, digits) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
         _ => (false, text),
     };
+
     let failed = |kind| NumberError::new(kind, "ParseInt", text);
     let magnitude = magnitude(digits, base, 64).map_err(failed)?;
-    let value = if negative { -i128::from(magnitude) } else { i128::from(magnitude) };
+    let value = if is_negative { -i128::from(magnitude) } else { i128::from(magnitude) };
     i64::try_from(value).map_err(|_| failed(NumberErrorKind::Range))
 }
 
 fn magnitude(text: &str, base: u32, bits: u32) -> Result<u64, NumberErrorKind> {
     let (radix, digits) = if base == 0 { radix_of(text) } else { (base, text) };
-    if digits.is_empty() || base == 0 && !underscores_ok(text) {
+    let has_misplaced_underscore = base == 0 && !underscores_ok(text);
+    if digits.is_empty() || has_misplaced_underscore {
         return Err(NumberErrorKind::Syntax);
     }
+
     let mut value: u64 = 0;
-    let mut overflow = false;
+    let mut has_overflowed = false;
     for c in digits.chars().filter(|c| base != 0 || *c != '_') {
         let digit = c.to_digit(radix).ok_or(NumberErrorKind::Syntax)?;
         let next =
             value.checked_mul(u64::from(radix)).and_then(|v| v.checked_add(u64::from(digit)));
-        overflow |= next.is_none();
+        has_overflowed |= next.is_none();
         value = next.unwrap_or(u64::MAX);
     }
+
     let max = if bits >= 64 { u64::MAX } else { (1 << bits) - 1 };
-    if overflow || value > max { Err(NumberErrorKind::Range) } else { Ok(value) }
+    if has_overflowed || value > max { Err(NumberErrorKind::Range) } else { Ok(value) }
 }
 
 fn radix_of(text: &str) -> (u32, &str) {
@@ -115,14 +119,16 @@ fn radix_of(text: &str) -> (u32, &str) {
 
 /// Returns whether every underscore is between two digits. A base prefix counts as a digit.
 fn underscores_ok(text: &str) -> bool {
-    let prefixed = matches!(text.get(..2), Some("0x" | "0X" | "0o" | "0O" | "0b" | "0B"));
-    let mut last_was_digit = prefixed;
-    for c in text.chars().skip(if prefixed { 2 } else { 0 }) {
+    let has_prefix = matches!(text.get(..2), Some("0x" | "0X" | "0o" | "0O" | "0b" | "0B"));
+
+    let mut last_was_digit = has_prefix;
+    for c in text.chars().skip(if has_prefix { 2 } else { 0 }) {
         if c == '_' && !last_was_digit {
             return false;
         }
         last_was_digit = c != '_';
     }
+
     !text.ends_with('_')
 }
 
@@ -178,14 +184,17 @@ mod tests {
             ("0x10z", Err(Syntax)),
             (" 1", Err(Syntax)),
         ];
+
         for (text, want) in cases {
             assert_eq!(parse_uint(text, 0, 64).map_err(kind), *want, "{text:?}");
         }
+
         assert_eq!(parse_uint("4294967296", 0, 32).map_err(kind), Err(Range));
         assert_eq!(parse_int("-0x10", 0), Ok(-16));
         assert_eq!(parse_int("-9223372036854775808", 0), Ok(i64::MIN));
         assert_eq!(parse_int("9223372036854775808", 0).map_err(kind), Err(Range));
         assert_eq!(parse_int("--1", 0).map_err(kind), Err(Syntax));
+
         for (text, want) in [
             ("010", Ok(10)),
             ("+5", Ok(5)),

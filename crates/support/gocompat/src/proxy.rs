@@ -37,6 +37,7 @@ impl Proxies {
                 .filter(|url| !url.scheme.is_empty())
                 .or_else(|| with_host(&format!("http://{text}")))
         };
+
         let exceptions = no_proxy.split(',').map(|entry| entry.trim().to_lowercase()).collect();
         Proxies { http: proxy(http), https: proxy(https), exceptions }
     }
@@ -48,6 +49,7 @@ impl Proxies {
         let proxy = if https { self.https.as_ref() } else { self.http.as_ref() }?;
         let (host, port) =
             split_host_port(authority).unwrap_or((authority, if https { "443" } else { "80" }));
+
         let ip = without_zone(host).parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
         let name = host.to_lowercase();
         let is_direct = host == "localhost"
@@ -64,14 +66,18 @@ fn matches(entry: &str, name: &str, ip: Option<IpAddr>, port: &str) -> bool {
     if entry == "*" {
         return true;
     }
+
     if let Some((network, bits)) = entry.split_once('/') {
         let block = network.parse().ok().zip(bits.parse().ok());
         return block.zip(ip).is_some_and(|((network, bits), ip)| contains(network, bits, ip));
     }
+
     let (host, only_port) = split_host_port(entry).unwrap_or((entry, ""));
-    if host.is_empty() || !(only_port.is_empty() || only_port == port) {
+    let is_port_covered = only_port.is_empty() || only_port == port;
+    if host.is_empty() || !is_port_covered {
         return false;
     }
+
     if ip.is_some() {
         return host.parse::<IpAddr>().ok().map(|ip| ip.to_canonical()) == ip;
     }
@@ -109,6 +115,7 @@ mod tests {
                         .sub.org,*.star.net,port.io:2379,10.1.0.0/16,192.0.2.1,[fd00::1]:1,fe80::/\
                         10,,:1";
         let proxies = Proxies::parse("", "p:1", no_proxy);
+
         for direct in [
             "localhost:1",
             "127.9.9.9:1",
@@ -126,6 +133,7 @@ mod tests {
         ] {
             assert_eq!(proxies.select(true, direct), None, "{direct}");
         }
+
         for proxied in [
             "badexample.com:1",
             "sub.org:1",
@@ -137,6 +145,7 @@ mod tests {
         ] {
             assert!(proxies.select(true, proxied).is_some(), "{proxied}");
         }
+
         assert_eq!(Proxies::parse("", "p:1", "a,*").select(true, "b:1"), None);
     }
 }

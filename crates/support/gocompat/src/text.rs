@@ -8,13 +8,17 @@ pub fn quote(text: impl AsRef<[u8]>) -> String {
     let bytes = text.as_ref();
     let mut out = String::with_capacity(bytes.len() + 2);
     out.push('"');
+
     for chunk in bytes.utf8_chunks() {
-        chunk.valid().chars().for_each(|c| quote_char(&mut out, c));
+        for c in chunk.valid().chars() {
+            quote_char(&mut out, c);
+        }
         for byte in chunk.invalid() {
             // Writing to a String can't fail.
             let _ = write!(out, "\\x{byte:02x}");
         }
     }
+
     out.push('"');
     out
 }
@@ -56,13 +60,15 @@ fn is_printable(c: char) -> bool {
 /// any other input.
 pub fn unquote(text: &[u8]) -> Option<Vec<u8>> {
     let (quote, inner) = match text {
-        [q, inner @ .., end] if q == end => (*q, inner),
+        [first, inner @ .., last] if first == last => (*first, inner),
         _ => return None,
     };
+
     match quote {
         b'`' if !inner.contains(&b'`') => {
             Some(inner.iter().copied().filter(|b| *b != b'\r').collect())
         }
+
         b'"' => {
             let mut out = Vec::new();
             let mut rest = inner;
@@ -100,8 +106,10 @@ fn unescape<'a>(rest: &'a [u8], out: &mut Vec<u8>) -> Option<&'a [u8]> {
             return Some(after);
         }
         b'u' | b'U' => {
-            let (value, after) = number(after, if *letter == b'u' { 4 } else { 8 }, 16)?;
-            out.extend(char::from_u32(value)?.to_string().as_bytes());
+            let digits = if *letter == b'u' { 4 } else { 8 };
+            let (value, after) = number(after, digits, 16)?;
+            let c = char::from_u32(value)?;
+            out.extend(c.to_string().as_bytes());
             return Some(after);
         }
         b'0'..=b'7' => {
@@ -111,16 +119,22 @@ fn unescape<'a>(rest: &'a [u8], out: &mut Vec<u8>) -> Option<&'a [u8]> {
         }
         _ => return None,
     };
+
     out.push(simple);
     Some(after)
 }
 
 fn number(text: &[u8], digits: usize, radix: u32) -> Option<(u32, &[u8])> {
     let (digits, after) = text.split_at_checked(digits)?;
-    let digits = std::str::from_utf8(digits)
-        .ok()
-        .filter(|d| d.bytes().all(|b| b.is_ascii_alphanumeric()))?;
-    Some((u32::from_str_radix(digits, radix).ok()?, after))
+    let digits = std::str::from_utf8(digits).ok()?;
+
+    // `from_str_radix` would also accept a leading `+`.
+    if !digits.bytes().all(|b| b.is_ascii_alphanumeric()) {
+        return None;
+    }
+
+    let value = u32::from_str_radix(digits, radix).ok()?;
+    Some((value, after))
 }
 
 /// Formats a list of strings like Go's `%q` verb.
@@ -135,9 +149,11 @@ pub fn format_bytes(bytes: u64) -> String {
     if bytes < 10 {
         return format!("{bytes} B");
     }
+
     let exponent = (bytes as f64).log(1000.0).floor();
     let value = (bytes as f64 / 1000f64.powf(exponent) * 10.0 + 0.5).floor() / 10.0;
     let unit = UNITS.get(exponent as usize).copied().unwrap_or("EB");
+
     if value < 10.0 {
         format!("{value:.1} {unit}")
     } else {
@@ -155,17 +171,20 @@ pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
     if text.is_empty() {
         return Ok(items);
     }
+
     let mut rest = text;
     loop {
+        // An unquoted item ends at the next comma.
         let Some(quoted) = rest.strip_prefix('"') else {
             let end = rest.find(',').unwrap_or(rest.len());
             let item = &rest[..end];
-            if let Some(at) = item.find('"') {
-                let column = text.len() - rest.len() + at + 1;
+            if let Some(quote_index) = item.find('"') {
+                let column = text.len() - rest.len() + quote_index + 1;
                 return Err(format!(
                     "parse error on line 1, column {column}: bare \" in non-quoted field"
                 ));
             }
+
             items.push(item.to_owned());
             match rest.get(end + 1..) {
                 Some(after) => rest = after,
@@ -173,6 +192,8 @@ pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
             }
             continue;
         };
+
+        // A quoted item ends at the first quote that is not doubled.
         let mut item = String::new();
         let mut inner = quoted;
         let after = loop {
@@ -188,6 +209,7 @@ pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
                 None => break after,
             }
         };
+
         items.push(item);
         match after.strip_prefix(',') {
             Some(next) => rest = next,
@@ -229,6 +251,7 @@ fn json(text: &str, also_escaped: &[char]) -> String {
             c => write!(out, "{c}"),
         };
     }
+
     out.push('"');
     out
 }
@@ -238,11 +261,10 @@ fn json(text: &str, also_escaped: &[char]) -> String {
 pub fn format_os_error(e: &std::io::Error) -> String {
     let text = e.to_string();
     let Some((plain, _)) = text.split_once(" (os error") else { return text };
+
     let mut chars = plain.chars();
-    chars
-        .next()
-        .map(|first| first.to_lowercase().collect::<String>() + chars.as_str())
-        .unwrap_or_default()
+    let Some(first) = chars.next() else { return String::new() };
+    first.to_lowercase().collect::<String>() + chars.as_str()
 }
 
 #[cfg(test)]
@@ -263,6 +285,7 @@ mod tests {
         assert_eq!(quote("a\u{1}é\"\\".as_bytes()), r#""a\x01é\"\\""#);
         assert_eq!(quote(b"a\xff\n"), r#""a\xff\n""#);
         assert_eq!(quote("\u{200b}\u{a0}".as_bytes()), r#""\u200b\u00a0""#);
+
         assert_eq!(unquote(br#""a\x01\u00e9\n\101""#).unwrap(), "a\u{1}é\nA".as_bytes());
         assert_eq!(unquote(b"`a\\n`").unwrap(), b"a\\n");
         for bad in [&b"a"[..], b"\"a", b"\"a\\q\"", b"\"\"\"", b"'ab'", b"\""] {

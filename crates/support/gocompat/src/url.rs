@@ -44,6 +44,7 @@ impl Url {
         let (main, fragment) = text.split_once('#').unwrap_or((text, ""));
         let mut url =
             parse_reference(main).map_err(|reason| format!("parse {}: {reason}", quote(main)))?;
+
         if !fragment.is_empty() {
             let decoded = unescape(fragment, Component::Fragment);
             let decoded = decoded.map_err(|reason| format!("parse {}: {reason}", quote(text)))?;
@@ -58,7 +59,9 @@ impl Url {
     pub fn host_and_port(&self) -> (&str, &str) {
         let has_port = |(_, port): &(&str, &str)| port.bytes().all(|b| b.is_ascii_digit());
         let (host, port) = self.host.rsplit_once(':').filter(has_port).unwrap_or((&self.host, ""));
-        (host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host), port)
+
+        let unbracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        (unbracketed.unwrap_or(host), port)
     }
 }
 
@@ -75,8 +78,10 @@ pub fn split_host_port(text: &str) -> Option<(&str, &str)> {
         Some(rest) => rest.split_once("]:")?,
         None => text.rsplit_once(':').filter(|(host, _)| !host.contains(':'))?,
     };
-    let plain = |part: &str| !part.contains(['[', ']']);
-    (plain(host) && plain(port) && !port.contains(':')).then_some((host, port))
+
+    let is_plain = |part: &str| !part.contains(['[', ']']);
+    let is_valid = is_plain(host) && is_plain(port) && !port.contains(':');
+    is_valid.then_some((host, port))
 }
 
 /// Returns `host:port`, with brackets around an IPv6 address (Go's `net.JoinHostPort`).
@@ -87,10 +92,10 @@ pub fn join_host_port(host: &str, port: impl fmt::Display) -> String {
 /// Removes the zone from an IPv6 address such as `fe80::1%eth0`. Other hosts are returned
 /// unchanged.
 pub fn without_zone(host: &str) -> &str {
-    host.split_once('%')
-        .map(|(address, _)| address)
-        .filter(|address| address.contains(':'))
-        .unwrap_or(host)
+    match host.split_once('%') {
+        Some((address, _)) if address.contains(':') => address,
+        _ => host,
+    }
 }
 
 /// Returns `host` in the form that the system resolver accepts. Go allows a zone on any IPv6
@@ -116,9 +121,11 @@ fn parse_reference(text: &str) -> Result<Url, String> {
     if text.bytes().any(|b| b.is_ascii_control()) {
         return Err("net/url: invalid control character in URL".into());
     }
+
     let (scheme, rest) = split_scheme(text)?;
     let (rest, query) = rest.split_at(rest.find('?').unwrap_or(rest.len()));
     let mut url = Url { scheme: scheme.to_ascii_lowercase(), ..Url::default() };
+
     if !scheme.is_empty() {
         url.text = format!("{}:", url.scheme);
         if !rest.starts_with('/') {
@@ -129,17 +136,22 @@ fn parse_reference(text: &str) -> Result<Url, String> {
     } else if rest.split('/').next().is_some_and(|segment| segment.contains(':')) {
         return Err("first path segment in URL cannot contain colon".into());
     }
+
+    // Without a scheme, three slashes start a path and not an empty authority.
     let mut path = rest;
-    if let Some(after) =
-        rest.strip_prefix("//").filter(|after| !scheme.is_empty() || !after.starts_with('/'))
+    if let Some(after) = rest.strip_prefix("//")
+        && (!scheme.is_empty() || !after.starts_with('/'))
     {
-        let authority;
-        (authority, path) = after.split_at(after.find('/').unwrap_or(after.len()));
+        let authority_end = after.find('/').unwrap_or(after.len());
+        let authority = &after[..authority_end];
+        path = &after[authority_end..];
+
         if !after.is_empty() {
             url.text.push_str("//");
         }
         parse_authority(&mut url, authority)?;
     }
+
     let decoded = unescape(path, Component::Path)?;
     url.text.extend([&reencode(path, &decoded, Component::Path), query]);
     url.path = String::from_utf8_lossy(&decoded).into_owned();
@@ -162,17 +174,24 @@ fn split_scheme(text: &str) -> Result<(&str, &str), String> {
 /// Parses `user:password@host:port` into `url.user` and `url.host`, and appends its normalized form
 /// to `url.text`, the URL as it is printed.
 fn parse_authority(url: &mut Url, authority: &str) -> Result<(), String> {
-    let (user, host) =
-        authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
+    let (user, host) = match authority.rsplit_once('@') {
+        Some((user, host)) => (Some(user), host),
+        None => (None, authority),
+    };
     let host = parse_host(&url.scheme, host)?;
+
     if let Some(user) = user {
         if !user.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._:~!$&'()*+,;=%@".contains(&b)) {
             return Err("net/url: invalid userinfo".into());
         }
-        let (name, password) =
-            user.split_once(':').map_or((user, None), |(name, password)| (name, Some(password)));
+
+        let (name, password) = match user.split_once(':') {
+            Some((name, password)) => (name, Some(password)),
+            None => (user, None),
+        };
         let name = unescape(name, Component::User)?;
         let password = password.map(|password| unescape(password, Component::User)).transpose()?;
+
         url.text.push_str(&escape(&name, Component::User));
         if let Some(password) = &password {
             url.text.extend([":", &escape(password, Component::User)]);
@@ -180,6 +199,7 @@ fn parse_authority(url: &mut Url, authority: &str) -> Result<(), String> {
         url.text.push('@');
         url.user = Some((name, password));
     }
+
     url.text.push_str(&escape(&host, Component::Host));
     url.host = String::from_utf8_lossy(&host).into_owned();
     Ok(())
@@ -191,6 +211,7 @@ fn parse_host(scheme: &str, host: &str) -> Result<Vec<u8>, String> {
         Some(digits) if digits.bytes().all(|b| b.is_ascii_digit()) => Ok(()),
         _ => Err(format!("invalid port {} after host", quote(port))),
     };
+
     match host.rfind('[') {
         Some(0) => {}
         Some(_) => return Err("invalid IP-literal".into()),
@@ -203,11 +224,15 @@ fn parse_host(scheme: &str, host: &str) -> Result<Vec<u8>, String> {
             return unescape(host, Component::Host);
         }
     }
+
     let (literal, port) = host[1..].rsplit_once(']').ok_or("missing ']' in host")?;
     check_port(port)?;
+
     // An IPv6 zone follows `%25`, the encoded percent sign, as in `[fe80::1%25eth0]` (RFC 6874).
     let (address, zone) = literal.split_at(literal.find("%25").unwrap_or(literal.len()));
-    let (address, zone) = (unescape(address, Component::Host)?, unescape(zone, Component::Zone)?);
+    let address = unescape(address, Component::Host)?;
+    let zone = unescape(zone, Component::Zone)?;
+
     let address_text = String::from_utf8_lossy(&address);
     if zone.is_empty() && address_text.parse::<std::net::Ipv4Addr>().is_ok() {
         return Err("invalid IP-literal".into());
@@ -218,11 +243,13 @@ fn parse_host(scheme: &str, host: &str) -> Result<Vec<u8>, String> {
             quote([address, zone].concat())
         ));
     }
+
     // Reject a non-ASCII IPv6 zone. Go accepts it, but prints it with escapes that Go itself cannot
     // parse, so no peer could use the URL.
     if !zone.is_ascii() {
         return Err(format!("invalid host: the zone {} is not ASCII", quote(&zone[1..])));
     }
+
     Ok([b"[", &address[..], &zone, b"]", port.as_bytes()].concat())
 }
 
@@ -239,7 +266,9 @@ fn is_allowed(byte: u8, component: Component) -> bool {
 
 fn unescape(text: &str, component: Component) -> Result<Vec<u8>, String> {
     let is_host = matches!(component, Component::Host | Component::Zone);
-    let (mut rest, mut decoded) = (text.as_bytes(), Vec::with_capacity(text.len()));
+    let mut rest = text.as_bytes();
+    let mut decoded = Vec::with_capacity(text.len());
+
     while let Some(&first) = rest.first() {
         if first != b'%' {
             if is_host && first.is_ascii() && !is_allowed(first, component) {
@@ -249,11 +278,15 @@ fn unescape(text: &str, component: Component) -> Result<Vec<u8>, String> {
             rest = &rest[1..];
             continue;
         }
-        let sequence;
-        (sequence, rest) = rest.split_at(rest.len().min(3));
-        let digit = |at: usize| sequence.get(at).and_then(|digit| char::from(*digit).to_digit(16));
+
+        let (sequence, after) = rest.split_at(rest.len().min(3));
+        rest = after;
+
+        let digit =
+            |index: usize| sequence.get(index).and_then(|digit| char::from(*digit).to_digit(16));
         let byte =
             digit(1).zip(digit(2)).and_then(|(high, low)| u8::try_from(high << 4 | low).ok());
+
         // Reject percent escapes such as `%2F` in a host or IPv6 zone, because they could smuggle
         // in ASCII characters that are forbidden there.
         let byte = byte.filter(|byte| match component {
@@ -261,7 +294,8 @@ fn unescape(text: &str, component: Component) -> Result<Vec<u8>, String> {
             Component::Zone => matches!(byte, b'%' | b' ') || is_allowed(*byte, component),
             _ => true,
         });
-        decoded.push(byte.ok_or_else(|| format!("invalid URL escape {}", quote(sequence)))?);
+        let byte = byte.ok_or_else(|| format!("invalid URL escape {}", quote(sequence)))?;
+        decoded.push(byte);
     }
     Ok(decoded)
 }
@@ -358,6 +392,7 @@ mod tests {
         ] {
             assert_eq!(split_host_port(text), parts, "{text}");
         }
+
         assert_eq!(join_host_port("::1", 1), "[::1]:1");
         assert_eq!(join_host_port("a", 1), "a:1");
     }
