@@ -44,8 +44,12 @@ pub fn file_limit() -> u64 {
 pub fn raise_file_limit() -> io::Result<()> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let set = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum });
+
     // macOS reports no hard limit, but may reject an unlimited soft limit.
-    Ok(set(maximum).or_else(|_| set(Some(file_limit().max(MACOS_OPEN_MAX))))?)
+    if set(maximum).is_err() {
+        set(Some(file_limit().max(MACOS_OPEN_MAX)))?;
+    }
+    Ok(())
 }
 
 /// Calls `flock`. Returns `false` if another handle holds a conflicting lock.
@@ -69,6 +73,7 @@ mod tests {
         for allocate in [native::allocate, portable::allocate] {
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&file, "data").unwrap();
+
             allocate(file.as_file(), 6).unwrap();
             allocate(file.as_file(), 2).unwrap();
             assert_eq!(std::fs::read(&file).unwrap(), b"data\0\0");
@@ -80,11 +85,15 @@ mod tests {
         let locks = [native::try_lock_wal, portable::try_lock_wal];
         for (lock, unlock) in locks.into_iter().zip([native::unlock_wal, portable::unlock_wal]) {
             let file = tempfile::NamedTempFile::new().unwrap();
-            let (first, second) = (file.as_file(), &file.reopen().unwrap());
+            let first = file.as_file();
+            let second = &file.reopen().unwrap();
             assert!(lock(first).unwrap());
+
             // Closing any handle would release a traditional POSIX lock.
-            drop(file.reopen().unwrap());
+            let third = file.reopen().unwrap();
+            drop(third);
             assert!(!lock(second).unwrap());
+
             unlock(first).unwrap();
             assert!(lock(second).unwrap());
         }

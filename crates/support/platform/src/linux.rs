@@ -13,8 +13,9 @@ use std::os::unix::net::SocketAddr;
 /// Fills `buf` from the page cache. Returns `false` if that would have to wait for the disk.
 pub fn read_if_cached(file: &File, buf: &mut [u8], offset: u64) -> io::Result<bool> {
     let len = buf.len();
-    match rustix::io::preadv2(file, &mut [io::IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT)
-    {
+    let buffers = &mut [io::IoSliceMut::new(buf)];
+
+    match rustix::io::preadv2(file, buffers, offset, ReadWriteFlags::NOWAIT) {
         Ok(n) => Ok(n == len),
         // The data is not in the page cache, or the kernel or file system does not support
         // `RWF_NOWAIT`.
@@ -33,8 +34,9 @@ pub fn allocate(file: &File, len: u64) -> io::Result<()> {
     if from >= len {
         return Ok(());
     }
-    match retry_on_eintr(|| rustix::fs::fallocate(file, FallocateFlags::empty(), from, len - from))
-    {
+
+    let fallocate = || rustix::fs::fallocate(file, FallocateFlags::empty(), from, len - from);
+    match retry_on_eintr(fallocate) {
         // Like Go etcd, fall back to extending the file if `fallocate` is unsupported or keeps
         // being interrupted.
         Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) => portable::allocate(file, len),
@@ -84,9 +86,13 @@ pub fn extra_signals() -> impl Iterator<Item = i32> {
 const MAX_EINTR_ATTEMPTS: usize = 100;
 
 fn retry_on_eintr(mut call: impl FnMut() -> rustix::io::Result<()>) -> rustix::io::Result<()> {
-    let result =
-        (0..MAX_EINTR_ATTEMPTS).map(|_| call()).find(|result| !matches!(result, Err(Errno::INTR)));
-    result.unwrap_or(Err(Errno::INTR))
+    for _ in 0..MAX_EINTR_ATTEMPTS {
+        match call() {
+            Err(Errno::INTR) => {}
+            result => return result,
+        }
+    }
+    Err(Errno::INTR)
 }
 
 /// Returns whether `file`, which must be open for writing, is the only open handle to the file in
@@ -100,8 +106,12 @@ pub fn is_only_open_handle(file: &File) -> io::Result<bool> {
     // brief lease, the kernel signals this process. Request SIGURG, which is ignored, because the
     // default SIGIO would terminate the process.
     fcntl_int(file, F_SETSIG, libc::SIGURG)?;
+
     match fcntl_int(file, libc::F_SETLEASE, libc::F_WRLCK) {
-        Ok(()) => fcntl_int(file, libc::F_SETLEASE, libc::F_UNLCK).map(|()| true),
+        Ok(()) => {
+            fcntl_int(file, libc::F_SETLEASE, libc::F_UNLCK)?;
+            Ok(true)
+        }
         Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(false),
         Err(e) => Err(e),
     }
@@ -132,17 +142,19 @@ fn ofd_lock(file: &File, kind: libc::c_int) -> io::Result<bool> {
         l_len: 0,
         l_pid: 0,
     };
+
     // SAFETY: the descriptor is open for the call's duration (borrowed from `file`), and `lock` is
     // a valid, initialized `struct flock` that the kernel only reads for `F_OFD_SETLK`.
     let result = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) };
     if result == 0 {
         return Ok(true);
     }
-    let e = io::Error::last_os_error();
-    match e.raw_os_error() {
+
+    let error = io::Error::last_os_error();
+    match error.raw_os_error() {
         Some(libc::EAGAIN | libc::EACCES) => Ok(false),
         Some(libc::EINVAL) if kind == libc::F_UNLCK => flock(file, FlockOperation::Unlock),
         Some(libc::EINVAL) => flock(file, FlockOperation::NonBlockingLockExclusive),
-        _ => Err(e),
+        _ => Err(error),
     }
 }
