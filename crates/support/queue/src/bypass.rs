@@ -39,7 +39,8 @@ impl<E, M> BypassSender<E, M> {
     pub fn send(&self, event: E) -> bool {
         let is_sent = self.events.send(event).is_ok();
 
-        if !self.notified.swap(true, Ordering::AcqRel) {
+        let was_notified = self.notified.swap(true, Ordering::AcqRel);
+        if !was_notified {
             // If the main queue is full, the receiver is about to run anyway.
             let _ = self.main.try_send((self.wakeup)());
         }

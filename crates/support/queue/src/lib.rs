@@ -72,6 +72,7 @@ impl<T> Queue<T> {
         if state.messages.len() >= limit {
             return Err(TrySendError::Full(message));
         }
+
         state.messages.push_back(message);
         Ok(state)
     }
@@ -93,22 +94,28 @@ impl<T> Queue<T> {
             if state.senders == 0 {
                 return Err(RecvTimeoutError::Disconnected);
             }
+
             let remaining =
                 deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             if remaining == Some(Duration::ZERO) {
                 return Err(RecvTimeoutError::Timeout);
             }
+
             state.messages.shrink_to(RETAINED_CAPACITY);
             state.asleep += 1;
             state = match remaining {
                 Some(remaining) => {
-                    self.not_empty.wait_timeout(state, remaining).expect(UNPOISONED).0
+                    let (state, _) =
+                        self.not_empty.wait_timeout(state, remaining).expect(UNPOISONED);
+                    state
                 }
                 None => self.not_empty.wait(state).expect(UNPOISONED),
             };
+
+            state.asleep -= 1;
             // Decrement `woken` after a timeout or spurious wakeup too. Undercounting costs an
             // extra notification, but overcounting would lose a wakeup.
-            (state.asleep, state.woken) = (state.asleep - 1, state.woken.saturating_sub(1));
+            state.woken = state.woken.saturating_sub(1);
         }
     }
 }
@@ -119,7 +126,9 @@ impl<T> Sender<T> {
     /// # Errors
     /// Returns the message if the queue is full or all receivers have been dropped.
     pub fn try_send(&self, message: T) -> Result<(), TrySendError<T>> {
-        self.0.push(message, self.0.limit).map(|state| self.0.wake(state))
+        let state = self.0.push(message, self.0.limit)?;
+        self.0.wake(state);
+        Ok(())
     }
 
     /// Sends a message without waking a receiver, so that several sends can share one wakeup.
@@ -133,7 +142,8 @@ impl<T> Sender<T> {
         message: T,
         reserve: usize,
     ) -> Result<bool, TrySendError<T>> {
-        self.0.push(message, self.0.limit + reserve).map(|state| state.woken < state.asleep)
+        let state = self.0.push(message, self.0.limit + reserve)?;
+        Ok(state.woken < state.asleep)
     }
 
     /// Wakes a sleeping receiver if a message is queued.
@@ -147,10 +157,15 @@ impl<T> Sender<T> {
     /// # Errors
     /// Returns the message if all receivers have been dropped.
     pub fn send(&self, message: T) -> Result<(), SendError<T>> {
-        let sent = self.0.push(message, usize::MAX).map(|state| self.0.wake(state));
-        sent.map_err(|(TrySendError::Full(message) | TrySendError::Disconnected(message))| {
-            SendError(message)
-        })
+        match self.0.push(message, usize::MAX) {
+            Ok(state) => {
+                self.0.wake(state);
+                Ok(())
+            }
+            Err(TrySendError::Full(message) | TrySendError::Disconnected(message)) => {
+                Err(SendError(message))
+            }
+        }
     }
 }
 
@@ -219,7 +234,11 @@ impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.receivers -= 1;
-        let remaining = (state.receivers == 0).then(|| std::mem::take(&mut state.messages));
+        if state.receivers > 0 {
+            return;
+        }
+
+        let remaining = std::mem::take(&mut state.messages);
         // Unlock first, because a message may own a handle to this queue, whose destructor takes
         // the lock.
         drop(state);
@@ -238,18 +257,21 @@ mod tests {
         assert_eq!(sender.clone().try_send(2), Ok(()));
         assert_eq!(sender.try_send(3), Err(TrySendError::Full(3)));
         assert_eq!(sender.send(4), Ok(()));
+
         assert_eq!(receiver.recv(), Ok(1));
         assert_eq!(
             sender.try_send(5),
             Err(TrySendError::Full(5)),
             "messages added with send count against the limit"
         );
+
         assert_eq!(receiver.clone().recv_timeout(Duration::ZERO), Ok(2));
         assert_eq!(sender.try_send(6), Ok(()));
         assert_eq!(receiver.try_iter().collect::<Vec<_>>(), [4, 6]);
         for n in 0..2 {
             assert_eq!(sender.try_send(n), Ok(()), "receiving should free capacity");
         }
+
         drop(sender);
         assert_eq!(receiver.iter().collect::<Vec<_>>(), [0, 1]);
         assert!(receiver.recv().is_err());
@@ -257,10 +279,14 @@ mod tests {
 
     #[test]
     fn messages_are_dropped_with_last_receiver() {
-        let ((sender, receiver), payload) = (queue(2), Arc::new(()));
+        let (sender, receiver) = queue(2);
+        let payload = Arc::new(());
         sender.send(payload.clone()).unwrap();
-        drop(receiver.clone());
+
+        let second_receiver = receiver.clone();
+        drop(second_receiver);
         assert_eq!(Arc::strong_count(&payload), 2);
+
         drop(receiver);
         assert_eq!(Arc::strong_count(&payload), 1);
     }
@@ -270,10 +296,14 @@ mod tests {
     #[test]
     fn each_message_wakes_one_receiver() {
         const RECEIVERS: usize = 3;
-        let ((sender, receiver), (done_tx, done_rx)) = (queue(RECEIVERS), queue(RECEIVERS));
+        let (sender, receiver) = queue(RECEIVERS);
+        let (done_tx, done_rx) = queue(RECEIVERS);
         let barrier = Arc::new(std::sync::Barrier::new(RECEIVERS));
+
         let threads = [Duration::MAX, Duration::MAX, Duration::from_micros(20)].map(|timeout| {
-            let (receiver, done_tx, barrier) = (receiver.clone(), done_tx.clone(), barrier.clone());
+            let receiver = receiver.clone();
+            let done_tx = done_tx.clone();
+            let barrier = barrier.clone();
             std::thread::spawn(move || {
                 loop {
                     match receiver.recv_timeout(timeout) {
@@ -284,6 +314,7 @@ mod tests {
                 }
             })
         });
+
         for round in 0..2000 {
             sender.try_send(round).unwrap();
             sender.send(round).unwrap();
@@ -292,8 +323,11 @@ mod tests {
             }
             assert_eq!(done_rx.recv_timeout(Duration::from_secs(60)), Ok(round));
         }
+
         drop(sender);
-        threads.into_iter().for_each(|thread| thread.join().unwrap());
+        for thread in threads {
+            thread.join().unwrap();
+        }
     }
 
     #[test]

@@ -91,7 +91,11 @@ fn run_core_loop(reads_inbox_before_wait: bool) {
     spawn_sender(&inbox, |inbox| inbox.send(1).unwrap());
     for _ in 0..2 {
         let peer_sender = peer_sender.clone();
-        thread::spawn(move || (0..EVENTS_PER_PEER).for_each(|n| assert!(peer_sender.send(n))));
+        thread::spawn(move || {
+            for n in 0..EVENTS_PER_PEER {
+                assert!(peer_sender.send(n));
+            }
+        });
     }
 
     let mut received = 0;
