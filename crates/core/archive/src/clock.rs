@@ -83,7 +83,10 @@ impl StoreClock {
         let margin_ms = TOLERANCE_MS + self.error_ms;
 
         let own = TimeRange { earliest_ms: now.unix_ms, latest_ms: now.unix_ms };
-        if store_ms.abs_diff(now.unix_ms) <= margin_ms || failpoint::mutant!("backupTrustsClock") {
+        if failpoint::mutant!("backupTrustsClock") {
+            return own;
+        }
+        if store_ms.abs_diff(now.unix_ms) <= margin_ms {
             return own;
         }
 

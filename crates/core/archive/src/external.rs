@@ -227,7 +227,11 @@ impl ChangeTracker {
         }
         self.revoked.retain(|id| !attached.contains(id));
 
-        if poll.auth != self.auth && !failpoint::mutant!("backupAuthChangeIgnored") {
+        let mut has_auth_changed = poll.auth != self.auth;
+        if failpoint::mutant!("backupAuthChangeIgnored") {
+            has_auth_changed = false;
+        }
+        if has_auth_changed {
             deltas = vec![self.skip_gap(&poll)];
         }
 

@@ -141,7 +141,11 @@ impl<'a> Locator<'a> {
         };
 
         let time = names::time(target_ms);
-        if after < next && !failpoint::mutant!("backupTimeOrderAssumed") {
+        let mut is_out_of_order = after < next;
+        if failpoint::mutant!("backupTimeOrderAssumed") {
+            is_out_of_order = false;
+        }
+        if is_out_of_order {
             return Ok(Located::Unclear(format!(
                 "a clock was set back or forward, so {time} can mean revision {} or an earlier \
                  one; restore to a revision instead",

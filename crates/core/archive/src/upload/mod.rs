@@ -521,7 +521,11 @@ impl Uploader {
         let Some(plan) = self.stored.plan() else { return true };
         let snapshot = plan.snapshot;
 
-        let has_gap = !self.chain_reaches_buffer() && !failpoint::mutant!("backupGapIgnored");
+        let mut has_gap = !self.chain_reaches_buffer();
+        if failpoint::mutant!("backupGapIgnored") {
+            has_gap = false;
+        }
+
         let is_requested = self.snapshot_requests().any(|r| !self.served_requests.contains(&r));
 
         // Compare each clock with itself, so that a constant difference between them is harmless.

@@ -155,9 +155,12 @@ impl Ownership {
         // Only a listing that began after the probation shows all objections that came in time.
         let is_alone = roles.keys().all(|other| *other == timeline);
         let has_waited = listing.started.monotonic_ms >= found_ms + PROBATION_MS;
-        if roles.get(&timeline) == Some(&Role::Pending)
-            && !(is_alone || has_waited || failpoint::mutant!("backupCopyDoesNotWait"))
-        {
+        let is_pending = roles.get(&timeline) == Some(&Role::Pending);
+        let mut must_wait = is_pending && !is_alone && !has_waited;
+        if failpoint::mutant!("backupCopyDoesNotWait") {
+            must_wait = false;
+        }
+        if must_wait {
             self.status = OwnershipStatus::Waiting;
             return Vec::new();
         }

@@ -61,8 +61,11 @@ impl Retention {
     }
 
     fn is_older(&self, object: &Object) -> bool {
-        let has_run_out = object.uptime_ms <= self.cutoff_uptime_ms
-            || failpoint::mutant!("backupRetentionTrustsClock");
+        let mut has_run_out = object.uptime_ms <= self.cutoff_uptime_ms;
+        if failpoint::mutant!("backupRetentionTrustsClock") {
+            has_run_out = true;
+        }
+
         has_run_out && object.time.latest_ms <= self.cutoff_ms
     }
 

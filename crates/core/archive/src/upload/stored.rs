@@ -162,9 +162,10 @@ impl Stored {
     }
 
     fn has_own_key(&self, object: &Object) -> bool {
-        object.key_id == self.key_id
-            || object.kind == Kind::Mark
-            || failpoint::mutant!("backupKeyChangeIgnored")
+        if failpoint::mutant!("backupKeyChangeIgnored") {
+            return true;
+        }
+        object.key_id == self.key_id || object.kind == Kind::Mark
     }
 
     /// Returns whether an object with the name of `listed` is known with another size.
