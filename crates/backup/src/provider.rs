@@ -43,13 +43,15 @@ pub fn parse_url(text: &str) -> Result<Url, Error> {
 /// Creates the client for a URL from [`parse_url`]. Sends no request.
 pub fn connect(url: &Url) -> object_store::Result<Arc<dyn ObjectStore>> {
     // This fails only if a TLS provider is installed already.
-    drop(rustls::crypto::aws_lc_rs::default_provider().install_default());
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+
     let retry = RetryConfig {
         max_retries: MAX_RETRIES,
         retry_timeout: RETRY_TIMEOUT,
         ..RetryConfig::default()
     };
     let bucket = url.host_str().unwrap_or_default();
+
     // Plain HTTP is used only if the operator has configured an `http://` endpoint.
     Ok(match url.scheme() {
         "s3" => {
