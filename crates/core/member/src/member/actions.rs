@@ -50,6 +50,10 @@ impl ActionCounts {
         self.0[action as usize]
     }
 
+    pub(super) fn record(&mut self, action: Action) {
+        self.0[action as usize] += 1;
+    }
+
     /// Returns the metric label and the count of every action.
     pub fn by_label(&self) -> impl Iterator<Item = (&'static str, u64)> {
         Action::LABELS.iter().map(|(action, label)| (*label, self.get(*action)))
@@ -59,6 +63,6 @@ impl ActionCounts {
 impl<T> Member<T> {
     /// Counts an automatic action for the metrics. The caller logs the reason.
     pub fn record_action(&mut self, action: Action) {
-        self.counters.actions.0[action as usize] += 1;
+        self.counters.actions.record(action);
     }
 }

@@ -119,11 +119,11 @@ impl<T> Member<T> {
             Request::Status(_) => self.status(responder),
             Request::Defragment(_) => {
                 tracing::info!("starting defragment");
-                self.flush.defragments.push(responder);
+                self.writer.request_defragment(responder);
                 Ok(())
             }
             Request::Snapshot(_) => {
-                self.flush.snapshots.push(responder);
+                self.writer.request_db_snapshot(responder);
                 Ok(())
             }
             Request::Hash(_) | Request::HashKv(_) => self.read_now(responder, principal, request),

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use store::capture::Delta;
 use store::{Applied, ApplyResult, Change, CompactionPhase, Counts, Store};
 
 /// Maximum number of entries in one apply job: about 20 ms of small puts. Responses and backend
@@ -62,9 +63,11 @@ impl StoreStatus {
 pub struct ApplyQueue {
     /// The store, or `None` while an [`ApplyJob`] has it.
     store: Option<Box<Store>>,
-    /// The store's status and counters when the latest `ApplyJob` started. They are reported while
-    /// the job has the store.
-    before_job: (StoreStatus, Counts),
+    /// The store's status when the latest `ApplyJob` started. It is reported while the job has the
+    /// store.
+    status_before_job: StoreStatus,
+    /// The store's counters at that time.
+    counts_before_job: Counts,
     entries: VecDeque<Entry>,
     /// For each `MsgStorageApply` from raft, the index range of its entries and the responses to
     /// deliver to raft once they are applied.
@@ -77,7 +80,8 @@ pub struct ApplyQueue {
 impl ApplyQueue {
     pub fn new(store: Store) -> ApplyQueue {
         ApplyQueue {
-            before_job: (StoreStatus::of(&store), store.counts().clone()),
+            status_before_job: StoreStatus::of(&store),
+            counts_before_job: store.counts().clone(),
             capture_prev: store.captures_prev(),
             store: Some(Box::new(store)),
             entries: VecDeque::new(),
@@ -85,28 +89,26 @@ impl ApplyQueue {
         }
     }
 
-    /// Returns the store. Panics while it is lent to a running `ApplyJob`.
-    pub fn store(&self) -> &Store {
-        self.store.as_ref().expect("the store must not be used while an apply job has it")
+    /// Returns the store, unless an `ApplyJob` has it or an entry is partially applied.
+    pub fn idle_store(&self) -> Option<&Store> {
+        self.store.as_deref().filter(|store| !store.has_partial_apply())
     }
 
-    /// Returns the store for modification. Panics while it is lent to a running `ApplyJob`.
-    pub fn store_mut(&mut self) -> &mut Store {
-        self.store.as_mut().expect("the store must not be used while an apply job has it")
+    /// Like [`ApplyQueue::idle_store`], for modification.
+    pub fn idle_store_mut(&mut self) -> Option<&mut Store> {
+        self.store.as_deref_mut().filter(|store| !store.has_partial_apply())
     }
 
     /// Returns the store's status. While an `ApplyJob` is running, returns the status from before
     /// the job.
     pub fn status(&self) -> StoreStatus {
-        let (status_before_job, _) = self.before_job;
-        self.store.as_deref().map_or(status_before_job, StoreStatus::of)
+        self.store.as_deref().map_or(self.status_before_job, StoreStatus::of)
     }
 
     /// Returns the store's operation counters. While an `ApplyJob` is running, returns their values
     /// from before the job.
     pub fn counts(&self) -> &Counts {
-        let (_, counts_before_job) = &self.before_job;
-        self.store.as_deref().map_or(counts_before_job, Store::counts)
+        self.store.as_deref().map_or(&self.counts_before_job, Store::counts)
     }
 
     /// Returns whether an `ApplyJob` is running, in which case it owns the store.
@@ -116,7 +118,7 @@ impl ApplyQueue {
 
     /// Returns whether the store is available and no entry is partially applied.
     pub fn is_idle(&self) -> bool {
-        self.store.as_ref().is_some_and(|store| !store.has_partial_apply())
+        self.idle_store().is_some()
     }
 
     /// Returns whether entries can be applied now.
@@ -141,14 +143,13 @@ impl ApplyQueue {
         self.entries.extend(message.entries);
     }
 
-    /// Removes and returns the next entry if it is a conf change and all earlier entries are
-    /// applied. Conf changes are applied by `Member` and not by an `ApplyJob`, because they also
-    /// modify the raft node.
-    pub fn pop_conf_change(&mut self) -> Option<Entry> {
-        if self.is_running() {
-            return None;
-        }
-        self.entries.pop_front_if(|entry| entry.kind != EntryKind::Normal)
+    /// Removes the next entry if it is a conf change and all earlier entries are applied, and
+    /// returns it with the store. Conf changes are applied by `Member` and not by an `ApplyJob`,
+    /// because they also modify the raft node.
+    pub fn pop_conf_change(&mut self) -> Option<(Entry, &mut Store)> {
+        let store = self.store.as_deref_mut()?;
+        let entry = self.entries.pop_front_if(|entry| entry.kind != EntryKind::Normal)?;
+        Some((entry, store))
     }
 
     /// Starts a job if none is running and the next entry is a normal one. `awaited` must cover the
@@ -164,7 +165,8 @@ impl ApplyQueue {
 
         let mut store = self.store.take()?;
         store.set_capture_prev(self.capture_prev);
-        self.before_job = (StoreStatus::of(&store), store.counts().clone());
+        self.status_before_job = StoreStatus::of(&store);
+        self.counts_before_job = store.counts().clone();
 
         Some(ApplyJob {
             store,
@@ -237,8 +239,25 @@ pub struct ApplyDone {
 pub struct AppliedBatch {
     pub results: Vec<EntryResult>,
     pub last: Entry,
+    pub publication: Publication,
+}
+
+/// A new state of the store, and what has led to it since the previous one.
+#[derive(Debug)]
+pub struct Publication {
     pub applied: Arc<Applied>,
+    /// The events for watchers.
     pub changes: Vec<Change>,
+    /// The writes for the backup.
+    pub deltas: Vec<Delta>,
+}
+
+impl Publication {
+    /// Takes the current state of `store`. The member must publish it before the next one.
+    pub fn of(store: &mut Store) -> Publication {
+        let (applied, changes) = store.publish();
+        Publication { applied, changes, deltas: store.take_deltas() }
+    }
 }
 
 /// The result of applying one entry, plus the alarm and compaction state right after it. That state
@@ -299,12 +318,12 @@ impl ApplyJob {
         if has_written {
             failpoint::point!("beforeWritebackBuf");
         }
-        let (applied, changes) = self.store.publish();
+        let publication = Publication::of(&mut self.store);
         if has_written {
             failpoint::point!("afterWritebackBuf");
         }
 
-        let batch = AppliedBatch { results, last, applied, changes };
+        let batch = AppliedBatch { results, last, publication };
         Ok(ApplyDone { job: self, batch: Some(batch) })
     }
 

@@ -122,7 +122,7 @@ impl<T> Member<T> {
     }
 
     fn round_ms(&self) -> u64 {
-        self.config.tick_ms * self.config.election_ticks
+        self.config.election_timeout_ms()
     }
 
     fn end_round(&mut self) {

@@ -8,14 +8,15 @@
 //! the quarantine if the data proves to be intact.
 
 use super::apply::ApplyQueue;
+use super::backend_writer::BackendWriter;
 use super::backpressure::Backpressure;
 use super::disk_space::DiskSpace;
 use super::event_loop::Effects;
 use super::events::{self, BackendSize, hex, size_text};
-use super::flush::FlushState;
 use super::forward::Forwarder;
 use super::lifecycle::Phase;
 use super::lineage::{self, ProvenanceState};
+use super::raft_snapshots::RaftSnapshots;
 use super::read_index::ReadIndexQueue;
 use super::{Action, Config, Member, compaction, force, install, leases, member_set};
 use crate::repair::{self, Quarantine, QuarantineCause, Rebuild};
@@ -847,18 +848,19 @@ fn assemble<T>(
         leases: leases::Leases::new(&applied, config.lease_checkpoint_ms),
         apply: ApplyQueue::new(store),
         applied,
-        flush: FlushState::new(snapshotter, snapshot.index, boot.now_ms),
+        writer: BackendWriter::new(boot.now_ms),
+        raft_snapshots: RaftSnapshots::new(snapshotter, snapshot.index, boot.now_ms),
         compaction: compaction::CompactionState::new(&config, boot.now_ms),
         space: DiskSpace::new(boot.wal.segment_bytes),
-        usage: Default::default(),
-        upkeep: super::upkeep::Upkeep::new(&config.tuning, boot.now_ms),
+        quota: Default::default(),
+        upkeep: super::upkeep::Upkeep::new(&config, boot.now_ms),
         comparison: Default::default(),
         recovery_order: None,
         recovered_from: None,
-        stall: Default::default(),
+        disk_monitor: Default::default(),
         snapshot_check: Default::default(),
-        install: Default::default(),
-        snapshots: Default::default(),
+        deferred_syncs: Default::default(),
+        outgoing_snapshots: Default::default(),
         counters: Default::default(),
         events: Default::default(),
         out: Effects {

@@ -5,11 +5,11 @@
 //! *sweeps*, which follow each other without a pause. If the operator has limited the rate, a sweep
 //! processes one batch per interval that has elapsed since the previous sweep started.
 
-use super::Member;
+use super::{Config, Member};
 use crate::{AutoCompactor, Response};
 use api::pb::etcdserverpb as pb;
 use api::{LogIndex, Revision};
-use store::{CompactionPhase, SweepLimit, SweepResult};
+use store::{CompactionPhase, Store, SweepLimit};
 
 /// Maximum number of key index batches that are compacted in one tick. A busy member compacts one
 /// batch (about 100 µs) per elapsed millisecond.
@@ -18,7 +18,7 @@ const INDEX_STEPS_MAX: u64 = 16;
 /// compacts. It is limited because new changes accumulate in memory until the flush ends.
 const BATCHES_MAX: u64 = 128;
 /// Limit on the record bytes that one compaction pass scans, as a multiple of
-/// [`super::Config::flush_bytes`]. The pass may have to rewrite nearly all of them in memory.
+/// [`Config::flush_bytes`]. The pass may have to rewrite nearly all of them in memory.
 const SWEEP_BYTES_FACTOR: usize = 16;
 
 /// Limit on how often an oversized sweep doubles on a full disk. It then scans 1 GiB, and holds the
@@ -113,7 +113,7 @@ impl SweepLimiter {
 }
 
 impl<T> CompactionState<T> {
-    pub fn new(config: &super::Config, now_ms: u64) -> Self {
+    pub fn new(config: &Config, now_ms: u64) -> Self {
         let limiter = SweepLimiter::new(config.compaction_batch, config.compaction_sleep_ms);
         let auto = config.auto_compaction.map(|policy| AutoCompactor::new(policy, now_ms));
         CompactionState { auto, last_step: None, limiter, waiting: Vec::new() }
@@ -133,9 +133,29 @@ impl<T> CompactionState<T> {
         self.waiting.drain(..).map(|physical| physical.responder).collect()
     }
 
-    /// Records that a flush has succeeded, so that no oversized sweep is needed.
-    pub fn on_flushed(&mut self) {
+    /// Returns the limit on compaction work for a flush of `store` that starts now, or `None` if
+    /// none is allowed yet.
+    pub fn begin_sweep(
+        &mut self,
+        now_ms: u64,
+        config: &Config,
+        store: &Store,
+    ) -> Option<SweepLimit> {
+        if store.compaction_phase() != Some(CompactionPhase::Records) {
+            return None;
+        }
+
+        let bytes = config.flush_bytes.saturating_mul(SWEEP_BYTES_FACTOR);
+        self.limiter.begin(now_ms, bytes)
+    }
+
+    /// Records that a flush has succeeded, so that no oversized sweep is needed. `has_swept` is
+    /// whether it has included a sweep.
+    pub fn on_flushed(&mut self, has_swept: bool) {
         self.limiter.failures = 0;
+        if has_swept {
+            self.limiter.end();
+        }
     }
 
     /// Schedules a retry after a flush failed because the disk is full.
@@ -177,8 +197,8 @@ impl<T> Member<T> {
                 let is_busy = self.waiting() > 0 || self.applied.index() != step_index;
                 step_ms + u64::from(is_busy)
             }
-            Some(CompactionPhase::Records) if !self.flush.running => {
-                self.compaction.limiter.due_ms.max(self.flush.retry_at_ms.unwrap_or(0))
+            Some(CompactionPhase::Records) if !self.writer.is_busy() => {
+                self.compaction.limiter.due_ms.max(self.writer.paused_until_ms())
             }
             Some(CompactionPhase::Records) | None => u64::MAX,
         }
@@ -188,13 +208,14 @@ impl<T> Member<T> {
         if !self.compacts_at(self.now_ms) {
             return;
         }
+        let Some(store) = self.apply.idle_store_mut() else { return };
 
         let elapsed_ms = self.compaction.last_step.map_or(0, |(at_ms, _)| self.now_ms - at_ms);
         let steps = elapsed_ms.clamp(1, INDEX_STEPS_MAX);
         let batch = self.compaction.limiter.batch.saturating_mul(steps as usize);
-        self.apply.store_mut().compact_index(batch);
+        store.compact_index(batch);
 
-        let in_progress = self.apply.status().compaction_phase == Some(CompactionPhase::Index);
+        let in_progress = store.compaction_phase() == Some(CompactionPhase::Index);
         self.compaction.last_step = in_progress.then_some((self.now_ms, self.applied.index()));
         self.compaction.limiter.start(self.now_ms);
     }
@@ -203,27 +224,6 @@ impl<T> Member<T> {
     pub(super) fn is_sweep_due(&self) -> bool {
         self.apply.status().compaction_phase == Some(CompactionPhase::Records)
             && self.compaction_due_ms() <= self.now_ms
-    }
-
-    /// Returns the limit on compaction work for a flush that starts now, or `None` if none is
-    /// allowed yet.
-    pub(super) fn begin_sweep(&mut self) -> Option<SweepLimit> {
-        if self.apply.status().compaction_phase != Some(CompactionPhase::Records) {
-            return None;
-        }
-
-        let bytes = self.config.flush_bytes.saturating_mul(SWEEP_BYTES_FACTOR);
-        self.compaction.limiter.begin(self.now_ms, bytes)
-    }
-
-    /// Records that a compaction pass is durable. Returns the compact revision if the compaction is
-    /// now finished.
-    pub(super) fn end_sweep(&mut self, swept: &SweepResult) -> Option<Revision> {
-        self.compaction.limiter.end();
-
-        let revision = swept.finished()?;
-        self.upkeep.on_compacted(self.now_ms);
-        Some(revision)
     }
 
     /// Responds to the physical Compact requests up to revision `finished`. Responds to all of them

@@ -423,7 +423,7 @@ impl<T> Member<T> {
         }
 
         tracing::info!(remote_peer_id = hex(peer), "sending the database to a damaged member");
-        self.flush.snapshots.push(responder);
+        self.writer.request_db_snapshot(responder);
     }
 }
 

@@ -152,7 +152,7 @@ impl<T> Member<T> {
 
         self.space.available = available;
         self.space.backend_capacity = len.saturating_add(usable);
-        self.space.backend_has_space = self.flush.retry_at_ms.is_none() && self.backend_fits(0);
+        self.space.backend_has_space = !self.writer.is_disk_full() && self.backend_fits(0);
     }
 
     /// Returns whether the disk has space for a request that adds `bytes` of data.

@@ -29,6 +29,14 @@ pub struct EventLog {
     pub next_invalid_entry_warning_ms: u64,
 }
 
+impl EventLog {
+    /// Logs the start of a defragmentation of the backend at `path`.
+    pub(super) fn log_defragment_started(&mut self, now_ms: u64, path: &Path, size: BackendSize) {
+        self.defragment = Some((now_ms, size));
+        defragmenting(path, size);
+    }
+}
+
 /// Size of the backend file and of its pages in use, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BackendSize {
@@ -272,16 +280,11 @@ impl<T> Member<T> {
         );
     }
 
-    pub(super) fn log_defragment_started(&mut self) {
-        let size = BackendSize::of(self.apply.store());
-        self.events.defragment = Some((self.now_ms, size));
-        defragmenting(&self.files.layout.db, size);
-    }
-
     pub(super) fn log_defragment_finished(&mut self) {
         let Some((started_ms, before)) = self.events.defragment.take() else { return };
 
-        let after = BackendSize::of(self.apply.store());
+        let status = self.apply.status();
+        let after = BackendSize { total: status.size, in_use: status.size_in_use };
         let took_ms = self.now_ms - started_ms;
         defragmented(&self.files.layout.db, before, after, Some(took_ms));
     }
@@ -290,9 +293,9 @@ impl<T> Member<T> {
         info!(
             local_member_id = hex(self.member_id),
             local_member_applied_index = self.applied.index().0,
-            local_member_snapshot_index = self.flush.snapshot_index.0,
+            local_member_snapshot_index = self.raft_snapshots.index().0,
             local_member_snapshot_count = self.config.snapshot_count,
-            snapshot_forced = self.flush.force_snapshot,
+            snapshot_forced = self.raft_snapshots.is_forced(),
             "triggering snapshot"
         );
     }
@@ -301,7 +304,7 @@ impl<T> Member<T> {
     /// the applied state.
     pub(super) fn log_incoming_snapshot(&self, snapshot: &SnapshotMetadata, message: &str) {
         info!(
-            current_snapshot_index = self.flush.snapshot_index.0,
+            current_snapshot_index = self.raft_snapshots.index().0,
             current_applied_index = self.applied.index().0,
             incoming_leader_snapshot_index = snapshot.index.0,
             incoming_leader_snapshot_term = snapshot.term.0,

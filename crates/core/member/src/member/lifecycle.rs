@@ -49,7 +49,7 @@ impl Phase {
 impl<T> Member<T> {
     /// Returns whether a shutdown has reached the point at which [`Member::stop`] can be called.
     pub fn is_stopped(&self) -> bool {
-        self.phase == Phase::Stopping && !self.is_flushing() && !self.apply.is_running()
+        self.phase == Phase::Stopping && !self.writer.is_busy() && !self.apply.is_running()
     }
 
     /// Starts a shutdown. A leader first transfers leadership to the voter that has been connected
@@ -75,7 +75,7 @@ impl<T> Member<T> {
     /// Moves on to the next phase if the current one is over.
     pub(super) fn advance_phase(&mut self) {
         let connected = self.membership.active_since().len();
-        let election_ms = self.config.tick_ms * self.config.election_ticks;
+        let election_ms = self.config.election_timeout_ms();
         let has_successor = ![MemberId::NONE, self.member_id].contains(&self.leader());
 
         self.phase = match self.phase {
@@ -124,7 +124,7 @@ impl<T> Member<T> {
         waiting.extend(self.forwarder.expire(u64::MAX));
         waiting.extend(self.leases.drain());
         waiting.extend(self.compaction.drain());
-        waiting.extend(self.flush.drain());
+        waiting.extend(self.writer.drain());
         waiting.extend(self.membership.drain());
 
         for responder in waiting {

@@ -159,7 +159,7 @@ impl<T> Member<T> {
             Request::MemberRemove(r) => self.plan_remove(MemberId(r.id)),
             Request::MemberUpdate(r) => self.plan_update(r),
             Request::MemberPromote(r) => {
-                let deadline_ms = self.now_ms + self.config.tick_ms * self.config.election_ticks;
+                let deadline_ms = self.now_ms + self.config.election_timeout_ms();
                 return self.promote(PendingPromotion {
                     responder,
                     principal: principal.clone(),

@@ -18,14 +18,17 @@ mod admit;
 mod apply;
 mod auto_membership;
 mod autopilot;
+mod backend_writer;
 mod backpressure;
 mod boot;
 mod compaction;
 mod comparison;
+mod disk_monitor;
 mod disk_space;
 mod event_loop;
 mod events;
 mod flush;
+mod flush_job;
 mod force;
 mod forward;
 mod held;
@@ -36,9 +39,11 @@ mod lifecycle;
 mod lineage;
 mod member_set;
 mod membership;
+mod outgoing_snapshots;
 mod peers;
 mod proposals;
 mod quota;
+mod raft_snapshots;
 mod read_index;
 mod ready;
 mod recovery;
@@ -48,6 +53,7 @@ mod stats;
 mod upkeep;
 mod verify;
 mod versions;
+mod wal_sync;
 
 pub use actions::{Action, ActionCounts};
 pub use admit::APPLY_GAP_MAX;
@@ -56,20 +62,21 @@ pub use autopilot::Autopilot;
 pub use boot::{BootConfig, InitialCluster, InitialMember, Joined};
 pub(crate) use boot::{identity, is_sole_voter};
 pub use event_loop::{Effects, Input, Output};
-pub(crate) use flush::raft_snapshot;
-pub use flush::{FlushDone, FlushJob, JobKind, PURGE_INTERVAL_MS};
+pub use flush_job::{FlushDone, FlushJob, JobKind};
 pub use forward::ForwardAttempt;
-pub use install::{RELEASE_DELAY_MS, RELEASE_ENTRIES, db_snapshot_name};
+pub use install::db_snapshot_name;
 pub(crate) use membership::change as conf_change;
+pub use outgoing_snapshots::{RELEASE_DELAY_MS, RELEASE_ENTRIES};
 pub use peers::PeerMessage;
 pub use proposals::Outcome;
+pub use raft_snapshots::PURGE_INTERVAL_MS;
+pub(crate) use raft_snapshots::raft_snapshot;
 pub use stats::{Counters, MemberStats};
 pub use verify::Verify;
 
 use crate::autocompact::Policy;
 use crate::{IdGenerator, Principal, Request, WalTask};
 use api::{ClusterId, Identity, LogIndex, MemberId, Term};
-use flush::FlushState;
 use proposals::{Internal, Proposals, Waiter};
 use raft::RawNode;
 use std::sync::Arc;
@@ -124,6 +131,13 @@ pub struct Config {
     /// Memory limit in bytes, applied separately to unflushed changes and to uncommitted proposals.
     /// New proposals are rejected while either exceeds it.
     pub max_unwritten_bytes: usize,
+}
+
+impl Config {
+    /// Returns the minimum election timeout in milliseconds.
+    fn election_timeout_ms(&self) -> u64 {
+        self.tick_ms * self.election_ticks
+    }
 }
 
 /// Feature gates and rarely changed settings. The defaults match Go etcd.
@@ -221,7 +235,7 @@ impl Default for Tuning {
 
 /// Returns the default server-side request timeout: 5 s plus two election timeouts.
 fn request_timeout_ms(config: &Config) -> u64 {
-    5000 + 2 * config.tick_ms * config.election_ticks
+    5000 + 2 * config.election_timeout_ms()
 }
 
 /// One member of a cluster. `T` is the responder: an opaque handle that the runtime uses to deliver
@@ -263,20 +277,21 @@ pub struct Member<T> {
     /// The latest applied state that was published to readers. It does not yet include the entries
     /// that a running `ApplyJob` is applying.
     applied: Arc<Applied>,
-    flush: FlushState<T>,
+    writer: backend_writer::BackendWriter<T>,
+    raft_snapshots: raft_snapshots::RaftSnapshots,
     compaction: compaction::CompactionState<T>,
     space: disk_space::DiskSpace,
-    usage: quota::Usage,
+    quota: quota::QuotaMonitor,
     upkeep: upkeep::Upkeep,
     comparison: comparison::Comparison,
     /// An operator's order that waits for the next statuses of the peers.
     recovery_order: Option<crate::repair::Order>,
     /// See [`MemberStatus::recovered_from`](crate::status::MemberStatus::recovered_from).
     recovered_from: Option<api::LogPosition>,
-    stall: peers::DiskMonitor,
+    disk_monitor: disk_monitor::DiskMonitor,
     snapshot_check: snapshot_check::SnapshotCheckState,
-    install: install::SnapshotInstall,
-    snapshots: install::OutgoingSnapshots,
+    deferred_syncs: wal_sync::DeferredSyncs,
+    outgoing_snapshots: outgoing_snapshots::OutgoingSnapshots,
 
     // Metrics, log events and the effects for the runtime to carry out.
     counters: Counters,
@@ -329,34 +344,49 @@ impl<T> Member<T> {
         }
 
         if ticks > 0 {
-            self.prune_held();
-            self.expire_waiters();
-            self.leadership.observe(self.now_ms, self.raft.leader());
-
-            // These two also react to a request that did not fit, which `tick_stall` forgets.
-            self.tick_events();
-            self.tick_quota();
-            self.tick_stall();
-
-            self.tick_membership();
-            self.complete_transfers();
-            self.tick_leases();
-            self.tick_versions();
-            self.tick_purge();
-            self.tick_log_compaction();
-            self.tick_autocompaction();
-            self.tick_reclaim();
-            self.tick_wal_repair();
-            self.tick_comparison();
-            self.tick_foreign_peers();
-            self.save_term_starts();
-
-            if self.space.is_wal_full() {
-                self.out.wal_tasks.push(WalTask::CheckSpace);
-            }
+            self.run_timers();
         }
-
         self.tick_compaction();
+    }
+
+    /// Runs the timers of the components, once after one or more raft ticks.
+    ///
+    /// The caller has updated `leader_term`, on which every leader-only timer relies. The comments
+    /// state the other dependencies. Elsewhere, the order affects only that of the effects.
+    fn run_timers(&mut self) {
+        // A held proposal fails first, with the definite error that it was never proposed.
+        self.prune_held();
+        self.expire_waiters();
+        self.leadership.observe(self.now_ms, self.raft.leader());
+
+        // The first two also react to a request that did not fit. The disk monitor forgets that
+        // request when it measures the disk again.
+        self.tick_events();
+        self.tick_quota();
+        self.tick_disk_monitor();
+
+        self.tick_membership();
+        self.complete_transfers();
+        self.tick_leases();
+        self.tick_versions();
+
+        // Reclaim uses the growth and the free space that were measured above.
+        if self.raft_snapshots.tick_purge(self.now_ms) {
+            self.out.wal_tasks.push(WalTask::Purge);
+        }
+        self.tick_log_compaction();
+        self.tick_autocompaction();
+        self.tick_reclaim();
+        self.tick_wal_repair();
+
+        self.tick_comparison();
+        self.tick_foreign_peers();
+        self.save_term_starts();
+
+        // The WAL writer measures its space after the purge that was queued above.
+        if self.space.is_wal_full() {
+            self.out.wal_tasks.push(WalTask::CheckSpace);
+        }
     }
 
     /// Returns whether an apply job is running or an entry is partially applied. None of their

@@ -1,5 +1,4 @@
-//! Raft message exchange with peers, leader tracking, and leadership transfer when the disk stalls
-//! or is full.
+//! Raft message exchange with peers, and leader tracking.
 //!
 //! Everything that [`Member::take_messages`] returns may be sent immediately, including a leader's
 //! appends that are not yet synced locally. Messages that require durability (votes and
@@ -10,32 +9,12 @@ use super::{Member, Output};
 use crate::wal_writer;
 use api::raft::{Entry, EntryKind, Message, MessageType, Snapshot};
 use api::wire;
-use api::{LogIndex, LogPosition, MemberId};
+use api::{LogPosition, MemberId};
 use store::validate;
-
-/// State for detecting and reacting to a stalled or full disk.
-#[derive(Debug, Default)]
-pub struct DiskMonitor {
-    /// Index of the last locally durable entry, as of `since_ms`. The WAL counts as stalled while
-    /// this index does not advance and is below `awaited`, the last log index at that time.
-    durable: LogIndex,
-    awaited: LogIndex,
-    since_ms: u64,
-    /// Earliest time at which a leader with a full disk may try another leadership transfer.
-    next_transfer_ms: u64,
-    /// Whether a `.snap` file has been forced in order to release WAL segments.
-    snapshot_forced: bool,
-    /// Target of the last leadership transfer attempt.
-    target: MemberId,
-}
 
 /// Size limit, in bytes, below which a forwarded proposal that publishes a member's name and client
 /// URLs is accepted even when the WAL is reported full.
 const ATTRIBUTES_MAX: usize = 64 << 10;
-
-/// Number of election timeouts between leadership transfers caused by a full disk. It keeps
-/// leadership from rotating on every tick when all disks are full.
-const DISK_FULL_BACKOFF_TIMEOUTS: u64 = 10;
 
 /// Minimum time between two warnings about invalid entries from peers, in milliseconds.
 const INVALID_ENTRY_WARNING_INTERVAL_MS: u64 = 5000;
@@ -235,7 +214,7 @@ impl<T> Member<T> {
             return false;
         }
 
-        self.install.admit(bytes, self.config.max_unwritten_bytes)
+        self.deferred_syncs.admit(bytes, self.config.max_unwritten_bytes)
     }
 
     /// Reports whether the database snapshot sent to `peer` was delivered.
@@ -298,7 +277,7 @@ impl<T> Member<T> {
 
     /// Returns whether this member has known no leader for an election timeout.
     pub fn is_leaderless(&self) -> bool {
-        let timeout_ms = self.config.tick_ms * self.config.election_ticks;
+        let timeout_ms = self.config.election_timeout_ms();
         self.raft.leader() == MemberId::NONE
             && self.leadership.leaderless_ms(self.now_ms) >= timeout_ms
     }
@@ -318,7 +297,7 @@ impl<T> Member<T> {
     /// Returns the error that best explains why a proposal made at `since_ms` timed out (etcd
     /// `parseProposeCtxErr`).
     pub(super) fn timeout_error(&self, since_ms: u64) -> api::Error {
-        let election_ms = self.config.tick_ms * self.config.election_ticks;
+        let election_ms = self.config.election_timeout_ms();
         if self.leadership.was_elected_within(since_ms, 2 * election_ms) {
             return api::Error::TimeoutDueToLeaderFail;
         }
@@ -332,82 +311,6 @@ impl<T> Member<T> {
             leader => self.is_connected(leader, since_ms),
         };
         if is_connected { api::Error::Timeout } else { api::Error::TimeoutDueToConnectionLost }
-    }
-
-    /// Transfers leadership if the leader's WAL has stalled for an election timeout. Followers can
-    /// still commit, but the leader cannot apply entries or respond to clients.
-    pub(super) fn tick_stall(&mut self) {
-        self.tick_disk_space();
-        if self.leader_term.is_none() {
-            self.stall.target = MemberId::NONE;
-        }
-
-        // Restart the stall timer if the WAL advanced, or if nothing was pending at the previous
-        // tick. Entries appended since then do not count as stalled, because the clock jumps after
-        // a process pause.
-        let durable = self.raft.storage().last_index();
-        if durable >= self.stall.awaited || durable != self.stall.durable {
-            self.stall.durable = durable;
-            self.stall.awaited = self.raft.last_index();
-            self.stall.since_ms = self.now_ms;
-            return;
-        }
-
-        let stalled_ms = self.now_ms - self.stall.since_ms;
-        let timeout_ms = self.config.tick_ms * self.config.election_ticks;
-        if self.leader_term.is_some() && stalled_ms >= timeout_ms {
-            // If the transfer fails, retry after another election timeout.
-            self.stall.since_ms = self.now_ms;
-            self.transfer_leadership("no WAL write has completed for an election timeout");
-        }
-    }
-
-    /// Reacts to low disk space.
-    ///
-    /// If the disk is running out of space, forces a `.snap` file while the required flush still
-    /// fits, so that old segments can be deleted. A leader that must reject puts transfers
-    /// leadership, because other members may still have space.
-    fn tick_disk_space(&mut self) {
-        let is_full = self.space.take_shortage();
-        self.measure_disk_space();
-
-        let is_low = self.space.is_low();
-        if !is_low || self.flush.appended_bytes > self.space.segment_bytes / 4 {
-            self.stall.snapshot_forced = false;
-        }
-
-        let has_applied_since_snapshot = self.applied.index() > self.flush.snapshot_index;
-        if is_low && !self.stall.snapshot_forced && has_applied_since_snapshot {
-            self.stall.snapshot_forced = true;
-            self.flush.force_snapshot = true;
-        }
-
-        if self.leader_term.is_some() && is_full && self.now_ms >= self.stall.next_transfer_ms {
-            let timeout_ms = self.config.tick_ms * self.config.election_ticks;
-            self.stall.next_transfer_ms = self.now_ms + DISK_FULL_BACKOFF_TIMEOUTS * timeout_ms;
-            self.transfer_leadership("the disk is full");
-        }
-    }
-
-    fn transfer_leadership(&mut self, reason: &str) {
-        let voters = self
-            .raft
-            .progress()
-            .filter(|(id, progress)| *id != self.member_id && !progress.is_learner);
-        let reachable = voters.filter(|(id, _)| self.is_connected(*id, self.now_ms));
-
-        // Prefer a different target after a failed attempt. A follower that is installing a
-        // snapshot looks up to date but cannot lead yet.
-        let previous_target = self.stall.target;
-        let best =
-            reachable.max_by_key(|(id, progress)| (*id != previous_target, progress.match_index));
-        let Some((target, _)) = best else { return };
-
-        self.stall.target = target;
-        self.out.push(Output::Note(format!(
-            "{reason}; transferring leadership to {target:x}; check this member's disk"
-        )));
-        self.raft.transfer_leader(target);
     }
 
     /// Notifies the runtime of a membership change, so that it updates the transport or stops this

@@ -25,55 +25,88 @@ const FORECAST_WINDOWS: u64 = 6;
 /// Number of revision samples per minimum history. Each allows one early compaction.
 const SAMPLES_PER_HISTORY: u64 = 10;
 
-/// What the member remembers about the recent size of its database.
+/// Measures how fast writes fill the database, over two consecutive windows.
 #[derive(Debug, Default)]
-pub struct Usage {
+struct Growth {
     /// Bytes in use at the last tick.
-    bytes: Option<u64>,
-    /// Bytes added in the previous and in the current `Tuning::space_window_ms`.
-    growth: [u64; 2],
+    last_bytes: Option<u64>,
+    /// Bytes added in the previous window.
+    previous_window: u64,
+    /// Bytes added in the current window so far.
+    current_window: u64,
     window_end_ms: u64,
-    /// The warning level that was logged last, in percent, or 0.
-    warned: u64,
-    /// Since when NOSPACE has been active although usage is below the low-water mark.
-    relieved_since_ms: Option<u64>,
-    /// Time until which the last proposal to clear an alarm may still be applied.
-    clearing_until_ms: u64,
-    /// Past times, oldest first, each with the revision that was applied then.
-    revisions: VecDeque<(u64, Revision)>,
 }
 
-impl Usage {
-    /// Returns how many bytes writes have recently added per `Tuning::space_window_ms`. Space that
-    /// compactions have freed is not subtracted.
-    pub fn growth(&self) -> u64 {
-        let [previous_window, current_window] = self.growth;
-        previous_window.max(current_window)
-    }
-
+impl Growth {
     /// Adds the increase since the last call to the current window, and starts a new window of
     /// `window_ms` if that one has ended.
     fn record(&mut self, now_ms: u64, bytes_in_use: u64, window_ms: u64) {
-        let [previous_window, current_window] = &mut self.growth;
-
         // Space that a compaction frees is not negative growth.
-        if let Some(last_bytes) = self.bytes {
-            *current_window += bytes_in_use.saturating_sub(last_bytes);
+        if let Some(last_bytes) = self.last_bytes {
+            self.current_window += bytes_in_use.saturating_sub(last_bytes);
         }
-        self.bytes = Some(bytes_in_use);
+        self.last_bytes = Some(bytes_in_use);
 
         if now_ms >= self.window_end_ms {
+            self.previous_window = std::mem::take(&mut self.current_window);
             self.window_end_ms = now_ms + window_ms;
-            *previous_window = *current_window;
-            *current_window = 0;
         }
+    }
+}
+
+/// Past times, oldest first, each with the revision that was applied then.
+#[derive(Debug, Default)]
+struct RevisionSamples(VecDeque<(u64, Revision)>);
+
+impl RevisionSamples {
+    /// Records the applied `revision`, at most [`SAMPLES_PER_HISTORY`] times per `history_ms`.
+    fn record(&mut self, now_ms: u64, revision: Revision, history_ms: u64) {
+        let interval_ms = history_ms / SAMPLES_PER_HISTORY;
+
+        let is_due = self.0.back().is_none_or(|(at_ms, _)| now_ms - at_ms >= interval_ms);
+        if is_due {
+            self.0.push_back((now_ms, revision));
+        }
+    }
+
+    /// Removes the samples that are at least `history_ms` old, and returns the newest of them.
+    fn take_old(&mut self, now_ms: u64, history_ms: u64) -> Option<Revision> {
+        let min_age_ms = if failpoint::mutant!("minHistoryIgnored") { 0 } else { history_ms };
+        let is_old = |(at_ms, _): &mut (u64, Revision)| now_ms - *at_ms >= min_age_ms;
+
+        let mut newest = None;
+        while let Some((_, revision)) = self.0.pop_front_if(is_old) {
+            newest = Some(revision);
+        }
+        newest
+    }
+}
+
+/// What the member remembers about the recent size of its database.
+#[derive(Debug, Default)]
+pub struct QuotaMonitor {
+    growth: Growth,
+    revisions: RevisionSamples,
+    /// The warning level that was logged last, in percent of the quota, or 0.
+    warned_percent: u64,
+    /// Since when NOSPACE has been active although the size is below the low-water mark.
+    relieved_since_ms: Option<u64>,
+    /// Time until which the last proposal to clear an alarm may still be applied.
+    clearing_until_ms: u64,
+}
+
+impl QuotaMonitor {
+    /// Returns how many bytes writes have recently added per `Tuning::space_window_ms`. Space that
+    /// compactions have freed is not subtracted.
+    pub fn growth_bytes(&self) -> u64 {
+        self.growth.previous_window.max(self.growth.current_window)
     }
 }
 
 impl<T> Member<T> {
     pub(super) fn tick_quota(&mut self) {
         let bytes_in_use = self.apply.status().size_in_use as u64;
-        self.usage.record(self.now_ms, bytes_in_use, self.config.tuning.space_window_ms);
+        self.quota.growth.record(self.now_ms, bytes_in_use, self.config.tuning.space_window_ms);
 
         self.warn_near_quota(bytes_in_use);
         self.clear_stale_alarm(bytes_in_use);
@@ -94,7 +127,7 @@ impl<T> Member<T> {
         let percent = self.quota_percent(bytes);
         let level = WARNING_PERCENTS.into_iter().find(|level| percent >= *level).unwrap_or(0);
 
-        let is_new_level = level > self.usage.warned;
+        let is_new_level = level > self.quota.warned_percent;
         if is_new_level {
             warn!(
                 current_db_size_in_use = size_text(bytes as i64),
@@ -104,9 +137,9 @@ impl<T> Member<T> {
             );
         }
 
-        let has_receded = percent + WARNING_HYSTERESIS < self.usage.warned;
+        let has_receded = percent + WARNING_HYSTERESIS < self.quota.warned_percent;
         if is_new_level || has_receded {
-            self.usage.warned = level;
+            self.quota.warned_percent = level;
         }
     }
 
@@ -117,12 +150,12 @@ impl<T> Member<T> {
     fn clear_stale_alarm(&mut self, bytes: u64) {
         let is_low = self.quota_percent(bytes) < LOW_WATER_PERCENT;
         if is_low && self.has_alarm(AlarmType::Nospace) {
-            self.usage.relieved_since_ms.get_or_insert(self.now_ms);
+            self.quota.relieved_since_ms.get_or_insert(self.now_ms);
         } else {
-            self.usage.relieved_since_ms = None;
+            self.quota.relieved_since_ms = None;
         }
 
-        if self.now_ms < self.usage.clearing_until_ms || self.is_between_leaders() {
+        if self.now_ms < self.quota.clearing_until_ms || self.is_between_leaders() {
             return;
         }
 
@@ -135,7 +168,7 @@ impl<T> Member<T> {
             "clearing alarm"
         );
 
-        self.usage.clearing_until_ms = self.now_ms + request_timeout_ms(&self.config);
+        self.quota.clearing_until_ms = self.now_ms + request_timeout_ms(&self.config);
         let request = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Deactivate as i32,
             member_id: alarm.member_id,
@@ -147,7 +180,7 @@ impl<T> Member<T> {
     /// Returns the first alarm that this member must clear, and the reason to log.
     fn find_stale_alarm(&self) -> Option<(pb::AlarmMember, &'static str)> {
         let wait_ms = self.config.tuning.nospace_clear_ms;
-        let relieved_for_ms = self.usage.relieved_since_ms.map(|since_ms| self.now_ms - since_ms);
+        let relieved_for_ms = self.quota.relieved_since_ms.map(|since_ms| self.now_ms - since_ms);
         let mut is_relieved = relieved_for_ms.is_some_and(|ms| ms >= wait_ms);
         if failpoint::mutant!("nospaceNeverCleared") {
             is_relieved = false;
@@ -186,10 +219,10 @@ impl<T> Member<T> {
         let Some(autopilot) = self.config.tuning.autopilot else { return };
         let history_ms = autopilot.min_history_ms;
 
-        self.sample_revision(history_ms);
-        let Some(revision) = self.take_old_revision(history_ms) else { return };
+        self.quota.revisions.record(self.now_ms, self.applied.revision(), history_ms);
+        let Some(revision) = self.quota.revisions.take_old(self.now_ms, history_ms) else { return };
 
-        let forecast_bytes = bytes + self.usage.growth() * FORECAST_WINDOWS;
+        let forecast_bytes = bytes + self.quota.growth_bytes() * FORECAST_WINDOWS;
         let reason = if self.quota_percent(forecast_bytes) >= LOW_WATER_PERCENT {
             "the database is approaching its quota"
         } else if !self.space.has_space() {
@@ -219,28 +252,5 @@ impl<T> Member<T> {
         self.propose_internal(Internal::Automatic(Action::Compact), |q| {
             q.compaction = Some(request)
         });
-    }
-
-    /// Records the applied revision, at most [`SAMPLES_PER_HISTORY`] times per `history_ms`.
-    fn sample_revision(&mut self, history_ms: u64) {
-        let samples = &mut self.usage.revisions;
-        let interval_ms = history_ms / SAMPLES_PER_HISTORY;
-
-        let is_due = samples.back().is_none_or(|(at_ms, _)| self.now_ms - at_ms >= interval_ms);
-        if is_due {
-            samples.push_back((self.now_ms, self.applied.revision()));
-        }
-    }
-
-    /// Removes the samples that are at least `history_ms` old, and returns the newest of them.
-    fn take_old_revision(&mut self, history_ms: u64) -> Option<Revision> {
-        let min_age_ms = if failpoint::mutant!("minHistoryIgnored") { 0 } else { history_ms };
-        let is_old = |(at_ms, _): &mut (u64, Revision)| self.now_ms - *at_ms >= min_age_ms;
-
-        let mut newest = None;
-        while let Some((_, revision)) = self.usage.revisions.pop_front_if(is_old) {
-            newest = Some(revision);
-        }
-        newest
     }
 }

@@ -5,16 +5,15 @@
 //!                              └─► committed and durable ─► ApplyJob ─► publish, respond
 //! ```
 
-use super::apply::{AppliedBatch, ApplyDone, ApplyJob};
+use super::apply::{AppliedBatch, ApplyDone, ApplyJob, Publication};
 use super::read_index::PendingRead;
 use super::{Member, Output};
-use crate::{Fatal, Request, TokenChange, WalSynced, WalTask, WalWriter, wal_writer};
+use crate::{Fatal, Request, TokenChange, WalTask, WalWriter, wal_writer};
 use api::raft::{Entry, EntryKind, MessageType};
 use api::{LeaseId, LogIndex, LogPosition, MemberId};
 use bytes::Bytes;
-use raft::{LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Role};
-use std::sync::Arc;
-use store::{Applied, Change};
+use raft::{LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, RawNode, Role};
+use store::Store;
 
 impl<T> Member<T> {
     /// Advances the member and executes its WAL tasks on the calling thread until none remain. Used
@@ -98,27 +97,27 @@ impl<T> Member<T> {
         self.leadership.observe(self.now_ms, self.raft.leader());
         self.update_leadership();
 
-        if self.apply.is_idle() {
-            self.complete_job()?;
-            self.monitor_storage_version();
-        }
+        self.complete_job()?;
+        self.monitor_storage_version();
         self.release_reads();
 
         // Drain raft's `Ready`s again, because the calls above can make proposals: on becoming the
         // leader, and when a Downgrade request finishes its linearizable read.
         self.process_ready();
 
-        if self.apply.is_idle() {
-            self.maybe_start_flush();
-        }
+        self.maybe_start_job();
         Ok(())
     }
 
     /// Drains raft's `Ready`s and applies the conf changes that are next in the log.
     fn process_committed(&mut self) -> Result<(), Fatal> {
         self.process_ready();
-        while let Some(entry) = self.apply.pop_conf_change() {
-            self.apply_conf_change(&entry)?;
+
+        while let Some((entry, store)) = self.apply.pop_conf_change() {
+            let done = apply_conf_change(&entry, store, &mut self.raft)?;
+            let publication = Publication::of(store);
+            self.publish(publication);
+            self.on_conf_change_applied(&entry, done);
         }
         Ok(())
     }
@@ -162,52 +161,6 @@ impl<T> Member<T> {
         std::mem::take(&mut self.out.wal_tasks)
     }
 
-    /// Handles the result of a WAL sync.
-    pub fn on_wal_synced(&mut self, mut done: WalSynced) {
-        if failpoint::mutant!("installWaitsForFlush") {
-            let is_installing =
-                done.received_snapshot.is_some() || self.install.pending().is_some();
-            if is_installing {
-                done.all_synced = false;
-                done.recorded_snapshot = None;
-            }
-        }
-
-        // Handle the space and flush results immediately. Deferring them could deadlock, because a
-        // snapshot installation waits for the running flush, which waits for this sync.
-        self.space.on_wal_synced(&done);
-        if done.appended_bytes > 0 {
-            self.backpressure.on_synced(done.duration_ms);
-            self.flush.appended_bytes += done.appended_bytes;
-        }
-        if done.has_retired_segment {
-            self.on_segment_retired();
-        }
-        self.advance_flush_after_sync(done.all_synced, done.recorded_snapshot);
-
-        for message in self.install.push(done, self.member_id) {
-            self.send(message);
-        }
-        self.process_deferred_syncs();
-    }
-
-    /// Delivers the raft responses of completed WAL syncs in order. Stops at a snapshot from the
-    /// leader, which must be installed first.
-    pub(super) fn process_deferred_syncs(&mut self) {
-        while let Some(messages) = self.install.pop() {
-            failpoint::point!("raftBeforeAdvance");
-            for message in messages {
-                self.send(message);
-            }
-        }
-
-        if let Some(metadata) = self.install.pending()
-            && !self.is_flushing()
-        {
-            self.start_install(metadata.clone());
-        }
-    }
-
     /// Serves the reads whose read index has been applied.
     fn release_reads(&mut self) {
         // A keepalive overtakes the unapplied entries that cannot affect its lease, so that a slow
@@ -232,7 +185,7 @@ impl<T> Member<T> {
                 Request::LeaseKeepAlive(r) => self.keep_alive(responder, &principal, LeaseId(r.id)),
                 Request::LeaseTimeToLive(r) => self.time_to_live(responder, &principal, &r),
                 Request::Downgrade(r) => self.process_downgrade(responder, &principal, &r),
-                Request::Snapshot(_) => self.flush.snapshots.push(responder),
+                Request::Snapshot(_) => self.writer.request_db_snapshot(responder),
                 request => self.out.push(Output::Read { responder, principal, request }),
             }
         }
@@ -245,8 +198,7 @@ impl<T> Member<T> {
 
     /// Publishes the state that an apply job produced, and responds to its clients.
     pub(super) fn on_applied(&mut self, done: ApplyDone) {
-        let Some(AppliedBatch { results, last, applied, changes }) = self.apply.finish_job(done)
-        else {
+        let Some(AppliedBatch { results, last, publication }) = self.apply.finish_job(done) else {
             return;
         };
 
@@ -255,7 +207,7 @@ impl<T> Member<T> {
         let start = self.out.outputs.len();
         let effects = results.iter().flat_map(|entry| &entry.result.effects);
         self.out.outputs.extend(effects.filter_map(TokenChange::of).map(Output::Tokens));
-        self.publish_state(applied, changes);
+        self.publish(publication);
         if failpoint::mutant!("tokensAfterPublish") {
             self.out.outputs[start..].rotate_right(1);
         }
@@ -291,27 +243,8 @@ impl<T> Member<T> {
         self.complete_job()
     }
 
-    fn apply_conf_change(&mut self, entry: &Entry) -> Result<(), Fatal> {
-        if entry.kind == EntryKind::ConfChangeV2 {
-            return Err(Fatal::Corrupt(format!(
-                "log entry {} is a ConfChangeV2, which etcd never writes",
-                entry.index
-            )));
-        }
-
-        failpoint::point!("beforeApplyOneConfChange");
-        let done = self.apply.store_mut().apply_conf_change(entry)?;
-
-        // Do not apply the conf change to the raft node if its entry is no longer in the log: a
-        // newer snapshot from the leader has then already replaced raft's configuration.
-        if let Some(change) = &done.change
-            && self.raft.term(entry.index).is_some()
-        {
-            let state = self.raft.apply_conf_change(change).map_err(Fatal::Corrupt)?;
-            self.apply.store_mut().set_conf_state(&state);
-        }
-
-        self.publish();
+    /// Reacts to a conf change that is applied and published, and responds to its client.
+    fn on_conf_change_applied(&mut self, entry: &Entry, done: store::ConfChangeResult) {
         if let Some(change) = &done.change {
             self.complete_automatic(change);
             self.members_changed();
@@ -323,16 +256,11 @@ impl<T> Member<T> {
         for ack in self.apply.acknowledge(entry) {
             self.send(ack);
         }
-        Ok(())
     }
 
-    /// Publishes the store's current state. The store must be idle.
-    pub(super) fn publish(&mut self) {
-        let (applied, changes) = self.apply.store_mut().publish();
-        self.publish_state(applied, changes);
-    }
-
-    fn publish_state(&mut self, applied: Arc<Applied>, changes: Vec<Change>) {
+    /// Makes a new state visible to readers, watchers and the backup.
+    pub(super) fn publish(&mut self, publication: Publication) {
+        let Publication { applied, changes, deltas } = publication;
         assert!(applied.index() >= self.applied.index(), "the published index must not decrease");
         assert!(
             applied.revision() >= self.applied.revision(),
@@ -340,11 +268,9 @@ impl<T> Member<T> {
         );
         self.applied = applied.clone();
 
-        let deltas = self.apply.store_mut().take_deltas();
         if !deltas.is_empty() {
             self.out.push(Output::Captured { leader_term: self.leader_term, deltas });
         }
-
         self.out.push(Output::Published { applied, changes });
     }
 
@@ -364,10 +290,38 @@ impl<T> Member<T> {
             self.demote_lessor();
         }
         self.leader_term = leader_term;
-        self.snapshots.drop_stale_requests(leader_term);
+        self.outgoing_snapshots.drop_stale_requests(leader_term);
 
         if leader_term.is_some() {
             self.tick_versions();
         }
     }
+}
+
+/// Applies a conf change to the store and to raft's configuration.
+fn apply_conf_change(
+    entry: &Entry,
+    store: &mut Store,
+    raft: &mut RawNode,
+) -> Result<store::ConfChangeResult, Fatal> {
+    if entry.kind == EntryKind::ConfChangeV2 {
+        return Err(Fatal::Corrupt(format!(
+            "log entry {} is a ConfChangeV2, which etcd never writes",
+            entry.index
+        )));
+    }
+
+    failpoint::point!("beforeApplyOneConfChange");
+    let done = store.apply_conf_change(entry)?;
+
+    // Do not apply the conf change to the raft node if its entry is no longer in the log: a newer
+    // snapshot from the leader has then already replaced raft's configuration.
+    if let Some(change) = &done.change
+        && raft.term(entry.index).is_some()
+    {
+        let state = raft.apply_conf_change(change).map_err(Fatal::Corrupt)?;
+        store.set_conf_state(&state);
+    }
+
+    Ok(done)
 }

@@ -185,7 +185,7 @@ impl<T> Member<T> {
         self.update_leadership();
 
         if self.leader_term == Some(term) && !self.leases.lessor.is_primary() {
-            let election_ms = self.config.tick_ms * self.config.election_ticks;
+            let election_ms = self.config.election_timeout_ms();
             self.leases.lessor.promote(self.now_ms, election_ms);
         }
     }

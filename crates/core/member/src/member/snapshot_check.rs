@@ -30,6 +30,18 @@ pub struct SnapshotCheckState {
     last_conflict: Option<Conflict>,
 }
 
+impl SnapshotCheckState {
+    /// Returns the job that compares the held snapshot with `applied`, if a snapshot is held.
+    pub fn begin(&mut self, files: &Files, applied: &Arc<Applied>) -> Option<SnapshotCheck> {
+        let held = self.held.as_mut()?;
+        assert!(!held.is_checking, "a snapshot is checked once");
+        held.is_checking = true;
+
+        let index = held.position.index;
+        Some(SnapshotCheck { files: files.clone(), applied: applied.clone(), index })
+    }
+}
+
 /// A `MsgSnap` that waits for the comparison of its database with this member's.
 #[derive(Debug)]
 struct HeldSnapshot {
@@ -128,15 +140,6 @@ impl<T> Member<T> {
     pub(super) fn awaits_snapshot_check(&self, message: &Message) -> bool {
         let Some(held) = &self.snapshot_check.held else { return false };
         message.kind == MessageType::MsgApp && message.from == held.message.from
-    }
-
-    /// Returns the job for the held snapshot, if there is one. No other job may be running.
-    pub(super) fn begin_snapshot_check(&mut self) -> Option<SnapshotCheck> {
-        let held = self.snapshot_check.held.as_mut()?;
-        held.is_checking = true;
-
-        let files = self.files.clone();
-        Some(SnapshotCheck { files, applied: self.applied.clone(), index: held.position.index })
     }
 
     /// Passes the held snapshot to raft, or rejects it, according to the `result` of its check.

@@ -97,15 +97,16 @@ impl<T> Member<T> {
     /// apply job is running.
     ///
     /// # Errors
-    /// Returns the first violation found.
+    /// Returns the first violation found. It is also an error if an entry is being applied.
     pub fn verify(&self, verify: Verify) -> Result<(), Fatal> {
-        verify.store(self.apply.store())?;
+        let store = self.store_to_verify()?;
+        verify.store(store)?;
         if !verify.state {
             return Ok(());
         }
 
-        let snapshot = self.flush.snapshot_index;
-        let index = self.apply.store().consistent_index();
+        let snapshot = self.raft_snapshots.index();
+        let index = store.consistent_index();
         let last = self.raft.last_index();
         if !(snapshot..=last).contains(&index) {
             return Err(failed(format!(
@@ -115,6 +116,10 @@ impl<T> Member<T> {
         }
 
         Ok(())
+    }
+
+    fn store_to_verify(&self) -> Result<&Store, Fatal> {
+        self.apply.idle_store().ok_or_else(|| failed("an entry is being applied"))
     }
 
     /// Stops the member like [`Member::stop`], and verifies the state that the next start will
@@ -133,7 +138,7 @@ impl<T> Member<T> {
         if self.is_stopped() {
             self.verify(verify)?;
             if verify.files {
-                self.apply.store().verify_restart().map_err(failed)?;
+                self.store_to_verify()?.verify_restart().map_err(failed)?;
             }
         }
 

@@ -1,6 +1,7 @@
 //! Publishes the member's attributes, and manages the cluster version, the storage version and
 //! downgrades.
 
+use super::apply::Publication;
 use super::events::minor_text;
 use super::{Internal, Member, Output, request_timeout_ms};
 use crate::{Principal, Request, Response};
@@ -29,6 +30,9 @@ pub struct Versions {
     next_warning_ms: u64,
     /// Whether to check the storage version the next time that the store is idle.
     storage_check_due: bool,
+    /// Index of the last v2-format entry written by an etcd 3.5 member. Entries up to it are
+    /// dropped from the raft log so that peers do not receive them.
+    pub(super) last_v2_index: api::LogIndex,
 }
 
 impl<T> Member<T> {
@@ -188,7 +192,7 @@ impl<T> Member<T> {
     /// Updates the storage version to match the cluster version, and publishes the change. It is
     /// never lowered to a version that cannot read the WAL entries after the last raft snapshot.
     pub(super) fn monitor_storage_version(&mut self) {
-        if !self.versions.storage_check_due {
+        if !self.versions.storage_check_due || !self.apply.is_idle() {
             return;
         }
         self.versions.storage_check_due = false;
@@ -200,32 +204,25 @@ impl<T> Member<T> {
             return;
         }
 
-        if self.update_storage_version(cluster) {
-            self.publish();
-        }
-    }
-
-    /// Sets the storage version for cluster version `cluster`, if the WAL allows it. Returns
-    /// whether it changed.
-    fn update_storage_version(&mut self, cluster: Version) -> bool {
         let target = storage_version(cluster);
-        let current = self.applied.storage_version().map(str::to_owned);
-        if current == target {
-            return false;
+        let current = self.applied.storage_version();
+        if current == target.as_deref() {
+            return;
         }
 
-        let is_downgrade = current
-            .and_then(|current| Version::parse(&current))
-            .is_some_and(|current| cluster < current);
+        let is_downgrade =
+            current.and_then(Version::parse).is_some_and(|current| cluster < current);
         let needed = if is_downgrade { self.min_wal_version() } else { cluster };
         if needed > cluster {
-            self.log_downgrade_blocked(cluster, needed);
-            return false;
+            return self.log_downgrade_blocked(cluster, needed);
         }
 
-        self.apply.store_mut().set_storage_version(target.as_deref());
+        let Some(store) = self.apply.idle_store_mut() else { return };
+        store.set_storage_version(target.as_deref());
+        let publication = Publication::of(store);
+
         self.log_storage_version(cluster.min(own_version()));
-        true
+        self.publish(publication);
     }
 
     fn log_downgrade_blocked(&mut self, cluster: Version, needed: Version) {
@@ -244,7 +241,7 @@ impl<T> Member<T> {
     /// snapshot covers them.
     fn min_wal_version(&self) -> Version {
         let storage = self.raft.storage();
-        let from = self.flush.snapshot_index + 1;
+        let from = self.raft_snapshots.index() + 1;
         if storage.first_index() > from {
             return own_version();
         }
@@ -268,7 +265,7 @@ impl<T> Member<T> {
         if to < from {
             // The older binary starts from the newest `.snap` file, so that file must contain the
             // downgraded version.
-            self.flush.force_snapshot = true;
+            self.raft_snapshots.force();
             tracing::info!(prev_cluster_version = %from, new_cluster_version = %to, "Cluster version downgrade detected, forcing snapshot");
         }
 
@@ -286,8 +283,8 @@ impl<T> Member<T> {
         let storage = self.raft.storage();
         let entries = storage.entries(storage.first_index(), storage.last_index() + 1, u64::MAX);
         if let Some(last) = entries.iter().rfind(|entry| store::is_v2(entry)) {
-            self.flush.force_snapshot = true;
-            self.flush.last_v2 = last.index;
+            self.raft_snapshots.force();
+            self.versions.last_v2_index = last.index;
             self.out.push(Output::Note(format!(
                 "raft log has v2 entries from etcd 3.5 up to index {}; forcing a snapshot",
                 last.index
