@@ -25,19 +25,20 @@ pub async fn check_address(
     if has_no_sans || names.ips.iter().any(|ip| ip.to_canonical() == remote) {
         return Ok(());
     }
+
     let hint = format!(
         "issue a certificate that includes {remote} or one of its DNS names, or set {skip_flag}"
     );
     if names.dns.is_empty() {
         return Err(format!("{}: {hint}", names.mismatch(&remote.to_string())));
     }
-    match is_host_in_dns(&names.dns, remote, reverse_lookup).await {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(format!("{}: {hint}", dns_mismatch_error(names, remote, ""))),
-        Err(reason) => {
-            Err(format!("{}: {hint}", dns_mismatch_error(names, remote, &format!(" ({reason})"))))
-        }
-    }
+
+    let reason = match is_host_in_dns(&names.dns, remote, reverse_lookup).await {
+        Ok(true) => return Ok(()),
+        Ok(false) => String::new(),
+        Err(reason) => format!(" ({reason})"),
+    };
+    Err(format!("{}: {hint}", dns_mismatch_error(names, remote, &reason)))
 }
 
 fn dns_mismatch_error(names: &CertNames, remote: IpAddr, reason: &str) -> String {
@@ -53,6 +54,8 @@ async fn is_host_in_dns(
     remote: IpAddr,
     reverse_lookup: &ReverseLookup,
 ) -> Result<bool, String> {
+    // Try forward lookups first. A wildcard cannot be resolved, so only a reverse lookup can
+    // match it.
     let mut failure = None;
     for name in names.iter().filter(|name| !name.starts_with("*.")) {
         match tokio::net::lookup_host((name.as_str(), 0)).await {
@@ -64,18 +67,17 @@ async fn is_host_in_dns(
             Err(e) => failure = Some(format!("lookup {name}: {}", gocompat::format_os_error(&e))),
         }
     }
+
     let reverse_lookup = reverse_lookup.clone();
-    let reverse = tokio::task::spawn_blocking(move || reverse_lookup(remote))
-        .await
-        .map_err(|e| e.to_string())?;
-    match reverse {
-        Ok(found)
-            if found.iter().any(|hostname| names.iter().any(|name| matches(name, hostname))) =>
-        {
-            Ok(true)
-        }
-        Ok(_) => failure.map_or(Ok(false), Err),
-        Err(reason) => Err(reason),
+    let lookup = tokio::task::spawn_blocking(move || reverse_lookup(remote));
+    let hostnames = lookup.await.map_err(|e| e.to_string())??;
+    if hostnames.iter().any(|hostname| names.iter().any(|name| matches(name, hostname))) {
+        return Ok(true);
+    }
+
+    match failure {
+        Some(failure) => Err(failure),
+        None => Ok(false),
     }
 }
 
@@ -121,11 +123,13 @@ mod tests {
         ] {
             assert_eq!(check(names.clone(), remote, reverse).await, Ok(()), "{names:?} {remote}");
         }
+
         let error = check(sans(&["127.0.0.1"], &[]), "10.0.0.1", &[]).await.unwrap_err();
         assert!(
             error.starts_with("x509: certificate is valid for 127.0.0.1, not 10.0.0.1: issue"),
             "{error}"
         );
+
         let error =
             check(sans(&[], &["*.example.com"]), "10.0.0.1", &["example.com"]).await.unwrap_err();
         let text = "tls: \"10.0.0.1\" does not match any of DNSNames [\"*.example.com\"]: issue";

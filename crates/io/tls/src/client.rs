@@ -31,14 +31,18 @@ impl Client {
     pub fn new(store: Arc<CertStore>, protocols: &[&str]) -> Result<Client, String> {
         let protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
         let client = Client { store, protocols };
+
+        // Build a configuration once, so that an error is reported before the first connection.
         client.config("", &Arc::default())?;
         Ok(client)
     }
 
     fn config(&self, host: &str, report: &Arc<VerifyReport>) -> Result<Arc<ClientConfig>, String> {
-        let (settings, provider) = (self.store.settings(), self.store.provider());
+        let settings = self.store.settings();
+        let provider = self.store.provider();
         let material = self.store.material();
         let client_cert = material.client_cert.clone();
+
         let verifier = Verifier {
             settings: settings.clone(),
             roots: if settings.skip_verify { None } else { Some(self.store.roots(&material)?) },
@@ -46,6 +50,7 @@ impl Client {
             host: Some(host.to_owned()),
             report: report.clone(),
         };
+
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&settings.versions())
             .map_err(|e| e.to_string())?
@@ -57,6 +62,7 @@ impl Client {
             }
             None => builder.with_no_client_auth(),
         };
+
         config.alpn_protocols.clone_from(&self.protocols);
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
@@ -88,13 +94,16 @@ impl Client {
     {
         let settings = self.store.settings();
         let host = settings.server_name.as_deref().unwrap_or(host);
+
         // This name is only used for SNI. If rustls rejects the host name, substitute an IP
         // address, for which it sends no SNI.
         let name =
             ServerName::try_from(host.to_owned()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST).into());
+
         let report = Arc::<VerifyReport>::default();
-        let connector =
-            TlsConnector::from(self.config(host, &report).map_err(HandshakeError::other)?);
+        let config = self.config(host, &report).map_err(HandshakeError::other)?;
+        let connector = TlsConnector::from(config);
+
         let connected = connector.connect(name, stream).await;
         connected.map(ClientStream).map_err(|e| HandshakeError::from_io(&e, report.take()))
     }
@@ -135,17 +144,17 @@ impl HandshakeError {
     }
 
     fn from_io(e: &io::Error, details: VerifyDetails) -> HandshakeError {
-        let reason = match e.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        let rustls_error = e.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+        let reason = match rustls_error {
             Some(error) => HandshakeErrorKind::from_rustls(error),
-            None if matches!(
-                e.kind(),
-                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
-            ) =>
-            {
-                HandshakeErrorKind::Closed
-            }
-            None => HandshakeErrorKind::Other,
+            None => match e.kind() {
+                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+                    HandshakeErrorKind::Closed
+                }
+                _ => HandshakeErrorKind::Other,
+            },
         };
+
         HandshakeError {
             text: details.error.unwrap_or_else(|| format_error(e)),
             reason: details.reason.unwrap_or(reason),
@@ -173,16 +182,17 @@ pub struct ClientStream<S>(tokio_rustls::client::TlsStream<S>);
 impl<S> ClientStream<S> {
     /// Returns a summary of the server's leaf certificate.
     pub fn peer_cert(&self) -> Option<CertSummary> {
-        let leaf = self.0.get_ref().1.peer_certificates()?.first()?;
+        let (_, connection) = self.0.get_ref();
+        let leaf = connection.peer_certificates()?.first()?;
         // The certificate already parsed successfully during verification.
         Certificate::parse(leaf).ok().map(|leaf| leaf.summary())
     }
 }
 
 fn with_go_error<T>(poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-    poll.map_err(|e| match e.get_ref().is_some_and(|inner| inner.is::<rustls::Error>()) {
-        true => io::Error::new(e.kind(), format_error(&e)),
-        false => e,
+    poll.map_err(|e| {
+        let is_tls_error = e.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
+        if is_tls_error { io::Error::new(e.kind(), format_error(&e)) } else { e }
     })
 }
 

@@ -45,6 +45,7 @@ pub fn cork<S>(stream: S) -> (Corked<S>, Cork<S>) {
     let outgoing =
         Outgoing { stream, is_corked: false, needs_flush: false, buffer: Vec::new(), written: 0 };
     let outgoing = Arc::new(Mutex::new(outgoing));
+
     (Corked(outgoing.clone()), Cork(outgoing))
 }
 
@@ -59,6 +60,7 @@ impl<S: AsyncWrite + Unpin> Cork<S> {
         connection: impl Future<Output = Result<(), E>>,
     ) -> Result<(), E> {
         let mut connection = pin!(connection);
+
         poll_fn(|cx| {
             // Also flush before polling. A connection that always has input would otherwise exhaust
             // the task's cooperative budget and starve its writes.
@@ -95,27 +97,35 @@ impl<S: AsyncWrite + Unpin> Outgoing<S> {
     ) -> Poll<io::Result<usize>> {
         let bytes: usize = bufs.iter().map(|buf| buf.len()).sum();
         self.needs_flush = true;
+
+        // Send the buffered bytes first if this write bypasses the buffer or does not fit in it.
         if !self.is_corked || self.buffer.len() + bytes > BUFFER_MAX {
             ready!(self.poll_drain(cx))?;
         }
         if !self.is_corked || bytes >= BUFFER_MAX {
             return Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         }
+
         if self.buffer.capacity() == 0 {
             self.buffer = SPARE.take();
             self.buffer.reserve_exact(BUFFER_MAX);
         }
-        bufs.iter().for_each(|buf| self.buffer.extend_from_slice(buf));
+        for buf in bufs {
+            self.buffer.extend_from_slice(buf);
+        }
         Poll::Ready(Ok(bytes))
     }
 
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.written < self.buffer.len() {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.buffer[self.written..]))? {
+            let unwritten = &self.buffer[self.written..];
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, unwritten))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                n => self.written += n,
+                count => self.written += count,
             }
         }
+
+        // Give the buffer back to the thread, so that an idle connection holds none.
         if self.buffer.capacity() > 0 {
             self.written = 0;
             self.buffer.clear();
@@ -149,11 +159,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<S> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let mut outgoing = self.0.lock();
+
         // Flush first to avoid a deadlock after an upgrade: the client may be waiting for bytes
         // that are still buffered.
         if !outgoing.is_corked {
             outgoing.try_flush(cx)?;
         }
+
         Pin::new(&mut outgoing.stream).poll_read(cx, buf)
     }
 }

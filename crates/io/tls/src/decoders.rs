@@ -34,19 +34,20 @@ impl ChainVerifier {
     /// # Errors
     /// `ca` is not a DER certificate.
     pub fn new(ca: &[u8]) -> Result<ChainVerifier, String> {
-        Ok(ChainVerifier(Arc::new(Roots::new([Certificate::parse(ca)?].into_iter().collect()))))
+        let pool = [Certificate::parse(ca)?].into_iter().collect();
+        Ok(ChainVerifier(Arc::new(Roots::new(pool))))
     }
 
     /// Returns whether the chain is accepted from a client, and from a server named `localhost`.
     pub fn accepts(&self, leaf: &[u8], others: &[&[u8]], unix_seconds: u64) -> [bool; 2] {
         let others: Vec<_> = others.iter().map(|der| CertificateDer::from(*der)).collect();
         let now = UnixTime::since_unix_epoch(Duration::from_secs(unix_seconds));
+
         [None, Some("localhost".to_owned())].map(|host| {
-            let (settings, roots) = (Settings::default(), Some(self.0.clone()));
             let verifier = Verifier {
-                settings,
+                settings: Settings::default(),
                 material: Arc::default(),
-                roots,
+                roots: Some(self.0.clone()),
                 host,
                 report: Arc::default(),
             };

@@ -92,6 +92,7 @@ pub(crate) fn alert_text(alert: AlertDescription) -> String {
         A::NoApplicationProtocol => "no application protocol",
         other => return format!("{other:?}"),
     };
+
     text.to_owned()
 }
 

@@ -31,15 +31,20 @@ pub(crate) fn read_limited(path: &str, max: u64) -> Result<Vec<u8>, String> {
     if let Some(bytes) = STREAMS.lock().get(path) {
         return Ok(bytes.clone());
     }
+
     let failed = |operation: &str, e: std::io::Error| {
         format!("{operation} {path}: {}", gocompat::format_os_error(&e))
     };
     let file = File::open(path).map_err(|e| failed("open", e))?;
     let is_stream = !file.metadata().map_err(|e| failed("stat", e))?.is_file();
+
+    // Read one byte more than the limit to detect a file that exceeds it.
     let mut bytes = Vec::new();
-    if file.take(max + 1).read_to_end(&mut bytes).map_err(|e| failed("read", e))? as u64 > max {
+    let size = file.take(max + 1).read_to_end(&mut bytes).map_err(|e| failed("read", e))?;
+    if size as u64 > max {
         return Err(format!("{path} has more than {max} bytes"));
     }
+
     if is_stream {
         STREAMS.lock().insert(path.to_owned(), bytes.clone());
     }

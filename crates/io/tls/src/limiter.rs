@@ -68,6 +68,7 @@ impl HandshakeLimiter {
     pub async fn await_first<F: Future>(&self, first: F) -> Result<F::Output, Evicted> {
         let (id, evicted) = self.pending.lock().enter();
         let _guard = PendingGuard { pending: &self.pending, id };
+
         tokio::select! {
             biased;
             output = first => Ok(output),
@@ -80,14 +81,17 @@ impl HandshakeLimiter {
     pub async fn run<F: Future>(&self, work: F) -> F::Output {
         let mut work = pin!(work);
         let wake_flag = Arc::new(WakeFlag::default());
+
         loop {
             // The semaphore is never closed, so this cannot fail.
             let permit = self.steps.acquire().await;
             let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
             let step = wake_flag.poll(work.as_mut(), &waker);
+
             // Hold the permit until the thread's other tasks have run.
             tokio::task::yield_now().await;
             drop(permit);
+
             match step {
                 Poll::Ready(output) => return output,
                 Poll::Pending => poll_fn(|cx| wake_flag.poll_woken(cx)).await,
@@ -103,8 +107,11 @@ impl PendingConnections {
         {
             oldest.notify_one();
         }
-        let (id, evicted) = (self.next, Arc::<Notify>::default());
+
+        let id = self.next;
         self.next += 1;
+
+        let evicted = Arc::<Notify>::default();
         self.waiting.insert(id, evicted.clone());
         (id, evicted)
     }
@@ -126,6 +133,7 @@ impl WakeFlag {
     ) -> Poll<F::Output> {
         *self.task.lock() = Some(task.clone());
         self.woken.store(false, Ordering::SeqCst);
+
         let waker = Waker::from(self.clone());
         work.poll(&mut Context::from_waker(&waker))
     }
@@ -159,11 +167,14 @@ mod tests {
             .expect("failed to build the runtime");
         let local = tokio::task::LocalSet::new();
         local.block_on(&runtime, async {
-            let (limiter, steps) = (HandshakeLimiter::default(), Rc::new(Cell::new(0)));
+            let limiter = HandshakeLimiter::default();
+            let steps = Rc::new(Cell::new(0));
             let rounds = Rc::new(RefCell::new(Vec::new()));
+
             let handshakes: Vec<_> = (0..20)
                 .map(|_| {
-                    let (limiter, steps) = (limiter.clone(), steps.clone());
+                    let limiter = limiter.clone();
+                    let steps = steps.clone();
                     tokio::task::spawn_local(async move {
                         limiter
                             .run(async {
@@ -176,17 +187,21 @@ mod tests {
                     })
                 })
                 .collect();
-            let (seen, counted) = (rounds.clone(), steps.clone());
+
+            let seen = rounds.clone();
+            let counted = steps.clone();
             let other = tokio::task::spawn_local(async move {
                 while counted.get() < 60 {
                     seen.borrow_mut().push(counted.get());
                     tokio::task::yield_now().await;
                 }
             });
+
             for handshake in handshakes {
                 handshake.await.expect("task panicked");
             }
             other.await.expect("task panicked");
+
             let rounds = rounds.borrow();
             let max_steps = rounds.windows(2).map(|w| w[1] - w[0]).max();
             assert!(max_steps <= Some(2 * STEPS_MAX), "{rounds:?}");
@@ -202,10 +217,12 @@ mod tests {
             async move { limiter.run(receive).await }
         });
         tokio::task::yield_now().await;
+
         // A pending future holds no permit, so others can run.
         for n in 0..5 {
             assert_eq!(limiter.run(async { n }).await, n);
         }
+
         send.send(7).expect("receiver is alive");
         assert_eq!(waiting.await.expect("task panicked"), Ok(7));
     }
@@ -217,11 +234,15 @@ mod tests {
             tokio::spawn(async move { limiter.await_first(std::future::pending::<()>()).await })
         };
         let waiting: Vec<_> = (0..=PENDING_MAX).map(|_| silent(limiter.clone())).collect();
+
         let mut waiting = waiting.into_iter();
         let oldest = waiting.next().expect("tasks were spawned");
         assert_eq!(oldest.await.expect("task panicked"), Err(Evicted));
         assert_eq!(limiter.pending.lock().waiting.len(), PENDING_MAX);
-        waiting.for_each(|task| task.abort());
+
+        for task in waiting {
+            task.abort();
+        }
         assert_eq!(limiter.await_first(async { 7 }).await, Ok(7));
     }
 }

@@ -47,18 +47,21 @@ impl Material {
         material.server_cert = material.key_pair(&settings.cert, &settings.key)?;
         let client_cert = material.key_pair(&settings.client_cert, &settings.client_key)?;
         material.client_cert = client_cert.or_else(|| material.server_cert.clone());
+
         let Settings { trusted_ca, crl, .. } = settings;
         if !trusted_ca.is_empty() {
-            let roots =
-                Roots::parse(&read_file(trusted_ca)?).map_err(|e| format!("{trusted_ca}: {e}"))?;
+            let text = read_file(trusted_ca)?;
+            let roots = Roots::parse(&text).map_err(|e| format!("{trusted_ca}: {e}"))?;
             material.record_expiry(trusted_ca, roots.pool.certificates());
             material.roots = Some(Arc::new(roots));
         }
+
         if !crl.is_empty() {
-            material.revoked = Some(
-                Revoked::parse(&read_limited(crl, CRL_MAX)?).map_err(|e| format!("{crl}: {e}"))?,
-            );
+            let bytes = read_limited(crl, CRL_MAX)?;
+            let revoked = Revoked::parse(&bytes).map_err(|e| format!("{crl}: {e}"))?;
+            material.revoked = Some(revoked);
         }
+
         Ok(material)
     }
 
@@ -68,7 +71,9 @@ impl Material {
         if cert.is_empty() {
             return Ok(None);
         }
+
         let (leaf, chain) = read_chain(cert)?;
+
         let text = read_file(key)?;
         let block = pem::blocks(&text)
             .find(|block| block.label == "PRIVATE KEY" || block.label.ends_with(" PRIVATE KEY"));
@@ -89,6 +94,7 @@ impl Material {
         })?;
         let signer = keys::signing_key(&block.der)
             .map_err(|e| format!("tls: failed to parse private key ({key}): {e}"))?;
+
         let public = leaf
             .key
             .as_ref()
@@ -98,9 +104,11 @@ impl Material {
                 "tls: private key does not match public key (of {key} and {cert})"
             ));
         }
+
         let issuers: Vec<_> =
             chain[1..].iter().filter_map(|der| Certificate::parse(der).ok()).collect();
         self.record_expiry(cert, issuers.iter().chain([&leaf]));
+
         Ok(Some(Arc::new(CertifiedKey::new(chain, signer))))
     }
 
@@ -109,9 +117,9 @@ impl Material {
         file: &str,
         certificates: impl Iterator<Item = &'a Certificate>,
     ) {
-        let first = certificates.min_by_key(|certificate| certificate.not_after);
-        self.expiries
-            .extend(first.map(|certificate| (file.to_owned(), certificate.summary().not_after)));
+        if let Some(earliest) = certificates.min_by_key(|certificate| certificate.not_after) {
+            self.expiries.push((file.to_owned(), earliest.summary().not_after));
+        }
     }
 }
 
@@ -130,9 +138,14 @@ impl Roots {
     }
 
     pub fn new(pool: Pool) -> Roots {
-        let fits = pool.subjects().map(|subject| 2 + subject.len()).sum::<usize>() <= HINTS_MAX;
-        let hints =
-            pool.subjects().filter(|_| fits).map(|subject| subject.to_vec().into()).collect();
+        // Each name is sent with a two-byte length prefix.
+        let hint_bytes: usize = pool.subjects().map(|subject| 2 + subject.len()).sum();
+        let hints = if hint_bytes <= HINTS_MAX {
+            pool.subjects().map(|subject| subject.to_vec().into()).collect()
+        } else {
+            Vec::new()
+        };
+
         Roots { pool, hints }
     }
 
@@ -149,6 +162,7 @@ impl Roots {
                 "x509: no system root certificates available: specify a trusted CA file".into()
             );
         }
+
         Ok(Roots { pool, hints: Vec::new() })
     }
 }
@@ -158,6 +172,7 @@ fn read_chain(file: &str) -> Result<(Certificate, Vec<CertificateDer<'static>>),
     let text = read_file(file)?;
     let certificates = pem::blocks(&text).filter(|block| block.label == "CERTIFICATE");
     let chain: Vec<CertificateDer<'static>> = certificates.map(|block| block.der.into()).collect();
+
     let leaf = chain.first().ok_or_else(|| match pem::blocks(&text).next() {
         None => format!("tls: failed to find any PEM data in certificate input ({file})"),
         Some(block) if block.label.ends_with("PRIVATE KEY") => format!(
@@ -168,7 +183,9 @@ fn read_chain(file: &str) -> Result<(Certificate, Vec<CertificateDer<'static>>),
             format!("tls: failed to find \"CERTIFICATE\" PEM block in certificate input ({file})")
         }
     })?;
-    Ok((Certificate::parse(leaf).map_err(|e| format!("{file}: {e}"))?, chain))
+
+    let leaf = Certificate::parse(leaf).map_err(|e| format!("{file}: {e}"))?;
+    Ok((leaf, chain))
 }
 
 /// Returns a summary of the first certificate in a PEM file.
@@ -176,7 +193,8 @@ fn read_chain(file: &str) -> Result<(Certificate, Vec<CertificateDer<'static>>),
 /// # Errors
 /// The file is unreadable or does not start with a valid certificate.
 pub fn read_cert_summary(file: &str) -> Result<CertSummary, String> {
-    Ok(read_chain(file)?.0.summary())
+    let (leaf, _) = read_chain(file)?;
+    Ok(leaf.summary())
 }
 
 /// Returns the file metadata used to detect changes, for all TLS files that `settings` names.

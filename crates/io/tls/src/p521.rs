@@ -33,12 +33,9 @@ impl ActiveKeyExchange for Exchange {
         if peer.first() != Some(&4) {
             return Err(invalid);
         }
-        agreement::agree(
-            &self.private,
-            UnparsedPublicKey::new(&ECDH_P521, peer),
-            invalid,
-            |secret| Ok(secret.into()),
-        )
+
+        let peer_key = UnparsedPublicKey::new(&ECDH_P521, peer);
+        agreement::agree(&self.private, peer_key, invalid, |secret| Ok(secret.into()))
     }
 
     fn pub_key(&self) -> &[u8] {

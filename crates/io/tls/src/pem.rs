@@ -22,12 +22,17 @@ pub struct Block {
 pub fn blocks(text: &[u8]) -> impl Iterator<Item = Block> {
     // The label and the base64 text so far of the block being read.
     let mut open: Option<(&[u8], Vec<u8>)> = None;
-    text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end).filter_map(move |line| {
+
+    let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
+    lines.filter_map(move |line| {
         if let Some(rest) = line.strip_prefix(b"-----BEGIN ") {
             open = rest.strip_suffix(b"-----").map(|label| (label, Vec::new()));
         } else if let Some(rest) = line.strip_prefix(b"-----END ") {
-            let (label, body) =
-                open.take().filter(|(label, _)| rest.strip_suffix(b"-----") == Some(label))?;
+            let (label, body) = open.take()?;
+            if rest.strip_suffix(b"-----") != Some(label) {
+                return None;
+            }
+
             return Some(Block {
                 label: String::from_utf8_lossy(label).into_owned(),
                 der: BASE64.decode(body).ok()?,

@@ -38,6 +38,7 @@ pub fn self_signed_cert(
     if years > YEARS_MAX {
         return Err(format!("--self-signed-cert-validity={years} is more than {YEARS_MAX} years"));
     }
+
     let failed = |e: std::io::Error| {
         format!(
             "failed to create a self-signed certificate in {}: {}",
@@ -47,10 +48,12 @@ pub fn self_signed_cert(
     };
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
     let dir = dir.canonicalize().map_err(failed)?;
+
     let files = SelfSignedCert { cert: dir.join("cert.pem"), key: dir.join("key.pem") };
     if files.cert.exists() && files.key.exists() {
         return Ok(files);
     }
+
     let not_after = SystemTime::now() + YEAR * u32::try_from(years).unwrap_or(u32::MAX);
     tracing::warn!(
         "certificate-validity-bound-not-after" = crate::errors::format_time(not_after),
@@ -58,17 +61,20 @@ pub fn self_signed_cert(
     );
     let (cert, key) = sign(hosts, not_after)
         .map_err(|e| format!("failed to generate a self-signed certificate: {e}"))?;
+
     // Write the key first, so that a crash cannot leave a certificate without its key.
     write(&files.key, 0o600, &key).map_err(failed)?;
     write(&files.cert, 0o666, &cert).map_err(failed)?;
     tracing::info!(path = %files.cert.display(), "created cert file");
     tracing::info!(path = %files.key.display(), "created key file");
+
     Ok(files)
 }
 
 fn sign(hosts: &[String], not_after: SystemTime) -> Result<(String, String), rcgen::Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P521_SHA512)?;
     let hosts: Vec<String> = hosts.iter().filter(|host| !host.is_empty()).cloned().collect();
+
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "etcd");
@@ -76,7 +82,9 @@ fn sign(hosts: &[String], not_after: SystemTime) -> Result<(String, String), rcg
     params.not_after = not_after.into();
     params.key_usages = vec![KeyUsagePurpose::KeyEncipherment, KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
+
+    let cert = params.self_signed(&key)?;
+    Ok((cert.pem(), key.serialize_pem()))
 }
 
 fn write(path: &Path, mode: u32, text: &str) -> std::io::Result<()> {

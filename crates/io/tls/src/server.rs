@@ -56,17 +56,22 @@ impl Server {
         if store.settings().is_empty() {
             return Err("KeyFile and CertFile are not presented".into());
         }
+
         let protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
         let server = Server { store, protocols };
+
+        // Build a configuration once, so that an error is reported before the first connection.
         server.config(&Arc::default())?;
         Ok(server)
     }
 
     fn config(&self, report: &Arc<VerifyReport>) -> Result<Arc<ServerConfig>, String> {
-        let (settings, provider) = (self.store.settings(), self.store.provider());
+        let settings = self.store.settings();
+        let provider = self.store.provider();
         let material = self.store.material();
         let server_cert =
             material.server_cert.clone().ok_or("KeyFile and CertFile are not presented")?;
+
         let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&settings.versions())
             .map_err(|e| e.to_string())?;
@@ -83,12 +88,15 @@ impl Server {
         } else {
             builder.with_no_client_auth()
         };
+
         let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(server_cert)));
         config.alpn_protocols.clone_from(&self.protocols);
+
         // Disable resumption, because a resumed session would skip the revocation and allow list
         // checks.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
+
         Ok(Arc::new(config))
     }
 
@@ -108,18 +116,22 @@ impl Server {
     {
         let mut server_name = String::new();
         let report = Arc::<VerifyReport>::default();
+
         let accepting = self.accept(stream, limiter, &mut server_name, &report);
-        let timed_out = |_| Err(io::Error::from(io::ErrorKind::TimedOut));
-        timeout(HANDSHAKE_TIMEOUT, accepting).await.unwrap_or_else(timed_out).map_err(|e| {
-            let details = report.take();
-            let disconnected = details.error.is_none() && e.kind() == io::ErrorKind::UnexpectedEof;
-            let names = details.peer_cert.map(|cert| cert.names);
-            Rejected {
-                error: details.error.unwrap_or_else(|| format_error(&e)),
-                server_name,
-                names,
-                disconnected,
-            }
+        let error = match timeout(HANDSHAKE_TIMEOUT, accepting).await {
+            Ok(Ok(stream)) => return Ok(stream),
+            Ok(Err(e)) => e,
+            Err(_) => io::Error::from(io::ErrorKind::TimedOut),
+        };
+
+        let details = report.take();
+        let disconnected = details.error.is_none() && error.kind() == io::ErrorKind::UnexpectedEof;
+        let names = details.peer_cert.map(|cert| cert.names);
+        Err(Rejected {
+            error: details.error.unwrap_or_else(|| format_error(&error)),
+            server_name,
+            names,
+            disconnected,
         })
     }
 
@@ -137,6 +149,7 @@ impl Server {
         let start: StartHandshake<S> =
             first.map_err(|Evicted| io::Error::other(EVICTED_MESSAGE))??;
         *server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
+
         let config = self.config(report).map_err(io::Error::other)?;
         limiter.run(start.into_stream(config)).await
     }
@@ -144,7 +157,8 @@ impl Server {
 
 /// Returns the names in the client's verified certificate, or `None` if it presented none.
 pub fn peer_cert_names<S>(stream: &ServerStream<S>) -> Option<CertNames> {
-    let leaf = stream.get_ref().1.peer_certificates()?.first()?;
+    let (_, connection) = stream.get_ref();
+    let leaf = connection.peer_certificates()?.first()?;
     // The certificate already parsed successfully during verification.
     Certificate::parse(leaf).ok().map(|leaf| leaf.names())
 }
@@ -159,16 +173,19 @@ impl std::error::Error for Rejected {}
 impl Rejected {
     /// Creates a rejection for a connection that has already completed its handshake.
     pub fn after_handshake<S>(stream: &ServerStream<S>, error: String) -> Rejected {
-        let server_name = stream.get_ref().1.server_name().unwrap_or_default().to_owned();
+        let (_, connection) = stream.get_ref();
+        let server_name = connection.server_name().unwrap_or_default().to_owned();
         Rejected { error, server_name, names: peer_cert_names(stream), disconnected: false }
     }
 
     /// Logs the rejection in Go etcd's format. `endpoint` is `client` or `peer`.
     pub fn log(&self, endpoint: &str, remote: &str) {
         let Rejected { error, server_name, names, disconnected } = self;
-        let (error, server_name) = (error.as_str(), server_name.as_str());
+        let error = error.as_str();
+        let server_name = server_name.as_str();
         let addresses =
             |names: &CertNames| names.ips.iter().map(ToString::to_string).collect::<Vec<_>>();
+
         macro_rules! rejected {
             ($level:ident, $text:literal) => {
                 match names {
@@ -184,6 +201,7 @@ impl Rejected {
                 }
             };
         }
+
         match (endpoint, disconnected) {
             ("peer", false) => rejected!(warn, "rejected connection on peer endpoint"),
             ("peer", true) => rejected!(debug, "rejected connection on peer endpoint"),

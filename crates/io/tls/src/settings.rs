@@ -59,18 +59,20 @@ impl Settings {
     /// lists are set.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.cert.is_empty() != self.key.is_empty() {
-            let (key, cert) = (&self.key, &self.cert);
+            let Settings { key, cert, .. } = self;
             return Err(format!(
                 "KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"
             ));
         }
+
         if self.client_cert.is_empty() != self.client_key.is_empty() {
-            let (key, cert) = (&self.client_key, &self.client_cert);
+            let Settings { client_key: key, client_cert: cert, .. } = self;
             return Err(format!(
                 "ClientKeyFile and ClientCertFile must both be present or both absent: key: \
                  {key}, cert: {cert}]"
             ));
         }
+
         if !self.allowed_cns.is_empty() && !self.allowed_hostnames.is_empty() {
             return Err(format!(
                 "AllowedCNs and AllowedHostnames are mutually exclusive (cns={}, hostnames={})",
@@ -78,6 +80,7 @@ impl Settings {
                 gocompat::quote_all(&self.allowed_hostnames)
             ));
         }
+
         Ok(())
     }
 
@@ -91,10 +94,7 @@ impl Settings {
         if self.suites.is_empty() {
             return Ok(provider);
         }
-        // As in Go, TLS 1.3 suites cannot be disabled.
-        let is_enabled = |suite: &SupportedCipherSuite| {
-            suite.tls13().is_some() || self.suites.iter().any(|name| is_named(suite, name))
-        };
+
         for name in &self.suites {
             if !provider.cipher_suites.iter().any(|suite| is_named(suite, name)) {
                 tracing::warn!(
@@ -104,17 +104,20 @@ impl Settings {
                 );
             }
         }
-        provider.cipher_suites.retain(is_enabled);
-        let named =
+
+        // As in Go, TLS 1.3 suites cannot be disabled.
+        let is_listed =
             |suite: &SupportedCipherSuite| self.suites.iter().any(|name| is_named(suite, name));
-        match provider.cipher_suites.iter().any(named) {
-            true => Ok(provider),
-            false => Err(format!(
+        provider.cipher_suites.retain(|suite| suite.tls13().is_some() || is_listed(suite));
+
+        if !provider.cipher_suites.iter().any(is_listed) {
+            return Err(format!(
                 "none of the cipher suites {} is supported; choose from {}",
                 self.suites.join(","),
                 supported_suite_names().join(",")
-            )),
+            ));
         }
+        Ok(provider)
     }
 
     /// Returns the enabled protocol versions, newest first.
@@ -126,6 +129,7 @@ impl Settings {
             };
             self.min.is_none_or(|min| version >= min) && self.max.is_none_or(|max| version <= max)
         };
+
         [&rustls::version::TLS13, &rustls::version::TLS12]
             .iter()
             .filter(in_range)
@@ -163,13 +167,15 @@ mod tests {
 
     #[test]
     fn cipher_suites_use_go_names() {
-        let (gcm, chacha) =
-            ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305");
+        let gcm = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
+        let chacha = "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305";
+
         assert_eq!(enabled_suites(&[gcm]).unwrap(), [gcm]);
         assert_eq!(enabled_suites(&[chacha]).unwrap(), [format!("{chacha}_SHA256")]);
         assert_eq!(enabled_suites(&["TLS_RSA_WITH_AES_128_CBC_SHA", gcm]).unwrap(), [gcm]);
         assert_eq!(enabled_suites(&[]).unwrap().len(), 6);
         assert!(enabled_suites(&["TLS_AES_128_GCM_SHA256"]).unwrap().is_empty());
+
         let error = enabled_suites(&["TLS_RSA_WITH_AES_128_CBC_SHA"]).unwrap_err();
         assert!(error.ends_with(&supported_suite_names().join(",")), "{error}");
     }
@@ -178,6 +184,7 @@ mod tests {
     fn inconsistent_settings_return_go_errors() {
         let text = |settings: Settings| settings.check().unwrap_err();
         let cert = || "c".to_owned();
+
         assert_eq!(
             text(Settings { cert: cert(), ..Settings::default() }),
             "KeyFile and CertFile must both be present[key: , cert: c]"
@@ -186,6 +193,7 @@ mod tests {
             text(Settings { client_cert: cert(), ..Settings::default() }),
             "ClientKeyFile and ClientCertFile must both be present or both absent: key: , cert: c]"
         );
+
         let both = Settings {
             allowed_cns: vec![cert()],
             allowed_hostnames: vec![cert()],

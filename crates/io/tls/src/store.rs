@@ -60,9 +60,11 @@ impl CertStore {
     pub fn open(settings: Settings) -> Result<Arc<CertStore>, String> {
         settings.check()?;
         let provider = Arc::new(settings.provider()?);
+
         let stamps = stamps(&settings);
         let material = Material::read(&settings)?;
         warn_if_expiring(&material);
+
         let current = Current { stamps, material: Arc::new(material), reload_error: None };
         Ok(Arc::new(CertStore {
             settings,
@@ -85,19 +87,19 @@ impl CertStore {
     /// Returns the latest valid set of files, reloading it first if needed.
     pub(crate) fn material(&self) -> Arc<Material> {
         let mut current = self.current.lock();
+
         // Record the files' metadata before reading them, so that a concurrent write is detected
         // next time.
         let stamps = stamps(&self.settings);
         let has_changed = stamps != current.stamps;
-        if has_changed
-            || current
-                .reload_error
-                .as_ref()
-                .is_some_and(|(_, read)| read.elapsed() >= RELOAD_RETRY_INTERVAL)
-        {
+
+        let is_retry_due =
+            |(_, failed_at): &(String, Instant)| failed_at.elapsed() >= RELOAD_RETRY_INTERVAL;
+        if has_changed || current.reload_error.as_ref().is_some_and(is_retry_due) {
             current.stamps = stamps;
             self.reload(&mut current, has_changed);
         }
+
         current.material.clone()
     }
 
@@ -106,11 +108,13 @@ impl CertStore {
         // is being rewritten is empty for a moment.
         let loaded = Material::read(&self.settings)
             .and_then(|material| self.check_roots(&material).map(|()| material));
+
         match loaded {
             Ok(material) => {
                 warn_if_expiring(&material);
                 current.material = Arc::new(material);
                 current.reload_error = None;
+
                 self.reloads.fetch_add(1, Ordering::Relaxed);
                 tracing::info!(
                     "cert-file" = self.settings.cert,
@@ -120,9 +124,9 @@ impl CertStore {
                 );
             }
             Err(reason) => {
-                if has_changed
-                    || current.reload_error.as_ref().is_none_or(|(previous, _)| *previous != reason)
-                {
+                // A retry that fails for the same reason is not counted or logged again.
+                let previous_reason = current.reload_error.as_ref().map(|(reason, _)| reason);
+                if has_changed || previous_reason != Some(&reason) {
                     self.failures.fetch_add(1, Ordering::Relaxed);
                     tracing::warn!(
                         error = reason,
@@ -130,6 +134,7 @@ impl CertStore {
                         "failed to reload TLS files; keeping the previous ones"
                     );
                 }
+
                 current.reload_error = Some((reason, Instant::now()));
             }
         }
@@ -151,13 +156,13 @@ impl CertStore {
     /// Fails if the CA file has no certificate. As in Go, that is harmless as long as nothing has
     /// to be verified.
     fn check_roots(&self, material: &Material) -> Result<(), String> {
-        match material.roots.as_ref().is_some_and(|roots| roots.pool.is_empty()) {
-            true => Err(format!(
+        if material.roots.as_ref().is_some_and(|roots| roots.pool.is_empty()) {
+            return Err(format!(
                 "tls: failed to find any PEM data in certificate input ({})",
                 self.settings.trusted_ca
-            )),
-            false => Ok(()),
+            ));
         }
+        Ok(())
     }
 
     /// Returns the names in the client certificate, if one is configured.

@@ -72,21 +72,27 @@ impl Verifier {
         now: UnixTime,
     ) -> Result<(), Error> {
         let reject = |message| self.report.reject(message, BAD_CERTIFICATE);
+
+        // Record the leaf right away, so that the report has it even if a later step fails.
         let mut presented = vec![self.parse(leaf).map_err(reject)?];
         self.report.0.lock().peer_cert = Some(presented[0].summary());
         for other in others {
             presented.push(self.parse(other).map_err(reject)?);
         }
-        let (leaf, intermediates) = (&presented[0], &presented[1..]);
+        let leaf = &presented[0];
+        let intermediates = &presented[1..];
+
         if let Some(roots) = &self.roots {
             let usage = if self.host.is_some() { Usage::Server } else { Usage::Client };
             let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
             x509::verify(leaf, intermediates, &roots.pool, usage, self.host.as_deref(), now)
                 .map_err(|error| self.reject_chain(&error))?;
         }
+
         if !self.is_allowed(leaf) {
             return Err(reject("client certificate authentication failed".into()));
         }
+
         let Some(revoked) = &self.material.revoked else { return Ok(()) };
         revoked
             .check(&presented)
@@ -100,6 +106,7 @@ impl Verifier {
         };
         let certificate = Certificate::parse(der)
             .map_err(|e| format!("tls: failed to parse {description}: {e}"))?;
+
         match certificate.key.as_ref().map(|key| key.kind) {
             Some(KeyType::Rsa(bits)) if bits > RSA_BITS_MAX => Err(format!(
                 "tls: {side} sent certificate containing RSA key larger than {RSA_BITS_MAX} bits"
@@ -119,6 +126,7 @@ impl Verifier {
             VerifyError::Hostname(_) => (HandshakeErrorKind::HostnameMismatch, BAD_CERTIFICATE),
             _ => (HandshakeErrorKind::Other, BAD_CERTIFICATE),
         };
+
         self.report.0.lock().reason = Some(reason);
         self.report.reject(format!("tls: failed to verify certificate: {error}"), alert)
     }
@@ -127,12 +135,15 @@ impl Verifier {
     /// neither list.
     fn is_allowed(&self, leaf: &Certificate) -> bool {
         let Settings { allowed_cns, allowed_hostnames, .. } = &self.settings;
-        let is_listed = || {
-            allowed_cns.contains(&leaf.subject.common_name)
-                || allowed_hostnames.iter().any(|host| leaf.verify_hostname(host).is_ok())
-        };
-        (allowed_cns.is_empty() && allowed_hostnames.is_empty())
-            || (self.roots.is_some() && is_listed())
+        if allowed_cns.is_empty() && allowed_hostnames.is_empty() {
+            return true;
+        }
+        if self.roots.is_none() {
+            return false;
+        }
+
+        allowed_cns.contains(&leaf.subject.common_name)
+            || allowed_hostnames.iter().any(|host| leaf.verify_hostname(host).is_ok())
     }
 
     /// Checks that the other side holds the private key of `leaf`.
@@ -147,17 +158,18 @@ impl Verifier {
             let message = "tls: certificate contains an unsupported type of public key".into();
             return Err(self.report.reject(message, CertificateError::InvalidPurpose));
         };
+
         let scheme = SCHEMES
             .into_iter()
             .find(|(id, scheme)| *id == signed.scheme && key.supports(*scheme, is_tls13));
         let (_, scheme) = scheme.ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
-        key.verify(scheme, message, signed.signature())
-            .map(|()| HandshakeSignatureValid::assertion())
-            .map_err(|e| {
-                let side = if self.host.is_some() { "server" } else { "client" };
-                let message = format!("tls: invalid signature by the {side} certificate: {e}");
-                self.report.reject(message, CertificateError::BadSignature)
-            })
+
+        if let Err(e) = key.verify(scheme, message, signed.signature()) {
+            let side = if self.host.is_some() { "server" } else { "client" };
+            let message = format!("tls: invalid signature by the {side} certificate: {e}");
+            return Err(self.report.reject(message, CertificateError::BadSignature));
+        }
+        Ok(HandshakeSignatureValid::assertion())
     }
 }
 

@@ -16,17 +16,22 @@ fn reload_is_retried_after_transient_read_error() {
         std::fs::rename(dir.join("new"), dir.join(name)).expect("temporary directory is writable");
         dir.join(name).display().to_string()
     };
-    let (cert, key) = (put("server.crt", "cert"), put("server.key", "key"));
+
+    let cert = put("server.crt", "cert");
+    let key = put("server.key", "key");
     let store = CertStore::open(Settings { cert, key, ..Settings::default() })
         .expect("failed to load TLS files");
+
     put("one.crt", "cert");
     put("one.key", "key");
+
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..limit })
         .expect("failed to lower the descriptor limit");
     store.expiries();
     setrlimit(Resource::Nofile, limit).expect("failed to restore the descriptor limit");
     assert_eq!((store.reloads(), store.failures()), (0, 1), "{:?}", store.reload_error());
+
     let deadline = Instant::now() + Duration::from_secs(60);
     while store.reloads() == 0 {
         assert!(
@@ -38,5 +43,6 @@ fn reload_is_retried_after_transient_read_error() {
         std::thread::sleep(Duration::from_millis(10));
     }
     assert_eq!((store.failures(), store.reload_error()), (1, None));
+
     std::fs::remove_dir_all(&dir).expect("temporary directory is writable");
 }

@@ -35,11 +35,13 @@ impl Key {
         parse: unsafe extern "C" fn(*mut ffi::CBS) -> *mut ffi::EVP_PKEY,
     ) -> Option<Key> {
         aws_lc_rs::init();
+
         let mut input = ffi::CBS { data: der.as_ptr(), len: der.len() };
         // SAFETY: `input` describes a live slice. The parser copies what it needs and returns an
         // owned key or null.
         let key = NonNull::new(unsafe { parse(&raw mut input) });
-        checked(key.is_some()).and(key).map(Key)
+        checked(key.is_some())?;
+        key.map(Key)
     }
 
     /// Returns whether `signature` is valid. The caller has checked that `scheme` fits the type of
@@ -48,6 +50,7 @@ impl Key {
         let Some(context) = Context::new(self, scheme, ffi::EVP_DigestVerifyInit) else {
             return false;
         };
+
         // SAFETY: the context is initialized for verification, and both slices outlive the call.
         let status = unsafe {
             ffi::EVP_DigestVerify(
@@ -64,9 +67,11 @@ impl Key {
     /// Signs `message`. Returns `None` if the key is too small for the scheme.
     pub fn sign(&self, scheme: Scheme, message: &[u8]) -> Option<Vec<u8>> {
         let context = Context::new(self, scheme, ffi::EVP_DigestSignInit)?;
+
         // SAFETY: the key is valid.
         let mut length = usize::try_from(unsafe { ffi::EVP_PKEY_size(self.0.as_ptr()) }).ok()?;
         let mut signature = vec![0; length];
+
         // SAFETY: the context is initialized for signing, and `length` is the capacity of the
         // output buffer.
         let status = unsafe {
@@ -79,6 +84,7 @@ impl Key {
             )
         };
         checked(status == 1)?;
+
         signature.truncate(length);
         Some(signature)
     }
@@ -109,12 +115,14 @@ impl Context {
         // hash.
         const SALT_LIKE_HASH: i32 = -1;
         const SALT_DETECTED: i32 = -2;
+
         let (hash, salt) = match scheme {
             Scheme::RsaPkcs1(hash) | Scheme::Ecdsa(hash) => (Some(hash), None),
             Scheme::RsaPss(hash) => (Some(hash), Some(SALT_LIKE_HASH)),
             Scheme::RsaPssAnySalt(hash) => (Some(hash), Some(SALT_DETECTED)),
             Scheme::Ed25519 => (None, None),
         };
+
         // SAFETY: the digest getters return static objects. `init` receives a new context and a
         // valid key, and on success sets `operation` to an object that the context owns.
         unsafe {
@@ -124,17 +132,19 @@ impl Context {
                 Some(Hash::Sha512) => ffi::EVP_sha512(),
                 None => null(),
             };
+
             let context = Context(NonNull::new(ffi::EVP_MD_CTX_new())?);
             let mut operation = null_mut();
-            checked(
-                init(context.0.as_ptr(), &raw mut operation, digest, null_mut(), key.0.as_ptr())
-                    == 1,
-            )?;
+            let status =
+                init(context.0.as_ptr(), &raw mut operation, digest, null_mut(), key.0.as_ptr());
+            checked(status == 1)?;
+
             if let Some(salt) = salt {
-                checked(
-                    ffi::EVP_PKEY_CTX_set_rsa_padding(operation, ffi::RSA_PKCS1_PSS_PADDING) == 1,
-                )?;
-                checked(ffi::EVP_PKEY_CTX_set_rsa_pss_saltlen(operation, salt) == 1)?;
+                let status =
+                    ffi::EVP_PKEY_CTX_set_rsa_padding(operation, ffi::RSA_PKCS1_PSS_PADDING);
+                checked(status == 1)?;
+                let status = ffi::EVP_PKEY_CTX_set_rsa_pss_saltlen(operation, salt);
+                checked(status == 1)?;
             }
             Some(context)
         }

@@ -48,6 +48,7 @@ pub(crate) fn signing_key(der: &[u8]) -> Result<Arc<dyn SigningKey>, String> {
     if let Some(key) = RsaPrivateKey::parse(der)? {
         return Ok(Arc::new(RsaSigningKey(Arc::new(key))));
     }
+
     any_ecdsa_type(&PrivateKeyDer::Pkcs8(der.into()))
         .or_else(|_| any_ecdsa_type(&PrivateKeyDer::Sec1(der.into())))
         .or_else(|_| any_eddsa_type(&der.into()))

@@ -80,11 +80,17 @@ impl PublicKey {
     /// # Errors
     /// The input is none of these, or holds a key of another type.
     pub fn parse(der: &[u8]) -> Result<PublicKey, String> {
-        let key = PublicKey::parse_spki(der)
+        let parsed = PublicKey::parse_spki(der)
             .or_else(|_| Certificate::parse(der).map(|certificate| certificate.key));
-        let key =
-            key.or_else(|e| Reader(der).sequence().and_then(PublicKey::rsa).map(Some).ok_or(e));
-        let key = key.map_err(|e| format!("expected a public key or a certificate: {e}"))?;
+
+        let key = match parsed {
+            Ok(key) => key,
+            Err(e) => {
+                let pkcs1_key = Reader(der).sequence().and_then(PublicKey::rsa);
+                return pkcs1_key
+                    .ok_or_else(|| format!("expected a public key or a certificate: {e}"));
+            }
+        };
         key.ok_or_else(|| "x509: unknown public key algorithm".into())
     }
 
@@ -92,9 +98,12 @@ impl PublicKey {
     /// Ed25519.
     pub(crate) fn parse_spki(spki: &[u8]) -> Result<Option<PublicKey>, String> {
         let fields = Reader(spki).sequence().and_then(|mut fields| {
-            Some((algorithm_identifier(fields.sequence()?)?, fields.aligned_bits()?))
+            let identifier = algorithm_identifier(fields.sequence()?)?;
+            let bits = fields.aligned_bits()?;
+            Some((identifier, bits))
         });
         let ((algorithm, parameters), bits) = fields.ok_or("x509: malformed spki")?;
+
         let kind = match (algorithm, parameters) {
             (RSA, NULL) => {
                 let key = Reader(&bits).sequence().and_then(PublicKey::rsa);
@@ -115,6 +124,7 @@ impl PublicKey {
             (ED25519, _) => return Err("x509: Ed25519 key encoded with illegal parameters".into()),
             _ => return Ok(None),
         };
+
         let spki = encode_spki(algorithm, parameters, &bits);
         let key = evp::Key::public(&spki).ok_or("x509: invalid public key")?;
         Ok(Some(PublicKey { kind, spki, key: Some(key) }))
@@ -122,13 +132,16 @@ impl PublicKey {
 
     /// Reads the modulus and the public exponent of an RSA key.
     fn rsa(mut fields: Reader<'_>) -> Option<PublicKey> {
-        let (modulus, exponent) =
-            (fields.positive()?, fields.positive().filter(|exponent| exponent.len() <= 8)?);
+        let modulus = fields.positive()?;
+        let exponent = fields.positive().filter(|exponent| exponent.len() <= 8)?;
+
         let magnitude = der::magnitude(modulus);
         let bits = magnitude.len() * 8 - magnitude.first()?.leading_zeros() as usize;
+
         let pkcs1 =
             encode(SEQUENCE, &[&encode(INTEGER, &[modulus]), &encode(INTEGER, &[exponent])]);
         let spki = encode_spki(RSA, NULL, &pkcs1);
+
         // Go limits the exponent to 31 bits.
         let key = if exponent.len() <= 4 { evp::Key::public(&spki) } else { None };
         Some(PublicKey { kind: KeyType::Rsa(bits), spki, key })
@@ -154,6 +167,7 @@ impl PublicKey {
             KeyType::Ecdsa(_) => ("ECDSA", "*ecdsa.PublicKey"),
             KeyType::Ed25519 => ("Ed25519", "ed25519.PublicKey"),
         };
+
         match self.kind {
             _ if actual != expected => Err(format!(
                 "x509: signature algorithm specifies an {expected} public key, but have public key of type {go_type}"
@@ -174,11 +188,13 @@ impl PublicKey {
         if self.key.as_ref().is_some_and(|key| key.verify(scheme, message, signature)) {
             return Ok(());
         }
-        Err(String::from(match self.kind {
+
+        let error = match self.kind {
             KeyType::Rsa(_) => "crypto/rsa: verification error",
             KeyType::Ecdsa(_) => "x509: ECDSA verification failure",
             KeyType::Ed25519 => "x509: Ed25519 verification failure",
-        }))
+        };
+        Err(error.into())
     }
 }
 
@@ -197,21 +213,24 @@ impl RsaPrivateKey {
     pub fn parse(der: &[u8]) -> Result<Option<RsaPrivateKey>, String> {
         let mut input = Reader(unwrap_rsa_pkcs8(der).unwrap_or(der));
         let Some(pkcs1) = input.element() else { return Ok(None) };
-        let fields = Reader(pkcs1)
-            .sequence()
-            .and_then(|mut fields| Some((fields.int64(INTEGER)?, PublicKey::rsa(fields)?)));
-        let Some((version, public)) = fields else { return Ok(None) };
+
+        let Some(mut fields) = Reader(pkcs1).sequence() else { return Ok(None) };
+        let Some(version) = fields.int64(INTEGER) else { return Ok(None) };
+        let Some(public) = PublicKey::rsa(fields) else { return Ok(None) };
+
         public.check_scheme(Scheme::RsaPkcs1(Hash::Sha256))?;
         if version != 0 {
             return Err("RSA keys with more than two primes are not supported; generate a \
                         two-prime key"
                 .into());
         }
+
+        // Wrap the key in PKCS #8, the form that `evp::Key` imports.
+        let pkcs8_version = encode(INTEGER, &[&[0]]);
         let algorithm = encode(SEQUENCE, &[&encode(OID, &[RSA]), NULL]);
-        let pkcs8 = encode(
-            SEQUENCE,
-            &[&encode(INTEGER, &[&[0]]), &algorithm, &encode(OCTET_STRING, &[pkcs1])],
-        );
+        let private_key = encode(OCTET_STRING, &[pkcs1]);
+        let pkcs8 = encode(SEQUENCE, &[&pkcs8_version, &algorithm, &private_key]);
+
         let key = evp::Key::private(&pkcs8)
             .ok_or("the RSA key is inconsistent or larger than 16384 bits")?;
         Ok(Some(RsaPrivateKey { key, public }))
@@ -232,14 +251,19 @@ impl RsaPrivateKey {
 /// Returns the PKCS #1 key inside a PKCS #8 `PrivateKeyInfo`.
 fn unwrap_rsa_pkcs8(der: &[u8]) -> Option<&[u8]> {
     let mut fields = Reader(der).sequence()?;
-    let (_version, algorithm) = (fields.integer(INTEGER)?, fields.sequence()?.oid()?);
-    fields.expect(OCTET_STRING).filter(|_| algorithm == RSA).map(|key| key.0)
+    let _version = fields.integer(INTEGER)?;
+    let algorithm = fields.sequence()?.oid()?;
+    let Reader(key) = fields.expect(OCTET_STRING)?;
+
+    if algorithm == RSA { Some(key) } else { None }
 }
 
 /// Splits the contents of an `AlgorithmIdentifier` into the OID and the encoded parameters, which
 /// may be empty.
 pub(crate) fn algorithm_identifier(mut fields: Reader<'_>) -> Option<(&[u8], &[u8])> {
-    Some((fields.oid()?, if fields.is_empty() { &[] } else { fields.element()? }))
+    let oid = fields.oid()?;
+    let parameters = if fields.is_empty() { &[] } else { fields.element()? };
+    Some((oid, parameters))
 }
 
 fn encode_spki(algorithm: &[u8], parameters: &[u8], key: &[u8]) -> Vec<u8> {

@@ -28,6 +28,7 @@ fn verify_case(roots: &[&str], chain: &[&str], host: &str, allow: &str) -> Strin
     let Ok(roots) = Roots::parse(roots.iter().map(pem).collect::<String>().as_bytes()) else {
         return "invalid CA file".into();
     };
+
     let allowed = |kind| allow.strip_prefix(kind).into_iter().map(str::to_owned).collect();
     let verifier = Verifier {
         settings: Settings {
@@ -40,20 +41,16 @@ fn verify_case(roots: &[&str], chain: &[&str], host: &str, allow: &str) -> Strin
         host: Some(host.to_owned()).filter(|host| !host.is_empty()),
         report: Arc::default(),
     };
+
     let chain: Vec<CertificateDer<'_>> =
         chain.iter().map(|der| STANDARD.decode(der).unwrap().into()).collect();
     let outcome = verifier.verify(&chain[0], &chain[1..], NOW);
     let details = verifier.report.take();
+
     match outcome {
         Ok(()) => {
-            let hex: String = details
-                .peer_cert
-                .unwrap()
-                .names
-                .common_name
-                .bytes()
-                .map(|b| format!("{b:02x}"))
-                .collect();
+            let common_name = details.peer_cert.unwrap().names.common_name;
+            let hex: String = common_name.bytes().map(|b| format!("{b:02x}")).collect();
             format!("ok {hex}")
         }
         Err(_) => details
@@ -80,12 +77,16 @@ fn chain_verification_matches_go() {
     let list = |numbers: &str| {
         numbers.split(',').map(|n| certificates[n.parse::<usize>().unwrap()]).collect::<Vec<_>>()
     };
-    let (mut accepted, mut rejected, mut differences) =
-        (BTreeSet::new(), BTreeSet::new(), Vec::new());
+
+    let mut accepted = BTreeSet::new();
+    let mut rejected = BTreeSet::new();
+    let mut differences = Vec::new();
+
     for fields in records(&corpus, "case") {
         let [name, roots, chain, host, allow, go] = fields[..] else {
             panic!("malformed record {fields:?}")
         };
+
         let ours = verify_case(&list(roots), &list(chain), host, allow);
         let agrees = comparable(&ours) == comparable(go);
         if !agrees {
@@ -93,8 +94,14 @@ fn chain_verification_matches_go() {
                 "{name} (host {host:?}, allow {allow:?})\n    Go: {go}\n  ours: {ours}"
             ));
         }
-        if go.starts_with("ok") { &mut accepted } else { &mut rejected }.insert((roots, chain));
+
+        if go.starts_with("ok") {
+            accepted.insert((roots, chain));
+        } else {
+            rejected.insert((roots, chain));
+        }
     }
+
     assert!(
         differences.is_empty(),
         "{} differences:\n{}",
@@ -113,6 +120,7 @@ fn chain_verification_matches_go() {
 fn ca_files_are_read_as_in_go() {
     let corpus = corpus();
     assert!(records(&corpus, "pem").count() >= 15);
+
     for fields in records(&corpus, "pem") {
         let [name, text, go] = fields[..] else { panic!("malformed record {fields:?}") };
         let count = Roots::parse(&STANDARD.decode(text).unwrap())

@@ -63,25 +63,32 @@ impl Certificate {
     /// Returns a message that names the malformed field.
     pub fn parse(raw: &[u8]) -> Result<Certificate, String> {
         let malformed = |field: &str| format!("x509: malformed {field}");
+
         let mut input = Reader(raw);
         let mut outer = input.sequence().ok_or_else(|| malformed("certificate"))?;
         if !input.is_empty() {
             return Err("x509: trailing data".into());
         }
+
         let signed = outer.element().ok_or_else(|| malformed("tbs certificate"))?;
         let mut tbs = Reader(signed).sequence().ok_or_else(|| malformed("tbs certificate"))?;
 
-        let version = tbs
-            .optional(constructed(0))
-            .and_then(|field| field.map_or(Some(0), |mut v| v.int64(INTEGER)));
-        let version = version
-            .filter(|version| (0..3).contains(version))
-            .ok_or_else(|| malformed("version"))?
-            + 1;
+        // The field holds the version minus one, and is omitted for version 1.
+        let encoded_version = match tbs.optional(constructed(0)) {
+            Some(Some(mut field)) => field.int64(INTEGER),
+            Some(None) => Some(0),
+            None => None,
+        };
+        let Some(encoded_version @ 0..3) = encoded_version else {
+            return Err(malformed("version"));
+        };
+        let version = encoded_version + 1;
+
         let serial = tbs.integer(INTEGER).ok_or_else(|| malformed("serial number"))?;
         if der::is_negative(serial) {
             return Err("x509: negative serial number".into());
         }
+
         let identifier =
             tbs.sequence().ok_or_else(|| malformed("signature algorithm identifier"))?;
         if outer.sequence().is_none_or(|repeated| repeated.0 != identifier.0) {
@@ -89,26 +96,29 @@ impl Certificate {
         }
         let algorithm = signature_algorithm(identifier)
             .ok_or_else(|| malformed("signature algorithm identifier"))?;
+
         let issuer = Name::read(&mut tbs).ok_or_else(|| malformed("issuer"))?;
         let validity = tbs.sequence().and_then(|mut times| Some((times.time()?, times.time()?)));
         let (not_before, not_after) = validity.ok_or_else(|| malformed("validity"))?;
         let subject = Name::read(&mut tbs).ok_or_else(|| malformed("subject"))?;
+
         let raw_key = tbs.element().ok_or_else(|| malformed("spki"))?;
         let key = PublicKey::parse_spki(raw_key)?;
 
         if version > 1 {
-            tbs.optional(primitive(1))
-                .and(tbs.optional(primitive(2)))
-                .ok_or_else(|| malformed("unique ID"))?;
+            let _issuer_id = tbs.optional(primitive(1)).ok_or_else(|| malformed("unique ID"))?;
+            let _subject_id = tbs.optional(primitive(2)).ok_or_else(|| malformed("unique ID"))?;
         }
+
         let mut extensions = Extensions::default();
-        if version == 3
-            && let Some(mut field) =
-                tbs.optional(constructed(3)).ok_or_else(|| malformed("extensions"))?
-        {
-            extensions =
-                Extensions::parse(field.sequence().ok_or_else(|| malformed("extensions"))?)?;
+        if version == 3 {
+            let field = tbs.optional(constructed(3)).ok_or_else(|| malformed("extensions"))?;
+            if let Some(mut field) = field {
+                let list = field.sequence().ok_or_else(|| malformed("extensions"))?;
+                extensions = Extensions::parse(list)?;
+            }
         }
+
         Ok(Certificate {
             raw: raw.to_vec(),
             signed: signed.to_vec(),
@@ -154,13 +164,16 @@ impl Name {
     fn read(input: &mut Reader<'_>) -> Option<Name> {
         let raw = input.element()?;
         let mut name = Name { raw: raw.to_vec(), ..Name::default() };
+
         let mut sets = Reader(raw).sequence()?;
         while !sets.is_empty() {
             let mut set = sets.expect(SET)?;
             while !set.is_empty() {
                 let mut attribute = set.sequence()?;
-                let (oid, (tag, value)) = (attribute.oid()?, attribute.any()?);
+                let oid = attribute.oid()?;
+                let (tag, value) = attribute.any()?;
                 let value = decode_string(tag, value)?;
+
                 match oid {
                     COMMON_NAME => name.common_name = value,
                     ORGANIZATION if name.organization.is_none() => name.organization = Some(value),
@@ -181,9 +194,14 @@ fn decode_string(tag: u8, bytes: &[u8]) -> Option<String> {
     const T61: u8 = 20;
     const IA5: u8 = 22;
     const BMP: u8 = 30;
+
     let latin1 = |is_allowed: fn(&u8) -> bool| {
-        bytes.iter().all(is_allowed).then(|| bytes.iter().copied().map(char::from).collect())
+        if !bytes.iter().all(is_allowed) {
+            return None;
+        }
+        Some(bytes.iter().copied().map(char::from).collect())
     };
+
     match tag {
         UTF8 => String::from_utf8(bytes.to_vec()).ok(),
         NUMERIC => latin1(|byte| byte.is_ascii_digit() || *byte == b' '),
@@ -195,9 +213,9 @@ fn decode_string(tag: u8, bytes: &[u8]) -> Option<String> {
         T61 => latin1(|_| true),
         IA5 => latin1(u8::is_ascii),
         BMP => {
-            let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks::<2>() else {
-                return None;
-            };
+            let unterminated = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes);
+            let (units, []) = unterminated.as_chunks::<2>() else { return None };
+
             let character = |unit: &[u8; 2]| match u16::from_be_bytes(*unit) {
                 0xfdd0..=0xfdef | 0xfffe.. => None,
                 unit => char::from_u32(unit.into()),
@@ -244,13 +262,19 @@ fn pss_hash(parameters: &[u8]) -> Option<Hash> {
             _ => None,
         }
     };
+
     let mut fields = Reader(parameters).sequence()?;
     let hash = hash_of(fields.expect(constructed(0))?)?;
-    let (mask, mask_hash) = keys::algorithm_identifier(fields.expect(constructed(1))?.sequence()?)?;
-    let salt = fields.expect(constructed(2))?.int64(INTEGER)?;
-    let trailer =
-        fields.optional(constructed(3))?.map_or(Some(1), |mut field| field.int64(INTEGER))?;
-    let is_mgf1 = mask.strip_prefix(keys::PKCS1_ARC) == Some(&[8])
-        && hash_of(Reader(mask_hash)) == Some(hash);
-    (is_mgf1 && usize::try_from(salt) == Ok(hash.size()) && trailer == 1).then_some(hash)
+    let mask_field = fields.expect(constructed(1))?.sequence()?;
+    let (mask, mask_hash) = keys::algorithm_identifier(mask_field)?;
+    let salt_length = fields.expect(constructed(2))?.int64(INTEGER)?;
+    let trailer = match fields.optional(constructed(3))? {
+        Some(mut field) => field.int64(INTEGER)?,
+        None => 1,
+    };
+
+    let is_mgf1 = mask.strip_prefix(keys::PKCS1_ARC) == Some(&[8]);
+    let mask_matches = is_mgf1 && hash_of(Reader(mask_hash)) == Some(hash);
+    let salt_matches = usize::try_from(salt_length) == Ok(hash.size());
+    (mask_matches && salt_matches && trailer == 1).then_some(hash)
 }

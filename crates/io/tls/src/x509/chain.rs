@@ -28,6 +28,7 @@ impl Usage {
             Usage::Server => &[0x2b, 6, 1, 5, 5, 7, 3, 1],
             Usage::Client => &[0x2b, 6, 1, 5, 5, 7, 3, 2],
         };
+
         let usages = &certificate.extensions.extended_key_usage;
         usages.is_empty() || usages.iter().any(|usage| usage == ANY || usage == wanted)
     }
@@ -111,15 +112,21 @@ pub(crate) fn verify(
     if let Some(host) = host {
         leaf.verify_hostname(host).map_err(VerifyError::Hostname)?;
     }
+
     let mut builder =
         Builder { roots, intermediates, now, candidates: 0, path: vec![leaf], chains: Vec::new() };
-    if roots.with_subject(&leaf.subject.raw).iter().any(|root| root.raw == leaf.raw) {
+    let is_leaf_trusted =
+        roots.with_subject(&leaf.subject.raw).iter().any(|root| root.raw == leaf.raw);
+    if is_leaf_trusted {
         builder.chains.push(vec![leaf]);
     } else {
         builder.extend(leaf)?;
     }
 
-    let (mut bad_usage, mut bad_policies, mut violation) = (0, 0, None);
+    // One acceptable chain is enough. If there is none, the failures select the error.
+    let mut bad_usage = 0;
+    let mut bad_policies = 0;
+    let mut violation = None;
     for chain in &builder.chains {
         if !policy::is_satisfied(chain) {
             bad_policies += 1;
@@ -131,6 +138,7 @@ pub(crate) fn verify(
             return Ok(());
         }
     }
+
     Err(match violation {
         Some(violation) => VerifyError::NameConstraint(violation),
         None if bad_policies == 0 => VerifyError::IncompatibleUsage,
@@ -158,25 +166,32 @@ impl<'a> Builder<'a> {
         let roots = issuer_candidates(child, self.roots.with_subject(&child.issuer.raw))
             .map(|ca| (ca, true));
         let intermediates = issuer_candidates(child, self.intermediates).map(|ca| (ca, false));
+
         // Go reports the outcome for the last candidate whose signature was valid, and otherwise
         // the first rejection.
-        let (mut last_error, mut first_rejection) = (None, None);
+        let mut last_error = None;
+        let mut first_rejection = None;
         for (issuer, is_root) in roots.chain(intermediates) {
             self.candidates += 1;
             if self.candidates > CANDIDATES_MAX {
                 last_error = Some(VerifyError::TooManyCandidates);
                 break;
             }
-            if issuer.key.is_none() || self.path.iter().any(|member| is_same_entity(member, issuer))
-            {
+
+            if issuer.key.is_none() {
+                continue;
+            }
+            if self.path.iter().any(|member| is_same_entity(member, issuer)) {
                 continue;
             }
             if let Err(reason) = check_signature(child, issuer) {
                 first_rejection.get_or_insert_with(|| (reason, display_name(issuer)));
                 continue;
             }
+
             last_error = self.follow(issuer, is_root).err();
         }
+
         if self.chains.len() > chains_before {
             return Ok(());
         }
@@ -186,18 +201,19 @@ impl<'a> Builder<'a> {
     /// Adds the chains that continue `self.path` with `issuer`.
     fn follow(&mut self, issuer: &'a Certificate, is_root: bool) -> Result<(), VerifyError> {
         check_usable(issuer, self.now)?;
+
         let constraints = issuer.extensions.basic_constraints;
         if !is_root && !constraints.is_some_and(|constraints| constraints.is_ca) {
             return Err(VerifyError::NotAuthorizedToSign);
         }
+
         // Unlike RFC 5280, Go counts self-issued intermediates too.
         let intermediates_below = self.path.len() - 1;
-        if constraints
-            .and_then(|constraints| constraints.max_path_len)
-            .is_some_and(|max| intermediates_below > max)
-        {
+        let max_path_len = constraints.and_then(|constraints| constraints.max_path_len);
+        if max_path_len.is_some_and(|max| intermediates_below > max) {
             return Err(VerifyError::TooManyIntermediates);
         }
+
         self.path.push(issuer);
         let outcome = if is_root {
             self.chains.push(self.path.clone());
@@ -216,18 +232,22 @@ fn issuer_candidates<'a>(
     child: &Certificate,
     certificates: &'a [Certificate],
 ) -> impl Iterator<Item = &'a Certificate> + use<'a> {
+    let named =
+        certificates.iter().filter(|certificate| certificate.subject.raw == child.issuer.raw);
     let mut candidates: Vec<&Certificate> = Vec::new();
-    for certificate in
-        certificates.iter().filter(|certificate| certificate.subject.raw == child.issuer.raw)
-    {
+    for certificate in named {
         if candidates.iter().all(|known| known.raw != certificate.raw) {
             candidates.push(certificate);
         }
     }
+
+    // Equal key IDs come first, then those where one side has no ID, then conflicting ones.
     let wanted = &child.extensions.authority_key_id;
     candidates.sort_by_key(|candidate| {
         let id = &candidate.extensions.subject_key_id;
-        (id != wanted, !id.is_empty() && !wanted.is_empty() && id != wanted)
+        let differs = id != wanted;
+        let conflicts = differs && !id.is_empty() && !wanted.is_empty();
+        (differs, conflicts)
     });
     candidates.into_iter()
 }
@@ -235,8 +255,8 @@ fn issuer_candidates<'a>(
 /// Returns whether two certificates have the same subject, key and SANs, as cross-signed copies do.
 /// Chain building skips such repeats so that it cannot loop.
 fn is_same_entity(a: &Certificate, b: &Certificate) -> bool {
-    let [a_names, b_names] =
-        [a, b].map(|certificate| certificate.extensions.alt_names.as_ref().map(|names| &names.raw));
+    let a_names = a.extensions.alt_names.as_ref().map(|names| &names.raw);
+    let b_names = b.extensions.alt_names.as_ref().map(|names| &names.raw);
     a.subject.raw == b.subject.raw && a.raw_key == b.raw_key && a_names == b_names
 }
 
@@ -257,15 +277,16 @@ fn check_usable(certificate: &Certificate, now: i64) -> Result<(), VerifyError> 
 /// Checks that `issuer` may sign certificates and that it signed `child`.
 fn check_signature(child: &Certificate, issuer: &Certificate) -> Result<(), String> {
     // Certificates before version 3 have no extensions, so they cannot say that they are CAs.
-    let is_ca = issuer
-        .extensions
-        .basic_constraints
-        .map_or(issuer.version < 3, |constraints| constraints.is_ca);
+    let is_ca = match issuer.extensions.basic_constraints {
+        Some(constraints) => constraints.is_ca,
+        None => issuer.version < 3,
+    };
     if !is_ca || issuer.extensions.forbids_cert_sign {
         return Err("x509: invalid signature: parent certificate cannot sign this kind of \
                     certificate"
             .into());
     }
+
     match (child.algorithm, &issuer.key) {
         (SignatureAlgorithm::Supported(scheme), Some(key)) => {
             key.verify(scheme, &child.signed, &child.signature)
@@ -282,6 +303,7 @@ fn display_name(certificate: &Certificate) -> String {
     if !subject.common_name.is_empty() {
         return subject.common_name.clone();
     }
+
     subject.organization.clone().unwrap_or_else(|| {
         let hex: String = certificate.serial.iter().map(|byte| format!("{byte:02x}")).collect();
         format!("serial:0x{hex}")

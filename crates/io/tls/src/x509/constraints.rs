@@ -35,9 +35,8 @@ struct Subtrees {
 pub(super) fn check_chain(chain: &[&Certificate]) -> Result<(), String> {
     for (position, certificate) in chain.iter().enumerate() {
         let Some(names) = &certificate.extensions.alt_names else { continue };
-        for constraints in
-            chain[position + 1..].iter().filter_map(|ca| ca.extensions.name_constraints.as_ref())
-        {
+        let issuers = &chain[position + 1..];
+        for constraints in issuers.iter().filter_map(|ca| ca.extensions.name_constraints.as_ref()) {
             constraints.check(names)?;
         }
     }
@@ -49,10 +48,13 @@ impl NameConstraints {
         let mut fields = value.sequence()?;
         let permitted = fields.optional(constructed(0))?.unwrap_or_default();
         let excluded = fields.optional(constructed(1))?.unwrap_or_default();
-        if !value.is_empty() || !fields.is_empty() || (permitted.is_empty() && excluded.is_empty())
-        {
+
+        let has_trailing_data = !value.is_empty() || !fields.is_empty();
+        let has_no_subtrees = permitted.is_empty() && excluded.is_empty();
+        if has_trailing_data || has_no_subtrees {
             return None;
         }
+
         Some(NameConstraints {
             permitted: Subtrees::parse(permitted)?,
             excluded: Subtrees::parse(excluded)?,
@@ -66,33 +68,34 @@ impl NameConstraints {
 
     fn check(&self, names: &AltNames) -> Result<(), String> {
         let NameConstraints { permitted, excluded } = self;
+
+        // A URI without a domain or a malformed email address fails whatever the constraints are.
         let uri_domains =
             names.uris.iter().map(|uri| uri.domain()).collect::<Result<Vec<_>, _>>()?;
-        let mailbox = |email| {
+        let parse_mailbox = |email| {
             Mailbox::parse(email)
                 .ok_or_else(|| format!("cannot parse rfc822Name {}", gocompat::quote(email)))
         };
         let mailboxes =
-            names.emails.iter().map(|email| mailbox(email)).collect::<Result<Vec<_>, _>>()?;
+            names.emails.iter().map(|email| parse_mailbox(email)).collect::<Result<Vec<_>, _>>()?;
 
         for ip in &names.ips {
             let find = |subtrees: &Subtrees| {
                 subtrees.networks.iter().find(|net| net.contains(*ip)).map(Network::text)
             };
+            let text = ip.to_canonical().to_string();
             let is_permitted = permitted.networks.is_empty() || find(permitted).is_some();
-            decide(
-                "IP address",
-                &ip.to_canonical().to_string(),
-                is_permitted,
-                find(excluded).as_deref(),
-            )?;
+            let exclusion = find(excluded);
+            decide("IP address", &text, is_permitted, exclusion.as_deref())?;
         }
+
         for name in &names.dns {
             if !is_domain(name) {
                 return Err(format!("x509: cannot parse dnsName {}", gocompat::quote(name)));
             }
             decide("DNS name", name, permitted.dns.permits(name), excluded.dns.exclusion(name))?;
         }
+
         for (uri, domain) in names.uris.iter().zip(uri_domains) {
             if !is_domain(domain) {
                 return Err(format!(
@@ -100,23 +103,27 @@ impl NameConstraints {
                     gocompat::quote(&uri.text)
                 ));
             }
-            decide(
-                "URI",
-                &uri.text,
-                permitted.uri_domains.permits(domain),
-                excluded.uri_domains.exclusion(domain),
-            )?;
+
+            let is_permitted = permitted.uri_domains.permits(domain);
+            let exclusion = excluded.uri_domains.exclusion(domain);
+            decide("URI", &uri.text, is_permitted, exclusion)?;
         }
+
         for mailbox in &mailboxes {
             let text = format!("{}@{}", mailbox.local, mailbox.domain);
-            let is_permitted = (permitted.mailboxes.is_empty()
-                && permitted.email_domains.is_empty())
+            let permits_all = permitted.mailboxes.is_empty() && permitted.email_domains.is_empty();
+            let is_permitted = permits_all
                 || permitted.mailboxes.contains(mailbox)
                 || permitted.email_domains.find(&mailbox.domain).is_some();
-            let exclusion = excluded.mailboxes.contains(mailbox).then_some(&*text);
-            let exclusion = exclusion.or_else(|| excluded.email_domains.exclusion(&mailbox.domain));
+
+            let exclusion = if excluded.mailboxes.contains(mailbox) {
+                Some(text.as_str())
+            } else {
+                excluded.email_domains.exclusion(&mailbox.domain)
+            };
             decide("email address", &text, is_permitted, exclusion)?;
         }
+
         Ok(())
     }
 }
@@ -142,18 +149,25 @@ fn decide(
 
 impl Subtrees {
     fn parse(list: Reader<'_>) -> Option<Subtrees> {
+        let bases = list.repeat(|list| list.sequence()?.any())?;
+
         let mut subtrees = Subtrees::default();
-        for (tag, base) in list.repeat(|list| list.sequence()?.any())? {
+        for (tag, base) in bases {
             match tag {
                 DNS => subtrees.dns.insert(ascii(base)?)?,
                 IP => subtrees.networks.push(Network::parse(base)?),
                 EMAIL if base.contains(&b'@') => {
-                    subtrees.mailboxes.insert(Mailbox::parse(ascii(base)?)?);
+                    let mailbox = Mailbox::parse(ascii(base)?)?;
+                    subtrees.mailboxes.insert(mailbox);
                 }
                 EMAIL => subtrees.email_domains.insert(ascii(base)?)?,
-                URI => subtrees
-                    .uri_domains
-                    .insert(ascii(base).filter(|base| base.parse::<IpAddr>().is_err())?)?,
+                URI => {
+                    let domain = ascii(base)?;
+                    if domain.parse::<IpAddr>().is_ok() {
+                        return None;
+                    }
+                    subtrees.uri_domains.insert(domain)?;
+                }
                 _ => subtrees.has_unknown = true,
             }
         }
@@ -182,9 +196,11 @@ struct Domains {
 impl Domains {
     /// Adds a constraint, or returns `None` if it is malformed.
     fn insert(&mut self, constraint: &str) -> Option<()> {
-        if constraint == "." || !is_domain(constraint.strip_prefix('.').unwrap_or(constraint)) {
+        let domain = constraint.strip_prefix('.').unwrap_or(constraint);
+        if constraint == "." || !is_domain(domain) {
             return None;
         }
+
         let lower = constraint.to_ascii_lowercase();
         if let Some((_, parent)) = lower.split_once('.') {
             self.by_parent.insert(parent.to_owned(), lower.clone());
@@ -200,6 +216,8 @@ impl Domains {
     /// Returns the widest constraint that covers `name`.
     fn find(&self, name: &str) -> Option<&str> {
         let name = name.to_ascii_lowercase();
+
+        // Try the suffixes from shortest to longest: for `a.com`, "", "com", ".com" and "a.com".
         let boundaries = name.rmatch_indices('.').flat_map(|(dot, _)| [dot + 1, dot]);
         let mut starts = std::iter::once(name.len()).chain(boundaries).chain([0]);
         starts.find_map(|start| self.constraints.get(&name[start..])).map(String::as_str)
@@ -212,10 +230,12 @@ impl Domains {
     /// Returns the constraint that excludes `name`. A wildcard is excluded if any name that it
     /// matches is.
     fn exclusion(&self, name: &str) -> Option<&str> {
-        self.find(name).or_else(|| {
-            let (_, parent) = name.strip_prefix('*')?.split_once('.')?;
-            self.by_parent.get(&parent.to_ascii_lowercase()).map(String::as_str)
-        })
+        if let Some(constraint) = self.find(name) {
+            return Some(constraint);
+        }
+
+        let (_, parent) = name.strip_prefix('*')?.split_once('.')?;
+        self.by_parent.get(&parent.to_ascii_lowercase()).map(String::as_str)
     }
 }
 
@@ -231,19 +251,28 @@ impl Network {
     /// Parses an address followed by a mask of the same length.
     fn parse(bytes: &[u8]) -> Option<Network> {
         let (address, mask) = bytes.split_at(bytes.len() / 2);
-        let (address, mask) = (ip(address)?, ip(mask)?);
+        let address = ip(address)?;
+        let mask = ip(mask)?;
+
         let host_bits = width(mask) - bits(mask).count_ones();
         let is_contiguous = bits(mask).trailing_zeros() >= host_bits;
-        (is_contiguous && address.is_ipv4() == mask.is_ipv4())
-            .then_some(Network { address, host_bits })
+        if !is_contiguous || address.is_ipv4() != mask.is_ipv4() {
+            return None;
+        }
+        Some(Network { address, host_bits })
     }
 
     /// Returns whether `ip` is in this range. An IPv4-mapped address is only in ranges that are
     /// themselves IPv4-mapped.
     fn contains(&self, ip: IpAddr) -> bool {
         let family = |ip: IpAddr| (ip.is_ipv4(), ip.to_canonical().is_ipv4());
-        family(ip) == family(self.address)
-            && (bits(ip) ^ bits(self.address)).unbounded_shr(self.host_bits) == 0
+
+        if family(ip) != family(self.address) {
+            return false;
+        }
+
+        let differing_bits = bits(ip) ^ bits(self.address);
+        differing_bits.unbounded_shr(self.host_bits) == 0
     }
 
     fn text(&self) -> String {
@@ -276,9 +305,11 @@ impl Mailbox {
     fn parse(text: &str) -> Option<Mailbox> {
         let is_quoted = text.starts_with('"');
         let mut rest = text[usize::from(is_quoted)..].chars();
+
+        // Read the local part and the `@` that ends it.
         let mut local = String::new();
         loop {
-            local.push(match (rest.next()?, is_quoted) {
+            let character = match (rest.next()?, is_quoted) {
                 ('@', false) => break,
                 ('"', true) if rest.next()? == '@' => break,
                 ('\\', false) => rest.next()?,
@@ -286,10 +317,15 @@ impl Mailbox {
                 (c, false) if c.is_ascii_alphanumeric() || "!#$%&'*+-/=?^_`{|}~.".contains(c) => c,
                 (c, true) if !"\0\t\n\r\"".contains(c) => c,
                 _ => return None,
-            });
+            };
+            local.push(character);
         }
+
         let domain = rest.as_str();
-        let is_valid = (is_quoted || !local.split('.').any(str::is_empty)) && is_domain(domain);
-        is_valid.then(|| Mailbox { local, domain: domain.to_ascii_lowercase() })
+        let is_local_valid = is_quoted || !local.split('.').any(str::is_empty);
+        if !is_local_valid || !is_domain(domain) {
+            return None;
+        }
+        Some(Mailbox { local, domain: domain.to_ascii_lowercase() })
     }
 }

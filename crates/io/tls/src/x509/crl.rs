@@ -17,15 +17,19 @@ impl Revoked {
     /// A list is malformed.
     pub fn parse(bytes: &[u8]) -> Result<Revoked, String> {
         let blocks: Vec<_> = pem::blocks(bytes).filter(|block| block.label == "X509 CRL").collect();
+
         // The PEM reader skips damaged blocks, which here would reinstate the certificates that
         // they revoke.
         let begin = b"-----BEGIN X509 CRL-----";
-        if bytes.windows(begin.len()).filter(|window| window == begin).count() != blocks.len() {
+        let begin_count = bytes.windows(begin.len()).filter(|window| window == begin).count();
+        if begin_count != blocks.len() {
             return Err("malformed PEM: an X509 CRL block is incomplete or damaged".into());
         }
+
+        // Input without PEM blocks is a single DER list.
+        let der_list = blocks.is_empty().then_some(bytes);
         let mut revoked = Revoked::default();
-        for list in blocks.iter().map(|block| &*block.der).chain(blocks.is_empty().then_some(bytes))
-        {
+        for list in blocks.iter().map(|block| &*block.der).chain(der_list) {
             revoked.add(list).ok_or("x509: malformed crl")?;
         }
         Ok(revoked)
@@ -34,13 +38,17 @@ impl Revoked {
     fn add(&mut self, list: &[u8]) -> Option<()> {
         let mut outer = Reader(list).sequence()?;
         let mut fields = outer.sequence()?;
-        let (_algorithm, _signature) = (outer.sequence()?, outer.bits()?);
-        let (_version, _algorithm, _issuer) =
-            (fields.optional(INTEGER)?, fields.sequence()?, fields.sequence()?);
+        let _algorithm = outer.sequence()?;
+        let _signature = outer.bits()?;
+
+        let _version = fields.optional(INTEGER)?;
+        let _algorithm = fields.sequence()?;
+        let _issuer = fields.sequence()?;
         let _this_update = fields.time()?;
         if fields.peek(UTC_TIME) || fields.peek(GENERALIZED_TIME) {
             let _next_update = fields.time()?;
         }
+
         let entries = fields.optional(SEQUENCE)?.unwrap_or_default();
         let serials = entries.repeat(|entries| entries.sequence()?.integer(INTEGER))?;
         self.0.extend(serials.into_iter().map(absolute));
@@ -62,6 +70,7 @@ impl Revoked {
         else {
             return Ok(());
         };
+
         let hex: String = revoked.serial.iter().map(|byte| format!("{byte:02x}")).collect();
         Err(format!("transport: certificate serial {hex} revoked"))
     }
@@ -72,6 +81,7 @@ impl Revoked {
 fn absolute(integer: &[u8]) -> Vec<u8> {
     let mut bytes = integer.to_vec();
     if der::is_negative(integer) {
+        // Negate the two's complement number: invert every bit and add one.
         let mut carry = true;
         for byte in bytes.iter_mut().rev() {
             (*byte, carry) = (!*byte).overflowing_add(carry.into());

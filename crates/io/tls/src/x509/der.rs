@@ -48,9 +48,13 @@ impl<'a> Reader<'a> {
     /// Reads the next element and returns its tag and contents.
     pub fn any(&mut self) -> Option<(u8, &'a [u8])> {
         let (&[tag, first], mut rest) = self.0.split_first_chunk()?;
+        // Like Go, reject tags that take more than one byte.
         if tag & 0x1f == 0x1f {
             return None;
         }
+
+        // From 0x80, the first byte gives the number of length bytes that follow. DER requires the
+        // shortest form, so a leading zero or a length that fits in the first byte is an error.
         let mut length = usize::from(first);
         if first >= 0x80 {
             let digits;
@@ -63,8 +67,9 @@ impl<'a> Reader<'a> {
                 return None;
             }
         }
-        let contents;
-        (contents, self.0) = rest.split_at_checked(length)?;
+
+        let (contents, rest) = rest.split_at_checked(length)?;
+        self.0 = rest;
         Some((tag, contents))
     }
 
@@ -77,7 +82,8 @@ impl<'a> Reader<'a> {
 
     /// Reads an element that must have this tag.
     pub fn expect(&mut self, tag: u8) -> Option<Reader<'a>> {
-        self.any().filter(|(found, _)| *found == tag).map(|(_, contents)| Reader(contents))
+        let (found, contents) = self.any()?;
+        if found == tag { Some(Reader(contents)) } else { None }
     }
 
     /// Reads the next element if it has this tag.
@@ -136,44 +142,60 @@ impl<'a> Reader<'a> {
     /// Reads a bit string and returns its bytes and the number of unused bits in the last byte.
     pub fn bits(&mut self) -> Option<(&'a [u8], u8)> {
         let (&unused, bytes) = self.expect(BIT_STRING)?.0.split_first()?;
-        let is_valid =
-            unused < 8 && bytes.last().map_or(unused == 0, |last| last & ((1 << unused) - 1) == 0);
-        is_valid.then_some((bytes, unused))
+        if unused >= 8 {
+            return None;
+        }
+
+        let is_padding_valid = match bytes.last() {
+            Some(last) => last & ((1 << unused) - 1) == 0,
+            None => unused == 0,
+        };
+        is_padding_valid.then_some((bytes, unused))
     }
 
     /// Reads a bit string and moves its unused bits to the front.
     pub fn aligned_bits(&mut self) -> Option<Vec<u8>> {
         let (bytes, unused) = self.bits()?;
+
+        // Each byte takes its high bits from the byte before it.
         let pairs = std::iter::once(&0).chain(bytes).zip(bytes);
-        Some(pairs.map(|(high, low)| (u16::from_be_bytes([*high, *low]) >> unused) as u8).collect())
+        let aligned = pairs.map(|(high, low)| (u16::from_be_bytes([*high, *low]) >> unused) as u8);
+        Some(aligned.collect())
     }
 
     /// Reads a `UTCTime` or `GeneralizedTime` and returns seconds since the Unix epoch.
     pub fn time(&mut self) -> Option<i64> {
         let (tag, text) = self.any()?;
-        let (digits, zone) = text.split_at(text.iter().position(|byte| !byte.is_ascii_digit())?);
+        let zone_start = text.iter().position(|byte| !byte.is_ascii_digit())?;
+        let (digits, zone) = text.split_at(zone_start);
+
+        // The year is followed by the month, day, hour, minute and second. A `UTCTime` may omit the
+        // second.
         let (year, rest) = match (tag, &digit_pairs(digits)?[..]) {
             (UTC_TIME, [year, rest @ ..]) if matches!(rest.len(), 4 | 5) => {
-                (i16::from(*year) + if *year < 50 { 2000 } else { 1900 }, rest.to_vec())
+                let century_start = if *year < 50 { 2000 } else { 1900 };
+                (century_start + i16::from(*year), rest.to_vec())
             }
             (GENERALIZED_TIME, [century, year, rest @ ..]) if rest.len() == 5 => {
                 (i16::from(*century) * 100 + i16::from(*year), rest.to_vec())
             }
             _ => return None,
         };
+
         let offset = match zone {
             b"Z" => 0,
             [sign @ (b'+' | b'-'), offset @ ..] => match digit_pairs(offset)?[..] {
                 // A zero offset must be written as `Z`.
                 [0, 0] => return None,
                 [hours @ 0..=24, minutes @ 0..60] => {
-                    (i64::from(hours) * 3600 + i64::from(minutes) * 60)
-                        * if *sign == b'-' { -1 } else { 1 }
+                    let seconds = i64::from(hours) * 3600 + i64::from(minutes) * 60;
+                    if *sign == b'-' { -seconds } else { seconds }
                 }
                 _ => return None,
             },
             _ => return None,
         };
+
         let second = rest.get(4).copied().unwrap_or(0);
         let time = DateTime::new(year, rest[0], rest[1], rest[2], rest[3], second, 0).ok()?;
         Some(time.duration_since(EPOCH).as_secs() - offset)
@@ -206,13 +228,15 @@ pub fn is_negative(integer: &[u8]) -> bool {
 
 /// Returns a non-negative integer without its leading zero bytes.
 pub fn magnitude(integer: &[u8]) -> &[u8] {
-    &integer[integer.iter().take_while(|byte| **byte == 0).count()..]
+    let leading_zeros = integer.iter().take_while(|byte| **byte == 0).count();
+    &integer[leading_zeros..]
 }
 
 /// Encodes one element whose contents are the concatenation of `parts`.
 pub fn encode(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let contents = parts.concat();
     let length = contents.len().to_be_bytes();
+
     let mut element = vec![tag];
     match magnitude(&length) {
         [] => element.push(0),

@@ -69,14 +69,20 @@ impl Extensions {
     pub(super) fn parse(list: Reader<'_>) -> Result<Extensions, String> {
         let list = list.repeat(|list| {
             let mut extension = list.sequence()?;
-            Some((extension.oid()?, extension.flag()?, extension.expect(OCTET_STRING)?))
+            let oid = extension.oid()?;
+            let is_critical = extension.flag()?;
+            let value = extension.expect(OCTET_STRING)?;
+            Some((oid, is_critical, value))
         });
+
         let mut extensions = Extensions::default();
         let mut seen = BTreeSet::new();
         for (oid, is_critical, value) in list.ok_or("x509: malformed extension")? {
-            if !seen.insert(oid) {
+            let is_new = seen.insert(oid);
+            if !is_new {
                 return Err("x509: certificate contains duplicate extension".into());
             }
+
             let is_handled = extensions.add(oid, is_critical, value)?;
             extensions.has_unhandled_critical |= is_critical && !is_handled;
         }
@@ -111,10 +117,14 @@ impl Extensions {
             AUTHORITY_INFO_ACCESS => ("authority info access", false, check_info_access(value)),
             _ => return Ok(false),
         };
+
         if is_critical && !may_be_critical {
             return Err(format!("x509: {name} incorrectly marked critical"));
         }
-        parsed.map(|()| is_handled).ok_or_else(|| format!("x509: invalid {name}"))
+        match parsed {
+            Some(()) => Ok(is_handled),
+            None => Err(format!("x509: invalid {name}")),
+        }
     }
 
     fn set_subject_key_id(&mut self, mut value: Reader<'_>) -> Option<()> {
@@ -123,8 +133,8 @@ impl Extensions {
     }
 
     fn set_authority_key_id(&mut self, mut value: Reader<'_>) -> Option<()> {
-        self.authority_key_id =
-            value.sequence()?.optional(primitive(0))?.unwrap_or_default().0.to_vec();
+        let key_id = value.sequence()?.optional(primitive(0))?;
+        self.authority_key_id = key_id.unwrap_or_default().0.to_vec();
         Some(())
     }
 
@@ -132,6 +142,7 @@ impl Extensions {
         const KEY_CERT_SIGN: u8 = 0x04;
         let (bytes, _) = value.bits()?;
         let byte = |index: usize| bytes.get(index).copied().unwrap_or(0);
+
         // RFC 5280 defines nine key usage bits. Ignore any others.
         let has_any = byte(0) != 0 || byte(1) & 0x80 != 0;
         self.forbids_cert_sign = has_any && byte(0) & KEY_CERT_SIGN == 0;
@@ -141,8 +152,11 @@ impl Extensions {
     fn set_basic_constraints(&mut self, mut value: Reader<'_>) -> Option<()> {
         let mut fields = value.sequence()?;
         let is_ca = fields.flag()?;
-        let max_path_len =
-            optional_int64(&mut fields, INTEGER)?.map(usize::try_from).transpose().ok()?;
+        let max_path_len = match optional_int64(&mut fields, INTEGER)? {
+            Some(length) => Some(usize::try_from(length).ok()?),
+            None => None,
+        };
+
         self.basic_constraints = Some(BasicConstraints { is_ca, max_path_len });
         Some(())
     }
@@ -155,16 +169,25 @@ impl Extensions {
 
     fn set_policies(&mut self, mut value: Reader<'_>) -> Option<()> {
         let policies = value.sequence()?.repeat(|list| list.sequence()?.expect(OID))?;
-        policies
-            .iter()
-            .all(|oid| der::is_oid(oid.0) && self.policies.insert(oid.0.to_vec()))
-            .then_some(())
+
+        for Reader(oid) in policies {
+            if !der::is_oid(oid) {
+                return None;
+            }
+            let is_new = self.policies.insert(oid.to_vec());
+            if !is_new {
+                return None;
+            }
+        }
+        Some(())
     }
 
     fn set_policy_mappings(&mut self, mut value: Reader<'_>) -> Option<()> {
         self.policy_mappings = value.sequence()?.repeat(|list| {
             let mut pair = list.sequence()?;
-            Some((pair.expect(OID)?.0.to_vec(), pair.expect(OID)?.0.to_vec()))
+            let Reader(issuer_policy) = pair.expect(OID)?;
+            let Reader(subject_policy) = pair.expect(OID)?;
+            Some((issuer_policy.to_vec(), subject_policy.to_vec()))
         })?;
         Some(())
     }
@@ -187,23 +210,25 @@ fn optional_int64(fields: &mut Reader<'_>, tag: u8) -> Option<Option<i64>> {
 }
 
 fn check_distribution_points(mut value: Reader<'_>) -> Option<()> {
-    let points = value.sequence()?.repeat(|list| {
-        if let Some(mut name) = list.sequence()?.optional(constructed(0))? {
+    value.sequence()?.repeat(|list| {
+        let mut point = list.sequence()?;
+        if let Some(mut name) = point.optional(constructed(0))? {
             let mut full_name = name.expect(constructed(0))?;
             while full_name.optional(URI)?.is_some() {}
         }
         Some(())
-    });
-    points.map(drop)
+    })?;
+    Some(())
 }
 
 fn check_info_access(mut value: Reader<'_>) -> Option<()> {
-    let descriptions = value.sequence()?.repeat(|list| {
+    value.sequence()?.repeat(|list| {
         let mut description = list.sequence()?;
-        description.oid()?;
-        description.optional(URI).map(drop)
-    });
-    descriptions.map(drop)
+        let _method = description.oid()?;
+        let _location = description.optional(URI)?;
+        Some(())
+    })?;
+    Some(())
 }
 
 /// Returns the text of an `IA5String`.

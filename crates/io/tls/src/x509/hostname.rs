@@ -25,6 +25,7 @@ impl Certificate {
             Ok(ip) => (unbracketed, names.ips.contains(&ip.to_canonical())),
             Err(_) => (host, names.dns.iter().any(|pattern| matches(pattern, host))),
         };
+
         if is_valid {
             Ok(())
         } else if self.extensions.alt_names.is_none() && labels_match(&names.common_name, host) {
@@ -39,10 +40,12 @@ impl CertNames {
     /// Returns Go's message for a host that is not among these names.
     pub(crate) fn mismatch(&self, host: &str) -> String {
         let is_ip = host.parse::<IpAddr>().is_ok();
-        let (valid, kind) = match is_ip {
-            true => (self.ips.iter().map(IpAddr::to_string).collect(), "IP SANs"),
-            false => (self.dns.clone(), "names"),
+        let (valid, kind) = if is_ip {
+            (self.ips.iter().map(IpAddr::to_string).collect(), "IP SANs")
+        } else {
+            (self.dns.clone(), "names")
         };
+
         match (valid.len(), valid.join(", ").as_str()) {
             (0, _) if is_ip => {
                 format!(
@@ -64,9 +67,10 @@ impl CertNames {
 /// Returns whether a DNS SAN matches `host`. Names that are not well-formed host names are compared
 /// literally.
 fn matches(pattern: &str, host: &str) -> bool {
-    if is_hostname(pattern.strip_prefix("*.").unwrap_or(pattern))
-        && is_hostname(host.strip_suffix('.').unwrap_or(host))
-    {
+    let pattern_domain = pattern.strip_prefix("*.").unwrap_or(pattern);
+    let host_domain = host.strip_suffix('.').unwrap_or(host);
+
+    if is_hostname(pattern_domain) && is_hostname(host_domain) {
         labels_match(pattern, host)
     } else {
         !matches!(host, "" | ".") && pattern.eq_ignore_ascii_case(host)
@@ -75,9 +79,13 @@ fn matches(pattern: &str, host: &str) -> bool {
 
 fn labels_match(pattern: &str, host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
-    match pattern.strip_prefix('*').filter(|parent| parent.is_empty() || parent.starts_with('.')) {
-        Some(parent) => parent.eq_ignore_ascii_case(host.find('.').map_or("", |dot| &host[dot..])),
-        None => !pattern.is_empty() && pattern.eq_ignore_ascii_case(host),
+
+    match pattern.strip_prefix('*') {
+        Some(parent) if parent.is_empty() || parent.starts_with('.') => {
+            let host_parent = host.find('.').map_or("", |dot| &host[dot..]);
+            parent.eq_ignore_ascii_case(host_parent)
+        }
+        _ => !pattern.is_empty() && pattern.eq_ignore_ascii_case(host),
     }
 }
 

@@ -15,9 +15,13 @@ const ANY_POLICY: &[u8] = &[0x55, 29, 32, 0];
 pub(super) fn is_satisfied(chain: &[&Certificate]) -> bool {
     // The root's own policies and policy constraints are ignored.
     let [leaf, intermediates @ .., _root] = chain else { return true };
+
     // RFC 5280's policy counters: how many more certificates may follow before an explicit policy
     // is required, policy mapping is forbidden, and `anyPolicy` stops matching, respectively.
-    let [mut require_explicit, mut inhibit_mapping, mut inhibit_any] = [chain.len(); 3];
+    let mut require_explicit = chain.len();
+    let mut inhibit_mapping = chain.len();
+    let mut inhibit_any = chain.len();
+
     // The policies that the next certificate may assert. `None` after a certificate without
     // policies.
     let mut expected = Some(BTreeSet::from([ANY_POLICY]));
@@ -25,8 +29,10 @@ pub(super) fn is_satisfied(chain: &[&Certificate]) -> bool {
     for ca in intermediates.iter().rev() {
         let extensions = &ca.extensions;
         let is_self_issued = ca.issuer.raw == ca.subject.raw;
-        expected = expected
-            .and_then(|expected| valid_policies(ca, expected, inhibit_any > 0 || is_self_issued));
+        let may_assert_any = inhibit_any > 0 || is_self_issued;
+        expected = expected.and_then(|expected| valid_policies(ca, expected, may_assert_any));
+
+        // Remove each policy that the CA maps, and add what it maps to unless that is forbidden.
         if let Some(policies) = &mut expected {
             let mut mappings = BTreeMap::<&[u8], Vec<&[u8]>>::new();
             for (from, to) in &extensions.policy_mappings {
@@ -35,11 +41,17 @@ pub(super) fn is_satisfied(chain: &[&Certificate]) -> bool {
                 }
                 mappings.entry(from).or_default().push(to);
             }
-            mappings.retain(|from, _| policies.remove(from) || policies.contains(ANY_POLICY));
+
+            mappings.retain(|from, _| {
+                let was_valid = policies.remove(from);
+                was_valid || policies.contains(ANY_POLICY)
+            });
             if inhibit_mapping > 0 {
                 policies.extend(mappings.into_values().flatten());
             }
         }
+
+        // Count this CA unless it is self-issued, then apply its own limits.
         for (counter, limit) in [
             (&mut require_explicit, extensions.require_explicit_policy),
             (&mut inhibit_mapping, extensions.inhibit_policy_mapping),
@@ -61,12 +73,16 @@ fn valid_policies<'a>(
     mut expected: BTreeSet<&'a [u8]>,
     may_assert_any: bool,
 ) -> Option<BTreeSet<&'a [u8]>> {
-    let asserted =
-        Some(&certificate.extensions.policies).filter(|policies| !policies.is_empty())?;
+    let asserted = &certificate.extensions.policies;
+    if asserted.is_empty() {
+        return None;
+    }
+
     let specific = asserted.iter().map(Vec::as_slice).filter(|policy| *policy != ANY_POLICY);
     let mut valid: BTreeSet<_> = specific
         .filter(|policy| expected.contains(policy) || expected.contains(ANY_POLICY))
         .collect();
+
     if may_assert_any && asserted.contains(ANY_POLICY) {
         valid.append(&mut expected);
     }

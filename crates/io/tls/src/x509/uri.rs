@@ -15,19 +15,21 @@ impl Uri {
     /// Returns `None` for a URI that makes Go reject the certificate.
     pub(super) fn parse(text: &str) -> Option<Uri> {
         let (rest, fragment) = text.split_once('#').unwrap_or((text, ""));
-        if rest.starts_with(':')
-            || rest.contains(|c: char| c.is_ascii_control())
-            || !has_valid_escapes(fragment)
-        {
+        let has_control = rest.contains(|c: char| c.is_ascii_control());
+        if rest.starts_with(':') || has_control || !has_valid_escapes(fragment) {
             return None;
         }
+
         let is_scheme = |scheme: &str| {
             scheme.starts_with(|c: char| c.is_ascii_alphabetic())
                 && consists_of_alphanumerics_and(scheme, "+-.")
         };
-        let (scheme, rest) =
-            rest.split_once(':').filter(|(scheme, _)| is_scheme(scheme)).unwrap_or(("", rest));
+        let (scheme, rest) = match rest.split_once(':') {
+            Some((scheme, rest)) if is_scheme(scheme) => (scheme, rest),
+            _ => ("", rest),
+        };
         let rest = rest.split_once('?').map_or(rest, |(rest, _query)| rest);
+
         let (host, path) = match rest.strip_prefix("//") {
             Some(rest) => {
                 let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -39,7 +41,11 @@ impl Uri {
             None if rest.split('/').next()?.contains(':') => return None,
             None => (String::new(), rest),
         };
-        (has_valid_escapes(path) && is_domain(&host)).then(|| Uri { text: text.to_owned(), host })
+
+        if !has_valid_escapes(path) || !is_domain(&host) {
+            return None;
+        }
+        Some(Uri { text: text.to_owned(), host })
     }
 
     /// Returns the domain to which name constraints apply.
@@ -53,6 +59,7 @@ impl Uri {
                 gocompat::quote(&self.text)
             )
         };
+
         let domain = self.host.rsplit_once(':').map_or(&*self.host, |(domain, _port)| domain);
         if self.host.is_empty() {
             Err(unmatchable("empty host"))
@@ -76,13 +83,20 @@ fn host_of(scheme: &str, authority: &str) -> Option<String> {
     if !consists_of_alphanumerics_and(user, "-._:~!$&'()*+,;=%@") || !has_valid_escapes(user) {
         return None;
     }
+
     let (name, port) = match host.strip_prefix('[') {
         Some(literal) => {
             let (address, port) = literal.rsplit_once(']')?;
-            let (address, zone) =
-                address.split_once("%25").map_or((address, None), |(ip, zone)| (ip, Some(zone)));
-            address.parse::<Ipv6Addr>().ok().filter(|_| zone != Some(""))?;
-            (literal, if port.is_empty() { port } else { port.strip_prefix(':')? })
+            let (address, zone) = match address.split_once("%25") {
+                Some((ip, zone)) => (ip, Some(zone)),
+                None => (address, None),
+            };
+            if address.parse::<Ipv6Addr>().is_err() || zone == Some("") {
+                return None;
+            }
+
+            let port = if port.is_empty() { port } else { port.strip_prefix(':')? };
+            (literal, port)
         }
         None => {
             let is_web =
@@ -91,11 +105,15 @@ fn host_of(scheme: &str, authority: &str) -> Option<String> {
             (host, split.map_or("", |(_, port)| port))
         }
     };
+
     // Accept only the escape `%25` in a host. The other escapes that Go allows there stand for
     // non-ASCII bytes, which a domain cannot contain.
-    let is_valid =
+    let is_name_valid =
         name.split("%25").all(|part| consists_of_alphanumerics_and(part, "-_.~!$&'()*+,;=:]<>\""));
-    (is_valid && port.bytes().all(|byte| byte.is_ascii_digit())).then(|| host.replace("%25", "%"))
+    if !is_name_valid || !port.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    Some(host.replace("%25", "%"))
 }
 
 fn consists_of_alphanumerics_and(text: &str, others: &str) -> bool {

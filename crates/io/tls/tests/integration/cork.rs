@@ -51,12 +51,14 @@ async fn unless_stuck<T>(work: impl Future<Output = T>) -> Option<T> {
 async fn flushes_within_one_poll_become_one_write() {
     let writes = Writes::default();
     let (mut stream, cork) = tls::cork(writes.clone());
+
     let connection = async {
         write_frame(&mut stream, b"value, ").await?;
         write_frame(&mut stream, b"trailers").await?;
         tokio::task::yield_now().await;
         write_frame(&mut stream, b"event").await
     };
+
     cork.drive(connection).await.unwrap();
     assert_eq!(*writes.0.lock(), [&b"value, trailers"[..], b"event"]);
 }
@@ -68,6 +70,7 @@ async fn slow_readers_receive_all_data_in_order() {
         let sizes = [1, 0, 300, 65_235, 1, 65_536, 9, 200_000, 16_393, 65_535, 7];
         let frames = sizes
             .map(|size| (0..size).map(|n| ((n + size + capacity) % 251) as u8).collect::<Vec<_>>());
+
         let (ours, mut theirs) = duplex(capacity);
         let (mut stream, cork) = tls::cork(ours);
         let connection = async {
@@ -76,6 +79,7 @@ async fn slow_readers_receive_all_data_in_order() {
             }
             stream.shutdown().await
         };
+
         let mut received = Vec::new();
         tokio::try_join!(cork.drive(connection), theirs.read_to_end(&mut received)).unwrap();
         assert!(
@@ -83,6 +87,7 @@ async fn slow_readers_receive_all_data_in_order() {
             "data differs with a pipe capacity of {capacity} bytes"
         );
     };
+
     unless_stuck(async { tokio::join!(transfer(100), transfer(70_000)) }).await.unwrap();
 }
 
@@ -91,10 +96,12 @@ async fn slow_readers_receive_all_data_in_order() {
 async fn buffered_data_is_flushed_while_connection_is_idle() {
     let (ours, mut theirs) = duplex(3);
     let (mut stream, cork) = tls::cork(BufWriter::new(ours));
+
     tokio::spawn(cork.drive(async move {
         write_frame(&mut stream, b"an answer").await?;
         std::future::pending::<io::Result<()>>().await
     }));
+
     let mut received = [0; 9];
     unless_stuck(theirs.read_exact(&mut received)).await.unwrap().unwrap();
     assert_eq!(&received, b"an answer");
@@ -104,6 +111,7 @@ async fn buffered_data_is_flushed_while_connection_is_idle() {
 async fn buffer_is_limited_to_64_kib() {
     let (ours, _theirs) = duplex(1);
     let (mut stream, cork) = tls::cork(ours);
+
     let mut kib = 0;
     let connection = async {
         while kib < 1000 {
@@ -112,6 +120,7 @@ async fn buffer_is_limited_to_64_kib() {
         }
         io::Result::Ok(())
     };
+
     assert!(unless_stuck(cork.drive(connection)).await.is_none());
     assert_eq!(kib, 64);
 }
@@ -123,6 +132,7 @@ async fn deferred_write_error_fails_the_connection() {
         write_frame(&mut stream, b"lost").await.expect("the write is only buffered");
         std::future::pending::<io::Result<()>>().await
     };
+
     let result = unless_stuck(cork.drive(connection)).await.unwrap();
     assert_eq!(result.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
 }
@@ -132,6 +142,7 @@ async fn upgraded_stream_flushes_leftovers_and_is_uncorked() {
     let (ours, mut theirs) = duplex(2);
     let (mut stream, cork) = tls::cork(ours);
     cork.drive(write_frame(&mut stream, b"101 Switching")).await.unwrap();
+
     let websocket = async {
         let request = stream.read_u8().await?;
         write_frame(&mut stream, &[request + 1]).await
@@ -141,6 +152,7 @@ async fn upgraded_stream_flushes_leftovers_and_is_uncorked() {
         theirs.write_u8(7).await?;
         theirs.read_u8().await
     };
+
     assert_eq!(
         unless_stuck(async { tokio::try_join!(websocket, client) }).await.unwrap().unwrap(),
         ((), 8)

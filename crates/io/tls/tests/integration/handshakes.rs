@@ -23,10 +23,12 @@ fn pair(name: &str) -> Settings {
 async fn handshake(server: &Arc<CertStore>, client: Settings) -> Result<Option<CertNames>, String> {
     let server = Server::new(server.clone(), &["h2"])?;
     let client = Client::new(CertStore::open(client)?, &["h2"])?;
+
     let (ours, theirs) = tokio::io::duplex(1 << 16);
     let limiter = HandshakeLimiter::default();
     let (accepted, connected) =
         tokio::join!(server.handshake(ours, &limiter), client.connect("localhost", theirs));
+
     let accepted = accepted.map_err(|rejected| rejected.error)?;
     connected?;
     Ok(tls::peer_cert_names(&accepted))
@@ -54,6 +56,7 @@ async fn v1_certificate_from_untrusted_ca_is_rejected() {
     let trusted_ca = dir.0.join("ca.crt").display().to_string();
     let server = CertStore::open(Settings { trusted_ca, ..pair("server") })
         .expect("failed to load TLS files");
+
     let error =
         handshake(&server, pair("one")).await.expect_err("an untrusted client must be rejected");
     assert_eq!(
@@ -68,6 +71,7 @@ impl TempDir {
     fn new() -> TempDir {
         static COUNT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
         let n = COUNT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+
         let path = std::env::temp_dir().join(format!("oxetcd-tls-{}-{n}", std::process::id()));
         std::fs::create_dir_all(&path).expect("temporary directory is writable");
         TempDir(path)
@@ -102,6 +106,7 @@ fn generate_ca(
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.extended_key_usages = purposes.to_vec();
+
     let key = KeyPair::generate().expect("failed to generate a key");
     let signed =
         parent.map_or_else(|| params.self_signed(&key), |issuer| params.signed_by(&key, issuer));
@@ -122,6 +127,7 @@ async fn server_only_ca_cannot_issue_client_certificates() {
         let (root, root_issuer) = generate_ca("root", root, None);
         let (intermediate, intermediate_issuer) =
             generate_ca("between", intermediate, Some(&root_issuer));
+
         for is_ca in [IsCa::NoCa, IsCa::Ca(BasicConstraints::Unconstrained)] {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, "client");
@@ -129,6 +135,7 @@ async fn server_only_ca_cannot_issue_client_certificates() {
             params.is_ca = is_ca;
             let key = KeyPair::generate().expect("failed to generate a key");
             let leaf = params.signed_by(&key, &intermediate_issuer).expect("failed to sign").pem();
+
             let trusted_ca = dir.write("root.crt", &root);
             let client = Settings {
                 cert: dir.write("client.crt", &(leaf + &intermediate)),
@@ -137,6 +144,7 @@ async fn server_only_ca_cannot_issue_client_certificates() {
             };
             let server = CertStore::open(Settings { trusted_ca, ..pair("server") })
                 .expect("failed to load TLS files");
+
             match handshake(&server, client).await {
                 Ok(names) => assert!(is_accepted && names.is_some(), "{is_ca:?} {intermediate}"),
                 Err(error) => {
@@ -161,6 +169,7 @@ async fn handshake_with_issuer(
     params.distinguished_name.push(DnType::CommonName, "client");
     let key = KeyPair::generate().expect("failed to generate a key");
     let leaf = params.signed_by(&key, issuer).expect("failed to sign").pem();
+
     let client = Settings {
         cert: dir.write("client.crt", &(leaf + intermediates)),
         key: dir.write("client.key", &key.serialize_pem()),
@@ -169,6 +178,7 @@ async fn handshake_with_issuer(
     let trusted_ca = dir.write("root.crt", trusted);
     let server = CertStore::open(Settings { trusted_ca, ..pair("server") })
         .expect("failed to load TLS files");
+
     handshake(&server, client).await
 }
 
@@ -180,6 +190,7 @@ async fn issuer_is_found_among_unrelated_certificates() {
     let (root, root_issuer) = generate_ca("root", &[], None);
     let (intermediate, intermediate_issuer) = generate_ca("between", &[], Some(&root_issuer));
     let others: String = (0..20).map(|n| generate_ca(&format!("other {n}"), &[], None).0).collect();
+
     for (intermediates, is_accepted) in [(others.clone() + &intermediate, true), (others, false)] {
         let result = handshake_with_issuer(&dir, &intermediate_issuer, &intermediates, &root).await;
         assert_eq!(result.is_ok(), is_accepted, "{result:?}");
@@ -195,12 +206,15 @@ async fn expired_ca_is_not_trusted() {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        (params.not_before, params.not_after) =
-            (rcgen::date_time_ymd(2000, 1, 1), rcgen::date_time_ymd(expiry_year, 1, 1));
+        params.not_before = rcgen::date_time_ymd(2000, 1, 1);
+        params.not_after = rcgen::date_time_ymd(expiry_year, 1, 1);
+
         let key = KeyPair::generate().expect("failed to generate a key");
         (params.self_signed(&key).expect("failed to sign").pem(), Issuer::new(params, key))
     };
-    let ((old, old_issuer), (new, new_issuer)) = (make_ca("old", 2020), make_ca("new", 4000));
+    let (old, old_issuer) = make_ca("old", 2020);
+    let (new, new_issuer) = make_ca("new", 4000);
+
     for (issuer, trusted, is_accepted) in [
         (&old_issuer, old.clone(), false),
         (&new_issuer, old.clone() + &new, true),
@@ -244,6 +258,7 @@ async fn a_certificate_without_its_key_is_rejected() {
             chain,
             key.unwrap(),
         ));
+
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(testdata("ca.crt")).unwrap()).unwrap();
         let config = rustls::ClientConfig::builder_with_provider(provider)
@@ -252,11 +267,14 @@ async fn a_certificate_without_its_key_is_rejected() {
         let config =
             config.with_root_certificates(roots).with_client_cert_resolver(Arc::new(stolen));
         let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+
         let server = Server::new(CertStore::open(pair("server")).unwrap(), &[]).unwrap();
         let (ours, theirs) = tokio::io::duplex(1 << 16);
-        let (limiter, name) = (HandshakeLimiter::default(), "localhost".try_into().unwrap());
+        let limiter = HandshakeLimiter::default();
+        let name = "localhost".try_into().unwrap();
         let (accepted, _client) =
             tokio::join!(server.handshake(ours, &limiter), connector.connect(name, theirs));
+
         let error = accepted.unwrap_err().error;
         assert!(
             error.starts_with("tls: invalid signature by the client certificate"),
@@ -284,12 +302,14 @@ async fn an_empty_ca_file_is_an_error_only_where_it_is_needed() {
     let empty = Settings { trusted_ca: dir.write("empty", ""), ..pair("one") };
     let trusted_ca = dir.put("ca.crt", "ca");
     let server = CertStore::open(Settings { trusted_ca, ..pair("server") }).unwrap();
+
     assert!(
         handshake(&server, empty.clone())
             .await
             .unwrap_err()
             .contains("failed to find any PEM data")
     );
+
     // The server keeps its CA while the file is being rewritten.
     dir.write("ca", "");
     handshake(&server, Settings { skip_verify: true, ..empty }).await.unwrap();
@@ -306,8 +326,10 @@ async fn files_are_reloaded_only_as_a_consistent_set() {
         ..Settings::default()
     };
     let server = CertStore::open(settings).expect("failed to load TLS files");
+
     assert!(server.expiries().iter().all(|expiry| expiry.days > 10_000), "{:?}", server.expiries());
     assert_eq!(server.expiries().len(), 2);
+
     dir.put("one.key", "key");
     for _ in 0..3 {
         handshake(&server, pair("one")).await.expect("the old files are in use");
@@ -318,11 +340,13 @@ async fn files_are_reloaded_only_as_a_consistent_set() {
             .reload_error()
             .is_some_and(|error| error.starts_with("tls: private key does not match"))
     );
+
     dir.put("one.crt", "cert");
     let error = handshake(&server, pair("one"))
         .await
         .expect_err("the client must reject the reloaded v1 server certificate");
     assert!(!error.is_empty());
+
     dir.put("server.key", "key");
     dir.put("server.crt", "cert");
     handshake(&server, pair("one")).await.expect("handshake must succeed with the restored files");
