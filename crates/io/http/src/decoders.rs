@@ -19,18 +19,22 @@ pub fn json_request(path: &str, json: &[u8]) -> Result<Bytes, String> {
 pub fn request_to_json(path: &str, message: &[u8]) -> Result<Vec<u8>, String> {
     let (kind, _) = gateway::method_descriptors(path).ok_or("no such method")?;
     let mut json = Vec::new();
-    gateway::encode_response(&kind, message, &mut json).map(|()| json)
+    gateway::encode_response(&kind, message, &mut json)?;
+    Ok(json)
 }
 
 /// Splits `body`, delivered in chunks of `chunk_len` bytes, into top-level JSON values.
 pub fn json_values(body: &[u8], chunk_len: usize) -> Vec<Bytes> {
-    let (mut scanner, mut buffer, mut values) =
-        (gateway::Scanner::default(), Vec::new(), Vec::new());
+    let mut scanner = gateway::Scanner::default();
+    let mut buffer = Vec::new();
+    let mut values = Vec::new();
+
     for chunk in body.chunks(chunk_len.max(1)) {
         buffer.extend_from_slice(chunk);
         while let Some(end) = scanner.scan(&buffer) {
             let rest = buffer.split_off(end);
-            values.push(std::mem::replace(&mut buffer, rest).into());
+            let value = std::mem::replace(&mut buffer, rest);
+            values.push(value.into());
             scanner = gateway::Scanner::default();
         }
     }

@@ -58,8 +58,12 @@ impl HttpConfig {
         if HttpConfig::is_allowed(&self.cors, "*") {
             return Some(HeaderValue::from_static("*"));
         }
+
         let origin = headers.get(ORIGIN)?;
-        HttpConfig::is_allowed(&self.cors, origin.to_str().ok()?).then(|| origin.clone())
+        if !HttpConfig::is_allowed(&self.cors, origin.to_str().ok()?) {
+            return None;
+        }
+        Some(origin.clone())
     }
 }
 
@@ -81,42 +85,44 @@ async fn serve_http<M: MemberApi>(
 ) -> Response<Body> {
     let path =
         unescape(request.uri().path(), false).unwrap_or_else(|| request.uri().path().to_owned());
+
     if request.version() == Version::HTTP_2 && !conn.is_encrypted {
         return error(
             StatusCode::HTTP_VERSION_NOT_SUPPORTED,
             "this port serves HTTP/1; gRPC is on --listen-client-urls",
         );
     }
+
+    // A metrics listener serves only the monitoring endpoints, without the access checks below.
     if protocols == Protocols::Metrics {
         if let Some(location) = canonical_location(request.uri()) {
             return redirect(request.method(), location);
         }
-        return match serve_monitoring(&server, &path, &request).await {
-            Some(response) => response,
-            None => not_found(),
-        };
+        return serve_monitoring(&server, &path, &request).await.unwrap_or_else(not_found);
     }
+
     let path = match path.strip_prefix("/v3beta/") {
         Some(relative) => format!("/v3/{relative}"),
         None => path,
     };
+
+    // Check the `Host` of plaintext requests to prevent DNS rebinding (CVE-2018-5702).
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     if !conn.is_encrypted && !HttpConfig::is_allowed(&config.host_whitelist, host_name(host)) {
         let response = error(StatusCode::MISDIRECTED_REQUEST, misdirected(host_name(host)));
         Source::Http(request.into_body()).drain().await;
         return response;
     }
+
     // Gateway calls authenticate only by token. Reject a certificate with a common name instead of
     // silently ignoring it.
     let has_common_name = conn.common_name.is_some_and(|name| !name.is_empty());
-    if has_common_name
-        && config.gateway
-        && path.starts_with("/v3/")
-        && server.member().is_auth_enabled()
-    {
+    let is_gateway_call = config.gateway && path.starts_with("/v3/");
+    if has_common_name && is_gateway_call && server.member().is_auth_enabled() {
         Source::Http(request.into_body()).drain().await;
         return error(StatusCode::BAD_REQUEST, COMMON_NAME_IGNORED);
     }
+
     let origin = config.allowed_origin(request.headers());
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::Empty)
@@ -129,6 +135,7 @@ async fn serve_http<M: MemberApi>(
             ConnectionInfo { owner: conn.owner, remote: conn.remote, ..ConnectionInfo::default() };
         route(&config, server, anonymous, path, request).await
     };
+
     if let Some(origin) = origin {
         let response_headers = response.headers_mut();
         response_headers.append(
@@ -156,15 +163,18 @@ async fn route<M: MemberApi>(
                 GatewayRequest { method: head.method, path, headers: head.headers, conn };
             return gateway::serve(server, gateway_request, Source::Http(body)).await;
         }
+
         return gateway::upgrade(server, request, path, conn).unwrap_or_else(|code| {
             let mut response = error(code, code.canonical_reason().unwrap_or_default());
             response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
             response
         });
     }
+
     if let Some(response) = serve_monitoring(&server, &path, &request).await {
         return response;
     }
+
     match path.as_str() {
         "/v3" if config.gateway => redirect_to_directory(request.method(), "/v3/"),
         "/version" if request.method() == Method::GET => version(server.member()),
@@ -189,13 +199,13 @@ async fn serve_monitoring<M: MemberApi>(
     if path == "/metrics" {
         return Some(serve_metrics(Some(&server.member().stats()), request.headers()));
     }
+
     let query = request.uri().query().unwrap_or_default();
     let probe = health::Probe::parse(path, query)?;
-    Some(if request.method() == Method::GET {
-        probe.run(server.member()).await
-    } else {
-        method_not_allowed()
-    })
+    if request.method() != Method::GET {
+        return Some(method_not_allowed());
+    }
+    Some(probe.run(server.member()).await)
 }
 
 /// Serves a `/metrics` request with `headers`. A proxy has no `member`.
@@ -226,24 +236,33 @@ fn canonical_location(uri: &Uri) -> Option<HeaderValue> {
     if !path.contains("//") && !path.contains("/.") {
         return None;
     }
+
     let mut segments = Vec::new();
     for segment in path.split('/') {
         match segment {
             "" | "." => {}
-            ".." => drop(segments.pop()),
+            ".." => {
+                segments.pop();
+            }
             _ => segments.push(segment),
         }
     }
     if path.ends_with('/') {
         segments.push("");
     }
-    let clean = Some(format!("/{}", segments.join("/"))).filter(|clean| clean != path)?;
+
+    let clean = format!("/{}", segments.join("/"));
+    if clean == path {
+        return None;
+    }
+
     // Browsers read a leading `/\` as the start of another host's URL.
     let clean = clean.replace('\\', "%5C");
-    HeaderValue::try_from(
-        uri.query().map_or_else(|| clean.clone(), |query| format!("{clean}?{query}")),
-    )
-    .ok()
+    let location = match uri.query() {
+        Some(query) => format!("{clean}?{query}"),
+        None => clean,
+    };
+    HeaderValue::try_from(location).ok()
 }
 
 /// Returns the host part of `host:port`, or the whole input if it has another form (Go etcd's
@@ -296,6 +315,7 @@ mod tests {
         ] {
             assert_eq!(location(uri).unwrap(), clean);
         }
+
         assert_eq!(location("//\\example.com").unwrap(), "/%5Cexample.com");
         assert_eq!(location("/.well-known/"), None);
     }
@@ -306,9 +326,11 @@ mod tests {
         let from = |origin: &'static str| {
             HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(origin))])
         };
+
         assert_eq!(config.allowed_origin(&from("http://a")).unwrap(), "http://a");
         assert_eq!(config.allowed_origin(&from("http://b")), None);
         assert_eq!(config.allowed_origin(&HeaderMap::new()), None);
+
         config.cors.push("*".into());
         assert_eq!(config.allowed_origin(&from("http://b")).unwrap(), "*");
     }

@@ -17,19 +17,20 @@ pub(crate) fn redirect_to_directory(method: &Method, directory: &'static str) ->
 pub(crate) fn redirect(method: &Method, location: HeaderValue) -> Response<Body> {
     let mut response = match *method {
         Method::GET | Method::HEAD => {
-            let html = HeaderValue::from_static("text/html; charset=utf-8");
             let escapes =
                 [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&#34;"), ('\'', "&#39;")];
-            let link = String::from_utf8_lossy(location.as_bytes()).into_owned();
-            let link = escapes.into_iter().fold(link, |link, (from, to)| link.replace(from, to));
-            build_response(
-                StatusCode::TEMPORARY_REDIRECT,
-                html,
-                format!("<a href=\"{link}\">Temporary Redirect</a>.\n\n"),
-            )
+            let mut link = String::from_utf8_lossy(location.as_bytes()).into_owned();
+            for (from, to) in escapes {
+                link = link.replace(from, to);
+            }
+
+            let html = HeaderValue::from_static("text/html; charset=utf-8");
+            let page = format!("<a href=\"{link}\">Temporary Redirect</a>.\n\n");
+            build_response(StatusCode::TEMPORARY_REDIRECT, html, page)
         }
         _ => Response::new(Body::Empty),
     };
+
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
     response.headers_mut().insert(LOCATION, location);
     response
@@ -73,17 +74,20 @@ pub(crate) fn build_response(
 pub(crate) fn unescape(text: &str, query: bool) -> Option<String> {
     let mut bytes = text.bytes();
     let mut out = Vec::with_capacity(text.len());
+
     while let Some(byte) = bytes.next() {
-        out.push(match byte {
+        let decoded = match byte {
             b'%' => {
-                let mut digit = || char::from(bytes.next()?).to_digit(16);
-                let (high, low) = (digit()?, digit()?);
+                let high = char::from(bytes.next()?).to_digit(16)?;
+                let low = char::from(bytes.next()?).to_digit(16)?;
                 u8::try_from(high * 16 + low).ok()?
             }
             b'+' if query => b' ',
             byte => byte,
-        });
+        };
+        out.push(decoded);
     }
+
     String::from_utf8(out).ok()
 }
 
@@ -96,14 +100,15 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 
 /// Parses a query string into key-value pairs. As in Go, malformed pairs are skipped.
 pub(crate) fn query_pairs(query: &str) -> Vec<(String, String)> {
-    let pair = |pair: &str| {
+    let parse_pair = |pair: &str| {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
         Some((unescape(key, true)?, unescape(value, true)?))
     };
+
     query
         .split('&')
         .filter(|pair| !pair.is_empty() && !pair.contains(';'))
-        .filter_map(pair)
+        .filter_map(parse_pair)
         .collect()
 }
 

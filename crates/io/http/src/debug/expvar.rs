@@ -18,6 +18,7 @@ pub(crate) fn serve(raft: &RaftStats) -> Response<Body> {
         ("memstats", memory().to_string()),
         ("raft.status", status(raft)),
     ];
+
     let lines: Vec<_> =
         variables.iter().map(|(name, value)| format!("\"{name}\": {value}")).collect();
     build_response(StatusCode::OK, JSON, format!("{{\n{}\n}}\n", lines.join(",\n")))
@@ -47,10 +48,15 @@ fn memory() -> Value {
         "NumForcedGC",
         "GCCPUFraction",
     ];
+
     let mut stats =
         json!({"PauseNs": [], "PauseEnd": [], "BySize": [], "EnableGC": false, "DebugGC": false});
-    NUMBERS.iter().for_each(|name| stats[*name] = 0.into());
-    metrics::memstats().for_each(|(name, bytes)| stats[name] = bytes.into());
+    for name in NUMBERS {
+        stats[name] = 0.into();
+    }
+    for (name, bytes) in metrics::memstats() {
+        stats[name] = bytes.into();
+    }
     stats
 }
 
@@ -63,6 +69,7 @@ fn status(raft: &RaftStats) -> String {
         )
     });
     let progress: Vec<_> = progress.collect();
+
     format!(
         r#"{{"id":"{:x}","term":{},"vote":"{:x}","commit":{},"lead":"{:x}","raftState":"{}","applied":{},"progress":{{{}}},"leadtransferee":"{:x}"}}"#,
         raft.id,
@@ -96,6 +103,7 @@ mod tests {
             transferee: 0,
             progress: vec![peer],
         };
+
         let expected = r#"{"id":"2e","term":2,"vote":"2e","commit":7,"lead":"2e","raftState":"StateLeader","applied":7,"progress":{"2e":{"match":7,"next":8,"state":"StateReplicate"}},"leadtransferee":"0"}"#;
         assert_eq!(status(&raft), expected);
     }

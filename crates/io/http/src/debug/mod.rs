@@ -33,6 +33,7 @@ pub(crate) async fn serve_profiles(
     if path == "/debug/pprof" {
         return Some(redirect_to_directory(request.method(), "/debug/pprof/"));
     }
+
     let name = path.strip_prefix("/debug/pprof/")?;
     let (head, body) = request.into_parts();
     Some(pprof::serve(name, head.uri.query().unwrap_or_default(), body).await)

@@ -64,6 +64,7 @@ pub(super) async fn serve(name: &str, query: &str, body: Incoming) -> Response<B
         }
         _ => Err((StatusCode::NOT_FOUND, "Unknown profile".to_owned())),
     };
+
     let mut response = result.unwrap_or_else(|(code, err)| error(code, err));
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
@@ -75,10 +76,12 @@ fn index() -> Response<Body> {
          debug=1 as a query parameter to read a profile as text</p>\n<br>\nTypes of profiles \
          available:\n<ul>\n",
     );
+
     for (name, description) in PROFILES {
         // Writing to a String can't fail.
         let _ = writeln!(page, "<li><a href='{name}?debug=1'>{name}</a>: {description}</li>");
     }
+
     page += "</ul>\n</body>\n</html>\n";
     build_response(StatusCode::OK, HeaderValue::from_static("text/html; charset=utf-8"), page)
 }
@@ -95,6 +98,7 @@ fn download(name: &'static str, profile: Vec<u8>) -> Response<Body> {
         HeaderValue::from_static("application/octet-stream"),
         profile,
     );
+
     let file = match name {
         "allocs" => "attachment; filename=\"allocs\"",
         "block" => "attachment; filename=\"block\"",
@@ -120,16 +124,19 @@ fn checked_duration(seconds: u64) -> Result<Duration, (StatusCode, String)> {
 
 /// Collects a CPU profile. Sampling stops if the client disconnects.
 async fn cpu_profile(query: &str) -> HandlerResult {
-    let duration = checked_duration(match numeric_param(query, "seconds") {
+    let seconds = match numeric_param(query, "seconds") {
         0 => DEFAULT_SECONDS,
         seconds => seconds,
-    })?;
+    };
+    let duration = checked_duration(seconds)?;
+
     let failed = |err: String| {
         (StatusCode::INTERNAL_SERVER_ERROR, format!("Could not enable CPU profiling: {err}"))
     };
     let profiler = CpuProfiler::start().map_err(failed)?;
     tokio::time::sleep(duration).await;
     let samples = profiler.finish().map_err(failed)?;
+
     let profile =
         run_blocking(move || Ok(samples.into_profile().into_bytes())).await.map_err(failed)?;
     Ok(download("profile", profile))
@@ -138,18 +145,19 @@ async fn cpu_profile(query: &str) -> HandlerResult {
 async fn heap(default_type: DefaultSampleType, query: &str) -> HandlerResult {
     let failed = |err| (StatusCode::INTERNAL_SERVER_ERROR, err);
     let name = if default_type == DefaultSampleType::InUse { "heap" } else { "allocs" };
+
     if let Some(duration) = delta_duration(query)? {
         let before = run_blocking(Heap::now).await.map_err(failed)?;
         tokio::time::sleep(duration).await;
+
         let delta = move || {
-            Ok(Heap::now()?
-                .since(before)
-                .profile(default_type)
-                .with_duration(duration)
-                .into_bytes())
+            let change = Heap::now()?.since(before);
+            Ok(change.profile(default_type).with_duration(duration).into_bytes())
         };
-        return Ok(download(name, run_blocking(delta).await.map_err(failed)?));
+        let profile = run_blocking(delta).await.map_err(failed)?;
+        return Ok(download(name, profile));
     }
+
     let as_text = numeric_param(query, "debug") > 0;
     let work = move || {
         let heap = Heap::now()?;
@@ -165,34 +173,35 @@ async fn thread_profile(name: &str, query: &str) -> HandlerResult {
     };
     let threads = threads::all().map_err(failed)?;
     let name = if name == "goroutine" { "goroutine" } else { "threadcreate" };
+
     if let Some(duration) = delta_duration(query)? {
         tokio::time::sleep(duration).await;
-        let delta = threads::delta(name, &threads, &threads::all().map_err(failed)?);
+        let later_threads = threads::all().map_err(failed)?;
+        let delta = threads::delta(name, &threads, &later_threads);
         return Ok(download(name, delta.with_duration(duration).into_bytes()));
     }
-    Ok(match numeric_param(query, "debug") > 0 {
-        true => text_response(StatusCode::OK, threads::text(name, &threads)),
-        false => download(name, threads::profile(name, &threads).into_bytes()),
-    })
+
+    if numeric_param(query, "debug") > 0 {
+        return Ok(text_response(StatusCode::OK, threads::text(name, &threads)));
+    }
+    Ok(download(name, threads::profile(name, &threads).into_bytes()))
 }
 
 /// Returns an empty block or mutex profile in Go's format.
 async fn contention(name: &'static str, query: &str) -> HandlerResult {
     let duration = delta_duration(query)?.unwrap_or_default();
     tokio::time::sleep(duration).await;
+
     if numeric_param(query, "debug") > 0 {
-        let (title, more) =
+        let (title, period_line) =
             if name == "mutex" { (name, "sampling period=0\n") } else { ("contention", "") };
-        return Ok(text_response(
-            StatusCode::OK,
-            format!("--- {title}:\ncycles/second=1000000000\n{more}"),
-        ));
+        let text = format!("--- {title}:\ncycles/second=1000000000\n{period_line}");
+        return Ok(text_response(StatusCode::OK, text));
     }
+
     let types = [("contentions", "count"), ("delay", "nanoseconds")];
-    Ok(download(
-        name,
-        Profile::new(&types).with_period(types[0], 1).with_duration(duration).into_bytes(),
-    ))
+    let profile = Profile::new(&types).with_period(types[0], 1).with_duration(duration);
+    Ok(download(name, profile.into_bytes()))
 }
 
 /// Returns the duration of the delta profile requested with the `seconds` parameter, if any. The
@@ -201,6 +210,7 @@ fn delta_duration(query: &str) -> Result<Option<Duration>, (StatusCode, String)>
     if !query_pairs(query).iter().any(|(key, value)| key == "seconds" && !value.is_empty()) {
         return Ok(None);
     }
+
     let error = match numeric_param(query, "seconds") {
         0 => "invalid value for \"seconds\" - must be a positive integer",
         _ if numeric_param(query, "debug") > 0 => "seconds and debug params are incompatible",
@@ -215,6 +225,7 @@ async fn symbol(query: &str, body: Incoming) -> HandlerResult {
         "" => read_body(body).await?,
         query => Bytes::copy_from_slice(query.as_bytes()),
     };
+
     let work = move || {
         let mut text = String::from("num_symbols: 1\n");
         for address in addresses(&String::from_utf8_lossy(&input)) {
@@ -224,6 +235,7 @@ async fn symbol(query: &str, body: Incoming) -> HandlerResult {
         }
         Ok(text)
     };
+
     let text = run_blocking(work).await.map_err(|err| (StatusCode::INTERNAL_SERVER_ERROR, err))?;
     Ok(text_response(StatusCode::OK, text))
 }
@@ -233,17 +245,18 @@ async fn symbol(query: &str, body: Incoming) -> HandlerResult {
 pub(crate) fn addresses(text: &str) -> impl Iterator<Item = usize> {
     text.split('+').filter_map(|word| {
         let word = word.trim();
-        match word.strip_prefix("0x") {
+        let address = match word.strip_prefix("0x") {
             Some(digits) => usize::from_str_radix(digits, 16).ok(),
             None => word.parse().ok(),
-        }
-        .filter(|address| *address != 0)
+        };
+        address.filter(|address| *address != 0)
     })
 }
 
 async fn read_body(body: Incoming) -> Result<Bytes, (StatusCode, String)> {
     let mut source = crate::gateway::Source::Http(body);
     let mut collected = Vec::new();
+
     while let Some(chunk) = source.next().await {
         if collected.len() + chunk.len() > ADDRESSES_MAX {
             return Err((

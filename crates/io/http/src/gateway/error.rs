@@ -90,6 +90,7 @@ mod tests {
         );
         assert_eq!(status_json(&Status::unknown("")).to_string(), r#"{"code":2}"#);
         assert_eq!(http_status(Code::Cancelled).as_u16(), 499);
+
         let response = error_response(&Status::unauthenticated("etcdserver: invalid auth token"));
         assert_eq!(response.status(), 401);
         assert_eq!(response.headers()["www-authenticate"], "etcdserver: invalid auth token");

@@ -44,13 +44,16 @@ pub(crate) fn decode_request(descriptor: &MessageDescriptor, json: &[u8]) -> Res
     if depth > DEPTH_MAX {
         return Err(format!("JSON is nested more than {DEPTH_MAX} levels deep"));
     }
+
     let convert = |json: &[u8]| transcode(descriptor, json, depth).map_err(|e| e.to_string());
     let normalized = || super::normalize::normalize(descriptor, json).map(|json| convert(&json));
+
     if has_floats {
         // Normalize first, because the parser would silently round integers written with a fraction
         // or an exponent to `f64`.
         return normalized().unwrap_or_else(|| convert(json));
     }
+
     convert(json).or_else(|error| normalized().unwrap_or(Err(error)))
 }
 
@@ -60,8 +63,10 @@ fn transcode(
     depth: usize,
 ) -> Result<Bytes, Box<dyn Error>> {
     if depth <= SHALLOW_MAX {
-        return framed(&dynamic_request(descriptor, serde_json::Deserializer::from_slice(json))?);
+        let message = dynamic_request(descriptor, serde_json::Deserializer::from_slice(json))?;
+        return framed(&message);
     }
+
     // On an error, `from_slice` would scan the input for the line number once per level.
     let message = dynamic_request(descriptor, serde_json::Deserializer::from_reader(json))?;
     match descriptor.full_name() {
@@ -78,7 +83,9 @@ fn dynamic_request<'a>(
     let lenient = DeserializeOptions::new().deny_unknown_fields(false);
     let message =
         DynamicMessage::deserialize_with_options(descriptor.clone(), &mut parser, &lenient)?;
-    parser.end().map(|()| message)
+
+    parser.end()?;
+    Ok(message)
 }
 
 /// Converts a transaction one level at a time, so that [`api::wire::encode`] can encode it in
@@ -88,18 +95,23 @@ fn typed_txn(mut txn: DynamicMessage) -> Result<pb::TxnRequest, prost::DecodeErr
         let Some(Value::List(mut ops)) = txn.take_field_by_name(name) else {
             return Ok(Vec::new());
         };
+
         let mut typed = Vec::with_capacity(ops.len());
         for op in ops.iter_mut().filter_map(Value::as_message_mut) {
-            typed.push(match op.take_field_by_name("request_txn") {
+            let nested = op.take_field_by_name("request_txn");
+            let typed_op = match nested {
                 Some(Value::Message(nested)) => pb::RequestOp {
                     request: Some(pb::request_op::Request::RequestTxn(typed_txn(nested)?)),
                 },
                 _ => op.transcode_to()?,
-            });
+            };
+            typed.push(typed_op);
         }
         Ok(typed)
     };
-    let (success, failure) = (take_ops("success")?, take_ops("failure")?);
+
+    let success = take_ops("success")?;
+    let failure = take_ops("failure")?;
     Ok(pb::TxnRequest { success, failure, ..txn.transcode_to()? })
 }
 
@@ -108,6 +120,7 @@ fn framed(message: &(impl prost::Message + 'static)) -> Result<Bytes, Box<dyn Er
     let length = message.encoded_len();
     let prefix = u32::try_from(length)
         .map_err(|_| format!("message of {length} bytes is too large to encode"))?;
+
     let mut out = BytesMut::with_capacity(length + grpc::handler::PREFIX_LEN);
     out.put_u8(0);
     out.put_u32(prefix);
@@ -125,12 +138,18 @@ struct Shape {
 
 /// Returns the shape of `json`, which need not be valid.
 fn shape(json: &[u8]) -> Shape {
-    let (mut depth, mut deepest, mut in_string, mut has_floats) = (0_usize, 0, false, false);
+    let mut depth = 0_usize;
+    let mut deepest = 0;
+    let mut in_string = false;
+    let mut has_floats = false;
+
     let mut bytes = json.iter();
     while let Some(byte) = bytes.next() {
         match (in_string, byte) {
             (_, b'"') => in_string = !in_string,
-            (true, b'\\') => _ = bytes.next(),
+            (true, b'\\') => {
+                let _escaped = bytes.next();
+            }
             (false, b'{' | b'[') => depth += 1,
             (false, b'}' | b']') => depth = depth.saturating_sub(1),
             (false, b'0'..=b'9') => {
@@ -140,6 +159,7 @@ fn shape(json: &[u8]) -> Shape {
         }
         deepest = deepest.max(depth);
     }
+
     Shape { depth: deepest, has_floats }
 }
 
@@ -150,7 +170,10 @@ fn dynamic_response(
     message: &[u8],
 ) -> Result<DynamicMessage, Box<dyn Error>> {
     match descriptor.full_name() {
-        "etcdserverpb.TxnResponse" => Ok(dynamic_txn(descriptor, api::wire::decode(message)?)?),
+        "etcdserverpb.TxnResponse" => {
+            let txn = api::wire::decode(message)?;
+            Ok(dynamic_txn(descriptor, txn)?)
+        }
         _ => Ok(DynamicMessage::decode(descriptor.clone(), message)?),
     }
 }
@@ -161,20 +184,21 @@ fn dynamic_txn(
 ) -> Result<DynamicMessage, prost::DecodeError> {
     let op_descriptor =
         POOL.get_message_by_name("etcdserverpb.ResponseOp").expect("proto/ defines ResponseOp");
-    let ops = std::mem::take(&mut txn.responses).into_iter().map(|op| {
+
+    let responses = std::mem::take(&mut txn.responses);
+    let ops = responses.into_iter().map(|op| {
         let mut dynamic = DynamicMessage::new(op_descriptor.clone());
         match op.response {
             Some(pb::response_op::Response::ResponseTxn(nested)) => {
-                dynamic.set_field_by_name(
-                    "response_txn",
-                    Value::Message(dynamic_txn(descriptor, nested)?),
-                );
+                let nested = dynamic_txn(descriptor, nested)?;
+                dynamic.set_field_by_name("response_txn", Value::Message(nested));
             }
             response => dynamic.transcode_from(&pb::ResponseOp { response })?,
         }
         Ok(Value::Message(dynamic))
     });
     let ops = ops.collect::<Result<_, prost::DecodeError>>()?;
+
     let mut dynamic = DynamicMessage::new(descriptor.clone());
     dynamic.transcode_from(&txn)?;
     dynamic.set_field_by_name("responses", Value::List(ops));
@@ -192,6 +216,7 @@ pub(crate) fn encode_response(
     out: &mut Vec<u8>,
 ) -> Result<(), String> {
     let message = dynamic_response(descriptor, message).map_err(|e| e.to_string())?;
+
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
         .skip_default_fields(true)
@@ -204,33 +229,36 @@ pub(crate) fn encode_response(
 /// Escapes `<`, `>`, `&`, U+2028 and U+2029 so that a browser cannot interpret the JSON as markup.
 /// Go's encoding/json, which grpc-gateway uses for streams, does the same.
 pub(crate) fn escape_html(json: Vec<u8>) -> Vec<u8> {
-    let separator = |pos: usize| {
+    let is_separator_at = |pos: usize| {
         json[pos..].starts_with("\u{2028}".as_bytes())
             || json[pos..].starts_with("\u{2029}".as_bytes())
     };
     let is_markup = |byte: u8| matches!(byte, b'<' | b'>' | b'&');
+
+    // 0xe2 is the first byte of both separators in UTF-8.
     if !json.iter().any(|byte| is_markup(*byte) || *byte == 0xe2) {
         return json;
     }
+
     let mut out = Vec::with_capacity(json.len() + 16);
     let mut pos = 0;
     while let Some(byte) = json.get(pos) {
-        pos += match byte {
+        match byte {
             byte if is_markup(*byte) => {
                 out.extend_from_slice(format!("\\u{byte:04x}").as_bytes());
-                1
+                pos += 1;
             }
-            0xe2 if separator(pos) => {
-                let last = if json[pos + 2] == 0xa8 { b'8' } else { b'9' };
+            0xe2 if is_separator_at(pos) => {
+                let last_digit = if json[pos + 2] == 0xa8 { b'8' } else { b'9' };
                 out.extend_from_slice(b"\\u202");
-                out.push(last);
-                3
+                out.push(last_digit);
+                pos += 3;
             }
             byte => {
                 out.push(*byte);
-                1
+                pos += 1;
             }
-        };
+        }
     }
     out
 }
@@ -261,6 +289,7 @@ mod tests {
             keys_only: true,
             ..Default::default()
         };
+
         for json in [
             r#"{"key":"+/8=","range_end":"YQ==","limit":"3","sort_order":"DESCEND","keys_only":true}"#,
             r#"{"key":"-_8","rangeEnd":"YQ","limit":3,"sortOrder":2,"keysOnly":true,"unknown":[{"x":null}]}"#,
@@ -269,7 +298,9 @@ mod tests {
         ] {
             assert_eq!(range(json), expected, "{json}");
         }
+
         assert_eq!(range(r#"{"sort_order":"SIDEWAYS"}"#), pb::RangeRequest::default());
+
         for bad in [
             "",
             "[]",
@@ -292,6 +323,7 @@ mod tests {
                 .unwrap()
         };
         assert_eq!(txn(r"Zm9v\n", r"YmFy\n"), txn("Zm9v", "YmFy"));
+
         let grant = request(
             "/etcdserverpb.Auth/RoleGrantPermission",
             r#"{"name":"1.0\n","perm":{"key":"Zm9v\n"}}"#,
@@ -300,6 +332,7 @@ mod tests {
             pb::AuthRoleGrantPermissionRequest::decode(grant.unwrap()).unwrap().name,
             "1.0\n"
         );
+
         for inexact in [r#"{"limit":"1.5"}"#, r#"{"limit":"9007199254740993.5"}"#] {
             assert!(request("/etcdserverpb.KV/Range", inexact).is_err(), "{inexact}");
         }
@@ -317,6 +350,7 @@ mod tests {
             .expect("the message is valid");
             String::from_utf8(out).expect("JSON is valid UTF-8")
         };
+
         let member = pb::Member {
             id: u64::MAX,
             name: "a<b".into(),
@@ -334,6 +368,7 @@ mod tests {
             r#"{"header":{},"members":[{"ID":"18446744073709551615","name":"a<b","peerURLs":["http://x"],"isLearner":true}]}"#
         );
         assert!(String::from_utf8(escape_html(json.into_bytes())).unwrap().contains(r"a\u003cb"));
+
         let hash = pb::HashKvResponse { hash: 7, compact_revision: -1, ..Default::default() };
         assert_eq!(
             to_json("/etcdserverpb.Maintenance/HashKV", &hash.encode_to_vec()),

@@ -61,6 +61,7 @@ pub(crate) async fn serve<M: MemberApi>(
         source.drain().await;
         return no_route(StatusCode::NOT_FOUND, Code::NotFound, "Not Found");
     };
+
     let method = match method_override(&request) {
         Some(method) => {
             // grpc-gateway parses the form at this point, which consumes the body.
@@ -73,11 +74,13 @@ pub(crate) async fn serve<M: MemberApi>(
         source.drain().await;
         return no_route(StatusCode::NOT_IMPLEMENTED, Code::Unimplemented, "Method Not Allowed");
     }
+
     let known = json::method_descriptors(path).zip(server.method_type(path));
     let Some(((input, output), method_type)) = known else {
         source.drain().await;
         return no_route(StatusCode::NOT_FOUND, Code::NotFound, "Not Found");
     };
+
     let head = match grpc_request_head(path, &request.headers) {
         Ok(head) => head,
         Err(err) => {
@@ -85,6 +88,7 @@ pub(crate) async fn serve<M: MemberApi>(
             return error_response(&err);
         }
     };
+
     let limit = memory_limit(server.max_message());
     let mut values = ValueReader::new(&request.conn.owner, source, limit);
     let requests = match method_type {
@@ -100,10 +104,12 @@ pub(crate) async fn serve<M: MemberApi>(
             }
         }
     };
+
     let response = server.call(&request.conn, head.map(|()| requests)).await;
-    match method_type != MethodType::Unary {
-        true => response::stream(&request.conn.owner, output, response).await,
-        false => response::unary(&request.conn.owner, output, response).await,
+    if method_type == MethodType::Unary {
+        response::unary(&request.conn.owner, output, response).await
+    } else {
+        response::stream(&request.conn.owner, output, response).await
     }
 }
 
@@ -118,11 +124,15 @@ fn memory_limit(max_message: usize) -> usize {
 /// Returns the method from `X-HTTP-Method-Override`. As in grpc-gateway, the header only applies to
 /// a form POST.
 fn method_override(request: &GatewayRequest) -> Option<Method> {
-    let form =
-        request.headers.get(CONTENT_TYPE).is_some_and(|v| v == "application/x-www-form-urlencoded");
-    let header = request.headers.get("x-http-method-override").filter(|v| !v.is_empty())?;
-    let method = || Method::from_bytes(header.to_str().ok()?.to_ascii_uppercase().as_bytes()).ok();
-    (form && request.method == Method::POST).then(method).flatten()
+    let content_type = request.headers.get(CONTENT_TYPE);
+    let is_form = content_type.is_some_and(|value| value == "application/x-www-form-urlencoded");
+    if !is_form || request.method != Method::POST {
+        return None;
+    }
+
+    let header = request.headers.get("x-http-method-override").filter(|value| !value.is_empty())?;
+    let name = header.to_str().ok()?.to_ascii_uppercase();
+    Method::from_bytes(name.as_bytes()).ok()
 }
 
 /// Reads and converts the only request of a unary or server-streaming call. An empty body is an
@@ -132,16 +142,19 @@ async fn read_single_request(
     descriptor: MessageDescriptor,
 ) -> Result<Bytes, Status> {
     let value = values.next().await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
+
     // Tie the memory claim to the JSON bytes, because their conversion continues on another thread
     // even if the client cancels.
-    let message = decode_json(descriptor, guarded(value, values.release())).await;
+    let claim = values.release();
+    let message = decode_json(descriptor, guarded(value, claim)).await;
     message.map_err(Status::invalid_argument)
 }
 
 async fn decode_json(descriptor: MessageDescriptor, value: Bytes) -> Result<Bytes, String> {
-    match value.len() > response::INLINE_MAX {
-        true => run_blocking(move || decode_request(&descriptor, &value)).await,
-        false => decode_request(&descriptor, &value),
+    if value.len() > response::INLINE_MAX {
+        run_blocking(move || decode_request(&descriptor, &value)).await
+    } else {
+        decode_request(&descriptor, &value)
     }
 }
 
@@ -161,10 +174,15 @@ async fn forward_requests(
         let value = match value {
             Ok(Some(value)) => value,
             Ok(None) => return,
-            Err(err) => return drop(out.send(Err(err)).await),
+            Err(err) => {
+                let _ = out.send(Err(err)).await;
+                return;
+            }
         };
+
         let Ok(message) = decode_json(descriptor.clone(), value).await else { return };
-        if out.send(claimed(values.owner(), message)).await.is_err() {
+        let request = claimed(values.owner(), message);
+        if out.send(request).await.is_err() {
             return;
         }
     }
@@ -172,38 +190,36 @@ async fn forward_requests(
 
 /// Builds the gRPC request head, copying the HTTP headers that etcd recognizes as metadata.
 fn grpc_request_head(path: &'static str, headers: &HeaderMap) -> Result<Request<()>, Status> {
+    const FORWARDED: [&str; 6] =
+        ["token", "authorization", "hasleader", "client-api-version", "traceparent", "tracestate"];
+
     let mut head = Request::new(());
     *head.method_mut() = Method::POST;
     *head.uri_mut() = http::Uri::from_static(path);
     *head.version_mut() = http::Version::HTTP_2;
+
     let metadata = head.headers_mut();
     metadata.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     if let Some(token) = headers.get(AUTHORIZATION) {
         metadata.append(AUTHORIZATION, token.clone());
     }
+
     for (name, value) in headers {
-        let known = |name: &&str| {
-            [
-                "token",
-                "authorization",
-                "hasleader",
-                "client-api-version",
-                "traceparent",
-                "tracestate",
-            ]
-            .contains(name)
-        };
-        let name = name.as_str().strip_prefix(METADATA_PREFIX).filter(known);
-        if let Some(name) = name.and_then(|name| HeaderName::from_bytes(name.as_bytes()).ok()) {
+        if let Some(name) = name.as_str().strip_prefix(METADATA_PREFIX)
+            && FORWARDED.contains(&name)
+            && let Ok(name) = HeaderName::from_bytes(name.as_bytes())
+        {
             metadata.append(name, value.clone());
         }
     }
+
     if let Some(timeout) = headers.get("grpc-timeout") {
-        let known = grpc::parse_grpc_timeout(Some(timeout));
-        let text =
-            || format!("invalid grpc-timeout: {}", String::from_utf8_lossy(timeout.as_bytes()));
-        known.map_err(|_| Status::invalid_argument(text()))?;
+        if grpc::parse_grpc_timeout(Some(timeout)).is_err() {
+            let text = String::from_utf8_lossy(timeout.as_bytes());
+            return Err(Status::invalid_argument(format!("invalid grpc-timeout: {text}")));
+        }
         metadata.insert("grpc-timeout", timeout.clone());
     }
+
     Ok(head)
 }

@@ -42,17 +42,20 @@ impl ResponseReader {
             if let Some(message) = self.split() {
                 return Poll::Ready(Some(Ok(message)));
             }
+
             if let Some(end) = &self.end {
-                let failed = (end.code() != Code::Ok).then(|| Err(end.clone()));
+                let failed = if end.code() == Code::Ok { None } else { Some(Err(end.clone())) };
+                // Report an error only once. Later polls see a successful end.
                 self.end = Some(Status::ok(""));
                 return Poll::Ready(failed);
             }
+
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => self.buffer.extend_from_slice(&data),
                     Err(frame) => {
-                        self.end =
-                            frame.into_trailers().ok().and_then(|t| Status::from_header_map(&t))
+                        let trailers = frame.into_trailers().ok();
+                        self.end = trailers.and_then(|trailers| Status::from_header_map(&trailers));
                     }
                 },
                 None => self.end = Some(Status::internal("gRPC response ended without a status")),
@@ -65,7 +68,12 @@ impl ResponseReader {
         let (prefix, _) = self.buffer.split_first_chunk::<PREFIX_LEN>()?;
         let [_, length @ ..] = *prefix;
         let end = PREFIX_LEN + u32::from_be_bytes(length) as usize;
-        (self.buffer.len() >= end).then(|| self.buffer.split_to(end).freeze().slice(PREFIX_LEN..))
+        if self.buffer.len() < end {
+            return None;
+        }
+
+        let framed = self.buffer.split_to(end).freeze();
+        Some(framed.slice(PREFIX_LEN..))
     }
 
     async fn next(&mut self) -> Option<Result<Bytes, Status>> {
@@ -88,13 +96,16 @@ pub(crate) async fn unary(
             Err(err) => return error_response(&err),
         }
     }
-    let large = message.len() > INLINE_MAX;
+
+    let is_large = message.len() > INLINE_MAX;
     let unsent = Unsent::new(owner, message.len() * 2, None);
     let encode = move || {
         let mut out = Vec::with_capacity(message.len() * 2);
-        encode_response(&descriptor, &message, &mut out).map(|()| guarded(out.into(), unsent))
+        encode_response(&descriptor, &message, &mut out)?;
+        Ok(guarded(out.into(), unsent))
     };
-    let json = if large { run_blocking(encode).await } else { encode() };
+    let json = if is_large { run_blocking(encode).await } else { encode() };
+
     match json {
         Ok(json) => with_metadata(json_response(Body::Text(json))),
         Err(err) => error_response(&Status::internal(err)),
@@ -165,12 +176,14 @@ impl StreamingBody for JsonLines {
         if self.finished {
             return Poll::Ready(None);
         }
+
         let reply = match self.first.take() {
             Some(first) => Some(Ok(first)),
             None => ready!(self.reader.poll_next(cx)),
         };
         let result = reply.map(|reply| reply.and_then(|message| self.line(&message)));
         self.finished = !matches!(result, Some(Ok(_)));
+
         Poll::Ready(match result {
             Some(Ok(json)) => Some(Frame::data(json)),
             Some(Err(err)) => Some(Frame::data(error_line(&err).into())),

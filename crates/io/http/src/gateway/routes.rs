@@ -72,6 +72,7 @@ mod tests {
             assert_eq!(method_of(&format!("/v3/{path}")), Some(*method));
             assert!(super::super::json::method_descriptors(method).is_some(), "{method}");
         }
+
         for unknown in ["/v3/", "/v3/kv", "/v3/kv/range/", "/v2/kv/range", "/v3/kv/rangestream"] {
             assert_eq!(method_of(unknown), None, "{unknown}");
         }

@@ -30,8 +30,8 @@ impl Source {
     pub async fn next(&mut self) -> Option<Bytes> {
         match self {
             Source::Http(body) => loop {
-                let frame =
-                    std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await?.ok()?;
+                let polled = std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await;
+                let frame = polled?.ok()?;
                 if let Ok(data) = frame.into_data() {
                     return Some(data);
                 }

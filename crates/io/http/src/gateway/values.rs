@@ -65,8 +65,10 @@ impl ValueReader {
     /// Fails if the value is too large or the memory budget is exhausted.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         self.claim.renew();
+
         loop {
             self.claim.hold(self.buffer.len())?;
+
             let start = self.scanner.pos;
             let end = self.scanner.scan(&self.buffer);
             self.footprint += json_footprint(&self.buffer[start..self.scanner.pos]);
@@ -78,15 +80,20 @@ impl ValueReader {
                 );
                 return Err(Status::resource_exhausted(text));
             }
+
             if let Some(end) = end {
                 self.scanner = Scanner::default();
                 return self.take(end).map(Some);
             }
+
             if self.ended {
                 let rest = self.take(self.buffer.len())?;
                 self.scanner = Scanner::default();
-                return Ok(Some(rest).filter(|rest| !rest.iter().all(u8::is_ascii_whitespace)));
+                let is_blank = rest.iter().all(u8::is_ascii_whitespace);
+                return Ok(if is_blank { None } else { Some(rest) });
             }
+
+            // The value is incomplete, so wait for more of the body.
             let chunk = tokio::select! {
                 biased;
                 chunk = self.source.next() => chunk,
@@ -109,7 +116,10 @@ impl ValueReader {
     /// Takes the first `n` bytes and claims the memory needed to convert them. A short remainder is
     /// copied, because it would keep the whole buffer alive.
     fn take(&mut self, n: usize) -> Result<Bytes, Status> {
-        self.claim.hold(std::mem::take(&mut self.footprint) + (self.buffer.len() - n))?;
+        let footprint = std::mem::take(&mut self.footprint);
+        let remainder_len = self.buffer.len() - n;
+        self.claim.hold(footprint + remainder_len)?;
+
         let value = self.buffer.split_to(n).freeze();
         if self.buffer.len() < n {
             self.buffer = BytesMut::from(&self.buffer[..]);
@@ -150,8 +160,10 @@ impl Scanner {
             if self.state == ScanState::Literal && !is_literal_byte(*byte) {
                 return Some(self.pos);
             }
+
             self.pos += 1;
-            if self.step(*byte) {
+            let is_complete = self.step(*byte);
+            if is_complete {
                 return Some(self.pos);
             }
         }
@@ -202,6 +214,7 @@ mod tests {
             Source::from_chunks(body.chunks(chunk_len).map(Bytes::copy_from_slice)),
             limit,
         );
+
         let mut collected = Vec::new();
         while let Some(value) = values.next().await? {
             collected.push(String::from_utf8_lossy(value.trim_ascii()).into_owned());
@@ -222,6 +235,7 @@ mod tests {
             r#"{"c":1}"#,
             r#"{"cut":"#,
         ];
+
         for chunk_len in 1..=body.len() {
             assert_eq!(
                 read_all(body, chunk_len, 10_000).await.unwrap(),
@@ -229,6 +243,7 @@ mod tests {
                 "chunk size {chunk_len}"
             );
         }
+
         assert_eq!(read_all(b" \r\n\t ", 1, 1000).await.unwrap(), [""; 0]);
         assert_eq!(read_all(b"},{", 3, 10_000).await.unwrap(), ["}", ",", "{"]);
     }

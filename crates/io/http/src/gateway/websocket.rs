@@ -60,11 +60,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Buffered<S> {
         let start = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         self.unparsed += buf.filled().len() - start;
+
         let peak = self.peak.max(self.unparsed);
         self.peak = peak;
-        Poll::Ready(
-            self.claim.hold_connection_buffer(peak).map_err(|_| io::ErrorKind::OutOfMemory.into()),
-        )
+        let held = self.claim.hold_connection_buffer(peak);
+        Poll::Ready(held.map_err(|_| io::ErrorKind::OutOfMemory.into()))
     }
 }
 
@@ -118,13 +118,17 @@ pub(crate) fn upgrade<M: MemberApi>(
         .get(SEC_WEBSOCKET_KEY)
         .filter(|key| STANDARD.decode(key).is_ok_and(|key| key.len() == 16));
     let Some(key) = key else { return Err(StatusCode::BAD_REQUEST) };
+
     let accept = STANDARD.encode(Sha1::new().chain_update(key).chain_update(GUID).finalize());
-    let bearer = has_token(headers, &SEC_WEBSOCKET_PROTOCOL, "bearer");
+    let offers_bearer = has_token(headers, &SEC_WEBSOCKET_PROTOCOL, "bearer");
     let gateway_request =
         GatewayRequest { method: Method::POST, path, headers: credentials(headers), conn };
+
+    // The upgrade completes only after the response below is sent, so a task waits for it.
     let connection = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
         let Ok(connection) = connection.await else { return };
+
         let limit = server.max_message().saturating_mul(MESSAGE_FACTOR);
         let settings =
             WebSocketConfig::default().max_message_size(Some(limit)).max_frame_size(Some(limit));
@@ -135,17 +139,20 @@ pub(crate) fn upgrade<M: MemberApi>(
             claim: Claim::new(&gateway_request.conn.owner),
         };
         let socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(settings)).await;
+
         serve_socket(server, gateway_request, socket).await;
     });
+
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let response_headers = response.headers_mut();
     response_headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     response_headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+
     if let Ok(accept) = HeaderValue::from_str(&accept) {
         response_headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
     }
-    if bearer {
+    if offers_bearer {
         response_headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
     Ok(response)
@@ -154,19 +161,22 @@ pub(crate) fn upgrade<M: MemberApi>(
 /// Builds an `Authorization` header from the token in the subprotocol or a cookie, because browsers
 /// cannot set headers on a websocket.
 fn credentials(headers: &HeaderMap) -> HeaderMap {
-    let mut forwarded = HeaderMap::new();
+    // The subprotocol has the form `Bearer, <token>`.
     let protocol = headers.get(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.to_str().ok());
-    let token =
-        protocol.and_then(|text| text.split_once(',')).filter(|(word, _)| word.trim() == "Bearer");
-    let cookies = headers.get_all(COOKIE).into_iter().filter_map(|value| value.to_str().ok());
-    let mut cookies =
-        cookies.flat_map(|text| text.split(';')).filter_map(|cookie| cookie.trim().split_once('='));
-    let token = match token {
-        Some((_, token)) => Some(token.trim()),
-        None => cookies.find(|(name, _)| *name == "token").map(|(_, token)| token),
+    let token = match protocol.and_then(|text| text.split_once(',')) {
+        Some((scheme, token)) if scheme.trim() == "Bearer" => Some(token.trim()),
+        _ => {
+            let lines = headers.get_all(COOKIE).into_iter().filter_map(|value| value.to_str().ok());
+            let mut cookies = lines
+                .flat_map(|text| text.split(';'))
+                .filter_map(|cookie| cookie.trim().split_once('='));
+            cookies.find(|(name, _)| *name == "token").map(|(_, token)| token)
+        }
     };
-    if let Some(value) =
-        token.and_then(|token| HeaderValue::from_str(&format!("Bearer {token}")).ok())
+
+    let mut forwarded = HeaderMap::new();
+    if let Some(token) = token
+        && let Ok(value) = HeaderValue::from_str(&format!("Bearer {token}"))
     {
         forwarded.insert(AUTHORIZATION, value);
     }
@@ -186,11 +196,13 @@ async fn serve_socket<M: MemberApi, S>(
     let mut requests = Some(requests);
     let owner = gateway_request.conn.owner.clone();
     let mut stop = server.stopping();
+
     let (lines, mut responses) = mpsc::channel(CHANNEL_CAPACITY);
     let call = tokio::spawn(async move {
-        forward_lines(super::serve(server, gateway_request, Source::WebSocket(source)).await, lines)
-            .await
+        let response = super::serve(server, gateway_request, Source::WebSocket(source)).await;
+        forward_lines(response, lines).await
     });
+
     loop {
         let capacity = async {
             match &requests {
@@ -200,27 +212,34 @@ async fn serve_socket<M: MemberApi, S>(
                 None => true,
             }
         };
+
         tokio::select! {
             line = responses.recv() => {
                 let Some(line) = line else { break };
-                if send(&mut socket, line).await.is_err() { break }
+                if send(&mut socket, line).await.is_err() {
+                    break;
+                }
             }
             received = receive(capacity, &mut socket) => match received {
                 Received::Text(mut text) => {
                     text.push(b'\n');
                     let Ok(text) = claimed(&owner, text.into()) else { break };
+
                     // The channel cannot be full: this task waited for capacity and is the only
                     // sender.
-                    if let Some(requests) = &requests { drop(requests.try_send(text)) }
+                    if let Some(requests) = &requests {
+                        let _ = requests.try_send(text);
+                    }
                 }
                 Received::Control => {}
                 // The call has stopped reading requests.
                 Received::InputClosed => requests = None,
                 Received::Disconnected => break,
             },
-            () = async { drop(stop.wait_for(|stop| *stop).await) } => break,
+            () = async { let _ = stop.wait_for(|stop| *stop).await; } => break,
         }
     }
+
     call.abort();
 }
 
@@ -242,6 +261,7 @@ where
     if !capacity.await {
         return Received::InputClosed;
     }
+
     let message = socket.next().await;
     if let Some(Ok(message)) = &message {
         // A control frame releases only its own bytes, because it can arrive in the middle of a
@@ -253,6 +273,7 @@ where
             unparsed.saturating_sub(message.len() + CONTROL_HEADER)
         };
     }
+
     match message {
         Some(Ok(Message::Text(text))) => Received::Text(text.as_bytes().to_vec()),
         Some(Ok(Message::Binary(bytes))) => Received::Text(bytes.to_vec()),
@@ -273,20 +294,24 @@ where
 async fn forward_lines(response: Response<Body>, lines: mpsc::Sender<Vec<u8>>) {
     let mut body = response.into_body();
     let mut buffer: Vec<u8> = Vec::new();
+
     while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
     {
         let Ok(data) = frame.into_data() else { break };
         buffer.extend_from_slice(&data);
+
         while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
             let rest = buffer.split_off(end + 1);
             let mut line = std::mem::replace(&mut buffer, rest);
             line.pop();
+
             if lines.send(line).await.is_err() {
                 return;
             }
         }
     }
+
     if !buffer.is_empty() {
-        drop(lines.send(buffer).await);
+        let _ = lines.send(buffer).await;
     }
 }

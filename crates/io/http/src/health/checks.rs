@@ -55,19 +55,21 @@ impl Check {
     pub async fn run<M: MemberApi>(&self, member: &M, endpoint: &'static str) -> CheckResult {
         let result = match self.kind {
             Kind::Corruption => {
-                let corrupt =
+                let is_corrupt =
                     member.alarms().iter().any(|alarm| alarm.alarm == AlarmType::Corrupt as i32);
-                if corrupt { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }
+                if is_corrupt { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }
             }
             Kind::Read { serializable } => read(member, serializable).await,
             Kind::NonLearner if member.is_learner() => Err("not supported for learner".to_owned()),
             Kind::NonLearner => Ok(()),
         };
+
         metrics::HEALTHCHECK
             .with_label_values(&[endpoint, self.name])
             .set(i64::from(result.is_ok()));
         let status = if result.is_ok() { "success" } else { "error" };
         metrics::HEALTHCHECKS.with(&[endpoint, self.name, status]).inc();
+
         CheckResult { name: self.name, result }
     }
 }

@@ -26,8 +26,7 @@ impl Probe {
     /// Parses a health request. Returns `None` if `path` is not a health endpoint.
     pub fn parse(path: &str, query: &str) -> Option<Probe> {
         let params = query_pairs(query);
-        let excluded =
-            |name: &str| params.iter().any(|(key, value)| key == "exclude" && value == name);
+
         if path == "/health" {
             let exclude = params
                 .iter()
@@ -35,27 +34,30 @@ impl Probe {
                 .map(|(_, value)| value.clone())
                 .collect();
             let first = params.iter().find(|(key, _)| key == "serializable");
-            return Some(Probe::Health {
-                exclude,
-                serializable: first.is_some_and(|(_, value)| value == "true"),
-            });
+            let serializable = first.is_some_and(|(_, value)| value == "true");
+            return Some(Probe::Health { exclude, serializable });
         }
+
         let (endpoint, rest) = match (path.strip_prefix("/livez"), path.strip_prefix("/readyz")) {
             (Some(rest), _) => ("livez", rest),
             (_, Some(rest)) => ("readyz", rest),
             _ => return None,
         };
         let known = if endpoint == "livez" { checks::LIVE } else { checks::READY };
+
+        // `/readyz` runs every check that is not excluded, and `/readyz/<name>` runs that one.
+        let is_excluded =
+            |name: &str| params.iter().any(|(key, value)| key == "exclude" && value == name);
         let checks: Vec<_> = match rest.strip_prefix('/') {
-            None if rest.is_empty() => known.iter().filter(|check| !excluded(check.name)).collect(),
+            None if rest.is_empty() => {
+                known.iter().filter(|check| !is_excluded(check.name)).collect()
+            }
             None => return None,
             Some(name) => vec![known.iter().find(|check| check.name == name)?],
         };
-        Some(Probe::Checks {
-            checks,
-            endpoint,
-            verbose: params.iter().any(|(key, _)| key == "verbose"),
-        })
+
+        let verbose = params.iter().any(|(key, _)| key == "verbose");
+        Some(Probe::Checks { checks, endpoint, verbose })
     }
 
     pub async fn run<M: MemberApi>(self, member: &M) -> Response<Body> {
@@ -74,18 +76,21 @@ impl Probe {
 
 fn checks_response(results: &[CheckResult], endpoint: &str, verbose: bool) -> Response<Body> {
     let lines: String = results.iter().map(ToString::to_string).collect();
-    match results.iter().all(|checked| checked.result.is_ok()) {
-        false => {
-            tracing::error!(
-                path = format!("/{endpoint}"),
-                reason = lines,
-                status_code = 503,
-                "Health check error"
-            );
-            error(StatusCode::SERVICE_UNAVAILABLE, lines)
-        }
-        true if verbose => text_response(StatusCode::OK, lines + "ok\n"),
-        true => text_response(StatusCode::OK, "ok\n"),
+
+    if results.iter().any(|checked| checked.result.is_err()) {
+        tracing::error!(
+            path = format!("/{endpoint}"),
+            reason = lines,
+            status_code = 503,
+            "Health check error"
+        );
+        return error(StatusCode::SERVICE_UNAVAILABLE, lines);
+    }
+
+    if verbose {
+        text_response(StatusCode::OK, lines + "ok\n")
+    } else {
+        text_response(StatusCode::OK, "ok\n")
     }
 }
 
@@ -101,6 +106,7 @@ async fn health<M: MemberApi>(
         }
         Some(reason) => {
             metrics::HEALTH_FAILURES.inc();
+
             let reason = serde_json::Value::from(reason);
             let output = format!(r#"{{"health":"false","reason":{reason}}}"#);
             tracing::warn!(output, status_code = 503, "/health error");
@@ -115,24 +121,28 @@ async fn unhealthy_reason<M: MemberApi>(
     exclude: &[String],
     serializable: bool,
 ) -> Option<String> {
-    let kinds = member.alarms().into_iter().map(|alarm| AlarmType::try_from(alarm.alarm));
-    let name = |kind: Result<AlarmType, _>| kind.map_or("UNKNOWN", |kind| kind.as_str_name());
-    if let Some(name) =
-        kinds.map(name).find(|name| !exclude.iter().any(|excluded| excluded == name))
-    {
+    for alarm in member.alarms() {
+        let name = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
+        if exclude.iter().any(|excluded| excluded == name) {
+            continue;
+        }
+
         tracing::warn!(alarm = name, "serving /health false due to an alarm");
         return Some(match name {
             "NOSPACE" | "CORRUPT" => format!("ALARM {name}"),
             _ => "ALARM UNKNOWN".to_owned(),
         });
     }
+
     if !serializable && !*member.leader_known().borrow() {
         tracing::warn!("serving /health false; no leader");
         return Some("RAFT NO LEADER".to_owned());
     }
+
     let read = tokio::time::timeout(READ_TIMEOUT, read(member, serializable)).await;
     let result = read.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
     let error = result.err()?;
+
     tracing::warn!(error, "serving /health false; Range fails");
     Some(format!("RANGE ERROR:{error}"))
 }
@@ -163,6 +173,7 @@ mod tests {
     fn path_and_query_select_checks() {
         assert_eq!(names("/livez", ""), Some((vec!["serializable_read"], false)));
         assert_eq!(names("/readyz/non_learner", "verbose"), Some((vec!["non_learner"], true)));
+
         let (ready, verbose) =
             names("/readyz", "exclude=non_learner&exclude=linearizable_read&verbose=0").unwrap();
         assert_eq!((ready, verbose), (vec!["data_corruption", "serializable_read"], true));
@@ -170,9 +181,11 @@ mod tests {
             names("/readyz/serializable_read", "exclude=serializable_read").unwrap().0.len(),
             1
         );
+
         for unknown in ["/livez/", "/livezz", "/livez/non_learner", "/readyz/x", "/healthz", "/"] {
             assert_eq!(Probe::parse(unknown, ""), None, "{unknown}");
         }
+
         let health = Probe::parse(
             "/health",
             "exclude=NO%53PACE&exclude=X&serializable=true&serializable=false&bad=%",
