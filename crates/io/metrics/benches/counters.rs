@@ -19,11 +19,16 @@ fn measure(name: &str, work: impl Fn() + Sync) {
             let started = Instant::now();
             std::thread::scope(|scope| {
                 for _ in 0..threads {
-                    scope.spawn(|| (0..ITERATIONS).for_each(|_| work()));
+                    scope.spawn(|| {
+                        for _ in 0..ITERATIONS {
+                            work();
+                        }
+                    });
                 }
             });
             started.elapsed() / ITERATIONS
         });
+
         times.sort_unstable();
         println!("{name}, threads={threads}: {:?}", times[4]);
     }
@@ -36,8 +41,14 @@ fn main() -> prometheus::Result<()> {
             shards::with_local(|shard| shard.methods[0].handled[black_box(n)].add(1));
         }
     });
+
     let counters = (0..6).map(|_| IntCounter::new("a", "a")).collect::<Result<Vec<_>, _>>()?;
-    measure("six shared counters", || (0..6).for_each(|n| counters[black_box(n)].inc()));
+    measure("six shared counters", || {
+        for n in 0..6 {
+            counters[black_box(n)].inc();
+        }
+    });
+
     let histogram = Histogram::with_opts(HistogramOpts::new("a", "a"))?;
     measure("one shared histogram", || histogram.observe(black_box(0.001)));
     Ok(())

@@ -54,26 +54,38 @@ static OTHER_VERSIONS: LazyLock<[Counter; 2]> = LazyLock::new(|| [Counter::new()
 /// Counts a call by its client's version (`client-api-version`).
 pub fn count_client_version(stream: bool, version: Option<&str>) {
     let version = version.unwrap_or("unknown");
+    let kind = usize::from(stream);
     if version.len() > VERSION_LEN_MAX || version == OTHERS {
-        return OTHER_VERSIONS[usize::from(stream)].inc();
+        OTHER_VERSIONS[kind].inc();
+        return;
     }
-    let new = || (version.into(), [Counter::new(), Counter::new()]);
-    let known =
-        VERSIONS.iter().map(|slot| slot.get_or_init(new)).find(|(known, _)| **known == *version);
-    known.map_or(&*OTHER_VERSIONS, |(_, counts)| counts)[usize::from(stream)].inc();
+
+    // Slots fill in order, so a new version takes the first empty one.
+    for slot in &VERSIONS {
+        let (known, counts) =
+            slot.get_or_init(|| (version.into(), [Counter::new(), Counter::new()]));
+        if **known == *version {
+            counts[kind].inc();
+            return;
+        }
+    }
+
+    OTHER_VERSIONS[kind].inc();
 }
 
 fn gather_versions(families: &mut Families) {
-    let others =
-        OTHER_VERSIONS.iter().any(|count| count.read() > 0).then_some((OTHERS, &*OTHER_VERSIONS));
+    let has_others = OTHER_VERSIONS.iter().any(|count| count.read() > 0);
+    let others = has_others.then_some((OTHERS, &*OTHER_VERSIONS));
     let known =
         VERSIONS.iter().filter_map(OnceLock::get).map(|(version, counts)| (&**version, counts));
+
     let metrics = known.chain(others).flat_map(|(version, counts)| {
         let kinds = counts.iter().zip(["unary", "stream"]).filter(|(count, _)| count.read() > 0);
         kinds.map(move |(count, kind)| {
             counter_metric(&[("type", kind), ("client_api_version", version)], count.read() as f64)
         })
     });
+
     let help = "The total number of client requests per client version.";
     families.add("etcd_server_client_requests_total", help, MetricType::COUNTER, metrics.collect());
 }
@@ -184,7 +196,11 @@ impl CallRecorder {
     /// Records the start of a call to the method at `index` in [`methods`]. Returns `None` if the
     /// index is out of range.
     pub fn begin(index: usize) -> Option<CallRecorder> {
-        let meter = u8::try_from(index).ok().filter(|_| index < METHODS).map(RequestMeter)?;
+        if index >= METHODS {
+            return None;
+        }
+        let meter = RequestMeter(u8::try_from(index).ok()?);
+
         shards::with_local(|shard| shard.methods[index].started.add(1));
         Some(CallRecorder { meter, started_at: Instant::now(), ended: false })
     }
@@ -223,13 +239,15 @@ impl CallRecorder {
 
     /// Records the final status of the call. Only the first status counts.
     pub fn end(&mut self, code: Code) {
-        if !std::mem::replace(&mut self.ended, true) {
-            shards::with_local(|shard| {
-                shard.methods[self.meter.index()].handled[code as usize].add(1)
-            });
-            if EXTENSIVE.load(Ordering::Relaxed) {
-                LATENCY[self.meter.index()].observe_seconds(self.elapsed());
-            }
+        if self.ended {
+            return;
+        }
+        self.ended = true;
+
+        let index = self.meter.index();
+        shards::with_local(|shard| shard.methods[index].handled[code as usize].add(1));
+        if EXTENSIVE.load(Ordering::Relaxed) {
+            LATENCY[index].observe_seconds(self.elapsed());
         }
     }
 }
@@ -250,27 +268,31 @@ type Row = (&'static str, &'static str, fn(&MethodCounters) -> &LocalCounter);
 
 pub(crate) fn gather(families: &mut Families) {
     gather_versions(families);
+
     let bytes = shards::sum(|shard| &shard.sent_bytes) as f64;
     families.counter(
         "etcd_network_client_grpc_sent_bytes_total",
         "The total number of bytes sent to grpc clients.",
         bytes,
     );
+
     let bytes = shards::sum(|shard| &shard.received_bytes) as f64;
     families.counter(
         "etcd_network_client_grpc_received_bytes_total",
         "The total number of bytes received from grpc clients.",
         bytes,
     );
+
     let total = |index: usize, counter: fn(&MethodCounters) -> &LocalCounter| {
         shards::sum(|shard| counter(&shard.methods[index]))
     };
-    let called = |index: usize| total(index, |method| &method.started) > 0;
+    let was_called = |index: usize| total(index, |method| &method.started) > 0;
     let shown: Vec<_> = NAMES
         .iter()
         .enumerate()
-        .filter(|(n, name)| !name.is_lazily_exported() || called(*n))
+        .filter(|(index, method)| !method.is_lazily_exported() || was_called(*index))
         .collect();
+
     let simple: [Row; 3] = [
         ("grpc_server_started_total", "Total number of RPCs started on the server.", |method| {
             &method.started
@@ -289,19 +311,18 @@ pub(crate) fn gather(families: &mut Families) {
     for (name, help, counter) in simple {
         let metrics = shown
             .iter()
-            .map(|(n, method)| counter_metric(&method.labels(), total(*n, counter) as f64));
+            .map(|(index, method)| counter_metric(&method.labels(), total(*index, counter) as f64));
         families.add(name, help, MetricType::COUNTER, metrics.collect());
     }
+
     let mut handled = Vec::new();
-    for (n, method) in &shown {
-        for (code, shown) in CODE_NAMES.iter().enumerate() {
-            let count = shards::sum(|shard| &shard.methods[*n].handled[code]);
+    for (index, method) in &shown {
+        for (code, code_name) in CODE_NAMES.iter().enumerate() {
+            let count = shards::sum(|shard| &shard.methods[*index].handled[code]);
             if count > 0 || !method.is_lazily_exported() {
                 let [kind, service, name] = method.labels();
-                handled.push(counter_metric(
-                    &[kind, service, name, ("grpc_code", *shown)],
-                    count as f64,
-                ));
+                let labels = [kind, service, name, ("grpc_code", *code_name)];
+                handled.push(counter_metric(&labels, count as f64));
             }
         }
     }
@@ -311,9 +332,11 @@ pub(crate) fn gather(families: &mut Families) {
         MetricType::COUNTER,
         handled,
     );
+
     if EXTENSIVE.load(Ordering::Relaxed) {
-        let latencies =
-            shown.iter().map(|(n, method)| histogram_metric(&method.labels(), LATENCY[*n].read()));
+        let latencies = shown
+            .iter()
+            .map(|(index, method)| histogram_metric(&method.labels(), LATENCY[*index].read()));
         let help = "Histogram of response latency (seconds) of gRPC that had been \
                     application-level handled by the server.";
         families.add(
@@ -333,9 +356,13 @@ mod tests {
     fn client_versions_are_bounded_in_length_and_number() {
         count_client_version(false, Some(&"9".repeat(VERSION_LEN_MAX + 1)));
         count_client_version(false, Some(OTHERS));
-        (0..1000).for_each(|n| count_client_version(false, Some(&n.to_string())));
+        for n in 0..1000 {
+            count_client_version(false, Some(&n.to_string()));
+        }
+
         let mut families = Families::default();
         gather_versions(&mut families);
+
         let series = families.0[0].get_metric();
         let mut versions: Vec<_> = series.iter().map(|s| s.get_label()[0].value()).collect();
         let mut expected: Vec<_> =

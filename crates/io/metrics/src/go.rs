@@ -111,9 +111,11 @@ pub(crate) fn gather(families: &mut Families) {
     for (name, help) in ZERO_COUNTERS {
         families.counter(name, help, 0.0);
     }
+
     for (name, help, _, bytes) in memory() {
         families.gauge(name, help, bytes as f64);
     }
+
     let version = super::gauge_metric(&[("version", VERSION)], 1.0);
     families.add(
         "go_info",
@@ -121,6 +123,7 @@ pub(crate) fn gather(families: &mut Families) {
         MetricType::GAUGE,
         vec![version],
     );
+
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     families.gauge(
         "go_sched_gomaxprocs_threads",
@@ -128,6 +131,7 @@ pub(crate) fn gather(families: &mut Families) {
          can execute user-level Go code simultaneously. Sourced from /sched/gomaxprocs:threads.",
         cpus as f64,
     );
+
     let process = super::process::Process::read();
     families.gauge("go_threads", "Number of OS threads created.", process.threads);
     families.gauge(
@@ -135,6 +139,7 @@ pub(crate) fn gather(families: &mut Families) {
         "Number of bytes obtained from system. Equals to /memory/classes/total:byte.",
         process.resident,
     );
+
     families.add(
         "go_gc_duration_seconds",
         "A summary of the wall-time pause (stop-the-world) duration in garbage collection \
@@ -203,16 +208,18 @@ fn memory() -> [(&'static str, &'static str, &'static str, usize); 6] {
 }
 
 fn pauses() -> Metric {
-    let quantile = |at: f64| {
+    let quantile = |rank: f64| {
         let mut quantile = Quantile::default();
-        quantile.set_quantile(at);
+        quantile.set_quantile(rank);
         quantile.set_value(0.0);
         quantile
     };
+
     let mut summary = Summary::default();
     summary.set_sample_count(0);
     summary.set_sample_sum(0.0);
     summary.set_quantile(QUANTILES.map(quantile).to_vec());
+
     let mut metric = Metric::default();
     metric.set_summary(summary);
     metric

@@ -103,9 +103,12 @@ impl Histogram {
         if count == 1 {
             return self.observe(value);
         }
+
         // A local histogram allocates, but updates the atomics only once.
         let batch = self.0.local();
-        (0..count).for_each(|_| batch.observe(value));
+        for _ in 0..count {
+            batch.observe(value);
+        }
         batch.flush();
     }
 
@@ -139,6 +142,7 @@ pub fn histogram(bounds: Vec<f64>, counts: &[u64], sum: f64) -> proto::Histogram
         bucket.set_cumulative_count(cumulative);
         bucket
     });
+
     let mut histogram = proto::Histogram::default();
     histogram.set_bucket(buckets.collect());
     histogram.set_sample_count(counts.iter().sum());
@@ -204,6 +208,7 @@ fn labeled(labels: &[(&str, &str)]) -> proto::Metric {
 pub fn counter_metric(labels: &[(&str, &str)], value: f64) -> proto::Metric {
     let mut counter = proto::Counter::default();
     counter.set_value(value);
+
     let mut metric = labeled(labels);
     metric.set_counter(counter);
     metric
@@ -212,6 +217,7 @@ pub fn counter_metric(labels: &[(&str, &str)], value: f64) -> proto::Metric {
 pub fn gauge_metric(labels: &[(&str, &str)], value: f64) -> proto::Metric {
     let mut gauge = proto::Gauge::default();
     gauge.set_value(value);
+
     let mut metric = labeled(labels);
     metric.set_gauge(gauge);
     metric
@@ -233,6 +239,7 @@ mod tests {
         for (value, count) in [(0.0, 1), (1.0, 2), (1.5, 1), (4.0, 1), (4.5, 3), (9.0, 1)] {
             observed.observe_many(value, count);
         }
+
         assert_eq!(observed.read(), histogram(vec![1.0, 2.0, 4.0], &[3, 1, 1, 4], 30.0));
     }
 

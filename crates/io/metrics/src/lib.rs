@@ -56,6 +56,7 @@ impl Families {
         metrics.sort_by(|a, b| {
             a.label.iter().map(LabelPair::value).cmp(b.label.iter().map(LabelPair::value))
         });
+
         let mut family = MetricFamily::default();
         family.set_name(name.to_owned());
         family.set_help(help.to_owned());
@@ -89,13 +90,19 @@ pub fn scrape(
     // Create the scrape counter for each HTTP status code, because Go exports all three from the
     // first scrape on.
     let [succeeded, failed, _] = ["200", "500", "503"].map(|code| SCRAPES.with(&[code]));
+
     SCRAPES_IN_FLIGHT.inc();
     let mut families = collect(member);
     // As in Go, a family without any series is omitted.
     families.retain(|family| !family.metric.is_empty());
     let result = encode(&families, headers);
     SCRAPES_IN_FLIGHT.dec();
-    result.inspect(|_| succeeded.inc()).inspect_err(|_| failed.inc())
+
+    match &result {
+        Ok(_) => succeeded.inc(),
+        Err(_) => failed.inc(),
+    }
+    result
 }
 
 /// Builds the response to a `/metrics` request with `headers` for a process that only uploads a
@@ -118,6 +125,7 @@ pub fn family_names() -> Vec<String> {
 
 fn collect(member: Option<&MemberStats>) -> Vec<MetricFamily> {
     let mut families = Families::default();
+
     table::gather(&mut families);
     calls::gather(&mut families);
     if let Some(member) = member {
@@ -125,6 +133,7 @@ fn collect(member: Option<&MemberStats>) -> Vec<MetricFamily> {
     }
     process::gather(&mut families);
     go::gather(&mut families);
+
     families.0.sort_by(|a, b| a.name().cmp(b.name()));
     families.0
 }
@@ -132,26 +141,29 @@ fn collect(member: Option<&MemberStats>) -> Vec<MetricFamily> {
 /// Builds the response in the format and with the compression that `headers` ask for.
 fn encode(families: &[MetricFamily], headers: &HeaderMap) -> Result<Response<Bytes>, String> {
     let mut page = Vec::new();
-    let (content_type, encoded) = match protobuf::is_preferred(headers) {
-        true => (protobuf::CONTENT, ProtobufEncoder::new().encode(families, &mut page)),
-        false => (CONTENT, TextEncoder::new().encode(families, &mut page)),
+    let (content_type, encoded) = if protobuf::is_preferred(headers) {
+        (protobuf::CONTENT, ProtobufEncoder::new().encode(families, &mut page))
+    } else {
+        (CONTENT, TextEncoder::new().encode(families, &mut page))
     };
     encoded.map_err(|e| e.to_string())?;
+
     let accepted =
         headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let gzip = accepted
+    let accepts_gzip = accepted
         .split(',')
         .any(|given| given.split(';').next().is_some_and(|name| name.trim() == "gzip"));
-    let body = match gzip {
-        true => {
-            let mut zip = GzEncoder::new(Vec::new(), Compression::fast());
-            zip.write_all(&page).and_then(|()| zip.finish()).map_err(|e| e.to_string())?
-        }
-        false => page,
+    let body = if accepts_gzip {
+        let mut zip = GzEncoder::new(Vec::new(), Compression::fast());
+        zip.write_all(&page).map_err(|e| e.to_string())?;
+        zip.finish().map_err(|e| e.to_string())?
+    } else {
+        page
     };
+
     let mut response = Response::new(Bytes::from(body));
     response.headers_mut().insert(CONTENT_TYPE, content_type);
-    if gzip {
+    if accepts_gzip {
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
     Ok(response)
@@ -185,9 +197,11 @@ mod tests {
             snapshot_receive_time: times.read(),
             round_trip_time: times.read(),
         };
+
         let member = MemberStats { peers: vec![peer], ..MemberStats::default() };
         let page = scrape(Some(&member), &HeaderMap::new()).unwrap().into_body();
         let page = String::from_utf8_lossy(&page);
+
         for expected in include_str!("../testdata/help.txt").lines() {
             assert!(page.lines().any(|line| line == expected), "missing: {expected}");
         }
@@ -198,6 +212,7 @@ mod tests {
         let headers = HeaderMap::from_iter([(http::header::ACCEPT, protobuf::CONTENT)]);
         let mut families = Families::default();
         families.gauge("a", "b", 2.0);
+
         let response = encode(&families.0, &headers).unwrap();
         assert_eq!(response.headers()[CONTENT_TYPE], protobuf::CONTENT);
         let head = b"\x15\x0a\x01a\x12\x01b\x18\x01\x22\x0b\x12\x09\x09";

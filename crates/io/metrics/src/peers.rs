@@ -138,6 +138,7 @@ pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
         MetricType::GAUGE,
         known.collect(),
     );
+
     let rows = LINKS.iter().map(|row| (row, true, "Remote"));
     let rows = rows
         .chain(TO.iter().map(|row| (row, false, "To")))
@@ -145,22 +146,20 @@ pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
     for ((name, help, kind, value_of), has_local_label, peer_label) in rows {
         // As in Go etcd, a series appears once it is nonzero. A gauge remains after it returns
         // to 0.
-        let seen = |peer: &&PeerMetrics| {
-            value_of(peer) > 0 || *kind == MetricType::GAUGE && was_nonzero(name, peer)
-        };
-        let metrics = stats.peers.iter().filter(seen).map(|peer| {
+        let is_gauge = *kind == MetricType::GAUGE;
+        let is_exported =
+            |peer: &&PeerMetrics| value_of(peer) > 0 || (is_gauge && was_nonzero(name, peer));
+
+        let metrics = stats.peers.iter().filter(is_exported).map(|peer| {
             let id = format!("{:x}", peer.id);
             let labels = [("Local", local.as_str()), (peer_label, id.as_str())];
             let labels = if has_local_label { &labels[..] } else { &labels[1..] };
             let value = value_of(peer) as f64;
-            if *kind == MetricType::GAUGE {
-                gauge_metric(labels, value)
-            } else {
-                counter_metric(labels, value)
-            }
+            if is_gauge { gauge_metric(labels, value) } else { counter_metric(labels, value) }
         });
         families.add(name, help, *kind, metrics.collect());
     }
+
     let times: [HistogramRow; 3] = [
         (
             "etcd_network_snapshot_send_total_duration_seconds",
@@ -184,7 +183,8 @@ pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
     for (name, help, peer_label, time) in times {
         let seen = stats.peers.iter().filter(|peer| time(peer).sample_count() > 0);
         let metrics = seen.map(|peer| {
-            histogram_metric(&[(peer_label, &format!("{:x}", peer.id))], time(peer).clone())
+            let id = format!("{:x}", peer.id);
+            histogram_metric(&[(peer_label, &id)], time(peer).clone())
         });
         families.add(name, help, MetricType::HISTOGRAM, metrics.collect());
     }

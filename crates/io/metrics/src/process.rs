@@ -31,6 +31,7 @@ fn parse_stat(text: &str, tick: f64, page: f64) -> Option<Process> {
     let (_, fields) = text.rsplit_once(')')?;
     let fields: Vec<f64> =
         fields.split_whitespace().skip(1).map(|field| field.parse().unwrap_or(0.0)).collect();
+
     // `fields` starts at field 4 of proc(5), the parent PID.
     let field = |number: usize| fields.get(number - 4).copied();
     Some(Process {
@@ -46,12 +47,14 @@ fn parse_stat(text: &str, tick: f64, page: f64) -> Option<Process> {
 /// counts them.
 fn parse_netstat(text: &str) -> Option<(f64, f64)> {
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt:"));
-    let (names, values) = (lines.next()?, lines.next()?);
-    let of = |wanted: &str| {
-        let mut both = names.split_whitespace().zip(values.split_whitespace());
-        both.find(|(name, _)| *name == wanted).and_then(|(_, value)| value.parse().ok())
+    let names = lines.next()?;
+    let values = lines.next()?;
+
+    let value_of = |wanted: &str| {
+        let mut fields = names.split_whitespace().zip(values.split_whitespace());
+        fields.find(|(name, _)| *name == wanted).and_then(|(_, value)| value.parse().ok())
     };
-    Some((of("InOctets")?, of("OutOctets")?))
+    Some((value_of("InOctets")?, value_of("OutOctets")?))
 }
 
 fn parse_boot_time(text: &str) -> Option<f64> {
@@ -82,6 +85,7 @@ pub(crate) fn gather(families: &mut Families) {
         "Resident memory size in bytes.",
         process.resident,
     );
+
     let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX) as f64;
     families.gauge(
         "process_virtual_memory_max_bytes",
@@ -91,14 +95,16 @@ pub(crate) fn gather(families: &mut Families) {
     let files = limit(Resource::Nofile);
     families.gauge("process_max_fds", "Maximum number of open file descriptors.", files);
     families.gauge("os_fd_limit", "The file descriptor limit.", files);
+
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
         // Exclude the descriptor used to read the directory.
         let open = open.count().saturating_sub(1) as f64;
         families.gauge("process_open_fds", "Number of open file descriptors.", open);
         families.gauge("os_fd_used", "The number of used file descriptors.", open);
     }
-    if let Some(boot) =
-        std::fs::read_to_string("/proc/stat").ok().and_then(|text| parse_boot_time(&text))
+
+    if let Ok(text) = std::fs::read_to_string("/proc/stat")
+        && let Some(boot) = parse_boot_time(&text)
     {
         families.gauge(
             "process_start_time_seconds",
@@ -106,10 +112,10 @@ pub(crate) fn gather(families: &mut Families) {
             boot + process.start,
         );
     }
-    let octets = std::fs::read_to_string("/proc/self/net/netstat")
-        .ok()
-        .and_then(|text| parse_netstat(&text));
-    if let Some((received, sent)) = octets {
+
+    if let Ok(text) = std::fs::read_to_string("/proc/self/net/netstat")
+        && let Some((received, sent)) = parse_netstat(&text)
+    {
         families.counter(
             "process_network_receive_bytes_total",
             "Number of bytes received by the process over the network.",
@@ -140,6 +146,7 @@ mod tests {
         };
         assert_eq!(process, expected);
         assert_eq!(parse_stat("7 (a) S 1", 100.0, 4096.0), None);
+
         let netstat = "TcpExt: A B\nTcpExt: 1 2\nIpExt: X InOctets OutOctets\nIpExt: 9 10 20\n";
         assert_eq!(parse_netstat(netstat), Some((10.0, 20.0)));
         assert_eq!(parse_boot_time("cpu 1\nbtime 1700\n"), Some(1700.0));

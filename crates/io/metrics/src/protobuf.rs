@@ -12,25 +12,32 @@ pub(crate) const CONTENT: HeaderValue = HeaderValue::from_static(
 /// does.
 pub(crate) fn is_preferred(headers: &HeaderMap) -> bool {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let supported = accept.split(',').filter_map(|clause| {
+
+    // Among the supported formats, the first one with the highest quality wins.
+    let mut best: Option<(f32, bool)> = None;
+    for clause in accept.split(',') {
         let parameter = |name| {
             let mut parameters =
                 clause.split(';').filter_map(|parameter| parameter.split_once('='));
             parameters.find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim())
         };
-        let is_protobuf =
-            match (clause.split(';').next()?.trim(), parameter("proto"), parameter("encoding")) {
-                (
-                    "application/vnd.google.protobuf",
-                    Some("io.prometheus.client.MetricFamily"),
-                    Some("delimited"),
-                ) => true,
-                ("text/plain", ..) if matches!(parameter("version"), None | Some("0.0.4")) => false,
-                _ => return None,
-            };
-        Some((parameter("q").map_or(1.0_f32, |q| q.parse().unwrap_or(0.0)), is_protobuf))
-    });
-    supported
-        .reduce(|best, next| if next.0 > best.0 { next } else { best })
-        .is_some_and(|(_, is_protobuf)| is_protobuf)
+
+        let media_type = clause.split(';').next().unwrap_or_default().trim();
+        let is_protobuf = match (media_type, parameter("proto"), parameter("encoding")) {
+            (
+                "application/vnd.google.protobuf",
+                Some("io.prometheus.client.MetricFamily"),
+                Some("delimited"),
+            ) => true,
+            ("text/plain", ..) if matches!(parameter("version"), None | Some("0.0.4")) => false,
+            _ => continue,
+        };
+
+        let quality = parameter("q").map_or(1.0, |quality| quality.parse().unwrap_or(0.0));
+        if best.is_none_or(|(best_quality, _)| quality > best_quality) {
+            best = Some((quality, is_protobuf));
+        }
+    }
+
+    best.is_some_and(|(_, is_protobuf)| is_protobuf)
 }

@@ -53,6 +53,7 @@ fn register() -> &'static Shard {
         received_bytes: LocalCounter::default(),
         sent_bytes: LocalCounter::default(),
     };
+
     let shard: &'static Shard = Box::leak(Box::new(shard));
     SHARDS.lock().push(shard);
     shard
@@ -79,8 +80,18 @@ mod tests {
     #[test]
     fn counts_survive_thread_exit() {
         let before = sum(|shard| &shard.sent_bytes);
-        let counting = || (0..100).for_each(|_| with_local(|shard| shard.sent_bytes.add(3)));
-        std::thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(counting))));
+
+        let counting = || {
+            for _ in 0..100 {
+                with_local(|shard| shard.sent_bytes.add(3));
+            }
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(counting);
+            }
+        });
+
         assert!(sum(|shard| &shard.sent_bytes) >= before + 1200);
     }
 }

@@ -117,7 +117,10 @@ fn flag(on: bool) -> f64 {
 
 pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
     identity(families, stats);
-    stats.backup.iter().for_each(|stats| backup(families, stats));
+    if let Some(backup_stats) = &stats.backup {
+        backup(families, backup_stats);
+    }
+
     let raft = &stats.raft;
     for (name, help, value) in [
         (
@@ -184,6 +187,7 @@ pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
     ] {
         families.gauge(name, help, value);
     }
+
     peers::gather(families, stats);
     files(families, &stats.files);
 }
@@ -199,10 +203,12 @@ fn files(families: &mut Families, sets: &[KeyFileStats]) {
     let help =
         "Days until the first certificate of a TLS file expires. Negative if it has expired.";
     families.add("oxetcd_tls_certificate_expiry_days", help, MetricType::GAUGE, days.collect());
+
     let stale = sets.iter().map(|set| gauge_metric(&[("side", set.side)], flag(set.stale)));
     let help = "1 if changed certificate or key files are inconsistent and the previous ones \
                 remain in use, 0 otherwise.";
     families.add("oxetcd_tls_files_stale", help, MetricType::GAUGE, stale.collect());
+
     let reloads = sets.iter().flat_map(|set| {
         let outcomes = [("true", set.reloads), ("false", set.failures)];
         outcomes.map(|(success, count)| {
@@ -218,6 +224,7 @@ fn identity(families: &mut Families, stats: &MemberStats) {
     let mut add_info = |name: &str, help: &str, label: &str, value: &str| {
         families.add(name, help, MetricType::GAUGE, vec![gauge_metric(&[(label, value)], 1.0)]);
     };
+
     add_info(
         "etcd_server_version",
         "Which version is running. 1 for 'server_version' label with current version.",
@@ -237,6 +244,7 @@ fn identity(families: &mut Families, stats: &MemberStats) {
         "server_id",
         &format!("{:x}", stats.raft.id),
     );
+
     if let Some(version) = &stats.cluster_version {
         let short = version.rsplit_once('.').map_or(version.as_str(), |(short, _)| short);
         add_info(
@@ -246,6 +254,7 @@ fn identity(families: &mut Families, stats: &MemberStats) {
             short,
         );
     }
+
     let features = stats
         .features
         .iter()
@@ -256,6 +265,7 @@ fn identity(families: &mut Families, stats: &MemberStats) {
         MetricType::GAUGE,
         features.collect(),
     );
+
     let alarms = stats.alarms.iter().map(|(id, kind)| {
         gauge_metric(&[("server_id", &format!("{id:x}")), ("alarm_type", kind)], 1.0)
     });

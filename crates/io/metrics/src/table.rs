@@ -362,17 +362,14 @@ impl Instrument for RequestHistograms {
         let mut metrics = Vec::new();
         for (name, outcomes) in Kind::NAMES.iter().zip(&self.outcomes) {
             for (histogram, success) in outcomes.iter().zip(["true", "false"]) {
-                if histogram.count() > 0 {
-                    let kind = (!self.label.is_empty()).then_some((self.label, *name));
-                    let labels: Vec<_> = self
-                        .fixed
-                        .iter()
-                        .copied()
-                        .chain(kind)
-                        .chain([("success", success)])
-                        .collect();
-                    metrics.push(histogram_metric(&labels, histogram.read()));
+                if histogram.count() == 0 {
+                    continue;
                 }
+
+                let kind = if self.label.is_empty() { None } else { Some((self.label, *name)) };
+                let fixed = self.fixed.iter().copied();
+                let labels: Vec<_> = fixed.chain(kind).chain([("success", success)]).collect();
+                metrics.push(histogram_metric(&labels, histogram.read()));
             }
         }
         (MetricType::HISTOGRAM, metrics)
