@@ -42,6 +42,7 @@ impl CpuProfiler {
                 .to_owned(),
             other => other.to_string(),
         })?;
+
         Ok(CpuProfiler { guard, started_at: Instant::now() })
     }
 
@@ -62,15 +63,13 @@ impl Samples {
         let mut profile = Profile::new(&[("samples", "count"), ("cpu", "nanoseconds")])
             .with_period(("cpu", "nanoseconds"), period)
             .with_duration(self.duration);
+
         for (stack, count) in self.report.data {
             let stack = Frames::from(stack);
             let frames: Vec<Frame> = stack.frames.iter().map(|calls| frame(calls)).collect();
             let count = count as i64;
-            profile.add(
-                &frames,
-                &[count, count * period],
-                &[("thread", &stack.thread_name_or_id())],
-            );
+            let thread = stack.thread_name_or_id();
+            profile.add(&frames, &[count, count * period], &[("thread", &thread)]);
         }
         profile
     }

@@ -31,12 +31,14 @@ impl Profile {
             functions: HashMap::new(),
             locations: HashMap::new(),
         };
+
         // The pprof format requires the string table to start with the empty string.
         profile.string("");
         profile.root.sample_type =
             types.iter().map(|sample_type| profile.value_type(*sample_type)).collect();
-        profile.root.time_nanos =
-            nanos(SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
+
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        profile.root.time_nanos = nanos(now);
         profile
     }
 
@@ -82,6 +84,7 @@ impl Profile {
             .iter()
             .map(|(key, text)| Label { key: self.string(key), str: self.string(text) })
             .collect();
+
         self.root.sample.push(Sample {
             location_id: locations,
             value: values.to_vec(),
@@ -104,6 +107,7 @@ impl Profile {
         if let Some(known) = self.strings.get(text) {
             return *known;
         }
+
         let index = self.root.string_table.len() as i64;
         self.root.string_table.push(text.to_owned());
         self.strings.insert(text.to_owned(), index);
@@ -111,25 +115,29 @@ impl Profile {
     }
 
     fn location(&mut self, frame: &Frame) -> u64 {
-        let lines: Vec<_> = frame.0.iter().map(|call| self.line(call)).collect();
-        let next = self.root.location.len() as u64 + 1;
+        let Frame(calls) = frame;
+        let lines: Vec<_> = calls.iter().map(|call| self.line(call)).collect();
+
+        let next_id = self.root.location.len() as u64 + 1;
         *self.locations.entry(lines).or_insert_with_key(|lines| {
             let line =
                 lines.iter().map(|&(function_id, line)| Line { function_id, line }).collect();
-            self.root.location.push(Location { id: next, line });
-            next
+            self.root.location.push(Location { id: next_id, line });
+            next_id
         })
     }
 
     /// Returns the function ID and line number of `call`.
     fn line(&mut self, call: &Call) -> (u64, i64) {
-        let (name, file) = (self.string(&call.name), self.string(&call.file));
-        let next = self.root.function.len() as u64 + 1;
-        let function = *self.functions.entry((name, file)).or_insert_with(|| {
-            self.root.function.push(Function { id: next, name, filename: file });
-            next
+        let name = self.string(&call.name);
+        let file = self.string(&call.file);
+
+        let next_id = self.root.function.len() as u64 + 1;
+        let function_id = *self.functions.entry((name, file)).or_insert_with(|| {
+            self.root.function.push(Function { id: next_id, name, filename: file });
+            next_id
         });
-        (function, i64::from(call.line))
+        (function_id, i64::from(call.line))
     }
 }
 
@@ -157,13 +165,16 @@ mod tests {
             .with_period(("cpu", "nanoseconds"), 10)
             .with_duration(Duration::from_secs(1))
             .with_comment("of a test");
-        let (outer, inlined) = (frame(&[("outer", 1)]), frame(&[("inner", 3), ("middle", 2)]));
+        let outer = frame(&[("outer", 1)]);
+        let inlined = frame(&[("inner", 3), ("middle", 2)]);
         profile.add([&inlined, &outer], &[2, 20], &[("thread", "core")]);
         profile.add([&outer], &[1, 10], &[("thread", "core")]);
+
         let mut plain = Vec::new();
         let compressed = profile.into_bytes();
         flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut plain).unwrap();
         let root = proto::Profile::decode(&plain[..]).unwrap();
+
         let text = |index: i64| root.string_table[usize::try_from(index).unwrap()].as_str();
         assert_eq!(text(0), "");
         let types: Vec<_> = root
@@ -172,15 +183,18 @@ mod tests {
             .map(|sample_type| (text(sample_type.r#type), text(sample_type.unit)))
             .collect();
         assert_eq!(types, [("samples", "count"), ("cpu", "nanoseconds")]);
+
         assert_eq!((root.sample.len(), root.location.len(), root.function.len()), (2, 2, 3));
         assert_eq!(root.sample[0].location_id, [1, 2]);
         assert_eq!(root.sample[1].location_id, [2]);
+
         let names: Vec<_> = root.location[0]
             .line
             .iter()
             .map(|line| text(root.function[line.function_id as usize - 1].name))
             .collect();
         assert_eq!(names, ["inner", "middle"], "inlined calls must share one location");
+
         assert_eq!(text(root.sample[1].label[0].str), "core");
         assert_eq!(
             (root.period, root.duration_nanos, text(root.comment[0])),

@@ -3,7 +3,7 @@
 //! (`prof:true,prof_active:false,prof_accum:true` in `.cargo/config.toml`).
 
 use crate::format::Profile;
-use crate::symbols::Symbols;
+use crate::symbols::{Frame, Symbols};
 
 use std::collections::BTreeMap;
 
@@ -53,7 +53,8 @@ impl Heap {
     /// # Errors
     /// Fails if profiling is unavailable or jemalloc's dump cannot be produced or parsed.
     pub fn now() -> Result<Heap, String> {
-        Heap::parse(&crate::allocator::dump()?)
+        let dump = crate::allocator::dump()?;
+        Heap::parse(&dump)
             .ok_or_else(|| "failed to parse the jemalloc heap profile: unknown format".to_owned())
     }
 
@@ -64,23 +65,29 @@ impl Heap {
         let (head, rest) = text.split_once('\n')?;
         let interval = head.strip_prefix("heap_v2/")?.parse().ok()?;
         let rest = rest.split("\nMAPPED_LIBRARIES:").next()?;
-        let site = |text: &str| {
+
+        let parse_address = |word: &str| usize::from_str_radix(word.strip_prefix("0x")?, 16).ok();
+        let parse_site = |text: &str| {
             let mut lines = text.lines();
-            let stack = lines.next()?.split_whitespace();
-            let address = |word: &str| usize::from_str_radix(word.strip_prefix("0x")?, 16).ok();
+            let stack =
+                lines.next()?.split_whitespace().map(parse_address).collect::<Option<_>>()?;
+
             let totals = lines.find_map(|line| line.trim().strip_prefix("t*:"))?;
             let mut numbers = totals
                 .split(|c: char| !c.is_ascii_digit())
                 .filter_map(|word| word.parse::<u64>().ok());
-            let mut amount =
-                || Some(Amount::from_samples(numbers.next()?, numbers.next()?, interval));
-            Some(AllocationSite {
-                stack: stack.map(address).collect::<Option<_>>()?,
-                in_use: amount()?,
-                allocated: amount()?,
-            })
+            let mut next_amount = || {
+                let objects = numbers.next()?;
+                let bytes = numbers.next()?;
+                Some(Amount::from_samples(objects, bytes, interval))
+            };
+            let in_use = next_amount()?;
+            let allocated = next_amount()?;
+
+            Some(AllocationSite { stack, in_use, allocated })
         };
-        let sites = rest.split("\n@ ").skip(1).map(site).collect::<Option<_>>()?;
+
+        let sites = rest.split("\n@ ").skip(1).map(parse_site).collect::<Option<_>>()?;
         Some(Heap { interval, sites })
     }
 
@@ -91,14 +98,14 @@ impl Heap {
         let mut changes = BTreeMap::<Vec<usize>, [Amount; 2]>::new();
         for (sign, sites) in [(1.0, self.sites), (-1.0, earlier.sites)] {
             for AllocationSite { stack, in_use, allocated } in sites {
-                for (change, amount) in
-                    changes.entry(stack).or_default().iter_mut().zip([in_use, allocated])
-                {
+                let site_changes = changes.entry(stack).or_default();
+                for (change, amount) in site_changes.iter_mut().zip([in_use, allocated]) {
                     change.objects += sign * amount.objects;
                     change.bytes += sign * amount.bytes;
                 }
             }
         }
+
         changes.retain(|_, change| *change != [Amount::default(); 2]);
         let sites = changes.into_iter().map(|(stack, [in_use, allocated])| AllocationSite {
             stack,
@@ -127,12 +134,14 @@ impl Heap {
         let mut profile = Profile::new(&types)
             .with_period(("space", "bytes"), period)
             .with_default_type(type_name);
+
         let mut symbols = Symbols::default();
         for AllocationSite { stack, in_use, allocated } in &self.sites {
             let frames: Vec<_> =
                 stack.iter().map(|address| symbols.frame(*address).clone()).collect();
             let skipped =
-                frames.iter().take_while(|frame| is_allocator_frame(&frame.0[0].name)).count();
+                frames.iter().take_while(|Frame(calls)| is_allocator_frame(&calls[0].name)).count();
+
             let values = [allocated.objects, allocated.bytes, in_use.objects, in_use.bytes]
                 .map(|n| n.round() as i64);
             profile.add(&frames[skipped..], &values, &[]);
@@ -155,19 +164,21 @@ impl Heap {
                 in_use.objects, in_use.bytes, allocated.objects, allocated.bytes
             )
         };
+
         // Declare a sampling interval of 1, because the values are already scaled to estimate all
         // allocations.
-        let mut out = format!(
-            "heap profile: {} @ heap/1\n",
-            format_amounts(sum(|site| site.in_use), sum(|site| site.allocated))
-        );
+        let totals = format_amounts(sum(|site| site.in_use), sum(|site| site.allocated));
+        let mut out = format!("heap profile: {totals} @ heap/1\n");
+
         let mut symbols = Symbols::default();
         for AllocationSite { stack, in_use, allocated } in &self.sites {
             let addresses: String = stack.iter().map(|address| format!(" {address:#x}")).collect();
             // Writing to a String can't fail.
             let _ = writeln!(out, "{} @{addresses}", format_amounts(*in_use, *allocated));
+
             for address in stack {
-                for call in &symbols.frame(*address).0 {
+                let Frame(calls) = symbols.frame(*address);
+                for call in calls {
                     let _ = writeln!(
                         out,
                         "#\t{address:#x}\t{}\t{}:{}",
@@ -192,8 +203,13 @@ impl Amount {
         if objects == 0 || interval == 0 {
             return Amount::default();
         }
-        let (objects, bytes) = (objects as f64, bytes as f64);
-        let scale = 1.0 / (1.0 - (-(bytes / objects) / interval as f64).exp());
+
+        let objects = objects as f64;
+        let bytes = bytes as f64;
+        let size = bytes / objects;
+        let probability = 1.0 - (-size / interval as f64).exp();
+
+        let scale = 1.0 / probability;
         Amount { objects: objects * scale, bytes: bytes * scale }
     }
 }
@@ -208,6 +224,7 @@ mod tests {
                     0x20\n  t*: 1: 512 [2: 524800]\n  t0: 1: 512 [2: 524800]\n@ 0x30\n  t*: 2: \
                     1048576 [2: 1048576]\n\nMAPPED_LIBRARIES:\n@ 55-66 r--p\n";
         let heap = Heap::parse(text).unwrap();
+
         assert_eq!((heap.interval, heap.site_count()), (524_288, 2));
         assert_eq!(heap.sites[0].stack, [0x10, 0x20]);
         // About one in 1024 allocations of 512 bytes is sampled.
@@ -215,6 +232,7 @@ mod tests {
         // About two thirds of 512 KiB allocations are sampled, so two samples stand for about
         // three.
         assert!((heap.sites[1].in_use.objects - 3.16).abs() < 0.01, "{heap:?}");
+
         assert_eq!(Heap::parse("heap profile: 1: 2 [1: 2] @ heap/1"), None);
         assert_eq!(Heap::parse("heap_v2/1\n t*: 0: 0 [0: 0]\n@ x\n t*: 1: 1 [1: 1]\n"), None);
     }

@@ -23,6 +23,7 @@ pub fn start() -> Result<(), String> {
     if !is_available() {
         return Err(NOT_BUILT.to_owned());
     }
+
     // SAFETY: `prof.active` has type `bool` ("prof.active (bool) rw" in the jemalloc manual).
     unsafe { raw::write(b"prof.active\0", true) }
         .map_err(|e| format!("failed to activate jemalloc heap profiling: {e}"))
@@ -39,27 +40,36 @@ pub fn dump() -> Result<String, String> {
     if !is_available() {
         return Err(NOT_BUILT.to_owned());
     }
+
     let failed = |e: std::io::Error| format!("failed to buffer the heap profile in memory: {e}");
     // Use a memfd, because jemalloc can only dump a profile to a file.
     let memory = memfd_create("heap", MemfdFlags::CLOEXEC).map_err(|e| failed(e.into()))?;
     let path =
         CString::new(format!("/proc/self/fd/{}", memory.as_raw_fd())).map_err(|e| e.to_string())?;
+
     // SAFETY: `prof.dump` takes a pointer to a C string ("prof.dump (const char *) -w" in the
     // jemalloc manual). `path` is a valid C string that outlives the call.
     let dumped = unsafe { raw::write(b"prof.dump\0", path.as_ptr()) };
     dumped.map_err(|e| format!("failed to dump the jemalloc heap profile: {e}"))?;
+
     let mut text = String::new();
     let mut file = File::from(memory);
-    file.rewind().and_then(|()| file.read_to_string(&mut text)).map_err(failed)?;
+    file.rewind().map_err(failed)?;
+    file.read_to_string(&mut text).map_err(failed)?;
     Ok(text)
 }
 
 pub fn memory() -> Option<Memory> {
     // jemalloc caches its statistics and refreshes them only when the epoch advances.
     epoch::advance().ok()?;
-    let (active, metadata) = (stats::active::read().ok()?, stats::metadata::read().ok()?);
-    let idle = stats::resident::read().ok()?.saturating_sub(active + metadata);
-    Some(Memory { allocated: stats::allocated::read().ok()?, active, idle, metadata })
+
+    let active = stats::active::read().ok()?;
+    let metadata = stats::metadata::read().ok()?;
+    let resident = stats::resident::read().ok()?;
+    let allocated = stats::allocated::read().ok()?;
+
+    let idle = resident.saturating_sub(active + metadata);
+    Some(Memory { allocated, active, idle, metadata })
 }
 
 /// Moves the calling thread to a new arena that returns freed memory to the OS slowly.
@@ -80,6 +90,7 @@ mod tests {
             format!("arena.{arena}.dirty_decay_ms\0").name().read().unwrap()
         };
         let background = std::thread::spawn(move || create_thread_arena().map(|()| decay_ms()));
+
         assert_eq!(background.join().unwrap().unwrap(), DIRTY_DECAY_MS);
         assert_ne!(decay_ms(), DIRTY_DECAY_MS);
     }

@@ -48,6 +48,7 @@ fn look_up(address: usize) -> Frame {
             });
         }
     });
+
     if calls.is_empty() {
         return Frame::named(&format!("{address:#x}"), "");
     }
@@ -74,6 +75,7 @@ mod tests {
         // Add 1, because the resolver expects a return address, which points after the call.
         let found = function_at(here + 1).unwrap();
         assert!(found.ends_with("addresses_resolve_to_function_names"), "{found}");
+
         assert_eq!(function_at(16), None);
         assert_eq!(Symbols::default().frame(16), &Frame::named("0x10", ""));
     }

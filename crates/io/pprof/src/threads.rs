@@ -29,22 +29,26 @@ pub fn all() -> io::Result<Vec<Thread>> {
     for entry in std::fs::read_dir("/proc/self/task")? {
         let name = entry?.file_name();
         let Some(id) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
+
         // Skip threads that have exited since the directory was listed.
-        threads.extend(
-            std::fs::read_to_string(format!("/proc/self/task/{id}/stat"))
-                .ok()
-                .and_then(|s| parse_stat(id, &s)),
-        );
+        let Ok(stat) = std::fs::read_to_string(format!("/proc/self/task/{id}/stat")) else {
+            continue;
+        };
+        if let Some(thread) = parse_stat(id, &stat) {
+            threads.push(thread);
+        }
     }
+
     threads.sort_by_key(|thread| thread.id);
     Ok(threads)
 }
 
 /// Parses a `stat` line such as `12 (a name) S ...`. The name may itself contain parentheses.
 fn parse_stat(id: u32, stat: &str) -> Option<Thread> {
-    let (name, rest) = stat.split_once('(')?.1.rsplit_once(')')?;
+    let (_, after_id) = stat.split_once('(')?;
+    let (name, rest) = after_id.rsplit_once(')')?;
     let fields: Vec<&str> = rest.split_whitespace().collect();
-    let ticks = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok());
+
     let state = match *fields.first()? {
         "R" => "running",
         "S" => "sleeping",
@@ -53,7 +57,9 @@ fn parse_stat(id: u32, stat: &str) -> Option<Thread> {
         "Z" | "X" => "exited",
         _ => "idle",
     };
+
     // `utime` and `stime` are fields 14 and 15 in proc(5), and `fields` starts at field 3.
+    let ticks = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok());
     let cpu_ms = (ticks(11)? + ticks(12)?) * 1000 / TICKS;
     Some(Thread { id, name: name.to_owned(), state, cpu_ms })
 }
@@ -70,16 +76,16 @@ pub fn delta(kind: &str, before: &[Thread], after: &[Thread]) -> Profile {
     let mut profile = Profile::new(&[(kind, "count")])
         .with_period((kind, "count"), 1)
         .with_comment("threads of this process; stack traces are not available");
+
     for (count, threads, others) in [(1, after, before), (-1, before, after)] {
-        for thread in
-            threads.iter().filter(|thread| others.iter().all(|other| other.id != thread.id))
-        {
+        for thread in threads {
+            if others.iter().any(|other| other.id == thread.id) {
+                continue;
+            }
+
             let frame = Frame::named(&thread.name, "");
-            profile.add(
-                [&frame],
-                &[count],
-                &[("thread", &thread.id.to_string()), ("state", thread.state)],
-            );
+            let id = thread.id.to_string();
+            profile.add([&frame], &[count], &[("thread", &id), ("state", thread.state)]);
         }
     }
     profile
@@ -115,6 +121,7 @@ mod tests {
             wait.recv().unwrap_err();
         });
         started_rx.recv().unwrap();
+
         let found = all().unwrap();
         assert!(found.iter().any(|thread| thread.name == "odd) name (R"), "{found:?}");
         let output = text("goroutine", &found);
@@ -122,6 +129,7 @@ mod tests {
             output.starts_with(&format!("goroutine profile: total {}\n", found.len())),
             "{output}"
         );
+
         drop(release);
         thread.unwrap().join().unwrap();
     }
@@ -131,6 +139,7 @@ mod tests {
         let stat = "7 (core) D 1 1 1 0 -1 0 0 0 0 0 150 50 0 0 20 0";
         let core = Thread { id: 7, name: "core".into(), state: "disk sleep", cpu_ms: 2000 };
         assert_eq!(parse_stat(7, stat), Some(core));
+
         for bad in ["", "7 core D", "7 (core)", "7 (core) S 1"] {
             assert_eq!(parse_stat(7, bad), None, "{bad}");
         }

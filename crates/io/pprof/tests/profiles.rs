@@ -45,8 +45,10 @@ fn cpu_profile_contains_busy_function() {
     loop {
         let profiler = CpuProfiler::start().expect("no other CPU profile is running");
         assert_eq!(CpuProfiler::start().unwrap_err(), "cpu profiling already in use");
+
         let worker = std::thread::Builder::new().name("worker".into()).spawn(|| burn_cpu(300));
         black_box(worker.expect("the worker starts").join().expect("the worker does not panic"));
+
         let found = strings(
             &profiler.finish().expect("the samples are readable").into_profile().into_bytes(),
         );
@@ -68,6 +70,7 @@ fn allocator_stats_reflect_allocations() {
     let before = Memory::now().expect("jemalloc was built with statistics");
     let held = black_box(allocate_64_mib());
     let after = Memory::now().expect("jemalloc was built with statistics");
+
     // Allow a margin, because other tests allocate and free concurrently.
     assert!(after.allocated >= before.allocated + (32 << 20), "{before:?}, {after:?}");
     assert!(after.active >= before.active + (32 << 20), "{before:?}, {after:?}");
@@ -80,9 +83,11 @@ fn heap_profile_contains_allocating_function() {
     let held = black_box(allocate_64_mib());
     let heap = Heap::now().expect("jemalloc can dump a heap profile");
     assert!(heap.site_count() > 0);
+
     let found = strings(&heap.profile(DefaultSampleType::InUse).into_bytes());
     assert!(found.iter().any(|name| name.contains("allocate_64_mib")), "{found:?}");
     assert!(found.iter().any(|name| name == "inuse_space"));
+
     let text = heap.text();
     assert!(text.starts_with("heap profile: ") && text.contains("allocate_64_mib"), "{text}");
     drop(held);
