@@ -37,15 +37,17 @@ pub(crate) enum CheckError {
 pub(crate) fn compatible(headers: &HeaderMap, cluster: &HeaderValue) -> Result<(), CheckError> {
     let server = version(headers, &SERVER_VERSION).ok_or(CheckError::InvalidVersion)?;
     let min_cluster = version(headers, &MIN_CLUSTER_VERSION).ok_or(CheckError::InvalidVersion)?;
-    if minor(server) < minor(builtin_version(MIN_CLUSTER))
-        || minor(min_cluster) > minor(builtin_version(SERVER))
-    {
+
+    let is_incompatible = minor(server) < minor(builtin_version(MIN_CLUSTER))
+        || minor(min_cluster) > minor(builtin_version(SERVER));
+    if is_incompatible {
         return Err(CheckError::Precondition(INCOMPATIBLE_VERSION));
     }
-    match headers.get(CLUSTER_ID) == Some(cluster) {
-        true => Ok(()),
-        false => Err(CheckError::Precondition(CLUSTER_ID_MISMATCH)),
+
+    if headers.get(CLUSTER_ID) != Some(cluster) {
+        return Err(CheckError::Precondition(CLUSTER_ID_MISMATCH));
     }
+    Ok(())
 }
 
 /// Returns whether the peer version in the response `headers` supports streams (Go etcd's
@@ -54,8 +56,9 @@ pub(crate) fn compatible(headers: &HeaderMap, cluster: &HeaderValue) -> Result<(
 pub(crate) fn supports_streams(headers: &HeaderMap) -> Option<bool> {
     const FIRST: (u64, u64) = (2, 1);
     let theirs = minor(version(headers, &SERVER_VERSION)?);
-    let known = (FIRST..=(2, 3)).contains(&theirs) || theirs >= minor(builtin_version(MIN_CLUSTER));
-    Some(known)
+    let is_known =
+        (FIRST..=(2, 3)).contains(&theirs) || theirs >= minor(builtin_version(MIN_CLUSTER));
+    Some(is_known)
 }
 
 fn version(headers: &HeaderMap, name: &HeaderName) -> Option<Version> {
@@ -81,8 +84,8 @@ pub(crate) fn hex(id: impl std::fmt::LowerHex) -> String {
 
 /// Parses a hex ID like Go's `strconv.ParseUint(text, 16, 64)`, which accepts no sign.
 pub(crate) fn parse_hex(text: &str) -> Option<u64> {
-    let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_hexdigit());
-    digits.then(|| u64::from_str_radix(text, 16).ok()).flatten()
+    let is_digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_hexdigit());
+    if is_digits { u64::from_str_radix(text, 16).ok() } else { None }
 }
 
 #[cfg(test)]
@@ -105,6 +108,7 @@ mod tests {
     fn versions_are_checked_before_the_cluster() {
         let old = Err(CheckError::Precondition(INCOMPATIBLE_VERSION));
         let other = Err(CheckError::Precondition(CLUSTER_ID_MISMATCH));
+
         for (server, min, cluster, expected) in [
             (Some("3.7.5"), Some("3.0.0"), Some("ab"), Ok(())),
             (Some("3.0.0"), Some("3.7.9"), Some("ab"), Ok(())),
@@ -152,6 +156,7 @@ mod tests {
         for bad in ["", "+1", "-1", "0x1", "g", "10000000000000000", " 1"] {
             assert_eq!(parse_hex(bad), None, "{bad}");
         }
+
         assert_eq!(hex(0xAB), "ab");
     }
 }

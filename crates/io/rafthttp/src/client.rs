@@ -126,6 +126,7 @@ impl PeerClient {
             self.checkin(conn);
             Ok(BufferedResponse { status: head.status, headers: head.headers, body })
         };
+
         timeout(self.timeout, exchange)
             .await
             .unwrap_or_else(|_| Err(format!("{url}: request timed out").into()))
@@ -136,11 +137,10 @@ impl PeerClient {
     /// Takes the most recently used idle connection to `url` from the pool, or creates a new one.
     fn checkout(&self, url: &Url) -> HttpClient {
         let mut idle = self.idle.lock();
-        let found = idle.iter().rposition(|conn| conn.is_open_to(url));
-        found.map_or_else(
-            || HttpClient::new(self.dialer.clone(), None, None),
-            |index| idle.remove(index),
-        )
+        match idle.iter().rposition(|conn| conn.is_open_to(url)) {
+            Some(index) => idle.remove(index),
+            None => HttpClient::new(self.dialer.clone(), None, None),
+        }
     }
 
     fn checkin(&self, conn: HttpClient) {
@@ -199,18 +199,20 @@ pub async fn members_if_joined(
     client: &PeerClient,
     url: &Url,
 ) -> Result<Option<(ClusterId, Vec<MemberInfo>)>, PeerError> {
-    let response = client
-        .send(url, request(Method::GET, "/members", OutgoingBody::empty())?, MEMBERS_MAX)
-        .await?;
+    let request = request(Method::GET, "/members", OutgoingBody::empty())?;
+    let response = client.send(url, request, MEMBERS_MAX).await?;
     if response.status == StatusCode::SERVICE_UNAVAILABLE && response.text().trim_end() == NO_DATA {
         return Ok(None);
     }
+
     let members = endpoints::parse_members(&response.body)
         .ok_or_else(|| response.unexpected("invalid member list in response"))?;
-    let cluster =
-        response.headers.get(super::check::CLUSTER_ID).and_then(|v| parse_hex(v.to_str().ok()?));
-    let cluster =
-        cluster.ok_or_else(|| response.unexpected("missing or invalid cluster ID in response"))?;
+
+    let header = response.headers.get(super::check::CLUSTER_ID);
+    let cluster = header
+        .and_then(|value| parse_hex(value.to_str().ok()?))
+        .ok_or_else(|| response.unexpected("missing or invalid cluster ID in response"))?;
+
     Ok(Some((ClusterId(cluster), members)))
 }
 
@@ -230,6 +232,7 @@ pub async fn post_message(
     *request.headers_mut() =
         crate::transport::identity_headers(&identity).map_err(|e| e.to_string())?;
     let request = with_header(request, CONTENT_TYPE, "application/protobuf")?;
+
     let response = client.send(url, request, RESPONSE_MAX).await?;
     match response.status {
         StatusCode::NO_CONTENT => Ok(()),
@@ -242,20 +245,21 @@ pub async fn post_message(
 /// # Errors
 /// Fails if the request fails or the response is invalid.
 pub async fn versions(client: &PeerClient, url: &Url) -> Result<Versions, PeerError> {
-    let response = client
-        .send(url, request(Method::GET, "/version", OutgoingBody::empty())?, RESPONSE_MAX)
-        .await?;
+    let request = request(Method::GET, "/version", OutgoingBody::empty())?;
+    let response = client.send(url, request, RESPONSE_MAX).await?;
+
     let json: serde_json::Value =
         serde_json::from_slice(&response.body).map_err(|e| format!("{url}/version: {e}"))?;
-    let text = |key: &str| json[key].as_str().unwrap_or_default().to_owned();
-    match json.is_object() {
-        true => Ok(Versions {
-            server: text("etcdserver"),
-            cluster: text("etcdcluster"),
-            storage: text("storage"),
-        }),
-        false => Err(response.unexpected("invalid version response")),
+    if !json.is_object() {
+        return Err(response.unexpected("invalid version response"));
     }
+
+    let text = |key: &str| json[key].as_str().unwrap_or_default().to_owned();
+    Ok(Versions {
+        server: text("etcdserver"),
+        cluster: text("etcdcluster"),
+        storage: text("storage"),
+    })
 }
 
 /// Checks whether a downgrade is enabled with `GET /downgrade/enabled`.
@@ -263,9 +267,9 @@ pub async fn versions(client: &PeerClient, url: &Url) -> Result<Versions, PeerEr
 /// # Errors
 /// Fails if the request fails or the response is invalid.
 pub async fn downgrade_enabled(client: &PeerClient, url: &Url) -> Result<bool, PeerError> {
-    let response = client
-        .send(url, request(Method::GET, "/downgrade/enabled", OutgoingBody::empty())?, RESPONSE_MAX)
-        .await?;
+    let request = request(Method::GET, "/downgrade/enabled", OutgoingBody::empty())?;
+    let response = client.send(url, request, RESPONSE_MAX).await?;
+
     gocompat::parse_bool(&response.text()).map_err(|_| {
         response.unexpected("invalid downgrade status in response, expected true or false")
     })
@@ -284,11 +288,13 @@ pub async fn promote(
     token: Option<&str>,
 ) -> Result<Vec<MemberInfo>, PeerError> {
     use api::Error as E;
+
     let path = format!("{}{id}", endpoints::PROMOTE);
     let mut request = request(Method::POST, &path, OutgoingBody::empty())?;
     if let Some(token) = token {
         request = with_header(request, AUTHORIZATION, token)?;
     }
+
     let response = client.send(url, request, MEMBERS_MAX).await?;
     let text = response.text();
     let rejection = match response.status {
@@ -320,10 +326,12 @@ pub async fn hash_kv(
     revision: Revision,
 ) -> Result<HashKv, PeerError> {
     use api::Error as E;
+
     let body = endpoints::hash_kv_request(revision);
     let request = request(Method::GET, "/members/hashkv", OutgoingBody::full(body))?;
     let request = with_header(request, CONTENT_TYPE, "application/json")?;
     let request = with_header(request, super::check::CLUSTER_ID, &super::check::hex(cluster))?;
+
     let response = client.send(url, request, RESPONSE_MAX).await?;
     let text = response.text();
     let rejection = match response.status {
@@ -349,12 +357,13 @@ pub async fn hash_kv(
 pub async fn renew_lease(client: &PeerClient, url: &Url, id: LeaseId) -> Result<i64, PeerError> {
     let body = pb::LeaseKeepAliveRequest { id: id.0 }.encode_to_vec();
     let response = lease(client, url, "/leases", body).await?;
+
     let response =
         pb::LeaseKeepAliveResponse::decode(response).map_err(|e| format!("lease: {e}"))?;
-    match LeaseId(response.id) == id {
-        true => Ok(response.ttl),
-        false => Err("lease: renew id mismatch".to_owned().into()),
+    if LeaseId(response.id) != id {
+        return Err("lease: renew id mismatch".to_owned().into());
     }
+    Ok(response.ttl)
 }
 
 /// Fetches a lease's TTL, and optionally its keys, from the leader with `POST /leases/internal`.
@@ -370,7 +379,9 @@ pub async fn lease_time_to_live(
     let ttl_request = pb::LeaseTimeToLiveRequest { id: id.0, keys };
     let body = leasepb::LeaseInternalRequest { lease_time_to_live_request: Some(ttl_request) }
         .encode_to_vec();
+
     let response = lease(client, url, "/leases/internal", body).await?;
+
     let response =
         leasepb::LeaseInternalResponse::decode(response).map_err(|e| format!("lease: {e}"))?;
     match response.lease_time_to_live_response {
@@ -387,11 +398,9 @@ async fn lease(
     path: &str,
     body: Vec<u8>,
 ) -> Result<Bytes, PeerError> {
-    let request = with_header(
-        request(Method::POST, path, OutgoingBody::full(body))?,
-        CONTENT_TYPE,
-        "application/protobuf",
-    )?;
+    let request = request(Method::POST, path, OutgoingBody::full(body))?;
+    let request = with_header(request, CONTENT_TYPE, "application/protobuf")?;
+
     let response = client.send(url, request, LEASE_RESPONSE_MAX).await?;
     match response.status {
         StatusCode::OK => Ok(response.body),

@@ -111,6 +111,7 @@ impl Input {
             self.chunk = chunk;
             return;
         }
+
         let mut joined = BytesMut::with_capacity(self.chunk.len() + chunk.len());
         joined.put_slice(&self.chunk);
         joined.put_slice(&chunk);
@@ -121,13 +122,20 @@ impl Input {
     /// the same `len`.
     fn read_exact(&mut self, len: usize) -> Option<Bytes> {
         if self.partial.is_empty() && self.chunk.len() >= len {
-            return Some(Bytes::copy_from_slice(&self.chunk.split_to(len)));
+            let field = self.chunk.split_to(len);
+            return Some(Bytes::copy_from_slice(&field));
         }
+
+        // The field spans chunks, so it is collected in `partial`.
         let missing = len - self.partial.len();
         let more = self.chunk.split_to(missing.min(self.chunk.len()));
         self.reserve(more.len(), missing);
         self.partial.extend_from_slice(&more);
-        (self.partial.len() == len).then(|| std::mem::take(&mut self.partial).into())
+        if self.partial.len() != len {
+            return None;
+        }
+
+        Some(std::mem::take(&mut self.partial).into())
     }
 
     /// Grows the buffer by doubling, but never beyond the field's length, because the result may be
@@ -140,7 +148,11 @@ impl Input {
     }
 
     fn read_u8(&mut self) -> Option<u8> {
-        (!self.chunk.is_empty()).then(|| self.chunk.split_to(1)[0])
+        if self.chunk.is_empty() {
+            return None;
+        }
+        let field = self.chunk.split_to(1);
+        Some(field[0])
     }
 
     fn read_u64(&mut self) -> Option<u64> {
@@ -192,16 +204,16 @@ impl MessageDecoder {
         reason = "`None` means that more input is needed, not that the stream ended"
     )]
     pub fn next(&mut self) -> Result<Option<Frame>, CodecError> {
-        let len = match self.len {
-            Some(len) => len,
-            None => match self.input.read_len(self.max)? {
-                Some(len) => *self.len.insert(len),
-                None => return Ok(None),
-            },
-        };
+        if self.len.is_none() {
+            self.len = self.input.read_len(self.max)?;
+        }
+        let Some(len) = self.len else { return Ok(None) };
+
         let Some(bytes) = self.input.read_exact(len) else { return Ok(None) };
         self.len = None;
-        Ok(Some(frame(Message::decode(bytes)?)))
+
+        let message = Message::decode(bytes)?;
+        Ok(Some(frame(message)))
     }
 
     /// Returns whether a message has been partially received.
@@ -218,9 +230,10 @@ impl MessageDecoder {
 
 fn frame(message: Message) -> Frame {
     let is_unaddressed = message.from == MemberId::NONE && message.to == MemberId::NONE;
-    match is_unaddressed && message.kind == MessageType::MsgHeartbeat {
-        true => Frame::LinkHeartbeat,
-        false => Frame::Message(message),
+    if is_unaddressed && message.kind == MessageType::MsgHeartbeat {
+        Frame::LinkHeartbeat
+    } else {
+        Frame::Message(message)
     }
 }
 
@@ -299,28 +312,44 @@ impl AppDecoder {
     }
 
     fn step(&mut self) -> Result<Step, CodecError> {
-        let step = match self.next {
-            Next::Type => self.input.read_u8().map(|t| self.begin(t)).transpose()?,
-            Next::Count => self.input.read_u64().map(|n| self.count(n)).transpose()?,
+        match self.next {
+            Next::Type => {
+                let Some(frame_type) = self.input.read_u8() else { return Ok(Step::NeedMore) };
+                self.begin(frame_type)
+            }
+
+            // The fields of an entries frame (0x01).
+            Next::Count => {
+                let Some(count) = self.input.read_u64() else { return Ok(Step::NeedMore) };
+                self.count(count)
+            }
             Next::EntryLength => {
                 let remaining = MESSAGE_MAX - self.bytes;
-                self.input.read_len(remaining)?.map(|len| Step::Continue(Next::Entry(len)))
+                let Some(len) = self.input.read_len(remaining)? else { return Ok(Step::NeedMore) };
+                Ok(Step::Continue(Next::Entry(len)))
             }
             Next::Entry(len) => {
-                self.input.read_exact(len).map(|bytes| self.entry(bytes)).transpose()?
+                let Some(bytes) = self.input.read_exact(len) else { return Ok(Step::NeedMore) };
+                self.entry(bytes)
             }
-            Next::Commit => self
-                .input
-                .read_u64()
-                .map(|commit| Step::Done(Frame::Message(self.app(LogIndex(commit))))),
+            Next::Commit => {
+                let Some(commit) = self.input.read_u64() else { return Ok(Step::NeedMore) };
+                let message = self.app(LogIndex(commit));
+                Ok(Step::Done(Frame::Message(message)))
+            }
+
+            // The fields of a full message frame (0x02).
             Next::MessageLength => {
-                self.input.read_len(MESSAGE_MAX)?.map(|len| Step::Continue(Next::Message(len)))
+                let Some(len) = self.input.read_len(MESSAGE_MAX)? else {
+                    return Ok(Step::NeedMore);
+                };
+                Ok(Step::Continue(Next::Message(len)))
             }
             Next::Message(len) => {
-                self.input.read_exact(len).map(|bytes| self.message(bytes)).transpose()?
+                let Some(bytes) = self.input.read_exact(len) else { return Ok(Step::NeedMore) };
+                self.message(bytes)
             }
-        };
-        Ok(step.unwrap_or(Step::NeedMore))
+        }
     }
 
     fn begin(&self, frame_type: u8) -> Result<Step, CodecError> {
@@ -339,7 +368,9 @@ impl AppDecoder {
         if n > ENTRIES_MAX {
             return Err(CodecError::TooManyEntries(n));
         }
-        (self.left, self.bytes) = (n, 0);
+
+        self.left = n;
+        self.bytes = 0;
         Ok(Step::Continue(self.after_entry()))
     }
 
@@ -360,6 +391,7 @@ impl AppDecoder {
         let entries = std::mem::take(&mut self.entries);
         let index = self.index;
         self.index = index.saturating_add(entries.len() as u64);
+
         Message {
             kind: MessageType::MsgApp,
             from: self.remote,
@@ -401,6 +433,7 @@ fn base(message: &Message) -> (Term, LogIndex) {
 pub fn put_message(buffer: &mut BytesMut, message: &Message) {
     let message = message.to_pb();
     let len = message.encoded_len();
+
     buffer.reserve(8 + len);
     buffer.put_u64(len as u64);
     message.encode(buffer).expect("encoding into a BytesMut cannot run out of space");
@@ -442,20 +475,24 @@ impl AppEncoder {
     /// need to be sent. Unlike Go etcd, this also requires the last index to match the entry count,
     /// because the decoder derives it from that count.
     fn is_continuation(&self, m: &Message) -> bool {
-        let count = m.entries.len() as u64;
-        self.term != Term(0)
-            && m.kind == MessageType::MsgApp
-            && m.index == self.index
+        let has_base = self.term != Term(0);
+        let follows_base = m.index == self.index
             && m.log_term == self.term
             && m.term == self.term
-            && m.lineage == self.lineage
-            && count <= ENTRIES_MAX
-            && m.entries.last().is_none_or(|e| e.index.offset_from(m.index) == Some(count))
+            && m.lineage == self.lineage;
+        if !has_base || m.kind != MessageType::MsgApp || !follows_base {
+            return false;
+        }
+
+        let count = m.entries.len() as u64;
+        count <= ENTRIES_MAX
+            && m.entries.last().is_none_or(|last| last.index.offset_from(m.index) == Some(count))
     }
 
     fn put_entries(&mut self, buffer: &mut BytesMut, message: &Message) {
         buffer.put_u8(ENTRIES);
         buffer.put_u64(message.entries.len() as u64);
+
         for entry in &message.entries {
             let entry = entry.to_pb();
             let len = entry.encoded_len();
@@ -463,7 +500,9 @@ impl AppEncoder {
             buffer.put_u64(len as u64);
             entry.encode(buffer).expect("encoding into a BytesMut cannot run out of space");
         }
+
         buffer.put_u64(message.commit.0);
+
         self.index += message.entries.len() as u64;
     }
 }

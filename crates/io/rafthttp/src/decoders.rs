@@ -6,8 +6,8 @@ use api::Revision;
 
 /// Parses a `GET /members` response, and returns the result with its re-encoded form.
 pub fn members(body: &[u8]) -> Option<(Vec<MemberInfo>, String)> {
-    endpoints::parse_members(body)
-        .map(|members| (members.clone(), endpoints::members_json(&members)))
+    let members = endpoints::parse_members(body)?;
+    Some((members.clone(), endpoints::members_json(&members)))
 }
 
 /// Parses a `GET /members/hashkv` response, and returns the result with its re-encoded form.

@@ -51,17 +51,16 @@ impl RequestHandler {
         if request.method() != Method::GET {
             return not_allowed(Some("GET"));
         }
-        self.with_cluster_id(plain(
-            StatusCode::OK,
-            JSON,
-            members_json(&self.shared.local.members()),
-        ))
+
+        let body = members_json(&self.shared.local.members());
+        self.with_cluster_id(plain(StatusCode::OK, JSON, body))
     }
 
     pub(crate) fn version(&self, request: &Request<Incoming>) -> PeerResponse {
         if request.method() != Method::GET {
             return not_allowed(Some("GET"));
         }
+
         let (cluster, storage) = self.shared.local.versions();
         let server = api::version::SERVER;
         let text = format!(
@@ -74,13 +73,15 @@ impl RequestHandler {
         if request.method() != Method::POST {
             return not_allowed(Some("POST"));
         }
+
         let text = request.uri().path().trim_start_matches(PROMOTE);
         let Some(id) = parse_decimal(text) else {
             let err = format!("member {text} not found in cluster");
             return self.with_cluster_id(error(StatusCode::NOT_FOUND, &err));
         };
-        let token =
-            request.headers().get(AUTHORIZATION).and_then(|v| v.to_str().ok()).map(str::to_owned);
+
+        let authorization = request.headers().get(AUTHORIZATION);
+        let token = authorization.and_then(|value| value.to_str().ok()).map(str::to_owned);
         let result = self.shared.local.promote(MemberId(id), token).await;
         self.with_cluster_id(promote_response(result))
     }
@@ -89,16 +90,19 @@ impl RequestHandler {
         if request.method() != Method::GET {
             return not_allowed(Some("GET"));
         }
+
         let peer_cluster = request.headers().get(CLUSTER_ID).filter(|id| !id.is_empty());
         if peer_cluster.is_some_and(|id| *id != self.shared.cluster) {
             return error(StatusCode::PRECONDITION_FAILED, CLUSTER_ID_MISMATCH);
         }
+
         let Ok(body) = self.read(request.into_body(), REQUEST_MAX).await else {
             return error(StatusCode::BAD_REQUEST, "error reading body");
         };
         let Some(revision) = parse_hash_kv_request(&body) else {
             return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
         };
+
         match self.shared.local.hash_kv(revision).await {
             Ok(Ok(hash)) => self.with_cluster_id(plain(StatusCode::OK, JSON, hash_kv_json(&hash))),
             Ok(Err(api::Error::Compacted)) => error(StatusCode::BAD_REQUEST, COMPACTED),
@@ -112,49 +116,56 @@ impl RequestHandler {
         if request.method() != Method::GET {
             return not_allowed(Some("GET"));
         }
+
         let failed = |err: &str| {
             error(StatusCode::INTERNAL_SERVER_ERROR, &format!("failed linearized read: {err}"))
         };
-        self.with_cluster_id(match self.shared.local.downgrade_enabled().await {
+        let response = match self.shared.local.downgrade_enabled().await {
             Ok(Ok(enabled)) => plain(StatusCode::OK, TEXT, enabled.to_string()),
             Ok(Err(err)) => failed(&err),
             Err(RecvError { .. }) => failed(api::Error::Stopped.message()),
-        })
+        };
+        self.with_cluster_id(response)
     }
 
     pub(crate) async fn lease_renewal(
         &mut self,
         request: Request<Incoming>,
     ) -> Result<PeerResponse, AbortConnection> {
-        let id = match self
-            .lease_request(request, |b| wire::decode::<pb::LeaseKeepAliveRequest>(b).map(|r| r.id))
-            .await?
-        {
+        let decode =
+            |body| wire::decode::<pb::LeaseKeepAliveRequest>(body).map(|request| request.id);
+        let id = match self.lease_request(request, decode).await? {
             Ok(id) => id,
             Err(rejection) => return Ok(rejection),
         };
-        let renewed = with_apply_timeout(self.shared.local.renew_lease(LeaseId(id))).await;
-        Ok(lease_response(
-            renewed.map(|ttl| pb::LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec()),
-        ))
+
+        let reply = self.shared.local.renew_lease(LeaseId(id));
+        let renewed = with_apply_timeout(reply).await;
+
+        let body =
+            renewed.map(|ttl| pb::LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec());
+        Ok(lease_response(body))
     }
 
     pub(crate) async fn lease_lookup(
         &mut self,
         request: Request<Incoming>,
     ) -> Result<PeerResponse, AbortConnection> {
-        let decode = |b| {
-            wire::decode::<leasepb::LeaseInternalRequest>(b).map(|r| r.lease_time_to_live_request)
+        let decode = |body| {
+            wire::decode::<leasepb::LeaseInternalRequest>(body)
+                .map(|request| request.lease_time_to_live_request)
         };
         let lookup = match self.lease_request(request, decode).await? {
             Ok(lookup) => lookup.unwrap_or_default(),
             Err(rejection) => return Ok(rejection),
         };
-        let found = with_apply_timeout(
-            self.shared.local.lease_time_to_live(LeaseId(lookup.id), lookup.keys),
-        )
-        .await;
-        Ok(lease_response(found.map(|lease| lease_info(LeaseId(lookup.id), lease))))
+
+        let id = LeaseId(lookup.id);
+        let reply = self.shared.local.lease_time_to_live(id, lookup.keys);
+        let found = with_apply_timeout(reply).await;
+
+        let body = found.map(|lease| lease_info(id, lease));
+        Ok(lease_response(body))
     }
 
     async fn lease_request<T>(
@@ -165,6 +176,7 @@ impl RequestHandler {
         if request.method() != Method::POST {
             return Ok(Err(not_allowed(None)));
         }
+
         Ok(match self.read(request.into_body(), REQUEST_MAX).await {
             Ok(body) => decode(body)
                 .map_err(|_| error(StatusCode::BAD_REQUEST, "error unmarshalling request")),
@@ -231,8 +243,8 @@ fn lease_response(result: Result<Vec<u8>, ForwardedLeaseError>) -> PeerResponse 
 
 /// Parses a decimal number like Go's `strconv.ParseUint(text, 10, 64)`.
 fn parse_decimal(text: &str) -> Option<u64> {
-    let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-    digits.then(|| text.parse().ok()).flatten()
+    let is_digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+    if is_digits { text.parse().ok() } else { None }
 }
 
 // ---- JSON ----
@@ -245,6 +257,7 @@ fn strings_json(texts: &[String]) -> String {
 fn member_json(member: &MemberInfo) -> String {
     let mut text =
         format!(r#"{{"id":{},"peerURLs":{}"#, member.id, strings_json(&member.peer_urls));
+
     if member.is_learner {
         text += r#","isLearner":true"#;
     }
@@ -254,6 +267,7 @@ fn member_json(member: &MemberInfo) -> String {
     if !member.client_urls.is_empty() {
         text += &format!(r#","clientURLs":{}"#, strings_json(&member.client_urls));
     }
+
     text + "}"
 }
 
@@ -311,6 +325,7 @@ pub(crate) fn hash_kv_json(hash: &HashKv) -> String {
         ("compact_revision", hash.compact_revision.0),
         ("hash_revision", hash.hash_revision.0),
     ];
+
     let rest: String = fields
         .iter()
         .filter(|(_, n)| *n != 0)
@@ -322,10 +337,10 @@ pub(crate) fn hash_kv_json(hash: &HashKv) -> String {
 pub(crate) fn parse_hash_kv(body: &[u8]) -> Option<HashKv> {
     let json: Value = serde_json::from_slice(body).ok()?;
     let fields = json.as_object()?;
+    let revision = fields.get("header").and_then(|header| header.get("revision"));
+
     Some(HashKv {
-        revision: Revision(integer(
-            fields.get("header").and_then(|header| header.get("revision")),
-        )?),
+        revision: Revision(integer(revision)?),
         hash: u32::try_from(integer(fields.get("hash"))?).ok()?,
         compact_revision: Revision(integer(fields.get("compact_revision"))?),
         hash_revision: Revision(integer(fields.get("hash_revision"))?),
@@ -353,6 +368,7 @@ mod tests {
                 ..MemberInfo::default()
             },
         ];
+
         let text = members_json(&members);
         assert_eq!(
             text,
@@ -363,12 +379,14 @@ mod tests {
             )
         );
         assert_eq!(parse_members(text.as_bytes()), Some(members.to_vec()));
+
         assert_eq!(parse_members(b"null"), Some(vec![]));
         let nulls = br#"[{"id":1,"peerURLs":null}]"#;
         assert_eq!(
             parse_members(nulls),
             Some(vec![MemberInfo { id: MemberId(1), ..MemberInfo::default() }])
         );
+
         for bad in
             ["", "{}", "[1]", r#"[{"id":"1"}]"#, r#"[{"id":-1}]"#, r#"[{"id":1,"peerURLs":"x"}]"#]
         {
@@ -385,11 +403,14 @@ mod tests {
             hash_revision: Revision(9),
         };
         let text = r#"{"header":{"revision":9},"hash":3868138104,"compact_revision":-1,"hash_revision":9}"#;
+
         assert_eq!(hash_kv_json(&hash), text);
         assert_eq!(parse_hash_kv(text.as_bytes()), Some(hash));
+
         assert_eq!(hash_kv_json(&HashKv::default()), r#"{"header":{}}"#);
         assert_eq!(parse_hash_kv(br#"{"header":{}}"#), Some(HashKv::default()));
         assert_eq!(parse_hash_kv(b"{\"hash\":4294967296}"), None);
+
         assert_eq!(parse_hash_kv_request(b"{\"revision\":9}"), Some(Revision(9)));
         assert_eq!(parse_hash_kv_request(b"{}"), Some(Revision(0)));
         assert_eq!(parse_hash_kv_request(b""), None);

@@ -40,7 +40,8 @@ impl OutgoingBody {
     }
 
     pub fn full(bytes: impl Into<Bytes>) -> OutgoingBody {
-        OutgoingBody::Full(Some(bytes.into()).filter(|bytes| !bytes.is_empty()))
+        let bytes: Bytes = bytes.into();
+        if bytes.is_empty() { OutgoingBody::empty() } else { OutgoingBody::Full(Some(bytes)) }
     }
 }
 
@@ -54,7 +55,8 @@ impl Body for OutgoingBody {
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         match &mut *self {
             OutgoingBody::Full(bytes) => {
-                Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes))))
+                let bytes = bytes.take();
+                Poll::Ready(bytes.map(|bytes| Ok(Frame::data(bytes))))
             }
             OutgoingBody::Chunked(chunks) => {
                 chunks.poll_recv(cx).map(|item| item.map(|item| item.map(Frame::data)))
@@ -120,6 +122,7 @@ impl HttpClient {
         mut request: Request<OutgoingBody>,
     ) -> Result<Response<Incoming>, String> {
         self.address(url, &mut request).map_err(|e| e.to_string())?;
+
         if let Some(mut sender) = self.reusable(url).await {
             match sender.try_send_request(request).await {
                 Ok(response) => return Ok(self.cache(url, sender, response)),
@@ -129,6 +132,7 @@ impl HttpClient {
                 },
             }
         }
+
         let mut sender = self.dial(url).await?;
         let response = sender.send_request(request).await.map_err(|e| format_error(&e))?;
         Ok(self.cache(url, sender, response))
@@ -139,12 +143,12 @@ impl HttpClient {
     fn address(&self, url: &Url, request: &mut Request<OutgoingBody>) -> Result<(), http::Error> {
         let host = url.host_header();
         request.headers_mut().insert(HOST, HeaderValue::from_str(&host)?);
+
         if let Some(proxy) = self.dialer.connector.forward_proxy(url) {
             *request.uri_mut() = format!("http://{host}{}", request.uri()).parse()?;
             if let Some(credentials) = oxetcd_dial::proxy_authorization(proxy) {
-                request
-                    .headers_mut()
-                    .insert(PROXY_AUTHORIZATION, HeaderValue::from_str(&credentials)?);
+                let credentials = HeaderValue::from_str(&credentials)?;
+                request.headers_mut().insert(PROXY_AUTHORIZATION, credentials);
             }
         }
         Ok(())
@@ -153,10 +157,11 @@ impl HttpClient {
     /// Takes the cached connection if it leads to `url` and is still usable. Waits until its
     /// previous response has been read.
     async fn reusable(&mut self, url: &Url) -> Option<SendRequest<OutgoingBody>> {
-        let mut cached = self
-            .cached
-            .take()
-            .filter(|cached| cached.url == *url && cached.since.elapsed() < IDLE_TIMEOUT)?;
+        let mut cached = self.cached.take()?;
+        if cached.url != *url || cached.since.elapsed() >= IDLE_TIMEOUT {
+            return None;
+        }
+
         cached.sender.ready().await.ok()?;
         Some(cached.sender)
     }
@@ -178,12 +183,14 @@ impl HttpClient {
             Ok(Err(e)) => return Err(format!("dial {url}: {e}")),
             Err(_) => return Err(format!("dial {url}: i/o timeout")),
         };
+
         let io = TokioIo::new(TimeoutIo::new(io, RespondingFlag::default(), self.read, self.write));
         let (sender, connection) = http1::Builder::new()
             .title_case_headers(true)
             .handshake(io)
             .await
             .map_err(|e| format_error(&e))?;
+
         // The connection task exits once the sender and all bodies are dropped.
         tokio::spawn(connection);
         Ok(sender)

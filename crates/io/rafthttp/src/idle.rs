@@ -38,6 +38,7 @@ impl IdleConnections {
             sequence: AtomicU64::new(0),
             evicted: evicted.clone(),
         };
+
         conn.mark_idle();
         (Arc::new(conn), evicted)
     }
@@ -59,12 +60,15 @@ impl TrackedConnection {
         let mut queue = self.idle.0.lock();
         queue.next += 1;
         let sequence = queue.next;
+
         self.sequence.store(sequence, Ordering::Relaxed);
         queue.connections.insert(sequence, self.evicted.clone());
     }
 
     fn dequeue(&self) {
-        self.idle.0.lock().connections.remove(&self.sequence.load(Ordering::Relaxed));
+        let mut queue = self.idle.0.lock();
+        let sequence = self.sequence.load(Ordering::Relaxed);
+        queue.connections.remove(&sequence);
     }
 }
 
@@ -95,20 +99,24 @@ mod tests {
                 () = std::future::ready(()) => false,
             }
         };
+
         let busy = a.0.mark_busy();
         idle.evict_oldest();
         assert!(
             is_evicted(&b.1).await && !is_evicted(&a.1).await,
             "a busy connection must not be evicted"
         );
+
         drop(busy);
         idle.evict_oldest();
         assert!(
             is_evicted(&c.1).await,
             "the connection that became idle last must be evicted last"
         );
+
         idle.evict_oldest();
         assert!(is_evicted(&a.1).await);
+
         drop((a, b, c));
         assert!(idle.0.lock().connections.is_empty());
     }

@@ -41,8 +41,9 @@ impl RequestHandler {
         match self.shared.local.database(body).await.unwrap_or(Err(api::Error::Stopped)) {
             Ok(db) => {
                 let (chunks, body) = tokio::sync::mpsc::channel(crate::snapshot::QUEUE);
-                self.shared
-                    .spawn(async move { crate::snapshot::feed(&chunks, Bytes::new(), &db).await });
+                let feeding =
+                    async move { crate::snapshot::feed(&chunks, Bytes::new(), &db).await };
+                self.shared.spawn(feeding);
                 PeerResponse::new(Body::new(OutgoingBody::Chunked(body)))
             }
             Err(e) => error(StatusCode::CONFLICT, e.message()),
@@ -78,9 +79,9 @@ pub async fn database(
 ) -> Result<(), PeerError> {
     let timed_out = |_| "request timed out".to_owned();
     let mut conn = HttpClient::new(client.dialer.clone(), None, None);
-    let response = conn.send(url, request(Method::POST, DATABASE, OutgoingBody::full(body))?);
-    let (head, mut body) =
-        timeout(client.timeout, response).await.map_err(timed_out)??.into_parts();
+    let request = request(Method::POST, DATABASE, OutgoingBody::full(body))?;
+    let response = timeout(client.timeout, conn.send(url, request)).await.map_err(timed_out)??;
+    let (head, mut body) = response.into_parts();
 
     if head.status != StatusCode::OK {
         let text =
@@ -91,7 +92,8 @@ pub async fn database(
     while let Some(chunk) =
         timeout(client.timeout, next_chunk(&mut body)).await.map_err(timed_out)?
     {
-        if !write(&chunk.map_err(|e| format_error(&e))?) {
+        let chunk = chunk.map_err(|e| format_error(&e))?;
+        if !write(&chunk) {
             return Err("the download was canceled".to_owned().into());
         }
     }

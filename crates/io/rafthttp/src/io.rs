@@ -90,28 +90,28 @@ impl Acceptor for Plain {
 /// Fails if the host cannot be resolved or reached, if `from` is not a local address, or if the
 /// peer has no address in the same IP family as `from`.
 pub(crate) async fn tcp(url: &Url, from: Option<IpAddr>) -> io::Result<TcpStream> {
-    tcp_to(
-        url.address()
-            .ok_or_else(|| io::Error::other("peer URL does not have the form host:port"))?,
-        from,
-    )
-    .await
+    let address = url
+        .address()
+        .ok_or_else(|| io::Error::other("peer URL does not have the form host:port"))?;
+    tcp_to(address, from).await
 }
 
 /// Opens a TCP connection like [`tcp`], given a host and port instead of a URL.
 pub(crate) async fn tcp_to(address: (&str, u16), from: Option<IpAddr>) -> io::Result<TcpStream> {
+    let (name, port) = address;
     // As in Go, an empty host is this machine.
-    let host = if address.0.is_empty() { "localhost" } else { gocompat::resolvable(address.0) };
-    let mut found = resolve((host.to_owned(), address.1)).await?;
+    let host = if name.is_empty() { "localhost" } else { gocompat::resolvable(name) };
+    let mut found = resolve((host.to_owned(), port)).await?;
+
     if let Some(from) = from {
         found.retain(|to| to.is_ipv4() == from.is_ipv4());
         if found.is_empty() {
             return Err(io::Error::other(format!(
-                "{} has no address in the same IP family as the local address {from}",
-                address.0
+                "{name} has no address in the same IP family as the local address {from}"
             )));
         }
     }
+
     let stream = oxetcd_dial::dial(found, from).await?;
     configure_socket(&stream)?;
     Ok(stream)
@@ -128,12 +128,16 @@ static LOOKUPS: Mutex<BTreeMap<(String, u16), PendingLookup>> = Mutex::new(BTree
 
 /// Resolves a host and port, joining a lookup in progress if there is one.
 async fn resolve(name: (String, u16)) -> io::Result<Vec<SocketAddr>> {
-    if let Ok(ip) = name.0.parse::<IpAddr>() {
-        return Ok(vec![SocketAddr::new(ip, name.1)]);
+    let (host, port) = &name;
+    if let Ok(ip) = host.parse::<IpAddr>() {
+        return Ok(vec![SocketAddr::new(ip, *port)]);
     }
-    let known = LOOKUPS.lock().get(&name).cloned();
-    let mut lookup = known.unwrap_or_else(|| spawn_lookup(name.clone()));
+
+    let pending = LOOKUPS.lock().get(&name).cloned();
+    let mut lookup = pending.unwrap_or_else(|| spawn_lookup(name.clone()));
+
     let found = lookup.wait_for(Option::is_some).await.map(|found| found.clone());
+
     match found {
         Ok(found) => found.unwrap_or_else(|| Ok(Vec::new())).map_err(io::Error::other),
         // The runtime that started the lookup has shut down.
@@ -147,11 +151,16 @@ async fn resolve(name: (String, u16)) -> io::Result<Vec<SocketAddr>> {
 fn spawn_lookup(name: (String, u16)) -> PendingLookup {
     let (sender, lookup) = watch::channel(None);
     LOOKUPS.lock().insert(name.clone(), lookup.clone());
+
     tokio::spawn(async move {
-        let found = tokio::net::lookup_host((name.0.as_str(), name.1)).await;
+        let (host, port) = &name;
+        let found = tokio::net::lookup_host((host.as_str(), *port)).await;
         LOOKUPS.lock().remove(&name);
-        sender.send_replace(Some(found.map(Iterator::collect).map_err(|e| e.to_string())));
+
+        let result = found.map(Iterator::collect).map_err(|e| e.to_string());
+        sender.send_replace(Some(result));
     });
+
     lookup
 }
 
@@ -232,13 +241,15 @@ impl Deadline {
     /// Polls the timeout of a blocked operation, and completes with an error when it expires.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         let Some(timeout) = self.timeout else { return Poll::Pending };
-        let at = *self.at.get_or_insert_with(|| Instant::now() + timeout);
-        let sleep = self.sleep.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(at)));
+        let deadline = *self.at.get_or_insert_with(|| Instant::now() + timeout);
+        let sleep = self.sleep.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
+
+        // The timer may still be set to an earlier deadline, because progress does not reset it.
         while sleep.as_mut().poll(cx).is_ready() {
-            if Instant::now() >= at {
+            if Instant::now() >= deadline {
                 return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, "i/o timeout"));
             }
-            sleep.as_mut().reset(at);
+            sleep.as_mut().reset(deadline);
         }
         Poll::Pending
     }
@@ -316,6 +327,7 @@ mod tests {
         let name = ("localhost".to_owned(), 2380);
         let first = spawn_lookup(name.clone());
         let second = resolve(name.clone()).await.unwrap();
+
         assert!(
             second.iter().all(|address| address.ip().is_loopback() && address.port() == 2380),
             "{second:?}"
@@ -347,11 +359,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn read_times_out_after_five_idle_seconds() {
         let (mut timed, mut other, _) = timed(8);
+
         for _ in 0..3 {
             other.write_all(b"x").await.unwrap();
             assert_eq!(timed.read_u8().await.unwrap(), b'x');
             tokio::time::sleep(4 * SECOND).await;
         }
+
         let begin = Instant::now();
         assert_eq!(timed.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert_eq!(begin.elapsed().as_secs(), 5);
@@ -367,9 +381,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn read_timeout_is_suspended_while_responding() {
         let (mut timed, mut other, responding) = timed(8);
+
         let guard = responding.set();
         let waited = tokio::time::timeout(60 * SECOND, timed.read_u8()).await;
         assert!(waited.is_err());
+
         drop(guard);
         other.write_all(b"x").await.unwrap();
         assert_eq!(timed.read_u8().await.unwrap(), b'x');

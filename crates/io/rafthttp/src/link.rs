@@ -32,9 +32,15 @@ impl Link {
     pub fn new(shared: Arc<Shared>, id: MemberId, urls: Vec<Url>) -> Arc<Link> {
         let meter = shared.meters.for_peer(id);
         let picker = UrlPicker::new(urls);
-        let (since, dropping, mismatched) =
-            (Mutex::default(), AtomicBool::default(), AtomicBool::default());
-        Arc::new(Link { id, shared, picker, meter, since, dropping, mismatched })
+        Arc::new(Link {
+            id,
+            shared,
+            picker,
+            meter,
+            since: Mutex::default(),
+            dropping: AtomicBool::default(),
+            mismatched: AtomicBool::default(),
+        })
     }
 
     pub fn active_since(&self) -> Option<Instant> {
@@ -55,7 +61,9 @@ impl Link {
     /// Marks the peer as inactive after a failed dial, read or write.
     pub fn deactivate(&self, action: &str, source: &str, cause: impl fmt::Display) {
         let error = format!("failed to {action} {} on {source} ({cause})", hex(self.id));
-        if self.since.lock().take().is_some() {
+
+        let was_active = self.since.lock().take().is_some();
+        if was_active {
             self.meter.active.dec();
             self.meter.disconnected.inc();
             tracing::warn!(peer_id = %hex(self.id), error, "peer became inactive (message send to peer failed)");
@@ -67,9 +75,11 @@ impl Link {
     /// Logs, once, that the peer rejects requests because of a cluster ID mismatch or an
     /// incompatible version.
     pub fn log_mismatch(&self, error: &str) {
-        if self.mismatched.swap(true, Ordering::Relaxed) {
+        let was_logged = self.mismatched.swap(true, Ordering::Relaxed);
+        if was_logged {
             return;
         }
+
         let reason =
             if error == CLUSTER_ID_MISMATCH { error } else { "server version incompatibility" };
         tracing::warn!(
@@ -83,7 +93,8 @@ impl Link {
 
     /// Resets the active peer gauge when the peer is removed.
     pub fn clear_active(&self) {
-        if self.since.lock().take().is_some() {
+        let was_active = self.since.lock().take().is_some();
+        if was_active {
             self.meter.active.dec();
         }
     }
@@ -91,14 +102,16 @@ impl Link {
     /// Records that a message was dropped because its queue was full.
     pub fn record_dropped(&self, message_type: MessageType) {
         self.meter.sent_failures.inc();
-        if !self.dropping.swap(true, Ordering::Relaxed) {
-            let active = self.active_since().is_some();
+
+        let was_dropping = self.dropping.swap(true, Ordering::Relaxed);
+        if !was_dropping {
+            let is_active = self.active_since().is_some();
             tracing::warn!(
                 ?message_type,
                 local_member_id = self.shared.local_id(),
                 from = self.shared.local_id(),
                 remote_peer_id = %hex(self.id),
-                remote_peer_active = active,
+                remote_peer_active = is_active,
                 "dropped internal Raft message since sending buffer is full"
             );
         }

@@ -108,8 +108,8 @@ pub(crate) struct Meters(Mutex<BTreeMap<MemberId, Arc<Meter>>>);
 impl Meters {
     pub fn for_peer(&self, id: MemberId) -> Arc<Meter> {
         let mut meters = self.0.lock();
-        let id =
-            if meters.len() < METERS_MAX || meters.contains_key(&id) { id } else { MemberId::NONE };
+        let has_slot = meters.len() < METERS_MAX || meters.contains_key(&id);
+        let id = if has_slot { id } else { MemberId::NONE };
         meters.entry(id).or_default().clone()
     }
 
@@ -128,6 +128,7 @@ mod tests {
         for id in 1..3000 {
             meters.for_peer(MemberId(id)).received_bytes.inc();
         }
+
         let read = meters.read();
         assert_eq!(read.len(), METERS_MAX + 1);
         assert_eq!(read[0].id, 0);

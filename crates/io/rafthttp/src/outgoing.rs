@@ -11,18 +11,22 @@ use api::{LogIndex, MemberId, Term};
 /// Go etcd keeps only the last MsgAppResp of a batch. This function also keeps rejections, because
 /// an acknowledgment does not supersede them.
 pub(crate) fn select(messages: Vec<Message>) -> Vec<Message> {
+    // Walk backward, so that each acknowledgment is compared with the later ones.
     let mut later: Vec<(MemberId, Term, LogIndex)> = Vec::new();
     let mut kept: Vec<Message> = messages
         .into_iter()
         .rev()
-        .filter(|m| {
-            let covered = is_acknowledgement(m) && covers(&later, m);
-            if is_acknowledgement(m) && !covered {
-                later.push((m.to, m.term, m.index));
+        .filter(|message| {
+            let is_ack = is_acknowledgement(message);
+            let is_superseded = is_ack && covers(&later, message);
+            if is_ack && !is_superseded {
+                later.push((message.to, message.term, message.index));
             }
-            is_sendable(m) && !covered
+
+            is_sendable(message) && !is_superseded
         })
         .collect();
+
     kept.reverse();
     kept
 }
@@ -40,6 +44,7 @@ fn is_sendable(m: &Message) -> bool {
     if m.to == MemberId::NONE || is_local(m.kind) {
         return false;
     }
+
     // A Go etcd member panics when it applies a ConfChangeV2 entry.
     let has_conf_change_v2 = m.entries.iter().any(|e| e.kind == EntryKind::ConfChangeV2);
     if has_conf_change_v2 {
@@ -98,6 +103,7 @@ mod tests {
         ];
         let expected = vec![reject, ack(2, 4, 7), beat, ack(3, 5, 1), ack(2, 5, 4)];
         assert_eq!(select(batch), expected);
+
         // A later acknowledgment with a lower index, as after a rejection, supersedes nothing.
         assert_eq!(select(vec![ack(2, 5, 4), ack(2, 5, 3)]).len(), 2);
     }
@@ -110,6 +116,7 @@ mod tests {
             vec![message(T::MsgHup, 2, 0, 0), message(T::MsgStorageAppend, 2, 1, 0), unsupported];
         assert_eq!(select(batch), vec![]);
         assert_eq!(select(vec![message(T::MsgApp, 0, 1, 1)]), vec![]);
+
         for kind in [
             T::MsgApp,
             T::MsgProp,

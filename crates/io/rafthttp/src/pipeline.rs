@@ -62,6 +62,7 @@ async fn run_worker(link: Arc<Link>, queue: Arc<Mutex<mpsc::Receiver<Message>>>)
     let mut client = HttpClient::new(link.shared.dialer.clone(), None, None);
     loop {
         let Some(message) = queue.lock().await.recv().await else { return };
+
         let url = link.picker.pick();
         match post(&link, &mut client, &url, &message).await {
             Ok(bytes) => on_sent(&link, &message, bytes),
@@ -83,8 +84,10 @@ fn on_failure(link: &Link, url: &Url, message: &Message, err: &PostError) {
     if *err == PostError::Removed {
         link.shared.on_removed();
     }
+
     link.deactivate("write", "pipeline", err);
     link.meter.sent_failures.inc();
+
     link.shared.local.report_unreachable(message.to);
     if message.kind == MessageType::MsgSnap {
         link.shared.local.report_snapshot(message.to, false);
@@ -101,6 +104,7 @@ async fn post(
     let body = Bytes::from(message.encode());
     let len = body.len();
     let request = request(link, "/raft", "application/protobuf", OutgoingBody::full(body));
+
     let exchange = async {
         let response = client.send(url, request).await?;
         check_post_response(link, url, response).await
@@ -140,6 +144,7 @@ pub(crate) async fn check_post_response(
 ) -> Result<(), PostError> {
     let status = response.status();
     let body = read_body(response.into_body(), RESPONSE_MAX).await?;
+
     match status {
         StatusCode::NO_CONTENT => Ok(()),
         // This 403 means that a different member now listens at the peer's address, perhaps
@@ -160,10 +165,11 @@ pub(crate) async fn check_post_response(
 pub(crate) fn precondition_error(link: &Link, body: &[u8]) -> String {
     let text = String::from_utf8_lossy(body);
     let text = text.trim_end_matches('\n');
-    let known = text == INCOMPATIBLE_VERSION || text == CLUSTER_ID_MISMATCH;
-    if !known {
+    let is_mismatch = text == INCOMPATIBLE_VERSION || text == CLUSTER_ID_MISMATCH;
+    if !is_mismatch {
         return format!("unhandled error {text:?} when precondition failed");
     }
+
     link.log_mismatch(text);
     text.to_owned()
 }

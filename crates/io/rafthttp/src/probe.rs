@@ -39,8 +39,10 @@ struct Health {
 impl Health {
     fn record_success(&mut self, rtt: Duration, local_time: Timestamp, peer_time: Timestamp) {
         self.rtt = self.rtt * 7 / 8 + rtt / 8;
-        let half = SignedDuration::try_from(self.rtt / 2).unwrap_or_default();
-        self.drift = local_time.duration_since(peer_time) - half;
+
+        // The peer read its clock about half a round trip ago.
+        let half_rtt = SignedDuration::try_from(self.rtt / 2).unwrap_or_default();
+        self.drift = local_time.duration_since(peer_time) - half_rtt;
         self.error = None;
     }
 }
@@ -50,9 +52,11 @@ pub(crate) async fn run(link: Arc<Link>, round_tripper: &'static str) {
     let mut client = HttpClient::with_timeouts(link.shared.dialer.clone(), link.shared.timeouts);
     let mut url = link.picker.pick();
     let mut health = Health::default();
-    let mut report = Instant::now() + UNHEALTHY_REPORT_INTERVAL;
+    let mut next_report = Instant::now() + UNHEALTHY_REPORT_INTERVAL;
+
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
     loop {
         ticks.tick().await;
         if let Err(err) = probe(&link, &mut client, &url, &mut health).await {
@@ -61,8 +65,11 @@ pub(crate) async fn run(link: Arc<Link>, round_tripper: &'static str) {
             // use.
             url = link.picker.after(&url);
         }
-        if Instant::now() >= report {
-            report = Instant::now() + monitor(&link, round_tripper, &health);
+
+        if Instant::now() >= next_report {
+            let now = Instant::now();
+            let delay = monitor(&link, round_tripper, &health);
+            next_report = now + delay;
         }
     }
 }
@@ -75,22 +82,25 @@ async fn probe(
 ) -> Result<(), String> {
     let mut request = Request::new(OutgoingBody::empty());
     *request.uri_mut() = Uri::from_static("/raft/probing");
+
     let begin = Instant::now();
     let exchange = async {
         let response = client.send(url, request).await?;
         let status = response.status();
-        Ok::<_, String>((status, read_body(response.into_body(), RESPONSE_MAX).await?))
+        let body = read_body(response.into_body(), RESPONSE_MAX).await?;
+        Ok::<_, String>((status, body))
     };
-    let Ok(result) =
-        timeout(link.shared.dialer.timeout + link.shared.timeouts.read, exchange).await
-    else {
+    let probe_timeout = link.shared.dialer.timeout + link.shared.timeouts.read;
+    let Ok(result) = timeout(probe_timeout, exchange).await else {
         client.close();
         return Err("i/o timeout".to_owned());
     };
+
     let (status, body) = result?;
     if status != StatusCode::OK {
         return Err(format!("unexpected http status {status}"));
     }
+
     let peer_time =
         parse_response(&body).ok_or("probe response is invalid or reports an unhealthy peer")?;
     health.record_success(begin.elapsed(), Timestamp::now(), peer_time);
@@ -100,7 +110,9 @@ async fn probe(
 /// Returns the peer's time from a probe response, or `None` if the response is invalid or not `OK`.
 pub(crate) fn parse_response(body: &[u8]) -> Option<Timestamp> {
     let health: serde_json::Value = serde_json::from_slice(body).ok()?;
-    health["OK"].as_bool().filter(|ok| *ok)?;
+    if health["OK"].as_bool() != Some(true) {
+        return None;
+    }
     health["Now"].as_str()?.parse().ok()
 }
 
@@ -113,6 +125,7 @@ pub(crate) fn format_response(now: Timestamp) -> String {
 fn monitor(link: &Link, round_tripper: &str, health: &Health) -> Duration {
     let remote_peer_id = hex(link.id);
     let rtt = gocompat::format_duration(health.rtt);
+
     if let Some(error) = &health.error {
         tracing::warn!(
             round_tripper_name = round_tripper,
@@ -131,6 +144,7 @@ fn monitor(link: &Link, round_tripper: &str, health: &Health) -> Duration {
             "prober found high clock drift"
         );
     }
+
     link.meter.round_trip_time.observe_seconds(health.rtt);
     if health.error.is_some() { UNHEALTHY_REPORT_INTERVAL } else { HEALTHY_REPORT_INTERVAL }
 }
@@ -147,10 +161,12 @@ mod tests {
             "{\"OK\":true,\"Now\":\"2026-11-21T02:58:40.123456789Z\"}\n"
         );
         assert_eq!(parse_response(format_response(now).as_bytes()), Some(now));
+
         assert_eq!(
             parse_response(br#"{"OK":true,"Now":"2026-11-21T03:58:40.123456789+01:00"}"#),
             Some(now)
         );
+
         for bad in [
             "",
             "{}",
@@ -166,6 +182,7 @@ mod tests {
     fn drift_excludes_half_of_round_trip() {
         let mut health = Health { error: Some(String::new()), ..Health::default() };
         let peer_time: Timestamp = "2026-11-21T02:58:40Z".parse().unwrap();
+
         for _ in 0..200 {
             health.record_success(
                 Duration::from_millis(80),
@@ -175,6 +192,7 @@ mod tests {
         }
         assert_eq!(health.error, None);
         assert!(health.drift.abs() < SignedDuration::from_millis(1), "{health:?}");
+
         health.record_success(Duration::ZERO, peer_time + Duration::from_secs(2), peer_time);
         assert!(health.drift > MAX_CLOCK_DRIFT);
     }

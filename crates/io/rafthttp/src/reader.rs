@@ -50,20 +50,24 @@ pub(crate) async fn run(link: Arc<Link>, kind: Kind) {
             Err(DialError::Unsupported) => {}
             Err(DialError::Failed(err)) => link.deactivate("dial", kind.name(), err),
         }
+
         tokio::time::sleep_until(begin + DIAL_INTERVAL).await;
     }
 }
 
 async fn serve(link: &Link, kind: Kind, body: Incoming) {
     link.activate();
+
     let remote_peer_id = hex(link.id);
-    let (stream_reader_type, local_member_id) = (kind.name(), link.shared.local_id());
+    let stream_reader_type = kind.name();
+    let local_member_id = link.shared.local_id();
     tracing::info!(
         stream_reader_type,
         local_member_id,
         remote_peer_id,
         "established TCP streaming connection with remote peer"
     );
+
     let result = read(link, kind, body).await;
     let error = result.as_ref().err().map_or("EOF", String::as_str);
     tracing::warn!(
@@ -73,6 +77,7 @@ async fn serve(link: &Link, kind: Kind, body: Incoming) {
         error,
         "lost TCP streaming connection with remote peer"
     );
+
     if let Err(err) = result {
         link.deactivate("read", kind.name(), err);
     }
@@ -92,6 +97,7 @@ async fn dial(link: &Link, kind: Kind) -> Result<Incoming, DialError> {
 async fn exchange(link: &Link, kind: Kind, url: &Url) -> Result<Incoming, DialError> {
     let mut client = HttpClient::with_timeouts(link.shared.dialer.clone(), link.shared.timeouts);
     let response = client.send(url, request(link, kind)?).await?;
+
     match supports_streams(response.headers()) {
         Some(true) => {}
         Some(false) => return Err(DialError::Unsupported),
@@ -101,6 +107,7 @@ async fn exchange(link: &Link, kind: Kind, url: &Url) -> Result<Incoming, DialEr
             ));
         }
     }
+
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
         _ => Err(handle_error_response(link, response).await.into()),
@@ -111,6 +118,7 @@ fn request(link: &Link, kind: Kind) -> Result<Request<OutgoingBody>, String> {
     let path = format!("{}/{:x}", kind.path(), link.shared.identity.member);
     let mut request = Request::new(OutgoingBody::empty());
     *request.uri_mut() = Uri::try_from(path).map_err(|e| e.to_string())?;
+
     request.headers_mut().extend(link.shared.identity_headers.clone());
     let to = HeaderValue::from_str(&hex(link.id)).map_err(|e| e.to_string())?;
     request.headers_mut().insert(super::check::RAFT_TO, to);
@@ -178,6 +186,7 @@ async fn read(link: &Link, kind: Kind, mut body: Incoming) -> Result<(), String>
         link.meter.received_bytes.add(data.len());
         // Incoming data shows that the peer is active, even if a POST to it failed in the meantime.
         link.activate();
+
         decoder.push(data);
         while let Some(frame) = decoder.next().map_err(|e| e.to_string())? {
             failpoint::point!("raftDropHeartbeat", |_v| continue);
@@ -190,12 +199,16 @@ async fn read(link: &Link, kind: Kind, mut body: Incoming) -> Result<(), String>
 }
 
 fn deliver(link: &Link, message: Message) {
-    let (kind, from) = (message.kind, message.from);
+    let kind = message.kind;
+    let from = message.from;
+
     if let Err(err) = link.shared.admit(&message) {
         tracing::warn!(message_type = ?kind, from = %hex(from), error = err, "failed to process Raft message");
         return;
     }
-    if !link.shared.local.receive(message) {
+
+    let is_delivered = link.shared.local.receive(message);
+    if !is_delivered {
         link.meter.received_failures.inc();
         tracing::debug!(
             message_type = ?kind,

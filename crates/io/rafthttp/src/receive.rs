@@ -46,6 +46,7 @@ impl RequestHandler {
             return Ok(self.with_cluster_id(rejection));
         }
         self.add_remote_from_request(request.headers())?;
+
         let message = match self.read_message(request.into_body()).await {
             Ok(message) => message,
             Err(err) => {
@@ -53,6 +54,7 @@ impl RequestHandler {
                 return Ok(self.with_cluster_id(error(StatusCode::BAD_REQUEST, err)));
             }
         };
+
         let response = match self.process(message).await {
             Ok(()) => empty(StatusCode::NO_CONTENT),
             Err(ProcessError::Forbidden(response)) => response,
@@ -76,11 +78,13 @@ impl RequestHandler {
             }
             "error reading raft message"
         })?;
+
         let len = body.len();
         let message = Message::decode(body).map_err(|e| {
             tracing::warn!(local_member_id = self.shared.local_id(), error = %e, "failed to unmarshal Raft message");
             "error unmarshalling raft message"
         })?;
+
         self.shared.meters.for_peer(message.from).received_bytes.add(len);
         Ok(message)
     }
@@ -90,6 +94,7 @@ impl RequestHandler {
             let text = format!(r#"{{"message":"{err}"}}"#);
             return Err(ProcessError::Forbidden(plain(StatusCode::FORBIDDEN, JSON, text)));
         }
+
         let result = self.shared.local.process(message).await;
         let result = result.unwrap_or_else(|_| Err(api::Error::Stopped.message().to_owned()));
         result.map_err(|error| {
@@ -117,6 +122,7 @@ impl RequestHandler {
             return Ok(self.with_cluster_id(rejection));
         }
         self.add_remote_from_request(request.headers())?;
+
         let response = self.receive_snapshot(request.into_body()).await;
         Ok(self.with_cluster_id(response))
     }
@@ -140,6 +146,7 @@ impl RequestHandler {
                 );
             }
         };
+
         let meter = self.shared.meters.for_peer(message.from);
         let result = self.save_and_process(message, rest, body, &meter).await;
         match result {
@@ -173,9 +180,11 @@ impl RequestHandler {
                 "failed to decode raft message (no snapshot)",
             ));
         };
+
         let _receiving = InflightGuard::begin(meter);
-        let (from, local_member_id, started) =
-            (hex(message.from), self.shared.local_id(), Instant::now());
+        let from = hex(message.from);
+        let local_member_id = self.shared.local_id();
+        let started = Instant::now();
         let message_bytes = message.encode().len() as u64;
         tracing::info!(
             local_member_id,
@@ -185,6 +194,7 @@ impl RequestHandler {
             incoming_snapshot_message_size = gocompat::format_bytes(message_bytes),
             "receiving database snapshot"
         );
+
         let bytes = self.save(&message, rest, body, meter).await.map_err(|err| {
             tracing::warn!(
                 local_member_id,
@@ -204,6 +214,7 @@ impl RequestHandler {
             download_took = gocompat::format_duration(started.elapsed()),
             "received and saved database snapshot"
         );
+
         self.process(message).await.map_err(|err| match err {
             ProcessError::Forbidden(response) => response,
             ProcessError::Failed(err) => error(
@@ -222,32 +233,37 @@ impl RequestHandler {
         body: Incoming,
         meter: &Meter,
     ) -> Result<u64, String> {
-        let permit = self
-            .shared
-            .snapshot_permits
-            .clone()
-            .try_acquire_owned()
-            .map_err(|_| "too many concurrent incoming snapshots")?;
+        let permits = self.shared.snapshot_permits.clone();
+        let permit =
+            permits.try_acquire_owned().map_err(|_| "too many concurrent incoming snapshots")?;
+
         // The transfer can take minutes, so protect the connection from being evicted as idle.
         self.mark_busy();
+
         let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS);
-        let (local, message) = (self.shared.local.clone(), message.clone());
+        let local = self.shared.local.clone();
+        let message = message.clone();
         let storing = tokio::task::spawn_blocking(move || {
             let sink = local.receive_db_snapshot(&message).map_err(|e| e.to_string())?;
             let result = store(sink, receiver);
             drop(permit);
             result
         });
+
         let forwarded = forward(rest, body, &chunks, meter).await;
+        // Closing the channel tells the sink to discard a transfer that did not reach its end.
         drop(chunks);
         if forwarded.is_ok() {
             self.start_responding();
         }
+
         let stored = storing.await.unwrap_or_else(|e| Err(e.to_string()));
         match forwarded {
             Err(ForwardError::Body(err)) => Err(err),
-            Err(ForwardError::Sink) => stored
-                .and(Err("the snapshot writer stopped before the transfer finished".to_owned())),
+            Err(ForwardError::Sink) => {
+                stored?;
+                Err("the snapshot writer stopped before the transfer finished".to_owned())
+            }
             Ok(bytes) => stored.map(|()| bytes),
         }
     }
@@ -261,13 +277,14 @@ impl RequestHandler {
         if request.method() != Method::GET {
             return Ok(not_allowed(Some("GET")));
         }
+
         let mut response = match self.check(request.headers())? {
             Some(rejection) => rejection,
             None => self.attach_stream(request.uri().path(), request.headers())?,
         };
-        response
-            .headers_mut()
-            .insert(SERVER_VERSION, HeaderValue::from_static(api::version::SERVER));
+
+        let version = HeaderValue::from_static(api::version::SERVER);
+        response.headers_mut().insert(SERVER_VERSION, version);
         Ok(self.with_cluster_id(response))
     }
 
@@ -283,6 +300,7 @@ impl RequestHandler {
         let Some(from) = parse_hex(from) else {
             return Ok(error(StatusCode::NOT_FOUND, "invalid from"));
         };
+
         let rejected = |message: &str| {
             tracing::warn!(
                 local_member_id = self.shared.local_id(),
@@ -292,20 +310,24 @@ impl RequestHandler {
                 "{message}"
             );
         };
+
         if self.shared.local.is_removed(MemberId(from)) {
             rejected("rejected stream from remote peer because it was removed");
             return Ok(error(StatusCode::GONE, "removed member"));
         }
+
         let Some(peer) = self.shared.peer(MemberId(from)) else {
             self.add_stream_remote(MemberId(from), headers)?;
             rejected("failed to find remote peer in cluster");
             return Ok(error(StatusCode::NOT_FOUND, "error sender not found"));
         };
+
         let local_id = hex(self.shared.identity.member);
         if headers.get(RAFT_TO).is_none_or(|to| to.as_bytes() != local_id.as_bytes()) {
             rejected("ignored streaming request; ID mismatch");
             return Ok(error(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
         }
+
         let stream = Outgoing::attach(peer.link.clone(), kind, peer.writer(kind).clone());
         Ok(Response::new(Body::stream(stream)))
     }
@@ -343,13 +365,12 @@ async fn read_snapshot_message(body: &mut Incoming) -> Result<(Message, Bytes), 
             Some(Frame::Message(message)) => return Ok((message, decoder.into_rest())),
             // The caller rejects this message, because it is not a MsgSnap.
             Some(Frame::LinkHeartbeat) => {
-                return Ok((
-                    Message { kind: MessageType::MsgHeartbeat, ..Message::default() },
-                    Bytes::new(),
-                ));
+                let message = Message { kind: MessageType::MsgHeartbeat, ..Message::default() };
+                return Ok((message, Bytes::new()));
             }
             None => {}
         }
+
         match next_chunk(body).await {
             Some(Ok(data)) => decoder.push(data),
             Some(Err(e)) => return Err(format_error(&e)),
@@ -381,11 +402,13 @@ async fn forward(
         bytes += chunk.len() as u64;
         meter.received_bytes.add(chunk.len());
         chunks.send(Some(chunk)).await.map_err(|_| ForwardError::Sink)?;
+
         chunk = match next_chunk(&mut body).await {
             Some(data) => data.map_err(|e| ForwardError::Body(format_error(&e)))?,
             None => break,
         };
     }
+
     chunks.send(None).await.map_err(|_| ForwardError::Sink)?;
     Ok(bytes)
 }

@@ -37,7 +37,9 @@ impl Connector for PeerConnector {
         if !url.scheme.is_tls() && proxy.is_none() {
             return connect_plain(url, self.0.from);
         }
-        let (url, state) = (url.clone(), self.0.clone());
+
+        let url = url.clone();
+        let state = self.0.clone();
         Box::pin(async move {
             let raw: BoxedIo = match (proxy, url.scheme) {
                 (Some(proxy), _) => {
@@ -51,6 +53,7 @@ impl Connector for PeerConnector {
                 }
                 (None, Scheme::Http | Scheme::Https) => Box::new(tcp(&url, state.from).await?),
             };
+
             // The name of a Unix socket may also have the form `host:port`.
             let host = url.address().map_or(url.host.as_str(), |(host, _)| host);
             if url.scheme.is_tls() { state.encrypt(host, raw).await } else { Ok(raw) }
@@ -58,7 +61,9 @@ impl Connector for PeerConnector {
     }
 
     fn forward_proxy(&self, url: &Url) -> Option<&gocompat::Url> {
-        proxy_for(url).filter(|proxy| !url.scheme.is_tls() && !is_socks(proxy))
+        let proxy = proxy_for(url)?;
+        let needs_tunnel = url.scheme.is_tls() || is_socks(proxy);
+        if needs_tunnel { None } else { Some(proxy) }
     }
 }
 
@@ -66,9 +71,10 @@ impl ConnectorState {
     async fn encrypt(&self, host: &str, raw: BoxedIo) -> io::Result<BoxedIo> {
         let client = self.client.get_or_init(|| Client::new(self.live.clone(), &[]));
         let client = client.as_ref().map_err(|err| io::Error::other(err.clone()))?;
-        Ok(Box::new(
-            client.connect(gocompat::without_zone(host), raw).await.map_err(io::Error::other)?,
-        ))
+
+        let host = gocompat::without_zone(host);
+        let stream = client.connect(host, raw).await.map_err(io::Error::other)?;
+        Ok(Box::new(stream))
     }
 
     /// Connects to `proxy` and opens a tunnel to `url`, as Go's `http.Transport` does. An HTTP
@@ -81,10 +87,12 @@ impl ConnectorState {
             "" => 80,
             digits => digits.parse().map_err(|_| io::Error::other("invalid port"))?,
         };
+
         let mut stream: BoxedIo = Box::new(tcp_to((host, port), self.from).await?);
         if proxy.scheme == "https" {
             stream = self.encrypt(host, stream).await?;
         }
+
         if is_socks(proxy) {
             let (host, port) = url
                 .address()
@@ -93,6 +101,7 @@ impl ConnectorState {
         } else if url.scheme.is_tls() {
             oxetcd_dial::http_connect(&mut stream, proxy, &url.host).await?;
         }
+
         Ok(stream)
     }
 }
@@ -142,13 +151,20 @@ impl Acceptor for TlsAcceptor {
         Box::pin(async move {
             let stream =
                 inner.server.handshake(raw, &inner.limiter).await.map_err(io::Error::other)?;
-            let presented = inner.addresses.as_ref().zip(tls::peer_cert_names(&stream)).zip(remote);
-            if let Some(((names_of, names), remote)) = presented {
+
+            let cert_names = tls::peer_cert_names(&stream);
+            if let Some(reverse_lookup) = &inner.addresses
+                && let Some(names) = cert_names
+                && let Some(remote) = remote
+            {
                 let skip_flag = "--peer-skip-client-san-verification";
-                let result = check_address(&names, remote.ip(), names_of, skip_flag).await;
-                result
-                    .map_err(|error| io::Error::other(Rejected::after_handshake(&stream, error)))?;
+                if let Err(error) =
+                    check_address(&names, remote.ip(), reverse_lookup, skip_flag).await
+                {
+                    return Err(io::Error::other(Rejected::after_handshake(&stream, error)));
+                }
             }
+
             Ok(Box::new(stream) as BoxedIo)
         })
     }

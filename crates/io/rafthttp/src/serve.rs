@@ -76,43 +76,49 @@ impl Listener {
             Listener::Tcp(listener) => {
                 let (stream, remote) = listener.accept().await?;
                 configure_socket(&stream)?;
+
                 // A dual-stack listener reports IPv4 clients with IPv4-mapped IPv6 addresses.
-                Ok((
-                    Box::new(stream),
-                    Some(SocketAddr::new(remote.ip().to_canonical(), remote.port())),
-                ))
+                let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+                Ok((Box::new(stream), Some(remote)))
             }
-            Listener::Unix(listener) => Ok((Box::new(listener.accept().await?.0), None)),
+            Listener::Unix(listener) => {
+                let (stream, _) = listener.accept().await?;
+                Ok((Box::new(stream), None))
+            }
         }
     }
 }
 
 /// Accepts and serves peer connections until the task is aborted.
 pub(crate) async fn listen(shared: Arc<Shared>, listener: Listener, acceptor: Arc<dyn Acceptor>) {
-    let (slots, idle) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), IdleConnections::default());
+    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let idle = IdleConnections::default();
+
     loop {
-        match listener.accept().await {
-            Ok((raw, remote)) => {
-                if slots.available_permits() == 0 {
-                    idle.evict_oldest();
-                }
-                // The semaphore is never closed.
-                let Ok(slot) = slots.clone().acquire_owned().await else { return };
-                let (tracked, evicted) = idle.register();
-                let connection = connection(shared.clone(), acceptor.clone(), raw, remote, tracked);
-                tokio::spawn(async move {
-                    tokio::select! {
-                        () = connection => {}
-                        () = evicted.notified() => {}
-                    }
-                    drop(slot);
-                });
-            }
+        let (raw, remote) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(e) => {
                 tracing::warn!(error = %e, "failed to accept a peer connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
+                continue;
             }
+        };
+
+        if slots.available_permits() == 0 {
+            idle.evict_oldest();
         }
+        // The semaphore is never closed.
+        let Ok(slot) = slots.clone().acquire_owned().await else { return };
+
+        let (tracked, evicted) = idle.register();
+        let connection = connection(shared.clone(), acceptor.clone(), raw, remote, tracked);
+        tokio::spawn(async move {
+            tokio::select! {
+                () = connection => {}
+                () = evicted.notified() => {}
+            }
+            drop(slot);
+        });
     }
 }
 
@@ -137,6 +143,7 @@ async fn connection(
         }
         Err(_) => Err("handshake timed out".to_owned()),
     };
+
     if let Err(err) = result {
         tracing::debug!(remote_addr = from, error = err, "peer connection ended");
     }
@@ -144,7 +151,8 @@ async fn connection(
 
 /// Serves a single connection that does not count against any listener's limit.
 pub(crate) async fn serve_one(shared: Arc<Shared>, io: BoxedIo) -> Result<(), String> {
-    serve(shared, io, IdleConnections::default().register().0).await
+    let (tracked, _evicted) = IdleConnections::default().register();
+    serve(shared, io, tracked).await
 }
 
 /// Serves one connection until it closes.
@@ -156,6 +164,7 @@ async fn serve(
     let responding = RespondingFlag::default();
     let Timeouts { read, write } = shared.timeouts;
     let io = TokioIo::new(TimeoutIo::new(io, responding.clone(), Some(read), Some(write)));
+
     let service = service_fn(move |request| {
         RequestHandler {
             shared: shared.clone(),
@@ -166,6 +175,7 @@ async fn serve(
         }
         .handle(request)
     });
+
     http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(read)
@@ -192,7 +202,10 @@ impl RequestHandler {
         if request.body().is_end_stream() {
             self.start_responding();
         }
+
         let response = self.dispatch(request).await?;
+
+        // The guards move into the body, so that they last until the response has been sent.
         let guards = (self.responding_guard.take(), self.busy.take());
         Ok(response.map(|body| Body { _guards: guards, ..body }))
     }
@@ -259,17 +272,17 @@ impl RequestHandler {
         use super::check::{CLUSTER_ID_MISMATCH, MIN_CLUSTER_VERSION, SERVER_VERSION};
         /// Longest header value that is logged, in bytes. Valid values are IDs and versions.
         const VALUE_MAX: usize = 64;
+
         let header = |name| {
-            headers
-                .get(name)
-                .and_then(|v| v.to_str().ok())
-                .map_or("", |v| &v[..v.len().min(VALUE_MAX)])
+            let value = headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+            &value[..value.len().min(VALUE_MAX)]
         };
         let message = if error == CLUSTER_ID_MISMATCH {
             "request cluster ID mismatch"
         } else {
             "failed version compatibility check"
         };
+
         tracing::warn!(
             local_member_id = self.shared.local_id(),
             local_member_cluster_id = format!("{:x}", self.shared.identity.cluster),
@@ -292,11 +305,11 @@ impl RequestHandler {
     ) -> Result<(), AbortConnection> {
         let from = headers.get(SERVER_FROM).and_then(|v| parse_hex(v.to_str().ok()?));
         let urls = headers.get(PEER_URLS).filter(|urls| !urls.is_empty());
-        if let (Some(from), Some(urls)) = (from, urls) {
-            let urls = urls.to_str().map_err(|_| AbortConnection)?;
-            let urls = Url::parse_list(urls.split(',')).map_err(|_| AbortConnection)?;
-            self.shared.add_remote(MemberId(from), urls);
-        }
+        let (Some(from), Some(urls)) = (from, urls) else { return Ok(()) };
+
+        let urls = urls.to_str().map_err(|_| AbortConnection)?;
+        let urls = Url::parse_list(urls.split(',')).map_err(|_| AbortConnection)?;
+        self.shared.add_remote(MemberId(from), urls);
         Ok(())
     }
 
@@ -314,13 +327,19 @@ impl RequestHandler {
     ) -> Result<Bytes, BodyError> {
         let mut reservation = self.shared.bodies.reserve();
         let mut buffer = BytesMut::new();
+
         while let Some(data) = next_chunk(&mut body).await {
             let data = data.map_err(|e| BodyError::Truncated(super::http::format_error(&e)))?;
-            if data.len() > max - buffer.len() || !reservation.grow(data.len()) {
+            if data.len() > max - buffer.len() {
+                return Err(BodyError::TooLong);
+            }
+            let is_within_budget = reservation.grow(data.len());
+            if !is_within_budget {
                 return Err(BodyError::TooLong);
             }
             buffer.extend_from_slice(&data);
         }
+
         self.start_responding();
         Ok(buffer.freeze())
     }
@@ -353,7 +372,8 @@ impl Reservation {
     /// Adds `bytes` to the reservation, and returns whether the total is still within the limit.
     fn grow(&mut self, bytes: usize) -> bool {
         self.bytes += bytes;
-        self.total.fetch_add(bytes, Ordering::Relaxed) + bytes <= BODIES_MAX
+        let previous_total = self.total.fetch_add(bytes, Ordering::Relaxed);
+        previous_total + bytes <= BODIES_MAX
     }
 }
 

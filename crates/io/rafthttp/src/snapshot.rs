@@ -61,10 +61,14 @@ impl Transfer {
 
     /// Starts sending a database snapshot. The result is reported to the local member.
     pub fn begin(link: &Arc<Link>, message: Message, db: Arc<dyn DbSnapshotSource>) -> Transfer {
-        let (term, ended) = (message.term, Arc::<AtomicBool>::default());
+        let term = message.term;
+        let ended = Arc::<AtomicBool>::default();
+
         link.meter.snapshot_sending.inc();
         let guard = TransferGuard { link: link.clone(), ended: ended.clone(), db: Some(db) };
-        Transfer { term, ended, task: link.shared.spawn(send(guard, message)) }
+        let task = link.shared.spawn(send(guard, message));
+
+        Transfer { term, ended, task }
     }
 }
 
@@ -86,9 +90,10 @@ impl Drop for TransferGuard {
     fn drop(&mut self) {
         self.link.meter.snapshot_sending.dec();
         self.ended.store(true, Ordering::Relaxed);
+
         // Drop on a blocking thread, because releasing the last reference may close files.
         let db = self.db.take();
-        drop(self.link.shared.runtime.spawn_blocking(move || drop(db)));
+        self.link.shared.runtime.spawn_blocking(move || drop(db));
     }
 }
 
@@ -96,9 +101,11 @@ async fn send(guard: TransferGuard, message: Message) {
     let link = guard.link.clone();
     let Some(db) = guard.db.as_ref() else { return };
     let result = exchange(&link, &message, db).await;
+
     // Finish this transfer before reporting its result to raft, because the report may start the
     // next transfer.
     drop(guard);
+
     match result {
         Ok(()) => link.shared.local.report_snapshot(link.id, true),
         Err(()) => {
@@ -115,7 +122,10 @@ async fn exchange(
 ) -> Result<(), ()> {
     let begin = Instant::now();
     let url = link.picker.pick();
-    let (id, bytes, size) = (hex(link.id), db.len(), gocompat::format_bytes(db.len()));
+
+    let id = hex(link.id);
+    let bytes = db.len();
+    let size = gocompat::format_bytes(db.len());
     let snapshot_index = message.snapshot.as_ref().map_or(LogIndex(0), |s| s.metadata.index);
     tracing::info!(
         snapshot_index = snapshot_index.0,
@@ -124,12 +134,14 @@ async fn exchange(
         size,
         "sending database snapshot"
     );
+
     match post(link, &url, message, db).await {
         Ok(sent) => {
             link.activate();
             link.meter.sent_bytes.add(sent);
             link.meter.snapshot_sent.inc();
             link.meter.snapshot_send_time.observe_seconds(begin.elapsed());
+
             tracing::info!(
                 snapshot_index = snapshot_index.0,
                 remote_peer_id = id,
@@ -166,14 +178,17 @@ async fn post(
 ) -> Result<usize, PostError> {
     let mut head = BytesMut::new();
     codec::put_message(&mut head, message);
+    // The limit does not include the 8-byte length prefix.
     if head.len() as u64 - 8 > SNAPSHOT_MESSAGE_MAX {
         return Err(PostError::Other(
             "snapshot message exceeds the 64 MiB that peers accept".to_owned(),
         ));
     }
     let sent = head.len() + usize::try_from(db.len()).unwrap_or(usize::MAX);
+
     let (chunks, body) = mpsc::channel(QUEUE);
     let mut client = HttpClient::new(link.shared.dialer.clone(), None, Some(WRITE_TIMEOUT));
+
     let exchange = async {
         let post = request(
             link,
@@ -189,11 +204,14 @@ async fn post(
             }
         }
     };
+
+    // The response timeout starts only after the whole body has been queued.
     let feeding = async {
         feed(&chunks, head.freeze(), db).await;
         drop(chunks);
         tokio::time::sleep(RESPONSE_TIMEOUT).await;
     };
+
     tokio::select! {
         result = exchange => result.map(|()| sent),
         () = feeding => Err(PostError::Other(format!("no response from peer within {} s of sending the snapshot", RESPONSE_TIMEOUT.as_secs()))),
@@ -214,6 +232,7 @@ pub(crate) async fn feed(
             let db = db.clone();
             move || read(&*db, offset, len)
         });
+
         let read = loop {
             match timeout(TRICKLE_INTERVAL, &mut reading).await {
                 Ok(read) => break read.unwrap_or_else(|e| Err(io::Error::other(e))),
@@ -227,19 +246,24 @@ pub(crate) async fn feed(
                 Err(_) => {}
             }
         };
-        let failed = read.is_err();
-        let before = read.map(|next| std::mem::replace(&mut withheld, next));
-        if chunks.send(before).await.is_err() || failed {
+
+        // Send the held-back bytes and hold back the new chunk, or send the error and stop.
+        let has_read_failed = read.is_err();
+        let outgoing = read.map(|next| std::mem::replace(&mut withheld, next));
+        let is_closed = chunks.send(outgoing).await.is_err();
+        if is_closed || has_read_failed {
             return;
         }
         offset += len;
     }
+
     // If the receiver was dropped, the request has failed and reports its own error.
     let _ = chunks.send(Ok(withheld)).await;
 }
 
 fn read(db: &dyn DbSnapshotSource, offset: u64, len: u64) -> io::Result<Bytes> {
-    let mut chunk = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+    let len = usize::try_from(len).map_err(io::Error::other)?;
+    let mut chunk = vec![0; len];
     db.read_at(offset, &mut chunk)?;
     Ok(chunk.into())
 }

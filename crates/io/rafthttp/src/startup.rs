@@ -70,6 +70,7 @@ impl StartupServer {
         remote: Option<SocketAddr>,
     ) {
         let Ok(_slot) = self.slots.try_acquire() else { return };
+
         let server = self.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             server.record_caller(request.headers());
@@ -80,9 +81,14 @@ impl StartupServer {
             };
             std::future::ready(Ok::<_, Infallible>(response))
         });
+
         let exchange = async {
-            let io = TokioIo::new(acceptor.accept(raw, remote).await.ok()?);
-            http1::Builder::new().keep_alive(false).serve_connection(io, service).await.ok()
+            let io = acceptor.accept(raw, remote).await.ok()?;
+            http1::Builder::new()
+                .keep_alive(false)
+                .serve_connection(TokioIo::new(io), service)
+                .await
+                .ok()
         };
         // The peer logs a failed request and retries it.
         let _failed = tokio::time::timeout(CONNECTION_TIMEOUT, exchange).await;
@@ -91,6 +97,7 @@ impl StartupServer {
     fn record_caller(&self, headers: &HeaderMap) {
         let text = |name| headers.get(name).and_then(|v| v.to_str().ok()).unwrap_or_default();
         let Some(cluster) = parse_hex(text(CLUSTER_ID)) else { return };
+
         let mut callers = self.callers.lock();
         let urls = text(PEER_URLS).split(',').filter(|url| Url::parse(url).is_ok());
         let free = CALLERS_MAX - callers.len();

@@ -111,6 +111,7 @@ impl Writer {
     /// queue.
     fn attach(&self) -> (u64, mpsc::Receiver<Message>) {
         let (sender, receiver) = mpsc::channel(QUEUE);
+
         let mut attached = self.0.lock();
         attached.generation += 1;
         attached.queue = Some(sender);
@@ -120,11 +121,11 @@ impl Writer {
     /// Detaches the connection with this `generation`, and returns whether it was still attached.
     fn detach(&self, generation: u64) -> bool {
         let mut attached = self.0.lock();
-        let current = attached.generation == generation && attached.queue.is_some();
-        if current {
+        let is_attached = attached.generation == generation && attached.queue.is_some();
+        if is_attached {
             attached.queue = None;
         }
-        current
+        is_attached
     }
 
     /// Returns whether a newer connection has replaced the one with this `generation`.
@@ -178,18 +179,22 @@ impl Outgoing {
             Kind::App => Encoder::App(AppEncoder::default()),
             Kind::Message => Encoder::Message,
         };
-        let mut heartbeat =
-            tokio::time::interval_at(tokio::time::Instant::now() + HEARTBEAT, HEARTBEAT);
+
+        let first_tick = tokio::time::Instant::now() + HEARTBEAT;
+        let mut heartbeat = tokio::time::interval_at(first_tick, HEARTBEAT);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         link.activate();
         let remote_peer_id = hex(link.id);
-        let (stream_writer_type, local_member_id) = (kind.name(), link.shared.local_id());
+        let stream_writer_type = kind.name();
+        let local_member_id = link.shared.local_id();
         tracing::info!(
             stream_writer_type,
             local_member_id,
             remote_peer_id,
             "established TCP streaming connection with remote peer"
         );
+
         Outgoing { link, kind, writer, generation, queue, encoder, heartbeat }
     }
 
@@ -201,6 +206,7 @@ impl Outgoing {
             if self.queue.is_closed() && self.writer.replaced(self.generation) {
                 return Poll::Ready(None);
             }
+
             match self.queue.poll_recv(cx) {
                 Poll::Ready(Some(message)) => self.encoder.put(&mut buffer, &message),
                 Poll::Ready(None) if buffer.is_empty() => return Poll::Ready(None),
@@ -210,11 +216,13 @@ impl Outgoing {
                 break;
             }
         }
+
         if self.heartbeat.poll_tick(cx).is_ready() {
             self.encoder.put_heartbeat(&mut buffer);
             // Poll again to register the waker for the next tick.
             let _ = self.heartbeat.poll_tick(cx);
         }
+
         if buffer.is_empty() {
             return Poll::Pending;
         }
@@ -225,15 +233,20 @@ impl Outgoing {
 
 impl Drop for Outgoing {
     fn drop(&mut self) {
-        let lost = self.writer.detach(self.generation);
+        // A stream that was closed or replaced on purpose is no longer attached.
+        let is_lost = self.writer.detach(self.generation);
+
         self.queue.close();
-        if self.queue.try_recv().is_ok() {
+        let has_unsent_messages = self.queue.try_recv().is_ok();
+        if has_unsent_messages {
             self.link.meter.sent_failures.inc();
             self.link.shared.local.report_unreachable(self.link.id);
         }
+
         let remote_peer_id = hex(self.link.id);
-        let (stream_writer_type, local_member_id) = (self.kind.name(), self.link.shared.local_id());
-        if lost {
+        let stream_writer_type = self.kind.name();
+        let local_member_id = self.link.shared.local_id();
+        if is_lost {
             self.link.deactivate("write", self.kind.name(), "connection closed");
             tracing::warn!(
                 stream_writer_type,

@@ -117,7 +117,9 @@ struct Tasks(Vec<AbortHandle>);
 
 impl Drop for Tasks {
     fn drop(&mut self) {
-        self.0.iter().for_each(AbortHandle::abort);
+        for task in &self.0 {
+            task.abort();
+        }
     }
 }
 
@@ -149,6 +151,7 @@ type DroppedMessage = (MemberId, bool);
 impl Peer {
     fn start(shared: &Arc<Shared>, remote: Remote) -> Peer {
         let link = remote.link.clone();
+
         let mut tasks = Tasks::default();
         for kind in Kind::ALL {
             tasks.0.push(shared.spawn(reader::run(link.clone(), kind)));
@@ -156,6 +159,7 @@ impl Peer {
         for round_tripper in probe::ROUND_TRIPPERS {
             tasks.0.push(shared.spawn(probe::run(link.clone(), round_tripper)));
         }
+
         Peer {
             link,
             app: Arc::default(),
@@ -199,11 +203,13 @@ impl Peer {
     /// in progress.
     fn send_snapshot(&self, message: Message, db: Arc<dyn DbSnapshotSource>) -> bool {
         let mut snapshot = self.snapshot.lock();
-        let free = !snapshot.as_ref().is_some_and(|before| before.blocks(message.term));
-        if free {
-            *snapshot = Some(snapshot::Transfer::begin(&self.link, message, db));
+        let is_blocked = snapshot.as_ref().is_some_and(|previous| previous.blocks(message.term));
+        if is_blocked {
+            return false;
         }
-        free
+
+        *snapshot = Some(snapshot::Transfer::begin(&self.link, message, db));
+        true
     }
 }
 
@@ -218,8 +224,9 @@ impl Remote {
     fn start(shared: &Arc<Shared>, id: MemberId, urls: Vec<Url>) -> Remote {
         let link = Link::new(shared.clone(), id, urls);
         let (pipeline, queue) = mpsc::channel(pipeline::QUEUE);
-        let tasks =
-            pipeline::start(&link, queue).into_iter().map(|task| shared.spawn(task)).collect();
+
+        let workers = pipeline::start(&link, queue);
+        let tasks = workers.into_iter().map(|worker| shared.spawn(worker)).collect();
         Remote { link, pipeline, _tasks: Tasks(tasks) }
     }
 }
@@ -234,8 +241,10 @@ impl Drop for Remote {
 
 impl PeerTable {
     fn route(&self, message: Message) -> Option<DroppedMessage> {
-        let (to, kind) = (message.to, message.kind);
-        let (link, queued) = match (self.peers.get(&to), self.remotes.get(&to)) {
+        let to = message.to;
+        let kind = message.kind;
+
+        let (link, is_queued) = match (self.peers.get(&to), self.remotes.get(&to)) {
             (Some(peer), _) => (&peer.link, peer.send(message)),
             (None, Some(remote)) => (&remote.link, remote.pipeline.try_send(message).is_ok()),
             (None, None) => {
@@ -243,11 +252,14 @@ impl PeerTable {
                 return None;
             }
         };
-        match queued {
-            true => link.record_queued(),
-            false => link.record_dropped(kind),
+
+        if is_queued {
+            link.record_queued();
+            None
+        } else {
+            link.record_dropped(kind);
+            Some((to, kind == MessageType::MsgSnap))
         }
-        (!queued).then_some((to, kind == MessageType::MsgSnap))
     }
 }
 
@@ -266,27 +278,34 @@ impl Shared {
     }
 
     pub fn add_remote(self: &Arc<Self>, id: MemberId, urls: Vec<Url>) {
-        let known = |table: &PeerTable| {
+        let should_skip = |table: &PeerTable| {
             table.stopped
                 || table.peers.contains_key(&id)
                 || table.remotes.contains_key(&id)
                 || table.remotes.len() >= REMOTES_MAX
         };
+
         // Check under the read lock first, because the sender is almost always known.
-        if known(&self.table.read()) || id == self.identity.member || self.local.is_removed(id) {
+        if should_skip(&self.table.read())
+            || id == self.identity.member
+            || self.local.is_removed(id)
+        {
             return;
         }
+
         let mut table = self.table.write();
-        if !known(&table) {
-            let remote_peer_urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
-            tracing::info!(
-                local_member_id = self.local_id(),
-                remote_peer_id = hex(id),
-                ?remote_peer_urls,
-                "added new remote peer"
-            );
-            table.remotes.insert(id, Remote::start(self, id, urls));
+        if should_skip(&table) {
+            return;
         }
+
+        let remote_peer_urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
+        tracing::info!(
+            local_member_id = self.local_id(),
+            remote_peer_id = hex(id),
+            ?remote_peer_urls,
+            "added new remote peer"
+        );
+        table.remotes.insert(id, Remote::start(self, id, urls));
     }
 
     /// Rejects a message from a removed member or to another member before it reaches raft
@@ -298,33 +317,36 @@ impl Shared {
                 removed_member_id = hex(message.from),
                 "rejected Raft message from removed member"
             );
-            Err("cannot process message from removed member")
-        } else if message.to != self.identity.member {
+            return Err("cannot process message from removed member");
+        }
+
+        if message.to != self.identity.member {
             tracing::warn!(
                 local_member_id = self.local_id(),
                 mismatch_member_id = hex(message.to),
                 "rejected Raft message to mismatch member"
             );
-            Err(MISMATCH_MEMBER)
-        } else {
-            Ok(())
+            return Err(MISMATCH_MEMBER);
         }
+
+        Ok(())
     }
 
     /// Handles a peer's report that this member was removed. This is fatal, and the member is
     /// notified only once.
     pub fn on_removed(&self) {
-        if !self.removal_reported.swap(true, Ordering::Relaxed) {
+        let was_reported = self.removal_reported.swap(true, Ordering::Relaxed);
+        if !was_reported {
             tracing::error!("the member has been permanently removed from the cluster");
             self.local.on_removed();
         }
     }
 
     fn report(&self, lost: &[DroppedMessage]) {
-        for (id, snapshot) in lost {
-            self.local.report_unreachable(*id);
-            if *snapshot {
-                self.local.report_snapshot(*id, false);
+        for &(id, is_snapshot) in lost {
+            self.local.report_unreachable(id);
+            if is_snapshot {
+                self.local.report_snapshot(id, false);
             }
         }
     }
@@ -338,9 +360,14 @@ pub(crate) fn identity_headers(identity: &PeerIdentity) -> io::Result<HeaderMap>
         (CLUSTER_ID, hex(identity.cluster)),
         (PEER_URLS, identity.urls.join(",")),
     ];
-    let fields = fields.into_iter().filter(|(_, value)| !value.is_empty());
+
     fields
-        .map(|(name, value)| Ok((name, HeaderValue::try_from(value).map_err(io::Error::other)?)))
+        .into_iter()
+        .filter(|(_, value)| !value.is_empty())
+        .map(|(name, value)| {
+            let value = HeaderValue::try_from(value).map_err(io::Error::other)?;
+            Ok((name, value))
+        })
         .collect()
 }
 
@@ -355,6 +382,7 @@ impl Transport {
         let identity = local.identity();
         let cluster = HeaderValue::try_from(hex(identity.cluster)).map_err(io::Error::other)?;
         let identity_headers = identity_headers(&identity)?;
+
         let runtime = Builder::new_current_thread()
             .enable_all()
             .max_blocking_threads(BLOCKING_THREADS_MAX)
@@ -374,6 +402,7 @@ impl Transport {
             table: RwLock::default(),
             removal_reported: AtomicBool::new(false),
         };
+
         let (stop, mut stopped) = watch::channel(false);
         // Use a large stack, because the local member validates received raft entries on this
         // thread, and their transactions can be deeply nested.
@@ -381,9 +410,10 @@ impl Transport {
         let handle = builder.name("peer".to_owned()).spawn(move || {
             // An error means that the last `Transport` handle was dropped, which also stops the
             // thread.
-            let _ = runtime.block_on(stopped.wait_for(|stop| *stop)).map(drop);
+            let _ = runtime.block_on(stopped.wait_for(|stop| *stop));
             runtime.shutdown_timeout(STOP_TIMEOUT);
         })?;
+
         Ok(Transport {
             shared: Arc::new(shared),
             thread: Arc::new(Thread { stop, handle: Mutex::new(Some(handle)) }),
@@ -397,12 +427,13 @@ impl Transport {
         {
             let table = self.shared.table.read();
             for message in outgoing::select(messages) {
-                match table.route(message) {
-                    Some(dropped) if !lost.contains(&dropped) => lost.push(dropped),
-                    _ => {}
+                let Some(dropped) = table.route(message) else { continue };
+                if !lost.contains(&dropped) {
+                    lost.push(dropped);
                 }
             }
         }
+
         self.shared.report(&lost);
     }
 
@@ -412,8 +443,8 @@ impl Transport {
     /// in progress. A transfer of an earlier term is aborted without a report.
     pub fn send_snapshot(&self, message: Message, db: Arc<dyn DbSnapshotSource>) {
         let to = message.to;
-        let started = self.shared.peer(to).is_some_and(|peer| peer.send_snapshot(message, db));
-        if !started {
+        let is_started = self.shared.peer(to).is_some_and(|peer| peer.send_snapshot(message, db));
+        if !is_started {
             self.shared.local.report_snapshot(to, false);
         }
     }
@@ -424,18 +455,23 @@ impl Transport {
     /// Fails without changing anything if `urls` is empty or contains an invalid URL.
     pub fn add_peer(&self, id: MemberId, urls: &[String]) -> Result<(), String> {
         let parsed = Url::parse_list(urls.iter().map(String::as_str))?;
+
         let mut table = self.shared.table.write();
         if table.stopped || table.peers.contains_key(&id) {
             return Ok(());
         }
+
         // If the member was already reachable by POST as a remote, keep its send queue, because a
         // joining member's first proposal may still be in it.
-        let remote = table
-            .remotes
-            .remove(&id)
-            .unwrap_or_else(|| Remote::start(&self.shared, id, parsed.clone()));
+        let remote = match table.remotes.remove(&id) {
+            Some(remote) => remote,
+            None => Remote::start(&self.shared, id, parsed.clone()),
+        };
         remote.link.picker.update(parsed);
-        table.peers.insert(id, Arc::new(Peer::start(&self.shared, remote)));
+
+        let peer = Peer::start(&self.shared, remote);
+        table.peers.insert(id, Arc::new(peer));
+
         tracing::info!(local_member_id = self.shared.local_id(), remote_peer_id = hex(id), remote_peer_urls = ?urls, "added remote peer");
         Ok(())
     }
@@ -446,7 +482,8 @@ impl Transport {
     /// # Errors
     /// Fails without changing anything if `urls` is empty or contains an invalid URL.
     pub fn add_remote(&self, id: MemberId, urls: &[String]) -> Result<(), String> {
-        self.shared.add_remote(id, Url::parse_list(urls.iter().map(String::as_str))?);
+        let parsed = Url::parse_list(urls.iter().map(String::as_str))?;
+        self.shared.add_remote(id, parsed);
         Ok(())
     }
 
@@ -471,7 +508,9 @@ impl Transport {
     /// Removes a peer and stops all communication with it.
     pub fn remove_peer(&self, id: MemberId) {
         let removed = self.shared.table.write().peers.remove(&id);
-        let (local_member_id, removed_remote_peer_id) = (self.shared.local_id(), hex(id));
+
+        let local_member_id = self.shared.local_id();
+        let removed_remote_peer_id = hex(id);
         match removed {
             Some(_) => {
                 tracing::info!(local_member_id, removed_remote_peer_id, "removed remote peer")
@@ -550,12 +589,15 @@ impl Transport {
     /// Closes all connections and waits for the peer thread to exit. Later messages are dropped.
     /// Must not be called on the peer thread.
     pub fn stop(&self) {
-        let (peers, remotes) = {
-            let mut table = self.shared.table.write();
-            table.stopped = true;
-            (std::mem::take(&mut table.peers), std::mem::take(&mut table.remotes))
-        };
-        drop((peers, remotes));
+        let mut table = self.shared.table.write();
+        table.stopped = true;
+        let peers = std::mem::take(&mut table.peers);
+        let remotes = std::mem::take(&mut table.remotes);
+        drop(table);
+
+        drop(peers);
+        drop(remotes);
+
         self.thread.stop.send_replace(true);
         if let Some(handle) = self.thread.handle.lock().take() {
             // Ignore a panic of the peer thread, because the panic hook has already reported it.

@@ -47,12 +47,9 @@ impl Url {
     /// Returns the value of the `Host` header. A zone is meaningful only on this machine, so it is
     /// left out (RFC 6874).
     pub(crate) fn host_header(&self) -> String {
-        match self.address() {
-            Some((host, port)) => {
-                gocompat::escape_host(&gocompat::join_host_port(gocompat::without_zone(host), port))
-            }
-            None => self.host.clone(),
-        }
+        let Some((host, port)) = self.address() else { return self.host.clone() };
+        let authority = gocompat::join_host_port(gocompat::without_zone(host), port);
+        gocompat::escape_host(&authority)
     }
 }
 
@@ -75,8 +72,8 @@ impl UrlPicker {
     }
 
     pub fn pick(&self) -> Url {
-        let state = self.0.lock();
-        state.0[state.1].clone()
+        let (urls, picked) = &*self.0.lock();
+        urls[*picked].clone()
     }
 
     /// Returns the URL after `url`, without changing the one in use.
@@ -120,8 +117,10 @@ mod tests {
             assert_eq!(Url::parse(text).unwrap().address(), address, "{text}");
             assert_eq!(Url::parse(text).unwrap().to_string(), text.trim());
         }
+
         assert_eq!(Url::parse("unix:file").unwrap().host, "file");
         assert_eq!(Url::parse("http://[fe80::1%25eth0]:1").unwrap().host_header(), "[fe80::1]:1");
+
         for bad in [
             "",
             "a:1",
@@ -143,11 +142,14 @@ mod tests {
         let urls = Url::parse_list(["http://b:1", "http://a:1"]).unwrap();
         let picker = UrlPicker::new(urls.clone());
         assert_eq!(picker.pick().host, "a:1");
+
         picker.unreachable(&urls[1]);
         assert_eq!(picker.pick().host, "a:1");
+
         picker.unreachable(&urls[0]);
         picker.unreachable(&urls[0]);
         assert_eq!(picker.pick().host, "b:1");
+
         picker.unreachable(&urls[1]);
         assert_eq!(picker.pick().host, "a:1");
     }

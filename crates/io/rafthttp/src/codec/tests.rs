@@ -58,6 +58,7 @@ fn link_heartbeat_encoding_matches_go_3_7() {
     put_message_heartbeat(&mut buffer);
     assert_eq!(buffer[..], [0, 0, 0, 0, 0, 0, 0, 2, 8, 8]);
     assert_eq!(message_frames(&buffer, 3), Ok(vec![Frame::LinkHeartbeat]));
+
     buffer.clear();
     AppEncoder::put_heartbeat(&mut buffer);
     assert_eq!(buffer[..], [0]);
@@ -71,6 +72,7 @@ fn link_heartbeats_of_older_versions_are_recognized() {
         8, 8, 0x10, 0, 0x18, 0, 0x20, 0, 0x28, 0, 0x30, 0, 0x40, 0, 0x4a, 8, 0x12, 6, 0x0a, 0,
         0x10, 0, 0x18, 0, 0x50, 0, 0x58, 0, 0x68, 0,
     ];
+
     let mut bytes = (gogo.len() as u64).to_be_bytes().to_vec();
     bytes.extend_from_slice(&gogo);
     assert_eq!(message_frames(&bytes, 7), Ok(vec![Frame::LinkHeartbeat]));
@@ -86,6 +88,7 @@ fn message_encoding_matches_go_3_7() {
         term: Term(7),
         ..Message::default()
     };
+
     for (message, bytes) in [
         (from_to(T::MsgPreVoteResp), &[8, 0x12, 0x10, 5, 0x18, 6, 0x20, 7][..]),
         (from_to(T::MsgVoteResp), &[8, 6, 0x10, 5, 0x18, 6, 0x20, 7]),
@@ -115,10 +118,12 @@ fn msgapp_stream_sends_full_message_then_entry_frames() {
         encoder.put(&mut buffer, m);
         buffer.to_vec()
     };
+
     // The first message is sent in full (frame type 0x02). The next one can continue from its term
     // 3 and index 11.
     let first = frame(&app(3, 3, 10, vec![entry(3, 11, b"a")], 9));
     assert_eq!(first[0], 2);
+
     // A continuation is a 0x01 frame: one entry as Go etcd 3.7 encodes it, then the commit index.
     let second = frame(&app(3, 3, 11, vec![entry(3, 12, b"x")], 11));
     assert_eq!(
@@ -130,11 +135,13 @@ fn msgapp_stream_sends_full_message_then_entry_frames() {
         ]
         .concat()
     );
+
     // A MsgApp without entries carries only the commit index.
     assert_eq!(
         frame(&app(3, 3, 12, vec![], 12)),
         [&[1, 0, 0, 0, 0, 0, 0, 0, 0][..], &12u64.to_be_bytes()].concat()
     );
+
     // An earlier index, a different log term or a new term each require a full message.
     assert_eq!(frame(&app(3, 2, 5, vec![], 12))[0], 2);
     assert_eq!(frame(&app(3, 2, 5, vec![], 12))[0], 2);
@@ -146,10 +153,12 @@ fn term_zero_or_index_gap_forces_full_message() {
     let mut buffer = BytesMut::new();
     AppEncoder::default().put(&mut buffer, &app(0, 0, 0, vec![], 0));
     assert_eq!(buffer[0], 2);
+
     let mut encoder = AppEncoder { term: Term(3), index: LogIndex(10), ..AppEncoder::default() };
     buffer.clear();
     encoder.put(&mut buffer, &app(3, 3, 10, vec![entry(3, 13, b"")], 0));
     assert_eq!(buffer[0], 2);
+
     // Go etcd's first frame after startup appends to an empty log.
     buffer.clear();
     AppEncoder::default().put(&mut buffer, &app(1, 0, 0, vec![entry(1, 1, b"")], 0));
@@ -166,9 +175,11 @@ fn entry_frames_decode_to_original_messages() {
         app(3, 3, 14, vec![], 14),
         app(4, 3, 14, vec![], 14),
     ];
+
     for m in &messages {
         encoder.put(&mut buffer, m);
     }
+
     let expected: Vec<Frame> = messages.into_iter().map(Frame::Message).collect();
     for size in [1, 2, 9, 64, 1 << 20] {
         assert_eq!(app_frames(&buffer, size).as_ref(), Ok(&expected), "chunks of {size}");
@@ -188,9 +199,11 @@ fn snapshot_body_is_message_followed_by_database() {
         snapshot,
         ..Message::default()
     };
+
     let mut buffer = BytesMut::new();
     put_message(&mut buffer, &message);
     buffer.put_slice(b"image");
+
     for size in [1, 10, 1000] {
         let mut decoder = MessageDecoder::snapshot();
         let mut chunks = buffer.chunks(size);
@@ -200,6 +213,7 @@ fn snapshot_body_is_message_followed_by_database() {
                 None => decoder.push(Bytes::copy_from_slice(chunks.next().unwrap())),
             }
         };
+
         assert_eq!(head, Frame::Message(message.clone()));
         let mut database = decoder.into_rest().to_vec();
         database.extend(chunks.flatten());
@@ -215,8 +229,10 @@ fn be_u64(len: u64) -> Vec<u8> {
 fn oversized_lengths_are_rejected_immediately() {
     let too_long = CodecError::TooLong { len: MESSAGE_MAX + 1, max: MESSAGE_MAX };
     assert_eq!(message_frames(&be_u64(MESSAGE_MAX + 1), 8), Err(too_long));
+
     let too_long = CodecError::TooLong { len: MESSAGE_MAX + 1, max: MESSAGE_MAX };
     assert_eq!(app_frames(&[&[2][..], &be_u64(MESSAGE_MAX + 1)].concat(), 64), Err(too_long));
+
     let mut head = MessageDecoder::snapshot();
     head.push(be_u64(SNAPSHOT_MESSAGE_MAX + 1).into());
     assert_eq!(
@@ -235,6 +251,7 @@ fn declared_lengths_do_not_preallocate() {
     decoder.push([&be_u64(MESSAGE_MAX)[..], &[0; 100]].concat().into());
     assert_eq!(decoder.next(), Ok(None));
     assert!(decoder.input.partial.capacity() <= GROWTH);
+
     let mut decoder = AppDecoder { term: Term(1), ..AppDecoder::new(MemberId(1), MemberId(2)) };
     decoder.push([&[1][..], &be_u64(ENTRIES_MAX)].concat().into());
     assert_eq!(decoder.next(), Ok(None));
@@ -246,6 +263,7 @@ fn entries_of_one_frame_share_size_limit() {
     let mut decoder = AppDecoder { term: Term(1), ..AppDecoder::new(MemberId(1), MemberId(2)) };
     decoder.push([&[1][..], &be_u64(2)].concat().into());
     assert_eq!(decoder.next(), Ok(None));
+
     decoder.bytes = MESSAGE_MAX - 1;
     decoder.push(be_u64(2).into());
     assert_eq!(decoder.next(), Err(CodecError::TooLong { len: 2, max: 1 }));
@@ -268,6 +286,7 @@ fn malformed_protobuf_returns_error() {
         app_frames(&[&[2][..], &be_u64(1), &[0xff]].concat(), 99),
         Err(CodecError::Malformed(_))
     ));
+
     let mut bytes = BytesMut::new();
     AppEncoder::default().put(&mut bytes, &app(1, 1, 1, vec![], 1));
     bytes.put_slice(&[&[1][..], &be_u64(1), &be_u64(1), &[0xff]].concat());
@@ -281,6 +300,7 @@ fn max_index_does_not_overflow() {
     for _ in 0..2 {
         bytes.put_slice(&[&[1][..], &be_u64(1), &be_u64(2), &[0x10, 1], &be_u64(7)].concat());
     }
+
     assert_eq!(app_frames(&bytes, 5).map(|frames| frames.len()), Ok(3));
 }
 
@@ -302,7 +322,8 @@ fn any_app() -> impl Strategy<Value = Message> {
         |((term, log_term, index, commit), mut entries, is_contiguous)| {
             if is_contiguous {
                 for (n, e) in (1..).zip(&mut entries) {
-                    (e.term, e.index) = (Term(term), LogIndex(index + n));
+                    e.term = Term(term);
+                    e.index = LogIndex(index + n);
                 }
             }
             app(term, log_term, index, entries, commit)
@@ -328,7 +349,10 @@ proptest! {
         size in 1..200usize,
     ) {
         let mut buffer = BytesMut::new();
-        messages.iter().for_each(|m| put_message(&mut buffer, m));
+        for message in &messages {
+            put_message(&mut buffer, message);
+        }
+
         let expected: Vec<Frame> = messages.into_iter().map(Frame::Message).collect();
         prop_assert_eq!(message_frames(&buffer, size), Ok(expected));
     }
@@ -344,6 +368,7 @@ proptest! {
             encoder.put(&mut buffer, m);
             AppEncoder::put_heartbeat(&mut buffer);
         }
+
         let expected: Vec<Frame> =
             messages.into_iter().flat_map(|m| [Frame::Message(m), Frame::LinkHeartbeat]).collect();
         prop_assert_eq!(app_frames(&buffer, size), Ok(expected));
@@ -351,13 +376,14 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300), size in 1..50usize) {
-        drop(app_frames(&bytes, size));
-        drop(message_frames(&bytes, size));
+        let _ = app_frames(&bytes, size);
+        let _ = message_frames(&bytes, size);
+
         // Repeat after a valid full message, when entry frames are accepted.
         let mut prefixed = BytesMut::new();
         AppEncoder::default().put(&mut prefixed, &app(1, 1, 1, vec![], 1));
         prefixed.put_slice(&bytes);
-        drop(app_frames(&prefixed, size));
+        let _ = app_frames(&prefixed, size);
     }
 
     #[test]

@@ -30,6 +30,7 @@ impl DbSnapshotSource for GatedSnapshot {
         while !*open {
             self.opened.wait(&mut open);
         }
+
         let begin = usize::try_from(offset).unwrap();
         if offset >= self.fails_at {
             return Err(io::Error::other("bad sector"));
@@ -49,11 +50,13 @@ async fn body_is_head_followed_by_database() {
     let (sender, mut chunks) = mpsc::channel(QUEUE);
     let feeding =
         tokio::spawn(async move { feed(&sender, Bytes::from_static(b"head"), &db).await });
+
     let mut body = Vec::new();
     while let Some(chunk) = chunks.recv().await {
         body.extend_from_slice(&chunk.unwrap());
     }
     feeding.await.unwrap();
+
     assert_eq!(body, [b"head".to_vec(), bytes(300_000)].concat());
 }
 
@@ -64,9 +67,11 @@ async fn slow_disk_trickles_bytes() {
     let (sender, mut chunks) = mpsc::channel(QUEUE);
     let feeding =
         tokio::spawn(async move { feed(&sender, Bytes::from_static(b"head"), &db).await });
+
     let begin = Instant::now();
     assert_eq!(chunks.recv().await.unwrap().unwrap(), "h");
     assert!(begin.elapsed() < 2 * TRICKLE_INTERVAL);
+
     *slow.open.lock() = true;
     slow.opened.notify_all();
     let mut rest = Vec::new();
@@ -74,6 +79,7 @@ async fn slow_disk_trickles_bytes() {
         rest.extend_from_slice(&chunk.unwrap());
     }
     feeding.await.unwrap();
+
     assert_eq!(rest, [b"ead".to_vec(), bytes(10)].concat());
 }
 
@@ -87,10 +93,12 @@ async fn read_error_aborts_body() {
     });
     let (sender, mut chunks) = mpsc::channel(QUEUE);
     let feeding = tokio::spawn(async move { feed(&sender, Bytes::new(), &db).await });
+
     let mut last = None;
     while let Some(chunk) = chunks.recv().await {
         last = Some(chunk);
     }
     feeding.await.unwrap();
+
     assert_eq!(last.unwrap().unwrap_err().to_string(), "bad sector");
 }
