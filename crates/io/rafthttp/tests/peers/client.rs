@@ -25,13 +25,16 @@ fn rejected<T>(err: E) -> Result<T, PeerError> {
 #[tokio::test]
 async fn client_fetches_members_versions_and_downgrade_status() {
     let node = Node::start(1);
+
     let (cluster, members) = rafthttp::members(&client(), &url(&node)).await.unwrap();
     assert_eq!(cluster, ClusterId(CLUSTER));
     assert_eq!(members.iter().map(|m| m.id).collect::<Vec<_>>(), [MemberId(1), MemberId(u64::MAX)]);
     assert!(members[1].is_learner && members[0].name == "m1");
+
     let versions = rafthttp::versions(&client(), &url(&node)).await.unwrap();
     assert_eq!((versions.server.as_str(), versions.cluster.as_str()), ("3.7.5", "3.7.0"));
     assert_eq!(rafthttp::downgrade_enabled(&client(), &url(&node)).await, Ok(true));
+
     let text = round_trip(&node, "GET /version", "Host: x\r\n", b"");
     assert_eq!(text.text(), r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
     let text = round_trip(&node, "GET /raft/probing", "Host: x\r\n", b"");
@@ -45,10 +48,12 @@ async fn client_fetches_members_versions_and_downgrade_status() {
 async fn promote_responses_map_to_etcd_errors() {
     let node = Node::start(1);
     let promote = async |id, token| rafthttp::promote(&client(), &url(&node), id, token).await;
+
     assert_eq!(promote(MemberId(1), None).await, rejected(E::MemberNotFound));
     assert_eq!(promote(MemberId(2), None).await, rejected(E::MemberNotLearner));
     assert_eq!(promote(MemberId(3), None).await, rejected(E::LearnerNotReady));
     assert_eq!(promote(MemberId(4), Some("token")).await.unwrap().len(), 2);
+
     let text = r#"member promote: unknown error({"message":"Internal Server Error"})"#;
     assert_eq!(promote(MemberId(4), None).await, Err(PeerError::Failed(text.to_owned())));
 }
@@ -59,14 +64,17 @@ async fn hash_kv_responses_map_to_etcd_errors() {
     let hash = async |cluster, revision| {
         rafthttp::hash_kv(&client(), &url(&node), cluster, revision).await
     };
+
     assert_eq!(
         hash(ClusterId(CLUSTER), Revision(7)).await.map(|h| (h.hash, h.hash_revision.0)),
         Ok((3_868_138_104, 7))
     );
     assert_eq!(hash(ClusterId(CLUSTER), Revision(0)).await.map(|h| h.hash_revision.0), Ok(0));
+
     assert_eq!(hash(ClusterId(CLUSTER), Revision(1)).await, rejected(E::Compacted));
     assert_eq!(hash(ClusterId(CLUSTER), Revision(2)).await, rejected(E::FutureRev));
     assert_eq!(hash(ClusterId(7), Revision(9)).await, rejected(E::ClusterIDMismatch));
+
     let response = round_trip(&node, "GET /members/hashkv", "Host: x\r\n", b"{\"revision\":1}");
     assert_eq!(
         (response.status, response.text()),
@@ -77,26 +85,32 @@ async fn hash_kv_responses_map_to_etcd_errors() {
 #[tokio::test]
 async fn lease_responses_map_to_etcd_errors() {
     let node = Node::start(1);
-    let (client, url) = (client(), url(&node));
+    let client = client();
+    let url = url(&node);
+
     assert_eq!(rafthttp::renew_lease(&client, &url, LeaseId(5)).await, Ok(50));
     assert_eq!(rafthttp::renew_lease(&client, &url, LeaseId(1)).await, rejected(E::LeaseNotFound));
+
     let text = "lease: unknown error(not a primary lessor\n)".to_owned();
     assert_eq!(
         rafthttp::renew_lease(&client, &url, LeaseId(2)).await,
         Err(PeerError::Failed(text.clone()))
     );
+
     let timed_out = E::TimeoutWaitAppliedIndex.to_string();
     assert_eq!(
         rafthttp::renew_lease(&client, &url, LeaseId(3)).await,
         Err(PeerError::Failed(timed_out)),
         "the error must be retryable"
     );
+
     let info = rafthttp::lease_time_to_live(&client, &url, LeaseId(7), true).await.unwrap();
     assert_eq!((info.ttl, info.granted_ttl, info.keys.len()), (7, 14, 2));
     assert_eq!(
         rafthttp::lease_time_to_live(&client, &url, LeaseId(2), false).await,
         Err(PeerError::Failed(text))
     );
+
     let response = round_trip(&node, "POST /leases", "Host: x\r\n", &[0xff]);
     assert_eq!((response.status, response.text()), (400, "error unmarshalling request\n"));
     let response = round_trip(&node, "POST /leases", "Host: x\r\n", &[0; 70_000]);
@@ -116,12 +130,16 @@ impl Connector for CountingConnector {
 #[tokio::test]
 async fn requests_reuse_connections() {
     let node = Node::start(1);
-    let (config, dialed) = (config(), Arc::<AtomicUsize>::default());
+    let config = config();
+    let dialed = Arc::<AtomicUsize>::default();
     let connector = Arc::new(CountingConnector(config.connector, dialed.clone()));
-    let (client, url) = (PeerClient::new(connector, config.dial_timeout, TIMEOUT), url(&node));
+    let client = PeerClient::new(connector, config.dial_timeout, TIMEOUT);
+    let url = url(&node);
+
     for _ in 0..20 {
         assert_eq!(rafthttp::renew_lease(&client.clone(), &url, LeaseId(5)).await, Ok(50));
     }
+
     // Allow a few reconnects, because a loaded machine may stall for longer than the idle timeout.
     let dialed = dialed.load(Ordering::Relaxed);
     assert!(dialed < 5, "{dialed} connections were opened for 20 requests");
@@ -132,5 +150,6 @@ async fn request_to_stopped_peer_fails() {
     let node = Node::start(1);
     let url = url(&node);
     drop(node);
+
     assert!(matches!(rafthttp::members(&client(), &url).await, Err(PeerError::Failed(_))));
 }

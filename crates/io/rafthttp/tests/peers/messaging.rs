@@ -12,7 +12,9 @@ use std::time::Instant;
 
 #[test]
 fn messages_use_pipeline_until_streams_connect() {
-    let (a, b) = (Node::start(0xa), Node::start(0xb));
+    let a = Node::start(0xa);
+    let b = Node::start(0xb);
+
     // B does not know A, so there are no streams. A posts its messages, and B replies to A's
     // advertised URL.
     a.add_peer(&b);
@@ -37,11 +39,18 @@ fn messages_use_pipeline_until_streams_connect() {
 
 #[test]
 fn posts_in_flight_survive_when_a_remote_becomes_a_peer() {
-    let (a, b) = (Node::start(0xa), Node::start(0xb));
+    let a = Node::start(0xa);
+    let b = Node::start(0xb);
     b.transport.add_remote(MemberId(0xa), &a.urls()).unwrap();
-    (0..32).for_each(|n| b.send(b.message(T::MsgProp, 0xa, n)));
+
+    for n in 0..32 {
+        b.send(b.message(T::MsgProp, 0xa, n));
+    }
     b.add_peer(&a);
-    (0..32).for_each(|n| a.member.wait_for(&Event::Processed(b.message(T::MsgProp, 0xa, n))));
+
+    for n in 0..32 {
+        a.member.wait_for(&Event::Processed(b.message(T::MsgProp, 0xa, n)));
+    }
 }
 
 #[test]
@@ -49,6 +58,7 @@ fn message_contents_are_delivered_intact() {
     let nodes = cluster(&[1, 2]);
     wait_for_stream(&nodes[0], &nodes[1], T::MsgApp);
     wait_for_stream(&nodes[0], &nodes[1], T::MsgHeartbeat);
+
     let entry = |index, len| Entry {
         term: Term(5),
         index,
@@ -73,8 +83,10 @@ fn message_contents_are_delivered_intact() {
         entries: vec![entry(LogIndex(6011), 3 << 20)],
         ..nodes[0].message(T::MsgApp, 2, 6010)
     });
+
     nodes[1].member.clear_events();
     nodes[0].transport.send(sent.clone());
+
     let mut arrived = Vec::new();
     nodes[1].member.wait("all appends", |event| {
         match event {
@@ -87,6 +99,7 @@ fn message_contents_are_delivered_intact() {
         (arrived.len() == sent.len()).then_some(())
     });
     assert!(arrived == sent);
+
     let beat = Message {
         context: vec![1, 2, 3].into(),
         commit: LogIndex(9),
@@ -105,6 +118,7 @@ fn three_members_are_fully_connected() {
             wait_for_stream(from, to, T::MsgVote);
         }
     }
+
     let metrics = nodes[0].transport.metrics();
     for id in [2, 3] {
         let peer = metrics.iter().find(|m| m.id == id).unwrap();
@@ -129,6 +143,7 @@ fn transport_reconnects_to_restarted_peer() {
     let [a, b] = <[Node; 2]>::try_from(nodes).ok().unwrap();
     wait_for_stream(&a, &b, T::MsgHeartbeat);
     wait_for_stream(&b, &a, T::MsgHeartbeat);
+
     let address = b.address;
     drop(b);
     // Sending to the stopped peer reports it as unreachable.
@@ -151,23 +166,28 @@ fn transport_connects_to_updated_peer_url() {
     let nodes = cluster(&[1, 2]);
     let [a, b] = <[Node; 2]>::try_from(nodes).ok().unwrap();
     wait_for_stream(&a, &b, T::MsgHeartbeat);
+
     drop(b);
     let b = Node::start(2);
     b.add_peer(&a);
     a.transport.update_peer(MemberId(2), &b.urls()).unwrap();
+
     wait_for_stream(&b, &a, T::MsgHeartbeat);
     wait_for_stream(&a, &b, T::MsgApp);
+
     assert!(a.transport.update_peer(MemberId(2), &[]).is_err());
     assert!(a.transport.add_peer(MemberId(3), &["nonsense".to_owned()]).is_err());
 }
 
 #[test]
 fn transport_fails_over_to_working_url() {
-    let (a, b) = (Node::start(1), Node::start(2));
+    let a = Node::start(1);
+    let b = Node::start(2);
     // Port 1 is closed, so the first URL fails.
     let urls = [vec!["http://127.0.0.1:1".to_owned()], b.urls()].concat();
     a.transport.add_peer(MemberId(2), &urls).unwrap();
     b.add_peer(&a);
+
     wait_for_stream(&b, &a, T::MsgHeartbeat);
     wait_for_stream(&a, &b, T::MsgHeartbeat);
 }
@@ -178,19 +198,23 @@ fn removed_peer_is_disconnected() {
     let [a, b] = &nodes[..] else { unreachable!() };
     wait_for_stream(a, b, T::MsgApp);
     wait_for_stream(b, a, T::MsgApp);
+
     a.transport.remove_peer(MemberId(2));
     a.transport.remove_peer(MemberId(2));
     assert_eq!(a.transport.active_since(MemberId(2)), None);
+
     b.member.clear_events();
     a.send(a.message(T::MsgApp, 2, 99));
     // B's stream ends. Reopening it returns 404 because A no longer knows B, which is not fatal for
     // B.
     let (_, head) = raw::open_stream(a, 2, "message");
     assert!(head.starts_with("HTTP/1.1 404"), "{head}");
+
     // Add B as a peer of A again.
     a.add_peer(b);
     wait_for_stream(a, b, T::MsgApp);
     assert!(!b.member.events().contains(&Event::Received(a.message(T::MsgApp, 2, 99))));
+
     a.transport.remove_all();
     assert_eq!(a.transport.active_since(MemberId(2)), None);
 }
@@ -202,12 +226,18 @@ fn messages_queued_before_peer_removal_are_delivered() {
     for kind in [T::MsgApp, T::MsgHeartbeat] {
         wait_for_stream(a, b, kind);
     }
+
     for kind in [T::MsgApp, T::MsgHeartbeat] {
-        (100..200).for_each(|index| a.send(a.message(kind, 2, index)));
+        for index in 100..200 {
+            a.send(a.message(kind, 2, index));
+        }
     }
     a.transport.remove_peer(MemberId(2));
+
     for kind in [T::MsgApp, T::MsgHeartbeat] {
-        (100..200).for_each(|index| b.member.wait_for(&Event::Received(a.message(kind, 2, index))));
+        for index in 100..200 {
+            b.member.wait_for(&Event::Received(a.message(kind, 2, index)));
+        }
     }
 }
 
@@ -216,6 +246,7 @@ fn idle_stream_sends_headers_and_heartbeats() {
     let node = Node::start(1);
     // The peer's own port is closed, so only the stream that it opens can reach it.
     node.transport.add_peer(MemberId(2), &["http://127.0.0.1:9".to_owned()]).unwrap();
+
     for (kind, beat) in [("msgapp", &[0][..]), ("message", &[0, 0, 0, 0, 0, 0, 0, 2, 8, 8])] {
         let (mut stream, head) = raw::open_stream(&node, 2, kind);
         assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
@@ -224,6 +255,7 @@ fn idle_stream_sends_headers_and_heartbeats() {
         {
             assert!(head.lines().any(|l| l.eq_ignore_ascii_case(line)), "{line} in {head}");
         }
+
         let begin = Instant::now();
         for _ in 0..4 {
             assert_eq!(raw::read_chunk(&mut stream).unwrap(), beat);
@@ -239,14 +271,17 @@ fn msgapp_stream_uses_msgappv2_framing() {
     let node = Node::start(1);
     node.transport.add_peer(MemberId(2), &["http://127.0.0.1:9".to_owned()]).unwrap();
     let (mut stream, _) = raw::open_stream(&node, 2, "msgapp");
+
     node.send(node.message(T::MsgApp, 2, 7));
     assert_eq!(
         raw::read_chunk(&mut stream).unwrap(),
         [2, 0, 0, 0, 0, 0, 0, 0, 12, 8, 3, 0x10, 2, 0x18, 1, 0x20, 5, 0x28, 5, 0x30, 7]
     );
+
     node.send(Message { commit: LogIndex(7), ..node.message(T::MsgApp, 2, 7) });
     let commit_only = [&[1, 0, 0, 0, 0, 0, 0, 0, 0][..], &7u64.to_be_bytes()].concat();
     assert_eq!(raw::read_chunk(&mut stream).unwrap(), commit_only);
+
     // A new connection starts with a full message again.
     let (mut again, _) = raw::open_stream(&node, 2, "msgapp");
     node.send(node.message(T::MsgApp, 2, 7));
@@ -259,6 +294,7 @@ fn new_stream_replaces_previous_one() {
     node.transport.add_peer(MemberId(2), &["http://127.0.0.1:9".to_owned()]).unwrap();
     let (mut first, _) = raw::open_stream(&node, 2, "message");
     let (mut second, _) = raw::open_stream(&node, 2, "message");
+
     // Read the first stream to its end, skipping any heartbeats.
     while raw::read_chunk(&mut first).is_some() {}
     node.send(node.message(T::MsgHeartbeat, 2, 0));
@@ -273,10 +309,12 @@ fn full_pipeline_drops_and_reports_messages() {
     node.transport
         .add_peer(MemberId(2), &[format!("http://{}", unresponsive.local_addr().unwrap())])
         .unwrap();
+
     let mut reported = |event: &Event| (*event == Event::Unreachable(2)).then_some(());
     node.member.wait_with("report", &mut reported, || {
         node.transport.send((0..40).map(|n| node.message(T::MsgHeartbeat, 2, n)).collect());
     });
+
     let mut failed = |event: &Event| (*event == Event::Snapshot(2, false)).then_some(());
     node.member
         .wait_with("failed snapshot", &mut failed, || node.send(node.message(T::MsgSnap, 2, 1)));
@@ -290,18 +328,18 @@ fn stalled_reader_causes_drops_then_pipeline_fallback() {
         .add_peer(MemberId(2), &[format!("http://{}", listener.local_addr().unwrap())])
         .unwrap();
     let (stalled, _) = raw::open_stream(&node, 2, "message");
+
     let posted = Arc::new(AtomicBool::new(false));
     std::thread::spawn({
         let posted = posted.clone();
         move || {
             for mut stream in listener.incoming().map_while(Result::ok) {
-                posted.fetch_or(
-                    raw::read_head(&mut stream).starts_with("POST /raft "),
-                    Ordering::Relaxed,
-                );
+                let is_post = raw::read_head(&mut stream).starts_with("POST /raft ");
+                posted.fetch_or(is_post, Ordering::Relaxed);
             }
         }
     });
+
     let message =
         Message { context: vec![7; 64 << 10].into(), ..node.message(T::MsgHeartbeat, 2, 1) };
     let send = || node.transport.send(vec![message.clone(); 500]);
@@ -310,6 +348,7 @@ fn stalled_reader_causes_drops_then_pipeline_fallback() {
         &mut |event| (*event == Event::Unreachable(2)).then_some(()),
         send,
     );
+
     // The pipeline is unused while the stream is attached. The stream closes after 5 s without
     // progress.
     assert!(!posted.load(Ordering::Relaxed));
@@ -321,8 +360,10 @@ fn stalled_reader_causes_drops_then_pipeline_fallback() {
 fn stop_closes_listener_and_later_calls_are_ignored() {
     let nodes = cluster(&[1, 2]);
     wait_for_stream(&nodes[0], &nodes[1], T::MsgApp);
+
     nodes[0].transport.stop();
     nodes[0].transport.stop();
+
     nodes[0].send(nodes[0].message(T::MsgApp, 2, 1));
     nodes[0].add_peer(&nodes[1]);
     nodes[0].transport.remove_peer(MemberId(2));

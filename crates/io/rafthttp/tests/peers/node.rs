@@ -66,18 +66,22 @@ impl Member {
     ) -> T {
         let deadline = Instant::now() + TIMEOUT;
         let mut seen = 0;
+
         loop {
             act();
+
             let mut events = self.events.lock();
             if seen == events.len() {
                 self.changed.wait_for(&mut events, Duration::from_millis(20));
             }
+
             for event in &events[seen..] {
                 if let Some(found) = matcher(event) {
                     return found;
                 }
             }
             seen = events.len();
+
             assert!(
                 Instant::now() < deadline,
                 "timed out waiting for {description}; recorded events: {events:?}"
@@ -100,7 +104,7 @@ impl Member {
 
 fn resolved<T>(value: T) -> ReplyReceiver<T> {
     let (sender, receiver) = oneshot::channel();
-    drop(sender.send(value));
+    let _ = sender.send(value);
     receiver
 }
 
@@ -317,6 +321,7 @@ impl Node {
             rejects_posts: AtomicBool::new(false),
             disk_full: AtomicBool::new(false),
         });
+
         let transport = Transport::start(config, Arc::new(Shared(member.clone()))).unwrap();
         transport.listen(listener, Arc::new(Plain)).unwrap();
         Node { id, member, transport, address }
@@ -365,7 +370,9 @@ pub fn config() -> Config {
 pub fn cluster(ids: &[u64]) -> Vec<Node> {
     let nodes: Vec<Node> = ids.iter().map(|id| Node::start(*id)).collect();
     for node in &nodes {
-        nodes.iter().filter(|other| other.id != node.id).for_each(|other| node.add_peer(other));
+        for other in nodes.iter().filter(|other| other.id != node.id) {
+            node.add_peer(other);
+        }
     }
     nodes
 }

@@ -60,6 +60,7 @@ pub fn round_trip(node: &Node, request: &str, headers: &str, body: &[u8]) -> Raw
         if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
     write!(stream, "{request} HTTP/1.1\r\n{headers}{length}\r\n").unwrap();
     stream.write_all(body).unwrap();
+
     read_response(&mut stream)
 }
 
@@ -67,6 +68,7 @@ pub fn read_response(stream: &mut TcpStream) -> RawResponse {
     let head = read_head(stream);
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     let mut response = RawResponse { status, head, body: Vec::new() };
+
     let len = response.header("Content-Length").map_or(0, |n| n.parse().unwrap());
     response.body = vec![0; len];
     stream.read_exact(&mut response.body).unwrap();
@@ -94,6 +96,7 @@ pub fn read_chunk(stream: &mut TcpStream) -> Option<Vec<u8>> {
             Err(e) => assert_eq!(e.kind(), std::io::ErrorKind::Interrupted, "{e}"),
         }
     }
+
     let len = usize::from_str_radix(std::str::from_utf8(&line).unwrap().trim(), 16).unwrap();
     let mut chunk = vec![0; len + 2];
     stream.read_exact(&mut chunk).unwrap();

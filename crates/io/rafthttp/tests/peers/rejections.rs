@@ -14,6 +14,7 @@ const NOT_ALLOWED: (u16, &str) = (405, "Method Not Allowed\n");
 #[test]
 fn routing_errors_match_go() {
     let node = Node::start(1);
+
     for (request, (status, body), allow) in [
         ("GET /raft", NOT_ALLOWED, Some("POST")),
         ("GET /raft/snapshot", NOT_ALLOWED, Some("POST")),
@@ -44,9 +45,11 @@ fn stream_rejections_match_go() {
     let node = Node::start(1);
     node.transport.add_peer(MemberId(2), &["http://127.0.0.1:9".to_owned()]).unwrap();
     node.member.removed.lock().insert(3);
+
     let ok = headers(2, "X-Raft-To: 1\r\n");
     let old = ok.replace("3.7.5", "2.3.0");
     let other = ok.replace(&format!("X-Etcd-Cluster-ID: {CLUSTER:x}"), "X-Etcd-Cluster-ID: c2");
+
     for (path, headers, expected) in [
         ("message/2", &old, (412, "incompatible version\n")),
         ("message/2", &other, (412, "cluster ID mismatch\n")),
@@ -71,10 +74,12 @@ fn stream_rejections_match_go() {
 fn post_rejections_match_go() {
     let node = Node::start(1);
     node.member.removed.lock().insert(3);
+
     let ok = headers(2, "");
     let message = |from, to| node.message(T::MsgHeartbeat, to, 0).encode_from(from);
     let removed = (403, r#"{"message":"cannot process message from removed member"}"#);
     let mismatch = (403, r#"{"message":"cannot process message to mismatch member"}"#);
+
     for (headers, body, expected) in [
         (ok.clone(), message(2, 1), (204, "")),
         (ok.replace("3.7.5", "2.9.9"), message(2, 1), (412, "incompatible version\n")),
@@ -89,6 +94,7 @@ fn post_rejections_match_go() {
         let json = expected.0 == 403;
         assert_eq!(response.header("Content-Type") == Some("application/json"), json);
     }
+
     node.member.rejects_posts.store(true, Ordering::Relaxed);
     let response = round_trip(&node, "POST /raft", &ok, &message(2, 1));
     assert_eq!((response.status, response.text()), (500, "error processing raft message\n"));
@@ -113,6 +119,7 @@ fn snapshot_rejections_match_go() {
     let framed = [&(beat.len() as u64).to_be_bytes()[..], &beat].concat();
     let snap = node.message(T::MsgSnap, 1, 0).encode_from(2);
     let without = [&(snap.len() as u64).to_be_bytes()[..], &snap].concat();
+
     for (body, expected) in [
         (vec![0; 3], "failed to decode raft message (unexpected EOF)\n"),
         (vec![0, 0, 0, 0, 0, 0, 0, 9, 1], "failed to decode raft message (unexpected EOF)\n"),
@@ -123,6 +130,7 @@ fn snapshot_rejections_match_go() {
         let response = round_trip(&node, "POST /raft/snapshot", &ok, &body);
         assert_eq!((response.status, response.text()), (400, expected));
     }
+
     let response = round_trip(&node, "POST /raft/snapshot", &ok, b"");
     assert_eq!((response.status, response.text()), (400, "failed to decode raft message (EOF)\n"));
 }
@@ -133,9 +141,11 @@ fn malformed_headers_close_connection() {
     let node = Node::start(1);
     let bad_version = headers(2, "").replace("3.7.5", "new");
     let bad_urls = headers(2, "X-PeerURLs: nonsense\r\n");
+
     for headers in [bad_version, bad_urls] {
         let mut stream = raw::connect(&node);
         write!(stream, "POST /raft HTTP/1.1\r\n{headers}Content-Length: 0\r\n\r\n").unwrap();
+
         let mut response = Vec::new();
         stream.read_to_end(&mut response).unwrap();
         assert_eq!(response, b"");
@@ -145,7 +155,8 @@ fn malformed_headers_close_connection() {
 #[test]
 fn member_detects_its_removal_from_streams_and_posts() {
     for by_post in [false, true] {
-        let (a, b) = (Node::start(1), Node::start(2));
+        let a = Node::start(1);
+        let b = Node::start(2);
         b.member.removed.lock().insert(1);
         if by_post {
             // Mark member 3 as removed instead of A, and post in its name. Otherwise, A's stream
@@ -157,6 +168,7 @@ fn member_detects_its_removal_from_streams_and_posts() {
         } else {
             a.add_peer(&b);
         }
+
         a.member.wait_for(&Event::WasRemoved);
         // The removal is reported once, and no message reaches the other member's raft.
         assert_eq!(a.member.events().iter().filter(|t| **t == Event::WasRemoved).count(), 1);
@@ -168,26 +180,32 @@ fn member_detects_its_removal_from_streams_and_posts() {
 /// uses.
 #[test]
 fn misaddressed_message_does_not_signal_removal() {
-    let (a, b) = (Node::start(1), Node::start(2));
+    let a = Node::start(1);
+    let b = Node::start(2);
     a.add_peer(&b);
+
     let mut unreachable = |event: &Event| (*event == Event::Unreachable(3)).then_some(());
     a.transport.add_peer(MemberId(3), &b.urls()).unwrap();
     a.member.wait_with("an unreachable report", &mut unreachable, || {
         a.send(a.message(T::MsgHeartbeat, 3, 1))
     });
+
     assert!(!a.member.events().contains(&Event::WasRemoved));
     assert_eq!(b.member.events(), []);
 }
 
 #[test]
 fn messages_from_other_clusters_are_rejected() {
-    let (a, b) = (Node::in_cluster(1, 0xc1), Node::in_cluster(2, 0xc2));
+    let a = Node::in_cluster(1, 0xc1);
+    let b = Node::in_cluster(2, 0xc2);
     a.add_peer(&b);
     b.add_peer(&a);
+
     let mut unreachable = |event: &Event| (*event == Event::Unreachable(2)).then_some(());
     a.member.wait_with("an unreachable report", &mut unreachable, || {
         a.send(a.message(T::MsgHeartbeat, 2, 1))
     });
+
     assert_eq!(a.transport.active_since(MemberId(2)), None);
     assert!(!a.member.events().contains(&Event::WasRemoved));
     assert_eq!(b.member.events(), []);
@@ -195,14 +213,17 @@ fn messages_from_other_clusters_are_rejected() {
 
 #[test]
 fn stream_drops_messages_from_removed_members() {
-    let (a, b) = (Node::start(1), Node::start(2));
+    let a = Node::start(1);
+    let b = Node::start(2);
     a.add_peer(&b);
     b.add_peer(&a);
     wait_for_stream(&a, &b, T::MsgHeartbeat);
+
     b.member.removed.lock().insert(9);
     b.member.clear_events();
     a.send(api::raft::Message { from: MemberId(9), ..a.message(T::MsgHeartbeat, 2, 1) });
     a.send(a.message(T::MsgHeartbeatResp, 2, 1));
+
     b.member.wait_for(&Event::Received(a.message(T::MsgHeartbeatResp, 2, 1)));
     assert!(
         !b.member

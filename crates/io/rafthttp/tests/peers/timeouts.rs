@@ -75,6 +75,7 @@ fn read_and_write_timeouts_are_configurable() {
         let [long, short] = [long, short].map(|timeouts| Node::with_timeouts(1, timeouts));
         let kept_open = serve(&long.transport, input);
         let closed = serve(&short.transport, input);
+
         let result = closed.recv_timeout(TIMEOUT);
         assert_eq!(
             result,
@@ -93,6 +94,7 @@ fn read_and_write_timeouts_are_configurable() {
 async fn connections_use_configured_source_address() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = Url::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+
     for from in [None, Some(IpAddr::from([127, 0, 0, 9]))] {
         let live = tls::CertStore::open(tls::Settings::default()).unwrap();
         let connector = PeerConnector::new(live, from);
@@ -100,6 +102,7 @@ async fn connections_use_configured_source_address() {
         let (_, remote) = listener.accept().unwrap();
         assert_eq!(remote.ip(), from.unwrap_or([127, 0, 0, 1].into()));
     }
+
     let live = tls::CertStore::open(tls::Settings::default()).unwrap();
     let refused = PeerConnector::new(live, Some(IpAddr::from([192, 0, 2, 1]))).connect(&url).await;
     assert!(refused.is_err(), "binding to a non-local address must fail");

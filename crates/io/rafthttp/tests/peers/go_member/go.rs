@@ -26,6 +26,7 @@ impl GoMember {
         let name = format!("oxetcd-peer-{}-{version}", std::process::id());
         let dir = std::env::temp_dir().join(name);
         std::fs::create_dir_all(&dir).unwrap();
+
         let mut child = Command::new(etcd)
             .arg("--name=a")
             .arg(format!("--data-dir={}", dir.join("data").display()))
@@ -41,11 +42,16 @@ impl GoMember {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
+
         let log = Arc::new(Mutex::new(String::new()));
-        let (lines, captured) = (BufReader::new(child.stderr.take().unwrap()).lines(), log.clone());
+        let lines = BufReader::new(child.stderr.take().unwrap()).lines();
+        let captured = log.clone();
         std::thread::spawn(move || {
-            lines.map_while(Result::ok).for_each(|line| *captured.lock() += &(line + "\n"))
+            for line in lines.map_while(Result::ok) {
+                *captured.lock() += &(line + "\n");
+            }
         });
+
         GoMember { child, dir, ctl: etcd.with_file_name("etcdctl"), client_url, peer_url, log }
     }
 
@@ -64,6 +70,7 @@ impl GoMember {
             .args(args)
             .output()
             .unwrap();
+
         let stderr = String::from_utf8_lossy(&output.stderr);
         let short: Vec<String> = args.iter().map(|arg| arg.chars().take(40).collect()).collect();
         assert!(output.status.success(), "etcdctl {short:?}: {stderr}\n{}", self.log());
@@ -73,8 +80,8 @@ impl GoMember {
 
 impl Drop for GoMember {
     fn drop(&mut self) {
-        drop(self.child.kill());
-        drop(self.child.wait());
-        drop(std::fs::remove_dir_all(&self.dir));
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        let _ = std::fs::remove_dir_all(&self.dir);
     }
 }

@@ -45,9 +45,11 @@ fn follow_then_lead(version: &str) {
     go.ctl(&["put", "followed", "value-1"]);
     wait_until("the Rust member applies the put", || applied(&rust, "value-1"));
     assert_eq!(go.ctl(&["get", "followed", "--print-value-only"]), "value-1\n");
+
     let big = "v".repeat(100_000);
     go.ctl(&["put", "big", &big]);
     wait_until("the Rust member applies the large put", || applied(&rust, &big));
+
     wait_until("appends and heartbeats arrive on streams", || {
         rust.streamed(T::MsgApp) && rust.streamed(T::MsgHeartbeat)
     });

@@ -76,9 +76,9 @@ impl RustMember {
         let (their_id, id) = self.ids(other);
         let mut members = [(their_id, other.to_owned(), "a"), (id, self.url(), "b")];
         members.sort_unstable();
-        let cluster = first_eight(Sha1::digest(
-            members.iter().flat_map(|m| m.0.to_be_bytes()).collect::<Vec<u8>>(),
-        ));
+        let ids: Vec<u8> = members.iter().flat_map(|(id, ..)| id.to_be_bytes()).collect();
+        let cluster = first_eight(Sha1::digest(ids));
+
         let (inbox, inputs) = sync_channel(INBOX);
         let member = Arc::new(Member {
             identity: PeerIdentity {
@@ -91,6 +91,7 @@ impl RustMember {
             streamed: Mutex::default(),
             removed: AtomicBool::new(false),
         });
+
         let config = rafthttp::Config {
             connector: Arc::new(Plain),
             dial_timeout: Duration::from_secs(2),
@@ -99,6 +100,7 @@ impl RustMember {
         let transport = Transport::start(config, member.clone()).unwrap();
         transport.listen(self.listener.try_clone().unwrap(), Arc::new(Plain)).unwrap();
         transport.add_peer(MemberId(their_id), &[other.to_owned()]).unwrap();
+
         let driver = Driver {
             node: bootstrap(id, &members),
             transport: transport.clone(),
@@ -172,6 +174,7 @@ fn bootstrap(id: u64, members: &[(u64, String, &str)]) -> RawNode {
             }
         })
         .collect();
+
     let mut storage = MemoryStorage::new();
     let commit = entries.len() as u64;
     storage.restore(
@@ -179,6 +182,7 @@ fn bootstrap(id: u64, members: &[(u64, String, &str)]) -> RawNode {
         HardState { term: Term(1), vote: MemberId::NONE, commit: LogIndex(commit) },
     );
     storage.append(&entries);
+
     let config = Config {
         id: MemberId(id),
         election_tick: ELECTION,
@@ -208,6 +212,7 @@ impl Driver {
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
             }
+
             while self.node.has_ready() {
                 self.ready();
             }
@@ -220,7 +225,7 @@ impl Driver {
             Input::Message(message, reply) => {
                 let outcome = self.node.step(*message).map_err(|e| e.to_string());
                 if let Some(reply) = reply {
-                    drop(reply.send(outcome));
+                    let _ = reply.send(outcome);
                 }
             }
             Input::Unreachable(id) => self.node.report_unreachable(MemberId(id)),
@@ -230,14 +235,17 @@ impl Driver {
     fn ready(&mut self) {
         let ready = self.node.ready();
         assert_eq!(ready.snapshot, None, "unexpected raft snapshot");
+
         self.node.storage_mut().append(&ready.entries);
         self.transport.send(ready.messages);
+
         for entry in &ready.committed_entries {
             if entry.kind == EntryKind::ConfChange {
                 let change = ConfChange::decode(entry.data.clone()).unwrap();
                 self.node.apply_conf_change(&change).unwrap();
             }
         }
+
         self.applied.lock().extend(ready.committed_entries);
         self.node.advance();
     }
@@ -253,7 +261,7 @@ struct Member {
 
 fn resolved<T>(value: T) -> ReplyReceiver<T> {
     let (sender, receiver) = oneshot::channel();
-    drop(sender.send(value));
+    let _ = sender.send(value);
     receiver
 }
 
@@ -277,7 +285,7 @@ impl LocalMember for Member {
     }
 
     fn report_unreachable(&self, id: MemberId) {
-        drop(self.inbox.try_send(Input::Unreachable(id.0)));
+        let _ = self.inbox.try_send(Input::Unreachable(id.0));
     }
 
     fn report_snapshot(&self, _: MemberId, _: bool) {}
