@@ -26,7 +26,9 @@ pub fn lookup_host(host: &str) -> io::Result<Vec<IpAddr>> {
     if host.is_empty() {
         return Err(io::Error::other("no such host"));
     }
-    Ok((gocompat::resolvable(host), 0).to_socket_addrs()?.map(|address| address.ip()).collect())
+
+    let addresses = (gocompat::resolvable(host), 0).to_socket_addrs()?;
+    Ok(addresses.map(|address| address.ip()).collect())
 }
 
 /// Formats a failure to listen on `address` the way Go's `net` package does.

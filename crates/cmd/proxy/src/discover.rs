@@ -35,6 +35,7 @@ pub async fn endpoints(
     if config.domain.is_empty() {
         return Ok(Vec::new());
     }
+
     let found = resolver.client_endpoints(&config.domain, &config.service)?;
     let urls =
         |found: &[SrvEndpoint]| found.iter().map(|found| found.url.clone()).collect::<Vec<_>>();
@@ -43,23 +44,26 @@ pub async fn endpoints(
             .with_str("srv-server", &config.domain)
             .with("endpoints", urls(&found))
     };
+
     record(Level::Info, "discovered cluster from SRV").log();
     if config.insecure {
         return Ok(found);
     }
+
     record(Level::Info, "validating discovered SRV endpoints").log();
     let (trusted, failures) = validate_endpoints(config, &found).await;
-    let text = match failures.is_empty() {
-        true => "using validated discovered SRV endpoints",
-        false => "failed to validate discovered endpoints",
+
+    let outcome = |level, text| {
+        LogRecord::new(level, text)
+            .with_str("srv-server", &config.domain)
+            .with("endpoints", urls(&trusted))
     };
-    let record = LogRecord::new(if failures.is_empty() { Level::Info } else { Level::Warn }, text)
-        .with_str("srv-server", &config.domain)
-        .with("endpoints", urls(&trusted));
     if failures.is_empty() {
-        record.log()
+        outcome(Level::Info, "using validated discovered SRV endpoints").log();
     } else {
-        record.with_str("error", &failures.join(",")).log()
+        outcome(Level::Warn, "failed to validate discovered endpoints")
+            .with_str("error", &failures.join(","))
+            .log();
     }
     Ok(trusted)
 }
@@ -79,7 +83,9 @@ async fn validate_endpoints(
         Ok(client) => client,
         Err(error) => return (Vec::new(), vec![error]),
     };
-    let (mut trusted, mut failures) = (Vec::new(), Vec::new());
+
+    let mut trusted = Vec::new();
+    let mut failures = Vec::new();
     for endpoint in found {
         match handshake(&client, endpoint).await {
             Ok(()) => trusted.push(endpoint.clone()),
@@ -93,6 +99,7 @@ async fn handshake(client: &tls::Client, found: &SrvEndpoint) -> Result<(), Stri
     let Some(address) = found.url.strip_prefix("https://") else {
         return Err(format!("{} is insecure", gocompat::quote(&found.url)));
     };
+
     let failed =
         |error: String| format!("{} failed to dial ({error})", gocompat::quote(&found.url));
     let dial = async {
@@ -100,6 +107,7 @@ async fn handshake(client: &tls::Client, found: &SrvEndpoint) -> Result<(), Stri
         let stream = stream.map_err(|e| failed(format_dial_error(address, &e)))?;
         client.connect(&found.record.target, stream).await.map(drop).map_err(failed)
     };
+
     match tokio::time::timeout(VALIDATION_TIMEOUT, dial).await {
         Ok(result) => result,
         Err(_) => Err(failed(format!("dial tcp {address}: i/o timeout"))),

@@ -33,9 +33,11 @@ pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), 
         );
         return Err(Exit::code(1));
     }
+
     let slots = Arc::new(Semaphore::new(allowed));
     loop {
         let slot = slots.clone().acquire_owned().await.map_err(Exit::error)?;
+
         let client = loop {
             match listener.accept().await {
                 Ok((client, _)) => break client,
@@ -47,6 +49,7 @@ pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), 
                 }
             }
         };
+
         let remotes = remotes.clone();
         tokio::spawn(async move {
             forward(client, &remotes).await;
@@ -65,11 +68,13 @@ fn max_connections() -> usize {
 /// side closes both.
 async fn forward(mut client: TcpStream, remotes: &Remotes) {
     let Some(mut member) = remotes.connect().await else { return };
+
     for stream in [&client, &member] {
         if let Err(e) = set_socket_options(stream) {
             tracing::debug!(error = %e, "failed to set TCP socket options");
         }
     }
+
     let copied = tokio::io::copy_bidirectional_with_sizes(
         &mut client,
         &mut member,

@@ -71,6 +71,7 @@ const FLAGS: &[Flag] = &[
 fn start(call: &mut Call) -> Result<(), Exit> {
     logging::init(&Settings::default()).map_err(fail)?;
     LogRecord::new(Level::Info, "Running: ").with("args", cli::command_line()).log();
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|e| fail(format!("failed to start the async runtime: {e}")))?;
     runtime.block_on(serve(call))
@@ -96,22 +97,29 @@ async fn serve(call: &mut Call) -> Result<(), Exit> {
         trusted_ca: flags.text("trusted-ca-file").to_owned(),
     };
     let found = discover::endpoints(&srv_config, &Resolver::system()).await.map_err(fail)?;
-    let records = match found.is_empty() {
-        true => static_records(flags.list("endpoints"))?,
-        false => found.into_iter().map(|found| found.record).collect(),
+    let records = if found.is_empty() {
+        static_records(flags.list("endpoints"))?
+    } else {
+        found.into_iter().map(|found| found.record).collect()
     };
+
     let listen = flags.text("listen-addr").to_owned();
     check_no_loop(&listen, &records)?;
     if records.is_empty() {
         return Err(fail_on_stdout("no endpoints found\n"));
     }
+
     let listener = listen_at(&listen).await?;
-    let delay = u64::try_from(flags.nanoseconds("retry-delay")).ok().filter(|delay| *delay > 0);
-    let remotes = Arc::new(Remotes::new(records, delay.map_or(RETRY_DELAY, Duration::from_nanos)));
+    let delay_nanos =
+        u64::try_from(flags.nanoseconds("retry-delay")).ok().filter(|nanos| *nanos > 0);
+    let retry_delay = delay_nanos.map_or(RETRY_DELAY, Duration::from_nanos);
+    let remotes = Arc::new(Remotes::new(records, retry_delay));
+
     systemd::notify_init();
     LogRecord::new(Level::Info, "ready to proxy client requests")
         .with("endpoints", remotes.addresses())
         .log();
+
     tokio::spawn(remotes.clone().monitor());
     forward::accept(listener, remotes).await
 }
@@ -131,12 +139,12 @@ fn static_records(endpoints: &[String]) -> Result<Vec<Record>, Exit> {
         });
         Some(Record { target: host.to_owned(), port, priority: 0, weight: 0 })
     };
+
     let failed = |endpoint: &String| {
-        fail_on_stdout(&format!(
-            "error parsing endpoint {}",
-            gocompat::quote(without_scheme(endpoint))
-        ))
+        let endpoint = gocompat::quote(without_scheme(endpoint));
+        fail_on_stdout(&format!("error parsing endpoint {endpoint}"))
     };
+
     endpoints.iter().map(|endpoint| record(endpoint).ok_or_else(|| failed(endpoint))).collect()
 }
 
@@ -147,14 +155,16 @@ fn check_no_loop(listen: &str, records: &[Record]) -> Result<(), Exit> {
         .ok_or_else(|| fail_on_stdout(&format!("failed to validate listen address: {listen}\n")))?;
     let listen_ips = lookup_host(host)
         .map_err(|_| fail_on_stdout(&format!("failed to resolve listen host: {host}\n")))?;
+
     for record in records {
         let target = &record.target;
         let addresses = lookup_host(target)
             .map_err(|_| fail_on_stdout(&format!("failed to resolve endpoint host: {target}\n")))?;
-        let same_port = port.parse() == Ok(record.port);
-        if let Some(address) =
-            addresses.iter().find(|address| same_port && listen_ips.contains(address))
-        {
+
+        if port.parse() != Ok(record.port) {
+            continue;
+        }
+        if let Some(address) = addresses.iter().find(|address| listen_ips.contains(address)) {
             return Err(fail_on_stdout(&format!(
                 "SRV or endpoint ({target}:{port}->{address}:{port}) should not resolve to the \
                  gateway listen addr ({listen})\n"
@@ -168,5 +178,6 @@ async fn listen_at(address: &str) -> Result<TcpListener, Exit> {
     let (host, port) = split_host_port(address).unwrap_or_default();
     let port: u16 =
         port.parse().map_err(|_| fail(format!("listen tcp: lookup tcp/{port}: unknown port")))?;
+
     listen(host, port).await.map_err(|e| fail(format_listen_error(&join_host_port(host, port), &e)))
 }

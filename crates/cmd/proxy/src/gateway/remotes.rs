@@ -67,11 +67,8 @@ impl Remotes {
 
     async fn dial(&self, index: usize) -> io::Result<TcpStream> {
         let Record { target, port, .. } = &self.records[index];
-        let result = tokio::time::timeout(
-            DIAL_TIMEOUT,
-            TcpStream::connect((gocompat::resolvable(target), *port)),
-        )
-        .await;
+        let connecting = TcpStream::connect((gocompat::resolvable(target), *port));
+        let result = tokio::time::timeout(DIAL_TIMEOUT, connecting).await;
         result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
@@ -94,22 +91,32 @@ impl Remotes {
     /// round-robin.
     fn pick(&self, random: impl Fn(u32) -> u32) -> Option<usize> {
         let mut state = self.state.lock();
+
         let active = || (0..self.records.len()).filter(|index| !state.inactive[*index]);
-        let best = active().map(|index| self.records[index].priority).min()?;
+        let best_priority = active().map(|index| self.records[index].priority).min()?;
         let (unweighted, weighted): (Vec<usize>, Vec<usize>) = active()
-            .filter(|index| self.records[*index].priority == best)
+            .filter(|index| self.records[*index].priority == best_priority)
             .partition(|index| self.records[*index].weight == 0);
-        if weighted.is_empty() || (!unweighted.is_empty() && random(UNWEIGHTED_ONE_IN) == 0) {
+
+        let uses_round_robin =
+            weighted.is_empty() || (!unweighted.is_empty() && random(UNWEIGHTED_ONE_IN) == 0);
+        if uses_round_robin {
             state.picked = state.picked.wrapping_add(1);
             return Some(unweighted[(state.picked - 1) % unweighted.len()]);
         }
-        let total = weighted.iter().map(|index| u32::from(self.records[*index].weight)).sum();
-        let chosen = random(total);
-        let mut sum = 0;
-        weighted.into_iter().find(|index| {
-            sum += u32::from(self.records[*index].weight);
-            chosen < sum
-        })
+
+        // Each endpoint covers a part of `0..total_weight` whose length is its weight.
+        let total_weight =
+            weighted.iter().map(|index| u32::from(self.records[*index].weight)).sum();
+        let chosen = random(total_weight);
+        let mut cumulative_weight = 0;
+        for index in weighted {
+            cumulative_weight += u32::from(self.records[index].weight);
+            if chosen < cumulative_weight {
+                return Some(index);
+            }
+        }
+        None
     }
 
     /// Periodically tries to reactivate inactive endpoints. Never returns.
@@ -132,13 +139,8 @@ impl Remotes {
                     .log();
             }
             Err(e) => {
-                self.dial_failure_record(
-                    Level::Warn,
-                    "failed to activate endpoint (stay inactive for another interval)",
-                    index,
-                    &e,
-                )
-                .log();
+                let text = "failed to activate endpoint (stay inactive for another interval)";
+                self.dial_failure_record(Level::Warn, text, index, &e).log();
             }
         }
     }
@@ -177,9 +179,11 @@ mod tests {
         let remotes = remotes(&[(0, 0), (0, 0), (0, 0)]);
         let picked = |n: usize| (0..n).map(|_| remotes.pick(|_| 0).unwrap()).collect::<Vec<_>>();
         assert_eq!(picked(4), [0, 1, 2, 0]);
+
         deactivate(&remotes, 1);
         let rest = picked(4);
         assert!(!rest.contains(&1) && rest.contains(&0) && rest.contains(&2), "{rest:?}");
+
         deactivate(&remotes, 0);
         deactivate(&remotes, 2);
         assert_eq!(remotes.pick(|_| 0), None);
@@ -191,6 +195,7 @@ mod tests {
         for _ in 0..4 {
             assert_ne!(remotes.pick(|_| 1), Some(0));
         }
+
         deactivate(&remotes, 1);
         deactivate(&remotes, 2);
         assert_eq!(remotes.pick(|_| 1), Some(0));

@@ -110,21 +110,29 @@ impl Cache {
     /// after it completes.
     pub fn invalidate(&self, key: &Bytes, end: &Bytes) {
         let mut state = self.state.lock();
-        let stale = |entry: &Entry| !entry.fixed && overlap(&entry.range, (key, end));
+
+        let is_stale = |entry: &Entry| !entry.fixed && overlap(&entry.range, (key, end));
         let stale_keys: Vec<Key> = state
             .entries
             .iter()
-            .filter(|(_, entry)| stale(entry))
+            .filter(|(_, entry)| is_stale(entry))
             .map(|(key, _)| key.clone())
             .collect();
-        stale_keys.iter().for_each(|key| state.remove(key));
+        for stale_key in &stale_keys {
+            state.remove(stale_key);
+        }
+
+        // Only the reads that are in flight need to know about this write.
         state.writes += 1;
-        if !state.inflight_reads.is_empty() {
-            let write = (state.writes, key.clone(), end.clone());
-            state.recent_writes.push_back(write);
-            if state.recent_writes.len() > WRITES_MAX {
-                state.last_dropped_write = state.recent_writes.pop_front().map_or(0, |(at, ..)| at);
-            }
+        if state.inflight_reads.is_empty() {
+            return;
+        }
+
+        let write = (state.writes, key.clone(), end.clone());
+        state.recent_writes.push_back(write);
+        if state.recent_writes.len() > WRITES_MAX {
+            let dropped = state.recent_writes.pop_front();
+            state.last_dropped_write = dropped.map_or(0, |(sequence, ..)| sequence);
         }
     }
 
@@ -152,20 +160,32 @@ impl InflightRead<'_> {
     pub fn store(&self, request: &pb::RangeRequest, response: &pb::RangeResponse) {
         let mut state = self.cache.state.lock();
         let range = (request.key.clone(), request.range_end.clone());
-        let conflicts =
-            |(at, key, end): &(u64, Bytes, Bytes)| *at > self.since && overlap(&range, (key, end));
-        let fixed = request.revision > 0;
-        let is_old = response
-            .header
-            .as_ref()
-            .is_some_and(|header| header.revision < state.last_write_revision);
-        if request.revision > 0 && request.revision <= state.compacted {
+        let is_fixed = request.revision > 0;
+        if is_fixed && request.revision <= state.compacted {
             return;
         }
-        let unknown = state.last_dropped_write > self.since;
-        if fixed || !(is_old || unknown || state.recent_writes.iter().any(conflicts)) {
-            state.insert(key(request), range, fixed, response.clone());
+
+        // Writes cannot change the result of a read at a fixed revision.
+        if !is_fixed {
+            let is_from_lagging_member = response
+                .header
+                .as_ref()
+                .is_some_and(|header| header.revision < state.last_write_revision);
+            let has_untracked_writes = state.last_dropped_write > self.since;
+            if is_from_lagging_member || has_untracked_writes {
+                return;
+            }
+
+            let has_conflict = state
+                .recent_writes
+                .iter()
+                .any(|(sequence, key, end)| *sequence > self.since && overlap(&range, (key, end)));
+            if has_conflict {
+                return;
+            }
         }
+
+        state.insert(key(request), range, is_fixed, response.clone());
     }
 }
 
@@ -178,9 +198,10 @@ impl Drop for InflightRead<'_> {
                 state.inflight_reads.remove(&self.since);
             }
         }
+
         // Writes that precede the oldest in-flight read no longer need to be tracked.
         match state.inflight_reads.first_key_value().map(|(since, _)| *since) {
-            Some(oldest) => state.recent_writes.retain(|(at, ..)| *at > oldest),
+            Some(oldest) => state.recent_writes.retain(|(sequence, ..)| *sequence > oldest),
             None => state.recent_writes.clear(),
         }
     }
@@ -189,10 +210,11 @@ impl Drop for InflightRead<'_> {
 impl State {
     fn touch(&mut self, key: &Key) -> Option<pb::RangeResponse> {
         let entry = self.entries.get_mut(key)?;
-        self.clock += 1;
-        let before = std::mem::replace(&mut entry.used, self.clock);
         let response = entry.response.clone();
-        if let Some(key) = self.lru.remove(&before) {
+
+        self.clock += 1;
+        let previously_used = std::mem::replace(&mut entry.used, self.clock);
+        if let Some(key) = self.lru.remove(&previously_used) {
             self.lru.insert(self.clock, key);
         }
         Some(response)
@@ -209,11 +231,14 @@ impl State {
         if bytes > BYTES_MAX / 8 {
             return;
         }
+
         self.remove(&key);
+
         self.clock += 1;
         self.bytes += bytes;
         self.lru.insert(self.clock, key.clone());
         self.entries.insert(key, Entry { range, fixed, response, bytes, used: self.clock });
+
         while self.entries.len() > ENTRIES_MAX || self.bytes > BYTES_MAX {
             let Some((_, oldest)) = self.lru.pop_first() else { return };
             self.remove(&oldest);
@@ -230,7 +255,9 @@ impl State {
 
 /// Returns whether two `(key, range_end)` ranges overlap.
 fn overlap(a: &(Bytes, Bytes), b: (&Bytes, &Bytes)) -> bool {
-    begins_before_end(&a.0, b.0, b.1) && begins_before_end(b.0, &a.0, &a.1)
+    let (a_key, a_end) = a;
+    let (b_key, b_end) = b;
+    begins_before_end(a_key, b_key, b_end) && begins_before_end(b_key, a_key, a_end)
 }
 
 /// Returns whether `begin` lies before the end of the range given by `key` and `end`.
@@ -267,12 +294,14 @@ mod tests {
             cache.begin_read().store(&request(key, end, 0), &response(n as i64));
         }
         cache.begin_read().store(&request("b", "", 5), &response(9));
+
         cache.invalidate(&"b".into(), &Bytes::new());
         assert_eq!(cached(&cache, &request("a", "", 0)), Some(0));
         assert_eq!(cached(&cache, &request("a", "c", 0)), None);
         assert_eq!(cached(&cache, &request("c", "", 0)), Some(2));
         assert_eq!(cached(&cache, &request("a", "\0", 0)), None);
         assert_eq!(cached(&cache, &request("b", "", 5)), Some(9));
+
         cache.invalidate(&"b".into(), &"\0".into());
         assert_eq!(cached(&cache, &request("c", "d", 0)), None);
         assert_eq!(cache.len(), 2);
@@ -281,16 +310,19 @@ mod tests {
     #[test]
     fn response_racing_with_write_is_not_cached() {
         let cache = Cache::default();
+
         let read = cache.begin_read();
         cache.invalidate(&"a".into(), &Bytes::new());
         read.store(&request("a", "", 0), &response(1));
         read.store(&request("b", "", 0), &response(2));
         assert_eq!(cached(&cache, &request("a", "", 0)), None);
         assert_eq!(cached(&cache, &request("b", "", 0)), Some(2));
+
         drop(read);
         cache.begin_read().store(&request("a", "", 0), &response(3));
         assert_eq!(cached(&cache, &request("a", "", 0)), Some(3));
         assert!(cache.state.lock().recent_writes.is_empty());
+
         let slow = cache.begin_read();
         for n in 0..=WRITES_MAX {
             cache.invalidate(&format!("k{n}").into(), &Bytes::new());
@@ -306,6 +338,7 @@ mod tests {
             header: Some(pb::ResponseHeader { revision, ..Default::default() }),
             ..response(revision)
         };
+
         cache.record_write(10);
         cache.begin_read().store(&request("a", "", 0), &at(9));
         cache.begin_read().store(&request("a", "", -1), &at(9));
@@ -313,6 +346,7 @@ mod tests {
             (cached(&cache, &request("a", "", 0)), cached(&cache, &request("a", "", -1))),
             (None, None)
         );
+
         cache.begin_read().store(&request("a", "", 0), &at(10));
         cache.begin_read().store(&request("a", "", 5), &at(9));
         assert_eq!(
@@ -324,16 +358,20 @@ mod tests {
     #[test]
     fn rejects_compacted_revisions_and_evicts_lru() {
         let cache = Cache::default();
+
         cache.begin_read().store(&request("old", "", 3), &response(1));
         cache.compact(4);
         assert_eq!(cache.get(&request("old", "", 3)), Err(api::Error::Compacted));
+
         cache.begin_read().store(&request("first", "", 0), &response(1));
         cache.begin_read().store(&request("second", "", 0), &response(2));
         assert_eq!(cached(&cache, &request("first", "", 0)), Some(1));
+
         for n in 0..ENTRIES_MAX - 1 {
             let other = pb::RangeRequest { key: format!("k{n}").into(), ..Default::default() };
             cache.begin_read().store(&other, &response(0));
         }
+
         assert_eq!(cache.len(), ENTRIES_MAX);
         assert_eq!(cached(&cache, &request("first", "", 0)), Some(1));
         assert_eq!(cached(&cache, &request("second", "", 0)), None);

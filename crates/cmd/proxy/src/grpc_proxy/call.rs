@@ -31,20 +31,18 @@ impl CallContext {
     /// # Errors
     /// Fails if `grpc-timeout` is malformed or zero.
     pub fn from_headers(headers: &HeaderMap) -> Result<CallContext, Status> {
-        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let timeout = grpc::parse_grpc_timeout(headers.get("grpc-timeout"))
             .map_err(|reason| Status::internal(format!("malformed grpc-timeout: {reason}")))?;
         if timeout == Some(Duration::ZERO) {
             return Err(Status::deadline_exceeded("context deadline exceeded"));
         }
-        Ok(CallContext {
-            token: text("token")
-                .or(text("authorization"))
-                .map(grpc::bare_token)
-                .filter(|token| !token.is_empty()),
-            leader_required: text("hasleader") == Some("true"),
-            timeout,
-        })
+
+        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        let credentials = text("token").or(text("authorization"));
+        let token = credentials.map(grpc::bare_token).filter(|token| !token.is_empty());
+        let leader_required = text("hasleader") == Some("true");
+
+        Ok(CallContext { token, leader_required, timeout })
     }
 
     /// Returns a client that uses the caller's token, leader requirement and timeout.
@@ -67,11 +65,10 @@ where
     let grpc = Grpc::new(Codec::default())
         .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(REQUEST_MAX);
+
     // Like grpc-go, compress the response with gzip if the request was compressed.
-    match headers.get("grpc-encoding").is_some_and(|value| value.as_bytes() == b"gzip") {
-        true => grpc.send_compressed(CompressionEncoding::Gzip),
-        false => grpc,
-    }
+    let is_gzip = headers.get("grpc-encoding").is_some_and(|value| value.as_bytes() == b"gzip");
+    if is_gzip { grpc.send_compressed(CompressionEncoding::Gzip) } else { grpc }
 }
 
 type ResponseFuture<T> = Pin<Box<dyn Future<Output = Result<tonic::Response<T>, Status>> + Send>>;
@@ -89,7 +86,8 @@ where
     type Future = ResponseFuture<R>;
 
     fn call(&mut self, request: tonic::Request<Q>) -> ResponseFuture<R> {
-        let call = self.0.take().map(|call| call(request.into_inner()));
+        let handler = self.0.take();
+        let call = handler.map(|handler| handler(request.into_inner()));
         Box::pin(async move {
             match call {
                 Some(call) => call.await.map(tonic::Response::new),
@@ -129,10 +127,10 @@ where
     type Future = ResponseFuture<S>;
 
     fn call(&mut self, request: tonic::Request<Streaming<Q>>) -> ResponseFuture<S> {
-        let responses = self.0.take().map(|handler| handler(request.into_inner()));
-        let responses = responses
-            .ok_or_else(|| Status::internal("RPC handler was called twice"))
-            .map(tonic::Response::new);
+        let responses = match self.0.take() {
+            Some(handler) => Ok(tonic::Response::new(handler(request.into_inner()))),
+            None => Err(Status::internal("RPC handler was called twice")),
+        };
         Box::pin(std::future::ready(responses))
     }
 }

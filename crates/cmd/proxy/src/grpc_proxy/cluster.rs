@@ -57,10 +57,12 @@ impl ClusterView {
         if self.address.is_empty() {
             return None;
         }
+
         let registered: Vec<pb::Member> = self.registered.lock().values().cloned().collect();
         if !registered.is_empty() {
             return Some(registered);
         }
+
         let own = pb::Member {
             name: platform::host_name(),
             client_ur_ls: vec![self.address.clone()],
@@ -73,19 +75,24 @@ impl ClusterView {
     /// proxies that `MemberList` returns.
     pub async fn watch_registrations(self: Arc<Self>, registration: Registration) {
         let warn = |error: &Error| {
-            let record = LogRecord::new(Level::Warn, "failed to establish endpoint watch");
-            record
+            LogRecord::new(Level::Warn, "failed to establish endpoint watch")
                 .with_str("prefix", &registration.prefix)
                 .with_str("error", &error.to_string())
                 .log();
         };
+
         let mut updates = match registration.naming() {
             Ok(naming) => naming.watch(),
             Err(e) => return warn(&e),
         };
+
         loop {
             match updates.next().await {
-                Ok(updates) => updates.into_iter().for_each(|update| self.apply(update)),
+                Ok(batch) => {
+                    for update in batch {
+                        self.apply(update);
+                    }
+                }
                 Err(e) => {
                     warn(&e);
                     tokio::time::sleep(RETRY_INTERVAL).await;
@@ -103,9 +110,13 @@ impl ClusterView {
                 {
                     registered.insert(name, member);
                 }
-                _ => drop(registered.remove(&name)),
+                _ => {
+                    registered.remove(&name);
+                }
             },
-            Update::Delete { name } => drop(registered.remove(&name)),
+            Update::Delete { name } => {
+                registered.remove(&name);
+            }
         }
     }
 }
@@ -124,7 +135,9 @@ fn proxy(endpoint: Endpoint) -> Option<pb::Member> {
 
 /// Parses the address from a proxy's registration value. Exported for fuzzing.
 pub fn proxy_address(value: &[u8]) -> Option<String> {
-    proxy(Endpoint::parse(value)?)?.client_ur_ls.pop()
+    let endpoint = Endpoint::parse(value)?;
+    let mut member = proxy(endpoint)?;
+    member.client_ur_ls.pop()
 }
 
 impl Registration {
@@ -132,7 +145,10 @@ impl Registration {
     /// inside `--namespace` if that is set.
     fn naming(&self) -> Result<Naming, Error> {
         let target = match &self.namespace {
-            Some(namespace) => namespace.prefix_interval(self.prefix.as_bytes(), b"").0,
+            Some(namespace) => {
+                let (start, _) = namespace.prefix_interval(self.prefix.as_bytes(), b"");
+                start
+            }
             None => self.prefix.clone().into(),
         };
         Naming::new(&self.client, target)
@@ -148,9 +164,11 @@ impl Registration {
         loop {
             match self.register().await {
                 Ok(session) => {
-                    let record = LogRecord::new(Level::Info, "registered session with lease")
-                        .with_str("addr", &self.address);
-                    record.with("lease-ttl", self.ttl).log();
+                    LogRecord::new(Level::Info, "registered session with lease")
+                        .with_str("addr", &self.address)
+                        .with("lease-ttl", self.ttl)
+                        .log();
+
                     session.until_expired().await;
                     let text = "session expired; possible network partition or server restart";
                     LogRecord::new(Level::Warn, text).log();
@@ -171,7 +189,7 @@ impl Registration {
             Err(e) => {
                 // Registration failed, so revoke the session's lease. A failure to revoke is
                 // harmless because the lease expires on its own.
-                drop(session.close().await);
+                let _ = session.close().await;
                 Err(e)
             }
         }
@@ -187,6 +205,7 @@ mod tests {
         let proxy = |value: &[u8]| Endpoint::parse(value).and_then(proxy);
         let member = proxy(br#"{"Op":0,"Addr":"a:1","Metadata":"{\"name\":\"host\"}"}"#).unwrap();
         assert_eq!((member.name.as_str(), member.client_ur_ls), ("host", vec!["a:1".to_owned()]));
+
         for other in [
             &b""[..],
             b"{}",
@@ -206,10 +225,15 @@ mod tests {
         let add = |name: String, addr: &str| {
             view.apply(Update::Add { name: name.into(), endpoint: endpoint(addr) })
         };
-        (0..=PROXIES_MAX).for_each(|n| add(format!("{n:05}"), "a:1"));
+
+        for n in 0..=PROXIES_MAX {
+            add(format!("{n:05}"), "a:1");
+        }
         assert_eq!(view.members().unwrap().len(), PROXIES_MAX);
+
         add("00000".into(), "b:1");
         assert_eq!(view.members().unwrap()[0].client_ur_ls, ["b:1"]);
+
         view.apply(Update::Delete { name: "00000".into() });
         // Overwriting a registration with a non-proxy endpoint removes it from the view.
         view.apply(Update::Add { name: "00001".into(), endpoint: Endpoint::new("a:1") });
@@ -219,8 +243,10 @@ mod tests {
     #[test]
     fn real_members_are_listed_without_advertise_url() {
         assert_eq!(ClusterView::new(String::new()).members(), None);
+
         let view = ClusterView::new("a:1".into());
         assert_eq!(view.members().unwrap()[0].client_ur_ls, ["a:1"]);
+
         let other = pb::Member { name: "b".into(), ..Default::default() };
         view.registered.lock().insert("b".into(), other.clone());
         assert_eq!(view.members().unwrap(), [other]);

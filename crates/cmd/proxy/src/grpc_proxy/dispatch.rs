@@ -45,20 +45,22 @@ impl grpc::Relay for ClientHandler {
     fn handle(&self, request: Request<Incoming>, _: bool) -> RelayFuture<Body> {
         let services = self.0.clone();
         Box::pin(async move {
-            let is_grpc = request
-                .headers()
-                .get(CONTENT_TYPE)
-                .is_some_and(|v| v.as_bytes().starts_with(b"application/grpc"));
+            let content_type = request.headers().get(CONTENT_TYPE);
+            let is_grpc =
+                content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
             if request.version() != Version::HTTP_2 || !is_grpc {
                 return services.serve_http(request).await;
             }
+
             let path = request.uri().path().to_owned();
-            let log = services.logs_calls.then(|| CallLog::begin(&path));
+            let log = if services.logs_calls { Some(CallLog::begin(&path)) } else { None };
             // Start recording metrics now, so that an RPC abandoned by the client is counted as
             // canceled.
             let call_metrics = CallRecorder::begin_path(&path);
+
             let request = instrument_request(call_metrics.as_ref(), request);
-            instrument_response(call_metrics, log, services.call(&path, request).await)
+            let response = services.call(&path, request).await;
+            instrument_response(call_metrics, log, response)
         })
     }
 }
@@ -106,13 +108,12 @@ async fn move_leader(
         Err(e) if e.is(&api::Error::NotLeader) => e,
         result => return result,
     };
-    let leader = client.send(pb::StatusRequest {}).await?.leader;
+
+    let leader_id = client.send(pb::StatusRequest {}).await?.leader;
     let members = client.send(pb::MemberListRequest { linearizable: false }).await?.members;
-    match members
-        .iter()
-        .find(|member| member.id == leader)
-        .and_then(|member| member.client_ur_ls.first())
-    {
+    let leader = members.iter().find(|member| member.id == leader_id);
+
+    match leader.and_then(|leader| leader.client_ur_ls.first()) {
         Some(url) => client.with_endpoint(url).send(request).await,
         None => Err(not_leader),
     }
@@ -132,7 +133,9 @@ impl Services {
             Ok(context) => context,
             Err(status) => return status.into_http(),
         };
-        let (kv, view) = (self.kv.clone(), self.view.clone());
+
+        let kv = self.kv.clone();
+        let view = self.view.clone();
         match path {
             "/etcdserverpb.KV/Range" => {
                 unary(request, move |q| async move { kv.range(context, q).await }).await
@@ -149,8 +152,10 @@ impl Services {
             "/etcdserverpb.KV/Compact" => {
                 unary(request, move |q| async move { kv.compact(context, q).await }).await
             }
+
             "/etcdserverpb.Watch/Watch" => self.watch(context, request).await,
             "/etcdserverpb.Lease/LeaseKeepAlive" => self.keep_alive(context, request).await,
+
             "/etcdserverpb.Cluster/MemberList" if !view.address.is_empty() => {
                 let list = move |_: pb::MemberListRequest| async move {
                     let members = view.members().unwrap_or_default();
@@ -158,12 +163,14 @@ impl Services {
                 };
                 unary(request, list).await
             }
+
             "/etcdserverpb.KV/RangeStream" if kv.namespace.is_some() => {
                 self.range_stream(context, request).await
             }
             "/etcdserverpb.Lease/LeaseTimeToLive" if kv.namespace.is_some() => {
                 unary(request, move |q| async move { self.time_to_live(context, q).await }).await
             }
+
             "/etcdserverpb.Cluster/MemberList" => {
                 let client = context.upstream_client(&self.client);
                 unary(request, move |q| async move { Ok(members(&client, q).await?) }).await
@@ -172,6 +179,7 @@ impl Services {
                 let client = context.upstream_client(&self.client);
                 unary(request, move |q| async move { Ok(move_leader(&client, q).await?) }).await
             }
+
             "/etcdserverpb.Auth/AuthEnable" => {
                 let response = self.forward(context, request).await;
                 kv.reset_auth_probe();
@@ -199,8 +207,9 @@ impl Services {
     /// Serves `RangeStream`, adding the `--namespace` prefix to the requested range and stripping
     /// it from the keys in each streamed response.
     async fn range_stream(&self, context: CallContext, request: Request<Body>) -> Response<Body> {
-        let (client, namespace) =
-            (context.upstream_client(&self.client), self.kv.namespace.clone());
+        let client = context.upstream_client(&self.client);
+        let namespace = self.kv.namespace.clone();
+
         let chunks = move |mut requests: tonic::Streaming<pb::RangeRequest>| {
             let (out, chunks) = tokio::sync::mpsc::channel(1);
             tokio::spawn(async move {
@@ -210,10 +219,11 @@ impl Services {
                     if let Some(namespace) = &namespace {
                         namespace.prefix_range(&mut request)?;
                     }
+
                     let mut stream = client.range_stream(request).await?;
                     while let Some(mut chunk) = stream.next().await? {
-                        if let (Some(namespace), Some(range)) =
-                            (&namespace, &mut chunk.range_response)
+                        if let Some(namespace) = &namespace
+                            && let Some(range) = &mut chunk.range_response
                         {
                             namespace.unprefix_range(range);
                         }
@@ -223,16 +233,18 @@ impl Services {
                     }
                     Ok(())
                 };
+
                 tokio::select! {
                     result = result => if let Err(status) = result {
                         // Ignore a send error: it only means that the client has disconnected.
-                        drop(out.send(Err(status)).await);
+                        let _ = out.send(Err(status)).await;
                     },
                     () = out.closed() => {}
                 }
             });
             tokio_stream::wrappers::ReceiverStream::new(chunks)
         };
+
         streaming::<_, pb::RangeStreamResponse, _, _>(request, chunks).await
     }
 
@@ -254,6 +266,7 @@ impl Services {
         // Drop the client's `Host` header, because the connection to the member sets its own.
         head.headers.remove(HOST);
         let request = Request::from_parts(head, body);
+
         // The relayed headers already carry the caller's token and deadline to the member. The
         // timeout set here only bounds the proxy's wait for a connection to a member.
         let client = match context.timeout {

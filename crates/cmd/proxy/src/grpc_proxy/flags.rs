@@ -203,11 +203,10 @@ pub fn check(flags: &Parsed) -> Result<(), Exit> {
         cli::eprint_line(text);
         Err(Exit::code(1))
     };
-    let (prefix, ttl, url) = (
-        flags.text("resolver-prefix"),
-        flags.int("resolver-ttl"),
-        flags.text("advertise-client-url"),
-    );
+
+    let prefix = flags.text("resolver-prefix");
+    let ttl = flags.int("resolver-ttl");
+    let url = flags.text("advertise-client-url");
     if !prefix.is_empty() && ttl < 1 {
         return reject(format!("invalid resolver-ttl {ttl}"));
     }
@@ -217,10 +216,13 @@ pub fn check(flags: &Parsed) -> Result<(), Exit> {
     if !prefix.is_empty() && url.is_empty() {
         return reject(format!("invalid advertise-client-url {}", gocompat::quote(url)));
     }
+
     if flags.is_true("auto-tls") && flags.uint("self-signed-cert-validity") == 0 {
         return reject("selfSignedCertValidity is invalid,it should be greater than 0".into());
     }
-    let (min, max) = (flags.text("tls-min-version"), flags.text("tls-max-version"));
+
+    let min = flags.text("tls-min-version");
+    let max = flags.text("tls-max-version");
     for (flag, version) in [("tls-min-version", min), ("tls-max-version", max)] {
         if !version.is_empty() && tls_version(version).is_none() {
             let version = gocompat::quote(version);
@@ -230,14 +232,19 @@ pub fn check(flags: &Parsed) -> Result<(), Exit> {
             ));
         }
     }
-    if tls_version(max).is_some_and(|max| tls_version(min).is_some_and(|min| min > max)) {
+
+    if let Some(max_version) = tls_version(max)
+        && let Some(min_version) = tls_version(min)
+        && min_version > max_version
+    {
         return reject(format!("min version ({min}) is greater than max version ({max})"));
     }
-    if tls_version(min) == Some(tls::Version::Tls13)
-        && !flags.list("listen-cipher-suites").is_empty()
-    {
+
+    let is_tls13_only = tls_version(min) == Some(tls::Version::Tls13);
+    if is_tls13_only && !flags.list("listen-cipher-suites").is_empty() {
         return reject("cipher suites cannot be configured when only TLS1.3 is enabled".into());
     }
+
     Ok(())
 }
 
@@ -265,6 +272,7 @@ pub fn listener_tls(flags: &Parsed) -> tls::Settings {
 pub fn cluster_connections(flags: &Parsed) -> Config {
     let defaults = Config::default();
     let positive = |name: &str| usize::try_from(flags.int(name)).ok().filter(|bytes| *bytes > 0);
+
     Config {
         keepalive_time: Some(duration(flags, "dial-keepalive-time"))
             .filter(|interval| !interval.is_zero()),
@@ -282,13 +290,11 @@ pub fn cluster_tls(flags: &Parsed) -> Option<tls::Settings> {
     let skip_verify = flags.is_true("insecure-skip-tls-verify");
     let is_configured =
         skip_verify || [&cert, &key, &trusted_ca].iter().any(|text| !text.is_empty());
-    is_configured.then(|| tls::Settings {
-        cert,
-        key,
-        trusted_ca,
-        skip_verify,
-        ..tls::Settings::default()
-    })
+    if !is_configured {
+        return None;
+    }
+
+    Some(tls::Settings { cert, key, trusted_ca, skip_verify, ..tls::Settings::default() })
 }
 
 #[cfg(test)]
@@ -306,9 +312,11 @@ mod tests {
                 &cli::parse(&FLAGS.iter().collect::<Vec<_>>(), &args).expect("flags"),
             )
         };
+
         let defaults = config(&[]);
         assert_eq!((defaults.keepalive_time, defaults.keepalive_idle), (None, false));
         assert_eq!((defaults.send_bytes_max, defaults.recv_bytes_max), (1_572_864, 2_147_483_647));
+
         let custom = config(&[
             "--dial-keepalive-time=11s",
             "--dial-keepalive-timeout=3s",

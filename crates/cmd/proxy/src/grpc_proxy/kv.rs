@@ -65,11 +65,12 @@ impl Kv {
     /// disabled. Tests this by sending the cluster an unauthenticated read, unless one succeeded
     /// within `AUTH_PROBE_TTL`.
     async fn check_auth(&self, context: &CallContext) -> Result<(), Status> {
-        let auth_disabled =
+        let is_auth_disabled =
             self.auth_disabled_at.lock().is_some_and(|sent| sent.elapsed() < AUTH_PROBE_TTL);
-        if context.token.is_some() || auth_disabled {
+        if context.token.is_some() || is_auth_disabled {
             return Ok(());
         }
+
         let sent = Instant::now();
         let probe = pb::RangeRequest {
             key: "\0".into(),
@@ -78,6 +79,7 @@ impl Kv {
             ..Default::default()
         };
         context.upstream_client(&self.client).send(probe).await?;
+
         *self.auth_disabled_at.lock() = Some(sent);
         Ok(())
     }
@@ -87,11 +89,15 @@ impl Kv {
     /// must stay readable then. If auth was enabled meanwhile, they are exposed only until the
     /// proxy's lease expires, since it cannot be renewed without credentials.
     async fn check_auth_leased(&self, context: &CallContext) -> Result<(), Status> {
-        let probe_failed =
-            || self.probe_failed_at.lock().is_some_and(|at| at.elapsed() < AUTH_PROBE_TTL);
-        if self.leasing.is_none() || probe_failed() {
+        let probe_failed_recently = || {
+            self.probe_failed_at
+                .lock()
+                .is_some_and(|failed_at| failed_at.elapsed() < AUTH_PROBE_TTL)
+        };
+        if self.leasing.is_none() || probe_failed_recently() {
             return Ok(());
         }
+
         match tokio::time::timeout(LEASED_AUTH_PROBE_TIMEOUT, self.check_auth(context)).await {
             Ok(Err(status))
                 if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) =>
@@ -129,31 +135,37 @@ impl Kv {
             }
             metrics::PROXY_MISSES.add(1);
         }
+
+        // Register the read before sending it, so that the cache notices writes that race with it.
         let read = self.cache.begin_read();
-        let mut inner = request.clone();
+        let mut upstream_request = request.clone();
         if let Some(namespace) = &self.namespace {
-            namespace.prefix_range(&mut inner)?;
+            namespace.prefix_range(&mut upstream_request)?;
         }
+
         self.check_auth_leased(&context).await?;
         let client = context.upstream_client(&self.client);
         let mut response = match (&self.leasing, &self.ordered) {
             // A linearizable read through the key leasing cache is always current, so it skips the
             // check that revisions never go backward.
-            (Some(leasing), _) if !inner.serializable => {
-                leasing.with_client(client).range(inner).await?
+            (Some(leasing), _) if !upstream_request.serializable => {
+                leasing.with_client(client).range(upstream_request).await?
             }
-            (_, Some(ordered)) => ordered.with_client(client).range(inner).await?,
-            (Some(leasing), None) => leasing.with_client(client).range(inner).await?,
-            (None, None) => client.send(inner).await?,
+            (_, Some(ordered)) => ordered.with_client(client).range(upstream_request).await?,
+            (Some(leasing), None) => leasing.with_client(client).range(upstream_request).await?,
+            (None, None) => client.send(upstream_request).await?,
         };
+
         if let Some(namespace) = &self.namespace {
             namespace.unprefix_range(&mut response);
         }
+
         if is_cacheable {
             read.store(&request, &response);
         }
         drop(read);
         self.update_cache_metric();
+
         Ok(response)
     }
 
@@ -166,11 +178,13 @@ impl Kv {
         if let Some(namespace) = &self.namespace {
             namespace.prefix_put(&mut request)?;
         }
+
         let client = context.upstream_client(&self.client);
         let mut response = match &self.leasing {
             Some(leasing) => leasing.with_client(client).put(request).await?,
             None => client.send(request).await?,
         };
+
         if let Some(namespace) = &self.namespace {
             namespace.unprefix_put(&mut response);
         }
@@ -188,11 +202,13 @@ impl Kv {
         if let Some(namespace) = &self.namespace {
             namespace.prefix_delete_range(&mut request)?;
         }
+
         let client = context.upstream_client(&self.client);
         let mut response = match &self.leasing {
             Some(leasing) => leasing.with_client(client).delete_range(request).await?,
             None => client.send(request).await?,
         };
+
         if let Some(namespace) = &self.namespace {
             namespace.unprefix_delete_range(&mut response);
         }
@@ -211,6 +227,7 @@ impl Kv {
         if let Some(namespace) = &self.namespace {
             namespace.prefix_txn(&mut request)?;
         }
+
         self.check_auth_leased(&context).await?;
         let client = context.upstream_client(&self.client);
         let mut response = match (&self.leasing, &self.ordered) {
@@ -218,6 +235,7 @@ impl Kv {
             (None, Some(ordered)) => ordered.with_client(client).txn(request).await?,
             (None, None) => client.send(request).await?,
         };
+
         if let Some(namespace) = &self.namespace {
             namespace.unprefix_txn(&mut response);
         }
@@ -262,7 +280,9 @@ impl InvalidationGuard<'_> {
     }
 
     fn invalidate(&self) {
-        self.ranges.iter().for_each(|(key, end)| self.kv.cache.invalidate(key, end));
+        for (key, end) in &self.ranges {
+            self.kv.cache.invalidate(key, end);
+        }
         self.kv.update_cache_metric();
     }
 }
@@ -276,8 +296,10 @@ impl Drop for InvalidationGuard<'_> {
 /// Collects the ranges that a transaction may write. As in Go etcd, compared ranges are included,
 /// because the comparison may reveal newer data than the cache holds.
 fn collect_written(txn: &pb::TxnRequest, ranges: &mut Vec<(Bytes, Bytes)>) {
-    ranges
-        .extend(txn.compare.iter().map(|compare| (compare.key.clone(), compare.range_end.clone())));
+    let compared =
+        txn.compare.iter().map(|compare| (compare.key.clone(), compare.range_end.clone()));
+    ranges.extend(compared);
+
     for operation in txn.success.iter().chain(&txn.failure) {
         match &operation.request {
             Some(Request::RequestPut(put)) => ranges.push((put.key.clone(), Bytes::new())),

@@ -88,6 +88,7 @@ impl LeaseProxy {
         if let Some(shared) = all.get(options).and_then(Weak::upgrade) {
             return shared;
         }
+
         let client = self.client.with_token(options.token.clone());
         let client = if options.leader_required { client.with_leader_required() } else { client };
         let shared = Arc::new(SharedStream { client, state: Mutex::default() });
@@ -103,26 +104,31 @@ impl LeaseProxy {
     ) -> ReceiverStream<RenewalResult> {
         let (out, responses) = mpsc::channel(RESPONSES_MAX);
         let shared = self.shared(options);
+
         tokio::spawn(async move {
             // Keep the stream to the cluster open after the client stops sending, because a client
             // that half-closes still expects its outstanding responses.
             let held = shared.clone();
+
             // Passes the pending result of each keepalive from the request reader to
             // `send_responses`, in request order.
             let (queue, queued) = mpsc::channel(RESPONSES_MAX);
             let read_requests = async move {
                 while let Some(Ok(request)) = requests.next().await {
-                    if queue.send(shared.renew(request.id)).await.is_err() {
+                    let renewal = shared.renew(request.id);
+                    if queue.send(renewal).await.is_err() {
                         return;
                     }
                 }
             };
+
             tokio::select! {
                 ((), ()) = async { tokio::join!(read_requests, send_responses(queued, &out)) } => {}
                 () = out.closed() => {}
             }
             drop(held);
         });
+
         ReceiverStream::new(responses)
     }
 }
@@ -134,8 +140,9 @@ async fn send_responses(
 ) {
     while let Some(waiter) = queued.recv().await {
         let result = waiter.await.unwrap_or_else(|_| Err(Status::unavailable(STREAM_CLOSED)));
-        let failed = result.is_err();
-        if out.send(result).await.is_err() || failed {
+        let has_failed = result.is_err();
+        let is_closed = out.send(result).await.is_err();
+        if is_closed || has_failed {
             return;
         }
     }
@@ -149,13 +156,18 @@ impl SharedStream {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         let out = self.stream(&mut state);
+
         let key = (state.generation, lease);
         let waiting = state.waiting.entry(key).or_default();
-        if let Some(pending) =
-            waiting.back_mut().filter(|pending| pending.sent_at.elapsed() < COALESCE_WINDOW)
+        if let Some(pending) = waiting.back_mut()
+            && pending.sent_at.elapsed() < COALESCE_WINDOW
         {
             pending.waiters.push(sender);
-        } else if out.send(pb::LeaseKeepAliveRequest { id: lease }).is_ok() {
+            return receiver;
+        }
+
+        let is_sent = out.send(pb::LeaseKeepAliveRequest { id: lease }).is_ok();
+        if is_sent {
             waiting.push_back(PendingRenewal { sent_at: Instant::now(), waiters: vec![sender] });
         } else {
             // The stream to the cluster has closed. Fail this keepalive, and any others pending for
@@ -172,15 +184,19 @@ impl SharedStream {
         if let Some(out) = state.out.clone().filter(|out| !out.is_closed()) {
             return out;
         }
+
         let (out, requests) = mpsc::unbounded_channel();
-        (state.out, state.last_response) = (Some(out.clone()), None);
+        state.out = Some(out.clone());
+        state.last_response = None;
         state.generation += 1;
-        tokio::spawn(SharedStream::run(
+
+        let task = SharedStream::run(
             Arc::downgrade(self),
             self.client.clone(),
             state.generation,
             requests,
-        ));
+        );
+        tokio::spawn(task);
         out
     }
 
@@ -191,6 +207,7 @@ impl SharedStream {
         generation: u64,
         requests: mpsc::UnboundedReceiver<pb::LeaseKeepAliveRequest>,
     ) {
+        // Both futures return `None` if the last client has disconnected.
         let responses = async {
             let opened = client.stream::<_, pb::LeaseKeepAliveResponse>(
                 KEEP_ALIVE,
@@ -200,6 +217,7 @@ impl SharedStream {
                 Err(e) => return Some(Status::from(e)),
                 Ok(stream) => stream,
             };
+
             loop {
                 match stream.next().await {
                     Ok(Some(response)) => shared.upgrade()?.on_response(generation, response),
@@ -208,6 +226,7 @@ impl SharedStream {
                 }
             }
         };
+
         let stall = async {
             loop {
                 tokio::time::sleep(STALL_TIMEOUT / 4).await;
@@ -216,6 +235,7 @@ impl SharedStream {
                 }
             }
         };
+
         let status = tokio::select! {
             status = responses => status,
             status = stall => status,
@@ -228,17 +248,21 @@ impl SharedStream {
 
     fn on_response(&self, generation: u64, response: pb::LeaseKeepAliveResponse) {
         let completed = {
-            let (mut state, key) = (self.state.lock(), (generation, response.id));
+            let mut state = self.state.lock();
             state.last_response = Some(Instant::now());
+
+            let key = (generation, response.id);
             let completed = state.waiting.get_mut(&key).and_then(VecDeque::pop_front);
             if state.waiting.get(&key).is_some_and(VecDeque::is_empty) {
                 state.waiting.remove(&key);
             }
             completed
         };
-        for waiter in completed.into_iter().flat_map(|pending| pending.waiters) {
+
+        let Some(pending) = completed else { return };
+        for waiter in pending.waiters {
             // Ignore a send error: it only means that the client has disconnected.
-            drop(waiter.send(Ok(response)));
+            let _ = waiter.send(Ok(response));
         }
     }
 
@@ -248,26 +272,29 @@ impl SharedStream {
         if state.last_response.is_some_and(|received_at| received_at.elapsed() < STALL_TIMEOUT) {
             return false;
         }
-        let mut oldest = state.waiting.iter().filter(|((stream, _), _)| *stream == generation);
-        oldest.any(|(_, waiting)| {
+
+        let mut queues = state.waiting.iter().filter(|((stream, _), _)| *stream == generation);
+        queues.any(|(_, waiting)| {
             waiting.front().is_some_and(|pending| pending.sent_at.elapsed() >= STALL_TIMEOUT)
         })
     }
 
     fn close(&self, generation: u64, status: &Status) {
-        let waiting = {
+        let waiters = {
             let mut state = self.state.lock();
             if state.generation == generation {
                 state.out = None;
             }
+
             let orphaned = state.waiting.extract_if(|(stream, _), _| *stream == generation);
             orphaned
                 .flat_map(|(_, waiting)| waiting)
                 .flat_map(|pending| pending.waiters)
                 .collect::<Vec<_>>()
         };
-        for waiter in waiting {
-            drop(waiter.send(Err(status.clone())));
+
+        for waiter in waiters {
+            let _ = waiter.send(Err(status.clone()));
         }
     }
 }
@@ -292,11 +319,13 @@ mod tests {
         let mut new = shared.renew(7);
         let response = pb::LeaseKeepAliveResponse { id: 7, ttl: 3, ..Default::default() };
         shared.close(1, &Status::unavailable(STREAM_CLOSED));
+
         assert_eq!(
             old.try_recv().expect("result is ready").expect_err("old stream is closed").message(),
             STREAM_CLOSED
         );
         assert!(new.try_recv().is_err(), "the request on the new stream must still be pending");
+
         shared.on_response(2, response);
         assert_eq!(new.try_recv().expect("result is ready").expect("renewal succeeds"), response);
     }
@@ -311,12 +340,15 @@ mod tests {
             Client::new(&client::Config { endpoints: vec![address], ..Default::default() })
                 .expect("a client");
         let shared = Arc::new(SharedStream { client, state: Mutex::default() });
-        let (first, coalesced) = (shared.renew(7), shared.renew(7));
+
+        let first = shared.renew(7);
+        let coalesced = shared.renew(7);
         assert_eq!(
             shared.state.lock().waiting[&(1, 7)].len(),
             1,
             "simultaneous renewals share one request"
         );
+
         tokio::time::sleep(2 * COALESCE_WINDOW).await;
         let later = shared.renew(7);
         assert_eq!(
@@ -324,6 +356,7 @@ mod tests {
             2,
             "a later renewal needs its own request"
         );
+
         for waiter in [first, coalesced, later] {
             assert_eq!(
                 waiter.await.expect("result is sent").expect_err("renewal times out").message(),

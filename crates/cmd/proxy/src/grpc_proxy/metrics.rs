@@ -44,10 +44,12 @@ pub fn instrument_response(
     if call_metrics.is_none() && log.is_none() {
         return response;
     }
+
     let mut call = CallObserver { call_metrics, log };
     if let Some(code) = code_of(response.headers()) {
         call.end(code);
     }
+
     response.map(|body| {
         Body::new(CountedResponseBody { body, call, messages: MessageScanner::default() })
     })
@@ -67,10 +69,13 @@ impl CallLog {
     }
 
     fn end(&mut self, code: Code) {
-        if !std::mem::replace(&mut self.finished, true) {
-            let took = gocompat::format_duration(self.started.elapsed());
-            tracing::info!(method = self.path, code = ?code, took, "finished call");
+        if self.finished {
+            return;
         }
+        self.finished = true;
+
+        let took = gocompat::format_duration(self.started.elapsed());
+        tracing::info!(method = self.path, code = ?code, took, "finished call");
     }
 }
 
@@ -128,13 +133,20 @@ impl MessageScanner {
     /// Consumes `bytes` and calls `on_message` with the length from each completed message header.
     fn feed(&mut self, mut bytes: &[u8], mut on_message: impl FnMut(usize)) {
         while !bytes.is_empty() {
+            // Skip the rest of the current message.
             let skipped = self.remaining.min(bytes.len());
             bytes.advance(skipped);
             self.remaining -= skipped;
-            let Some(first) = bytes.first().filter(|_| self.remaining == 0) else { break };
+            if self.remaining != 0 {
+                break;
+            }
+
+            // Collect the next header one byte at a time, because it may span chunks.
+            let Some(first) = bytes.first() else { break };
             self.prefix[self.prefix_len] = *first;
             self.prefix_len += 1;
             bytes.advance(1);
+
             if self.prefix_len == PREFIX {
                 let [_, length @ ..] = self.prefix;
                 self.remaining = u32::from_be_bytes(length) as usize;
@@ -155,20 +167,22 @@ impl http_body::Body for CountedResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         let polled = Pin::new(&mut this.body).poll_frame(cx);
-        if let Poll::Ready(Some(Ok(frame))) = &polled {
-            if let Some(data) = frame.data_ref() {
-                let (mut messages, mut bytes) = (0, 0);
-                this.messages.feed(data, |length| {
-                    messages += 1;
-                    bytes += length as u64;
-                });
-                if let Some(call_metrics) = &this.call.call_metrics {
-                    call_metrics.sent(messages, bytes);
-                }
+        let Poll::Ready(Some(Ok(frame))) = &polled else { return polled };
+
+        if let Some(data) = frame.data_ref() {
+            let mut messages = 0;
+            let mut bytes = 0;
+            this.messages.feed(data, |length| {
+                messages += 1;
+                bytes += length as u64;
+            });
+            if let Some(call_metrics) = &this.call.call_metrics {
+                call_metrics.sent(messages, bytes);
             }
-            if let Some(code) = frame.trailers_ref().and_then(code_of) {
-                this.call.end(code);
-            }
+        }
+
+        if let Some(code) = frame.trailers_ref().and_then(code_of) {
+            this.call.end(code);
         }
         polled
     }
@@ -211,9 +225,9 @@ mod tests {
         for size in 1..=stream.len() {
             let mut messages = MessageScanner::default();
             let mut lengths = Vec::new();
-            stream
-                .chunks(size)
-                .for_each(|chunk| messages.feed(chunk, |length| lengths.push(length)));
+            for chunk in stream.chunks(size) {
+                messages.feed(chunk, |length| lengths.push(length));
+            }
             assert_eq!(lengths, [3, 0, 1], "{size}");
         }
     }

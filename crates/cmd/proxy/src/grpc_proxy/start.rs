@@ -44,8 +44,10 @@ const LEASING_TTL: i64 = 60;
 pub fn start(call: &mut Call) -> Result<(), Exit> {
     let args = &call.parsed;
     flags::check(args)?;
+
     let level = if args.is_true("debug") { Level::Debug } else { Level::Info };
     logging::init(&logging::Settings { level, ..logging::Settings::default() }).map_err(fail)?;
+
     let max_connections = net::connections_allowed().map_err(|e| fail(e.to_string()))?;
     let runtime = net::single_threaded()
         .map_err(|e| fail(format!("failed to start the async runtime: {e}")))?;
@@ -72,8 +74,10 @@ async fn serve(args: &Parsed, max_connections: usize) -> Result<(), Exit> {
     LogRecord::new(Level::Info, "listening for gRPC proxy client requests")
         .with_str("address", listen)
         .log();
+
     let services = services(args, &listener_tls).await?;
     let threads = spawn_workers(&ClientHandler(services.clone()), limits(args))?;
+
     let (_running, stop) = watch::channel(false);
     let clients = grpc::accept(
         Listener::Tcp(listener),
@@ -83,8 +87,10 @@ async fn serve(args: &Parsed, max_connections: usize) -> Result<(), Exit> {
         stop.clone(),
     );
     let metrics = serve_metrics(args, &listener_tls, services, stop).await?;
+
     LogRecord::new(Level::Info, "started gRPC proxy").with_str("address", listen).log();
     systemd::notify_init();
+
     tokio::select! {
         result = clients => result.map_err(|e| fail(e.to_string())),
         result = metrics => result.map_err(|e| fail(e.to_string())),
@@ -99,15 +105,18 @@ fn listener_tls(args: &Parsed) -> Result<Option<tls::Settings>, Exit> {
     if is_empty && !args.is_true("auto-tls") {
         return Ok(None);
     }
+
     if is_empty {
         let dir = Path::new(args.text("data-dir")).join("fixtures").join("proxy");
-        let host = split_host_port(args.text("listen-addr")).unwrap_or_default().0.to_owned();
-        let generated = self_signed_cert(&dir, &[host], args.uint("self-signed-cert-validity"))
-            .map_err(fail)?;
-        (settings.cert, settings.key) =
-            (generated.cert.display().to_string(), generated.key.display().to_string());
+        let (host, _) = split_host_port(args.text("listen-addr")).unwrap_or_default();
+        let validity_years = args.uint("self-signed-cert-validity");
+        let generated = self_signed_cert(&dir, &[host.to_owned()], validity_years).map_err(fail)?;
+
+        settings.cert = generated.cert.display().to_string();
+        settings.key = generated.key.display().to_string();
         settings.skip_verify = true;
     }
+
     LogRecord::new(Level::Info, "gRPC proxy server TLS")
         .with_str("tls-info", &format_tls_info(&settings))
         .log();
@@ -125,9 +134,11 @@ fn format_tls_info(settings: &tls::Settings) -> String {
 
 fn security(settings: &Option<tls::Settings>) -> Result<Security, Exit> {
     let Some(settings) = settings else { return Ok(Security::Plain) };
+
     let server =
         CertStore::open(settings.clone()).and_then(|live| tls::Server::new(live, PROTOCOLS));
     let server = server.map_err(|reason| fatal("failed to create TLS listener", &reason))?;
+
     Ok(Security::Tls(TlsPolicy {
         server: Arc::new(server),
         client_cert_auth: false,
@@ -140,22 +151,25 @@ async fn listen_at(address: &str) -> Result<TcpListener, Exit> {
     let (host, port) = split_host_port(address).ok_or_else(missing)?;
     let port: u16 =
         port.parse().map_err(|_| fail(format!("listen tcp: lookup tcp/{port}: unknown port")))?;
+
     listen(host, port).await.map_err(|e| fail(format_listen_error(address, &e)))
 }
 
 fn limits(args: &Parsed) -> Limits {
     // As in Go etcd's proxy, a keepalive interval or timeout of 0 falls back to grpc-go's default
     // for that flag alone. The server instead resets both if either is 0.
-    let or = |name, seconds| {
-        Some(duration(args, name)).filter(|d| !d.is_zero()).unwrap_or(Duration::from_secs(seconds))
+    let duration_or = |name, default_seconds| {
+        let value = duration(args, name);
+        if value.is_zero() { Duration::from_secs(default_seconds) } else { value }
     };
+
     Limits {
         max_request_bytes: 0,
         max_concurrent_streams: u32::try_from(args.uint("max-concurrent-streams"))
             .unwrap_or(u32::MAX),
         keepalive_min_time: duration(args, "grpc-keepalive-min-time"),
-        keepalive_interval: or("grpc-keepalive-interval", 2 * 60 * 60),
-        keepalive_timeout: or("grpc-keepalive-timeout", 20),
+        keepalive_interval: duration_or("grpc-keepalive-interval", 2 * 60 * 60),
+        keepalive_timeout: duration_or("grpc-keepalive-timeout", 20),
         slow_call: Duration::MAX,
         election_timeout: Duration::ZERO,
     }
@@ -167,10 +181,13 @@ fn spawn_workers(
     limits: Limits,
 ) -> Result<Vec<mpsc::UnboundedSender<Connection>>, Exit> {
     let failed = |e: std::io::Error| fail(format!("cannot start a thread: {e}"));
+
     let mut threads = Vec::new();
     for n in 0..net::threads() {
         let (out, connections) = mpsc::unbounded_channel();
-        let (runtime, handler) = (net::single_threaded().map_err(failed)?, handler.clone());
+        let runtime = net::single_threaded().map_err(failed)?;
+        let handler = handler.clone();
+
         let work = move || runtime.block_on(grpc::relay(connections, limits, handler));
         server::runtime::thread(format!("proxy-{n}")).spawn(work).map_err(failed)?;
         threads.push(out);
@@ -187,16 +204,24 @@ async fn services(
     let secure = config.tls.clone();
     let cluster = connect(config).await?;
     spawn_auto_sync(args, &cluster);
-    let ordered = args.is_true("experimental-serializable-ordering").then(|| cluster.ordered());
-    if let Some(ordered) = &ordered {
-        recover_order(ordered).await;
-    }
-    let namespace = Some(args.text("namespace")).filter(|prefix| !prefix.is_empty());
-    let namespace =
-        namespace.map(|prefix| Namespace::new(Bytes::copy_from_slice(prefix.as_bytes())));
+
+    let ordered = if args.is_true("experimental-serializable-ordering") {
+        let ordered = cluster.ordered();
+        recover_order(&ordered).await;
+        Some(ordered)
+    } else {
+        None
+    };
+
+    let namespace = match args.text("namespace") {
+        "" => None,
+        prefix => Some(Namespace::new(Bytes::copy_from_slice(prefix.as_bytes()))),
+    };
     let leasing = start_leasing(args, &cluster).await;
+
     let view = ClusterView::new(args.text("advertise-client-url").to_owned());
     register(args, &cluster, &namespace, &view);
+
     if args.is_true("enable-pprof") {
         LogRecord::new(Level::Info, "gRPC proxy enabled pprof")
             .with_str("path", "/debug/pprof")
@@ -205,6 +230,7 @@ async fn services(
             tracing::warn!(error = reason, "failed to enable heap profiling");
         }
     }
+
     let web = HttpService {
         cluster: cluster.clone(),
         self_client: self_client(&view.address, listener_tls).await?,
@@ -212,6 +238,7 @@ async fn services(
         secure: secure.map(https).transpose()?,
         profiles: args.is_true("enable-pprof"),
     };
+
     Ok(Arc::new(Services {
         kv: Arc::new(Kv::new(cluster.clone(), namespace.clone(), ordered, leasing)),
         watches: WatchProxy::new(cluster.clone(), namespace),
@@ -228,15 +255,17 @@ async fn services(
 /// until then.
 async fn start_leasing(args: &Parsed, cluster: &Client) -> Option<Leasing> {
     let text = |name: &str| Bytes::copy_from_slice(args.text(name).as_bytes());
-    let (namespace, prefix) = (text("namespace"), text("experimental-leasing-prefix"));
+    let namespace = text("namespace");
+    let prefix = text("experimental-leasing-prefix");
     if prefix.is_empty() {
         return None;
     }
+
     loop {
-        let (namespace, prefix) = (namespace.clone(), prefix.clone());
-        match Leasing::join_in(cluster, namespace, prefix, LEASING_TTL, client::Limits::default())
-            .await
-        {
+        let limits = client::Limits::default();
+        let joining =
+            Leasing::join_in(cluster, namespace.clone(), prefix.clone(), LEASING_TTL, limits);
+        match joining.await {
             Ok(leasing) => return Some(leasing),
             Err(e) => LogRecord::new(Level::Warn, "failed to lease keys")
                 .with_str("error", &e.to_string())
@@ -260,6 +289,7 @@ async fn cluster_config(args: &Parsed) -> Result<Config, Exit> {
     if let Some(settings) = &tls {
         check_cluster_tls(settings)?;
     }
+
     let connections = flags::cluster_connections(args);
     Ok(Config {
         endpoints,
@@ -278,10 +308,11 @@ async fn endpoints(args: &Parsed) -> Result<Vec<String>, Exit> {
         trusted_ca: args.text("cacert").to_owned(),
     };
     let found = discover::endpoints(&srv_config, &Resolver::system()).await.map_err(fail)?;
-    Ok(match found.is_empty() {
-        true => args.list("endpoints").to_vec(),
-        false => found.into_iter().map(|found| found.url).collect(),
-    })
+
+    if found.is_empty() {
+        return Ok(args.list("endpoints").to_vec());
+    }
+    Ok(found.into_iter().map(|found| found.url).collect())
 }
 
 /// Rejects the certificate that the proxy presents to members (`--cert`) if it has a Common Name.
@@ -293,6 +324,7 @@ fn check_cluster_tls(settings: &tls::Settings) -> Result<(), Exit> {
     if !name.is_empty() {
         return Err(fail(format!("cert has non empty Common Name ({name}): {}", settings.cert)));
     }
+
     if settings.skip_verify {
         tracing::warn!(
             "--insecure-skip-tls-verify was given, this grpc proxy process skips authentication \
@@ -300,6 +332,7 @@ fn check_cluster_tls(settings: &tls::Settings) -> Result<(), Exit> {
              purposes."
         );
     }
+
     LogRecord::new(Level::Info, "gRPC proxy client TLS")
         .with_str("tls-info", &format_tls_info(settings))
         .log();
@@ -314,6 +347,7 @@ async fn self_client(
     if address.is_empty() {
         return Ok(None);
     }
+
     let config = Config {
         endpoints: vec![address.to_owned()],
         tls: listener_tls.clone(),
@@ -321,6 +355,7 @@ async fn self_client(
         ..Config::default()
     };
     let client = connect(config).await?;
+
     LogRecord::new(Level::Info, "create proxy client")
         .with_str("grpcProxyAdvertiseClientURL", address)
         .log();
@@ -333,6 +368,7 @@ fn spawn_auto_sync(args: &Parsed, cluster: &Client) {
     if interval.is_zero() {
         return;
     }
+
     let cluster = cluster.clone();
     tokio::spawn(async move {
         let mut logged = Vec::new();
@@ -375,6 +411,7 @@ fn register(
     if prefix.is_empty() {
         return;
     }
+
     let registration = Registration {
         client: cluster.clone(),
         namespace: namespace.clone(),
@@ -402,10 +439,13 @@ async fn serve_metrics(
                 |reason: String| fail(format!("cannot parse {}: {reason}", gocompat::quote(text)));
             let url = Url::parse_list(text).map_err(failed)?.into_iter().next();
             let url = url.ok_or_else(|| fail(format!("cannot parse {}", gocompat::quote(text))))?;
-            let security = match url.is_tls() {
-                true => security(&Some(listener_tls.clone().unwrap_or_default()))?,
-                false => Security::Plain,
+
+            let security = if url.is_tls() {
+                security(&Some(listener_tls.clone().unwrap_or_default()))?
+            } else {
+                Security::Plain
             };
+
             let listener = listen_at(url.authority()).await?;
             LogRecord::new(Level::Info, "gRPC proxy listening for metrics")
                 .with_str("address", text)
@@ -413,13 +453,17 @@ async fn serve_metrics(
             Some((listener, security))
         }
     };
+
     let limits = limits(args);
     Ok(async move {
         let Some((listener, security)) = bound else { return std::future::pending().await };
+
         let (out, connections) = mpsc::unbounded_channel();
         let serving = grpc::relay(connections, limits, MetricsHandler(services));
         LogRecord::new(Level::Info, "gRPC proxy server metrics URL serving").log();
-        let (threads, permits) = ([out], ConnectionLimit::new(METRICS_CONNECTIONS));
+
+        let threads = [out];
+        let permits = ConnectionLimit::new(METRICS_CONNECTIONS);
         let accepting = grpc::accept(
             Listener::Tcp(listener),
             (Protocols::Metrics, security),
@@ -427,6 +471,7 @@ async fn serve_metrics(
             &threads,
             stop,
         );
+
         tokio::select! {
             result = accepting => result,
             () = serving => Ok(()),

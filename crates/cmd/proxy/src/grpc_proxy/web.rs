@@ -61,9 +61,11 @@ impl HttpService {
         let Some(self_client) = &self.self_client else {
             return Some("no connection to proxy".into());
         };
+
         if let Some(reason) = check_health(self_client).await {
             return Some(reason);
         }
+
         let request = pb::WatchCreateRequest { key: Bytes::from_static(KEY), ..Default::default() };
         let mut watch = self_client.watch_with(request);
         match tokio::time::timeout(WATCH_TIMEOUT, watch.next()).await {
@@ -90,8 +92,10 @@ impl HttpService {
     async fn fetch_metrics(&self) -> Result<Vec<u8>, String> {
         let address = Address::parse(&self.endpoint);
         let is_secure = TlsMode::of(&self.endpoint) != TlsMode::Plain;
-        let tls_client = self.secure.as_ref().filter(|_| is_secure);
-        http1::send(&address, tls_client, "GET", "/metrics", "").await?.body(METRICS_MAX).await
+        let tls_client = if is_secure { self.secure.as_ref() } else { None };
+
+        let mut response = http1::send(&address, tls_client, "GET", "/metrics", "").await?;
+        response.body(METRICS_MAX).await
     }
 }
 
@@ -115,10 +119,8 @@ fn health(reason: Option<String>) -> Response<Body> {
         ),
         Some(reason) => {
             let reason = gocompat::json_string(&reason);
-            error(
-                StatusCode::SERVICE_UNAVAILABLE,
-                &format!(r#"{{"health":"false","reason":{reason}}}"#),
-            )
+            let body = format!(r#"{{"health":"false","reason":{reason}}}"#);
+            error(StatusCode::SERVICE_UNAVAILABLE, &body)
         }
     }
 }
@@ -152,7 +154,8 @@ impl http_body::Body for FullBody {
         mut self: Pin<&mut Self>,
         _: &mut std::task::Context<'_>,
     ) -> std::task::Poll<Option<Result<http_body::Frame<Bytes>, Self::Error>>> {
-        std::task::Poll::Ready(self.0.take().map(|text| Ok(http_body::Frame::data(text))))
+        let text = self.0.take();
+        std::task::Poll::Ready(text.map(|text| Ok(http_body::Frame::data(text))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -103,8 +103,11 @@ impl WatchProxy {
             .entry(range.clone())
             .or_insert_with(|| Arc::new(Hub { range: range.clone(), state: Mutex::default() }));
         let hub = hub.clone();
+
+        // Lock the hub before releasing the map, so that it cannot be removed in between.
         let mut state = hub.state.lock();
         drop(hubs);
+
         debug_assert!(!state.removed, "a removed hub must not be in the map");
         self.start_group(&hub, &mut state, watcher);
     }
@@ -114,8 +117,11 @@ impl WatchProxy {
         if !watcher.outbox.contains(watcher.id) {
             return;
         }
+
         state.last_group_id += 1;
-        let (group_id, progress_request) = (state.last_group_id, Arc::new(Notify::new()));
+        let group_id = state.last_group_id;
+
+        let progress_request = Arc::new(Notify::new());
         let pump = Pump {
             watches: self.clone(),
             hub: hub.clone(),
@@ -124,7 +130,9 @@ impl WatchProxy {
         };
         let watch = self.watch(&hub.range, &watcher);
         let pump = tokio::spawn(pump.run(watch)).abort_handle();
-        let (next, is_synced) = (watcher.next, watcher.next == 0);
+
+        let next = watcher.next;
+        let is_synced = next == 0;
         let group = Group {
             watchers: vec![watcher],
             next,
@@ -139,6 +147,7 @@ impl WatchProxy {
     fn watch(&self, range: &WatchKey, watcher: &Watcher) -> Watch {
         let client = self.client.with_token(range.token.clone());
         let client = if range.leader_required { client.with_leader_required() } else { client };
+
         let mut request = pb::WatchCreateRequest {
             key: range.key.clone(),
             range_end: range.end.clone(),
@@ -157,14 +166,16 @@ impl WatchProxy {
     /// it.
     pub fn remove(&self, range: &WatchKey, outbox: &Arc<Outbox>, id: i64) {
         let Some(hub) = self.hubs.lock().get(range).cloned() else { return };
+
         let mut state = hub.state.lock();
+        let is_target =
+            |watcher: &Watcher| watcher.id == id && Arc::ptr_eq(&watcher.outbox, outbox);
         for group in state.groups.values_mut() {
-            group
-                .watchers
-                .retain(|watcher| !(watcher.id == id && Arc::ptr_eq(&watcher.outbox, outbox)));
+            group.watchers.retain(|watcher| !is_target(watcher));
         }
         state.groups.retain(|_, group| !group.watchers.is_empty());
         drop(state);
+
         self.remove_if_empty(&hub);
     }
 
@@ -172,12 +183,12 @@ impl WatchProxy {
     /// response is later reported to `outbox`, the response queue of the watcher's client.
     pub fn request_progress(&self, range: &WatchKey, outbox: &Arc<Outbox>, id: i64) {
         let Some(hub) = self.hubs.lock().get(range).cloned() else { return };
+
         let state = hub.state.lock();
         let is_target =
             |watcher: &Watcher| watcher.id == id && Arc::ptr_eq(&watcher.outbox, outbox);
-        if let Some(group) =
-            state.groups.values().find(|group| group.watchers.iter().any(is_target))
-        {
+        let group = state.groups.values().find(|group| group.watchers.iter().any(is_target));
+        if let Some(group) = group {
             group.progress_request.notify_one();
         }
     }
@@ -186,15 +197,11 @@ impl WatchProxy {
     /// minus the number of upstream watches that feed them.
     pub fn coalesced(&self) -> usize {
         let hubs: Vec<Arc<Hub>> = self.hubs.lock().values().cloned().collect();
-        let shared = |hub: &Arc<Hub>| -> usize {
-            hub.state
-                .lock()
-                .groups
-                .values()
-                .map(|group| group.watchers.len().saturating_sub(1))
-                .sum()
+        let saved_watches = |hub: &Arc<Hub>| -> usize {
+            let state = hub.state.lock();
+            state.groups.values().map(|group| group.watchers.len().saturating_sub(1)).sum()
         };
-        hubs.iter().map(shared).sum()
+        hubs.iter().map(saved_watches).sum()
     }
 
     fn remove_if_empty(&self, hub: &Arc<Hub>) {
@@ -218,8 +225,10 @@ impl WatchProxy {
         if let Some(namespace) = &self.namespace {
             namespace.unprefix_watch(&mut response);
         }
+
         let mut state = hub.state.lock();
         let Some(group) = state.groups.get_mut(&group_id) else { return false };
+
         if response.canceled {
             let watchers = std::mem::take(&mut group.watchers);
             state.groups.remove(&group_id);
@@ -227,16 +236,20 @@ impl WatchProxy {
                 Ok([only]) => only.cancel(&response),
                 // The cluster canceled a watch that several watchers share. The reason may not
                 // apply to all of them, so restart each with its own upstream watch.
-                Err(watchers) => watchers
-                    .into_iter()
-                    .for_each(|watcher| self.start_group(hub, &mut state, watcher)),
+                Err(watchers) => {
+                    for watcher in watchers {
+                        self.start_group(hub, &mut state, watcher);
+                    }
+                }
             }
             return false;
         }
+
         let lagging = group.deliver(&response);
         for watcher in lagging {
             watcher.outbox.clone().add_victim(hub.range.clone(), watcher);
         }
+
         if group.watchers.is_empty() {
             state.groups.remove(&group_id);
             return false;
@@ -249,11 +262,14 @@ impl WatchProxy {
     fn fail(self: &Arc<Self>, hub: &Arc<Hub>, group_id: u64, error: Error) {
         let mut state = hub.state.lock();
         let Some(mut group) = state.groups.remove(&group_id) else { return };
+
         let watchers = std::mem::take(&mut group.watchers);
         match <[Watcher; 1]>::try_from(watchers) {
             Ok([only]) => only.outbox.fail(error.into()),
             Err(watchers) => {
-                watchers.into_iter().for_each(|watcher| self.start_group(hub, &mut state, watcher))
+                for watcher in watchers {
+                    self.start_group(hub, &mut state, watcher);
+                }
             }
         }
     }
@@ -267,25 +283,27 @@ impl State {
         let Some(group) = self.groups.get(&group_id).filter(|group| group.created) else {
             return true;
         };
+
         let next = group.next;
-        let fits = |(other, candidate): &(&u64, &Group)| {
-            **other != group_id
-                && candidate.created
-                && candidate.is_synced
-                && candidate.next <= next
-        };
-        let best =
-            self.groups.iter().filter(fits).max_by_key(|(_, candidate)| candidate.watchers.len());
-        let Some(best) = best.map(|(best, _)| *best) else { return true };
-        let watchers =
-            self.groups.remove(&group_id).map(|mut group| std::mem::take(&mut group.watchers));
-        if let (Some(watchers), Some(group)) = (watchers, self.groups.get_mut(&best)) {
-            let progress_pending =
-                watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
-            group.watchers.extend(watchers);
-            if progress_pending {
-                group.progress_request.notify_one();
-            }
+        let can_join =
+            |candidate: &Group| candidate.created && candidate.is_synced && candidate.next <= next;
+        let largest = self
+            .groups
+            .iter()
+            .filter(|(id, candidate)| **id != group_id && can_join(candidate))
+            .max_by_key(|(_, candidate)| candidate.watchers.len());
+        let Some((&target_id, _)) = largest else { return true };
+
+        let Some(mut source) = self.groups.remove(&group_id) else { return false };
+        let watchers = std::mem::take(&mut source.watchers);
+        drop(source);
+
+        let Some(target) = self.groups.get_mut(&target_id) else { return false };
+        let is_progress_pending =
+            watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
+        target.watchers.extend(watchers);
+        if is_progress_pending {
+            target.progress_request.notify_one();
         }
         false
     }
@@ -297,9 +315,12 @@ impl Group {
     fn deliver(&mut self, response: &pb::WatchResponse) -> Vec<Watcher> {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let is_progress = !response.created && response.events.is_empty();
+
         if response.created {
             self.created = true;
-            self.next = if self.next == 0 { revision + 1 } else { self.next };
+            if self.next == 0 {
+                self.next = revision + 1;
+            }
         } else if is_progress {
             self.is_synced = true;
             self.next = self.next.max(revision + 1);
@@ -310,6 +331,7 @@ impl Group {
             self.is_synced |= last == revision;
             crate::grpc_proxy::metrics::events_coalesced(self.watchers.len().saturating_sub(1));
         }
+
         let mut lagging = Vec::new();
         self.watchers.retain_mut(|watcher| {
             let result = watcher.deliver(response, revision, is_progress);
@@ -318,12 +340,13 @@ impl Group {
             }
             matches!(result, OfferResult::Queued)
         });
+
         // Once the upstream watch is created, request progress if a client is waiting for it or the
         // watch has a start revision. On keys without new events, only a progress response shows
         // that the watch has caught up.
-        let progress_pending =
+        let is_progress_pending =
             self.watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
-        if response.created && (!self.is_synced || progress_pending) {
+        if response.created && (!self.is_synced || is_progress_pending) {
             self.progress_request.notify_one();
         }
         lagging
@@ -347,13 +370,16 @@ impl Watcher {
         if is_progress {
             return self.on_progress(response, revision);
         }
-        let fresh =
+
+        // The group may be behind this watcher, so skip the revisions that it does not need.
+        let is_fresh =
             |event: &&Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision >= self.next);
-        let wanted =
+        let is_wanted =
             |event: &&Event| !self.filters.iter().any(|filter| is_filtered(*filter, event));
         let events: Vec<Event> =
-            response.events.iter().filter(fresh).filter(wanted).cloned().collect();
+            response.events.iter().filter(is_fresh).filter(is_wanted).cloned().collect();
         let next = last_revision(&response.events).map_or(0, |last| last + 1);
+
         if !events.is_empty() {
             let reply = pb::WatchResponse {
                 header: response.header,
@@ -367,6 +393,7 @@ impl Watcher {
                 refused => return refused,
             }
         }
+
         self.next = self.next.max(next);
         OfferResult::Queued
     }
@@ -377,16 +404,20 @@ impl Watcher {
         if self.created {
             return OfferResult::Queued;
         }
+
         let reply = pb::WatchResponse {
             header: response.header,
             watch_id: self.id,
             created: true,
             ..Default::default()
         };
+
         let result = self.outbox.offer(reply);
         if let OfferResult::Queued = result {
             self.created = true;
-            self.next = if self.next == 0 { revision + 1 } else { self.next };
+            if self.next == 0 {
+                self.next = revision + 1;
+            }
         }
         result
     }
@@ -396,6 +427,7 @@ impl Watcher {
         // reached.
         let is_early = self.next > revision + 1;
         self.next = self.next.max(revision + 1);
+
         // Forward only periodic progress notifications, which carry a watch ID. A response to a
         // progress request has ID -1, and the client gets just one of those for its whole stream.
         if self.wants_progress && response.watch_id >= 0 {
@@ -409,6 +441,7 @@ impl Watcher {
                 refused => return refused,
             }
         }
+
         if !is_early {
             self.outbox.record_progress(self.id, response.header.as_ref());
         }
@@ -417,16 +450,17 @@ impl Watcher {
 
     /// Forwards an upstream cancellation to the client.
     fn cancel(self, response: &pb::WatchResponse) {
-        let stale =
+        let token_errors =
             [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
-        if let Some(error) = stale
-            .iter()
-            .find(|error| self.created && response.cancel_reason.ends_with(error.message()))
+        if self.created
+            && let Some(error) =
+                token_errors.iter().find(|error| response.cancel_reason.ends_with(error.message()))
         {
             // The cluster canceled a running watch because its token is stale or missing. Fail the
             // client's whole stream, as a member does, so that the client authenticates again.
             return self.outbox.fail(tonic::Status::unavailable(error.message()));
         }
+
         let reply = pb::WatchResponse {
             header: response.header,
             // As in Go etcd, a watch that the cluster refused to create is reported with the
@@ -448,20 +482,25 @@ fn fragments(mut response: pb::WatchResponse) -> Vec<pb::WatchResponse> {
     if response.encoded_len() < FRAGMENT_BYTES || response.events.len() < 2 {
         return vec![response];
     }
+
     let mut events = std::mem::take(&mut response.events).into_iter().peekable();
     let mut chunks = Vec::new();
     while events.peek().is_some() {
         let mut chunk = pb::WatchResponse { fragment: true, ..response.clone() };
         let mut size = chunk.encoded_len();
-        while let Some(event) = events.next_if(|event| {
+        while let Some(event) = events.peek() {
             // An event adds its own length to the response's size, plus a protobuf tag byte and a
             // length prefix.
             let length = event.encoded_len();
             size += 1 + prost::length_delimiter_len(length) + length;
-            chunk.events.is_empty() || size < FRAGMENT_BYTES
-        }) {
+            if !chunk.events.is_empty() && size >= FRAGMENT_BYTES {
+                break;
+            }
+
+            let Some(event) = events.next() else { break };
             chunk.events.push(event);
         }
+
         chunk.fragment = events.peek().is_some();
         chunks.push(chunk);
     }
@@ -496,6 +535,7 @@ impl Pump {
                     continue;
                 }
             };
+
             let keep_running = match response {
                 Ok(Some(response)) => self.watches.deliver(&self.hub, self.group_id, response),
                 // The upstream watch was already canceled.
@@ -505,10 +545,12 @@ impl Pump {
                     false
                 }
             };
+
             if !keep_running {
                 break;
             }
         }
+
         self.watches.remove_if_empty(&self.hub);
     }
 }
@@ -534,6 +576,7 @@ mod tests {
             let events: Vec<Event> = sizes.iter().map(|size| event(*size)).collect();
             let whole =
                 pb::WatchResponse { watch_id: 7, events: events.clone(), ..Default::default() };
+
             let chunks = fragments(whole);
             let last = chunks.len() - 1;
             for (n, chunk) in chunks.iter().enumerate() {
@@ -543,9 +586,11 @@ mod tests {
                     "{sizes:?}"
                 );
             }
+
             let all: Vec<Event> = chunks.into_iter().flat_map(|chunk| chunk.events).collect();
             assert_eq!(all, events);
         }
+
         assert_eq!(
             fragments(pb::WatchResponse { events: vec![event(1 << 20); 5], ..Default::default() })
                 .len(),

@@ -100,13 +100,17 @@ impl Outbox {
         if !inner.watchers.contains_key(&id) {
             return OfferResult::Closed;
         }
+
         // Refuse the response if its fragments do not all fit in the queue. Skip this check for an
         // empty queue, because waiting could not free more space.
-        if self.out.capacity() < fragments.len() && self.out.capacity() < RESPONSES_MAX {
+        let free_slots = self.out.capacity();
+        if free_slots < fragments.len() && free_slots < RESPONSES_MAX {
             return OfferResult::Full;
         }
+
         for (n, fragment) in fragments.into_iter().enumerate() {
-            match self.push(&mut inner, fragment, n == 0) {
+            let is_first = n == 0;
+            match self.push(&mut inner, fragment, is_first) {
                 OfferResult::Queued => {}
                 refused => return refused,
             }
@@ -123,33 +127,29 @@ impl Outbox {
         is_bounded: bool,
     ) -> OfferResult {
         let size = response.encoded_len();
-        let queued = self.bytes.load(Ordering::Relaxed);
-        if is_bounded && queued > 0 && queued + size > BYTES_MAX {
+        let queued_bytes = self.bytes.load(Ordering::Relaxed);
+        if is_bounded && queued_bytes > 0 && queued_bytes + size > BYTES_MAX {
             return OfferResult::Full;
         }
+
         let header = response.header;
         self.bytes.fetch_add(size, Ordering::Relaxed);
-        match self.out.try_send(Ok(response)) {
-            Ok(()) => {
-                // Remember the header with the highest revision rather than the latest header,
-                // because the response that cancels a compacted watch has no revision in its
-                // header.
-                let newest = |known: &pb::ResponseHeader| {
-                    header.as_ref().is_none_or(|h| h.revision < known.revision)
-                };
-                if !inner.header.as_ref().is_some_and(newest) {
-                    inner.header = header;
-                }
-                OfferResult::Queued
-            }
-            Err(refused) => {
-                self.bytes.fetch_sub(size, Ordering::Relaxed);
-                match refused {
-                    mpsc::error::TrySendError::Full(_) => OfferResult::Full,
-                    mpsc::error::TrySendError::Closed(_) => OfferResult::Closed,
-                }
-            }
+        if let Err(refused) = self.out.try_send(Ok(response)) {
+            self.bytes.fetch_sub(size, Ordering::Relaxed);
+            return match refused {
+                mpsc::error::TrySendError::Full(_) => OfferResult::Full,
+                mpsc::error::TrySendError::Closed(_) => OfferResult::Closed,
+            };
         }
+
+        // Remember the header with the highest revision rather than the latest header, because the
+        // response that cancels a compacted watch has no revision in its header.
+        if let Some(header) = header
+            && inner.header.is_none_or(|known| header.revision >= known.revision)
+        {
+            inner.header = Some(header);
+        }
+        OfferResult::Queued
     }
 
     /// Parks a watcher that found the outbox full, to restart it once the outbox drains.
@@ -162,7 +162,8 @@ impl Outbox {
     }
 
     fn schedule_resume(self: &Arc<Self>, inner: &mut Inner) {
-        if !std::mem::replace(&mut inner.is_waiting, true) {
+        if !inner.is_waiting {
+            inner.is_waiting = true;
             tokio::spawn(self.clone().resume());
         }
     }
@@ -170,29 +171,36 @@ impl Outbox {
     /// Removes a watcher and queues its final response.
     pub fn end_with(self: &Arc<Self>, id: i64, response: pb::WatchResponse) {
         let mut inner = self.inner.lock();
-        if inner.watchers.remove(&id).is_none() {
+        let was_active = inner.watchers.remove(&id).is_some();
+        if !was_active {
             return;
         }
         if response.watch_id == id && inner.ended.len() < ENDED_MAX {
             inner.ended.insert(id);
         }
+
         self.push_or_defer(&mut inner, response);
         self.advance_progress(&mut inner, id, None);
     }
 
     /// Queues a response that must not be dropped, deferring it if the outbox is full.
     fn push_or_defer(self: &Arc<Self>, inner: &mut Inner, response: pb::WatchResponse) {
-        if !inner.pending_cancels.is_empty()
-            || self.push(inner, response.clone(), true) == OfferResult::Full
-        {
-            inner.pending_cancels.push(response);
-            self.schedule_resume(inner);
+        // Push directly only if nothing is deferred, so that the responses stay in order.
+        if inner.pending_cancels.is_empty() {
+            let result = self.push(inner, response.clone(), true);
+            if result != OfferResult::Full {
+                return;
+            }
         }
+
+        inner.pending_cancels.push(response);
+        self.schedule_resume(inner);
     }
 
     /// Closes the stream with an error.
     pub fn fail(self: &Arc<Self>, status: Status) {
-        if let Err(mpsc::error::TrySendError::Full(Err(status))) = self.out.try_send(Err(status)) {
+        let result = self.out.try_send(Err(status));
+        if let Err(mpsc::error::TrySendError::Full(Err(status))) = result {
             let mut inner = self.inner.lock();
             inner.failure = Some(status);
             self.schedule_resume(&mut inner);
@@ -211,29 +219,34 @@ impl Outbox {
 
     fn advance_progress(&self, inner: &mut Inner, id: i64, header: Option<&pb::ResponseHeader>) {
         let Some(progress) = &mut inner.progress else { return };
-        if !progress.waiting.remove(&id) {
+        let was_waiting = progress.waiting.remove(&id);
+        if !was_waiting {
             return;
         }
+
         if let Some(header) = header {
             progress.floor = progress.floor.min(header.revision);
         }
         if !progress.waiting.is_empty() {
             return;
         }
+
         let floor = progress.floor;
         inner.progress = None;
-        let header = header.copied().or(inner.header);
-        if let Some(header) = header.filter(|_| floor < i64::MAX) {
-            let header = pb::ResponseHeader { revision: floor, ..header };
-            // This progress response is dropped if the client's queue is full, which is safe
-            // because the client can request progress again.
-            let response = pb::WatchResponse {
-                header: Some(header),
-                watch_id: INVALID_WATCH_ID,
-                ..Default::default()
-            };
-            self.push(inner, response, true);
+        // The floor is unchanged if every watcher ended without reporting a revision.
+        if floor == i64::MAX {
+            return;
         }
+        let Some(header) = header.copied().or(inner.header) else { return };
+
+        // This progress response is dropped if the client's queue is full, which is safe because
+        // the client can request progress again.
+        let response = pb::WatchResponse {
+            header: Some(pb::ResponseHeader { revision: floor, ..header }),
+            watch_id: INVALID_WATCH_ID,
+            ..Default::default()
+        };
+        self.push(inner, response, true);
     }
 
     /// Returns whether the client's response queue is at most half full, by both count and bytes,
@@ -248,6 +261,7 @@ impl Outbox {
     /// because it was full.
     async fn resume(self: Arc<Self>) {
         loop {
+            // Register for the notification before checking, so that no wakeup is missed.
             let mut dequeued = std::pin::pin!(self.dequeued.notified());
             dequeued.as_mut().enable();
             if self.has_capacity() || self.out.is_closed() {
@@ -255,16 +269,24 @@ impl Outbox {
             }
             dequeued.await;
         }
+
         let mut inner = self.inner.lock();
         inner.is_waiting = false;
         let pending_cancels = std::mem::take(&mut inner.pending_cancels);
-        pending_cancels.into_iter().for_each(|response| self.push_or_defer(&mut inner, response));
-        let (failure, victims) = (inner.failure.take(), std::mem::take(&mut inner.victims));
+        for response in pending_cancels {
+            self.push_or_defer(&mut inner, response);
+        }
+
+        let failure = inner.failure.take();
+        let victims = std::mem::take(&mut inner.victims);
         drop(inner);
+
         if let Some(status) = failure {
             self.fail(status);
         }
-        victims.into_iter().for_each(|(range, watcher)| self.watches.add(&range, watcher));
+        for (range, watcher) in victims {
+            self.watches.add(&range, watcher);
+        }
     }
 }
 
@@ -291,6 +313,7 @@ pub fn serve(
         inner: Mutex::default(),
     };
     let outbox = Arc::new(outbox);
+
     let handler = RequestHandler { outbox: outbox.clone(), options, account };
     let request_task = tokio::spawn(handler.run(requests)).abort_handle();
     Responses { responses, outbox, request_task }
@@ -313,13 +336,15 @@ impl RequestHandler {
                 // member.
                 None => return,
             };
+
             match request.request_union {
                 Some(RequestUnion::CreateRequest(request)) => {
                     // Charge the memory budget for several copies of the watch's keys and auth
                     // token. The watcher keeps them, and so does the watch that the proxy may open
                     // on the cluster for it.
-                    let token = self.options.token.as_ref().map_or(0, String::len);
-                    match self.account.charge(3 * (grpc::watcher_footprint(&request) + token)) {
+                    let token_bytes = self.options.token.as_ref().map_or(0, String::len);
+                    let footprint = 3 * (grpc::watcher_footprint(&request) + token_bytes);
+                    match self.account.charge(footprint) {
                         Ok(charge) => self.create(request, charge).await,
                         Err(status) => return self.outbox.fail(status),
                     }
@@ -337,7 +362,7 @@ impl RequestHandler {
     async fn reply(&self, response: pb::WatchResponse) {
         self.outbox.bytes.fetch_add(response.encoded_len(), Ordering::Relaxed);
         // Sending fails only if the client has disconnected.
-        drop(self.outbox.out.send(Ok(response)).await);
+        let _ = self.outbox.out.send(Ok(response)).await;
     }
 
     async fn reject_create(&self, reason: &str) {
@@ -355,11 +380,12 @@ impl RequestHandler {
 
     async fn create(&self, request: pb::WatchCreateRequest, charge: grpc::Charge) {
         let range = range_of(&request, &self.options);
-        let Some(id) = self.outbox.inner.lock().register(request.watch_id, &range) else {
-            return self
-                .reject_create("mvcc: duplicate watch ID provided on the WatchStream")
-                .await;
+        let registered = self.outbox.inner.lock().register(request.watch_id, &range);
+        let Some(id) = registered else {
+            let reason = "mvcc: duplicate watch ID provided on the WatchStream";
+            return self.reject_create(reason).await;
         };
+
         let watcher = Watcher {
             outbox: self.outbox.clone(),
             id,
@@ -376,24 +402,26 @@ impl RequestHandler {
     async fn cancel(&self, id: i64) {
         let (range, was_ended, header) = {
             let mut inner = self.outbox.inner.lock();
-            let (range, was_ended) = (inner.watchers.remove(&id), inner.ended.remove(&id));
+            let range = inner.watchers.remove(&id);
+            let was_ended = inner.ended.remove(&id);
             inner.victims.retain(|(_, watcher)| watcher.id != id);
             self.outbox.advance_progress(&mut inner, id, None);
             (range, was_ended, inner.header)
         };
+
         match range {
             Some(range) => self.outbox.watches.remove(&range, &self.outbox, id),
             None if was_ended => {}
             None => return,
         }
-        let header = Some(header.unwrap_or_default());
-        self.reply(pb::WatchResponse {
-            header,
+
+        let response = pb::WatchResponse {
+            header: Some(header.unwrap_or_default()),
             watch_id: id,
             canceled: true,
             ..Default::default()
-        })
-        .await;
+        };
+        self.reply(response).await;
     }
 
     /// Handles a client's progress request by requesting progress for every watcher on its stream.
@@ -402,9 +430,11 @@ impl RequestHandler {
         let watchers = {
             let mut inner = self.outbox.inner.lock();
             let waiting: HashSet<i64> = inner.watchers.keys().copied().collect();
-            inner.progress = (!waiting.is_empty()).then_some(Progress { waiting, floor: i64::MAX });
+            inner.progress =
+                if waiting.is_empty() { None } else { Some(Progress { waiting, floor: i64::MAX }) };
             inner.watchers.clone()
         };
+
         for (id, range) in watchers {
             self.outbox.watches.request_progress(&range, &self.outbox, id);
         }
@@ -435,12 +465,14 @@ impl Inner {
                 while self.is_taken(self.next_id) {
                     self.next_id += 1;
                 }
+                let free_id = self.next_id;
                 self.next_id += 1;
-                self.next_id - 1
+                free_id
             }
             requested if self.is_taken(requested) => return None,
             requested => requested,
         };
+
         self.watchers.insert(id, range.clone());
         Some(id)
     }
@@ -475,11 +507,13 @@ impl Drop for Responses {
         self.request_task.abort();
         self.responses.close();
         self.outbox.dequeued.notify_waiters();
+
         let watchers = {
             let mut inner = self.outbox.inner.lock();
             inner.victims.clear();
             std::mem::take(&mut inner.watchers)
         };
+
         for (id, range) in watchers {
             self.outbox.watches.remove(&range, &self.outbox, id);
         }
