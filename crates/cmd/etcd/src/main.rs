@@ -34,6 +34,7 @@ fn main() -> ExitCode {
         Ok(argv) => argv,
         Err(arg) => return usage_error(&format!("argument {arg:?} is not UTF-8")),
     };
+
     if let Err(e) = signals::install() {
         cli::eprint_line(format!("etcd: cannot set signal handlers: {e}"));
         return ExitCode::FAILURE;
@@ -41,9 +42,10 @@ fn main() -> ExitCode {
     if let Err(e) = platform::raise_file_limit() {
         cli::eprint_line(format!("etcd: failed to raise the soft limit of file descriptors: {e}"));
     }
+
     // Skip variables that are not UTF-8, because they cannot be etcd settings.
     let mut env: Vec<(String, String)> = std::env::vars_os()
-        .filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?)))
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
     let arch_record = match check_arch(&mut env) {
         Ok(arch_record) => arch_record,
@@ -54,14 +56,18 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
     let args = argv.get(1..).unwrap_or_default();
     if let Some("gateway" | "grpc-proxy") = args.first().map(String::as_str) {
-        return ExitCode::from(cli::run(&commands::PROGRAM, args.iter().map(Into::into).collect()));
+        let proxy_args = args.iter().map(Into::into).collect();
+        return ExitCode::from(cli::run(&commands::PROGRAM, proxy_args));
     }
+
     if let Err(e) = failpoint::start() {
         print(&format!("{e}\n"));
         return ExitCode::FAILURE;
     }
+
     let verify = take_verify(&mut env);
     match config::load(args, &env) {
         Invocation::Version => print(&version()),
@@ -71,6 +77,7 @@ fn main() -> ExitCode {
         }
         Invocation::UsageError(text) => usage_error(&text),
         Invocation::Run(mut loaded) => {
+            // The architecture check ran first, so its record is logged first.
             loaded.logs.splice(0..0, arch_record);
             run(*loaded, verify)
         }
@@ -80,9 +87,13 @@ fn main() -> ExitCode {
 /// Checks that the CPU architecture is supported. Removes `ETCD_UNSUPPORTED_ARCH` from `env` if it
 /// was used, so that it is not reported as unrecognized.
 fn check_arch(env: &mut Vec<(String, String)>) -> Result<Option<LogRecord>, LogRecord> {
-    let given = env.iter().position(|(name, _)| name == "ETCD_UNSUPPORTED_ARCH");
-    let arch_record = arch::check(arch::current(), given.map(|index| env[index].1.as_str()))?;
-    if let (Some(_), Some(index)) = (&arch_record, given) {
+    let position = env.iter().position(|(name, _)| name == "ETCD_UNSUPPORTED_ARCH");
+    let value = position.and_then(|index| env.get(index)).map(|(_, value)| value.as_str());
+    let arch_record = arch::check(arch::current(), value)?;
+
+    if arch_record.is_some()
+        && let Some(index) = position
+    {
         env.remove(index);
     }
     Ok(arch_record)
@@ -91,14 +102,15 @@ fn check_arch(env: &mut Vec<(String, String)>) -> Result<Option<LogRecord>, LogR
 /// Parses `ETCD_VERIFY` and removes it from `env`. An invalid value is left in place, to be
 /// reported as an unrecognized variable.
 fn take_verify(env: &mut Vec<(String, String)>) -> Verify {
-    let found = env.iter().enumerate().filter(|(_, (name, _))| name == Verify::ENV_VAR);
-    match found.into_iter().find_map(|(index, (_, value))| Some((index, Verify::parse(value)?))) {
-        Some((index, verify)) => {
+    for (index, (name, value)) in env.iter().enumerate() {
+        if name == Verify::ENV_VAR
+            && let Some(verify) = Verify::parse(value)
+        {
             env.remove(index);
-            verify
+            return verify;
         }
-        None => Verify::default(),
     }
+    Verify::default()
 }
 
 /// Prints to stdout. If the pipe is closed, the process is terminated by SIGPIPE, like a Go
@@ -118,7 +130,8 @@ fn usage_error(text: &str) -> ExitCode {
 
 /// Returns the `--version` output: Go etcd's four lines, followed by the oxetcd version.
 fn version() -> String {
-    let (os, arch) = (platform::GOOS, arch::current());
+    let os = platform::GOOS;
+    let arch = arch::current();
     format!(
         "etcd Version: {}\nGit SHA: {}\nGo Version: {}\nGo OS/Arch: {os}/{arch}\noxetcd {}\n",
         api::version::SERVER,
@@ -138,7 +151,8 @@ struct Process {
 
 impl Host for Process {
     fn before_serving(&self) -> std::io::Result<()> {
-        let (termination, process) = (signals::termination()?, self.clone());
+        let termination = signals::termination()?;
+        let process = self.clone();
         tokio::spawn(async move {
             let signal = termination.await;
             process.signal.get_or_init(|| signal);
@@ -156,6 +170,8 @@ impl Host for Process {
 
 fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
     let LoadedConfig { config, mut logs, mut failure } = loaded;
+
+    // Set up logging first, because both the loader's records and its failure must be logged.
     if failure.is_none() {
         failure = init_logging(&config).err();
     }
@@ -166,19 +182,25 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
             .expect("logging to stderr cannot fail to initialize"),
         None => failure = config::validate(&config, &mut logs).err().map(LoadError::Verify),
     }
+
     std::panic::set_hook(Box::new(panic_hook));
-    logs.into_iter().for_each(|record| record.log());
+    for record in logs {
+        record.log();
+    }
     if let Some(failure) = failure {
         return report_load_error(failure);
     }
+
     LogRecord::new(Level::Info, "Running: ").with("args", cli::command_line()).log();
     let process = Process::default();
-    match server::runtime::run(config, verify, &process.lifecycle, Arc::new(process.clone())) {
+    let host = Arc::new(process.clone());
+    match server::runtime::run(config, verify, &process.lifecycle, host) {
         Ok(ExitReason::Failed(_)) => ExitCode::FAILURE,
         Ok(ExitReason::NeedsRepair(_)) => restart(),
-        Ok(ExitReason::Requested) => {
-            process.signal.get().map_or(ExitCode::SUCCESS, |signal| exit_with_signal(*signal))
-        }
+        Ok(ExitReason::Requested) => match process.signal.get() {
+            Some(signal) => exit_with_signal(*signal),
+            None => ExitCode::SUCCESS,
+        },
         // Exit successfully so that a supervisor does not restart a member that was removed from
         // its cluster.
         Ok(ExitReason::Removed) => ExitCode::SUCCESS,
@@ -195,10 +217,14 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
 /// supervisor is needed. Returns only if that fails.
 fn restart() -> ExitCode {
     LogRecord::new(Level::Warn, "restarting to repair the database").log();
+
     let mut args = std::env::args_os();
-    let (Ok(error) | Err(error)) = std::env::current_exe().map(|program| {
-        std::process::Command::new(program).arg0(args.next().unwrap_or_default()).args(args).exec()
-    });
+    let name = args.next().unwrap_or_default();
+    let error = match std::env::current_exe() {
+        Ok(program) => std::process::Command::new(program).arg0(name).args(args).exec(),
+        Err(error) => error,
+    };
+
     LogRecord::new(Level::Fatal, "failed to restart; start the member again to repair it")
         .with_str("error", &error.to_string())
         .log();
@@ -240,13 +266,18 @@ fn report_load_error(failure: LoadError) -> ExitCode {
 /// member. PID 1 exits normally instead. So does the PGO-instrumented build (`xtask train`), which
 /// would otherwise not write its profile.
 fn exit_with_signal(signal: i32) -> ExitCode {
-    if std::process::id() != 1
-        // `OXETCD_BUILD_COUNTS` marks the build that collects the profile for profile-guided
-        // optimization. `black_box` keeps this branch in both that build and the optimized one, so
-        // that the profile matches the code.
-        && std::hint::black_box(option_env!("OXETCD_BUILD_COUNTS")).is_none()
-        && let Err(e) = signal_hook::low_level::emulate_default_handler(signal)
-    {
+    if std::process::id() == 1 {
+        return ExitCode::SUCCESS;
+    }
+
+    // `OXETCD_BUILD_COUNTS` marks the build that collects the profile for profile-guided
+    // optimization. `black_box` keeps this branch in both that build and the optimized one, so
+    // that the profile matches the code.
+    if std::hint::black_box(option_env!("OXETCD_BUILD_COUNTS")).is_some() {
+        return ExitCode::SUCCESS;
+    }
+
+    if let Err(e) = signal_hook::low_level::emulate_default_handler(signal) {
         cli::eprint_line(format!("etcd: failed to re-raise signal {signal}: {e}"));
         return ExitCode::FAILURE;
     }
@@ -272,6 +303,7 @@ mod tests {
             let result = std::thread::spawn(|| panic!("injected panic")).join();
             panic!("process survived the panic: {result:?}");
         }
+
         let test = std::env::current_exe().expect("failed to locate the test binary");
         let name = "tests::panic_is_logged_and_exits_process";
         let mut child = Command::new(test);
@@ -280,6 +312,7 @@ mod tests {
             .env(CHILD_ENV, "1")
             .output()
             .expect("failed to run the child process");
+
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(EXIT_PANIC), "{stderr}");
         let line = stderr

@@ -35,17 +35,20 @@ pub fn install() -> io::Result<()> {
     for signal in IGNORED.into_iter().map(Signal::as_raw).chain(platform::extra_signals()) {
         // Ignore the signal by installing a handler that only sets a flag that is never read.
         match signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false))) {
+            Ok(_) => {}
             // valgrind and qemu reserve some real-time signals. Go's runtime ignores this error
             // too.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => {}
-            outcome => outcome.map(drop)?,
+            Err(e) => return Err(e),
         }
     }
+
     signal_hook::flag::register_conditional_shutdown(
         Signal::QUIT.as_raw(),
         EXIT_QUIT,
         Arc::new(AtomicBool::new(true)),
     )?;
+
     // PID 1 receives only signals that it handles. Without these handlers, only SIGKILL could stop
     // the container.
     if std::process::id() == 1 {
@@ -57,6 +60,7 @@ pub fn install() -> io::Result<()> {
             )?;
         }
     }
+
     Ok(())
 }
 
@@ -66,6 +70,7 @@ pub fn termination() -> io::Result<impl Future<Output = i32>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     EXIT_ON_SIGNAL.store(false, Ordering::Release);
+
     Ok(async move {
         let (received, name) = tokio::select! {
             _ = interrupt.recv() => (Signal::INT, "interrupt"),

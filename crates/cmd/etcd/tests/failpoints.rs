@@ -43,7 +43,7 @@ impl TempDir {
 
     fn new_in(parent: &Path, name: &str) -> TempDir {
         let path = parent.join(format!("oxetcd-fail-{name}-{}", std::process::id()));
-        drop(std::fs::remove_dir_all(&path));
+        let _ = std::fs::remove_dir_all(&path);
         std::fs::create_dir_all(&path).expect("failed to create the temporary directory");
         TempDir(path)
     }
@@ -51,7 +51,7 @@ impl TempDir {
 
 impl Drop for TempDir {
     fn drop(&mut self) {
-        drop(std::fs::remove_dir_all(&self.0));
+        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
@@ -71,12 +71,14 @@ impl Member {
     fn spawn_with(dir: &Path, failpoints: &str, flags: &[String]) -> Member {
         let socket = dir.join("client.sock");
         let listen = format!("unix://{}", socket.display());
+
         let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
         for (name, _) in
             std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD"))
         {
             command.env_remove(name);
         }
+
         let mut child = command
             .arg(format!("--data-dir={}", dir.join("data").display()))
             .arg(format!("--listen-client-urls={listen}"))
@@ -93,11 +95,13 @@ impl Member {
             .stderr(Stdio::piped())
             .spawn()
             .expect("failed to spawn etcd");
+
         let stderr = BufReader::new(child.stderr.take().expect("stderr is piped"));
         let (out, lines) = channel();
         std::thread::spawn(move || {
             stderr.lines().map_while(Result::ok).try_for_each(|line| out.send(line))
         });
+
         Member { child, lines, seen: Vec::new(), socket }
     }
 
@@ -117,6 +121,7 @@ impl Member {
         if let Some(line) = self.seen.iter().find(|line| line.contains(text)) {
             return line.clone();
         }
+
         let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
@@ -135,6 +140,7 @@ impl Member {
     fn control(&mut self, method: &str, path: &str, body: &str) -> (u16, String) {
         let line = self.wait_for_log("failpoint: listening on ");
         let address = line.rsplit(' ').next().expect("log line ends with the address");
+
         let mut stream =
             TcpStream::connect(address).expect("failed to connect to the failpoint server");
         let length = body.len();
@@ -143,6 +149,7 @@ impl Member {
             "{method} {path} HTTP/1.1\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n{body}"
         )
         .expect("failed to send the request");
+
         let mut text = String::new();
         stream.read_to_string(&mut text).expect("failed to read the response");
         let (head, body) = text.split_once("\r\n\r\n").expect("response has no header terminator");
@@ -167,11 +174,13 @@ impl Member {
         {
             self.seen.push(line);
         }
+
         assert!(
             Instant::now() < deadline,
             "{context}: the member did not exit:\n{}",
             self.seen.join("\n")
         );
+
         let status = self.child.wait().expect("failed to wait for the child process");
         (status, self.seen.last().cloned().unwrap_or_default())
     }
@@ -196,8 +205,8 @@ impl Member {
 impl Drop for Member {
     fn drop(&mut self) {
         // Ignore errors, because in most tests the process has already exited.
-        drop(self.child.kill());
-        drop(self.child.wait());
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
@@ -274,6 +283,7 @@ async fn list(channel: &Channel, serializable: bool) -> Vec<String> {
         ..Default::default()
     };
     let response: pb::RangeResponse = call(channel, "KV/Range", all).await.expect("range failed");
+
     response
         .kvs
         .into_iter()
@@ -288,6 +298,7 @@ async fn run_workload(channel: &Channel) -> Result<(), Status> {
     let requests = tokio_stream::iter([pb::WatchRequest { request_union: Some(create) }]);
     let mut events: Streaming<pb::WatchResponse> = open(channel, "Watch/Watch", requests).await?;
     events.message().await?;
+
     let mut revision = 0;
     for _ in 0..8 {
         revision = put(channel, "work").await?;
@@ -308,11 +319,13 @@ async fn run_workload(channel: &Channel) -> Result<(), Status> {
 
     let compact = pb::CompactionRequest { revision, physical: true };
     call::<_, pb::CompactionResponse>(channel, "KV/Compact", compact).await?;
+
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let all = tokio_stream::once(all);
     let mut chunks: Streaming<pb::RangeStreamResponse> =
         open(channel, "KV/RangeStream", all).await?;
     while chunks.message().await?.is_some() {}
+
     defragment(channel).await?;
     Ok(())
 }
@@ -323,6 +336,7 @@ fn panic_before_wal_write_loses_only_the_pending_put() {
     let mut member = Member::start(&dir.0);
     let channel = wait(member.channel());
     wait(put(&channel, "before")).expect("put failed");
+
     member.arm("raftBeforeSave", "panic");
     wait(put(&channel, "lost")).expect_err("the member must crash before responding");
     member.assert_panicked("raftBeforeSave", "go.etcd.io/etcd/server/v3/etcdserver");
@@ -340,6 +354,7 @@ fn acknowledged_writes_survive_panic_at_every_failpoint() {
     let at_start = ["beforePublishing", "beforeApplyOneConfChange"];
     let elsewhere =
         |name: &str| [&at_start[..], &JOINING, &FORWARDED, &[PIPELINED]].concat().contains(&name);
+
     for point in POINTS.iter().filter(|p| p.kind == Kind::Unit && !elsewhere(p.name)) {
         let mut member = Member::start(&dir.0);
         wait(async {
@@ -349,13 +364,15 @@ fn acknowledged_writes_survive_panic_at_every_failpoint() {
             acknowledged.push(point.name.to_owned());
             acknowledged.sort_unstable();
             assert_eq!(keys(&channel).await, acknowledged);
+
             member.arm(point.name, "panic");
             // The workload only has to reach the failpoint and crash the member. Its error is
             // ignored, because which request fails depends on the failpoint.
-            drop(run_workload(&channel).await);
+            let _ = run_workload(&channel).await;
         });
         member.assert_panicked(point.name, point.package);
     }
+
     let member = Member::start(&dir.0);
     assert_eq!(wait(async { keys(&member.channel().await).await }), acknowledged);
 }
@@ -388,6 +405,7 @@ fn member_flags(name: &str, own_url: &str, first: &str) -> Vec<String> {
         format!("first={first},{name}={own_url}")
     };
     let state = if name == "first" { "new" } else { "existing" };
+
     vec![
         format!("--name={name}"),
         format!("--listen-peer-urls={own_url}"),
@@ -415,10 +433,12 @@ struct TwoMemberCluster {
 
 impl TwoMemberCluster {
     fn bootstrap(name: &str) -> TwoMemberCluster {
-        let (dir, urls) = (TempDir::new(name), [peer_url(), peer_url()]);
+        let dir = TempDir::new(name);
+        let urls = [peer_url(), peer_url()];
         for name in ["first", "second"] {
             std::fs::create_dir(dir.0.join(name)).expect("failed to create the member directory");
         }
+
         let first =
             Member::start_with(&dir.0.join("first"), &member_flags("first", &urls[0], &urls[0]));
         TwoMemberCluster { dir, first, urls }
@@ -454,12 +474,15 @@ fn join_with_panic_at(point: &str) {
     for n in 100..230 {
         wait(put(&channel, &format!("k{n}"))).expect("put failed");
     }
+
     // Wait for the leader's Raft snapshot, after which it compacts its log. The new member then has
     // to catch up from a database snapshot.
     cluster.first.wait_for_log("saved snapshot to disk");
     cluster.add(true);
+
     let mut second = cluster.second(&format!("{point}=panic"));
     second.assert_panicked(point, package(point));
+
     let second = cluster.start_second();
     assert_eq!(
         wait(async { local_keys(&second.channel().await).await }),
@@ -473,7 +496,9 @@ fn joining_member_recovers_from_panic_at_every_failpoint() {
     std::thread::scope(|scope| {
         let joining: Vec<_> =
             JOINING.iter().map(|point| scope.spawn(|| join_with_panic_at(point))).collect();
-        joining.into_iter().for_each(|thread| thread.join().expect("member failed to join"));
+        for thread in joining {
+            thread.join().expect("member failed to join");
+        }
     });
 }
 
@@ -484,13 +509,12 @@ fn a_snapshot_whose_directory_sync_fails_is_sent_again() {
     for n in 100..230 {
         wait(put(&channel, &format!("k{n}"))).expect("put failed");
     }
+
     cluster.add(true);
     let mut second = cluster.second("snapDBDirSyncError=1*return(\"injected failure\")");
-    assert!(
-        second
-            .wait_for_log("failed to save incoming database snapshot")
-            .contains("injected failure")
-    );
+    let line = second.wait_for_log("failed to save incoming database snapshot");
+    assert!(line.contains("injected failure"));
+
     second.wait_for_log("ready to serve client requests");
     assert_eq!(wait(async { local_keys(&second.channel().await).await }), wait(keys(&channel)));
 }
@@ -499,7 +523,8 @@ fn a_snapshot_whose_directory_sync_fails_is_sent_again() {
 fn unreachable_member_acknowledges_through_the_pipeline() {
     let cluster = TwoMemberCluster::bootstrap("pipelined");
     cluster.add(true);
-    drop(cluster.start_second());
+    let second = cluster.start_second();
+    drop(second);
 
     // Restart the second member on a port that the leader does not know (the last flag wins). It
     // can still dial the leader, so it receives the entry that publishes its attributes. The leader
@@ -520,10 +545,12 @@ fn a_keepalive_times_out_while_the_core_is_blocked() {
         &["--heartbeat-interval=10".into(), "--election-timeout=100".into()],
     );
     let channel = wait(member.channel());
+
     let grant = pb::LeaseGrantRequest { ttl: 100, id: 0 };
     let id = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant))
         .expect("lease grant failed")
         .id;
+
     member.arm("raftBeforeSave", "sleep(\"1h\")");
     let result = wait(async {
         let request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
@@ -532,6 +559,7 @@ fn a_keepalive_times_out_while_the_core_is_blocked() {
             .message()
             .await
     });
+
     assert_eq!(
         result.expect_err("the core cannot renew").message(),
         "etcdserver: request timed out"
@@ -547,10 +575,12 @@ fn leader_recovers_from_panic_in_forwarded_lease_request() {
         let lease = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant))
             .expect("lease grant failed")
             .id;
+
         cluster.add(false);
         let second = cluster.start_second();
         cluster.first.arm(point, "panic");
         let to_second = wait(second.channel());
+
         // Send lease requests to the follower, which forwards them to the leader and triggers its
         // failpoint. They block once the leader crashes, so run them in the background and ignore
         // their results.
@@ -575,6 +605,7 @@ fn leader_recovers_from_panic_in_forwarded_lease_request() {
         });
         cluster.first.assert_panicked(point, package(point));
         requests.abort();
+
         let first = Member::start_with(
             &cluster.dir.0.join("first"),
             &member_flags("first", &cluster.urls[0], &cluster.urls[0]),
@@ -610,10 +641,11 @@ fn start_three_members() -> (TempDir, Vec<Member>) {
         std::fs::create_dir(&member_dir).expect("failed to create the member directory");
         Member::spawn_with(&member_dir, "", &flags(n))
     };
+
     let mut members: Vec<Member> = (0..3).map(spawn).collect();
-    members
-        .iter_mut()
-        .for_each(|member| drop(member.wait_for_log("ready to serve client requests")));
+    for member in &mut members {
+        member.wait_for_log("ready to serve client requests");
+    }
     (dir, members)
 }
 
@@ -637,13 +669,16 @@ fn slow_disk_is_harmless_on_follower_and_transfers_leadership_on_leader() {
     let (_dir, mut members) = start_three_members();
     let (leader, term) = leader_of(&members, 0).expect("a serving cluster has a leader");
     let follower = (leader + 1) % 3;
+
     members[follower].arm("walBeforeSync", "sleep(\"2s\")");
-    let (channel, started) = (wait(members[leader].channel()), Instant::now());
+    let channel = wait(members[leader].channel());
+    let started = Instant::now();
     let mut puts = 0;
     while started.elapsed() < Duration::from_secs(4) {
         wait(put(&channel, "beside")).expect("a majority is healthy");
         puts += 1;
     }
+
     assert_eq!(
         leader_of(&members, leader),
         Some((leader, term)),
@@ -660,6 +695,7 @@ fn slow_disk_is_harmless_on_follower_and_transfers_leadership_on_leader() {
         let channel = channel.clone();
         async move { put(&channel, "stuck").await }
     });
+
     let next = loop {
         match leader_of(&members, follower) {
             Some((next, _)) if next != leader => break next,
@@ -670,6 +706,7 @@ fn slow_disk_is_harmless_on_follower_and_transfers_leadership_on_leader() {
         }
     };
     let transfer_time = stalled.elapsed();
+
     members[leader].wait_for_log(
         "no WAL write has completed for an election timeout; transferring leadership to",
     );
@@ -680,9 +717,10 @@ fn slow_disk_is_harmless_on_follower_and_transfers_leadership_on_leader() {
          {transfer_time:.1?}, next put after {:.1?}",
         stalled.elapsed()
     );
+
     // The put sent to the stalled leader reached the followers, so it commits even if its client
     // gets an error. Wait for it but ignore the result.
-    drop(wait(stuck));
+    let _ = wait(stuck);
     assert_eq!(wait(keys(&channel)), ["after", "beside", "stuck"]);
 }
 
@@ -693,9 +731,11 @@ fn writers_stalled_by_backend_flush_are_not_rejected() {
     const CONNECTIONS: usize = 16;
     const WRITERS_PER_CONNECTION: usize = 1000;
     const PUTS: usize = 3;
+
     let dir = TempDir::new("crowd");
     let mut member = Member::start(&dir.0);
     member.arm("beforeCommit", "sleep(\"1500ms\")");
+
     let request =
         pb::PutRequest { key: "key".into(), value: vec![b'v'; 4000].into(), ..Default::default() };
     let errors = wait(async {
@@ -713,6 +753,7 @@ fn writers_stalled_by_backend_flush_are_not_rejected() {
         }
         writers.join_all().await.into_iter().filter_map(Result::err).collect::<Vec<_>>()
     });
+
     assert!(errors.is_empty(), "{} writers were refused: {}", errors.len(), errors[0]);
 }
 
@@ -723,6 +764,7 @@ fn failpoints_from_env_apply_at_startup() {
         let failpoints = format!("raftBeforeSave=off;{name}=panic;unknownName=panic");
         Member::spawn(&dir.0, &failpoints)
             .assert_panicked(name, "go.etcd.io/etcd/server/v3/etcdserver");
+
         let member = Member::start(&dir.0);
         assert!(wait(async { keys(&member.channel().await).await }).is_empty());
     }
@@ -753,20 +795,24 @@ fn malformed_failpoint_env_prevents_startup() {
 fn http_api_lists_counts_and_disables_failpoints() {
     let dir = TempDir::new("http");
     let mut member = Member::start(&dir.0);
+
     let mut names: Vec<String> = POINTS.iter().map(|p| format!("{}=\n", p.name)).collect();
     names.sort_unstable();
     assert_eq!(member.control("GET", "/", ""), (200, names.concat()));
+
     member.arm("failpoints", "beforeApplyOneEntryNormal=sleep(\"1ms\");raftAfterSave=2*off");
     let channel = wait(member.channel());
     for n in 0..3 {
         wait(put(&channel, &n.to_string())).expect("put failed");
     }
+
     assert_eq!(member.control("GET", "/raftAfterSave/count", ""), (200, "2".into()));
     let (_, count) = member.control("GET", "/beforeApplyOneEntryNormal/count", "");
     assert!(
         count.parse().is_ok_and(|n: u32| n >= 3),
         "expected at least 3 applied entries, got {count}"
     );
+
     assert_eq!(member.control("DELETE", "/raftAfterSave", ""), (204, String::new()));
     assert_eq!(member.control("GET", "/raftAfterSave", "").0, 404);
 }
@@ -777,6 +823,7 @@ fn failed_defrag_returns_error_and_member_keeps_serving() {
     let mut member = Member::start(&dir.0);
     let channel = wait(member.channel());
     wait(put(&channel, "a")).expect("put failed");
+
     for (name, text) in [("defragOpenFileError", "no space"), ("defragdbFail", "some random error")]
     {
         member.arm(name, &format!("return({text:?})"));
@@ -784,11 +831,14 @@ fn failed_defrag_returns_error_and_member_keeps_serving() {
         let expected =
             format!("{text} (file {})", dir.0.join("data/member/snap/db.tmp.defrag").display());
         assert_eq!((error.code(), error.message()), (tonic::Code::Unknown, expected.as_str()));
+
         assert_eq!(member.control("DELETE", &format!("/{name}"), ""), (204, String::new()));
         wait(put(&channel, name)).expect("put failed");
     }
+
     wait(defragment(&channel)).expect("defrag must succeed once the failpoints are disabled");
     assert_eq!(wait(keys(&channel)), ["a", "defragOpenFileError", "defragdbFail"]);
+
     let entries: Vec<_> = std::fs::read_dir(dir.0.join("data/member/snap"))
         .expect("failed to read the snap directory")
         .collect();
