@@ -54,10 +54,12 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
     if let Some(finding) = split_brain(diagnostics) {
         return vec![finding];
     }
+
     let mut findings = Vec::new();
     check_identities(diagnostics, &mut findings);
     check_quorum(diagnostics, &mut findings);
     check_alarms(diagnostics, &mut findings);
+
     for member in &diagnostics.members {
         check_reachable(member, &mut findings);
         if let Ok(state) = &member.state {
@@ -67,12 +69,14 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
         check_metrics(member, &mut findings);
         check_actions(member, &mut findings);
     }
+
     check_versions(diagnostics, &mut findings);
     check_hashes(diagnostics, &mut findings);
     check_revisions(diagnostics, &mut findings);
     check_cluster_size(diagnostics, &mut findings);
     check_compaction(diagnostics, &mut findings);
     check_backup(diagnostics, &mut findings);
+
     findings.sort_by_key(|finding| finding.severity);
     findings
 }
@@ -80,10 +84,12 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
 impl Member {
     /// Returns the member's name, falling back to its endpoint and then its ID.
     pub fn display_name(&self) -> String {
-        match (self.name.is_empty(), self.endpoint.is_empty()) {
-            (false, _) => self.name.clone(),
-            (true, false) => self.endpoint.clone(),
-            (true, true) => format!("{:x}", self.id),
+        if !self.name.is_empty() {
+            self.name.clone()
+        } else if !self.endpoint.is_empty() {
+            self.endpoint.clone()
+        } else {
+            format!("{:x}", self.id)
         }
     }
 
@@ -144,21 +150,28 @@ const QUORUM_REMEDY: &str = "start the members that are down; only if they are p
 /// Finds two groups with the same cluster ID and different leaders, where one group does not list
 /// the other group's leader.
 fn split_brain(diagnostics: &Diagnostics) -> Option<Finding> {
-    let led = || {
+    let with_leader = || {
         states(diagnostics)
             .filter(|(_, state)| state.members.iter().any(|member| member.id == state.leader))
     };
     let is_split =
         |a: &State, b: &State| a.cluster == b.cluster && a.members.iter().all(|m| m.id != b.leader);
-    let (a, b) =
-        led().find_map(|(_, a)| led().find(|(_, b)| is_split(a, b)).map(|(_, b)| (a, b)))?;
-    let [a, b] = [a, b].map(|side| {
-        let followers =
-            names(led().filter(|(_, state)| state.leader == side.leader).map(|(member, _)| member));
+    let (first, second) = with_leader().find_map(|(_, first)| {
+        let (_, second) = with_leader().find(|(_, other)| is_split(first, other))?;
+        Some((first, second))
+    })?;
+
+    let describe = |side: &State| {
+        let followers = with_leader().filter(|(_, state)| state.leader == side.leader);
+        let followers = names(followers.map(|(member, _)| member));
         format!("{followers} (leader {:x}, revision {})", side.leader, side.revision)
-    });
+    };
+    let first = describe(first);
+    let second = describe(second);
+
     let problem = format!(
-        "split brain: {a} and {b} have different member lists and accept writes independently"
+        "split brain: {first} and {second} have different member lists and accept writes \
+         independently"
     );
     let remedy = "if no member was removed just now, --force-new-cluster is the likely cause. \
                   Stop all clients and save a snapshot of each side, because each may have writes \
@@ -172,22 +185,27 @@ fn split_brain(diagnostics: &Diagnostics) -> Option<Finding> {
 /// among them.
 fn check_revisions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let mut by_index: BTreeMap<u64, BTreeMap<i64, Vec<&Member>>> = BTreeMap::new();
-    for (member, state) in
-        states(diagnostics).filter(|(member, state)| member.is_listed && state.is_idle)
-    {
-        by_index.entry(state.applied).or_default().entry(state.revision).or_default().push(member);
+    for (member, state) in states(diagnostics) {
+        if member.is_listed && state.is_idle {
+            let by_revision = by_index.entry(state.applied).or_default();
+            by_revision.entry(state.revision).or_default().push(member);
+        }
     }
-    for (index, by_revision) in
-        by_index.into_iter().filter(|(_, by_revision)| by_revision.len() > 1)
-    {
+
+    for (index, by_revision) in by_index {
+        if by_revision.len() <= 1 {
+            continue;
+        }
+
         let sides: Vec<_> = by_revision
             .into_iter()
-            .map(|(revision, m)| format!("{revision} on {}", names(m)))
+            .map(|(revision, members)| format!("{revision} on {}", names(members)))
             .collect();
         let problem = format!(
             "members hold different data: the revision at raft index {index} is {}",
             sides.join("; ")
         );
+
         let remedy = "the members may have been restored from different snapshots. Save a \
                       snapshot of each member, choose one, and restore all members from it";
         findings.push(cluster_finding(Critical, "revision", problem, remedy));
@@ -208,16 +226,19 @@ fn check_backup(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let informed = members().filter(|member| revision(member) == Some(newest) || is_leader(member));
     let lag = informed.filter_map(age).fold(0.0, f64::max);
 
-    if members().any(|member| metric(member, "oxetcd_backup_conflict") == Some(1.0)) {
+    let has_conflict =
+        members().any(|member| metric(member, "oxetcd_backup_conflict") == Some(1.0));
+    if has_conflict {
         let problem =
             "another cluster uses the same backup URL, so a restore would not find this one";
         let remedy = "compare the timelines with etcdctl backup list; then run etcdctl backup \
                       promote, or give this cluster its own --backup-url";
         findings.push(cluster_finding(Critical, "backup", problem.to_owned(), remedy));
     } else if lag > BACKUP_WARNING_S || newest == 0.0 {
-        let problem = match newest > 0.0 {
-            true => format!("the backup is {lag:.0} s behind: it ends at revision {newest}"),
-            false => format!("no restore point is known, and none was in the last {lag:.0} s"),
+        let problem = if newest > 0.0 {
+            format!("the backup is {lag:.0} s behind: it ends at revision {newest}")
+        } else {
+            format!("no restore point is known, and none was in the last {lag:.0} s")
         };
         let severity = if lag > BACKUP_CRITICAL_S { Critical } else { Warning };
         let remedy = "look for \"backup failed\" in the leader's log; without it, a snapshot is \
@@ -239,6 +260,7 @@ fn check_actions(member: &Member, findings: &mut Vec<Finding>) {
     let counts = scrape.metrics.by_label("oxetcd_automatic_actions_total", "action");
     let taken: Vec<String> =
         counts.filter(|(_, n)| *n > 0.0).map(|(action, n)| format!("{action}={n}")).collect();
+
     if !taken.is_empty() {
         let problem = format!("automatic actions since the member started: {}", taken.join(", "));
         let remedy = "see the member's log for the reason of each";
@@ -254,6 +276,7 @@ fn check_identities(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     for (member, state) in states(diagnostics) {
         by_id.entry((state.cluster, member.id)).or_default().push(member);
     }
+
     for ((cluster, id), servers) in by_id {
         match servers[..] {
             [member] if !member.is_listed && Some(cluster) == listed_cluster => {
@@ -281,15 +304,12 @@ fn check_identities(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
             }
         }
     }
+
     if !diagnostics.is_listed && states(diagnostics).any(|(member, _)| !member.is_learner) {
         let problem =
             "no endpoint returned the member list, so quorum and cluster size were not checked";
-        findings.push(cluster_finding(
-            Warning,
-            "members",
-            problem,
-            "run the check again, with a longer --command-timeout",
-        ));
+        let remedy = "run the check again, with a longer --command-timeout";
+        findings.push(cluster_finding(Warning, "members", problem, remedy));
     }
 }
 
@@ -304,10 +324,12 @@ fn is_leaderless_by_metrics(member: &Member) -> bool {
 /// quorum if the Alarm RPC, which needs consensus, succeeded, because they may be unreachable only
 /// from this host.
 fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    let (all, up) = (
-        voters(diagnostics).count(),
-        voters(diagnostics).filter(|member| member.state.is_ok()).count(),
-    );
+    let all = voters(diagnostics).count();
+    let up = voters(diagnostics).filter(|member| member.state.is_ok()).count();
+    let quorum = all / 2 + 1;
+    let is_quorum_unreachable = all > 0 && up < quorum;
+    let has_no_status = states(diagnostics).next().is_none();
+
     let current =
         || states(diagnostics).filter(|(member, _)| member.is_listed || !diagnostics.is_listed);
     // Ignore the leader that a learner reports. A learner never campaigns, so it still names its
@@ -323,26 +345,24 @@ fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         .filter(|member| is_leaderless_by_metrics(member))
         .map(Member::display_name)
         .collect();
-    if states(diagnostics).next().is_none() && !leaderless.is_empty() {
+
+    // Report at most one problem of the cluster as a whole.
+    if has_no_status && !leaderless.is_empty() {
         let problem = format!(
             "{} is running but has no leader: a majority of the voters is down or unreachable. No \
              further details are available, because logging in requires a leader",
             leaderless.join(", ")
         );
         findings.push(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY));
-    } else if !diagnostics.is_listed && states(diagnostics).next().is_none() {
+    } else if !diagnostics.is_listed && has_no_status {
         let remedy = "fix the endpoint errors below, or pass other --endpoints";
         findings.push(cluster_finding(Critical, "unreachable", "no endpoint is reachable", remedy));
     } else if !diagnostics.is_listed && states(diagnostics).all(|(member, _)| member.is_learner) {
         let problem =
             "only learners responded, and a learner cannot show whether the cluster has a quorum";
-        findings.push(cluster_finding(
-            Critical,
-            "unreachable",
-            problem,
-            "pass the voters' client URLs in --endpoints",
-        ));
-    } else if all > 0 && up < all / 2 + 1 && diagnostics.alarms.is_some() {
+        let remedy = "pass the voters' client URLs in --endpoints";
+        findings.push(cluster_finding(Critical, "unreachable", problem, remedy));
+    } else if is_quorum_unreachable && diagnostics.alarms.is_some() {
         let problem = format!(
             "only {up} of {all} voters are reachable from this host, but the cluster still has a \
              quorum"
@@ -350,23 +370,21 @@ fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         let remedy = "set --advertise-client-urls to addresses that this host can reach, or run \
                       the check from another host";
         findings.push(cluster_finding(Warning, "reach", problem, remedy));
-    } else if all > 0 && up < all / 2 + 1 {
+    } else if is_quorum_unreachable {
         let problem =
-            format!("quorum is lost: {up} of {all} voters responded, {} are needed", all / 2 + 1);
+            format!("quorum is lost: {up} of {all} voters responded, {quorum} are needed");
         findings.push(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY));
     } else if leaders.is_empty() {
         let remedy = "check the members' logs for elections and the network between their peer \
                       URLs, then run the check again";
         findings.push(cluster_finding(Critical, "leader", "no member has a leader", remedy));
     } else if leaders.len() > 1 && clusters(diagnostics).len() == 1 {
+        let problem = "members report different leaders: an election is in progress";
         let remedy = "run the check again; if this persists, check the network between the members";
-        findings.push(cluster_finding(
-            Warning,
-            "leader",
-            "members report different leaders: an election is in progress",
-            remedy,
-        ));
+        findings.push(cluster_finding(Warning, "leader", problem, remedy));
     }
+
+    // Report each member that is cut off from an existing leader.
     for (member, _) in current().filter(|(_, state)| state.leader == 0 && !leaders.is_empty()) {
         let problem = "this member has no leader although other members do: it is cut off, and \
                        its data is stale";
@@ -386,22 +404,18 @@ pub fn parse_alarm(error: &str) -> Option<(String, u64)> {
 fn check_alarms(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     // If the Alarm RPC failed, use the Status errors, which list all alarms as
     // `memberID:7 alarm:NOSPACE`.
-    let from_status = || {
-        states(diagnostics)
+    let known: BTreeSet<(String, u64)> = match &diagnostics.alarms {
+        Some(alarms) => alarms.iter().cloned().collect(),
+        None => states(diagnostics)
             .flat_map(|(_, state)| &state.errors)
             .filter_map(|error| parse_alarm(error))
-            .collect()
+            .collect(),
     };
-    let known = diagnostics
-        .alarms
-        .as_ref()
-        .map_or_else(from_status, |alarms| alarms.iter().cloned().collect::<BTreeSet<_>>());
+
     for (alarm, id) in &known {
-        let raiser = diagnostics
-            .members
-            .iter()
-            .find(|member| member.id == *id)
-            .map_or_else(|| format!("{id:x}"), Member::display_name);
+        let raiser = diagnostics.members.iter().find(|member| member.id == *id);
+        let raiser = raiser.map_or_else(|| format!("{id:x}"), Member::display_name);
+
         let remedy = match alarm.as_str() {
             "NOSPACE" if diagnostics.members.iter().all(is_oxetcd) => format!(
                 "delete unneeded keys, then run: {} ; the alarm clears itself below 80% of the quota",
@@ -416,6 +430,7 @@ fn check_alarms(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
                   run etcdctl alarm disarm"
                 .into(),
         };
+
         let problem = format!("alarm {alarm}: all members reject writes");
         findings.push(Finding {
             severity: Critical,
@@ -433,26 +448,20 @@ fn check_reachable(member: &Member, findings: &mut Vec<Finding>) {
     if is_leaderless_by_metrics(member) {
         return;
     }
+
     if member.is_listed && member.name.is_empty() {
+        let effect = if member.is_learner { "" } else { ", and counts toward the quorum size" };
+        let problem = format!("member was added but never started{effect}");
         let remedy =
             format!("start the member, or remove it: etcdctl member remove {:x}", member.id);
-        let effect = if member.is_learner { "" } else { ", and counts toward the quorum size" };
-        findings.push(member.finding(
-            Critical,
-            "unstarted",
-            format!("member was added but never started{effect}"),
-            remedy,
-        ));
+        findings.push(member.finding(Critical, "unstarted", problem, remedy));
         return;
     }
+
     // Split the failure text, which `hints::explain` formats as `cause; remedy`.
-    let (problem, remedy) = reason.split_once("; ").unwrap_or((reason, "check the member's log"));
-    findings.push(member.finding(
-        Critical,
-        "unreachable",
-        format!("{} is unreachable: {problem}", member.endpoint),
-        remedy,
-    ));
+    let (cause, remedy) = reason.split_once("; ").unwrap_or((reason, "check the member's log"));
+    let problem = format!("{} is unreachable: {cause}", member.endpoint);
+    findings.push(member.finding(Critical, "unreachable", problem, remedy));
 }
 
 fn size(bytes: i64) -> String {
@@ -467,8 +476,8 @@ pub fn is_oxetcd(member: &Member) -> bool {
 
 fn check_db_size(member: &Member, state: &State, findings: &mut Vec<Finding>) {
     // oxetcd counts only the bytes in use against the quota, and Go etcd counts the whole file.
-    let (quota, used) =
-        (state.quota, if is_oxetcd(member) { state.size_in_use } else { state.size });
+    let used = if is_oxetcd(member) { state.size_in_use } else { state.size };
+    let quota = state.quota;
     if quota > 0 && used as f64 >= QUOTA_WARNING * quota as f64 {
         let severity =
             if used as f64 >= QUOTA_CRITICAL * quota as f64 { Critical } else { Warning };
@@ -485,6 +494,7 @@ fn check_db_size(member: &Member, state: &State, findings: &mut Vec<Finding>) {
         );
         findings.push(member.finding(severity, "quota", problem, remedy));
     }
+
     let free = state.size - state.size_in_use;
     if free >= FREE_BYTES_MIN && free as f64 >= FREE_SHARE * state.size as f64 {
         let problem = format!("{} of the {} database file is unused", size(free), size(state.size));
@@ -501,24 +511,24 @@ fn check_status(
     state: &State,
     findings: &mut Vec<Finding>,
 ) {
-    let same = || {
+    let same_cluster = || {
         states(diagnostics).map(|(_, other)| other).filter(|other| other.cluster == state.cluster)
     };
-    let newest = |field: fn(&State) -> u64| same().map(field).max().unwrap_or(0);
+    let newest = |field: fn(&State) -> u64| same_cluster().map(field).max().unwrap_or(0);
+    let newest_index = newest(|state| state.index);
+    let newest_revision = newest(|state| state.revision.unsigned_abs());
+
     let behind = [
-        ("raft index", newest(|state| state.index).saturating_sub(state.index)),
+        ("raft index", newest_index.saturating_sub(state.index)),
         ("applied index", state.index.saturating_sub(state.applied)),
-        (
-            "revision",
-            newest(|state| state.revision.unsigned_abs())
-                .saturating_sub(state.revision.unsigned_abs()),
-        ),
+        ("revision", newest_revision.saturating_sub(state.revision.unsigned_abs())),
     ];
     for (label, lag) in behind.into_iter().filter(|(_, lag)| *lag > LAG_MAX) {
         let remedy =
             "run the check again; if the member does not catch up, check its disk, CPU and network";
         findings.push(member.finding(Warning, "lag", format!("{label} lags by {lag}"), remedy));
     }
+
     if member.is_learner {
         let remedy = format!(
             "when the learner has caught up with the leader, run: etcdctl member promote {:x} ; \
@@ -529,29 +539,20 @@ fn check_status(
                        because learners serve no hashes";
         findings.push(member.finding(Note, "learner", problem, remedy));
     }
-    let own = state
-        .errors
-        .iter()
-        .filter(|error| !error.contains("NOSPACE") && !error.contains("CORRUPT"));
-    for error in own.filter(|error| !error.contains("no leader")) {
-        findings.push(member.finding(
-            Warning,
-            "errors",
-            format!("member reports: {error}"),
-            "see docs/errors.md",
-        ));
+
+    // `check_alarms` and `check_quorum` report alarms and a missing leader.
+    let is_reported =
+        |error: &str| ["NOSPACE", "CORRUPT", "no leader"].iter().any(|text| error.contains(text));
+    for error in state.errors.iter().filter(|error| !is_reported(error)) {
+        let problem = format!("member reports: {error}");
+        findings.push(member.finding(Warning, "errors", problem, "see docs/errors.md"));
     }
+
     if state.round_trip.as_secs_f64() > ROUND_TRIP_S {
-        let problem = format!(
-            "round-trip time from this host is {}",
-            gocompat::format_duration(state.round_trip)
-        );
-        findings.push(member.finding(
-            Warning,
-            "network",
-            problem,
-            "check the member's load and the network to it",
-        ));
+        let round_trip = gocompat::format_duration(state.round_trip);
+        let problem = format!("round-trip time from this host is {round_trip}");
+        let remedy = "check the member's load and the network to it";
+        findings.push(member.finding(Warning, "network", problem, remedy));
     }
 }
 
@@ -571,23 +572,27 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
             return;
         }
     };
+
     if scrape.metrics.sum("oxetcd_disk_full") == Some(1.0) {
         let problem = "its disk is full, so it rejects some or all puts";
         let remedy = "free disk space, or delete unneeded keys and compact";
         findings.push(member.finding(Critical, "disk-full", problem.to_owned(), remedy));
     }
+
     if scrape.metrics.sum("oxetcd_state_disputed") == Some(1.0) {
         let problem = "its data differs from a peer's, and no majority shows which is correct";
         let remedy = "start any stopped members, or compare the data and replace the wrong member; \
                       two members that agree may be copies of each other";
         findings.push(member.finding(Critical, "state", problem.to_owned(), remedy));
     }
+
     if scrape.metrics.sum("oxetcd_foreign_peers").is_some_and(|peers| peers > 0.0) {
         let problem = "a peer has a different history, so the two do not replicate to each other";
         let remedy = "find the peer in this member's log, decide which history to keep, and \
                       replace the members that have the other one";
         findings.push(member.finding(Critical, "history", problem.to_owned(), remedy));
     }
+
     if scrape.metrics.sum("oxetcd_peer_port_exposed") == Some(1.0) {
         let problem = "authentication is enabled, but its peer port admits clients too, and gives \
                        them all data";
@@ -595,28 +600,23 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
                       --peer-cert-allowed-cn";
         findings.push(member.finding(Warning, "peer-access", problem.to_owned(), remedy));
     }
+
     if let Some(offset) = scrape.clock_offset.filter(|offset| offset.abs() > CLOCK_SKEW_MAX_S) {
         let direction = if offset > 0.0 { "ahead of" } else { "behind" };
         let problem =
             format!("the member's clock is {:.0} s {direction} this host's", offset.abs());
-        findings.push(member.finding(
-            Warning,
-            "clock",
-            problem,
-            "synchronize the clocks of all hosts (chrony, ntpd)",
-        ));
+        let remedy = "synchronize the clocks of all hosts (chrony, ntpd)";
+        findings.push(member.finding(Warning, "clock", problem, remedy));
     }
+
     if let Some(days) = scrape.certificate_days.filter(|days| *days < DAYS_WARNING) {
         let severity = if days < DAYS_CRITICAL { Critical } else { Warning };
+        let problem = format!("server certificate expires in {days} days");
         let remedy = "replace the files given by --cert-file and --key-file; they are reloaded \
                       without a restart";
-        findings.push(member.finding(
-            severity,
-            "certificate",
-            format!("server certificate expires in {days} days"),
-            remedy,
-        ));
+        findings.push(member.finding(severity, "certificate", problem, remedy));
     }
+
     let disk = "move the data directory to a faster or dedicated disk";
     let network = "reduce the latency between members, or raise --heartbeat-interval and \
                    --election-timeout on all of them";
@@ -626,7 +626,8 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
         ("network", "peer round-trip time", scrape.peer_round_trip, ROUND_TRIP_S, network),
     ] {
         if let Some(took) = took.filter(|took| *took > limit) {
-            let (took, limit) = (milliseconds(took), milliseconds(limit));
+            let took = milliseconds(took);
+            let limit = milliseconds(limit);
             let problem =
                 format!("p99 {label} since startup is {took} (recommended: at most {limit})");
             findings.push(member.finding(Warning, check, problem, remedy));
@@ -635,10 +636,7 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
 }
 
 fn milliseconds(seconds: f64) -> String {
-    match seconds.is_finite() {
-        true => format!("{:.0} ms", seconds * 1000.0),
-        false => "more than 8 s".into(),
-    }
+    if seconds.is_finite() { format!("{:.0} ms", seconds * 1000.0) } else { "more than 8 s".into() }
 }
 
 /// Checks that all members have the same cluster ID and versions, and reports an ongoing downgrade.
@@ -649,41 +647,31 @@ fn check_versions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let join = |all: BTreeSet<String>| {
         all.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join(", ")
     };
-    let clusters = clusters(diagnostics);
-    if clusters.len() > 1 {
+
+    if clusters(diagnostics).len() > 1 {
+        let problem = "the endpoints belong to different clusters";
         let remedy = "pass the endpoints of one cluster; if they should be one, each may have \
                       writes that the other lacks, so compare their data, move away the data \
                       directories of the one that you give up, and let those machines --join";
-        findings.push(cluster_finding(
-            Critical,
-            "cluster",
-            "the endpoints belong to different clusters",
-            remedy,
-        ));
+        findings.push(cluster_finding(Critical, "cluster", problem, remedy));
     }
+
     for (check, label, all) in [
         ("version", "versions", distinct(|state| &state.version)),
         ("storage-version", "storage versions", distinct(|state| &state.storage_version)),
     ] {
         if all.len() > 1 {
             let problem = format!("members have different {label}: {}", join(all));
-            findings.push(cluster_finding(
-                Note,
-                check,
-                problem,
-                "finish the ongoing upgrade or downgrade",
-            ));
+            let remedy = "finish the ongoing upgrade or downgrade";
+            findings.push(cluster_finding(Note, check, problem, remedy));
         }
     }
+
     if let Some(target) = states(diagnostics).find_map(|(_, state)| state.downgrade.as_ref()) {
+        let problem = format!("a downgrade to {target} is enabled");
         let remedy =
             "replace the etcd binaries one member at a time, or run etcdctl downgrade cancel";
-        findings.push(cluster_finding(
-            Note,
-            "downgrade",
-            format!("a downgrade to {target} is enabled"),
-            remedy,
-        ));
+        findings.push(cluster_finding(Note, "downgrade", problem, remedy));
     }
 }
 
@@ -692,19 +680,18 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     if clusters(diagnostics).len() > 1 {
         return;
     }
+
     // Group the hashes by compact revision. A hash covers only the revisions after the last
     // compaction, so hashes from different groups are not comparable.
     let mut groups: BTreeMap<i64, BTreeMap<u32, Vec<&Member>>> = BTreeMap::new();
-    for (member, hash) in
-        diagnostics.members.iter().filter_map(|member| Some((member, member.hash?)))
-    {
-        groups.entry(hash.compacted).or_default().entry(hash.hash).or_default().push(member);
+    for member in &diagnostics.members {
+        let Some(hash) = member.hash else { continue };
+        let by_hash = groups.entry(hash.compacted).or_default();
+        by_hash.entry(hash.hash).or_default().push(member);
     }
-    let quorum = voters(diagnostics)
-        .count()
-        .max(groups.values().flat_map(BTreeMap::values).map(Vec::len).sum())
-        / 2
-        + 1;
+
+    let hashed: usize = groups.values().flat_map(BTreeMap::values).map(Vec::len).sum();
+    let quorum = voters(diagnostics).count().max(hashed) / 2 + 1;
 
     // The members know whose database is only a copy. If they dispute, a majority proves nothing.
     let mut scrapes = diagnostics.members.iter().filter_map(|member| member.scrape.as_ref().ok());
@@ -714,8 +701,10 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     for by_hash in groups.values().filter(|by_hash| by_hash.len() > 1) {
         let agreed = by_hash.iter().find(|(_, members)| members.len() >= quorum && !is_disputed);
         let Some((good, majority)) = agreed else {
-            let sides: Vec<String> =
-                by_hash.iter().map(|(hash, m)| format!("{hash} on {}", names(m.clone()))).collect();
+            let sides: Vec<String> = by_hash
+                .iter()
+                .map(|(hash, members)| format!("{hash} on {}", names(members.clone())))
+                .collect();
             let problem = format!(
                 "members hold different data, and no quorum agrees independently: hash {}",
                 sides.join("; hash ")
@@ -725,6 +714,7 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
             findings.push(cluster_finding(Critical, "hash", problem, remedy));
             continue;
         };
+
         for (hash, members) in by_hash.iter().filter(|(hash, _)| *hash != good) {
             for member in members {
                 let problem = format!(
@@ -739,16 +729,16 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
             }
         }
     }
+
     let mut skipped = diagnostics.unhashed.clone();
     if groups.len() > 1 {
         let group = |(revision, by_hash): (&i64, &BTreeMap<u32, Vec<&Member>>)| {
             format!("{revision} on {}", names(by_hash.values().flatten().copied()))
         };
-        skipped.push(format!(
-            "compact revisions differ ({})",
-            groups.iter().map(group).collect::<Vec<_>>().join("; ")
-        ));
+        let sides: Vec<_> = groups.iter().map(group).collect();
+        skipped.push(format!("compact revisions differ ({})", sides.join("; ")));
     }
+
     if !skipped.is_empty() {
         let problem = format!("not all members' data was compared: {}", skipped.join("; "));
         let remedy = "run the check again; use root if auth is enabled, and a longer \
@@ -762,51 +752,38 @@ fn check_cluster_size(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let count = voters(diagnostics).count();
     let add =
         "etcdctl member add NAME --peer-urls=URL --learner, start it, etcdctl member promote ID";
+
     if count == 1 {
-        findings.push(cluster_finding(
-            Note,
-            "size",
-            "the cluster has one voter and cannot tolerate any failure",
-            format!("grow the cluster to three voters: {add}"),
-        ));
+        let problem = "the cluster has one voter and cannot tolerate any failure";
+        let remedy = format!("grow the cluster to three voters: {add}");
+        findings.push(cluster_finding(Note, "size", problem, remedy));
     } else if count > 1 && count.is_multiple_of(2) {
         let problem = format!(
             "the cluster has {count} voters; an even number adds no fault tolerance compared with \
              {}",
             count - 1
         );
-        findings.push(cluster_finding(
-            Warning,
-            "size",
-            problem,
-            format!("add a voter ({add}) or remove one (etcdctl member remove ID)"),
-        ));
+        let remedy = format!("add a voter ({add}) or remove one (etcdctl member remove ID)");
+        findings.push(cluster_finding(Warning, "size", problem, remedy));
     }
+
     if count > VOTERS_MAX {
-        let problem = format!(
-            "the cluster has {count} voters, so each write waits for {} of them",
-            count / 2 + 1
-        );
-        findings.push(cluster_finding(
-            Warning,
-            "size",
-            problem,
-            format!("use at most {VOTERS_MAX} voters: etcdctl member remove ID"),
-        ));
+        let quorum = count / 2 + 1;
+        let problem =
+            format!("the cluster has {count} voters, so each write waits for {quorum} of them");
+        let remedy = format!("use at most {VOTERS_MAX} voters: etcdctl member remove ID");
+        findings.push(cluster_finding(Warning, "size", problem, remedy));
     }
 }
 
 /// Checks whether the history has never been compacted, or not for a long time.
 fn check_compaction(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    let compacted = diagnostics
-        .members
-        .iter()
-        .filter_map(|member| member.hash)
-        .map(|hash| hash.compacted)
-        .max();
+    let hashes = diagnostics.members.iter().filter_map(|member| member.hash);
+    let Some(compacted) = hashes.map(|hash| hash.compacted).max() else { return };
+    let compacted = compacted.max(0);
     let revision = states(diagnostics).map(|(_, state)| state.revision).max().unwrap_or(0);
-    let Some(compacted) = compacted.map(|compacted| compacted.max(0)) else { return };
     let kept = revision - compacted;
+
     let (severity, problem) = match compacted {
         0 if kept >= HISTORY_WARNING => {
             (Warning, "the history has never been compacted".to_owned())
@@ -817,6 +794,7 @@ fn check_compaction(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         }
         _ => return,
     };
+
     let problem = format!("{problem}: {kept} revisions are retained");
     let remedy = "start all members with --auto-compaction-retention=1h, or compact periodically \
                   as Kubernetes does";
@@ -840,6 +818,7 @@ mod tests {
             quota: 1 << 31,
             ..State::default()
         };
+
         Member {
             id,
             name: format!("m{id}"),
@@ -892,6 +871,7 @@ mod tests {
             );
             member.scrape.as_mut().unwrap().metrics = crate::metrics::Metrics::parse(&page);
         }
+
         assert_eq!(finding_keys(&diagnostics), one(Note, "automatic", "m2"));
         assert!(diagnose(&diagnostics)[0].problem.ends_with("started: promote=2"));
     }
@@ -903,6 +883,7 @@ mod tests {
         let leaderless =
             Member { state: Err("no response".into()), is_listed: false, scrape, ..member(1) };
         let diagnostics = Diagnostics { members: vec![leaderless], ..Diagnostics::default() };
+
         assert_eq!(finding_keys(&diagnostics), one(Critical, "quorum", ""));
         assert!(diagnose(&diagnostics)[0].problem.starts_with("m1 is running but has no leader: "));
     }
@@ -916,14 +897,19 @@ mod tests {
         fn web(member: &mut Member) -> &mut Scrape {
             member.scrape.as_mut().unwrap()
         }
+
         let table: [(Severity, &str, InjectFault); 16] = [
             (Critical, "unreachable", |m| m.state = Err("connection refused; start it".into())),
             (Critical, "quota", |m| state(m).size = 2_100_000_000),
             (Warning, "quota", |m| state(m).size = 1_800_000_000),
             (Note, "fragmentation", |m| {
-                (state(m).size, state(m).size_in_use) = (300 << 20, 100 << 20)
+                state(m).size = 300 << 20;
+                state(m).size_in_use = 100 << 20;
             }),
-            (Warning, "lag", |m| (state(m).index, state(m).applied) = (3999, 3999)),
+            (Warning, "lag", |m| {
+                state(m).index = 3999;
+                state(m).applied = 3999;
+            }),
             (Warning, "lag", |m| state(m).applied = 3999),
             (Note, "learner", |m| m.is_learner = true),
             (Warning, "errors", |m| state(m).errors.push("something".into())),
@@ -936,11 +922,13 @@ mod tests {
             (Warning, "network", |m| state(m).round_trip = std::time::Duration::from_millis(101)),
             (Note, "metrics", |m| m.scrape = Err("connection refused".into())),
         ];
+
         for (severity, check, fault) in table {
             let mut diagnostics = cluster(4);
             // Make the fourth member a learner, which leaves three voters.
             diagnostics.members[3].is_learner = true;
             fault(&mut diagnostics.members[1]);
+
             let is_reported = |all: &[(Severity, &str, String)]| {
                 all.contains(&(severity, check, "m2".to_owned()))
             };
@@ -949,6 +937,7 @@ mod tests {
                 "{check}: {:?}",
                 finding_keys(&diagnostics)
             );
+
             diagnostics.members[1] = member(2);
             assert!(
                 !is_reported(&finding_keys(&diagnostics)),
@@ -962,8 +951,12 @@ mod tests {
     fn oxetcd_metrics_change_the_quota_rule_and_report_disputes() {
         let mut diagnostics = cluster(3);
         let state = diagnostics.members[1].state.as_mut().unwrap();
-        (state.quota, state.size, state.size_in_use) = (100, 99, 50);
+        state.quota = 100;
+        state.size = 99;
+        state.size_in_use = 50;
+
         assert_eq!(finding_keys(&diagnostics), one(Critical, "quota", "m2"));
+
         diagnostics.members[1].scrape.as_mut().unwrap().metrics =
             crate::metrics::Metrics::parse("oxetcd_scrubs_total 0\noxetcd_state_disputed 1\n");
         assert_eq!(finding_keys(&diagnostics), one(Critical, "state", "m2"));
@@ -994,6 +987,7 @@ mod tests {
             }
             finding_keys(&diagnostics)
         };
+
         assert_eq!(findings([(9, 1), (5, 29), (0, 5000)]), []);
         assert_eq!(findings([(9, 61), (9, 0), (0, 2)]), one(Warning, "backup", ""));
         assert_eq!(findings([(9, 4000); 3]), one(Critical, "backup", ""));
@@ -1004,9 +998,11 @@ mod tests {
         assert_eq!(finding_keys(&cluster(1)), one(Note, "size", ""));
         assert_eq!(finding_keys(&cluster(4)), one(Warning, "size", ""));
         assert_eq!(finding_keys(&cluster(9)), one(Warning, "size", ""));
+
         let mut diagnostics = cluster(3);
         diagnostics.alarms = Some(vec![("NOSPACE".into(), 2)]);
         assert_eq!(finding_keys(&diagnostics), one(Critical, "alarm", "m2"));
+
         // If the Alarm RPC fails, alarms are taken from the Status errors.
         diagnostics.alarms = None;
         assert_eq!(finding_keys(&diagnostics), []);
@@ -1015,10 +1011,12 @@ mod tests {
                 vec!["memberID:2  alarm:NOSPACE ".into()];
         }
         assert_eq!(finding_keys(&diagnostics), one(Critical, "alarm", "m2"));
+
         let mut diagnostics = cluster(3);
         for at in [1, 2] {
             diagnostics.members[at].state = Err("connection refused; start it".into());
         }
+
         // A successful Alarm RPC proves a quorum, so the members are only unreachable from this
         // host.
         let has_finding = |diagnostics: &Diagnostics, check| {
@@ -1029,19 +1027,25 @@ mod tests {
             "{:?}",
             diagnose(&diagnostics)
         );
+
         diagnostics.alarms = None;
         assert!(!has_finding(&diagnostics, "reach"));
         let findings = diagnose(&diagnostics);
         assert_eq!((findings[0].check, findings[0].severity), ("quorum", Critical));
         assert_eq!(findings[1].problem, "http://h2:2379 is unreachable: connection refused");
         assert_eq!(findings[1].remedy, "start it");
+
         let mut diagnostics = cluster(3);
-        diagnostics.members.iter_mut().for_each(|member| member.state.as_mut().unwrap().leader = 0);
+        for member in &mut diagnostics.members {
+            member.state.as_mut().unwrap().leader = 0;
+        }
         assert_eq!(finding_keys(&diagnostics), one(Critical, "leader", ""));
+
         let mut diagnostics = cluster(3);
         diagnostics.members[2].name.clear();
         diagnostics.members[2].state = Err("it never started".into());
         assert_eq!(diagnose(&diagnostics)[0].check, "unstarted");
+
         let gone = Diagnostics {
             members: vec![Member { endpoint: "a:1".into(), ..Member::default() }],
             ..Diagnostics::default()
@@ -1058,6 +1062,7 @@ mod tests {
             one(Warning, "hash", ""),
             "m2 could not be compared"
         );
+
         diagnostics.members[1].hash = Some(Hash { hash: 8, revision: 500, compacted: 1 });
         assert_eq!(
             finding_keys(&diagnostics),
@@ -1078,13 +1083,16 @@ mod tests {
             one(Critical, "hash", ""),
             "without a quorum no member is blamed"
         );
+
         let mut diagnostics = cluster(3);
         diagnostics.members[0].state.as_mut().unwrap().version = "3.6.0".into();
         assert_eq!(finding_keys(&diagnostics), one(Note, "version", ""));
+
         diagnostics.members[0].state.as_mut().unwrap().cluster = 8;
         diagnostics.members[0].state.as_mut().unwrap().leader = 9;
         let first = diagnostics.members[0].state.as_mut().unwrap();
-        (first.index, first.applied) = (90_000, 90_000);
+        first.index = 90_000;
+        first.applied = 90_000;
         assert_eq!(
             finding_keys(&diagnostics),
             [one(Critical, "cluster", ""), one(Note, "version", "")].concat()
@@ -1113,10 +1121,10 @@ mod tests {
         let mut diagnostics = cluster(3);
         diagnostics.members[0].state.as_mut().unwrap().revision += 1;
         assert_eq!(finding_keys(&diagnostics), []);
-        diagnostics
-            .members
-            .iter_mut()
-            .for_each(|member| member.state.as_mut().unwrap().is_idle = true);
+
+        for member in &mut diagnostics.members {
+            member.state.as_mut().unwrap().is_idle = true;
+        }
         assert_eq!(finding_keys(&diagnostics), one(Critical, "revision", ""));
     }
 
@@ -1133,9 +1141,10 @@ mod tests {
     #[test]
     fn checks_that_did_not_run_are_warnings() {
         let mut diagnostics = cluster(3);
-        (diagnostics.members[2].hash, diagnostics.unhashed) =
-            (None, vec!["m3 did not return its hash".into()]);
+        diagnostics.members[2].hash = None;
+        diagnostics.unhashed = vec!["m3 did not return its hash".into()];
         assert_eq!(finding_keys(&diagnostics), one(Warning, "hash", ""));
+
         let unlisted = Member { is_listed: false, ..member(1) };
         assert_eq!(
             finding_keys(&Diagnostics { members: vec![unlisted], ..Diagnostics::default() }),
@@ -1160,6 +1169,7 @@ mod tests {
             }
             finding_keys(&diagnostics)
         };
+
         assert_eq!(with(999, -1), []);
         assert_eq!(with(1000, -1), one(Note, "compaction", ""));
         assert_eq!(with(100_000, 0), one(Warning, "compaction", ""));

@@ -35,9 +35,11 @@ const OTHER_CLUSTER_HINT: &str = "the server at this member's client URL belongs
 pub async fn examine(ctl: &Ctl) -> Diagnostics {
     let started = Instant::now();
     let share = ctl.timeout() / 10;
+
     let members = members(ctl).await;
     let is_listed = members.iter().any(|member| member.is_listed);
     let mut diagnostics = Diagnostics { members, is_listed, ..Diagnostics::default() };
+
     // Listing alarms goes through consensus, so only a member with a leader can do it.
     let with_leader = diagnostics
         .members
@@ -47,8 +49,11 @@ pub async fn examine(ctl: &Ctl) -> Diagnostics {
         .min_by_key(|m| !m.is_listed)
         .map(|m| ctl.client.with_endpoint(&m.endpoint).with_timeout(share * 2));
     let alarms = async { active_alarms(&client?).await };
+
     let left = ctl.timeout().saturating_sub(started.elapsed()).max(share);
-    (diagnostics.alarms, ()) = tokio::join!(alarms, fetch_hashes(ctl, &mut diagnostics, left));
+    let hashes = fetch_hashes(ctl, &mut diagnostics, left);
+    let (alarms, ()) = tokio::join!(alarms, hashes);
+    diagnostics.alarms = alarms;
     diagnostics
 }
 
@@ -59,40 +64,42 @@ pub async fn members(ctl: &Ctl) -> Vec<Member> {
     let share = ctl.timeout() / 10;
     let given = newest_given_list(ctl, share).await;
     let members = query_all(ctl, given.as_deref(), share).await;
+
     // The endpoints that the user gave may all have a stale member list. If one of the members just
     // queried has a newer list, query again with that list.
-    match newest_list(
-        members.iter().filter_map(|member| Some((member.id, member.state.as_ref().ok()?))),
-    ) {
-        Some(newest) if Some(&newest) != given.as_ref() => {
-            query_all(
-                ctl,
-                Some(&newest),
-                share.min(ctl.timeout().saturating_sub(started.elapsed()) / 5),
-            )
-            .await
-        }
-        _ => members,
+    let servers =
+        members.iter().filter_map(|member| Some((member.id, member.state.as_ref().ok()?)));
+    if let Some(newest) = newest_list(servers)
+        && Some(&newest) != given.as_ref()
+    {
+        let left = ctl.timeout().saturating_sub(started.elapsed());
+        return query_all(ctl, Some(&newest), share.min(left / 5)).await;
     }
+
+    members
 }
 
 /// Returns the newest member list that any of the given endpoints has.
 async fn newest_given_list(ctl: &Ctl, share: Duration) -> Option<Vec<pb::Member>> {
     let mut tasks = tokio::task::JoinSet::new();
-    for (n, endpoint) in ctl.client.endpoints().iter().take(ENDPOINTS_MAX).cloned().enumerate() {
-        let (client, context) =
-            (ctl.client.with_endpoint(&endpoint).with_timeout(share * 3), ctl.context.clone());
+    let endpoints = ctl.client.endpoints().iter().take(ENDPOINTS_MAX).cloned();
+    for (position, endpoint) in endpoints.enumerate() {
+        let client = ctl.client.with_endpoint(&endpoint).with_timeout(share * 3);
+        let context = ctl.context.clone();
         tasks.spawn(async move {
-            (n, unless_failed(&context, &[endpoint], status(&client)).await.flatten())
+            let response = unless_failed(&context, &[endpoint], status(&client)).await;
+            (position, response.flatten())
         });
     }
+
     let mut responses = tasks.join_all().await;
-    responses.sort_by_key(|(n, _)| *n);
-    newest_list(
-        responses
-            .iter()
-            .filter_map(|(_, response)| response.as_ref().map(|(id, _, state)| (*id, state))),
-    )
+    responses.sort_by_key(|(position, _)| *position);
+
+    let servers = responses.iter().filter_map(|(_, response)| {
+        let (id, _, state) = response.as_ref()?;
+        Some((*id, state))
+    });
+    newest_list(servers)
 }
 
 /// Returns the member list of the most up-to-date server. Servers are ranked by having a leader,
@@ -100,12 +107,11 @@ async fn newest_given_list(ctl: &Ctl, share: Duration) -> Option<Vec<pb::Member>
 /// tie.
 fn newest_list<'a>(servers: impl Iterator<Item = (u64, &'a State)>) -> Option<Vec<pb::Member>> {
     let rank = |(id, state): &(u64, &State)| {
-        std::cmp::Reverse((
-            state.leader != 0,
-            state.members.iter().any(|member| member.id == *id),
-            state.applied,
-        ))
+        let has_leader = state.leader != 0;
+        let lists_itself = state.members.iter().any(|member| member.id == *id);
+        std::cmp::Reverse((has_leader, lists_itself, state.applied))
     };
+
     servers
         .filter(|(_, state)| !state.members.is_empty())
         .min_by_key(rank)
@@ -114,13 +120,11 @@ fn newest_list<'a>(servers: impl Iterator<Item = (u64, &'a State)>) -> Option<Ve
 
 async fn active_alarms(client: &Client) -> Option<Vec<(String, u64)>> {
     let response = client.send(pb::AlarmRequest::default()).await.ok()?;
-    Some(
-        response
-            .alarms
-            .iter()
-            .map(|alarm| (alarm.alarm().as_str_name().to_owned(), alarm.member_id))
-            .collect(),
-    )
+    let alarms = response
+        .alarms
+        .iter()
+        .map(|alarm| (alarm.alarm().as_str_name().to_owned(), alarm.member_id));
+    Some(alarms.collect())
 }
 
 /// Returns the endpoints to query: each member's first client URL, followed by any other endpoints
@@ -137,6 +141,7 @@ fn plan(listed: Option<&[pb::Member]>, given: &[String]) -> Vec<Member> {
             ..Member::default()
         });
     }
+
     let known: Vec<String> = listed
         .unwrap_or_default()
         .iter()
@@ -146,6 +151,7 @@ fn plan(listed: Option<&[pb::Member]>, given: &[String]) -> Vec<Member> {
     for endpoint in given.iter().filter(|endpoint| !known.contains(&authority(endpoint))) {
         all.push(Member { endpoint: endpoint.clone(), ..Member::default() });
     }
+
     all.truncate(ENDPOINTS_MAX);
     all
 }
@@ -159,15 +165,17 @@ fn authority(endpoint: &str) -> String {
 /// `2 * share`.
 async fn query_all(ctl: &Ctl, listed: Option<&[pb::Member]>, share: Duration) -> Vec<Member> {
     let mut tasks = tokio::task::JoinSet::new();
-    for (n, member) in plan(listed, ctl.client.endpoints()).into_iter().enumerate() {
-        let (client, context) = (
-            ctl.client.with_endpoint(&member.endpoint).with_timeout(share * 3),
-            ctl.context.clone(),
-        );
-        tasks.spawn(async move { (n, query_member(member, &client, &context, share).await) });
+    for (position, member) in plan(listed, ctl.client.endpoints()).into_iter().enumerate() {
+        let client = ctl.client.with_endpoint(&member.endpoint).with_timeout(share * 3);
+        let context = ctl.context.clone();
+        tasks.spawn(async move {
+            let member = query_member(member, &client, &context, share).await;
+            (position, member)
+        });
     }
+
     let mut responses = tasks.join_all().await;
-    responses.sort_by_key(|(n, _)| *n);
+    responses.sort_by_key(|(position, _)| *position);
     merged(responses.into_iter().map(|(_, member)| member))
 }
 
@@ -206,16 +214,24 @@ fn are_distinct(a: &Member, b: &Member) -> bool {
     fn differ<T: PartialEq>(a: Option<T>, b: Option<T>) -> bool {
         a.zip(b).is_some_and(|(a, b)| a != b)
     }
+
     let cluster = |m: &Member| m.state.as_ref().ok().map(|state| state.cluster);
     let record =
         |m: &Member| m.state.as_ref().ok()?.members.iter().find(|own| own.id == m.id).cloned();
     let started = |m: &Member| {
-        let metrics = &m.scrape.as_ref().ok().filter(|_| m.state.is_ok())?.metrics;
+        if m.state.is_err() {
+            return None;
+        }
+
         // Use the start time only if the metrics carry this member's ID, because a load balancer
         // may have routed `/metrics` to another member.
-        metrics.label("etcd_server_id", "server_id").filter(|id| *id == format!("{:x}", m.id))?;
+        let metrics = m.metrics()?;
+        if metrics.label("etcd_server_id", "server_id")? != format!("{:x}", m.id) {
+            return None;
+        }
         metrics.sum("process_start_time_seconds")
     };
+
     differ(cluster(a), cluster(b)) || differ(record(a), record(b)) || differ(started(a), started(b))
 }
 
@@ -231,33 +247,39 @@ async fn query_member(
             ..member
         };
     }
-    let (timeout, endpoint) = (share * 3, [member.endpoint.clone()]);
+
+    let timeout = share * 3;
+    let endpoint = [member.endpoint.clone()];
     let page = tokio::time::timeout(timeout, metrics(&member.endpoint, context));
-    let (state, page) = tokio::join!(unless_failed(context, &endpoint, status(client)), page);
-    let state = state.flatten();
+    let request = unless_failed(context, &endpoint, status(client));
+    let (response, page) = tokio::join!(request, page);
+
     let scrape = page.unwrap_or_else(|_| {
         Err(format!("no response within {}", gocompat::format_duration(timeout)))
     });
-    let Some(response) = state else {
+
+    let Some(response) = response.flatten() else {
         let explained =
             tokio::time::timeout(share * 2, hints::explain(context, &member.endpoint)).await;
-        let state =
-            Err(explained.unwrap_or_else(|_| "request timed out; check the etcd process".into()));
-        return Member { state, scrape, ..member };
+        let reason =
+            explained.unwrap_or_else(|_| "request timed out; check the etcd process".into());
+        return Member { state: Err(reason), scrape, ..member };
     };
+
     let mut member = with_status(member, response, scrape);
-    if member.state.is_ok() {
-        member.activity = match client
-            .with_timeout(share * 2)
-            .send(api::pb::oxetcdpb::ActivityRequest {})
-            .await
-        {
-            Ok(activity) => Some(Ok(activity)),
-            Err(e) => e.is(&api::Error::PermissionDenied).then(|| Err(e.to_string())),
-        };
-        // A refusal of this extension is not a failure of the endpoint.
-        context.config.failures.clear(&endpoint);
+    if member.state.is_err() {
+        return member;
     }
+
+    let request = api::pb::oxetcdpb::ActivityRequest {};
+    member.activity = match client.with_timeout(share * 2).send(request).await {
+        Ok(activity) => Some(Ok(activity)),
+        Err(e) if e.is(&api::Error::PermissionDenied) => Some(Err(e.to_string())),
+        Err(_) => None,
+    };
+
+    // A refusal of this extension is not a failure of the endpoint.
+    context.config.failures.clear(&endpoint);
     member
 }
 
@@ -269,11 +291,12 @@ fn with_status(
     scrape: Result<Scrape, String>,
 ) -> Member {
     if member.id != 0 && member.id != id {
-        if state.members.iter().all(|listed| listed.id != member.id) && !state.members.is_empty() {
-            return Member { state: Err(OTHER_CLUSTER_HINT.into()), ..member };
-        }
-        return Member { state: Err(WRONG_MEMBER_HINT.into()), ..member };
+        let is_other_cluster =
+            !state.members.is_empty() && state.members.iter().all(|listed| listed.id != member.id);
+        let hint = if is_other_cluster { OTHER_CLUSTER_HINT } else { WRONG_MEMBER_HINT };
+        return Member { state: Err(hint.into()), ..member };
     }
+
     Member { id, is_learner, state: Ok(state), scrape, ..member }
 }
 
@@ -286,22 +309,26 @@ async fn unless_failed<T>(
     request: impl Future<Output = T>,
 ) -> Option<T> {
     const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
     let failures = &context.config.failures;
     failures.clear(endpoints);
+
     let failed = async {
         loop {
             let mut known = failures.list();
-            known
-                .retain(|failure| context.config.user.is_none() || !failure.cause.is_stale_login());
-            if endpoints
-                .iter()
-                .all(|endpoint| known.iter().any(|failure| failure.endpoint == *endpoint))
-            {
+            if context.config.user.is_some() {
+                known.retain(|failure| !failure.cause.is_stale_login());
+            }
+
+            let has_failed =
+                |endpoint: &String| known.iter().any(|failure| failure.endpoint == *endpoint);
+            if endpoints.iter().all(has_failed) {
                 return;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
+
     tokio::select! {
         response = request => Some(response),
         () = failed => None,
@@ -310,27 +337,25 @@ async fn unless_failed<T>(
 
 /// Returns the member's ID, whether it is a learner, and its state.
 async fn status(client: &Client) -> Option<(u64, bool, State)> {
-    let mut round_trip = Duration::MAX;
     let mut last = client.send(pb::StatusRequest {}).await.ok()?;
     let applied_before = last.raft_applied_index;
     let revision_before = last.header.unwrap_or_default().revision;
+
+    let mut round_trip = Duration::MAX;
     for _ in 0..ROUND_TRIPS {
         let start = Instant::now();
         last = client.send(pb::StatusRequest {}).await.ok()?;
         round_trip = round_trip.min(start.elapsed());
     }
-    let mut members = match last.is_learner {
-        // Learners reject MemberList.
-        true => Vec::new(),
-        false => {
-            client
-                .send(pb::MemberListRequest { linearizable: false })
-                .await
-                .unwrap_or_default()
-                .members
-        }
-    };
+
+    // Learners reject MemberList.
+    let mut members = Vec::new();
+    if !last.is_learner {
+        let response = client.send(pb::MemberListRequest { linearizable: false }).await;
+        members = response.unwrap_or_default().members;
+    }
     members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+
     let header = last.header.unwrap_or_default();
     let downgrade = last.downgrade_info.filter(|info| info.enabled).map(|info| info.target_version);
     let state = State {
@@ -359,6 +384,7 @@ async fn metrics(endpoint: &str, context: &HintContext) -> Result<Scrape, String
     let before = SystemTime::now();
     let page = web::fetch(endpoint, tls_settings, "/metrics").await?;
     let after = SystemTime::now();
+
     let mut scrape = Scrape {
         clock_offset: page.date.map(|date| offset(date, before, after)),
         certificate_days: page.cert.as_ref().map(|cert| days_to(cert.not_after)),
@@ -367,11 +393,13 @@ async fn metrics(endpoint: &str, context: &HintContext) -> Result<Scrape, String
     if page.status != 200 {
         return Err(format!("HTTP status {}", page.status));
     }
+
     let metrics = Metrics::parse(&page.body);
     let p99 = |name: &str| {
         let histogram = metrics.histogram(name);
-        histogram.quantile(0.99).filter(|_| histogram.count() >= OBSERVATIONS_MIN)
+        if histogram.count() >= OBSERVATIONS_MIN { histogram.quantile(0.99) } else { None }
     };
+
     scrape.wal_fsync = p99("etcd_disk_wal_fsync_duration_seconds");
     scrape.backend_commit = p99("etcd_disk_backend_commit_duration_seconds");
     scrape.peer_round_trip = p99("etcd_network_peer_round_trip_time_seconds");
@@ -386,6 +414,7 @@ fn offset(date: SystemTime, before: SystemTime, after: SystemTime) -> f64 {
     let seconds = |later: SystemTime, earlier: SystemTime| {
         later.duration_since(earlier).map_or(0.0, |d| d.as_secs_f64())
     };
+
     // At some local time in [before, after], the server's clock was in [date, date + 1 s).
     let ahead = seconds(date, after);
     let behind = seconds(before, date + Duration::from_secs(1));
@@ -420,36 +449,42 @@ async fn fetch_hashes(ctl: &Ctl, diagnostics: &mut Diagnostics, left: Duration) 
         .enumerate()
         .filter(|(_, m)| !m.is_learner && (m.is_listed || !diagnostics.is_listed));
     let voters: Vec<(usize, &State)> =
-        voters.filter_map(|(n, m)| Some((n, m.state.as_ref().ok()?))).collect();
+        voters.filter_map(|(index, m)| Some((index, m.state.as_ref().ok()?))).collect();
+
     // Hash at the lowest revision among the voters that have a leader, if there are any. A member
     // without a leader may be stuck at a revision that those voters have already compacted.
-    let revision = |connected: bool| {
+    let lowest_revision = |has_leader: bool| {
         voters
             .iter()
-            .filter(|(_, state)| (state.leader != 0) == connected)
+            .filter(|(_, state)| (state.leader != 0) == has_leader)
             .map(|(_, state)| state.revision)
             .min()
     };
-    let Some(revision) = revision(true).or_else(|| revision(false)) else { return };
+    let Some(revision) = lowest_revision(true).or_else(|| lowest_revision(false)) else { return };
+
     let mut tasks = tokio::task::JoinSet::new();
-    for (n, state) in voters {
+    for (index, state) in voters {
         let timeout = hash_timeout(left, ctl.is_timeout_given(), state.size);
-        let client =
-            ctl.client.with_endpoint(&diagnostics.members[n].endpoint).with_timeout(timeout);
-        tasks.spawn(async move { (n, client.send(pb::HashKvRequest { revision }).await) });
+        let endpoint = &diagnostics.members[index].endpoint;
+        let client = ctl.client.with_endpoint(endpoint).with_timeout(timeout);
+        tasks.spawn(async move { (index, client.send(pb::HashKvRequest { revision }).await) });
     }
+
     let mut responses = tasks.join_all().await;
-    responses.sort_by_key(|(n, _)| *n);
-    for (n, response) in responses {
+    responses.sort_by_key(|(index, _)| *index);
+
+    for (index, response) in responses {
+        let member = &mut diagnostics.members[index];
         match response {
             Ok(hash) => {
-                diagnostics.members[n].hash =
+                member.hash =
                     Some(Hash { hash: hash.hash, revision, compacted: hash.compact_revision });
             }
-            Err(e) => diagnostics.unhashed.push(format!(
-                "{} did not return a hash of its data ({e})",
-                diagnostics.members[n].display_name()
-            )),
+            Err(e) => {
+                let name = member.display_name();
+                let reason = format!("{name} did not return a hash of its data ({e})");
+                diagnostics.unhashed.push(reason);
+            }
         }
     }
 }
@@ -485,12 +520,14 @@ mod tests {
         ] {
             let config = client::Config { user, ..client::Config::default() };
             let context = HintContext { config, ..HintContext::default() };
+
             let login = async {
                 context.config.failures.record(&endpoint[0], client::Cause::rejected(&error));
                 // Stay pending long enough for `unless_failed`, which polls every 20 ms, to see the
                 // recorded failure.
                 tokio::time::sleep(Duration::from_millis(500)).await;
             };
+
             let response = unless_failed(&context, &endpoint, login).await;
             assert_eq!(response.is_some(), is_waited_for, "{error}");
         }
@@ -506,6 +543,7 @@ mod tests {
             ..Default::default()
         };
         let all = [1, 2, 3].map(listed);
+
         let query = |given: &[String], ids: &[u64]| {
             let planned = plan(Some(&all), given).into_iter().zip(ids);
             merged(planned.map(|(member, id)| {
@@ -518,6 +556,7 @@ mod tests {
                 .map(|member| (member.id, member.display_name(), member.state.is_ok()))
                 .collect()
         };
+
         let result = query(&[], &[2, 2, 2]);
         assert_eq!(
             summary(&result),
@@ -526,6 +565,7 @@ mod tests {
         assert!(result[0].state.as_ref().is_err_and(|reason| {
             reason.starts_with("this member's advertised client URL leads to another")
         }));
+
         // A member becomes reachable when the user passes its real address.
         let result = query(&["c:1".into()], &[2, 2, 2, 3]);
         assert_eq!(summary(&result)[2], (3, "m3".into(), true));
@@ -559,6 +599,7 @@ mod tests {
                 ..Member::default()
             }
         };
+
         let count = |second| merged([server("a:1", "a", 100), second].into_iter()).len();
         assert_eq!(count(server("b:1", "a", 101)), 2);
         assert_eq!(count(server("b:1", "a", 100)), 1, "a second address of the same process");
@@ -578,6 +619,7 @@ mod tests {
             member(2, "http://b:1"),
             pb::Member { id: 3, ..Default::default() },
         ];
+
         let planned = plan(Some(&listed), &["a:1".into(), "c:1".into()]);
         let endpoints: Vec<&str> = planned.iter().map(|member| member.endpoint.as_str()).collect();
         assert_eq!(endpoints, ["http://a:1", "http://b:1", "", "c:1"]);

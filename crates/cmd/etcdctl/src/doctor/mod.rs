@@ -184,18 +184,21 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(Exit::arguments("check doctor command accepts no arguments"));
     }
+
     let ctl = Ctl::open_quiet(call)?;
     if !matches!(ctl.display.format, Format::Simple | Format::Json) {
         return Err(Exit::feature("check doctor supports only the simple and json output formats"));
     }
+
     let diagnostics = ctl.block_on_quietly(gather::examine(&ctl));
     let findings = diagnose::diagnose(&diagnostics);
+
     // Do not print the usual troubleshooting hints for failed endpoints on exit, because the report
     // already includes them.
     hints::suppress();
-    print(report::render(&diagnostics, &findings, ctl.display.format == Format::Json))?;
-    match findings.iter().any(|finding| finding.severity == Severity::Critical) {
-        true => Err(Exit::code(1)),
-        false => Ok(()),
-    }
+    let as_json = ctl.display.format == Format::Json;
+    print(report::render(&diagnostics, &findings, as_json))?;
+
+    let is_critical = findings.iter().any(|finding| finding.severity == Severity::Critical);
+    if is_critical { Err(Exit::code(1)) } else { Ok(()) }
 }

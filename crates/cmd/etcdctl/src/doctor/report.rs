@@ -27,13 +27,16 @@ fn lines(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
             finding.check, finding.problem, finding.remedy
         );
     }
+
     let [critical, warnings, notes] = [Severity::Critical, Severity::Warning, Severity::Note]
         .map(|severity| count(findings, severity));
     let warnings = format!("{warnings} warning{}", if warnings == 1 { "" } else { "s" });
     let notes = format!("{notes} note{}", if notes == 1 { "" } else { "s" });
-    match findings.is_empty() {
-        true => out + "no problems found\n",
-        false => out + &format!("{critical} critical, {warnings}, {notes}\n"),
+
+    if findings.is_empty() {
+        out + "no problems found\n"
+    } else {
+        out + &format!("{critical} critical, {warnings}, {notes}\n")
     }
 }
 
@@ -94,6 +97,7 @@ fn member_json(member: &Member) -> String {
         .text("endpoint", &member.endpoint)
         .raw("reachable", if member.state.is_ok() { "true" } else { "false" })
         .raw("learner", if member.is_learner { "true" } else { "false" });
+
     if let Ok(state) = &member.state {
         object = object
             .text("version", &state.version)
@@ -108,12 +112,14 @@ fn member_json(member: &Member) -> String {
             .number("dbSizeQuota", state.quota)
             .number("roundTripSeconds", state.round_trip.as_secs_f64());
     }
+
     if let Some(hash) = member.hash {
         object = object
             .number("hash", hash.hash)
             .number("hashRevision", hash.revision)
             .number("compactRevision", hash.compacted);
     }
+
     if let Ok(scrape) = &member.scrape {
         if let Some(version) = &scrape.cluster_version {
             object = object.text("clusterVersion", version);
@@ -121,6 +127,7 @@ fn member_json(member: &Member) -> String {
         if let Some(days) = scrape.certificate_days {
             object = object.number("certificateDays", days);
         }
+
         for (name, value) in [
             ("clockOffsetSeconds", scrape.clock_offset),
             ("walFsyncP99Seconds", scrape.wal_fsync),
@@ -134,5 +141,6 @@ fn member_json(member: &Member) -> String {
             }
         }
     }
+
     object.finish()
 }

@@ -12,6 +12,7 @@ pub fn hint(context: &HintContext, endpoint: &str, cause: &Cause) -> String {
     let address = Address::parse(endpoint);
     let authority = address.authority();
     let prefix = context.prefix;
+
     match cause {
         Cause::Unresolved(reason) => unresolved(authority, reason),
         Cause::Refused => format!(
@@ -80,9 +81,10 @@ fn plain(cause: &Cause) -> String {
 }
 
 fn peer_port(authority: &str) -> &'static str {
-    match authority.ends_with(PEER_PORT) {
-        true => " (2380 is the peer port, 2379 is the client port)",
-        false => "",
+    if authority.ends_with(PEER_PORT) {
+        " (2380 is the peer port, 2379 is the client port)"
+    } else {
+        ""
     }
 }
 
@@ -110,6 +112,7 @@ fn unknown_authority(context: &HintContext, cert: Option<&tls::CertSummary>) -> 
     let prefix = context.prefix;
     let issuer = cert.map(|cert| cert.issuer.as_str()).filter(|issuer| !issuer.is_empty());
     let issuer = issuer.map_or("an unnamed CA".to_owned(), gocompat::quote);
+
     match context.tls_file(|tls| &tls.trusted_ca) {
         Some(file) => format!(
             "the server certificate is signed by {issuer}, which is not in {file}; pass \
@@ -145,6 +148,7 @@ fn validity_problem(subject: &str, cert: &tls::CertSummary) -> String {
 fn wrong_name(host: &str, names: &tls::CertNames) -> String {
     let mut all = names.dns.clone();
     all.extend(names.ips.iter().map(ToString::to_string));
+
     let (valid, suggestion) = match all.first() {
         None => ("no names".to_owned(), String::new()),
         Some(first) => (
@@ -152,6 +156,7 @@ fn wrong_name(host: &str, names: &tls::CertNames) -> String {
             format!("use one of those names (--endpoints=https://{first}:PORT), or "),
         ),
     };
+
     format!(
         "the server certificate is valid for {valid}, not for {host}; {suggestion}reissue it with \
          {host} as a subject alternative name"
@@ -168,23 +173,24 @@ fn refused_certificate(context: &HintContext, alert: &str) -> String {
              --trusted-ca-file"
         );
     };
+
     let Ok(cert) = tls::read_cert_summary(&file) else {
         return format!(
             "the server rejected the client certificate {file} ({alert}); pass another with \
              --{prefix}cert=FILE --{prefix}key=FILE"
         );
     };
+
     let now = SystemTime::now();
-    let (subject, issuer) = (
-        format!("the server rejected the client certificate {file}, which"),
-        gocompat::quote(&cert.issuer),
-    );
+    let subject = format!("the server rejected the client certificate {file}, which");
     if now > cert.not_after || now < cert.not_before {
         return format!(
             "{} ({alert}); pass a valid certificate with --{prefix}cert=FILE --{prefix}key=FILE",
             validity_problem(&subject, &cert)
         );
     }
+
+    let issuer = gocompat::quote(&cert.issuer);
     format!(
         "{subject} is signed by {issuer} ({alert}): either {issuer} is not in the server's \
          --trusted-ca-file, or --client-cert-allowed-hostname, --client-crl-file or the \

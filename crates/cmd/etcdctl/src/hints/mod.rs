@@ -74,7 +74,11 @@ pub fn register(context: HintContext) {
 pub fn format_connection_flags(parsed: &Parsed, prefix: &str) -> String {
     let flag = |name: &str| {
         let flag_name = format!("{prefix}{name}");
-        let value = parsed.value(&flag_name).filter(|_| parsed.is_set(&flag_name))?;
+        if !parsed.is_set(&flag_name) {
+            return None;
+        }
+
+        let value = parsed.value(&flag_name)?;
         Some(match value {
             Value::Text(text) if name == "user" => {
                 format!(" --user={}", text.split(':').next().unwrap_or_default())
@@ -85,6 +89,7 @@ pub fn format_connection_flags(parsed: &Parsed, prefix: &str) -> String {
             Value::Int(_) | Value::Uint(_) | Value::Float(_) | Value::Duration(_) => return None,
         })
     };
+
     CONNECTION_FLAGS.into_iter().filter_map(flag).collect()
 }
 
@@ -93,6 +98,7 @@ pub fn command(call: &Call) -> (String, Option<String>) {
     const KEY_COMMANDS: [&str; 4] = ["get", "put", "del", "watch"];
     let args: Vec<&str> = call.path.iter().skip(1).map(|command| command.name()).collect();
     let command = args.join(" ");
+
     let key = KEY_COMMANDS.contains(&command.as_str()).then(|| call.arg(0));
     let truncate = |key: String| {
         if key.chars().count() > KEY_CHARS_MAX {
@@ -101,6 +107,7 @@ pub fn command(call: &Call) -> (String, Option<String>) {
             key
         }
     };
+
     (command, key.map(truncate))
 }
 
@@ -123,8 +130,10 @@ pub async fn print_while_waiting() {
     if !cli::advice::is_enabled() {
         return;
     }
+
     let all = CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    print_once(probe_all(failures_of(all)).await);
+    let hints = probe_all(failures_of(all)).await;
+    print_once(hints);
 }
 
 fn failures_of(all: Vec<HintContext>) -> Vec<(HintContext, Failure)> {
@@ -141,6 +150,7 @@ pub fn print() {
     if failures.is_empty() || !cli::advice::is_enabled() {
         return;
     }
+
     // If no runtime can be created, skip the probes and use the recorded causes.
     let hints = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(probe_all(failures)),
@@ -159,22 +169,26 @@ async fn probe_all(failures: Vec<(HintContext, Failure)>) -> Vec<String> {
         .map(|(context, failure)| {
             tokio::spawn(async move {
                 let probe = Probe::run(&context, &failure).await;
-                hint(&context, &failure.endpoint, &probe)
-                    .map(|hint| format!("{}: {hint}", failure.endpoint))
+                let hint = hint(&context, &failure.endpoint, &probe)?;
+                Some(format!("{}: {hint}", failure.endpoint))
             })
         })
         .collect();
+
     let mut hints = Vec::new();
     for task in tasks {
         // The tasks are never aborted, so a join error is a panic. Skip that hint.
-        hints.extend(task.await.ok().flatten());
+        if let Ok(Some(hint)) = task.await {
+            hints.push(hint);
+        }
     }
     hints
 }
 
 fn hint_without_probe(context: &HintContext, failure: Failure) -> Option<String> {
     let probe = Probe { cause: failure.cause, status: None, responds: false };
-    hint(context, &failure.endpoint, &probe).map(|hint| format!("{}: {hint}", failure.endpoint))
+    let hint = hint(context, &failure.endpoint, &probe)?;
+    Some(format!("{}: {hint}", failure.endpoint))
 }
 
 /// Explains why `endpoint` failed, in the form `cause; remedy`.
@@ -184,6 +198,7 @@ pub async fn explain(context: &HintContext, endpoint: &str) -> String {
     let Some(failure) = failure else {
         return "request timed out; check the etcd process".to_owned();
     };
+
     let probe = Probe::run(context, &failure).await;
     hint(context, endpoint, &probe).unwrap_or_else(|| match &probe.cause {
         Cause::Rejected { message, .. } => format!("{message}; see docs/errors.md"),
@@ -236,12 +251,13 @@ impl Probe {
                 let anonymous = status(context, &failure.endpoint, false).await;
                 let needs_user = anonymous.as_ref().is_err_and(|e| e.is(&api::Error::UserEmpty));
                 probe.responds = needs_user || anonymous.is_ok();
-                probe.status = if needs_user {
+
+                let response = if needs_user {
                     status(context, &failure.endpoint, true).await
                 } else {
                     anonymous
-                }
-                .ok();
+                };
+                probe.status = response.ok();
             }
             _ => {}
         }
@@ -271,13 +287,17 @@ async fn status(
 ) -> Result<pb::StatusResponse, client::Error> {
     let config = Config {
         endpoints: vec![endpoint.to_owned()],
-        user: context.config.user.clone().filter(|_| authenticated),
-        token: context.config.token.clone().filter(|_| authenticated),
+        user: if authenticated { context.config.user.clone() } else { None },
+        token: if authenticated { context.config.token.clone() } else { None },
         observer: None,
         failures: Failures::default(),
         ..context.config.clone()
     };
-    let request = async { Client::connect(config).await?.send(pb::StatusRequest {}).await };
+
+    let request = async {
+        let client = Client::connect(config).await?;
+        client.send(pb::StatusRequest {}).await
+    };
     tokio::time::timeout(PROBE_TIMEOUT, request)
         .await
         .unwrap_or(Err(client::Error::DeadlineExceeded))
@@ -299,12 +319,8 @@ impl HintContext {
 
     /// Returns whether the client connects with TLS.
     pub fn uses_tls(&self) -> bool {
-        match self
-            .config
-            .endpoints
-            .first()
-            .map_or(TlsMode::Either, |endpoint| TlsMode::of(endpoint))
-        {
+        let first = self.config.endpoints.first();
+        match first.map_or(TlsMode::Either, |endpoint| TlsMode::of(endpoint)) {
             TlsMode::Plain => false,
             TlsMode::Tls => true,
             TlsMode::Either => self.config.tls.is_some(),
@@ -330,6 +346,7 @@ mod tests {
                     --hex --dest-user=d:secret --dest-cacert=ca";
         let args: Vec<OsString> = args.split(' ').map(OsString::from).collect();
         let parsed = parse(&flags, &args).expect("flags are valid");
+
         assert_eq!(
             format_connection_flags(&parsed, ""),
             " --endpoints=a,b --insecure-skip-tls-verify=true --user=u"

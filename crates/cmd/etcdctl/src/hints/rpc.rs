@@ -42,14 +42,16 @@ pub fn hint(context: &HintContext, probe: &Probe) -> Option<String> {
 /// member does not respond while it defragments.
 fn slow_command(context: &HintContext, probe: &Probe) -> Option<String> {
     let timeout = gocompat::format_duration(context.timeout);
-    let size = probe
-        .status
-        .as_ref()
-        .map(|status| gocompat::format_bytes(u64::try_from(status.db_size).unwrap_or(0)));
-    let database =
-        size.map_or("a large database".to_owned(), |size| format!("this database ({size})"));
+    let database = match &probe.status {
+        Some(status) => {
+            let size = gocompat::format_bytes(u64::try_from(status.db_size).unwrap_or(0));
+            format!("this database ({size})")
+        }
+        None => "a large database".to_owned(),
+    };
     let longer = |command: &str| context.command_line(&format!("--command-timeout=10m {command}"));
     let has_leader = probe.status.as_ref().is_some_and(|status| status.leader != 0);
+
     match context.command.as_str() {
         "defrag" => Some(format!(
             "defragmenting {database} can take longer than --command-timeout ({timeout}). A \
@@ -77,6 +79,7 @@ fn slow_command(context: &HintContext, probe: &Probe) -> Option<String> {
 /// Returns the hint for a call that timed out or failed for lack of a leader.
 fn timeout_hint(context: &HintContext, probe: &Probe) -> String {
     let doctor = context.command_line("check doctor");
+
     match &probe.status {
         Some(status) if status.leader == 0 => format!(
             "this member is running but has no leader: a majority of the voters is down or \
@@ -114,6 +117,7 @@ fn rejection_hint(
     if is(E::NoSpace) {
         return Some(no_space_hint(context, probe));
     }
+
     if is(E::RequestTooLarge) {
         return Some(format!(
             "the request has {request_bytes} bytes, which exceeds the server's \
@@ -121,12 +125,14 @@ fn rejection_hint(
              raise that flag on all members"
         ));
     }
+
     if let Some(hint) = size_limit_hint(code, message, request_bytes) {
         return Some(hint);
     }
     if let Some(hint) = auth_hint(context, message) {
         return Some(hint);
     }
+
     if is(E::NotSupportedForLearner) {
         let commands = context.command_line("endpoint status -w table");
         return Some(format!(
@@ -135,6 +141,7 @@ fn rejection_hint(
              members are learners)"
         ));
     }
+
     if is(E::Unhealthy) || is(E::MemberNotEnoughStarted) {
         let doctor = context.command_line("check doctor");
         return Some(format!(
@@ -142,31 +149,34 @@ fn rejection_hint(
              starts, then retry"
         ));
     }
+
     if is(E::Corrupt) {
-        return Some(format!(
-            "members hold different data; run {}",
-            context.command_line("check doctor")
-        ));
+        let doctor = context.command_line("check doctor");
+        return Some(format!("members hold different data; run {doctor}"));
     }
+
     if code == Code::Unimplemented && message.starts_with("unknown method") {
         let status = context.command_line("endpoint status");
         return Some(format!(
             "this server's etcd version does not support the request; {status} shows its version"
         ));
     }
-    is_not_etcd(code, message).then(|| {
-        "this HTTP/2 server does not serve the etcd v3 API; use an address from the \
-         --listen-client-urls of etcd 3.0 or later"
-            .to_owned()
-    })
+
+    if is_not_etcd(code, message) {
+        let hint = "this HTTP/2 server does not serve the etcd v3 API; use an address from the \
+                    --listen-client-urls of etcd 3.0 or later";
+        return Some(hint.to_owned());
+    }
+
+    None
 }
 
 /// Returns whether the error suggests that the server is not etcd. tonic reports "mapped from HTTP
 /// status code" for a response without gRPC trailers.
 fn is_not_etcd(code: Code, message: &str) -> bool {
     let is_etcd_error = E::TABLE.iter().any(|error| error.message() == message);
-    code == Code::Unimplemented
-        || !is_etcd_error && message.contains("mapped from HTTP status code")
+    let is_http_error = !is_etcd_error && message.contains("mapped from HTTP status code");
+    code == Code::Unimplemented || is_http_error
 }
 
 fn no_space_hint(context: &HintContext, probe: &Probe) -> String {
@@ -176,12 +186,14 @@ fn no_space_hint(context: &HintContext, probe: &Probe) -> String {
         context.command_line("alarm disarm"),
     ]
     .join(" ; ");
+
     let Some(status) = &probe.status else {
         return format!(
             "the database has reached --quota-backend-bytes; delete unneeded keys, then run: \
              {commands}"
         );
     };
+
     let size = |bytes: i64| gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0));
     // Only exceeding the backend quota raises the `NOSPACE` alarm. If that alarm is not active, the
     // member rejected the write because its disk is full.
@@ -193,6 +205,7 @@ fn no_space_hint(context: &HintContext, probe: &Probe) -> String {
             size(status.db_size_quota)
         );
     }
+
     format!(
         "the database is full: {} of {} (--quota-backend-bytes), with {} in use; delete unneeded \
          keys, then run: {commands}",
@@ -207,10 +220,12 @@ fn size_limit_hint(code: Code, message: &str, request_bytes: u64) -> Option<Stri
     if code != Code::ResourceExhausted {
         return None;
     }
+
     let sizes = |text: &str| {
         let (size, max) = text.strip_suffix(')')?.split_once(" vs. ")?;
         Some((size.to_owned(), max.to_owned()))
     };
+
     if let Some((size, max)) =
         message.strip_prefix("trying to send message larger than max (").and_then(sizes)
     {
@@ -220,6 +235,7 @@ fn size_limit_hint(code: Code, message: &str, request_bytes: u64) -> Option<Stri
              lower"
         ));
     }
+
     let (size, max) =
         message.strip_prefix("grpc: received message larger than max (").and_then(sizes)?;
     // "received message larger than max" can come from the client or the server. If the reported
@@ -242,56 +258,63 @@ fn auth_hint(context: &HintContext, message: &str) -> Option<String> {
     if is(E::PermissionDenied) {
         return Some(permission_hint(context));
     }
+
     if is(E::UserEmpty) {
-        return Some(match context.lacks_password {
-            true => "authentication is enabled, but --user has no password; pass \
-                     --user=NAME:PASSWORD or --password, or enter the password at the prompt"
-                .into(),
-            false => "authentication is enabled; pass --user=NAME (prompts for the password), or \
-                      a user's client certificate with --cert and --key"
-                .into(),
-        });
+        let hint = if context.lacks_password {
+            "authentication is enabled, but --user has no password; pass --user=NAME:PASSWORD or \
+             --password, or enter the password at the prompt"
+        } else {
+            "authentication is enabled; pass --user=NAME (prompts for the password), or a user's \
+             client certificate with --cert and --key"
+        };
+        return Some(hint.into());
     }
+
     if is(E::AuthFailed) {
-        let user = context
-            .config
-            .user
-            .as_ref()
-            .map_or("the user".to_owned(), |(name, _)| gocompat::quote(name));
+        let user = match &context.config.user {
+            Some((name, _)) => gocompat::quote(name),
+            None => "the user".to_owned(),
+        };
         return Some(format!(
             "{user} does not exist, or the password is wrong; check --user=NAME:PASSWORD (root \
              can reset the password: etcdctl --user=root user passwd NAME)"
         ));
     }
+
     if is(E::InvalidAuthToken) || is(E::AuthOldRevision) {
-        return Some(format!(
-            "{}; pass a new --auth-jwt-token, or --user=NAME",
-            token_problem(context)
-        ));
+        let problem = token_problem(context);
+        return Some(format!("{problem}; pass a new --auth-jwt-token, or --user=NAME"));
     }
+
     None
 }
 
 fn permission_hint(context: &HintContext) -> String {
+    const KEY_COMMANDS: [&str; 5] = ["txn", "lock", "elect", "lease", "make-mirror"];
+
     let name = context.config.user.as_ref().map(|(name, _)| name.as_str());
     let user = name.map_or("this user".to_owned(), gocompat::quote);
-    const KEY_COMMANDS: [&str; 5] = ["txn", "lock", "elect", "lease", "make-mirror"];
-    if context.command.split(' ').next().is_some_and(|arg| KEY_COMMANDS.contains(&arg)) {
+    let user_arg = name.unwrap_or("USER");
+
+    let uses_keys =
+        context.command.split(' ').next().is_some_and(|arg| KEY_COMMANDS.contains(&arg));
+    if uses_keys {
         return format!(
             "no role of {user} covers all keys that `etcdctl {}` uses; root can list the user's \
-             permissions: etcdctl --user=root user get {} --detail",
-            context.command,
-            name.unwrap_or("USER")
+             permissions: etcdctl --user=root user get {user_arg} --detail",
+            context.command
         );
     }
+
     let Some(key) = &context.key else {
         return format!(
             "{user} lacks the root role, which `etcdctl {}` requires; pass --user=root",
             context.command
         );
     };
+
     let verb = if matches!(context.command.as_str(), "get" | "watch") { "read" } else { "write" };
-    let (quoted_key, user_arg) = (gocompat::quote(key), name.unwrap_or("USER"));
+    let quoted_key = gocompat::quote(key);
     format!(
         "no role of {user} may {verb} {quoted_key} (or the whole range, if one was given); to \
          inspect and grant permissions, run: etcdctl --user=root user get {user_arg} --detail ; \
@@ -321,8 +344,11 @@ fn token_problem(context: &HintContext) -> String {
 pub(super) fn jwt_expiry(token: &str) -> Option<SystemTime> {
     use base64::Engine as _;
     const ENGINE: base64::engine::GeneralPurpose = base64::engine::general_purpose::URL_SAFE_NO_PAD;
-    let claims = ENGINE.decode(token.split('.').nth(1)?).ok()?;
+
+    let payload = token.split('.').nth(1)?;
+    let claims = ENGINE.decode(payload).ok()?;
     let claims: serde_json::Value = serde_json::from_slice(&claims).ok()?;
+
     let seconds = claims.get("exp")?.as_u64()?;
     SystemTime::UNIX_EPOCH.checked_add(std::time::Duration::from_secs(seconds))
 }
@@ -349,8 +375,10 @@ mod tests {
                 ..Default::default()
             })
         };
+
         let disk = hint_for("put", Cause::rejected(&E::NoSpace), status(&[]));
         assert!(disk.contains("disk is probably full") && !disk.contains("alarm disarm"), "{disk}");
+
         let quota =
             hint_for("put", Cause::rejected(&E::NoSpace), status(&["memberID:7 alarm:NOSPACE"]));
         assert!(quota.contains("alarm disarm"), "{quota}");
