@@ -16,11 +16,10 @@ impl Metrics {
         for line in page.lines().filter(|line| !line.starts_with('#')) {
             let Some((head, value)) = line.rsplit_once(' ') else { continue };
             let Ok(value) = value.parse::<f64>() else { continue };
+
             let (name, labels) = head.split_once('{').unwrap_or((head, ""));
-            series
-                .entry(name.to_owned())
-                .or_default()
-                .push((labels.trim_end_matches('}').to_owned(), value));
+            let labels = labels.trim_end_matches('}').to_owned();
+            series.entry(name.to_owned()).or_default().push((labels, value));
         }
         Metrics { series }
     }
@@ -45,7 +44,9 @@ impl Metrics {
     pub fn by_label(&self, name: &str, label: &str) -> impl Iterator<Item = (&str, f64)> {
         let prefix = format!("{label}=\"");
         self.series.get(name).into_iter().flatten().filter_map(move |(labels, value)| {
-            Some((labels.split(&prefix).nth(1)?.split('"').next()?, *value))
+            let after_name = labels.split(&prefix).nth(1)?;
+            let text = after_name.split('"').next()?;
+            Some((text, *value))
         })
     }
 
@@ -59,7 +60,8 @@ impl Metrics {
                 None => buckets.push((bound, *count)),
             }
         }
-        buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
+
+        buckets.sort_by(|(a, _), (b, _)| a.total_cmp(b));
         Histogram { buckets }
     }
 }
@@ -77,6 +79,7 @@ impl Interval<'_> {
         let labels = method.map(|method| format!("grpc_method=\"{method}\"")).unwrap_or_default();
         let sum =
             |page: &Metrics| page.sum_where("grpc_server_handled_total", &labels).unwrap_or(0.0);
+
         // Clamp to zero, because counters reset when a member restarts.
         let calls = (sum(self.now) - sum(self.before?)).max(0.0);
         Some(calls / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE))
@@ -123,8 +126,8 @@ impl Histogram {
     /// histogram is empty.
     pub fn quantile(&self, q: f64) -> Option<f64> {
         let wanted = self.count() * q;
-        let found = self.buckets.iter().find(|(_, count)| *count >= wanted);
-        found.filter(|_| self.count() > 0.0).map(|(bound, _)| *bound)
+        let (bound, _) = self.buckets.iter().find(|(_, count)| *count >= wanted)?;
+        (self.count() > 0.0).then_some(*bound)
     }
 }
 
@@ -140,10 +143,12 @@ mod tests {
     #[test]
     fn values_sums_and_quantiles_are_read() {
         let metrics = Metrics::parse(PAGE);
+
         assert_eq!(metrics.sum("b"), Some(2e9));
         assert_eq!((metrics.sum("c"), metrics.sum_where("c", "k=\"2\"")), (Some(3.0), Some(2.0)));
         assert_eq!(metrics.label("c", "k").as_deref(), Some("1"));
         assert_eq!(metrics.sum("d"), None);
+
         let a = metrics.histogram("a");
         assert_eq!(
             (a.count(), a.quantile(0.5), a.quantile(0.99)),

@@ -65,34 +65,48 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     }
     let interval = gocompat::clamp(call.parsed.nanoseconds("interval")).max(INTERVAL_MIN);
     let is_once = call.parsed.is_true("once") || !std::io::stdout().is_terminal();
+
     let ctl = Ctl::open_quiet(call)?;
     if ctl.display.format != Format::Simple {
         return Err(Exit::feature("top supports only the simple output format"));
     }
+
     // Do not print troubleshooting hints for failed endpoints on exit, because the `top` table
     // already shows unreachable members.
     hints::suppress();
+
     if is_once {
-        let (mut sample, mut before) = (ctl.block_on_quietly(take_sample(&ctl)), None);
-        // Rates need two samples.
-        if sample.members.iter().any(|member| member.state.is_ok()) {
-            std::thread::sleep(interval.min(Duration::from_secs(2)));
-            before = Some(std::mem::replace(&mut sample, ctl.block_on_quietly(take_sample(&ctl))));
-        }
-        let sizes = ctl.block_on_quietly(largest_prefixes(&ctl, &sample));
-        print(frame(&sample, before.as_ref()) + &usage_tables(&sample, &sizes))?;
-        return match sample.members.iter().any(|member| member.state.is_ok()) {
-            true => Ok(()),
-            false => Err(Exit::error("no endpoint is reachable")),
-        };
+        return run_once(&ctl, interval);
     }
     ctl.block_on_quietly(run_interactive(&ctl, interval))
 }
 
+/// Prints a single frame. Fails if no member is reachable.
+fn run_once(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
+    let is_reachable = |sample: &Sample| sample.members.iter().any(|member| member.state.is_ok());
+
+    // Rates need two samples.
+    let mut sample = ctl.block_on_quietly(take_sample(ctl));
+    let mut before = None;
+    if is_reachable(&sample) {
+        std::thread::sleep(interval.min(Duration::from_secs(2)));
+        before = Some(sample);
+        sample = ctl.block_on_quietly(take_sample(ctl));
+    }
+
+    let sizes = ctl.block_on_quietly(largest_prefixes(ctl, &sample));
+    print(frame(&sample, before.as_ref()) + &usage_tables(&sample, &sizes))?;
+
+    if !is_reachable(&sample) {
+        return Err(Exit::error("no endpoint is reachable"));
+    }
+    Ok(())
+}
+
 async fn take_sample(ctl: &Ctl) -> Sample {
     let at = Instant::now();
-    let leases = ctl.client.with_timeout(ctl.timeout() / 2);
-    let (members, leases) = tokio::join!(members(ctl), leases.lease_list());
+    let client = ctl.client.with_timeout(ctl.timeout() / 2);
+    let (members, leases) = tokio::join!(members(ctl), client.lease_list());
     Sample { at, members, leases: leases.ok().map(|response| response.leases.len()) }
 }
 
@@ -102,16 +116,22 @@ async fn largest_prefixes(ctl: &Ctl, sample: &Sample) -> Vec<PrefixSize> {
     let Some((member, _)) = usage::reports(&sample.members).next() else { return Vec::new() };
     let client = ctl.timed().with_endpoint(&member.endpoint);
     let stored = |size: &PrefixSize| size.bytes.saturating_add(size.history_bytes);
+
     let top = client.send(SizeRequest::default()).await.unwrap_or_default();
-    let (mut sizes, total) = (top.children, stored(&top.total.unwrap_or_default()));
-    if let Some(first) =
-        sizes.first().filter(|first| first.name.ends_with(b"/") && stored(first) > total / 2)
+    let total = stored(&top.total.unwrap_or_default());
+    let mut sizes = top.children;
+
+    let is_directory = |size: &PrefixSize| size.name.ends_with(b"/");
+    if let Some(first) = sizes.first()
+        && is_directory(first)
+        && stored(first) > total / 2
         && let Ok(inner) = client.send(SizeRequest { prefix: first.name.clone() }).await
-        && inner.children.iter().any(|child| child.name.ends_with(b"/"))
+        && inner.children.iter().any(is_directory)
     {
         sizes.splice(..1, inner.children);
         sizes.sort_by_key(|size| std::cmp::Reverse(stored(size)));
     }
+
     sizes
 }
 
@@ -122,11 +142,13 @@ fn usage_tables(sample: &Sample, sizes: &[PrefixSize]) -> String {
         lines.extend(rows.iter().take(USAGE_ROWS).map(cells));
         if rows.is_empty() { String::new() } else { format!("\n{}", aligned(&lines)) }
     }
+
     let Usage { clients, prefixes, watchers, slow, missing } = match usage::merge(&sample.members) {
         Some(Ok(usage)) => usage,
         Some(Err(denied)) => return format!("\n{denied}\n"),
         None => return String::new(),
     };
+
     // Clients choose these names, so they must not reach the terminal as control sequences.
     let name = |name: &[u8]| -> String {
         String::from_utf8_lossy(name)
@@ -144,6 +166,7 @@ fn usage_tables(sample: &Sample, sizes: &[PrefixSize]) -> String {
             size(rates.sent_bytes as u64),
         ]
     };
+
     let missing = if missing.is_empty() {
         String::new()
     } else {
@@ -182,21 +205,26 @@ async fn run_interactive(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
     let mut signals = Signals::listen()?;
     let mut keys = keys();
     let _screen = Screen::open()?;
+
     let drawing = async {
         let mut before: Option<Sample> = None;
-        let (mut sizes, mut next_scan) = (Vec::new(), Instant::now());
+        let mut sizes = Vec::new();
+        let mut next_scan = Instant::now();
         loop {
             let sample = take_sample(ctl).await;
             if sample.at >= next_scan {
-                (sizes, next_scan) =
-                    (largest_prefixes(ctl, &sample).await, sample.at + SIZES_INTERVAL);
+                sizes = largest_prefixes(ctl, &sample).await;
+                next_scan = sample.at + SIZES_INTERVAL;
             }
+
             let frame = frame(&sample, before.as_ref()) + &usage_tables(&sample, &sizes);
             print(format!("{CLEAR}{frame}\nq: quit").replace('\n', NEXT_LINE))?;
+
             before = Some(sample);
             tokio::time::sleep(interval).await;
         }
     };
+
     let quitting = async {
         while let Some(key) = keys.recv().await {
             if matches!(key, b'q' | b'Q') {
@@ -206,6 +234,7 @@ async fn run_interactive(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
         // Standard input is closed, so only a signal can stop the command.
         std::future::pending::<()>().await;
     };
+
     tokio::select! {
         outcome = drawing => outcome,
         () = quitting => Ok(()),
@@ -235,11 +264,10 @@ struct Screen {
 
 impl Screen {
     fn open() -> Result<Screen, Exit> {
-        let modes = Modes::set(&["-icanon", "-echo", "min", "1"]);
-        let screen = Screen {
-            _modes: modes
-                .map_err(|e| Exit::error(format!("stty: {}", gocompat::format_os_error(&e))))?,
-        };
+        let modes = Modes::set(&["-icanon", "-echo", "min", "1"])
+            .map_err(|e| Exit::error(format!("stty: {}", gocompat::format_os_error(&e))))?;
+        let screen = Screen { _modes: modes };
+
         print(ENTER_ALT_SCREEN)?;
         Ok(screen)
     }
@@ -248,7 +276,7 @@ impl Screen {
 impl Drop for Screen {
     fn drop(&mut self) {
         // Ignore errors, because a closed terminal does not need to be restored.
-        drop(print(LEAVE_ALT_SCREEN));
+        let _ = print(LEAVE_ALT_SCREEN);
     }
 }
 
@@ -259,15 +287,17 @@ const COLUMNS: [&str; 14] = [
 
 /// Renders a cluster summary line and a table with one row per member.
 fn frame(now: &Sample, before: Option<&Sample>) -> String {
-    let mut rows = vec![COLUMNS.map(str::to_owned).to_vec()];
     let (earlier, elapsed) =
         before.map(|before| (&before.members[..], now.at - before.at)).unwrap_or_default();
+    let mut rows = vec![COLUMNS.map(str::to_owned).to_vec()];
     rows.extend(now.members.iter().map(|member| row(member, member.since(earlier, elapsed))));
+
     let reasons =
         now.members.iter().filter_map(|member| Some((member, member.state.as_ref().err()?)));
     let reasons: String = reasons
         .map(|(member, reason)| format!("\n{}: {reason}\n", member.display_name()))
         .collect();
+
     summary_line(now) + &aligned(&rows) + &reasons
 }
 
@@ -277,11 +307,13 @@ fn summary_line(now: &Sample) -> String {
         .iter()
         .filter_map(|member| Some((member, member.state.as_ref().ok()?)))
         .collect();
+
     let leader = states.iter().find(|(member, state)| member.id != 0 && state.leader == member.id);
     let leader = leader.map_or("none reachable".to_owned(), |(member, _)| member.display_name());
     let term = states.iter().map(|(_, state)| state.term).max().unwrap_or(0);
     let leases = now.leases.map_or("?".to_owned(), |leases| leases.to_string());
     let count = now.members.len();
+
     format!(
         "{count} members, {} reachable; leader: {leader}, term {term}; leases: {leases}\n",
         states.len()
@@ -298,13 +330,16 @@ fn row(member: &Member, interval: Option<Interval<'_>>) -> Vec<String> {
     let size =
         |bytes: i64| gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0)).replace(' ', "");
     let percent = if state.quota > 0 { state.size.saturating_mul(100) / state.quota } else { 0 };
-    let now = member.metrics();
+    let watchers =
+        member.metrics().and_then(|metrics| metrics.sum("etcd_debugging_mvcc_watcher_total"));
+
     let rate = |method| Some(format!("{:.0}", interval.as_ref()?.rate(method)?));
     let p99 = |name: &str| {
         let took = interval.as_ref()?.p99(name)?;
         Some(if took.is_finite() { format!("{:.0}ms", took * 1000.0) } else { ">8s".into() })
     };
     let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".into());
+
     vec![
         member.display_name(),
         member.role().into(),
@@ -314,10 +349,7 @@ fn row(member: &Member, interval: Option<Interval<'_>>) -> Vec<String> {
         size(state.size),
         size(state.size_in_use),
         format!("{percent}%"),
-        or_dash(
-            now.and_then(|now| now.sum("etcd_debugging_mvcc_watcher_total"))
-                .map(|n| format!("{n:.0}")),
-        ),
+        or_dash(watchers.map(|count| format!("{count:.0}"))),
         or_dash(rate(None)),
         or_dash(rate(Some("Put"))),
         or_dash(rate(Some("Range"))),
@@ -328,8 +360,10 @@ fn row(member: &Member, interval: Option<Interval<'_>>) -> Vec<String> {
 
 /// Pads each column to its widest cell and separates columns with two spaces.
 fn aligned(rows: &[Vec<String>]) -> String {
-    let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..rows[0].len()).map(width).collect();
+
     let line = |row: &Vec<String>| {
         let cells: Vec<String> =
             row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
@@ -366,6 +400,7 @@ mod tests {
             quota: 1 << 21,
             ..State::default()
         };
+
         let leader = Member {
             id: 1,
             name: "m1".into(),
@@ -380,6 +415,7 @@ mod tests {
             state: Ok(state),
             ..Member::default()
         };
+
         let down = Member { id: 3, name: "m3".into(), endpoint: "c".into(), ..Member::default() };
         Sample { at, members: vec![leader, follower, down], leases: Some(4) }
     }
@@ -398,6 +434,7 @@ mod tests {
     #[test]
     fn a_first_frame_has_no_rates() {
         let frame = frame(&sample(Instant::now(), page(100, 99, 1)), None);
+
         assert_eq!(
             frame.lines().next(),
             Some("3 members, 2 reachable; leader: m1, term 2; leases: 4")
@@ -418,7 +455,9 @@ mod tests {
         let before = sample(start, page(100, 100, 0));
         let now = sample(start + Duration::from_secs(2), page(300, 100, 10));
         let frame = frame(&now, Some(&before));
+
         assert_eq!(cells(&frame, 2)[9..], ["100", "100", "0", ">8s", "-"]);
+
         let restarted = sample(start + Duration::from_secs(2), page(0, 0, 0));
         let frame = super::frame(&restarted, Some(&before));
         assert_eq!(cells(&frame, 2)[9..], ["0", "0", "0", "-", "-"]);

@@ -37,6 +37,7 @@ pub fn merge(members: &[Member]) -> Option<Result<Usage<'_>, String>> {
         let denied = members.iter().find_map(|member| member.activity.clone()?.err())?;
         return Some(Err(format!("usage reports need the root role ({denied})")));
     }
+
     let missing = members.iter().filter(|member| !matches!(member.activity, Some(Ok(_))));
     Some(Ok(Usage {
         missing: missing.map(Member::display_name).collect(),
@@ -62,9 +63,10 @@ fn busiest(members: &[Member], rows: fn(&ActivityResponse) -> &[Traffic]) -> Vec
             sum.sent_bytes += per_second(row.sent_bytes);
         }
     }
+
     let weight = |r: &Rates| r.requests * REQUEST_BYTES as f64 + r.received_bytes + r.sent_bytes;
     let mut all = Vec::from_iter(sums);
-    all.sort_by(|a, b| weight(&b.1).total_cmp(&weight(&a.1)));
+    all.sort_by(|(_, a), (_, b)| weight(b).total_cmp(&weight(a)));
     all.truncate(ROWS_MAX);
     all
 }
@@ -77,6 +79,7 @@ fn sorted<T, K: Ord>(
     let mut all: Vec<_> = reports(members)
         .flat_map(|(member, report)| rows(report).iter().map(|row| (member.display_name(), row)))
         .collect();
+
     all.sort_by_key(|(_, row)| key(row));
     all.truncate(ROWS_MAX);
     all

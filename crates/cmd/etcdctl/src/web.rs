@@ -37,8 +37,10 @@ pub async fn fetch(
 ) -> Result<HttpResponse, String> {
     let tls_client = tls_config.map(http1::tls_client).transpose()?;
     let address = Address::parse(endpoint);
+
     let mut response = http1::send(&address, tls_client.as_ref(), "GET", path, "").await?;
     let body = response.body(RESPONSE_BYTES_MAX).await?;
+
     Ok(HttpResponse {
         status: response.status.as_u16(),
         date: response.headers.get("date").and_then(|value| date(value.to_str().ok()?)),

@@ -25,10 +25,15 @@ pub fn render(output: Output<'_>, hex: bool) -> Option<String> {
             out.header(&r.header);
             for event in &r.events {
                 out.line("Type", event_type(event));
-                event.prev_kv.iter().for_each(|kv| out.kv("Prev", kv));
-                event.kv.iter().for_each(|kv| out.kv("", kv));
+                if let Some(kv) = &event.prev_kv {
+                    out.kv("Prev", kv);
+                }
+                if let Some(kv) = &event.kv {
+                    out.kv("", kv);
+                }
             }
         }
+
         Output::Grant(r) => {
             out.header(&r.header);
             out.lease("ID", r.id);
@@ -44,16 +49,23 @@ pub fn render(output: Output<'_>, hex: bool) -> Option<String> {
             out.lease("ID", r.id);
             out.line("TTL", r.ttl);
             out.line("GrantedTTL", r.granted_ttl);
-            r.keys.iter().for_each(|key| out.line("Key", gocompat::quote(key)));
+            for key in &r.keys {
+                out.line("Key", gocompat::quote(key));
+            }
         }
         Output::Leases(r) => {
             out.header(&r.header);
-            r.leases.iter().for_each(|lease| out.lease("ID", lease.id));
+            for lease in &r.leases {
+                out.lease("ID", lease.id);
+            }
         }
         Output::Revoke(_, r) => out.header(&r.header),
+
         Output::Members(r) => {
             out.header(&r.header);
-            r.members.iter().for_each(|member| out.member(member));
+            for member in &r.members {
+                out.member(member);
+            }
         }
         Output::Alarm(r) => {
             out.header(&Some(r.header.unwrap_or_default()));
@@ -63,25 +75,31 @@ pub fn render(output: Output<'_>, hex: bool) -> Option<String> {
                 out.text.push('\n');
             }
         }
+
         Output::Health(list) => {
-            for h in list {
-                out.line("Endpoint", gocompat::quote(&h.endpoint));
-                out.line("Health", h.healthy);
-                out.line("Took", gocompat::format_duration(h.took));
-                out.line("Error", &h.error);
+            for health in list {
+                out.line("Endpoint", gocompat::quote(&health.endpoint));
+                out.line("Health", health.healthy);
+                out.line("Took", gocompat::format_duration(health.took));
+                out.line("Error", &health.error);
                 out.text.push('\n');
             }
         }
-        Output::Status(list) => list.iter().for_each(|(endpoint, s)| out.status(endpoint, s)),
+        Output::Status(list) => {
+            for (endpoint, status) in list {
+                out.status(endpoint, status);
+            }
+        }
         Output::HashKv(list) => {
-            for (endpoint, h) in list {
-                out.header(&h.header);
+            for (endpoint, response) in list {
+                out.header(&response.header);
                 out.line("Endpoint", gocompat::quote(endpoint));
-                out.line("Hash", h.hash);
-                out.line("HashRevision", h.hash_revision);
+                out.line("Hash", response.hash);
+                out.line("HashRevision", response.hash_revision);
                 out.text.push('\n');
             }
         }
+
         Output::AuthChange(_, header) => out.header(&header),
         Output::Role(_, r) => {
             out.header(&r.header);
@@ -99,6 +117,7 @@ pub fn render(output: Output<'_>, hex: bool) -> Option<String> {
                 r.roles.iter().map(|role| format!(" {}", gocompat::quote(role))).collect();
             out.text += &format!("\"Roles\" :{roles}\n");
         }
+
         Output::AuthStatus(_)
         | Output::User(..)
         | Output::Users(_)
@@ -109,6 +128,7 @@ pub fn render(output: Output<'_>, hex: bool) -> Option<String> {
         | Output::MoveLeader(..)
         | Output::Downgrade(..) => return None,
     }
+
     Some(out.text)
 }
 
@@ -148,25 +168,32 @@ impl Lines {
 
     fn get(&mut self, r: &pb::RangeResponse) {
         self.header(&r.header);
-        r.kvs.iter().for_each(|kv| self.kv("", kv));
+        for kv in &r.kvs {
+            self.kv("", kv);
+        }
         self.line("More", r.more);
         self.line("Count", r.count);
     }
 
     fn put(&mut self, r: &pb::PutResponse) {
         self.header(&r.header);
-        r.prev_kv.iter().for_each(|kv| self.kv("Prev", kv));
+        if let Some(kv) = &r.prev_kv {
+            self.kv("Prev", kv);
+        }
     }
 
     fn del(&mut self, r: &pb::DeleteRangeResponse) {
         self.header(&r.header);
         self.line("Deleted", r.deleted);
-        r.prev_kvs.iter().for_each(|kv| self.kv("Prev", kv));
+        for kv in &r.prev_kvs {
+            self.kv("Prev", kv);
+        }
     }
 
     fn txn(&mut self, r: &pb::TxnResponse) {
         self.header(&r.header);
         self.line("Succeeded", r.succeeded);
+
         for response in r.responses.iter().filter_map(|r| r.response.as_ref()) {
             match response {
                 OpResponse::ResponseRange(r) => self.get(r),
@@ -180,14 +207,19 @@ impl Lines {
     fn member(&mut self, m: &pb::Member) {
         self.id("ID", m.id);
         self.line("Name", gocompat::quote(&m.name));
-        m.peer_ur_ls.iter().for_each(|url| self.line("PeerURL", gocompat::quote(url)));
-        m.client_ur_ls.iter().for_each(|url| self.line("ClientURL", gocompat::quote(url)));
+        for url in &m.peer_ur_ls {
+            self.line("PeerURL", gocompat::quote(url));
+        }
+        for url in &m.client_ur_ls {
+            self.line("ClientURL", gocompat::quote(url));
+        }
         self.line("IsLearner", m.is_learner);
         self.text.push('\n');
     }
 
     fn status(&mut self, endpoint: &str, s: &pb::StatusResponse) {
         let downgrade = s.downgrade_info.clone().unwrap_or_default();
+
         self.header(&s.header);
         self.line("Version", gocompat::quote(&s.version));
         self.line("StorageVersion", gocompat::quote(&s.storage_version));

@@ -79,12 +79,14 @@ fn list(items: Vec<String>) -> String {
 /// Encodes bytes as a JSON string in padded standard base64.
 fn base64(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+
     let mut out = String::from("\"");
     for chunk in bytes.chunks(3) {
-        let n =
-            chunk.iter().fold(0u32, |n, byte| n << 8 | u32::from(*byte)) << (8 * (3 - chunk.len()));
+        // Each group of 24 bits becomes four digits. A short final chunk is padded.
+        let bits = chunk.iter().fold(0u32, |bits, byte| bits << 8 | u32::from(*byte));
+        let bits = bits << (8 * (3 - chunk.len()));
         for i in 0..4 {
-            let digit = (n >> (18 - 6 * i)) as usize & 63;
+            let digit = (bits >> (18 - 6 * i)) as usize & 63;
             out.push(if i <= chunk.len() { char::from(DIGITS[digit]) } else { '=' });
         }
     }
@@ -101,6 +103,7 @@ pub fn render(output: Output<'_>, hex: bool) -> String {
         Output::Del(r) => del(r),
         Output::Txn(r) => txn(r),
         Output::Watch(r) => watch(r),
+
         Output::Grant(r) => object
             .then(with_inline_header(&r.header))
             .number("ID", r.id)
@@ -127,7 +130,9 @@ pub fn render(output: Output<'_>, hex: bool) -> String {
                 .collect();
             object.then(with_inline_header(&r.header)).raw("leases", &list(leases))
         }
+
         Output::Revoke(_, r) => object.then(with_header(&r.header)),
+
         Output::Members(r) => members(&r.header, &r.members, hex),
         Output::MemberRemove(_, r) => members(&r.header, &r.members, hex),
         Output::MemberUpdate(_, r) => members(&r.header, &r.members, hex),
@@ -141,6 +146,7 @@ pub fn render(output: Output<'_>, hex: bool) -> String {
             let object = object.opt_object("member", r.member.as_ref().map(|m| member(m, hex)));
             with_members(object, &r.members, hex)
         }
+
         Output::MoveLeader(_, _, r) => object.then(with_header(&r.header)),
         Output::Downgrade(_, r) => {
             object.then(with_header(&r.header)).opt_text("version", &r.version)
@@ -156,6 +162,7 @@ pub fn render(output: Output<'_>, hex: bool) -> String {
                 .then(with_header(&r.header))
                 .opt_list("alarms", r.alarms.iter().map(alarm).collect())
         }
+
         Output::AuthChange(_, header) => object.then(with_header(&header)),
         Output::AuthStatus(r) => object
             .then(with_header(&r.header))
@@ -170,6 +177,7 @@ pub fn render(output: Output<'_>, hex: bool) -> String {
             let perms = r.perm.iter().map(|perm| permission(perm).finish()).collect();
             object.then(with_header(&r.header)).opt_list("perm", perms)
         }
+
         Output::Health(healths) => {
             return list(healths.iter().map(|h| health(h).finish()).collect());
         }
@@ -252,6 +260,7 @@ fn txn(r: &pb::TxnResponse) -> Object {
         };
         Object::default().raw("Response", &inner.finish()).finish()
     });
+
     object.opt_list("responses", responses.collect())
 }
 
@@ -262,6 +271,7 @@ fn watch(r: &pb::WatchResponse) -> Object {
     } else {
         list(r.events.iter().map(|e| event(e).finish()).collect())
     };
+
     Object::default()
         .raw("Header", &header)
         .raw("Events", &events)
@@ -311,9 +321,10 @@ fn permission(perm: &Permission) -> Object {
 }
 
 fn member(m: &pb::Member, hex: bool) -> Object {
-    let object = match hex {
-        true => Object::default().text("ID", &format!("{:x}", m.id)),
-        false => Object::default().opt_number("ID", m.id),
+    let object = if hex {
+        Object::default().text("ID", &format!("{:x}", m.id))
+    } else {
+        Object::default().opt_number("ID", m.id)
     };
     object
         .opt_text("name", &m.name)
@@ -334,6 +345,7 @@ fn per_endpoint<R>(name: &str, responses: &[(String, R)], object: impl Fn(&R) ->
     if responses.is_empty() {
         return "null".to_owned();
     }
+
     let item = |(endpoint, response): &(String, R)| {
         Object::default().text("Endpoint", endpoint).raw(name, &object(response).finish()).finish()
     };
@@ -346,6 +358,7 @@ fn status(s: &pb::StatusResponse) -> Object {
             .opt_bool("enabled", d.enabled)
             .opt_text("targetVersion", &d.target_version)
     });
+
     Object::default()
         .then(with_header(&s.header))
         .opt_text("version", &s.version)

@@ -102,7 +102,8 @@ impl Printer {
         let bytes = match self.format {
             Format::Simple => simple::render(output, self),
             Format::Fields => {
-                fields::render(output, self.hex).ok_or_else(|| unsupported("fields"))?.into_bytes()
+                let text = fields::render(output, self.hex).ok_or_else(|| unsupported("fields"))?;
+                text.into_bytes()
             }
             Format::Json => (json::render(output, self.hex) + "\n").into_bytes(),
             Format::Protobuf => protobuf(output)?,
@@ -120,6 +121,7 @@ fn protobuf(output: Output<'_>) -> Result<Vec<u8>, Exit> {
     let header = |header: &Option<pb::ResponseHeader>| {
         header.as_ref().map(|h| h.encode_to_vec()).unwrap_or_default()
     };
+
     Ok(match output {
         Output::Get(r) => r.encode_to_vec(),
         Output::Put(r) => r.encode_to_vec(),
@@ -129,6 +131,7 @@ fn protobuf(output: Output<'_>) -> Result<Vec<u8>, Exit> {
             pb::WatchResponse { watch_id: 0, cancel_reason: String::new(), ..r.clone() }
                 .encode_to_vec()
         }
+
         Output::Grant(r) => header(&r.header),
         Output::KeepAlive(r) => header(&r.header),
         Output::TimeToLive(r, _) => header(&r.header),
@@ -138,6 +141,7 @@ fn protobuf(output: Output<'_>) -> Result<Vec<u8>, Exit> {
                 "marshal unsupported for type *etcdserverpb.LeaseRevokeResponse ()",
             ));
         }
+
         Output::Members(r) => r.encode_to_vec(),
         Output::MemberAdd(r) => r.encode_to_vec(),
         Output::MemberRemove(_, r) => r.encode_to_vec(),
@@ -146,6 +150,7 @@ fn protobuf(output: Output<'_>) -> Result<Vec<u8>, Exit> {
         Output::MoveLeader(_, _, r) => r.encode_to_vec(),
         Output::Downgrade(_, r) => r.encode_to_vec(),
         Output::Alarm(r) => r.encode_to_vec(),
+
         Output::AuthStatus(r) => r.encode_to_vec(),
         Output::User(_, r) => r.encode_to_vec(),
         Output::Users(r) => r.encode_to_vec(),
@@ -154,6 +159,7 @@ fn protobuf(output: Output<'_>) -> Result<Vec<u8>, Exit> {
         // The responses to all user and role changes contain only a header, so
         // `AuthUserAddResponse` can encode any of them.
         Output::AuthChange(_, header) => pb::AuthUserAddResponse { header }.encode_to_vec(),
+
         Output::Health(_) | Output::Status(_) | Output::HashKv(_) => {
             return Err(unsupported("protobuf"));
         }
@@ -195,6 +201,7 @@ fn table(output: Output<'_>) -> Result<String, Exit> {
         }
         _ => return Err(unsupported("table")),
     };
+
     Ok(cli::table::draw(headers, &rows))
 }
 

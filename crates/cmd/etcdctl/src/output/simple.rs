@@ -42,11 +42,14 @@ fn put(out: &mut Vec<u8>, r: &pb::PutResponse, hex: bool) {
 
 fn del(out: &mut Vec<u8>, r: &pb::DeleteRangeResponse, hex: bool) {
     out.extend_from_slice(format!("{}\n", r.deleted).as_bytes());
-    r.prev_kvs.iter().for_each(|kv| pair(out, kv, hex));
+    for kv in &r.prev_kvs {
+        pair(out, kv, hex);
+    }
 }
 
 fn txn(out: &mut Vec<u8>, r: &pb::TxnResponse, display: &Printer) {
     out.extend_from_slice(if r.succeeded { b"SUCCESS\n" } else { b"FAILURE\n" });
+
     for response in r.responses.iter().filter_map(|r| r.response.as_ref()) {
         out.push(b'\n');
         match response {
@@ -77,7 +80,9 @@ fn pair(out: &mut Vec<u8>, kv: &KeyValue, hex: bool) {
 
 fn bytes(out: &mut Vec<u8>, bytes: &[u8], hex: bool) {
     if hex {
-        bytes.iter().for_each(|byte| out.extend_from_slice(format!("\\x{byte:02x}").as_bytes()));
+        for byte in bytes {
+            out.extend_from_slice(format!("\\x{byte:02x}").as_bytes());
+        }
     } else {
         out.extend_from_slice(bytes);
     }
@@ -86,6 +91,7 @@ fn bytes(out: &mut Vec<u8>, bytes: &[u8], hex: bool) {
 
 fn lines(output: Output<'_>) -> String {
     let cluster = |header: &Option<pb::ResponseHeader>| header.as_ref().map_or(0, |h| h.cluster_id);
+
     match output {
         Output::Grant(r) => format!("lease {:016x} granted with TTL({}s)\n", r.id, r.ttl),
         Output::Revoke(id, _) => format!("lease {id:016x} revoked\n"),
@@ -148,15 +154,15 @@ fn lines(output: Output<'_>) -> String {
 /// Writes a role's read permissions, then its write permissions. Keys are written as raw bytes.
 fn role(out: &mut Vec<u8>, name: &str, r: &pb::AuthRoleGetResponse) {
     out.extend_from_slice(format!("Role {name}\n").as_bytes());
-    for (head, other) in [("KV Read:\n", Type::Write), ("KV Write:\n", Type::Read)] {
-        out.extend_from_slice(head.as_bytes());
+
+    for (heading, excluded) in [("KV Read:\n", Type::Write), ("KV Write:\n", Type::Read)] {
+        out.extend_from_slice(heading.as_bytes());
         if name == "root" && r.perm.is_empty() {
             out.extend_from_slice(b"\t[, <open ended>\n");
         }
-        r.perm
-            .iter()
-            .filter(|perm| perm.perm_type() != other)
-            .for_each(|perm| permission(out, perm));
+        for perm in r.perm.iter().filter(|perm| perm.perm_type() != excluded) {
+            permission(out, perm);
+        }
     }
 }
 
@@ -167,8 +173,9 @@ fn permission(out: &mut Vec<u8>, perm: &Permission) {
         b"\0" => out.extend_from_slice(&[b"[", &perm.key[..], b", <open ended>"].concat()),
         end => out.extend_from_slice(&[b"[", &perm.key[..], b", ", end, b")"].concat()),
     }
-    if !perm.key.is_empty() && !perm.range_end.is_empty() && prefix_end(&perm.key) == perm.range_end
-    {
+
+    let is_range = !perm.key.is_empty() && !perm.range_end.is_empty();
+    if is_range && prefix_end(&perm.key) == perm.range_end {
         out.extend_from_slice(&[b" (prefix ", &perm.key[..], b")"].concat());
     }
     out.push(b'\n');
@@ -183,6 +190,7 @@ fn time_to_live(r: &pb::LeaseTimeToLiveResponse, keys: bool) -> String {
     if r.granted_ttl == 0 && r.ttl == -1 {
         return format!("lease {:016x} already expired\n", r.id);
     }
+
     let mut text =
         format!("lease {:016x} granted with TTL({}s), remaining({}s)", r.id, r.granted_ttl, r.ttl);
     if keys {
@@ -206,29 +214,30 @@ pub fn member_row(m: &pb::Member) -> Vec<String> {
 }
 
 /// Formats an endpoint's status as a row of 16 columns.
-pub fn status_row((endpoint, s): &(String, pb::StatusResponse)) -> Vec<String> {
-    let member = s.header.as_ref().map_or(0, |h| h.member_id);
+pub fn status_row((endpoint, status): &(String, pb::StatusResponse)) -> Vec<String> {
+    let member = status.header.as_ref().map_or(0, |h| h.member_id);
     let size = |n: i64| gocompat::format_bytes(u64::try_from(n).unwrap_or(0));
-    let unused = match s.db_size {
+    let unused_percent = match status.db_size {
         0 => 100,
-        all => 100 - s.db_size_in_use.saturating_mul(100) / all,
+        all => 100 - status.db_size_in_use.saturating_mul(100) / all,
     };
-    let downgrade = s.downgrade_info.clone().unwrap_or_default();
+    let downgrade = status.downgrade_info.clone().unwrap_or_default();
+
     vec![
         endpoint.clone(),
         format!("{member:x}"),
-        s.version.clone(),
-        s.storage_version.clone(),
-        size(s.db_size),
-        size(s.db_size_in_use),
-        format!("{unused}%"),
-        size(s.db_size_quota),
-        (s.leader == member).to_string(),
-        s.is_learner.to_string(),
-        s.raft_term.to_string(),
-        s.raft_index.to_string(),
-        s.raft_applied_index.to_string(),
-        s.errors.join(", "),
+        status.version.clone(),
+        status.storage_version.clone(),
+        size(status.db_size),
+        size(status.db_size_in_use),
+        format!("{unused_percent}%"),
+        size(status.db_size_quota),
+        (status.leader == member).to_string(),
+        status.is_learner.to_string(),
+        status.raft_term.to_string(),
+        status.raft_index.to_string(),
+        status.raft_applied_index.to_string(),
+        status.errors.join(", "),
         downgrade.target_version,
         downgrade.enabled.to_string(),
     ]

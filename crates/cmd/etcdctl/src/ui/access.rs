@@ -19,10 +19,13 @@ async fn page<T: Ord + ToString, F: Future<Output = Result<Option<Value>, Error>
 ) -> Result<Value, Error> {
     all.sort();
     let total = all.len();
+
     all.retain(|entry| Some(entry) >= from.as_ref());
     let next = all.get(PAGE).map(T::to_string);
+
     let items = try_join_all(all.into_iter().take(PAGE).map(describe)).await?;
-    Ok(json!({"items": Vec::from_iter(items.into_iter().flatten()), "next": next, "total": total}))
+    let items = Vec::from_iter(items.into_iter().flatten());
+    Ok(json!({"items": items, "next": next, "total": total}))
 }
 
 pub async fn leases(client: &Client, from: Option<Decimal>) -> Result<Value, Error> {
@@ -38,7 +41,8 @@ pub async fn leases(client: &Client, from: Option<Decimal>) -> Result<Value, Err
         });
         Ok((lease.ttl >= 0).then_some(described))
     };
-    page(ids, from.map(|id| id.0), describe).await
+
+    page(ids, from.map(|Decimal(id)| id), describe).await
 }
 
 pub async fn users(client: &Client, from: Option<String>) -> Result<Value, Error> {
@@ -46,14 +50,17 @@ pub async fn users(client: &Client, from: Option<String>) -> Result<Value, Error
         let roles = client.user_get(&name).await?.roles;
         Ok(Some(json!({"name": name, "roles": roles})))
     };
-    let mut page = page(client.user_list().await?.users, from, describe).await?;
+
+    let names = client.user_list().await?.users;
+    let mut page = page(names, from, describe).await?;
     page["enabled"] = client.auth_status().await?.enabled.into();
     Ok(page)
 }
 
 pub async fn roles(client: &Client, from: Option<String>) -> Result<Value, Error> {
     let describe = |name: String| async move {
-        let permissions = client.role_get(&name).await?.perm.into_iter().map(|permission| {
+        let role = client.role_get(&name).await?;
+        let permissions = role.perm.into_iter().map(|permission| {
             json!({
                 "access": match permission.perm_type() {
                     Access::Read => "read",
@@ -67,5 +74,7 @@ pub async fn roles(client: &Client, from: Option<String>) -> Result<Value, Error
         });
         Ok(Some(json!({"name": name, "permissions": Vec::from_iter(permissions)})))
     };
-    page(client.role_list().await?.roles, from, describe).await
+
+    let names = client.role_list().await?.roles;
+    page(names, from, describe).await
 }

@@ -31,11 +31,15 @@ pub struct Sample {
 /// Samples all members. Unlike the full check, this reads no database and adds no raft entry.
 pub async fn overview(console: &Console) -> Value {
     let mut last = console.sample.lock().await;
-    if let Some(sample) = last.as_ref().filter(|sample| sample.at.elapsed() < SAMPLE_REUSE) {
+    if let Some(sample) = last.as_ref()
+        && sample.at.elapsed() < SAMPLE_REUSE
+    {
         return sample.overview.clone();
     }
+
     let (members, ()) = tokio::join!(doctor::members(&console.ctl), select_endpoints(console));
     let at = Instant::now();
+
     let is_listed = members.iter().any(|member| member.is_listed);
     let errors = states(&members).flat_map(|(_, state)| &state.errors);
     let alarms: Vec<_> = errors.filter_map(|error| doctor::parse_alarm(error)).collect();
@@ -47,7 +51,9 @@ pub async fn overview(console: &Console) -> Value {
         alarms: has_quorum.then(|| alarms.clone()),
         unhashed: Vec::new(),
     };
+
     let members = &diagnostics.members;
+
     // A deposed leader may not know it yet, so take the one with the highest term.
     let leader = states(members)
         .filter(|(member, state)| state.leader == member.id)
@@ -67,6 +73,7 @@ pub async fn overview(console: &Console) -> Value {
     let committed = states(members).map(|(_, state)| state.index).max().unwrap_or(0);
     let backup_ages =
         members.iter().filter_map(|member| member.metrics()?.sum("oxetcd_backup_age_seconds"));
+
     let overview = json!({
         "writable": console.is_writable,
         "isStale": console.is_leaderless.load(Ordering::Relaxed),
@@ -81,7 +88,9 @@ pub async fn overview(console: &Console) -> Value {
         "findings": findings(&diagnostics),
         "usage": usage_report(members),
     });
-    last.insert(Sample { at, members: diagnostics.members, overview }).overview.clone()
+
+    let sample = last.insert(Sample { at, members: diagnostics.members, overview });
+    sample.overview.clone()
 }
 
 /// Directs the user's actions to those of the given endpoints that have a leader, if there are any.
@@ -92,11 +101,17 @@ async fn select_endpoints(console: &Console) {
         console.client.with_endpoint(endpoint).status().timeout(PROBE_TIMEOUT).into_future()
     };
     let statuses = futures_util::future::join_all(given.iter().map(probe)).await;
-    let rank = |n: &usize| {
-        statuses[*n].as_ref().ok().map(|status| status.leader != 0 && !status.is_learner)
+
+    // An endpoint's rank is `None` if it did not respond, and otherwise whether it can serve
+    // linearizable reads.
+    let rank = |index: usize| {
+        let status = statuses[index].as_ref().ok()?;
+        Some(status.leader != 0 && !status.is_learner)
     };
-    let best = (0..given.len()).filter_map(|n| rank(&n)).max();
-    let selected = (0..given.len()).filter(|n| rank(n) == best).map(|n| given[n].clone());
+    let best = (0..given.len()).filter_map(rank).max();
+    let selected =
+        (0..given.len()).filter(|index| rank(*index) == best).map(|index| given[index].clone());
+
     console.client.set_endpoints(&Vec::from_iter(selected));
     console.is_leaderless.store(best == Some(false), Ordering::Relaxed);
 }
@@ -134,6 +149,7 @@ fn load(members: &[Member], last: &Sample, now: Instant) -> Value {
     let intervals = members.iter().filter_map(|member| member.since(&last.members, now - last.at));
     let intervals: Vec<Interval<'_>> =
         intervals.filter(|interval| interval.before.is_some()).collect();
+
     let rate = |methods: &[&str]| {
         let rates = intervals
             .iter()
@@ -146,6 +162,7 @@ fn load(members: &[Member], last: &Sample, now: Instant) -> Value {
             .filter_map(|interval| Some(interval.p99(name)?.min(LATENCY_MAX)))
             .reduce(f64::max)
     };
+
     json!({
         "reads": rate(&["Range", "RangeStream"]),
         "writes": rate(&["Put", "DeleteRange"]),
@@ -179,6 +196,7 @@ fn usage_report(members: &[Member]) -> Option<Value> {
         Ok(usage) => usage,
         Err(error) => return Some(json!({"error": error})),
     };
+
     let traffic = |(name, rates): &(&Bytes, Rates)| {
         json!({
             "name": base64(name),
@@ -214,16 +232,16 @@ fn usage_report(members: &[Member]) -> Option<Value> {
 
 /// Returns the stored bytes under `prefix`. It asks an oxetcd member, and prefers a follower.
 pub async fn sizes(console: &Console, prefix: Bytes) -> Result<Value, Failure> {
-    let client = console.sample.lock().await.as_ref().and_then(|sample| {
+    let member_client = console.sample.lock().await.as_ref().and_then(|sample| {
         let (member, _) = usage::reports(&sample.members)
             .min_by_key(|(member, _)| member.role() != "follower")?;
         Some(console.client.with_endpoint(&member.endpoint))
     });
-    let client = client
-        .as_ref()
-        .unwrap_or(&console.client)
-        .with_timeout(console.ctl.timeout().max(SCAN_TIMEOUT));
+
+    let timeout = console.ctl.timeout().max(SCAN_TIMEOUT);
+    let client = member_client.as_ref().unwrap_or(&console.client).with_timeout(timeout);
     let sizes = client.send(SizeRequest { prefix }).await?;
+
     let describe = |size: &PrefixSize| {
         json!({
             "name": base64(&size.name),
@@ -232,6 +250,7 @@ pub async fn sizes(console: &Console, prefix: Bytes) -> Result<Value, Failure> {
             "historyBytes": size.history_bytes,
         })
     };
+
     let children = Vec::from_iter(sizes.children.iter().map(describe));
     Ok(json!({"total": sizes.total.as_ref().map(describe), "children": children}))
 }

@@ -66,17 +66,22 @@ fn key_value(kv: &KeyValue, read: Read) -> Value {
 }
 
 fn read_page(console: &Console, scan: &Scan) -> Request<RangeRequest> {
-    let from = &scan.from.as_ref().unwrap_or(&scan.prefix).0;
+    let Base64(prefix) = &scan.prefix;
+    let Base64(from) = scan.from.as_ref().unwrap_or(&scan.prefix);
     console
-        .read(from.max(&scan.prefix.0))
+        .read(from.max(prefix))
         .onward()
-        .with(|range| range.range_end = prefix_end(&scan.prefix.0))
+        .with(|range| range.range_end = prefix_end(prefix))
         .limit(PAGE as i64)
 }
 
 /// Returns the key at which the page after `page` starts, if there is one.
 fn next_key(page: &RangeResponse) -> Option<Vec<u8>> {
-    page.kvs.last().filter(|_| page.more).map(|kv| [&kv.key[..], b"\0"].concat())
+    if !page.more {
+        return None;
+    }
+    let last = page.kvs.last()?;
+    Some([&last.key[..], b"\0"].concat())
 }
 
 /// Lists the keys and directories directly under a prefix.
@@ -84,34 +89,38 @@ fn next_key(page: &RangeResponse) -> Option<Vec<u8>> {
 /// A directory that extends beyond a page is counted by the server and then skipped, so it costs
 /// two reads however many keys it has.
 pub async fn children(console: &Console, mut scan: Scan) -> Result<Value, Failure> {
-    let (started, prefix_len, mut items) = (Instant::now(), scan.prefix.0.len(), Vec::new());
+    let started = Instant::now();
+    let prefix_len = scan.prefix.0.len();
+    let in_same_directory = |a: &KeyValue, b: &KeyValue| {
+        directory(&a.key, prefix_len).is_some_and(|name| b.key.starts_with(name))
+    };
+
+    let mut items = Vec::new();
     loop {
         let page = read_page(console, &scan).keys_only().await?;
-        let (mut next, mut remaining) = (next_key(&page), page.count);
-        let in_same_directory = |a: &KeyValue, b: &KeyValue| {
-            directory(&a.key, prefix_len).is_some_and(|name| b.key.starts_with(name))
-        };
+        let mut next = next_key(&page);
+        let mut remaining = page.count;
+
+        // Each group is one key or one directory, and becomes one item.
         let mut groups = page.kvs.chunk_by(in_same_directory).peekable();
         while let Some(group) = groups.next() {
             let mut keys = group.len() as i64;
-            items.push(match directory(&group[0].key, prefix_len) {
+            let item = match directory(&group[0].key, prefix_len) {
                 Some(name) => {
-                    if page.more && groups.peek().is_none() {
-                        keys = console
-                            .read(name)
-                            .prefix()
-                            .count_only()
-                            .revision(page.revision())
-                            .await?
-                            .count;
+                    let may_continue = page.more && groups.peek().is_none();
+                    if may_continue {
+                        let request = console.read(name).prefix().count_only();
+                        keys = request.revision(page.revision()).await?.count;
                         next = (remaining > keys).then(|| prefix_end(name).into());
                     }
                     json!({"name": base64(name), "keys": keys})
                 }
                 None => json!({"name": base64(&group[0].key)}),
-            });
+            };
+            items.push(item);
             remaining -= keys;
         }
+
         match next {
             Some(next) if items.len() < PAGE && started.elapsed() < LIST_TIME => {
                 scan.from = Some(Base64(next.into()))
@@ -124,30 +133,33 @@ pub async fn children(console: &Console, mut scan: Scan) -> Result<Value, Failur
 /// Searches the next key names for `text`, ignoring ASCII case.
 pub async fn search(console: &Console, scan: Scan, text: &[u8]) -> Result<Value, Failure> {
     let page = read_page(console, &scan).keys_only().limit(SEARCH_KEYS).await?;
+
     let mut matches =
         page.kvs.iter().filter(|kv| contains(&kv.key, text)).map(|kv| base64(&kv.key));
     let items: Vec<Value> = matches.by_ref().take(PAGE).map(|name| json!({"name": name})).collect();
     let next = matches.next().or_else(|| next_key(&page).map(base64));
+
     Ok(json!({"items": items, "next": next, "remaining": page.count - page.kvs.len() as i64}))
 }
 
 fn revision_of(response: &RangeResponse, read: Read) -> String {
-    if read.revision.0 > 0 { read.revision.0 } else { response.revision() }.to_string()
+    let Decimal(requested) = read.revision;
+    let revision = if requested > 0 { requested } else { response.revision() };
+    revision.to_string()
 }
 
 pub async fn export(console: &Console, scan: Scan, read: Read) -> Result<Value, Failure> {
     let page = read_page(console, &scan).revision(read.revision.0).await?;
+
     let items: Vec<Value> = page.kvs.iter().map(|kv| key_value(kv, read)).collect();
-    Ok(
-        json!({"items": items, "next": next_key(&page).map(base64), "revision": revision_of(&page, read)}),
-    )
+    let next = next_key(&page).map(base64);
+    Ok(json!({"items": items, "next": next, "revision": revision_of(&page, read)}))
 }
 
 pub async fn get(console: &Console, key: &[u8], read: Read) -> Result<Value, Failure> {
     let found = console.read(key).revision(read.revision.0).await?;
-    Ok(
-        json!({"kv": found.kvs.first().map(|kv| key_value(kv, read)), "revision": revision_of(&found, read)}),
-    )
+    let kv = found.kvs.first().map(|kv| key_value(kv, read));
+    Ok(json!({"kv": kv, "revision": revision_of(&found, read)}))
 }
 
 /// Lists the revisions of a key, newest first, back to its creation or the last compaction.
@@ -157,17 +169,28 @@ pub async fn history(
     read: Read,
     from: Option<Decimal>,
 ) -> Result<Value, Failure> {
-    let (mut next, mut items) = (Some(from.unwrap_or(read.revision).0), Vec::new());
-    while let Some(revision) = next.filter(|_| items.len() < HISTORY_PAGE) {
-        let found = match console.read(key).revision(revision).await {
+    let Decimal(first) = from.unwrap_or(read.revision);
+    let mut next = Some(first);
+    let mut items = Vec::new();
+    while let Some(revision) = next
+        && items.len() < HISTORY_PAGE
+    {
+        let mut response = match console.read(key).revision(revision).await {
             Err(e) if e.is(&api::Error::Compacted) => {
                 return Ok(json!({"items": items, "compacted": true}));
             }
-            found => found?.kvs.pop(),
+            response => response?,
         };
-        items.extend(found.iter().map(|kv| key_value(kv, read)));
+
+        let found = response.kvs.pop();
+        if let Some(kv) = &found {
+            items.push(key_value(kv, read));
+        }
+
+        // Version 1 is the key's creation, where its history ends.
         next = found.filter(|kv| kv.version > 1).map(|kv| kv.mod_revision - 1);
     }
+
     Ok(json!({"items": items, "next": next.map(|revision| revision.to_string())}))
 }
 
@@ -178,28 +201,37 @@ pub async fn watch(
     is_prefix: bool,
 ) -> Result<BoxStream<'static, Value>, Failure> {
     let request = console.client.with_leader_required().watch(key).timeout(console.ctl.timeout());
-    let watch = if is_prefix { request.prefix() } else { request }.await?;
+    let request = if is_prefix { request.prefix() } else { request };
+    let watch = request.await?;
+
     let updates = stream::unfold(Some(watch), |watch| async move {
         let mut watch = watch?;
-        Some(match next_update(&mut watch).await {
-            Ok(update) => (update, Some(watch)),
-            Err(e) => (json!({"error": e.to_string()}), None),
-        })
+        match next_update(&mut watch).await {
+            Ok(update) => Some((update, Some(watch))),
+            Err(e) => Some((json!({"error": e.to_string()}), None)),
+        }
     });
-    Ok(stream::iter([json!({"events": [], "count": 0})]).chain(updates).boxed())
+
+    let empty_update = json!({"events": [], "count": 0});
+    Ok(stream::iter([empty_update]).chain(updates).boxed())
 }
 
 async fn next_update(watch: &mut client::Watch) -> Result<Value, client::Error> {
     let mut events = watch.next_events().await?;
-    let (mut count, deadline) = (events.len(), tokio::time::Instant::now() + WATCH_INTERVAL);
+    let mut count = events.len();
+
+    let deadline = tokio::time::Instant::now() + WATCH_INTERVAL;
     while tokio::time::Instant::now() < deadline
         && let Ok(more) = tokio::time::timeout_at(deadline, watch.next_events()).await
     {
         let more = more?;
         count += more.len();
-        events.drain(..events.len().saturating_sub(EVENTS_MAX));
+
+        let excess = events.len().saturating_sub(EVENTS_MAX);
+        events.drain(..excess);
         events.extend(more);
     }
+
     let summary = |event: &Event| {
         let kv = event.kv.as_ref()?;
         Some(json!({
@@ -221,8 +253,8 @@ pub async fn put(
     mod_revision: i64,
 ) -> Result<Value, Failure> {
     let put = Op::put(key, value);
-    if_unchanged(client, key, mod_revision, if mod_revision == 0 { put } else { put.keep_lease() })
-        .await
+    let put = if mod_revision == 0 { put } else { put.keep_lease() };
+    if_unchanged(client, key, mod_revision, put).await
 }
 
 /// Runs `write` only if the key is still at `mod_revision`.
@@ -232,19 +264,17 @@ pub async fn if_unchanged(
     mod_revision: i64,
     write: impl Ops,
 ) -> Result<Value, Failure> {
-    let txn = client.txn().when(Compare::mod_revision(key).equals(mod_revision));
-    let reason = match txn
-        .then(write)
-        .otherwise(Op::get(key).count_only())
-        .await
-        .map_err(Failure::of_write)?
-        .branch
-    {
+    let is_unchanged = Compare::mod_revision(key).equals(mod_revision);
+    let txn = client.txn().when(is_unchanged).then(write).otherwise(Op::get(key).count_only());
+    let response = txn.await.map_err(Failure::of_write)?;
+
+    let reason = match response.branch {
         Branch::Then(_) => return Ok(json!({})),
         Branch::Otherwise(_) if mod_revision == 0 => "This key already exists",
         Branch::Otherwise(found) if found.count == 0 => "Another client has deleted this key",
         Branch::Otherwise(_) => "Another client has changed this key",
     };
+
     Err(Failure(StatusCode::CONFLICT, format!("{reason}. Nothing was written.")))
 }
 
@@ -254,17 +284,14 @@ pub async fn import(
     pairs: &[(Base64, Base64)],
     overwrite: bool,
 ) -> Result<Value, Failure> {
-    let write = |(key, value): &(Base64, Base64)| {
-        let put = Op::txn().then(Op::put(&key.0, &value.0));
-        if overwrite { put } else { put.when(Compare::version(&key.0).equals(0)) }
+    let write = |(Base64(key), Base64(value)): &(Base64, Base64)| {
+        let put = Op::txn().then(Op::put(key, value));
+        if overwrite { put } else { put.when(Compare::version(key).equals(0)) }
     };
-    let written = match client
-        .txn()
-        .then(Vec::from_iter(pairs.iter().map(write)))
-        .await
-        .map_err(Failure::of_write)?
-        .branch
-    {
+    let writes = Vec::from_iter(pairs.iter().map(write));
+    let response = client.txn().then(writes).await.map_err(Failure::of_write)?;
+
+    let written = match response.branch {
         Branch::Then(results) => results.iter().filter(|result| result.succeeded()).count(),
         Branch::Otherwise(()) => 0,
     };

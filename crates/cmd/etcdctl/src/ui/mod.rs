@@ -69,7 +69,8 @@ impl Failure {
     fn of_write(error: client::Error) -> Failure {
         let is_uncertain = matches!(error.code(), Some(Code::DeadlineExceeded | Code::Unavailable));
         let Failure(status, text) = error.into();
-        Failure(status, text + if is_uncertain { " The write may have been applied." } else { "" })
+        let warning = if is_uncertain { " The write may have been applied." } else { "" };
+        Failure(status, text + warning)
     }
 }
 
@@ -81,11 +82,14 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let port = u16::try_from(call.parsed.int("port"))
         .map_err(|_| Exit::arguments("--port must be between 0 and 65535"))?;
     let is_writable = call.parsed.is_true("write");
+
     let ctl = Ctl::open_quiet(call)?;
     // The page explains failed endpoints.
     crate::hints::suppress();
+
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(|e| Exit::error(format!("cannot create a token: {e}")))?;
+
     // The console lives until the process exits, and so do the tasks that refer to it.
     let console: &Console = Box::leak(Box::new(Console {
         client: ctl.client.with_own_failures(),
@@ -95,17 +99,21 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         sample: tokio::sync::Mutex::default(),
         is_leaderless: AtomicBool::new(false),
     }));
+
     console.ctl.block_on_quietly(async {
         let failed = |e| {
             Exit::error(format!("cannot listen on 127.0.0.1:{port}: {e}; choose another --port"))
         };
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
-        let (address, mut signals) = (listener.local_addr().map_err(failed)?, Signals::listen()?);
+        let address = listener.local_addr().map_err(failed)?;
+        let mut signals = Signals::listen()?;
+
         let mode = if is_writable { "can change keys" } else { "is read-only (see --write)" };
         cli::eprint_line(format!(
             "The console {mode}. Open this link, and press Ctrl-C here to quit:"
         ));
         cli::print(format!("http://{address}/#token={}\n", console.token))?;
+
         tokio::spawn(server::serve(console, listener));
         signals.recv().await;
         Ok(())
@@ -127,13 +135,14 @@ impl Console {
 
     /// Performs an action, and returns the lines of its response. Only a watch has more than one.
     async fn perform(&self, action: Action) -> Result<BoxStream<'static, Value>, Failure> {
-        let writer = || match self.is_writable {
-            true => Ok(self.timed()),
-            false => Err(Failure(
-                StatusCode::FORBIDDEN,
-                "The console is read-only. Start etcdctl ui with --write.".into(),
-            )),
+        let writer = || {
+            if !self.is_writable {
+                let text = "The console is read-only. Start etcdctl ui with --write.";
+                return Err(Failure(StatusCode::FORBIDDEN, text.into()));
+            }
+            Ok(self.timed())
         };
+
         let response = match action {
             Action::Overview => cluster::overview(self).await,
             Action::Doctor => cluster::full_check(self).await,
@@ -148,8 +157,9 @@ impl Console {
                 keys::put(&writer()?, &key.0, &value.0, mod_revision.0).await?
             }
             Action::Delete { key, mod_revision } => {
-                keys::if_unchanged(&writer()?, &key.0, mod_revision.0, client::Op::delete(&key.0))
-                    .await?
+                let writer = writer()?;
+                let delete = client::Op::delete(&key.0);
+                keys::if_unchanged(&writer, &key.0, mod_revision.0, delete).await?
             }
             Action::Import { pairs, overwrite } => {
                 keys::import(&writer()?, &pairs, overwrite).await?

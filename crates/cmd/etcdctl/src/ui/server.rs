@@ -67,12 +67,16 @@ pub async fn serve(console: &'static Console, listener: TcpListener) {
             tokio::time::sleep(ACCEPT_BACKOFF).await;
             continue;
         };
+
         let service = hyper::service::service_fn(move |request| respond(console, request));
         // The timer enables hyper's timeout for request headers.
         let connection = hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
             .serve_connection(TokioIo::new(stream), service);
-        tokio::spawn(async move { drop((connection.await, slot)) });
+        tokio::spawn(async move {
+            let _ = connection.await;
+            drop(slot);
+        });
     }
 }
 
@@ -83,11 +87,13 @@ async fn respond(console: &Console, request: Request<Incoming>) -> http::Result<
             (status, ("text/plain; charset=utf-8", Full::from(text).boxed_unsync()))
         }
     };
-    let response = Response::builder().status(status).header(header::CONTENT_TYPE, content_type);
-    HEADERS
-        .iter()
-        .fold(response, |response, (name, value)| response.header(*name, *value))
-        .body(body)
+
+    let mut response =
+        Response::builder().status(status).header(header::CONTENT_TYPE, content_type);
+    for (name, value) in HEADERS {
+        response = response.header(name, value);
+    }
+    response.body(body)
 }
 
 /// Returns the content type and the body of the response.
@@ -96,51 +102,54 @@ async fn route(
     request: Request<Incoming>,
 ) -> Result<(&'static str, Body), Failure> {
     if !is_local(request.headers()) {
-        return Err(Failure(
-            StatusCode::FORBIDDEN,
-            "Open the console at 127.0.0.1 or localhost.".into(),
-        ));
+        let text = "Open the console at 127.0.0.1 or localhost.";
+        return Err(Failure(StatusCode::FORBIDDEN, text.into()));
     }
-    let path = request
-        .uri()
-        .path()
-        .strip_prefix('/')
-        .filter(|path| !path.is_empty())
-        .unwrap_or("index.html");
-    match (request.method(), ASSETS.iter().find(|(known, ..)| *known == path)) {
+
+    // The page's files need no token. Only API requests continue past this step.
+    let path = request.uri().path().strip_prefix('/');
+    let path = path.filter(|path| !path.is_empty()).unwrap_or("index.html");
+    let asset = ASSETS.iter().find(|(known, ..)| *known == path);
+    match (request.method(), asset) {
         (&Method::GET | &Method::HEAD, Some(&(_, content_type, bytes))) => {
             return Ok((content_type, Full::from(bytes).boxed_unsync()));
         }
         (&Method::POST, _) if path == "api" => {}
         _ => return Err(Failure(StatusCode::NOT_FOUND, "Not found.".into())),
     }
-    let token = request
-        .headers()
-        .get(header::AUTHORIZATION)
-        .and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
-    if token.unwrap_or_default().ct_ne(console.token.as_bytes()).into() {
+
+    // Compare in constant time, so that the response time does not reveal the token.
+    let authorization = request.headers().get(header::AUTHORIZATION);
+    let token = authorization.and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
+    let is_wrong_token: bool = token.unwrap_or_default().ct_ne(console.token.as_bytes()).into();
+    if is_wrong_token {
         let text = "This tab has no valid token. Open the link that etcdctl ui printed.";
         return Err(Failure(StatusCode::UNAUTHORIZED, text.into()));
     }
+
     let invalid = |e: &dyn std::fmt::Display| {
         Failure(StatusCode::BAD_REQUEST, format!("Invalid request: {e}"))
     };
     let body =
         Limited::new(request.into_body(), BODY_MAX).collect().await.map_err(|e| invalid(&e))?;
     let action = Action::parse(&body.to_bytes()).map_err(|e| invalid(&e))?;
-    let lines =
-        console.perform(action).await?.map(|line| Ok(Frame::data(format!("{line}\n").into())));
-    Ok(("application/x-ndjson", StreamBody::new(lines).boxed_unsync()))
+
+    let lines = console.perform(action).await?;
+    let frames = lines.map(|line| Ok(Frame::data(format!("{line}\n").into())));
+    Ok(("application/x-ndjson", StreamBody::new(frames).boxed_unsync()))
 }
 
 /// Returns whether a request names a loopback host and, if it has an origin, comes from that host.
 /// Any port is accepted, because an SSH tunnel may change it.
 fn is_local(headers: &HeaderMap) -> bool {
     let Some(Ok(host)) = headers.get(header::HOST).map(HeaderValue::to_str) else { return false };
-    let name = host
-        .rsplit_once(':')
-        .filter(|(_, port)| port.parse::<u16>().is_ok())
-        .map_or(host, |(name, _)| name);
-    ["127.0.0.1", "localhost", "[::1]"].contains(&name)
-        && headers.get_all(header::ORIGIN).iter().all(|origin| *origin == format!("http://{host}"))
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.parse::<u16>().is_ok() => name,
+        _ => host,
+    };
+    if !["127.0.0.1", "localhost", "[::1]"].contains(&name) {
+        return false;
+    }
+
+    headers.get_all(header::ORIGIN).iter().all(|origin| *origin == format!("http://{host}"))
 }
