@@ -15,12 +15,15 @@ const PAGES: [Page; 2] = [
 fn main() -> ExitCode {
     let check = std::env::args().nth(1).as_deref() == Some("--check");
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+
     let mut stale = false;
-    for (path, fresh) in PAGES {
-        let fresh = fresh();
-        if std::fs::read_to_string(root.join(path)).ok().as_ref() == Some(&fresh) {
+    for (path, generate) in PAGES {
+        let fresh = generate();
+        let committed = std::fs::read_to_string(root.join(path));
+        if committed.is_ok_and(|committed| committed == fresh) {
             continue;
         }
+
         if check {
             eprintln!("{path} is stale: run `cargo xtask docs`");
             stale = true;
@@ -29,5 +32,6 @@ fn main() -> ExitCode {
             stale = true;
         }
     }
+
     if stale { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }

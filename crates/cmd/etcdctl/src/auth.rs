@@ -54,10 +54,10 @@ const OPEN_END: &[u8] = &[0];
 
 /// Returns exactly `N` positional arguments, or fails with the message `usage_error`.
 fn exact_args<const N: usize>(call: &Call, usage_error: &str) -> Result<[String; N], Exit> {
-    match call.args().len() {
-        n if n == N => Ok(std::array::from_fn(|at| call.arg(at).to_string())),
-        _ => Err(Exit::arguments(usage_error)),
+    if call.args().len() != N {
+        return Err(Exit::arguments(usage_error));
     }
+    Ok(std::array::from_fn(|index| call.arg(index).to_string()))
 }
 
 fn print_success(ctl: &Ctl, line: String, header: Option<pb::ResponseHeader>) -> Result<(), Exit> {
@@ -67,6 +67,7 @@ fn print_success(ctl: &Ctl, line: String, header: Option<pb::ResponseHeader>) ->
 /// Runs `auth enable`. Grants the root role to the root user first if necessary.
 pub fn enable(call: &mut Call) -> Result<(), Exit> {
     let [] = exact_args(call, "auth enable command does not accept any arguments")?;
+
     let ctl = Ctl::open(call)?;
     let client = ctl.timed();
     let enabled = ctl.block_on(async {
@@ -74,6 +75,8 @@ pub fn enable(call: &mut Call) -> Result<(), Exit> {
             Err(e) if e.is(&api::Error::RootRoleNotExist) => {}
             response => return response.map(drop),
         }
+
+        // The root user lacks the root role. Create the role, grant it, and try again.
         match client.send(pb::AuthRoleAddRequest { name: ROOT.into() }).await {
             Err(e) if !e.is(&api::Error::RoleAlreadyExist) => return Err(e),
             _ => {}
@@ -81,6 +84,7 @@ pub fn enable(call: &mut Call) -> Result<(), Exit> {
         client.send(pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() }).await?;
         client.send(pb::AuthEnableRequest {}).await.map(drop)
     });
+
     enabled.map_err(rpc_error)?;
     print_line("Authentication Enabled")
 }
@@ -111,14 +115,19 @@ fn new_user(flags: &Parsed, arg: String) -> Result<(String, Option<String>), Exi
     if flags.is_true("no-password") {
         return Ok((arg, None));
     }
+
     let from_flag = flags.text("new-user-password");
     if !from_flag.is_empty() {
         return Ok((arg, Some(from_flag.to_owned())));
     }
+
     match arg.split_once(':') {
         Some(("", _)) => Err(Exit::arguments("empty user name is not allowed")),
         Some((name, password)) => Ok((name.to_owned(), Some(password.to_owned()))),
-        None => new_password(flags, &arg).map(|password| (arg, Some(password))),
+        None => {
+            let password = new_password(flags, &arg)?;
+            Ok((arg, Some(password)))
+        }
     }
 }
 
@@ -126,6 +135,7 @@ fn new_user(flags: &Parsed, arg: String) -> Result<(String, Option<String>), Exi
 pub fn user_add(call: &mut Call) -> Result<(), Exit> {
     let [arg] = exact_args(call, "user add command requires user name as its argument")?;
     let (name, password) = new_user(&call.parsed, arg)?;
+
     let ctl = Ctl::open(call)?;
     let request = pb::AuthUserAddRequest {
         name: name.clone(),
@@ -133,6 +143,7 @@ pub fn user_add(call: &mut Call) -> Result<(), Exit> {
         password: password.unwrap_or_default(),
         ..Default::default()
     };
+
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     print_success(&ctl, format!("User {name} created"), response.header)
 }
@@ -140,6 +151,7 @@ pub fn user_add(call: &mut Call) -> Result<(), Exit> {
 /// Runs `user delete NAME`.
 pub fn user_delete(call: &mut Call) -> Result<(), Exit> {
     let [name] = exact_args(call, "user delete command requires user name as its argument")?;
+
     let ctl = Ctl::open(call)?;
     let request = pb::AuthUserDeleteRequest { name: name.clone() };
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
@@ -150,20 +162,20 @@ pub fn user_delete(call: &mut Call) -> Result<(), Exit> {
 pub fn user_get(call: &mut Call) -> Result<(), Exit> {
     let [name] = exact_args(call, "user get command requires user name as its argument")?;
     let detail = call.parsed.is_true("detail");
+
     let ctl = Ctl::open(call)?;
     let client = ctl.timed();
-    let user = ctl
-        .block_on(client.send(pb::AuthUserGetRequest { name: name.clone() }))
-        .map_err(rpc_error)?;
+    let request = pb::AuthUserGetRequest { name: name.clone() };
+    let user = ctl.block_on(client.send(request)).map_err(rpc_error)?;
     if !detail {
         return ctl.display.print(Output::User(&name, &user));
     }
+
     print_line(format!("User: {name}"))?;
     for role in &user.roles {
         print_line("")?;
-        let response = ctl
-            .block_on(client.send(pb::AuthRoleGetRequest { role: role.clone() }))
-            .map_err(rpc_error)?;
+        let request = pb::AuthRoleGetRequest { role: role.clone() };
+        let response = ctl.block_on(client.send(request)).map_err(rpc_error)?;
         ctl.display.print(Output::Role(role, &response))?;
     }
     Ok(())
@@ -181,6 +193,7 @@ pub fn user_list(call: &mut Call) -> Result<(), Exit> {
 pub fn user_passwd(call: &mut Call) -> Result<(), Exit> {
     let [name] = exact_args(call, "user passwd command requires user name as its argument")?;
     let password = new_password(&call.parsed, &name)?;
+
     let ctl = Ctl::open(call)?;
     let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
@@ -191,6 +204,7 @@ pub fn user_passwd(call: &mut Call) -> Result<(), Exit> {
 pub fn user_grant_role(call: &mut Call) -> Result<(), Exit> {
     let [user, role] =
         exact_args(call, "user grant command requires user name and role name as its argument")?;
+
     let ctl = Ctl::open(call)?;
     let line = format!("Role {role} is granted to user {user}");
     let request = pb::AuthUserGrantRoleRequest { user, role };
@@ -202,6 +216,7 @@ pub fn user_grant_role(call: &mut Call) -> Result<(), Exit> {
 pub fn user_revoke_role(call: &mut Call) -> Result<(), Exit> {
     let [name, role] =
         exact_args(call, "user revoke-role requires user name and role name as its argument")?;
+
     let ctl = Ctl::open(call)?;
     let line = format!("Role {role} is revoked from user {name}");
     let request = pb::AuthUserRevokeRoleRequest { name, role };
@@ -212,6 +227,7 @@ pub fn user_revoke_role(call: &mut Call) -> Result<(), Exit> {
 /// Runs `role add NAME`.
 pub fn role_add(call: &mut Call) -> Result<(), Exit> {
     let [name] = exact_args(call, "role add command requires role name as its argument")?;
+
     let ctl = Ctl::open(call)?;
     let request = pb::AuthRoleAddRequest { name: name.clone() };
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
@@ -221,6 +237,7 @@ pub fn role_add(call: &mut Call) -> Result<(), Exit> {
 /// Runs `role delete NAME`.
 pub fn role_delete(call: &mut Call) -> Result<(), Exit> {
     let [role] = exact_args(call, "role delete command requires role name as its argument")?;
+
     let ctl = Ctl::open(call)?;
     let request = pb::AuthRoleDeleteRequest { role: role.clone() };
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
@@ -230,6 +247,7 @@ pub fn role_delete(call: &mut Call) -> Result<(), Exit> {
 /// Runs `role get NAME`.
 pub fn role_get(call: &mut Call) -> Result<(), Exit> {
     let [role] = exact_args(call, "role get command requires role name as its argument")?;
+
     let ctl = Ctl::open(call)?;
     let request = pb::AuthRoleGetRequest { role: role.clone() };
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
@@ -252,25 +270,34 @@ fn permission_type(arg: &str) -> Result<Type, Exit> {
 /// Returns the key and range end of a permission from the arguments starting at index `at`. An
 /// empty key means the smallest key.
 fn permission_range(flags: &Parsed, at: usize) -> Result<(Bytes, Bytes), Exit> {
-    let (prefix, from_key) = (flags.is_true("prefix"), flags.is_true("from-key"));
-    let arg = |at: usize| flags.args.get(at).map(|arg| Bytes::copy_from_slice(arg));
-    let (key, end) = (arg(at).unwrap_or_default(), arg(at + 1));
+    let is_prefix = flags.is_true("prefix");
+    let is_from_key = flags.is_true("from-key");
+    if is_prefix && is_from_key {
+        return Err(Exit::arguments("--from-key and --prefix flags are mutually exclusive"));
+    }
+
+    let arg = |index: usize| flags.args.get(index).map(|arg| Bytes::copy_from_slice(arg));
+    let key = arg(at).unwrap_or_default();
+    let end = arg(at + 1);
     let open = Bytes::from_static(OPEN_END);
+
+    // As in Go, the end key is ignored if the key is empty.
+    if key.is_empty() {
+        let end = if is_prefix || is_from_key { open.clone() } else { Bytes::new() };
+        return Ok((open, end));
+    }
+
     match end {
-        _ if prefix && from_key => {
-            Err(Exit::arguments("--from-key and --prefix flags are mutually exclusive"))
+        Some(_) if is_prefix => {
+            Err(Exit::arguments("unexpected endkey argument with --prefix flag"))
         }
-        // As in Go, the end key is ignored if the key is empty.
-        _ if key.is_empty() => {
-            Ok((open.clone(), if prefix || from_key { open } else { Bytes::new() }))
-        }
-        Some(_) if prefix => Err(Exit::arguments("unexpected endkey argument with --prefix flag")),
-        Some(_) if from_key => {
+        Some(_) if is_from_key => {
             Err(Exit::arguments("unexpected endkey argument with --from-key flag"))
         }
         Some(end) => Ok((key, end)),
-        None if prefix => Ok((key.clone(), prefix_end(&key))),
-        None => Ok((key, if from_key { open } else { Bytes::new() })),
+        None if is_prefix => Ok((key.clone(), prefix_end(&key))),
+        None if is_from_key => Ok((key, open)),
+        None => Ok((key, Bytes::new())),
     }
 }
 
@@ -281,9 +308,11 @@ pub fn role_grant_permission(call: &mut Call) -> Result<(), Exit> {
                     its argument";
         return Err(Exit::arguments(text));
     }
+
     let perm_type = permission_type(&call.arg(1))?;
     let (key, range_end) = permission_range(&call.parsed, 2)?;
     let role = call.arg(0).to_string();
+
     let ctl = Ctl::open(call)?;
     let perm = Permission { perm_type: perm_type as i32, key, range_end };
     let request = pb::AuthRoleGrantPermissionRequest { name: role.clone(), perm: Some(perm) };
@@ -298,15 +327,19 @@ pub fn role_revoke_permission(call: &mut Call) -> Result<(), Exit> {
             "role revoke-permission command requires role name and key [endkey] as its argument";
         return Err(Exit::arguments(text));
     }
+
     let (key, range_end) = permission_range(&call.parsed, 1)?;
-    let (role, key_arg) = (call.arg(0).to_string(), call.arg(1).to_string());
+    let role = call.arg(0).to_string();
+    let key_arg = call.arg(1).to_string();
     let ctl = Ctl::open(call)?;
+
     let target = match &range_end[..] {
         b"" => format!("key {key_arg}"),
         OPEN_END => format!("range [{key_arg}, <open ended>"),
         end => format!("range [{key_arg}, {})", String::from_utf8_lossy(end)),
     };
     let line = format!("Permission of {target} is revoked from role {role}");
+
     let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     print_success(&ctl, line, response.header)

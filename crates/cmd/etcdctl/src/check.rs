@@ -89,10 +89,13 @@ fn load_index(call: &Call) -> Result<usize, Exit> {
 /// Runs `check perf`.
 pub fn perf(call: &mut Call) -> Result<(), Exit> {
     const LOADS: [(u64, usize); 4] = [(150, 50), (1000, 200), (8000, 500), (15_000, 1000)];
+
     let (rate, clients) = LOADS[load_index(call)?];
     let prefix = call.parsed.text("prefix").to_owned();
+
     let ctl = Ctl::open(call)?;
     ensure_empty(&ctl, &prefix, "'")?;
+
     let load = Load {
         requests: rate * PERF_SECONDS,
         rate: Some(rate),
@@ -104,11 +107,13 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
     if outcome.interrupted {
         return Err(interrupted(call, &ctl, &prefix));
     }
+
     match ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIMEOUT), &prefix)) {
         Ok(deleted) => clean_up(call, &ctl, &deleted)?,
         // Report the measurements even if the cleanup fails.
         Err(e) => print_line(format!("FAIL: Cleanup failed during key deletion: ERROR({e})"))?,
     }
+
     let mut passed = show_errors(&outcome.errors)?;
     let throughput = outcome.latencies.len() as f64 / outcome.seconds.max(f64::MIN_POSITIVE);
     if throughput / rate as f64 <= 0.9 {
@@ -117,6 +122,7 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
     } else {
         print_line(format!("PASS: Throughput is {} writes/s", throughput as u64 + 1))?;
     }
+
     let (slowest, deviation) = max_and_stddev(&outcome.latencies);
     if slowest > 0.5 {
         print_line(format!("Slowest request took too long: {slowest:.6}s"))?;
@@ -124,12 +130,14 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
     } else {
         print_line(format!("PASS: Slowest request took {slowest:.6}s"))?;
     }
+
     if deviation > 0.1 {
         print_line(format!("Stddev too high: {deviation:.6}s"))?;
         passed = false;
     } else {
         print_line(format!("PASS: Stddev is {deviation:.6}s"))?;
     }
+
     print_line(if passed { "PASS" } else { "FAIL" })?;
     if passed { Ok(()) } else { Err(Exit::code(1)) }
 }
@@ -138,10 +146,13 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
 pub fn datascale(call: &mut Call) -> Result<(), Exit> {
     const LOADS: [(u64, usize); 4] =
         [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)];
+
     let (pairs, clients) = LOADS[load_index(call)?];
     let prefix = call.parsed.text("prefix").to_owned();
+
     let ctl = Ctl::open(call)?;
     ensure_empty(&ctl, &prefix, "")?;
+
     let endpoint = ctl.client.endpoints().first().cloned().unwrap_or_default();
     let memory = |when: &str| {
         if let Some(bytes) = resident_bytes(&ctl, &endpoint) {
@@ -153,6 +164,7 @@ pub fn datascale(call: &mut Call) -> Result<(), Exit> {
         Err(Exit::code(1))
     };
     let before = memory("before")?;
+
     print_line(format!(
         "Start data scale check for work load [{pairs} key-value pairs, 1024 bytes per key-value, \
          {clients} concurrent clients]."
@@ -162,11 +174,13 @@ pub fn datascale(call: &mut Call) -> Result<(), Exit> {
     if outcome.interrupted {
         return Err(interrupted(call, &ctl, &prefix));
     }
+
     let after = memory("after")?;
     let deleted = ctl
         .block_on(delete(&ctl.client.with_timeout(CLEANUP_TIMEOUT), &prefix))
         .map_err(rpc_error)?;
     clean_up(call, &ctl, &deleted)?;
+
     if !show_errors(&outcome.errors)? {
         return Err(Exit::code(1));
     }
@@ -184,23 +198,26 @@ fn ensure_empty(ctl: &Ctl, prefix: &str, quote: &str) -> Result<(), Exit> {
         ..Default::default()
     };
     let found = ctl.block_on(ctl.timed().send(range)).map_err(rpc_error)?;
-    match found.kvs.is_empty() {
-        true => Ok(()),
-        false => Err(Exit::input(format!(
+    if !found.kvs.is_empty() {
+        return Err(Exit::input(format!(
             "prefix {} has keys. Delete with {quote}etcdctl del --prefix {prefix}{quote} first",
             gocompat::quote(prefix)
-        ))),
+        )));
     }
+    Ok(())
 }
 
 /// Runs the workload. The first signal stops it early. A later signal exits the process, even
 /// during cleanup.
 async fn run(client: &Client, prefix: &str, load: Load) -> Result<Outcome, Exit> {
     let mut signals = Signals::listen()?;
+
     let issued = Arc::new(AtomicU64::new(0));
     let start = tokio::time::Instant::now();
     let mut done = spawn_writers(client, prefix, load, &issued, start);
-    let (mut outcome, progress) = (Outcome::default(), Progress::items("writing", load.requests));
+
+    let mut outcome = Outcome::default();
+    let progress = Progress::items("writing", load.requests);
     let interrupted = {
         let mut collecting = std::pin::pin!(async {
             while let Some((took, result)) = done.recv().await {
@@ -208,18 +225,22 @@ async fn run(client: &Client, prefix: &str, load: Load) -> Result<Outcome, Exit>
                 progress.advance(1);
             }
         });
+
         let interrupted = tokio::select! {
             () = &mut collecting => false,
             () = signals.recv() => true,
         };
         tokio::spawn(exit_on_signal(signals, prefix.to_owned()));
+
         if interrupted {
+            // Mark all requests as issued, which stops the writers.
             issued.store(load.requests, Ordering::Relaxed);
             // Wait for in-flight puts, because keys written after the cleanup would be left behind.
-            let _in_time = tokio::time::timeout(CLEANUP_TIMEOUT, collecting).await;
+            let _ = tokio::time::timeout(CLEANUP_TIMEOUT, collecting).await;
         }
         interrupted
     };
+
     Ok(Outcome { seconds: start.elapsed().as_secs_f64(), interrupted, ..outcome })
 }
 
@@ -233,30 +254,38 @@ fn spawn_writers(
 ) -> mpsc::Receiver<(Duration, Result<(), Error>)> {
     let limiter = load.rate.map(|rate| Arc::new(RateLimiter::new(start, rate)));
     let (results, done) = mpsc::channel(load.clients);
+
     for _ in 0..load.clients {
         let client = client.with_new_connections();
-        let (issued, results, prefix, limiter) =
-            (issued.clone(), results.clone(), prefix.to_owned(), limiter.clone());
+        let issued = issued.clone();
+        let results = results.clone();
+        let prefix = prefix.to_owned();
+        let limiter = limiter.clone();
+
         tokio::spawn(async move {
             loop {
                 let n = issued.fetch_add(1, Ordering::Relaxed);
                 if n >= load.requests {
                     return;
                 }
+
                 if let Some(limiter) = &limiter {
                     tokio::time::sleep_until(limiter.next()).await;
                     if start.elapsed() >= Duration::from_secs(PERF_SECONDS) {
                         return;
                     }
                 }
+
                 let sent_at = Instant::now();
                 let outcome = client.send(request(&prefix, n, load)).await;
-                if results.send((sent_at.elapsed(), outcome.map(drop))).await.is_err() {
+                let took = sent_at.elapsed();
+                if results.send((took, outcome.map(drop))).await.is_err() {
                     return;
                 }
             }
         });
     }
+
     done
 }
 
@@ -296,9 +325,9 @@ impl RateLimiter {
 
     fn next(&self) -> tokio::time::Instant {
         let mut next = self.next.lock();
-        let at = (*next).max(tokio::time::Instant::now());
-        *next = at + self.interval;
-        at
+        let slot = (*next).max(tokio::time::Instant::now());
+        *next = slot + self.interval;
+        slot
     }
 }
 
@@ -313,8 +342,10 @@ fn record(outcome: &mut Outcome, took: Duration, result: Result<(), Error>) {
 /// keys from arriving in order.
 fn request(prefix: &str, n: u64, load: Load) -> pb::PutRequest {
     let mut key = vec![0; load.key_bytes];
-    key[..8].copy_from_slice(&n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
+    let hash = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    key[..8].copy_from_slice(&hash.to_be_bytes());
     let key = [prefix.as_bytes(), &key].concat();
+
     pb::PutRequest {
         key: key.into(),
         value: vec![0; load.value_bytes].into(),
@@ -340,39 +371,49 @@ fn clean_up(call: &Call, ctl: &Ctl, deleted: &pb::DeleteRangeResponse) -> Result
         ctl.block_on(ctl.client.with_timeout(CLEANUP_TIMEOUT).send(request)).map_err(rpc_error)?;
         print_line(format!("Compacted with revision {revision}"))?;
     }
+
     if call.parsed.is_true("auto-defrag") {
         for endpoint in ctl.client.endpoints() {
             print_line(format!("Defragmenting {endpoint:?}"))?;
-            let one = ctl.client.with_endpoint(endpoint).with_timeout(CLEANUP_TIMEOUT);
-            ctl.block_on(one.send(pb::DefragmentRequest {})).map_err(rpc_error)?;
+            let client = ctl.client.with_endpoint(endpoint).with_timeout(CLEANUP_TIMEOUT);
+            ctl.block_on(client.send(pb::DefragmentRequest {})).map_err(rpc_error)?;
             print_line(format!("Defragmented {endpoint:?}"))?;
         }
     }
+
     Ok(())
 }
 
 /// Prints the errors and returns `true` if there were none.
 fn show_errors(errors: &BTreeMap<String, usize>) -> Result<bool, Exit> {
-    if !errors.is_empty() {
-        print_line("FAIL: too many errors")?;
-        errors.iter().try_for_each(|(e, n)| print_line(format!("FAIL: ERROR({e}) -> {n}")))?;
+    if errors.is_empty() {
+        return Ok(true);
     }
-    Ok(errors.is_empty())
+
+    print_line("FAIL: too many errors")?;
+    for (error, count) in errors {
+        print_line(format!("FAIL: ERROR({error}) -> {count}"))?;
+    }
+    Ok(false)
 }
 
 /// Returns the maximum and the standard deviation of the latencies, in seconds.
 fn max_and_stddev(latencies: &[f64]) -> (f64, f64) {
     let count = (latencies.len() as f64).max(1.0);
     let mean = latencies.iter().sum::<f64>() / count;
-    let variance = latencies.iter().map(|l| (l - mean).powi(2)).sum::<f64>() / count;
-    (latencies.iter().copied().fold(0.0, f64::max), variance.sqrt())
+    let variance = latencies.iter().map(|latency| (latency - mean).powi(2)).sum::<f64>() / count;
+
+    let max = latencies.iter().copied().fold(0.0, f64::max);
+    (max, variance.sqrt())
 }
 
 /// Fetches the `process_resident_memory_bytes` metric from `endpoint`.
 fn resident_bytes(ctl: &Ctl, endpoint: &str) -> Option<f64> {
     let tls_settings = web::tls_for_endpoint(&ctl.context.config, endpoint);
-    let page = async {
+    let fetch = async {
         tokio::time::timeout(CLEANUP_TIMEOUT, web::fetch(endpoint, tls_settings, "/metrics")).await
     };
-    Metrics::parse(&ctl.block_on(page).ok()?.ok()?.body).sum("process_resident_memory_bytes")
+    let Ok(Ok(page)) = ctl.block_on(fetch) else { return None };
+
+    Metrics::parse(&page.body).sum("process_resident_memory_bytes")
 }

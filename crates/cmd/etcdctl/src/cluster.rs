@@ -42,47 +42,52 @@ fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
             _ => ctl.client.endpoints().to_vec(),
         });
     }
-    let response = ctl
-        .block_on(ctl.timed().send(pb::MemberListRequest { linearizable: true }))
-        .map_err(|e| {
-            Exit::error(format!("failed to fetch endpoints from etcd cluster member list: {e}"))
-        })?;
+
+    let request = pb::MemberListRequest { linearizable: true };
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(|e| {
+        Exit::error(format!("failed to fetch endpoints from etcd cluster member list: {e}"))
+    })?;
     Ok(response.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
 /// Runs `endpoint health`.
 pub fn health(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open_lenient(call)?;
-    let list = endpoints(call, &ctl)?;
+    let endpoints = endpoints(call, &ctl)?;
+
     let client = ctl.client.with_observer(log::attempt_observer("client"));
     let clients: Vec<_> =
-        list.into_iter().map(|endpoint| (client.with_endpoint(&endpoint), endpoint)).collect();
+        endpoints.into_iter().map(|endpoint| (client.with_endpoint(&endpoint), endpoint)).collect();
+
+    // Check all endpoints concurrently, and collect the results in order of completion.
     let timeout = ctl.timeout();
     let healths = ctl.block_on(async {
-        let (results, mut done) = tokio::sync::mpsc::channel(clients.len().max(1));
+        let (sender, mut receiver) = tokio::sync::mpsc::channel(clients.len().max(1));
         for (client, endpoint) in clients {
-            let results = results.clone();
+            let sender = sender.clone();
             tokio::spawn(async move {
+                let health = health_of(client, endpoint, timeout).await;
                 // Sending the result cannot fail, because the receiver outlives all senders.
-                let _ = results.send(health_of(client, endpoint, timeout).await).await;
+                let _ = sender.send(health).await;
             });
         }
-        drop(results);
+        drop(sender);
+
         let mut healths = Vec::new();
-        while let Some(health) = done.recv().await {
+        while let Some(health) = receiver.recv().await {
             healths.push(health);
         }
         healths
     });
+
     if ctl.display.format == Format::Simple {
         show_healths(&healths)?;
     } else {
         ctl.display.print(Output::Health(&healths))?;
     }
-    match healths.iter().all(|health| health.error.is_empty()) {
-        true => Ok(()),
-        false => Err(Exit::error("unhealthy cluster")),
-    }
+
+    let is_healthy = healths.iter().all(|health| health.error.is_empty());
+    if is_healthy { Ok(()) } else { Err(Exit::error("unhealthy cluster")) }
 }
 
 fn show_healths(healths: &[Health]) -> Result<(), Exit> {
@@ -108,10 +113,10 @@ fn show_healths(healths: &[Health]) -> Result<(), Exit> {
 async fn health_of(client: Client, endpoint: String, timeout: Duration) -> Health {
     let start = Instant::now();
     let client = client.with_timeout(timeout);
-    let read = client
-        .send(pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() })
-        .await;
+    let request = pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() };
+    let read = client.send(request).await;
     let took = start.elapsed();
+
     let error = match read {
         Err(e) if !e.is(&api::Error::PermissionDenied) => e.to_string(),
         _ => active_alarms(&client).await,
@@ -120,46 +125,52 @@ async fn health_of(client: Client, endpoint: String, timeout: Duration) -> Healt
 }
 
 async fn active_alarms(client: &Client) -> String {
-    match client.send(pb::AlarmRequest::default()).await {
-        Ok(response) if response.alarms.is_empty() => String::new(),
-        Ok(response) => {
-            let name = |alarm: &pb::AlarmMember| match alarm.alarm() {
-                pb::AlarmType::None => "UNKNOWN ",
-                pb::AlarmType::Nospace => "NOSPACE ",
-                pb::AlarmType::Corrupt => "CORRUPT ",
-            };
-            if response.alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Nospace) {
-                client.record_failure(&Cause::rejected(&api::Error::NoSpace));
-            }
-            format!("Active Alarm(s): {}", response.alarms.iter().map(name).collect::<String>())
-        }
-        Err(_) => "Unable to fetch the alarm list".to_owned(),
+    let Ok(response) = client.send(pb::AlarmRequest::default()).await else {
+        return "Unable to fetch the alarm list".to_owned();
+    };
+    if response.alarms.is_empty() {
+        return String::new();
     }
+
+    if response.alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Nospace) {
+        client.record_failure(&Cause::rejected(&api::Error::NoSpace));
+    }
+
+    let name = |alarm: &pb::AlarmMember| match alarm.alarm() {
+        pb::AlarmType::None => "UNKNOWN ",
+        pb::AlarmType::Nospace => "NOSPACE ",
+        pb::AlarmType::Corrupt => "CORRUPT ",
+    };
+    let names: String = response.alarms.iter().map(name).collect();
+    format!("Active Alarm(s): {names}")
 }
 
 /// Runs `endpoint status`.
 pub fn status(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
+
     let mut responses = Vec::new();
-    let mut missing = false;
+    let mut has_failed = false;
     for endpoint in endpoints(call, &ctl)? {
         let client = ctl.client.with_endpoint(&endpoint).with_timeout(ctl.timeout());
         match ctl.block_on(client.send(pb::StatusRequest {})) {
             Ok(response) => responses.push((endpoint, response)),
             Err(e) => {
                 eprint_line(format!("Failed to get the status of endpoint {endpoint} ({e})"));
-                missing = true;
+                has_failed = true;
             }
         }
     }
+
     ctl.display.print(Output::Status(&responses))?;
-    if missing { Err(Exit::code(1)) } else { Ok(()) }
+    if has_failed { Err(Exit::code(1)) } else { Ok(()) }
 }
 
 /// Runs `endpoint hashkv`.
 pub fn hash_kv(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let request = pb::HashKvRequest { revision: call.parsed.int("rev") };
+
     let mut responses = Vec::new();
     let mut last_error: Option<Error> = None;
     for endpoint in endpoints(call, &ctl)? {
@@ -172,15 +183,20 @@ pub fn hash_kv(call: &mut Call) -> Result<(), Exit> {
             }
         }
     }
+
     ctl.display.print(Output::HashKv(&responses))?;
-    last_error.map_or(Ok(()), |e| Err(rpc_error(e)))
+    match last_error {
+        Some(e) => Err(rpc_error(e)),
+        None => Ok(()),
+    }
 }
 
 /// Runs `defrag`.
 pub fn defrag(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
-    let mut failures = false;
     let all = endpoints(call, &ctl)?;
+
+    let mut has_failed = false;
     for (n, endpoint) in all.iter().enumerate() {
         let client = ctl.client.with_endpoint(endpoint).with_timeout(ctl.timeout());
         let start = Instant::now();
@@ -188,6 +204,7 @@ pub fn defrag(call: &mut Call) -> Result<(), Exit> {
             Progress::spinner(format!("defragmenting {endpoint} ({} of {})", n + 1, all.len()));
         let outcome = ctl.block_on(client.send(pb::DefragmentRequest {}));
         drop(progress);
+
         let took = gocompat::format_duration(start.elapsed());
         match outcome {
             Ok(_) => {
@@ -197,18 +214,19 @@ pub fn defrag(call: &mut Call) -> Result<(), Exit> {
                 eprint_line(format!(
                     "Failed to defragment etcd member[{endpoint}]. took {took}. ({e})"
                 ));
-                failures = true;
+                has_failed = true;
             }
         }
     }
-    if failures { Err(Exit::code(1)) } else { Ok(()) }
+
+    if has_failed { Err(Exit::code(1)) } else { Ok(()) }
 }
 
 fn no_arguments(call: &Call, command: &str) -> Result<(), Exit> {
-    match call.args().is_empty() {
-        true => Ok(()),
-        false => Err(Exit::arguments(format!("{command} command accepts no arguments"))),
+    if !call.args().is_empty() {
+        return Err(Exit::arguments(format!("{command} command accepts no arguments")));
     }
+    Ok(())
 }
 
 /// Runs `alarm list`.
@@ -223,21 +241,27 @@ pub fn alarm_list(call: &mut Call) -> Result<(), Exit> {
 /// Runs `alarm disarm`, which lists the active alarms and deactivates each one.
 pub fn alarm_disarm(call: &mut Call) -> Result<(), Exit> {
     no_arguments(call, "alarm disarm")?;
+
     let ctl = Ctl::open(call)?;
     let client = ctl.timed();
     let disarmed = ctl.block_on(async {
+        let active = client.send(pb::AlarmRequest::default()).await?;
+
         let mut disarmed = pb::AlarmResponse::default();
-        for alarm in client.send(pb::AlarmRequest::default()).await?.alarms {
+        for alarm in active.alarms {
             let request = pb::AlarmRequest {
                 action: pb::alarm_request::AlarmAction::Deactivate as i32,
                 member_id: alarm.member_id,
                 alarm: alarm.alarm,
             };
-            disarmed.alarms.extend(client.send(request).await?.alarms);
+            let response = client.send(request).await?;
+            disarmed.alarms.extend(response.alarms);
         }
         Ok(disarmed)
     });
-    ctl.display.print(Output::Alarm(&disarmed.map_err(rpc_error)?))
+
+    let disarmed = disarmed.map_err(rpc_error)?;
+    ctl.display.print(Output::Alarm(&disarmed))
 }
 
 fn member_id(arg: &str) -> Result<u64, Exit> {
@@ -265,10 +289,10 @@ pub fn member_list(call: &mut Call) -> Result<(), Exit> {
             )));
         }
     };
+
     let ctl = Ctl::open(call)?;
-    let response = ctl
-        .block_on(ctl.timed().send(pb::MemberListRequest { linearizable }))
-        .map_err(rpc_error)?;
+    let request = pb::MemberListRequest { linearizable };
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::Members(&response))
 }
 
@@ -279,20 +303,23 @@ pub fn member_add(call: &mut Call) -> Result<(), Exit> {
         1 => {}
         count => {
             let urls = (0..count)
-                .map(|at| call.arg(at))
+                .map(|index| call.arg(index))
                 .filter(|arg| arg.to_lowercase().starts_with("http"));
             let hints: String =
                 urls.map(|url| format!(", did you mean --peer-urls={url}")).collect();
             return Err(Exit::arguments(format!("too many arguments{hints}")));
         }
     }
+
     let urls = peer_urls(call)?;
     let name = call.arg(0);
     let is_learner = call.parsed.is_true("learner");
+
     let ctl = Ctl::open(call)?;
     gocompat::MemberUrl::parse_all(&urls).map_err(Exit::error)?;
     let request = pb::MemberAddRequest { peer_ur_ls: urls, is_learner };
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+
     ctl.display.print(Output::MemberAdd(&response))?;
     if ctl.display.format == Format::Simple {
         print(new_member_env(&response, &name, call.parsed.text("peer-urls")))?;
@@ -302,15 +329,16 @@ pub fn member_add(call: &mut Call) -> Result<(), Exit> {
 
 /// Returns the environment variables with which to start the new member.
 pub fn new_member_env(response: &pb::MemberAddResponse, name: &str, urls: &str) -> String {
-    let new = response.member.as_ref().map_or(0, |member| member.id);
+    let new_id = response.member.as_ref().map_or(0, |member| member.id);
     let cluster: Vec<String> = response
         .members
         .iter()
         .flat_map(|member| {
-            let name = if member.id == new { name } else { member.name.as_str() };
+            let name = if member.id == new_id { name } else { member.name.as_str() };
             member.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
         })
         .collect();
+
     let quoted = |text: &str| gocompat::quote(text);
     format!(
         "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\
@@ -327,9 +355,10 @@ pub fn member_remove(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::arguments("member ID is not provided"));
     }
     let id = member_id(&call.arg(0))?;
+
     let ctl = Ctl::open(call)?;
-    let response =
-        ctl.block_on(ctl.timed().send(pb::MemberRemoveRequest { id })).map_err(rpc_error)?;
+    let request = pb::MemberRemoveRequest { id };
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::MemberRemove(id, &response))
 }
 
@@ -340,6 +369,7 @@ pub fn member_update(call: &mut Call) -> Result<(), Exit> {
     }
     let id = member_id(&call.arg(0))?;
     let peer_ur_ls = peer_urls(call)?;
+
     let ctl = Ctl::open(call)?;
     gocompat::MemberUrl::parse_all(&peer_ur_ls).map_err(Exit::error)?;
     let request = pb::MemberUpdateRequest { id, peer_ur_ls };
@@ -353,14 +383,18 @@ pub fn member_promote(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::arguments("member ID is not provided"));
     }
     let id = member_id(&call.arg(0))?;
+
     let ctl = Ctl::open(call)?;
     let response = ctl.block_on(ctl.timed().send(pb::MemberPromoteRequest { id }));
-    if response.as_ref().is_err_and(|e| e.is(&api::Error::LearnerNotReady))
+
+    let is_behind = response.as_ref().is_err_and(|e| e.is(&api::Error::LearnerNotReady));
+    if is_behind
         && cli::advice::is_enabled()
         && let Some(lag) = ctl.block_on_quietly(crate::learner::describe_lag(&ctl, id))
     {
         cli::advice::hint(lag);
     }
+
     let response = response.map_err(rpc_error)?;
     ctl.display.print(Output::MemberPromote(id, &response))
 }
@@ -371,20 +405,21 @@ pub fn move_leader(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::arguments("move-leader command needs 1 argument"));
     }
     let target_id = gocompat::parse_uint(&call.arg(0), 16, 64).map_err(Exit::arguments)?;
+
     let ctl = Ctl::open(call)?;
     // All requests share one deadline.
     let timed = ctl.timed();
     for endpoint in timed.endpoints() {
         let client = timed.with_endpoint(endpoint);
         let status = ctl.block_on(client.send(pb::StatusRequest {})).map_err(rpc_error)?;
-        let member = status.header.map_or(0, |header| header.member_id);
-        if member == status.leader {
-            let response = ctl
-                .block_on(client.send(pb::MoveLeaderRequest { target_id }))
-                .map_err(rpc_error)?;
+        let member_id = status.header.map_or(0, |header| header.member_id);
+        if member_id == status.leader {
+            let request = pb::MoveLeaderRequest { target_id };
+            let response = ctl.block_on(client.send(request)).map_err(rpc_error)?;
             return ctl.display.print(Output::MoveLeader(status.leader, target_id, &response));
         }
     }
+
     Err(Exit::arguments(format!("no leader endpoint given at [{}]", timed.endpoints().join(" "))))
 }
 
@@ -418,6 +453,7 @@ fn downgrade(
             _ => return Err(Exit::arguments("too many arguments")),
         }
     }
+
     let ctl = Ctl::open(call)?;
     let request = pb::DowngradeRequest { action: action as i32, version };
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;

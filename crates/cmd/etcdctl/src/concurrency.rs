@@ -66,28 +66,30 @@ pub fn lock(call: &mut Call) -> Result<(), Exit> {
             "lock takes a lock name argument and an optional command to execute",
         ));
     }
+
     let ttl = call.parsed.int("ttl");
     let name = call.arg(0);
     let command = call.args()[1..].to_vec();
+
     let ctl = Ctl::open(call)?;
     ctl.block_on(async {
         if ttl <= 0 {
             let text = "WithTTL(): TTL should be > 0, preserving current TTL";
-            log::warn(
-                "etcd-client",
-                "concurrency/session.go:133",
-                text,
-                &[("current-session-ttl", ELECTION_TTL.to_string())],
-            );
+            let fields = [("current-session-ttl", ELECTION_TTL.to_string())];
+            log::warn("etcd-client", "concurrency/session.go:133", text, &fields);
         }
+
         let session = Session::new(&ctl.client, ttl).await.map_err(rpc_error)?;
         let mut signals = Signals::listen()?;
+
         let mutex = Mutex::new(&session, &name);
         let revision = tokio::select! {
             revision = mutex.lock() => revision.map_err(rpc_error),
             () = signals.recv() => Err(Exit::error("context canceled")),
             () = session.until_expired() => return Err(Exit::error(EXPIRED)),
         };
+
+        // Hold the lock while the command runs, or until a signal arrives if there is no command.
         let outcome = match (revision, command.split_first()) {
             (Err(exit), _) => Err(exit),
             (Ok(revision), Some((program, arguments))) => {
@@ -99,6 +101,7 @@ pub fn lock(call: &mut Call) -> Result<(), Exit> {
                 () = session.until_expired() => return Err(Exit::error(EXPIRED)),
             },
         };
+
         // Closing the session revokes its lease. Ignore a failure, because the lease then expires
         // on its own.
         let _ = ctl.with_timeout(session.close()).await;
@@ -113,6 +116,7 @@ async fn hold(ctl: &Ctl, mutex: &Mutex<'_>, signals: &mut Signals) -> Result<(),
         return Err(Exit::error("lock lost on init"));
     }
     ctl.display.print(Output::Get(&response))?;
+
     signals.recv().await;
     mutex.unlock().await.map_err(rpc_error)
 }
@@ -151,7 +155,9 @@ async fn run_locked(
             }
         }
     };
+
     let unlocked = ctl.with_timeout(mutex.unlock()).await;
+
     let code = match &status {
         Ok(status) => status.code().map_or(255, |code| u8::try_from(code).unwrap_or(255)),
         Err(_) => 1,
@@ -204,16 +210,19 @@ pub fn elect(call: &mut Call) -> Result<(), Exit> {
             "elect takes one election name argument and an optional proposal argument",
         ));
     }
-    let listens = call.parsed.is_true("listen");
+
+    let is_listening = call.parsed.is_true("listen");
     let name = call.arg(0);
     let proposal = call.args().get(1).map(|arg| Bytes::copy_from_slice(arg));
-    if listens && proposal.is_some() {
+    if is_listening && proposal.is_some() {
         return Err(Exit::arguments("proposal given but -l is set"));
     }
-    if listens {
+
+    if is_listening {
         let ctl = Ctl::open(call)?;
         return observe(&ctl, &name);
     }
+
     let Some(proposal) = proposal else {
         return Err(Exit::arguments("no proposal argument but -l not set"));
     };
@@ -229,6 +238,7 @@ fn observe(ctl: &Ctl, name: &str) -> Result<(), Exit> {
             print_result = ctl.display.print(Output::Get(&response));
             print_result.is_ok()
         });
+
         tokio::select! {
             outcome = watching => outcome.map_err(rpc_error),
             () = signals.recv() => Ok(()),
@@ -241,11 +251,13 @@ fn campaign(ctl: &Ctl, name: &str, proposal: Bytes) -> Result<(), Exit> {
     ctl.block_on(async {
         let session = Session::new(&ctl.client, ELECTION_TTL).await.map_err(rpc_error)?;
         let mut signals = Signals::listen()?;
+
         let election = Election::new(&session, name);
         let outcome = tokio::select! {
             outcome = lead(ctl, &election, proposal, &mut signals) => outcome,
             () = session.until_expired() => return Err(Exit::error("elect: session expired")),
         };
+
         // Closing the session revokes its lease. Ignore a failure, because the lease then expires
         // on its own.
         let _ = ctl.with_timeout(session.close()).await;
@@ -263,12 +275,14 @@ async fn lead(
         outcome = election.campaign(proposal) => outcome.map_err(rpc_error)?,
         () = signals.recv() => return Err(Exit::error("context canceled")),
     }
+
     let request = pb::RangeRequest { key: election.key(), ..Default::default() };
     let response = ctl.client.send(request).await.map_err(rpc_error)?;
     if response.kvs.is_empty() {
         return Err(rpc_error(client::Error::NotLeader));
     }
     ctl.display.print(Output::Get(&response))?;
+
     signals.recv().await;
     election.resign().await.map_err(rpc_error)
 }

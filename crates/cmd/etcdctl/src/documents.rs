@@ -59,6 +59,7 @@ mod tests {
         let path =
             std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/man/etcdctl.1");
         let committed = std::fs::read_to_string(path).unwrap_or_default();
+
         assert!(committed == page(), "docs/man/etcdctl.1 is stale: run `cargo xtask docs`");
         for usage in
             ["get [options] <key> [range_end]", "lease grant <ttl>", "member add", "user passwd"]

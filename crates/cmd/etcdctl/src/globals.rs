@@ -230,29 +230,36 @@ impl Ctl {
         let connection_flags = hints::format_connection_flags(&call.parsed, "");
         apply_environment(call);
         apply_aliases(call, &mut old_names, env_var_name);
+
         let parsed = &call.parsed;
         if parsed.is_true("debug") {
             debug_dump(call);
         }
+
         validate_tls_flags(parsed)?;
         let endpoints = endpoints(parsed)?;
         let display = Printer::from_flags(parsed)?;
         cli::advice::set_output_format(parsed.text("write-out"));
+
         let user = user(parsed)?;
-        let token =
-            Some(parsed.text("auth-jwt-token").to_owned()).filter(|token| !token.is_empty());
+        let token = parsed.text("auth-jwt-token");
+        let token = (!token.is_empty()).then(|| token.to_owned());
         let config =
             Config { user, token, tls: tls(parsed, ""), ..base_config(parsed, endpoints, logger)? };
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|e| Exit::with(2, format!("failed to start the async runtime: {e}")))?;
+
         let timeout = match gocompat::clamp(parsed.nanoseconds("command-timeout")) {
             Duration::ZERO => NO_TIMEOUT,
             timeout => timeout,
         };
-        let lacks_password =
-            config.user.is_none() && config.token.is_none() && !parsed.text("user").is_empty();
+
+        // Register the hints before connecting, so that they also cover a failed connection.
+        let has_credentials = config.user.is_some() || config.token.is_some();
+        let lacks_password = !has_credentials && !parsed.text("user").is_empty();
         let (command, key) = hints::command(call);
         let context = HintContext {
             config: config.clone(),
@@ -264,6 +271,7 @@ impl Ctl {
             ..HintContext::default()
         };
         hints::register(context.clone());
+
         let client = runtime.block_on(connect(config)).map_err(connection_error)?;
         let timeout_given = parsed.is_set("command-timeout");
         Ok(Ctl { runtime, client, display, context, timeout, timeout_given })
@@ -282,6 +290,7 @@ impl Ctl {
         user: Option<(String, String)>,
     ) -> Result<Client, Exit> {
         check_tls_files(parsed, prefix)?;
+
         let connection_flags =
             format!(" --endpoints={endpoint}{}", hints::format_connection_flags(parsed, prefix));
         let config = Config {
@@ -289,6 +298,7 @@ impl Ctl {
             tls: tls(parsed, prefix),
             ..base_config(parsed, vec![endpoint], Some(LOGGER))?
         };
+
         hints::register(HintContext {
             prefix,
             config: config.clone(),
@@ -296,6 +306,7 @@ impl Ctl {
             timeout: self.timeout,
             ..HintContext::default()
         });
+
         self.block_on(Client::connect(config)).map_err(connection_error)
     }
 
@@ -311,6 +322,7 @@ impl Ctl {
                 hints::print_while_waiting().await;
             }
         };
+
         self.runtime.block_on(async {
             tokio::select! {
                 biased;
@@ -366,12 +378,15 @@ pub fn apply_environment(call: &mut Call) {
     if let Some((_, parents)) = call.path.split_last() {
         inherited.extend(parents.iter().flat_map(|command| command.persistent));
     }
-    let watches = call.path.last().is_some_and(|command| command.name() == "watch");
+    let is_watch = call.path.last().is_some_and(|command| command.name() == "watch");
+
     for (name, value) in std::env::vars_os() {
         let (Ok(name), Ok(value)) = (name.into_string(), value.into_string()) else { continue };
-        if !name.starts_with(PREFIX) || (watches && name.starts_with("ETCDCTL_WATCH_")) {
+        let is_watch_variable = is_watch && name.starts_with("ETCDCTL_WATCH_");
+        if !name.starts_with(PREFIX) || is_watch_variable {
             continue;
         }
+
         if name == "ETCDCTL_API" {
             if !["", "3"].contains(&value.as_str()) {
                 eprint_line(format!(
@@ -381,6 +396,7 @@ pub fn apply_environment(call: &mut Call) {
             }
             continue;
         }
+
         let flag = inherited.iter().find(|flag| env_var_name(flag.name) == name);
         // An empty environment variable does not set its flag.
         let flag = flag.filter(|flag| !value.is_empty() || call.parsed.is_set(flag.name));
@@ -418,6 +434,7 @@ fn handle_invalid_env_var(call: &mut Call, flag: &'static Flag, variable: &str, 
         }
         _ => flag.default,
     };
+
     eprint_line(format!(
         "Warning: {variable} is invalid ({reason}); --{} is {fallback}",
         flag.name
@@ -440,12 +457,14 @@ fn apply_aliases(
         if text.is_empty() {
             return true;
         }
+
         eprint_line(format!(
             "Warning: {} is a deprecated alias of {}",
             display_name(old),
             display_name(new)
         ));
-        if let Some(flag) = FLAGS.iter().find(|flag| flag.name == *new && !call.parsed.is_set(new))
+        if let Some(flag) = FLAGS.iter().find(|flag| flag.name == *new)
+            && !call.parsed.is_set(new)
         {
             call.parsed.set(flag, Value::Text(text));
         }
@@ -456,6 +475,7 @@ fn apply_aliases(
 fn debug_dump(call: &Call) {
     let mut flags: Vec<&Flag> = FLAGS.iter().collect();
     flags.sort_by_key(|flag| flag.name);
+
     for flag in flags {
         let value = match call.parsed.value(flag.name) {
             Some(Value::Bool(b)) => b.to_string(),
@@ -467,12 +487,14 @@ fn debug_dump(call: &Call) {
             Some(Value::List(list)) => format!("[{}]", list.join(",")),
             None => String::new(),
         };
+
         // Mask secrets, unlike Go's etcdctl, because this output gets pasted into bug reports.
         let value = match (flag.name, value.split_once(':')) {
             ("user", Some((name, _))) => format!("{name}:***"),
             ("password" | "auth-jwt-token", _) if !value.is_empty() => "***".to_owned(),
             _ => value,
         };
+
         eprint_line(format!("{}={value}", env_var_name(flag.name)));
     }
 }
@@ -503,15 +525,13 @@ fn connection_error(reason: Error) -> Exit {
 /// Returns the endpoints discovered through `--discovery-srv`, or `--endpoints` if there are none.
 fn endpoints(parsed: &Parsed) -> Result<Vec<String>, Exit> {
     let domain = parsed.text("discovery-srv");
-    let mut found = match domain {
-        "" => Vec::new(),
-        domain => Resolver::system()
-            .client_endpoints(domain, parsed.text("discovery-srv-name"))
-            .map_err(Exit::error)?
-            .into_iter()
-            .map(|found| found.url)
-            .collect(),
-    };
+    let mut found = Vec::new();
+    if !domain.is_empty() {
+        let service = parsed.text("discovery-srv-name");
+        let records = Resolver::system().client_endpoints(domain, service).map_err(Exit::error)?;
+        found = records.into_iter().map(|record| record.url).collect();
+    }
+
     if !parsed.is_true("insecure-discovery") {
         found.retain(|endpoint: &String| {
             let is_secure = !endpoint.starts_with("http://");
@@ -524,12 +544,11 @@ fn endpoints(parsed: &Parsed) -> Result<Vec<String>, Exit> {
             is_secure
         });
     }
-    match found.is_empty() {
-        true => {
-            Ok(parsed.list("endpoints").iter().map(|endpoint| endpoint.trim().to_owned()).collect())
-        }
-        false => Ok(found),
+
+    if !found.is_empty() {
+        return Ok(found);
     }
+    Ok(parsed.list("endpoints").iter().map(|endpoint| endpoint.trim().to_owned()).collect())
 }
 
 fn validate_tls_flags(parsed: &Parsed) -> Result<(), Exit> {
@@ -538,6 +557,7 @@ fn validate_tls_flags(parsed: &Parsed) -> Result<(), Exit> {
             return Err(Exit::arguments(format!("empty string is passed to --{name} option")));
         }
     }
+
     check_tls_files(parsed, "")
 }
 
@@ -550,39 +570,44 @@ fn check_tls_files(parsed: &Parsed, prefix: &str) -> Result<(), Exit> {
         let text = format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]");
         return Err(Exit::arguments(text));
     }
+
     for file in [cacert, cert, key].into_iter().filter(|file| !file.is_empty()) {
         tls::read_file(file).map_err(Exit::arguments)?;
     }
-    match tls(parsed, prefix)
-        .filter(|settings| !settings.cert.is_empty() || !settings.trusted_ca.is_empty())
+
+    if let Some(settings) = tls(parsed, prefix)
+        && (!settings.cert.is_empty() || !settings.trusted_ca.is_empty())
     {
-        Some(settings) => tls::CertStore::open(settings).map(drop).map_err(Exit::arguments),
-        None => Ok(()),
+        tls::CertStore::open(settings).map_err(Exit::arguments)?;
     }
+    Ok(())
 }
 
 /// Returns the TLS settings from the flags that start with `prefix`. Returns `None` if none is set,
 /// which leaves the choice to the endpoint's scheme.
 fn tls(parsed: &Parsed, prefix: &str) -> Option<tls::Settings> {
-    let text = |name: &str| parsed.text(&format!("{prefix}{name}")).to_owned();
     // `--insecure-skip-tls-verify` has no `dest-` variant, so it does not apply to the destination
     // of `make-mirror`.
     let skip_verify = prefix.is_empty() && parsed.is_true("insecure-skip-tls-verify");
+
+    // DNS can be spoofed, so discovered endpoints must have a certificate for the discovery domain.
+    let domain = parsed.text("discovery-srv");
+    let must_match_domain =
+        prefix.is_empty() && !domain.is_empty() && !parsed.is_true("insecure-discovery");
+
+    let text = |name: &str| parsed.text(&format!("{prefix}{name}")).to_owned();
     let settings = tls::Settings {
         cert: text("cert"),
         key: text("key"),
         trusted_ca: text("cacert"),
         skip_verify,
-        // DNS can be spoofed, so discovered endpoints must have a certificate for the discovery
-        // domain.
-        server_name: Some(parsed.text("discovery-srv").to_owned()).filter(|domain| {
-            prefix.is_empty() && !domain.is_empty() && !parsed.is_true("insecure-discovery")
-        }),
+        server_name: must_match_domain.then(|| domain.to_owned()),
         ..tls::Settings::default()
     };
-    let insecure = parsed.is_true(&format!("{prefix}insecure-transport"));
+
+    let is_insecure = parsed.is_true(&format!("{prefix}insecure-transport"));
     let is_default = settings == tls::Settings::default();
-    (!is_default || !insecure).then_some(settings)
+    if is_default && is_insecure { None } else { Some(settings) }
 }
 
 fn user(parsed: &Parsed) -> Result<Option<(String, String)>, Exit> {
@@ -590,28 +615,37 @@ fn user(parsed: &Parsed) -> Result<Option<(String, String)>, Exit> {
     if user.is_empty() || !parsed.text("auth-jwt-token").is_empty() {
         return Ok(None);
     }
+
     let password = parsed.text("password");
     if !password.is_empty() {
         return Ok(Some((user.to_owned(), password.to_owned())));
     }
-    match user.split_once(':') {
-        Some((name, password)) => Ok(Some((name.to_owned(), password.to_owned()))),
-        // As in Go, an empty password means no authentication.
-        None => Ok(Some((user.to_owned(), prompt::password("Password: ")?))
-            .filter(|(_, entered)| !entered.is_empty())),
+
+    if let Some((name, password)) = user.split_once(':') {
+        return Ok(Some((name.to_owned(), password.to_owned())));
     }
+
+    // As in Go, an empty password means no authentication.
+    let entered = prompt::password("Password: ")?;
+    if entered.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some((user.to_owned(), entered)))
 }
 
 fn limits(parsed: &Parsed) -> Result<(usize, usize), Exit> {
-    let (send, recv) = (parsed.int("max-request-bytes"), parsed.int("max-recv-bytes"));
+    let send = parsed.int("max-request-bytes");
+    let recv = parsed.int("max-recv-bytes");
     if send > 0 && recv > 0 && send > recv {
         let text = format!(
             "gRPC message recv limit ({recv} bytes) must be greater than send limit ({send} bytes)"
         );
         return Err(Exit::with(2, text));
     }
-    let or = |n: i64, default: i64| {
-        usize::try_from(if n > 0 { n } else { default }).unwrap_or(usize::MAX)
+
+    let or_default = |bytes: i64, default: i64| {
+        let bytes = if bytes > 0 { bytes } else { default };
+        usize::try_from(bytes).unwrap_or(usize::MAX)
     };
-    Ok((or(send, SEND_BYTES_DEFAULT), or(recv, RECV_BYTES_DEFAULT)))
+    Ok((or_default(send, SEND_BYTES_DEFAULT), or_default(recv, RECV_BYTES_DEFAULT)))
 }

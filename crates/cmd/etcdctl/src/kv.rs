@@ -74,18 +74,27 @@ pub fn rpc_error(e: Error) -> Exit {
 
 /// Returns the key and range end from the arguments, applying `--prefix` and `--from-key`.
 fn key_range(parsed: &Parsed) -> Result<(Bytes, Bytes), Exit> {
-    let arg =
-        |at: usize| parsed.args.get(at).map(|w| Bytes::copy_from_slice(w)).unwrap_or_default();
-    let (prefix, from_key) = (parsed.is_true("prefix"), parsed.is_true("from-key"));
-    if (prefix || from_key) && parsed.args.len() > 1 {
+    let is_prefix = parsed.is_true("prefix");
+    let has_range_flag = is_prefix || parsed.is_true("from-key");
+    if has_range_flag && parsed.args.len() > 1 {
         return Err(Exit::arguments(RANGE_AND_END));
     }
+
+    let arg = |index: usize| {
+        parsed.args.get(index).map(|arg| Bytes::copy_from_slice(arg)).unwrap_or_default()
+    };
     let key = arg(0);
-    match (prefix || from_key, key.is_empty()) {
-        (true, true) => Ok((Bytes::from_static(&[0]), Bytes::from_static(&[0]))),
-        (true, false) if prefix => Ok((key.clone(), prefix_end(&key))),
-        (true, false) => Ok((key, Bytes::from_static(&[0]))),
-        (false, _) => Ok((key, arg(1))),
+    if !has_range_flag {
+        return Ok((key, arg(1)));
+    }
+
+    // A zero byte is the smallest key. As a range end, it means that there is no upper bound.
+    if key.is_empty() {
+        Ok((Bytes::from_static(&[0]), Bytes::from_static(&[0])))
+    } else if is_prefix {
+        Ok((key.clone(), prefix_end(&key)))
+    } else {
+        Ok((key, Bytes::from_static(&[0])))
     }
 }
 
@@ -107,6 +116,7 @@ pub fn range_request(parsed: &Parsed) -> Result<pb::RangeRequest, Exit> {
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
         ));
     }
+
     let serializable = match parsed.text("consistency") {
         "s" => true,
         "l" => false,
@@ -117,9 +127,11 @@ pub fn range_request(parsed: &Parsed) -> Result<pb::RangeRequest, Exit> {
             )));
         }
     };
+
     let (key, range_end) = key_range(parsed)?;
     let (order, target) = sort(parsed)?;
     revision_bounds(parsed)?;
+
     let positive = |name: &str| parsed.int(name).max(0);
     Ok(pb::RangeRequest {
         key,
@@ -145,6 +157,7 @@ fn sort(parsed: &Parsed) -> Result<(SortOrder, SortTarget), Exit> {
         "DESCEND" => SortOrder::Descend,
         _ => return Err(Exit::feature(format!("bad sort order {}", parsed.text("order")))),
     };
+
     let target = match parsed.text("sort-by").to_uppercase().as_str() {
         "" | "KEY" => SortTarget::Key,
         "CREATE" => SortTarget::Create,
@@ -153,6 +166,7 @@ fn sort(parsed: &Parsed) -> Result<(SortOrder, SortTarget), Exit> {
         "VERSION" => SortTarget::Version,
         _ => return Err(Exit::feature(format!("bad sort target {}", parsed.text("sort-by")))),
     };
+
     match (order, target) {
         // The store already returns keys in ascending order.
         (SortOrder::Ascend, SortTarget::Key) => Ok((SortOrder::None, SortTarget::Key)),
@@ -161,10 +175,11 @@ fn sort(parsed: &Parsed) -> Result<(SortOrder, SortTarget), Exit> {
 }
 
 fn revision_bounds(parsed: &Parsed) -> Result<(), Exit> {
-    for (kind, min, max) in
+    for (kind, min_flag, max_flag) in
         [("Create", "min-create-rev", "max-create-rev"), ("Mod", "min-mod-rev", "max-mod-rev")]
     {
-        let (min, max) = (parsed.int(min), parsed.int(max));
+        let min = parsed.int(min_flag);
+        let max = parsed.int(max_flag);
         if max > 0 && min > max {
             return Err(Exit::feature(format!(
                 "getMin{kind}Rev(={min}) > getMax{kind}Rev(={max})"
@@ -177,13 +192,16 @@ fn revision_bounds(parsed: &Parsed) -> Result<(), Exit> {
 /// Runs `get`.
 pub fn get(call: &mut Call) -> Result<(), Exit> {
     let request = range_request(&call.parsed)?;
+
     let ctl = Ctl::open(call)?;
     let client = ctl.timed();
-    let response = match call.parsed.is_true("stream") {
-        false => ctl.block_on(client.send(request)),
-        true => ctl.block_on(collect_range_stream(&client, request)),
-    }
-    .map_err(rpc_error)?;
+    let outcome = if call.parsed.is_true("stream") {
+        ctl.block_on(collect_range_stream(&client, request))
+    } else {
+        ctl.block_on(client.send(request))
+    };
+    let response = outcome.map_err(rpc_error)?;
+
     let mut display = ctl.display;
     if call.parsed.is_true("count-only") && display.format != Format::Fields {
         return Err(Exit::arguments("--count-only is only for `--write-out=fields`"));
@@ -205,6 +223,7 @@ async fn collect_range_stream(
 ) -> Result<pb::RangeResponse, Error> {
     let mut stream = client.range_stream(request).await?;
     let mut merged = pb::RangeResponse::default();
+
     while let Some(chunk) = stream.next().await? {
         let Some(mut chunk) = chunk.range_response else { continue };
         merged.kvs.append(&mut chunk.kvs);
@@ -212,6 +231,7 @@ async fn collect_range_stream(
         merged.more |= chunk.more;
         merged.count = merged.count.max(chunk.count);
     }
+
     Ok(merged)
 }
 
@@ -229,12 +249,14 @@ pub fn put_request(
             "put command needs 1 argument and input from stdin or 2 arguments",
         ));
     };
+
     let ignore_value = parsed.is_true("ignore-value");
     if ignore_value && parsed.args.len() > 1 {
         return Err(Exit::arguments(
             "put command needs only 1 argument when 'ignore-value' is set",
         ));
     }
+
     let value = match parsed.args.get(1) {
         _ if ignore_value => Vec::new(),
         Some(value) => value.clone(),
@@ -242,8 +264,10 @@ pub fn put_request(
             Exit::arguments("put command needs 1 argument and input from stdin or 2 arguments")
         })?,
     };
+
     let lease = gocompat::parse_int(parsed.text("lease"), 16)
         .map_err(|e| Exit::arguments(format!("bad lease ID ({e}), expecting ID in Hex")))?;
+
     Ok(pb::PutRequest {
         key: Bytes::copy_from_slice(key),
         value: value.into(),
@@ -263,6 +287,7 @@ fn read_stdin() -> Option<Vec<u8>> {
 /// Runs `put`.
 pub fn put(call: &mut Call) -> Result<(), Exit> {
     let request = put_request(&call.parsed, read_stdin)?;
+
     let ctl = Ctl::open(call)?;
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::Put(&response))
@@ -279,24 +304,29 @@ pub fn delete_request(parsed: &Parsed, delay: Duration) -> Result<pb::DeleteRang
             "del command needs one argument as key and an optional argument as range_end",
         ));
     }
+
     if parsed.is_true("prefix") && parsed.is_true("from-key") {
         return Err(Exit::arguments(BOTH_RANGES));
     }
     let (key, range_end) = key_range(parsed)?;
+
     if parsed.args.len() == 2 && !parsed.is_true("range") {
-        let (from, to) = (gocompat::quote(&key), gocompat::quote(&range_end));
+        let from = gocompat::quote(&key);
+        let to = gocompat::quote(&range_end);
         eprint_line(format!(
             "Warning: Keys between {from} and {to} will be deleted. Please interrupt the command \
              within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay."
         ));
         std::thread::sleep(delay);
     }
+
     Ok(pb::DeleteRangeRequest { key, range_end, prev_kv: parsed.is_true("prev-kv") })
 }
 
 /// Runs `del`.
 pub fn del(call: &mut Call) -> Result<(), Exit> {
     let request = delete_request(&call.parsed, RANGE_WARNING_WAIT)?;
+
     let ctl = Ctl::open(call)?;
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::Del(&response))
@@ -309,8 +339,9 @@ pub fn compaction(call: &mut Call) -> Result<(), Exit> {
     }
     let revision = gocompat::parse_int(&call.arg(0), 10).map_err(Exit::error)?;
     let physical = call.parsed.is_true("physical");
+
     let ctl = Ctl::open(call)?;
-    ctl.block_on(ctl.timed().send(pb::CompactionRequest { revision, physical }))
-        .map_err(rpc_error)?;
+    let request = pb::CompactionRequest { revision, physical };
+    ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     print_line(format!("compacted revision {revision}"))
 }

@@ -13,26 +13,35 @@ pub async fn describe_lag(ctl: &Ctl, id: u64) -> Option<String> {
         let request = pb::MemberListRequest { linearizable: false };
         let members = ctl.client.send(request).await.ok()?.members;
         let leader = ctl.client.send(pb::StatusRequest {}).await.ok()?.leader;
+
         let find = |id| members.iter().find(|m| m.id == id);
         let learner = find(id)?;
-        for endpoint in find(leader)?.client_ur_ls.iter().chain(ctl.client.endpoints()) {
+
+        // Only the leader knows the learner's progress. Its client URLs may be unreachable from
+        // this host, so also try the configured endpoints.
+        let leader_urls = &find(leader)?.client_ur_ls;
+        for endpoint in leader_urls.iter().chain(ctl.client.endpoints()) {
             let tls = web::tls_for_endpoint(&ctl.context.config, endpoint);
-            let page = web::fetch(endpoint, tls, "/debug/vars").await;
-            if let Some(text) = page.ok().and_then(|page| lag_text(&page.body, learner)) {
+            let Ok(page) = web::fetch(endpoint, tls, "/debug/vars").await else { continue };
+            if let Some(text) = lag_text(&page.body, learner) {
                 return Some(text);
             }
         }
         None
     };
+
     tokio::time::timeout(ctl.timeout(), query).await.ok().flatten()
 }
 
 /// Describes the learner's progress in `vars`, the leader's `/debug/vars`.
 fn lag_text(vars: &str, learner: &pb::Member) -> Option<String> {
     let vars: Value = serde_json::from_str(vars).ok()?;
-    let (status, id) = (&vars["raft.status"], format!("{:x}", learner.id));
+    let status = &vars["raft.status"];
+    let id = format!("{:x}", learner.id);
     let progress = &status["progress"][&id];
-    let (matched, commit) = (progress["match"].as_u64()?, status["commit"].as_u64()?);
+    let matched = progress["match"].as_u64()?;
+    let commit = status["commit"].as_u64()?;
+
     let behind = format!("is {} entries behind the leader", commit.saturating_sub(matched));
     let check =
         format!("check that it is running and reachable at {}", learner.peer_ur_ls.join(","));

@@ -32,6 +32,7 @@ pub fn grant(call: &mut Call) -> Result<(), Exit> {
     }
     let ttl = gocompat::parse_int(&call.arg(0), 10)
         .map_err(|e| Exit::arguments(format!("bad TTL ({e})")))?;
+
     let ctl = Ctl::open(call)?;
     let response = ctl
         .block_on(ctl.timed().send(pb::LeaseGrantRequest { ttl, id: 0 }))
@@ -45,6 +46,7 @@ pub fn revoke(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::arguments("lease revoke command needs 1 argument"));
     }
     let id = lease_id(&call.arg(0))?;
+
     let ctl = Ctl::open(call)?;
     let response = ctl
         .block_on(ctl.timed().send(pb::LeaseRevokeRequest { id }))
@@ -59,6 +61,7 @@ pub fn time_to_live(call: &mut Call) -> Result<(), Exit> {
     }
     let id = lease_id(&call.arg(0))?;
     let keys = call.parsed.is_true("keys");
+
     let ctl = Ctl::open(call)?;
     let request = pb::LeaseTimeToLiveRequest { id, keys };
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
@@ -79,6 +82,7 @@ pub fn keep_alive(call: &mut Call) -> Result<(), Exit> {
     }
     let id = lease_id(&call.arg(0))?;
     let once = call.parsed.is_true("once");
+
     let ctl = Ctl::open(call)?;
     if once {
         let response = ctl.block_on(ctl.timed().keep_alive_once(id)).map_err(rpc_error)?;
@@ -87,10 +91,12 @@ pub fn keep_alive(call: &mut Call) -> Result<(), Exit> {
         }
         return ctl.display.print(Output::KeepAlive(&response));
     }
+
     let mut renewals = ctl.client.keep_alive(id);
     while let Some(response) = ctl.block_on(renewals.next()).map_err(rpc_error)? {
         ctl.display.print(Output::KeepAlive(&response))?;
     }
+
     match ctl.display.format {
         Format::Simple => print_line(format!("lease {id:016x} expired or revoked.")),
         _ => Ok(()),

@@ -16,6 +16,7 @@ pub fn line(level: &str, logger: &str, caller: &str, message: &str, fields: &[(&
     for (name, value) in fields {
         text += &format!(",{}:{value}", log_string(name));
     }
+
     eprint_line(text + "}");
 }
 
@@ -41,18 +42,21 @@ const ERROR: usize = 3;
 /// Returns the client's log level from `ETCD_CLIENT_DEBUG`, as an index into `LEVELS`.
 fn client_level() -> usize {
     const INFO: usize = 1;
+
     let value = std::env::var("ETCD_CLIENT_DEBUG").unwrap_or_default();
     if value.is_empty() || value == "true" {
         return INFO;
     }
-    LEVELS.iter().position(|level| level.eq_ignore_ascii_case(&value)).unwrap_or_else(|| {
-        let now = jiff::Zoned::now().strftime("%Y/%m/%d %H:%M:%S").to_string();
-        eprint_line(format!(
-            "{now} Invalid value for environment variable 'ETCD_CLIENT_DEBUG'. Using default \
-             level: 'info'"
-        ));
-        INFO
-    })
+    if let Some(level) = LEVELS.iter().position(|level| level.eq_ignore_ascii_case(&value)) {
+        return level;
+    }
+
+    let now = jiff::Zoned::now().strftime("%Y/%m/%d %H:%M:%S").to_string();
+    eprint_line(format!(
+        "{now} Invalid value for environment variable 'ETCD_CLIENT_DEBUG'. Using default level: \
+         'info'"
+    ));
+    INFO
 }
 
 /// Returns an observer that logs each failed attempt and, at level `debug`, the start of each
@@ -91,6 +95,7 @@ fn log_attempt_failure(logger: &str, attempt: &client::Attempt, error: &str) {
         }
         None => "Peer{Addr: <nil>, LocalAddr: <nil>, AuthInfo: <nil>}".to_owned(),
     };
+
     warn(
         logger,
         "v3@v3.7.5/retry_interceptor.go:68",

@@ -75,15 +75,19 @@ pub fn make_mirror(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("make-mirror takes one destination argument"));
     }
+
     let user = destination_user(&call.parsed)?;
     let ctl = Ctl::open(call)?;
     let destination = ctl.connect_other_cluster(&call.parsed, "dest-", call.arg(0), user)?;
+
+    // `--rev` is the first revision to mirror, and `start` is the one before it.
     let start = call.parsed.int("rev").saturating_sub(1).max(0);
     let prefixes = PrefixMap::from_flags(&call.parsed)?;
     let ops_max = match call.parsed.uint("max-txn-ops") {
         0 => usize::MAX,
         n => usize::try_from(n).unwrap_or(usize::MAX),
     };
+
     let copied = Cell::new(0);
     let mirror = Mirror {
         source: &ctl.client,
@@ -92,6 +96,7 @@ pub fn make_mirror(call: &mut Call) -> Result<(), Exit> {
         ops_max,
         copied: &copied,
     };
+
     ctl.block_on(async {
         tokio::select! {
             outcome = mirror.run(start) => outcome,
@@ -101,28 +106,36 @@ pub fn make_mirror(call: &mut Call) -> Result<(), Exit> {
 }
 
 fn destination_user(parsed: &Parsed) -> Result<Option<(String, String)>, Exit> {
-    let (user, password) = (parsed.text("dest-user"), parsed.text("dest-password"));
+    let user = parsed.text("dest-user");
+    let password = parsed.text("dest-password");
     if user.is_empty() {
         return Ok(None);
     }
+
     let (name, password) = match user.split_once(':') {
         _ if !password.is_empty() => (user, password.to_owned()),
         Some((name, password)) => (name, password.to_owned()),
         None => (user, prompt::password("Destination Password: ")?),
     };
+
     // As in Go's client, an empty password means no authentication.
-    Ok(Some((name.to_owned(), password)).filter(|(_, password)| !password.is_empty()))
+    if password.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some((name.to_owned(), password)))
 }
 
 /// Prints the number of copied changes every `REPORT_INTERVAL`, and shows a live count on a
 /// terminal.
 async fn report(copied: &Cell<u64>) -> Result<(), Exit> {
-    let (progress, mut next) = (Progress::spinner("copying"), Instant::now() + REPORT_INTERVAL);
+    let progress = Progress::spinner("copying");
+    let mut next_report = Instant::now() + REPORT_INTERVAL;
     loop {
         tokio::time::sleep(REDRAW_INTERVAL).await;
-        if Instant::now() >= next {
+
+        if Instant::now() >= next_report {
             progress.suspend(|| print_line(copied.get()))?;
-            next += REPORT_INTERVAL;
+            next_report += REPORT_INTERVAL;
         }
         progress.set_message(format!("{} changes copied", copied.get()));
     }
@@ -137,20 +150,20 @@ struct PrefixMap {
 impl PrefixMap {
     fn from_flags(parsed: &Parsed) -> Result<PrefixMap, Exit> {
         let text = |name: &str| Bytes::copy_from_slice(parsed.text(name).as_bytes());
-        let (prefix, dest_prefix) = (text("prefix"), text("dest-prefix"));
+        let prefix = text("prefix");
+        let dest_prefix = text("dest-prefix");
         let strips_prefix = parsed.is_true("no-dest-prefix");
         if strips_prefix && !dest_prefix.is_empty() {
             let text =
                 "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
             return Err(Exit::arguments(text));
         }
+
         // The destination prefix defaults to the source prefix. Go's etcdctl skips that default
         // when `--rev` is given, and so strips the prefix from mirrored keys (`docs/COMPAT.md`).
         let keeps_prefix = dest_prefix.is_empty() && !strips_prefix;
-        Ok(PrefixMap {
-            dest_prefix: if keeps_prefix { prefix.clone() } else { dest_prefix },
-            prefix,
-        })
+        let dest_prefix = if keeps_prefix { prefix.clone() } else { dest_prefix };
+        Ok(PrefixMap { prefix, dest_prefix })
     }
 
     fn rename(&self, key: &[u8]) -> Bytes {
@@ -162,6 +175,7 @@ impl PrefixMap {
     fn change(&self, event: &Event) -> pb::RequestOp {
         let kv = event.kv.clone().unwrap_or_default();
         let key = self.rename(&kv.key);
+
         let request = match event.r#type() {
             EventType::Put => {
                 Request::RequestPut(pb::PutRequest { key, value: kv.value, ..Default::default() })
@@ -180,6 +194,7 @@ impl PrefixMap {
         let parts = events
             .chunk_by(|a, b| revision(a) == revision(b))
             .flat_map(|group| group.chunks(ops_max));
+
         let transaction = |part: &[Event]| pb::TxnRequest {
             success: part.iter().map(|event| self.change(event)).collect(),
             ..Default::default()
@@ -215,12 +230,12 @@ impl Mirror<'_> {
         while let Some(page) = all.next_page().await? {
             for kv in page.kvs {
                 let key = self.prefixes.rename(&kv.key);
-                self.destination
-                    .send(pb::PutRequest { key, value: kv.value, ..Default::default() })
-                    .await?;
+                let put = pb::PutRequest { key, value: kv.value, ..Default::default() };
+                self.destination.send(put).await?;
                 self.copied.update(|n| n + 1);
             }
         }
+
         Ok(all.changes())
     }
 
@@ -233,12 +248,14 @@ impl Mirror<'_> {
             if response.canceled && !response.cancel_reason.is_empty() {
                 return Err(Exit::error(response.cancel_reason));
             }
+
             for transaction in self.prefixes.transactions(&response.events, self.ops_max) {
                 let changes = transaction.success.len() as u64;
                 self.destination.send(transaction).await.map_err(rpc_error)?;
                 self.copied.update(|n| n + changes);
             }
         }
+
         // Match Go's etcdctl, which prints a nil error as `<nil>` when the watch ends without a
         // reason.
         Err(Exit::error("<nil>"))
@@ -280,6 +297,7 @@ mod tests {
                 .map(|txn| txn.success.len())
                 .collect()
         };
+
         assert_eq!(sizes(2), [1, 2, 1, 1]);
         assert_eq!(sizes(usize::MAX), [1, 3, 1]);
         assert_eq!(prefix_map("", "").transactions(&[], 2), []);

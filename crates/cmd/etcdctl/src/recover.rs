@@ -63,6 +63,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(Exit::arguments("cluster recover takes no arguments; use --endpoints"));
     }
+
     let ctl = Ctl::open_without_login(call)?;
     let user = ctl.context.config.user.clone();
     let recovery = Recovery {
@@ -91,7 +92,11 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         }
         _ => None,
     };
-    print_line(chosen.map_or_else(|| describe_rejoin(view), |c| describe_loss(&c.assessment)))?;
+    let plan = match chosen {
+        Some(chosen) => describe_loss(&chosen.assessment),
+        None => describe_rejoin(view),
+    };
+    print_line(plan)?;
 
     if call.parsed.is_true("dry-run") {
         return Ok(());
@@ -108,6 +113,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
             recovery.rejoin(survivor)?;
         }
     }
+
     print_line(
         "Start each other member with an empty data directory, and with --autopilot or --join. \
          Follow the progress with etcdctl member list.",
@@ -177,6 +183,7 @@ fn describe_loss(chosen: &Assessment) -> String {
          LOST, even if they were acknowledged.",
         header.revision
     );
+
     if chosen.lost_index != 0 {
         text += &format!(" Entries up to index {} are known to have existed.", chosen.lost_index);
     }
@@ -188,6 +195,7 @@ fn describe_loss(chosen: &Assessment) -> String {
             missing.join(", ")
         );
     }
+
     text
 }
 
@@ -243,6 +251,7 @@ impl Recovery<'_> {
         // The password must not travel in clear text if the user has chosen TLS.
         let has_tls = |url: &String| web::tls_for_endpoint(&self.ctl.context.config, url).is_some();
         let needs_tls = endpoints.iter().any(has_tls);
+
         let is_new = |member: &Member| respondents.iter().all(|r| r.member_id() != member.id);
         let others = members(&first.assessment).filter(|(member, _)| is_new(member));
         let mut urls: Vec<String> = others.flat_map(|(m, _)| m.client_ur_ls.clone()).collect();
@@ -295,11 +304,10 @@ impl Recovery<'_> {
         self.order(chosen, false)?;
         eprint_line(format!("Waiting for {name} to copy its database and restart"));
 
-        let outcome =
-            self.wait_for(chosen, |now| match cluster_id(now) == chosen.cluster_id() {
-                true => !now.is_pending,
-                false => now.leader != 0,
-            })?;
+        let outcome = self.wait_for(chosen, |current| {
+            let is_old_cluster = cluster_id(current) == chosen.cluster_id();
+            if is_old_cluster { !current.is_pending } else { current.leader != 0 }
+        })?;
         if cluster_id(&outcome) == chosen.cluster_id() {
             return Err(Exit::error(format!(
                 "{name} has not been recovered, and still has its old files; see its log"
@@ -322,7 +330,7 @@ impl Recovery<'_> {
             ));
         }
 
-        self.wait_for(survivor, |now| now.successor != 0)?;
+        self.wait_for(survivor, |current| current.successor != 0)?;
         self.order(survivor, true)?;
         print_line(format!("{name} sets its files aside and rejoins."))
     }
@@ -356,7 +364,9 @@ impl Recovery<'_> {
     ) -> Result<Assessment, Exit> {
         loop {
             let result = self.ctl.block_on_quietly(self.assess(&member.endpoint));
-            if let Some(assessment) = result.ok().filter(&is_final) {
+            if let Ok(assessment) = result
+                && is_final(&assessment)
+            {
                 return Ok(assessment);
             }
 
@@ -388,6 +398,7 @@ mod tests {
             members: (1..=3).map(report).collect(),
             ..Assessment::default()
         };
+
         Respondent { endpoint: format!("m{id}"), assessment }
     }
 

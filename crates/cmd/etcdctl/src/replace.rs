@@ -52,12 +52,15 @@ impl From<Error> for Blocked {
             E::InvalidAuthToken,
             E::MemberBadURLs,
         ];
-        match permanent.iter().any(|e| error.is(e)) {
-            true => Blocked::Fail(rpc_error(error)),
-            false if error.is(&E::TooManyLearners) => Blocked::Wait(format!(
+
+        if permanent.iter().any(|e| error.is(e)) {
+            Blocked::Fail(rpc_error(error))
+        } else if error.is(&E::TooManyLearners) {
+            Blocked::Wait(format!(
                 "{error}; if etcdctl member list shows a learner with a wrong peer URL, remove it"
-            )),
-            false => Blocked::Wait(error.to_string()),
+            ))
+        } else {
+            Blocked::Wait(error.to_string())
         }
     }
 }
@@ -79,30 +82,42 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("member name or ID is not provided"));
     }
-    let (target, urls) = (call.arg(0), cluster::peer_urls(call)?);
+
+    let target = call.arg(0);
+    let urls = cluster::peer_urls(call)?;
     let urls = gocompat::MemberUrl::parse_all(&urls).map_err(Exit::error)?;
     let urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
+
     let ctl = Ctl::open_quiet(call)?;
     let members = ctl.block_on(list(&ctl.timed())).map_err(rpc_error)?;
     let old = find_old(&members, &target, &urls).map_err(Exit::error)?;
-    if old.is_none() && members.iter().any(|m| is_at(m, &urls) && !m.is_learner) {
-        print_line(format!(
-            "Nothing to replace: member {target} is already gone, or its name or ID is mistyped"
-        ))?;
-    } else if old.is_none() {
-        print_line(format!("Member {target} is not in the cluster; resuming after its removal"))?;
+    if old.is_none() {
+        let has_new_voter = members.iter().any(|m| is_at(m, &urls) && !m.is_learner);
+        if has_new_voter {
+            print_line(format!(
+                "Nothing to replace: member {target} is already gone, or its name or ID is mistyped"
+            ))?;
+        } else {
+            print_line(format!(
+                "Member {target} is not in the cluster; resuming after its removal"
+            ))?;
+        }
     }
+
     let names = [call.parsed.text("name"), old.map_or("", |old| &old.name), &target];
+    let new_name = names.into_iter().find(|name| !name.is_empty()).unwrap_or_default();
     let mut replacement = Replacement {
         ctl: &ctl,
         client: ctl.client.clone(),
         old: old.map(|old| old.id),
         by_name: old.is_some_and(|old| old.name == target),
-        new_name: names.into_iter().find(|name| !name.is_empty()).unwrap_or_default().to_owned(),
+        new_name: new_name.to_owned(),
         urls,
         has_printed_settings: false,
     };
-    let (started, mut last_reason) = (Instant::now(), String::new());
+
+    let started = Instant::now();
+    let mut last_reason = String::new();
     loop {
         match ctl.block_on_quietly(replacement.step()) {
             Ok(true) => return Ok(()),
@@ -114,6 +129,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
                         "timed out ({reason}); run the same command again to resume"
                     )));
                 }
+
                 if reason != last_reason {
                     eprint_line(format!("Waiting: {reason}"));
                     last_reason = reason;
@@ -141,13 +157,17 @@ fn find_old<'a>(
     let id = gocompat::parse_uint(target, 16, 64).ok();
     let mut found: Vec<_> =
         members.iter().filter(|m| m.name == target || Some(m.id) == id).collect();
+    // A replacement may have the old member's name, so prefer members at other URLs.
     if found.len() > 1 {
         found.retain(|m| !is_at(m, urls));
     }
+
     let occupant = members.iter().find(|m| is_at(m, urls));
     // The API cannot tell an interrupted replacement from a mistyped argument. Clusters normally
     // have an odd number of voters, so an even number is taken as a replacement in progress.
-    let is_even = members.iter().filter(|m| !m.is_learner).count().is_multiple_of(2);
+    let voters = members.iter().filter(|m| !m.is_learner).count();
+    let is_even = voters.is_multiple_of(2);
+
     match (&found[..], occupant) {
         ([old], Some(other)) if !other.is_learner && other.name != old.name && !is_even => {
             Err(format!(
@@ -172,6 +192,7 @@ impl Replacement<'_> {
         let members = list(&self.timed()).await?;
         let old = members.iter().find(|m| Some(m.id) == self.old);
         let new = members.iter().find(|m| is_at(m, &self.urls));
+
         match (old, new) {
             (Some(old), Some(new)) if old.id == new.id => self.free_urls(old).await?,
             (Some(old), _) if old.is_learner || !self.is_up(old).await => self.remove(old).await?,
@@ -190,6 +211,7 @@ impl Replacement<'_> {
                 return Ok(true);
             }
         }
+
         Ok(false)
     }
 
@@ -205,11 +227,13 @@ impl Replacement<'_> {
             let text = "is running and is kept; to replace it at the same URLs, stop it first";
             return Ok(print_line(format!("Member {id:x} {text}"))?);
         }
+
         if self.is_up(old).await {
             return Err(Blocked::Wait(format!(
                 "member {id:x} is still running at these peer URLs; stop it, or choose other URLs"
             )));
         }
+
         self.remove(old).await
     }
 
@@ -220,7 +244,8 @@ impl Replacement<'_> {
 
     async fn add(&self) -> Result<(), Blocked> {
         let request = pb::MemberAddRequest { peer_ur_ls: self.urls.clone(), is_learner: true };
-        let added = self.timed().send(request).await?.member.unwrap_or_default();
+        let response = self.timed().send(request).await?;
+        let added = response.member.unwrap_or_default();
         Ok(print_line(format!("Member {:x} added as a learner", added.id))?)
     }
 
@@ -237,18 +262,23 @@ impl Replacement<'_> {
                 Err(e) => return Err(e.into()),
             }
         }
+
         let lag = learner::describe_lag(self.ctl, new.id).await;
-        Err(Blocked::Wait(lag.unwrap_or_else(|| format!("learner {:x} has not caught up", new.id))))
+        let reason = lag.unwrap_or_else(|| format!("learner {:x} has not caught up", new.id));
+        Err(Blocked::Wait(reason))
     }
 
     fn print_settings(&mut self, new: &pb::Member, members: &[pb::Member]) -> Result<(), Exit> {
-        if std::mem::replace(&mut self.has_printed_settings, true) {
+        if self.has_printed_settings {
             return Ok(());
         }
+        self.has_printed_settings = true;
+
         let others = members.iter().filter(|m| m.id != new.id);
         let peers: Vec<&str> = others.flat_map(|m| &m.peer_ur_ls).map(String::as_str).collect();
         let peers = peers.join(",");
         print_line(format!("Start it with an empty data directory and --join={peers}, or with:"))?;
+
         let mut members = members.to_vec();
         // `--initial-cluster` would merge two members of the same name.
         for member in members.iter_mut().filter(|m| m.name == self.new_name) {
@@ -264,7 +294,10 @@ impl Replacement<'_> {
         if let Some((client, _)) = self.connect(new).await {
             self.client = client;
         }
-        if let Some((client, true)) = self.connect(old).await {
+
+        if let Some((client, is_leader)) = self.connect(old).await
+            && is_leader
+        {
             let request = pb::MoveLeaderRequest { target_id: new.id };
             client.with_timeout(REQUEST_TIMEOUT).send(request).await?;
         }
@@ -275,7 +308,8 @@ impl Replacement<'_> {
     async fn connect(&self, member: &pb::Member) -> Option<(Client, bool)> {
         for url in &member.client_ur_ls {
             let client = self.ctl.client.with_endpoint(url);
-            if let Ok(status) = client.with_timeout(PROBE_TIMEOUT).send(pb::StatusRequest {}).await
+            let response = client.with_timeout(PROBE_TIMEOUT).send(pb::StatusRequest {}).await;
+            if let Ok(status) = response
                 && status.header.is_some_and(|header| header.member_id == member.id)
             {
                 return Some((client, status.leader == member.id));
@@ -290,11 +324,13 @@ impl Replacement<'_> {
         if self.connect(member).await.is_some() {
             return true;
         }
+
         let id = format!("{:x}", member.id);
         for endpoint in self.client.endpoints() {
             let tls = web::tls_for_endpoint(&self.ctl.context.config, endpoint);
             let page = tokio::time::timeout(PROBE_TIMEOUT, web::fetch(endpoint, tls, "/metrics"));
             let Ok(Ok(page)) = page.await else { continue };
+
             let metrics = Metrics::parse(&page.body);
             let peers = metrics.by_label("etcd_network_active_peers", "Remote");
             let mut running = peers.chain(metrics.by_label("etcd_server_id", "server_id"));
@@ -302,6 +338,7 @@ impl Replacement<'_> {
                 return true;
             }
         }
+
         false
     }
 }
@@ -323,6 +360,7 @@ mod tests {
             let members: Vec<_> = (1..).zip(names).map(member).collect();
             find_old(&members, target, &[url.into()]).map(|old| old.map(|old| old.id))
         };
+
         assert_eq!(find(&["x", "y", "z"], "z", "3"), Ok(Some(3)));
         assert_eq!(find(&["x", "y", "z"], "2", "4"), Ok(Some(2)));
         assert_eq!(find(&["x", "y"], "z", "3"), Ok(None));

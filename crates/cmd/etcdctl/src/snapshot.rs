@@ -17,6 +17,7 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::arguments("snapshot save expects one argument <filename>"));
     }
     let path = call.arg(0);
+
     let ctl = Ctl::open_logging_as(call, "client")?;
     let endpoints = ctl.client.endpoints().to_vec();
     let [endpoint] = endpoints.as_slice() else {
@@ -24,25 +25,28 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
         let text = format!("snapshot must be requested to one selected node, not multiple [{all}]");
         return Err(Exit::with(5, text));
     };
+
+    // Download to a temporary file, so that `path` never holds a partial snapshot.
     let part = format!("{path}.part");
     let start = Instant::now();
     let outcome = fetch(&ctl, Path::new(&part), endpoint, start).and_then(|saved| {
-        let failed = |e: std::io::Error| {
-            Exit::with(
-                5,
-                format!("could not rename {part} to {path} ({})", gocompat::format_os_error(&e)),
-            )
-        };
-        std::fs::rename(&part, &path).map(|()| saved).map_err(failed)
+        std::fs::rename(&part, &path).map_err(|e| {
+            let reason = gocompat::format_os_error(&e);
+            Exit::with(5, format!("could not rename {part} to {path} ({reason})"))
+        })?;
+        Ok(saved)
     });
     if outcome.is_err() {
         // Remove the partial file. If that fails too, the original error is the more useful one.
         let _ = std::fs::remove_file(&part);
     }
     let saved = outcome?;
+
+    // Make the rename durable.
     snapshot::sync_directory_of(Path::new(&path)).map_err(|e| {
         Exit::with(5, format!("sync the directory of {path}: {}", gocompat::format_os_error(&e)))
     })?;
+
     log::info("", "snapshot/v3_snapshot.go:121", "saved", &[("path", log_string(&path))]);
     let mut text = format!("Snapshot saved at {path}\n");
     if !saved.version.is_empty() {
@@ -54,13 +58,8 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
 fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<SavedSnapshot, Exit> {
     let part_name = part.display();
     let mut file = snapshot::create(part).map_err(|e| {
-        Exit::with(
-            5,
-            format!(
-                "could not open {part_name} (open {part_name}: {})",
-                gocompat::format_os_error(&e)
-            ),
-        )
+        let reason = gocompat::format_os_error(&e);
+        Exit::with(5, format!("could not open {part_name} (open {part_name}: {reason})"))
     })?;
     log::info(
         "",
@@ -68,6 +67,7 @@ fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved
         "created temporary db file",
         &[("path", log_string(&part_name.to_string()))],
     );
+
     let client = ctl.timed_if_set();
     let saved = ctl.block_on(async {
         let stream = client.snapshot().await.map_err(|e| {
@@ -93,14 +93,16 @@ fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved
             "fetching snapshot",
             &[("endpoint", log_string(endpoint))],
         );
+
         let mut progress = None;
         let on_progress = |saved: u64, left| {
-            progress
-                .get_or_insert_with(|| Progress::bytes("saved", saved.saturating_add(left)))
-                .set(saved)
+            let bar = progress
+                .get_or_insert_with(|| Progress::bytes("saved", saved.saturating_add(left)));
+            bar.set(saved)
         };
         let outcome = snapshot::receive(stream, &mut file, on_progress).await;
         drop(progress);
+
         if !matches!(outcome, Err(SaveError::Rpc(_) | SaveError::Io(_))) {
             log::info(
                 "client",
@@ -114,6 +116,7 @@ fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved
             _ => Exit::with(5, e.to_string()),
         })
     })?;
+
     file.sync_all().map_err(|e| {
         Exit::with(5, format!("sync {part_name}: {}", gocompat::format_os_error(&e)))
     })?;
@@ -128,6 +131,7 @@ fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved
             ("etcd-version", log_string(&saved.version)),
         ],
     );
+
     Ok(saved)
 }
 

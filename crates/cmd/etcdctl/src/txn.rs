@@ -23,15 +23,18 @@ pub fn txn(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(Exit::arguments("txn command does not accept argument"));
     }
+
     let interactive = call.parsed.is_true("interactive");
     let ctl = Ctl::open(call)?;
+
     let prompt = |text: &str| {
         if interactive {
             // A failure to print the prompt must not fail the transaction.
-            drop(print_line(text));
+            let _ = print_line(text);
         }
     };
     let request = read(call.program, &mut std::io::stdin().lock(), prompt, kv::RANGE_WARNING_WAIT)?;
+
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::Txn(&response))
 }
@@ -49,10 +52,13 @@ pub fn read(
 ) -> Result<pb::TxnRequest, Exit> {
     prompt("compares:");
     let compare = read_list(input, compare)?;
+
     prompt("success requests (get, put, del):");
     let success = read_list(input, |line| request(program, line, delete_delay))?;
+
     prompt("failure requests (get, put, del):");
     let failure = read_list(input, |line| request(program, line, delete_delay))?;
+
     Ok(pb::TxnRequest { compare, success, failure })
 }
 
@@ -66,9 +72,11 @@ fn read_list<T>(
         let mut line = Vec::new();
         input.read_until(b'\n', &mut line).map_err(|e| Exit::input(e.to_string()))?;
         // A final line without a newline is treated as EOF.
-        if line.pop() != Some(b'\n') {
+        let last_byte = line.pop();
+        if last_byte != Some(b'\n') {
             return Err(Exit::input("EOF"));
         }
+
         let line = line.trim_ascii();
         if line.is_empty() {
             return Ok(items);
@@ -81,14 +89,16 @@ fn read_list<T>(
 fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
     let text = String::from_utf8_lossy(line).into_owned();
     let malformed = |more: &str| Exit::input(format!("malformed comparison: {text}{more}"));
-    let Some(at) = line.iter().position(|b| *b == b'(') else { return Err(malformed("")) };
-    let (target, rest) = (String::from_utf8_lossy(&line[..at]).into_owned(), &line[at + 1..]);
-    let (key, op, value) = parts(rest);
+
+    let Some(paren) = line.iter().position(|b| *b == b'(') else { return Err(malformed("")) };
+    let target = String::from_utf8_lossy(&line[..paren]).into_owned();
+    let (key, op, value) = parts(&line[paren + 1..]);
     let (Some(key), Some(value)) = (&key, &value) else {
-        let (key, value) = (key.unwrap_or_default(), value.unwrap_or_default());
-        let (key, value) = (gocompat::quote(&key), gocompat::quote(&value));
+        let key = gocompat::quote(key.unwrap_or_default());
+        let value = gocompat::quote(value.unwrap_or_default());
         return Err(malformed(&format!("; got {target}({key}) {op} {value}")));
     };
+
     let number = |base: u32| {
         let digits = String::from_utf8_lossy(value).into_owned();
         gocompat::parse_int(&digits, base)
@@ -102,6 +112,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
         other => return Err(malformed(&format!(" (unknown target {other})"))),
     };
+
     let result = match op.as_str() {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
@@ -110,6 +121,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
         // Report an unknown comparison operator as invalid input. Go's etcdctl panics instead.
         other => return Err(malformed(&format!(" (unknown operator {other}; use =, !=, > or <)"))),
     };
+
     Ok(pb::Compare {
         result: result as i32,
         target: target as i32,
@@ -122,30 +134,32 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
 /// Parses the key, operator and value after the opening parenthesis, like
 /// `fmt.Sscanf("%q) %s %q")`. Returns the parts parsed before the first error.
 fn parts(rest: &[u8]) -> (Option<Vec<u8>>, String, Option<Vec<u8>>) {
-    let none = (None, String::new(), None);
-    let Some((key, rest)) = quoted(rest.trim_ascii_start()) else { return none };
-    let found = |op: String, value| (Some(key.clone()), op, value);
-    let Some(rest) = rest.strip_prefix(b") ") else { return found(String::new(), None) };
-    let rest = rest.trim_ascii_start();
-    let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-    let op = String::from_utf8_lossy(&rest[..end]).into_owned();
-    let after = &rest[end..];
-    let value = if after.is_empty() {
-        None
-    } else {
-        quoted(after.trim_ascii_start()).map(|(value, _)| value)
+    let Some((key, rest)) = quoted(rest.trim_ascii_start()) else {
+        return (None, String::new(), None);
     };
-    found(op, value)
+    let Some(rest) = rest.strip_prefix(b") ") else { return (Some(key), String::new(), None) };
+
+    let rest = rest.trim_ascii_start();
+    let op_end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
+    let op = String::from_utf8_lossy(&rest[..op_end]).into_owned();
+
+    let value = quoted(rest[op_end..].trim_ascii_start()).map(|(value, _)| value);
+    (Some(key), op, value)
 }
 
 /// Parses a leading Go string literal and returns its value and the remaining input.
 fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let quote = *text.first().filter(|b| matches!(b, b'"' | b'`'))?;
-    let mut at = 1;
-    while *text.get(at)? != quote {
-        at += if quote == b'"' && text[at] == b'\\' { 2 } else { 1 };
+
+    // Find the closing quote. Only double quotes support escapes.
+    let mut end = 1;
+    while *text.get(end)? != quote {
+        let is_escape = quote == b'"' && text[end] == b'\\';
+        end += if is_escape { 2 } else { 1 };
     }
-    Some((gocompat::unquote(&text[..=at])?, &text[at + 1..]))
+
+    let value = gocompat::unquote(&text[..=end])?;
+    Some((value, &text[end + 1..]))
 }
 
 /// Parses a request line: `get`, `put` or `del` with that command's flags.
@@ -160,17 +174,21 @@ fn request(
         Some((name, rest)) if !rest.is_empty() => (name, rest),
         _ => return Err(Exit::input(format!("invalid txn compare request: {text}"))),
     };
+
     let name = String::from_utf8_lossy(name).into_owned();
     let invalid = || Exit::input(format!("invalid txn request: {text}"));
-    let known = ["get", "put", "del"].contains(&name.as_str());
-    let command =
-        program.root.commands.iter().find(|c| known && c.name() == name).ok_or_else(invalid)?;
+    if !["get", "put", "del"].contains(&name.as_str()) {
+        return Err(invalid());
+    }
+    let command = program.root.commands.iter().find(|c| c.name() == name).ok_or_else(invalid)?;
+
     let rest: Vec<OsString> = rest.iter().cloned().map(OsString::from_vec).collect();
     let flags: Vec<&'static Flag> = command.flags.iter().collect();
-    let parsed = parse(&flags, &rest).map_err(|_| {
+    let Ok(parsed) = parse(&flags, &rest) else {
         eprint_line(local_usage(program, command));
-        invalid()
-    })?;
+        return Err(invalid());
+    };
+
     let op = match name.as_str() {
         "get" => Op::RequestRange(kv::range_request(&parsed)?),
         "put" => Op::RequestPut(kv::put_request(&parsed, || None)?),
@@ -200,6 +218,7 @@ pub fn words(line: &[u8]) -> Vec<Vec<u8>> {
                 (rest[..end].to_vec(), &rest[end..])
             }
         };
+
         words.push(word);
         rest = after.trim_ascii_start();
     }
@@ -223,6 +242,7 @@ mod tests {
             (c.key.as_ref(), c.target_union),
             (&b"k\x01"[..], Some(TargetUnion::ModRevision(7)))
         );
+
         for (line, text) in [
             ("foo", "malformed comparison: foo"),
             ("bar(\"a\") = \"0\"", "malformed comparison: bar(\"a\") = \"0\" (unknown target bar)"),

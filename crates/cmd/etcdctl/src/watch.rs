@@ -41,8 +41,10 @@ pub fn watch(call: &mut Call) -> Result<(), Exit> {
     if call.parsed.is_true("interactive") {
         return interactive(call);
     }
+
     let args = parse_args(&call.parsed).map_err(Exit::arguments)?;
     let spec = build_spec(&call.parsed, args)?;
+
     let ctl = Ctl::open(call)?;
     ctl.block_on(async {
         let watch = ctl.client.with_leader_required().watch_with(spec.request);
@@ -63,38 +65,41 @@ fn parse_args(parsed: &Parsed) -> Result<WatchArgs, String> {
     if parsed.before_dash.is_some() && command.is_empty() {
         return Err(format!("{BAD_COUNT} (found separator --, but no commands)"));
     }
+
     let variable =
         |name: &str| std::env::var_os(name).map(|v| v.as_bytes().to_vec()).unwrap_or_default();
-    let (env_key, env_end) = (variable("ETCDCTL_WATCH_KEY"), variable("ETCDCTL_WATCH_RANGE_END"));
+    let env_key = variable("ETCDCTL_WATCH_KEY");
+    let env_end = variable("ETCDCTL_WATCH_RANGE_END");
     if env_key.is_empty() && !env_end.is_empty() {
-        return Err("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END=".to_owned()
-            + &gocompat::quote(&env_end));
+        let quoted = gocompat::quote(&env_end);
+        return Err(format!("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={quoted}"));
     }
-    match (args.first(), env_key.is_empty()) {
-        (None, true) => Err(BAD_COUNT.to_owned()),
-        (None, false) => {
-            Ok(WatchArgs { key: env_key, range_end: env_end, command: command.to_vec() })
+
+    let (key, range_end) = match args {
+        [] if env_key.is_empty() => return Err(BAD_COUNT.to_owned()),
+        [] => (env_key, env_end),
+        _ if !env_key.is_empty() => {
+            return Err(format!("{BAD_COUNT} (found conflicting environment key)"));
         }
-        (Some(key), true) => Ok(WatchArgs {
-            key: key.clone(),
-            // As in Go, only the key is used if there are more than two arguments.
-            range_end: args.get(1).filter(|_| args.len() == 2).cloned().unwrap_or_default(),
-            command: command.to_vec(),
-        }),
-        (Some(_), false) => Err(format!("{BAD_COUNT} (found conflicting environment key)")),
-    }
+        [key, range_end] => (key.clone(), range_end.clone()),
+        // As in Go, only the key is used if there are more than two arguments.
+        [key, ..] => (key.clone(), Vec::new()),
+    };
+    Ok(WatchArgs { key, range_end, command: command.to_vec() })
 }
 
 fn build_spec(parsed: &Parsed, args: WatchArgs) -> Result<WatchSpec, Exit> {
-    let prefix = parsed.is_true("prefix");
-    if prefix && !args.range_end.is_empty() {
+    let is_prefix = parsed.is_true("prefix");
+    if is_prefix && !args.range_end.is_empty() {
         return Err(Exit::arguments(EXCLUSIVE));
     }
-    let (key, range_end) = match (prefix, args.key.is_empty()) {
+
+    let (key, range_end) = match (is_prefix, args.key.is_empty()) {
         (true, true) => (vec![0], Bytes::from_static(&[0])),
         (true, false) => (args.key.clone(), prefix_end(&args.key)),
         (false, _) => (args.key, args.range_end.into()),
     };
+
     let request = pb::WatchCreateRequest {
         key: key.into(),
         range_end,
@@ -129,9 +134,13 @@ async fn follow(
                 return Ok(());
             }
         };
-        if response.created && !response.canceled && response.events.is_empty() {
+
+        let is_creation_notice =
+            response.created && !response.canceled && response.events.is_empty();
+        if is_creation_notice {
             continue;
         }
+
         if response.canceled {
             eprint_line(format!("watch was canceled ({})", reason(&response)));
             if is_rejection(&response) {
@@ -141,14 +150,17 @@ async fn follow(
                 response = pb::WatchResponse { header, canceled: true, ..Default::default() };
             }
         }
+
+        let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if is_progress(&response) {
-            let revision = response.header.as_ref().map_or(0, |header| header.revision);
             print_line(format!("progress notify: {revision}"))?;
         }
         display.print(Output::Watch(&response))?;
-        for event in response.events.iter().filter(|_| !command.is_empty()) {
-            let revision = response.header.as_ref().map_or(0, |header| header.revision);
-            run(command, event, revision)?;
+
+        if !command.is_empty() {
+            for event in &response.events {
+                run(command, event, revision)?;
+            }
         }
     }
 }
@@ -161,12 +173,12 @@ async fn progress_requested(progress: &mut Option<broadcast::Receiver<()>>) -> O
 }
 
 fn is_progress(response: &pb::WatchResponse) -> bool {
-    let header = response.header.as_ref().map_or(0, |header| header.revision);
+    let revision = response.header.as_ref().map_or(0, |header| header.revision);
     response.events.is_empty()
         && !response.canceled
         && !response.created
         && response.compact_revision == 0
-        && header != 0
+        && revision != 0
 }
 
 /// Returns whether the server rejected the creation of the watch.
@@ -179,6 +191,7 @@ fn reason(response: &pb::WatchResponse) -> String {
     if is_rejection(response) {
         return response.cancel_reason.clone();
     }
+
     match (response.compact_revision, response.cancel_reason.as_str()) {
         (0, "") => "etcdserver: mvcc: required revision is a future revision".to_owned(),
         (0, reason) => {
@@ -194,6 +207,7 @@ fn reason(response: &pb::WatchResponse) -> String {
 fn run(command: &[Vec<u8>], event: &Event, revision: i64) -> Result<(), Exit> {
     let Some((program, arguments)) = command.split_first() else { return Ok(()) };
     let kv = event.kv.clone().unwrap_or_default();
+
     let status = Command::new(OsStr::from_bytes(program))
         .args(arguments.iter().map(|arg| OsStr::from_bytes(arg)))
         .env("ETCD_WATCH_REVISION", revision.to_string())
@@ -202,15 +216,13 @@ fn run(command: &[Vec<u8>], event: &Event, revision: i64) -> Result<(), Exit> {
         .env("ETCD_WATCH_VALUE", gocompat::quote(&kv.value))
         .stdin(Stdio::null())
         .status();
-    let error = crate::concurrency::exec_error(program, &status);
-    match error {
-        None => Ok(()),
-        Some(error) => {
-            let quoted: Vec<String> = command.iter().map(gocompat::quote).collect();
-            eprint_line(format!("command [{}] error ({error})", quoted.join(" ")));
-            Err(Exit::code(1))
-        }
+
+    if let Some(error) = crate::concurrency::exec_error(program, &status) {
+        let quoted: Vec<String> = command.iter().map(gocompat::quote).collect();
+        eprint_line(format!("command [{}] error ({error})", quoted.join(" ")));
+        return Err(Exit::code(1));
     }
+    Ok(())
 }
 
 /// Runs `watch -i`. Each input line starts a watch, or is `progress` to request the progress of all
@@ -223,6 +235,7 @@ fn interactive(call: &mut Call) -> Result<(), Exit> {
         let (failures, mut failed) = mpsc::channel(1);
         let client = ctl.client.with_leader_required();
         let mut lines = read_lines();
+
         loop {
             let line = tokio::select! {
                 line = lines.recv() => line,
@@ -235,6 +248,7 @@ fn interactive(call: &mut Call) -> Result<(), Exit> {
                     return Err(Exit::input(format!("error reading watch request line: {e}")));
                 }
             };
+
             let args: Vec<OsString> =
                 txn::words(&line).into_iter().map(OsString::from_vec).collect();
             match args.split_first() {
@@ -246,12 +260,13 @@ fn interactive(call: &mut Call) -> Result<(), Exit> {
                     let Some(spec) = parse_watch_line(rest)? else { continue };
                     start(&client, spec, display, &progress, &failures);
                 }
-                Some((first, [])) if first == "progress" => drop(progress.send(())),
+                Some((first, [])) if first == "progress" => {
+                    // Sending fails only if there is no watch.
+                    let _ = progress.send(());
+                }
                 Some((first, _)) => {
-                    eprint_line(format!(
-                        "Invalid command {} (only support watch)",
-                        first.to_string_lossy()
-                    ));
+                    let name = first.to_string_lossy();
+                    eprint_line(format!("Invalid command {name} (only support watch)"));
                 }
             }
         }
@@ -266,13 +281,18 @@ fn read_lines() -> mpsc::Receiver<std::io::Result<Vec<u8>>> {
         let mut input = std::io::stdin().lock();
         loop {
             let mut line = Vec::new();
-            let read = input.read_until(b'\n', &mut line).map(|_| line.pop());
-            let line = match read {
-                // As in Go, a final line without a newline is ignored.
-                Ok(end) if end != Some(b'\n') => return,
-                Ok(_) => Ok(line),
+            let line = match input.read_until(b'\n', &mut line) {
+                Ok(_) => {
+                    // As in Go, a final line without a newline is ignored.
+                    let last_byte = line.pop();
+                    if last_byte != Some(b'\n') {
+                        return;
+                    }
+                    Ok(line)
+                }
                 Err(e) => Err(e),
             };
+
             if sender.blocking_send(line).is_err() {
                 return;
             }
@@ -286,6 +306,7 @@ fn read_lines() -> mpsc::Receiver<std::io::Result<Vec<u8>>> {
 fn parse_watch_line(args: &[OsString]) -> Result<Option<WatchSpec>, Exit> {
     let flags: Vec<&'static Flag> = FLAGS.iter().collect();
     let parsed = parse(&flags, args).map_err(Exit::arguments)?;
+
     let args = match parse_args(&parsed) {
         Ok(args) => args,
         Err(e) if e == BAD_COUNT && args.is_empty() => {
@@ -294,6 +315,7 @@ fn parse_watch_line(args: &[OsString]) -> Result<Option<WatchSpec>, Exit> {
         }
         Err(e) => return Err(Exit::arguments(e)),
     };
+
     match build_spec(&parsed, args) {
         Ok(spec) => Ok(Some(spec)),
         Err(exit) => {
@@ -311,7 +333,9 @@ fn start(
     failures: &mpsc::Sender<Exit>,
 ) {
     let watch = client.watch_with(spec.request);
-    let (progress, failures) = (progress.subscribe(), failures.clone());
+    let progress = progress.subscribe();
+    let failures = failures.clone();
+
     tokio::spawn(async move {
         if let Err(exit) = follow(watch, &spec.command, display, Some(progress)).await {
             // The first failure exits the program, so later ones can be dropped.

@@ -78,7 +78,9 @@ pub fn range(prefix: &[u8]) -> pb::RangeRequest {
 
 fn run(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open_quiet(call)?;
-    let (is_json, flags) = (super::is_json(call)?, &call.parsed);
+    let is_json = super::is_json(call)?;
+    let flags = &call.parsed;
+
     let mut prefixes = call.args()[1..].to_vec();
     prefixes.sort();
     prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
@@ -87,6 +89,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
             "a prefix is empty; to restore all keys, use etcd --restore-url",
         ));
     }
+
     let probe = pb::RangeRequest { count_only: true, ..range(&prefixes[0]) };
     let header = ctl.block_on(ctl.timed().send(probe)).map_err(rpc_error)?.header;
     let cluster_id = api::ClusterId(header.unwrap_or_default().cluster_id);
@@ -106,6 +109,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     let restored = selection.restore(dir.path(), &steps).map_err(Exit::error)?;
     let (state, _) = restored.open(&steps).map_err(Exit::error)?.publish();
     let restore = Restore { ctl: &ctl, backup: &state, steps: &steps };
+
     steps.begin("comparing keys", 0);
     let mut differences = Vec::new();
     for prefix in prefixes {
@@ -114,6 +118,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     differences.retain(|d| d.action == Action::Create || !flags.is_true("only-missing"));
     let expired = restore.find_expired_leases(&mut differences, flags.is_true("regrant-leases"))?;
     steps.clear();
+
     let is_dry_run = flags.is_true("dry-run");
     if !is_dry_run {
         restore.write_all(&mut differences, expired).map_err(|exit| {
@@ -123,6 +128,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
             ))
         })?;
     }
+
     report(super::describe(&restored.choice), &differences, is_dry_run, is_json)
 }
 
@@ -133,13 +139,14 @@ fn report(
     is_json: bool,
 ) -> Result<(), Exit> {
     let count = |action: usize| differences.iter().filter(|d| d.action as usize == action).count();
+
     if is_json {
         let change = |d: &Difference| {
             let key = base64::engine::general_purpose::STANDARD.encode(&d.key);
             json!({"action": ACTIONS[d.action as usize], "key": key})
         };
-        (json["dry_run"], json["changes"]) =
-            (is_dry_run.into(), differences.iter().map(change).collect());
+        json["dry_run"] = is_dry_run.into();
+        json["changes"] = differences.iter().map(change).collect();
         print_line(json)?;
     } else {
         let mut out = Out::new();
@@ -147,11 +154,13 @@ fn report(
             let reason = if *action == Action::Skip { " (its lease has expired)" } else { "" };
             out.line(format!("{} {}{reason}", ACTIONS[*action as usize], key.escape_ascii()))?;
         }
+
         let counts = ACTIONS.iter().enumerate().map(|(n, name)| format!("{name}: {}", count(n)));
         let verb = if is_dry_run { "Dry run against" } else { "Restored from" };
         out.line(format!("{verb} {source}\n{}", counts.collect::<Vec<_>>().join(", ")))?;
         out.flush()?;
     }
+
     match count(Action::Conflict as usize) {
         0 => Ok(()),
         n => Err(Exit::error(format!(
@@ -189,6 +198,7 @@ impl Restore<'_> {
                 prefix.escape_ascii()
             ));
         }
+
         let mut pages = self.ctl.client.mirror(prefix);
         while let Some(page) = self.ctl.with_timeout(pages.next_page()).await.map_err(rpc_error)? {
             for live in page.kvs {
@@ -203,6 +213,7 @@ impl Restore<'_> {
                 };
             }
         }
+
         let found = found.into_iter();
         Ok(found
             .map(|(key, (action, mod_revision))| Difference { key, action, mod_revision })
@@ -273,6 +284,7 @@ impl Restore<'_> {
             };
             txn.success.push(pb::RequestOp { request: Some(request) });
         }
+
         if batch.len() == 1 || txn.encoded_len() <= TXN_BYTES {
             let is_too_large = |e: &client::Error| {
                 e.is(&api::Error::TooManyOps) || e.is(&api::Error::RequestTooLarge)
@@ -289,7 +301,9 @@ impl Restore<'_> {
                 return Ok(());
             }
         }
+
         let (first, second) = batch.split_at_mut(batch.len() / 2);
-        self.write(first).and_then(|()| self.write(second))
+        self.write(first)?;
+        self.write(second)
     }
 }
