@@ -79,17 +79,21 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         "" => temporary_path()?,
         path => PathBuf::from(path),
     };
+
     // Keep the benchmark database afterward if `--work` is set or, unlike Go's bbolt, if the file
     // was not empty before the run.
-    let keeps = call.parsed.is_true("work") || path.metadata().is_ok_and(|file| file.len() > 0);
-    if keeps {
+    let keeps_file =
+        call.parsed.is_true("work") || path.metadata().is_ok_and(|file| file.len() > 0);
+    if keeps_file {
         eprint_line(format!("work: {}", path.display()));
     }
+
     let outcome = measure(&bench, &path, call.parsed.is_true("no-sync"));
-    if !keeps {
+    if !keeps_file {
         // A failure to remove the scratch file does not invalidate the results.
         let _ = std::fs::remove_file(&path);
     }
+
     let (writes, reads) = outcome.map_err(file::db_error)?;
     match call.parsed.is_true("gobench-output") {
         true => print([
@@ -104,55 +108,58 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 /// Returns an unused path in the temporary directory.
 fn temporary_path() -> Result<PathBuf, Exit> {
     let path = std::env::temp_dir().join(format!("bolt-bench-{}", std::process::id()));
-    match path.exists() {
-        true => Err(Exit::error(format!(
+    if path.exists() {
+        return Err(Exit::error(format!(
             "{} already exists; pass a new file with --path",
             path.display()
-        ))),
-        false => Ok(path),
+        )));
     }
+    Ok(path)
 }
 
 impl BenchOptions {
     fn from_flags(flags: &Parsed) -> Result<BenchOptions, Exit> {
         let invalid = |text: String| Err(Exit::error(text));
-        if let Some(flag) = ["cpuprofile", "memprofile", "blockprofile"]
-            .iter()
-            .find(|flag| !flags.text(flag).is_empty())
-        {
+        let profile_flags = ["cpuprofile", "memprofile", "blockprofile"];
+        if let Some(flag) = profile_flags.iter().find(|flag| !flags.text(flag).is_empty()) {
             return invalid(format!(
                 "--{flag}: profiling is not supported; run the command under perf or heaptrack"
             ));
         }
+
         let number = |flag: &str, min: i64| match flags.int(flag) {
             n if n < min => Err(Exit::error(format!("--{flag} is {n}: it must be at least {min}"))),
             n => Ok(n.unsigned_abs()),
         };
-        let (count, batch) = (number("count", 1)?, number("batch-size", 0)?);
+
+        let count = number("count", 1)?;
+        let batch = number("batch-size", 0)?;
         let batch = if batch == 0 { count } else { batch };
         if count % batch != 0 {
             return invalid("the number of iterations must be divisible by the batch size".into());
         }
-        let small = |flag: &str, min: usize| {
-            number(flag, min as i64).map(|n| usize::try_from(n).unwrap_or(usize::MAX))
-        };
-        let fill = flags.float("fill-percent");
-        let fill = match fill {
+
+        let fill_percent = flags.float("fill-percent");
+        let fill = match fill_percent {
             0.5 => Fill::Half,
             0.9 => Fill::Append,
             _ => {
                 return invalid(format!(
-                    "--fill-percent is {fill}: only 0.5 and 0.9 are supported"
+                    "--fill-percent is {fill_percent}: only 0.5 and 0.9 are supported"
                 ));
             }
+        };
+
+        let size = |flag: &str, min: usize| {
+            number(flag, min as i64).map(|n| usize::try_from(n).unwrap_or(usize::MAX))
         };
         Ok(BenchOptions {
             writes: order(flags.text("write-mode"), "write")?,
             reads: order(flags.text("read-mode"), "read")?,
             count,
             batch,
-            key_bytes: small("key-size", NUMBER_BYTES)?,
-            value_bytes: small("value-size", 0)?,
+            key_bytes: size("key-size", NUMBER_BYTES)?,
+            value_bytes: size("value-size", 0)?,
             fill,
             page_bytes: u32::try_from(number("page-size", 512)?).unwrap_or(u32::MAX),
         })
@@ -181,8 +188,10 @@ fn measure(
 ) -> Result<(BenchResult, BenchResult), bolt::Error> {
     let options = Options { page_size: Some(bench.page_bytes), no_sync, ..Options::default() };
     let db = Db::open(RealDisk::shared(), path, options)?;
+
     eprint_line("starting write benchmark.");
     let (writes, keys) = write(&db, bench)?;
+
     eprint_line("starting read benchmark.");
     let reads = read(&db.view(), bench, keys)?;
     Ok((writes, reads))
@@ -193,15 +202,18 @@ fn write(db: &Db, bench: &BenchOptions) -> Result<(BenchResult, Vec<Bytes>), bol
     let mut random = random_seed();
     let value = Bytes::from(vec![0; bench.value_bytes]);
     let mut keys = Vec::new();
-    for first in (0..bench.count).step_by(usize::try_from(bench.batch).unwrap_or(usize::MAX)) {
+
+    let batch_len = usize::try_from(bench.batch).unwrap_or(usize::MAX);
+    for first in (0..bench.count).step_by(batch_len) {
         let mut tx = db.begin()?;
         if first == 0 {
             tx.create_bucket(BUCKET)?;
         }
+
         eprint_line(format!("Starting write iteration {first}"));
-        for n in first..first + bench.batch {
+        for index in first..first + bench.batch {
             let number = match bench.writes {
-                Order::Ascending => n + 1,
+                Order::Ascending => index + 1,
                 Order::Random => next_random(&mut random),
             };
             let key = key(number, bench.key_bytes);
@@ -210,9 +222,11 @@ fn write(db: &Db, bench: &BenchOptions) -> Result<(BenchResult, Vec<Bytes>), bol
                 keys.push(key);
             }
         }
+
         eprint_line(format!("Finished write iteration {first}"));
         tx.commit()?;
     }
+
     Ok((BenchResult { operations: bench.count, took: start.elapsed() }, keys))
 }
 
@@ -229,10 +243,13 @@ fn read(
     bench: &BenchOptions,
     mut keys: Vec<Bytes>,
 ) -> Result<BenchResult, bolt::Error> {
+    // Shuffle the keys with the Fisher-Yates algorithm.
     let mut random = random_seed();
-    for at in (1..keys.len()).rev() {
-        keys.swap(at, usize::try_from(next_random(&mut random)).unwrap_or_default() % (at + 1));
+    for index in (1..keys.len()).rev() {
+        let draw = usize::try_from(next_random(&mut random)).unwrap_or_default();
+        keys.swap(index, draw % (index + 1));
     }
+
     let start = Instant::now();
     let mut operations = 0;
     while operations == 0 || start.elapsed() < READ_DURATION_MIN {
@@ -263,6 +280,7 @@ fn count_found(view: &View, keys: &[Bytes]) -> Result<u64, bolt::Error> {
 
 fn random_seed() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    // The lowest bit is set, because xorshift never leaves the state 0.
     now.map_or(1, |since| since.subsec_nanos().into()) | 1
 }
 
@@ -280,11 +298,12 @@ impl BenchResult {
     }
 
     fn format(&self, phase: &str) -> String {
-        let each = self.nanos_per_op();
-        let rate = 1_000_000_000_u64.checked_div(each).unwrap_or(0);
+        let nanos_per_op = self.nanos_per_op();
+        let rate = 1_000_000_000_u64.checked_div(nanos_per_op).unwrap_or(0);
+
         let took = gocompat::format_duration(self.took);
-        let each = gocompat::format_duration(Duration::from_nanos(each));
-        format!("# {phase}\t{}(ops)\t{took}\t({each}/op)\t({rate} op/sec)", self.operations)
+        let per_op = gocompat::format_duration(Duration::from_nanos(nanos_per_op));
+        format!("# {phase}\t{}(ops)\t{took}\t({per_op}/op)\t({rate} op/sec)", self.operations)
     }
 
     /// Formats the result like Go's `testing.BenchmarkResult`, with more decimals for smaller
@@ -292,13 +311,13 @@ impl BenchResult {
     fn format_gobench(&self, name: &str) -> String {
         // A benchmark's nanoseconds and operation count are small enough to be exact in an `f64`.
         #[allow(clippy::cast_precision_loss)]
-        let each = self.took.as_nanos() as f64 / self.operations.max(1) as f64;
-        let each = match each {
-            each if each == 0.0 || each >= 999.95 => format!("{each:10.0}"),
-            each if each >= 99.995 => format!("{each:12.1}"),
-            each if each >= 9.9995 => format!("{each:13.2}"),
-            each => format!("{each:14.3}"),
+        let nanos = self.took.as_nanos() as f64 / self.operations.max(1) as f64;
+        let per_op = match nanos {
+            nanos if nanos == 0.0 || nanos >= 999.95 => format!("{nanos:10.0}"),
+            nanos if nanos >= 99.995 => format!("{nanos:12.1}"),
+            nanos if nanos >= 9.9995 => format!("{nanos:13.2}"),
+            nanos => format!("{nanos:14.3}"),
         };
-        format!("{name:<14}\t{:8}\t{each} ns/op", self.operations)
+        format!("{name:<14}\t{:8}\t{per_op} ns/op", self.operations)
     }
 }

@@ -22,11 +22,13 @@ pub const FLAGS: &[Flag] = &[
 
 /// Runs `compact -o TARGET SOURCE`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
-    let (path, target) = (source(call)?, call.parsed.text("output").to_owned());
+    let path = source(call)?;
+    let target = call.parsed.text("output").to_owned();
     if target.is_empty() {
         return Err(Exit::error("output file required"));
     }
     let target = Path::new(&target);
+
     let size = |path: &Path| {
         let size = std::fs::metadata(path).map(|found| found.len());
         size.map_err(|e| {
@@ -35,20 +37,24 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     };
     let db = file::open(&path, true, file::lock_timeout(call))?;
     let before = size(&path)?;
+
     if target.exists() {
         // As in Go's bbolt, if the output file exists, the source's buckets are added to it. An
         // empty output file is initialized as a new database.
         let existing = file::open(target, false, file::lock_timeout(call))?;
         let taken = existing.view().buckets().map_err(file::db_error)?;
-        if db.view().buckets().map_err(file::db_error)?.iter().any(|name| taken.contains(name)) {
+        let names = db.view().buckets().map_err(file::db_error)?;
+        if names.iter().any(|name| taken.contains(name)) {
             return Err(Exit::error("bucket already exists"));
         }
+
         db.copy_to(&existing, &|_| ()).map_err(file::db_error)?;
     } else if let Err(e) = db.compact_to(RealDisk::shared(), target, &|_| ()) {
         // Remove the incomplete copy.
         let _ = std::fs::remove_file(target);
         return Err(file::db_error(e));
     }
+
     let after = size(target)?;
     // File sizes are small enough to be exact in an `f64`.
     #[allow(clippy::cast_precision_loss)]

@@ -12,6 +12,7 @@ pub fn version(_: &mut Call) -> Result<(), Exit> {
         other => other,
     };
     let release = env!("CARGO_PKG_VERSION");
+
     print([
         format!("bbolt Version: oxetcd {release}"),
         format!("OS/Arch: {}/{arch}", platform::GOOS),
@@ -36,6 +37,7 @@ pub fn check(call: &mut Call) -> Result<(), Exit> {
     if errors.is_empty() {
         return print(["OK"]);
     }
+
     let count = format!("{} errors found", errors.len());
     print(errors.into_iter().chain([count]))?;
     Err(Exit::error("invalid value"))
@@ -45,16 +47,22 @@ pub fn keys(call: &mut Call) -> Result<(), Exit> {
     let raw = open_source(call)?;
     let bucket = raw.bucket(&call.args()[1..]).map_err(Exit::error)?;
     let format = call.parsed.text("format");
+
     let mut out = Out::new();
-    let mut stopped = None;
-    raw.for_each_element(&bucket.root, &mut |element| {
+    // The callback can only fail with a string, so an output error is kept here.
+    let mut print_error = None;
+    let walked = raw.for_each_element(&bucket.root, &mut |element| {
         let key = format_bytes(element.key, format)?;
-        out.line(key).map_err(|exit| {
-            stopped = Some(exit);
-            String::new()
-        })
-    })
-    .map_err(|reason| stopped.unwrap_or(Exit::error(reason)))?;
+        if let Err(exit) = out.line(key) {
+            print_error = Some(exit);
+            return Err(String::new());
+        }
+        Ok(())
+    });
+    if let Err(reason) = walked {
+        return Err(print_error.unwrap_or(Exit::error(reason)));
+    }
+
     out.flush()
 }
 
@@ -70,8 +78,10 @@ pub fn get(call: &mut Call) -> Result<(), Exit> {
     if key.is_empty() {
         return Err(Exit::error("key is required: key required"));
     }
+
     let raw = open_source(call)?;
     let bucket = raw.bucket(buckets).map_err(Exit::error)?;
+
     let mut found = None;
     raw.for_each_element(&bucket.root, &mut |element| {
         if element.key == key.as_slice() && !element.is_bucket {
@@ -80,11 +90,14 @@ pub fn get(call: &mut Call) -> Result<(), Exit> {
         Ok(())
     })
     .map_err(Exit::error)?;
+
     let Some(value) = found else {
-        let (quoted, hex) = (gocompat::quote(&key), super::hex(&key));
+        let quoted = gocompat::quote(&key);
+        let hex = super::hex(&key);
         return Err(Exit::error(format!("Error key not found for key: {quoted} hex: \"{hex}\"")));
     };
-    print([format_bytes(&value, call.parsed.text("format")).map_err(Exit::error)?])
+    let text = format_bytes(&value, call.parsed.text("format")).map_err(Exit::error)?;
+    print([text])
 }
 
 fn from_hex(digits: &[u8]) -> Result<Vec<u8>, Exit> {
@@ -94,10 +107,16 @@ fn from_hex(digits: &[u8]) -> Result<Vec<u8>, Exit> {
             Err(Exit::error(format!("encoding/hex: invalid byte: U+{byte:04X} {:?}", byte as char)))
         }
     };
+
     if !digits.len().is_multiple_of(2) {
         return Err(Exit::error("encoding/hex: odd length hex string"));
     }
-    digits.chunks_exact(2).map(|pair| Ok(digit(pair[0])? << 4 | digit(pair[1])?)).collect()
+    let decode_pair = |pair: &[u8]| {
+        let high = digit(pair[0])?;
+        let low = digit(pair[1])?;
+        Ok(high << 4 | low)
+    };
+    digits.chunks_exact(2).map(decode_pair).collect()
 }
 
 pub fn inspect(call: &mut Call) -> Result<(), Exit> {
@@ -115,20 +134,24 @@ fn structure(raw: &RawDb, name: &[u8], root: &Root, depth: usize) -> Result<Stri
     if depth > DEPTH_MAX {
         return Err("buckets are nested too deeply; the file may contain a cycle".into());
     }
-    let indent = "    ".repeat(2 * depth);
+
     let mut pairs = 0;
     raw.for_each_element(root, &mut |element| {
         pairs += u64::from(!element.is_bucket);
         Ok(())
     })?;
+
+    let indent = "    ".repeat(2 * depth);
     let name = gocompat::json_string(&String::from_utf8_lossy(name));
     let mut text = format!("{{\n{indent}    \"name\": {name},\n{indent}    \"keyN\": {pairs}");
+
     let inner: Result<Vec<_>, String> = raw
         .buckets_in(root)?
         .iter()
         .map(|(name, bucket)| structure(raw, name, &bucket.root, depth + 1))
         .collect();
     let inner = inner?;
+
     if !inner.is_empty() {
         let inner = inner.join(&format!(",\n{indent}        "));
         text += &format!(",\n{indent}    \"buckets\": [\n{indent}        {inner}\n{indent}    ]");

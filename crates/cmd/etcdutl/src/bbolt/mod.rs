@@ -154,24 +154,18 @@ pub const COMMAND: Command = Command {
 /// Returns the database path from the first argument, and checks that it exists.
 fn source(call: &Call) -> Result<PathBuf, Exit> {
     let path = PathBuf::from(call.arg(0));
-    match std::fs::metadata(&path) {
-        Ok(_) => Ok(path),
-        Err(e) => {
-            let quoted = gocompat::quote(path.as_os_str().as_encoded_bytes());
-            Err(Exit::error(match e.kind() {
-                std::io::ErrorKind::NotFound => {
-                    format!("source database file {quoted} doesn't exist")
-                }
-                _ => {
-                    format!(
-                        "failed to open source database file {quoted}: stat {}: {}",
-                        path.display(),
-                        gocompat::format_os_error(&e)
-                    )
-                }
-            }))
-        }
-    }
+    let Err(e) = std::fs::metadata(&path) else { return Ok(path) };
+
+    let quoted = gocompat::quote(path.as_os_str().as_encoded_bytes());
+    let text = match e.kind() {
+        std::io::ErrorKind::NotFound => format!("source database file {quoted} doesn't exist"),
+        _ => format!(
+            "failed to open source database file {quoted}: stat {}: {}",
+            path.display(),
+            gocompat::format_os_error(&e)
+        ),
+    };
+    Err(Exit::error(text))
 }
 
 /// Opens the source database, waiting for any writer to release its lock.
@@ -221,6 +215,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 /// never be overwritten.
 fn copy(source: &Path, target: &Path) -> Result<std::fs::File, String> {
     use std::os::unix::fs::OpenOptionsExt as _;
+
     let failed = |path: &Path, e: &std::io::Error| match e.kind() {
         std::io::ErrorKind::AlreadyExists => {
             format!(
@@ -230,10 +225,12 @@ fn copy(source: &Path, target: &Path) -> Result<std::fs::File, String> {
         }
         _ => format!("open {}: {}", path.display(), gocompat::format_os_error(e)),
     };
+
     let mut from = std::fs::File::open(source).map_err(|e| failed(source, &e))?;
     let mut options = std::fs::OpenOptions::new();
     options.read(true).write(true).create_new(true).mode(0o600);
     let mut to = options.open(target).map_err(|e| failed(target, &e))?;
+
     std::io::copy(&mut from, &mut to).map_err(|e| failed(target, &e))?;
     Ok(to)
 }
@@ -241,6 +238,8 @@ fn copy(source: &Path, target: &Path) -> Result<std::fs::File, String> {
 /// Prints each item as a line on standard output.
 fn print(lines: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<(), Exit> {
     let mut out = Out::new();
-    lines.into_iter().try_for_each(|line| out.line(line))?;
+    for line in lines {
+        out.line(line)?;
+    }
     out.flush()
 }

@@ -10,9 +10,11 @@ const SEPARATOR: &str = "===============================================";
 pub fn pages(call: &mut Call) -> Result<(), Exit> {
     let raw = open_source(call)?;
     let free = free(&raw).map_err(Exit::error)?;
+
     let mut out = Out::new();
     out.line("ID       TYPE       ITEMS  OVRFLW")?;
     out.line("======== ========== ====== ======")?;
+
     let mut id = 0;
     while id < raw.walk_end() {
         if free.contains(&id) {
@@ -20,15 +22,19 @@ pub fn pages(call: &mut Call) -> Result<(), Exit> {
             id += 1;
             continue;
         }
+
         let page = raw
             .page(id)
             .map_err(|reason| Exit::error(format!("page error: id={id}, err={reason}")))?;
+
         let overflow =
             if page.overflow() > 0 { page.overflow().to_string() } else { String::new() };
         let kind = page.kind().to_string();
         out.line(format!("{id:<8} {kind:<10} {:<6} {overflow:<6}", page.count()))?;
+
         id += 1 + page.overflow();
     }
+
     out.flush()
 }
 
@@ -36,8 +42,11 @@ pub fn pages(call: &mut Call) -> Result<(), Exit> {
 fn free(raw: &RawDb) -> Result<BTreeSet<u64>, String> {
     let (_, meta) = raw.newest_meta().ok_or("invalid database")?;
     if meta.has_freelist() {
-        return Ok(raw.page(meta.freelist)?.freelist().1.collect());
+        let page = raw.page(meta.freelist)?;
+        let (_, ids) = page.freelist();
+        return Ok(ids.collect());
     }
+
     let used = raw.reachable_pages()?;
     Ok((2..raw.walk_end()).filter(|id| !used.contains(id)).collect())
 }
@@ -52,34 +61,40 @@ pub fn page(call: &mut Call) -> Result<(), Exit> {
         }
         _ => {}
     }
+
     let raw = RawDb::open_unlocked(&source(call)?)?;
     let format = call.parsed.text("format-value");
     let mut out = Out::new();
-    let mut waiting = ids.into_iter();
-    let mut next = if all { Some(0) } else { waiting.next() };
-    let mut first = true;
+
+    let mut requested = ids.into_iter();
+    let mut next = if all { Some(0) } else { requested.next() };
+    let mut is_first = true;
     while let Some(id) = next {
-        if !first {
+        if !is_first {
             out.line(SEPARATOR)?;
         }
-        first = false;
+        is_first = false;
+
         let overflow = match raw.page(id) {
-            // Do not trust the overflow count of a page that cannot be fully decoded.
-            Ok(page) => match print_page(&page, format, &mut out)? {
-                true => page.overflow(),
-                false => 0,
-            },
+            Ok(page) => {
+                let is_complete = print_page(&page, format, &mut out)?;
+                // Do not trust the overflow count of a page that cannot be fully decoded.
+                if is_complete { page.overflow() } else { 0 }
+            }
             Err(reason) => {
                 out.line(format!("Printing page {id} failed: {reason}. Continuing..."))?;
                 0
             }
         };
+
         next = if all {
-            Some(id + 1 + overflow).filter(|id| *id < raw.walk_end())
+            let following = id + 1 + overflow;
+            (following < raw.walk_end()).then_some(following)
         } else {
-            waiting.next()
+            requested.next()
         };
     }
+
     out.flush()
 }
 
@@ -89,6 +104,7 @@ fn print_page(page: &Page, format: &str, out: &mut Out) -> Result<bool, Exit> {
     out.line(format!("Page Type:  {}", page.kind()))?;
     out.line(format!("Total Size: {} bytes", page.bytes.len()))?;
     out.line(format!("Overflow pages: {}", page.overflow()))?;
+
     let body = match page.kind() {
         Kind::Meta => match Meta::from_page(&page.bytes) {
             Some(meta) => meta_lines(&meta).into_iter().map(Ok).collect(),
@@ -98,6 +114,7 @@ fn print_page(page: &Page, format: &str, out: &mut Out) -> Result<bool, Exit> {
         Kind::Freelist => freelist_lines(page).into_iter().map(Ok).collect(),
         Kind::Unknown(_) => Vec::new(),
     };
+
     for line in body {
         match line {
             Ok(line) => out.line(line)?,
@@ -139,6 +156,7 @@ fn element(page: &Page, index: usize, format: &str) -> Result<Vec<u8>, String> {
     } else {
         super::hex(element.key)
     };
+
     let value = match page.kind() {
         Kind::Branch => format!("<pgid={}>", element.child).into_bytes(),
         _ if element.is_bucket => {
@@ -147,6 +165,7 @@ fn element(page: &Page, index: usize, format: &str) -> Result<Vec<u8>, String> {
         }
         _ => format_bytes(element.value, format)?,
     };
+
     Ok([key.as_bytes(), b": ", &value].concat())
 }
 
@@ -162,12 +181,14 @@ fn freelist_lines(page: &Page) -> Vec<Vec<u8>> {
 }
 
 pub fn item(call: &mut Call) -> Result<(), Exit> {
-    let (id, index) = (number(&call.arg(1))?, number(&call.arg(2))?);
-    let (key_only, value_only) =
-        (call.parsed.is_true("key-only"), call.parsed.is_true("value-only"));
+    let id = number(&call.arg(1))?;
+    let index = number(&call.arg(2))?;
+    let key_only = call.parsed.is_true("key-only");
+    let value_only = call.parsed.is_true("value-only");
     if key_only && value_only {
         return Err(Exit::error("the --key-only or --value-only flag may be set, but not both"));
     }
+
     let page = RawDb::open_unlocked(&source(call)?)?.page(id).map_err(Exit::error)?;
     let count = page.count();
     let Some(index) = usize::try_from(index).ok().filter(|index| *index < count) else {
@@ -180,12 +201,17 @@ pub fn item(call: &mut Call) -> Result<(), Exit> {
             format!("leafPageElement: expected page type of 'leaf', but got '{}'", page.kind());
         return Err(Exit::error(text));
     }
+
     let element = page.element(index).map_err(Exit::error)?;
-    let wanted = [(!value_only).then_some(element.key), (!key_only).then_some(element.value)];
     let format = call.parsed.text("format");
-    let lines: Result<Vec<_>, String> =
-        wanted.into_iter().flatten().map(|bytes| format_bytes(bytes, format)).collect();
-    print(lines.map_err(Exit::error)?)
+    let mut lines = Vec::new();
+    if !value_only {
+        lines.push(format_bytes(element.key, format).map_err(Exit::error)?);
+    }
+    if !key_only {
+        lines.push(format_bytes(element.value, format).map_err(Exit::error)?);
+    }
+    print(lines)
 }
 
 pub fn dump(call: &mut Call) -> Result<(), Exit> {
@@ -193,16 +219,21 @@ pub fn dump(call: &mut Call) -> Result<(), Exit> {
     if ids.is_empty() {
         return Err(Exit::error("page id required"));
     }
+
     let raw = RawDb::open_unlocked(&source(call)?)?;
     let mut out = Out::new();
-    for (n, id) in ids.into_iter().enumerate() {
-        if n > 0 {
+    for (position, id) in ids.into_iter().enumerate() {
+        if position > 0 {
             out.line(SEPARATOR)?;
         }
+
         let bytes = raw.page_bytes(id).map_err(Exit::error)?;
-        hex_lines(&bytes, id * raw.page_size).into_iter().try_for_each(|line| out.line(line))?;
+        for line in hex_lines(&bytes, id * raw.page_size) {
+            out.line(line)?;
+        }
         out.line("")?;
     }
+
     out.flush()
 }
 
@@ -210,21 +241,26 @@ pub fn dump(call: &mut Call) -> Result<(), Exit> {
 /// line.
 fn hex_lines(bytes: &[u8], start: u64) -> Vec<String> {
     const WIDTH: usize = 16;
+
     let mut lines = Vec::new();
-    let mut starred = false;
+    let mut is_collapsing = false;
     let chunks: Vec<&[u8]> = bytes.chunks(WIDTH).collect();
-    for (n, chunk) in chunks.iter().enumerate() {
-        let at = start + (n * WIDTH) as u64;
-        if n > 0 && chunks[n - 1] == *chunk && n + 1 < chunks.len() {
-            if !starred {
-                lines.push(format!("{at:07x} *"));
+
+    for (index, chunk) in chunks.iter().enumerate() {
+        let offset = start + (index * WIDTH) as u64;
+        let is_repeat = index > 0 && chunks[index - 1] == *chunk;
+        let is_last = index + 1 == chunks.len();
+        if is_repeat && !is_last {
+            if !is_collapsing {
+                lines.push(format!("{offset:07x} *"));
             }
-            starred = true;
+            is_collapsing = true;
             continue;
         }
-        starred = false;
+
+        is_collapsing = false;
         let pairs: Vec<String> = chunk.chunks(2).map(super::hex).collect();
-        lines.push(format!("{at:07x} {}", pairs.join(" ")));
+        lines.push(format!("{offset:07x} {}", pairs.join(" ")));
     }
     lines
 }

@@ -42,12 +42,13 @@ impl Counts {
         if nested > DEPTH_MAX {
             return Err("buckets are nested too deeply; the file may contain a cycle".into());
         }
-        let inline = matches!(bucket.root, Root::Inline(_));
-        let mut counts = Counts { buckets: 1, inline: inline.into(), ..Counts::default() };
+
+        let is_inline = matches!(bucket.root, Root::Inline(_));
+        let mut counts = Counts { buckets: 1, inline: is_inline.into(), ..Counts::default() };
         raw.walk(&bucket.root, &mut |page, stack| {
             let page = page?;
             match page.kind() {
-                Kind::Leaf if inline => {
+                Kind::Leaf if is_inline => {
                     counts.pairs += page.count() as u64;
                     counts.inline_used += page.used_bytes()?;
                 }
@@ -65,15 +66,20 @@ impl Counts {
                     counts.branch_overflow += page.overflow();
                 }
             }
+
             counts.depth = counts.depth.max(stack.len());
             Ok(())
         })?;
+
         let mut inner = Counts::default();
-        if !inline {
-            for (_, bucket) in raw.buckets_in(&bucket.root)? {
-                inner.add(&Counts::of(raw, &bucket, nested + 1)?);
+        if !is_inline {
+            for (_, child) in raw.buckets_in(&bucket.root)? {
+                let child_counts = Counts::of(raw, &child, nested + 1)?;
+                inner.add(&child_counts);
             }
         }
+
+        // The levels of the deepest nested bucket count on top of this bucket's own.
         counts.depth += inner.depth;
         counts.add(&inner);
         Ok(counts)
@@ -95,22 +101,27 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let raw = open_source(call)?;
     let prefix = call.args().get(1).cloned().unwrap_or_default();
     let root_bucket = raw.root_bucket().map_err(Exit::error)?;
+
     let mut all = Counts::default();
     let mut buckets = 0;
     for (name, bucket) in raw.buckets_in(&root_bucket.root).map_err(Exit::error)? {
         if name.starts_with(&prefix) {
-            all.add(&Counts::of(&raw, &bucket, 0).map_err(Exit::error)?);
+            let counts = Counts::of(&raw, &bucket, 0).map_err(Exit::error)?;
+            all.add(&counts);
             buckets += 1;
         }
     }
+
     print(lines(&all, buckets, raw.page_size))
 }
 
 fn lines(all: &Counts, buckets: u64, page_size: u64) -> Vec<String> {
     let branch_bytes = (all.branches + all.branch_overflow) * page_size;
     let leaf_bytes = (all.leaves + all.leaf_overflow) * page_size;
-    let (branch_used, leaf_used, inline_used) =
-        (all.branch_used as u64, all.leaf_used as u64, all.inline_used as u64);
+    let branch_used = all.branch_used as u64;
+    let leaf_used = all.leaf_used as u64;
+    let inline_used = all.inline_used as u64;
+
     vec![
         format!("Aggregate statistics for {buckets} buckets\n"),
         "Page count statistics".into(),

@@ -151,6 +151,7 @@ impl OutputDb {
                         --output option";
             return Err(Exit::error(text));
         }
+
         let source = source(call)?;
         let file = copy(&source, Path::new(output))
             .map_err(|reason| Exit::error(format!("[{name}] copy file failed: {reason}")))?;
@@ -192,33 +193,43 @@ fn failed(name: &str) -> impl Fn(String) -> Exit {
 
 fn revert_meta_page(call: &mut Call) -> Result<(), Exit> {
     let output = OutputDb::new(call, "revert-meta-page")?;
+
     let revert = || {
         let raw = output.pages()?;
-        let newer = u64::from(raw.meta(0)?.txid < raw.meta(1)?.txid);
-        output.copy_page(&raw, 1 - newer, newer)
+        let first_txid = raw.meta(0)?.txid;
+        let second_txid = raw.meta(1)?.txid;
+        let newer = u64::from(first_txid < second_txid);
+        let older = 1 - newer;
+        output.copy_page(&raw, older, newer)
     };
     revert().map_err(failed("revert-meta-page"))?;
+
     print(["The meta page is reverted."])
 }
 
 fn copy_page(call: &mut Call) -> Result<(), Exit> {
-    let (from, to) = (call.parsed.uint("from-page"), call.parsed.uint("to-page"));
+    let from = call.parsed.uint("from-page");
+    let to = call.parsed.uint("to-page");
     if from == to {
         return Err(Exit::error(format!(
             "'--from-page' and '--to-page' have the same value: {from}"
         )));
     }
+
     let output = OutputDb::new(call, "copy-page")?;
-    let has_list = || {
+    let copy_and_inspect = || {
         let raw = output.pages()?;
         output.copy_page(&raw, from, to)?;
         Ok(newer_meta(&raw)?.has_freelist())
     };
+    let has_freelist = copy_and_inspect().map_err(failed("copy-page"))?;
+
     let mut lines = Vec::new();
-    if has_list().map_err(failed("copy-page"))? {
+    if has_freelist {
         lines.push("WARNING: the free list might have changed.".to_owned());
         lines.push(ABANDON_FREELIST_HINT.to_owned());
     }
+
     lines.push(format!("The page {from} was successfully copied to page {to}"));
     print(lines)
 }
@@ -228,7 +239,8 @@ const ABANDON_FREELIST_HINT: &str =
 
 /// Returns the meta page with the higher transaction ID, without validating it.
 fn newer_meta(raw: &RawDb) -> Result<Meta, String> {
-    let (first, second) = (raw.meta(0)?, raw.meta(1)?);
+    let first = raw.meta(0)?;
+    let second = raw.meta(1)?;
     Ok(if first.txid > second.txid { first } else { second })
 }
 
@@ -240,7 +252,9 @@ fn clear_page(call: &mut Call) -> Result<(), Exit> {
 
 fn clear_page_elements(call: &mut Call) -> Result<(), Exit> {
     let id = cleared_page(call)?;
-    let (from, to) = (call.parsed.int("from-index"), call.parsed.int("to-index"));
+    let from = call.parsed.int("from-index");
+    let to = call.parsed.int("to-index");
+
     clear(call, "clear-page-element", "clear-page-elements", id, from, to)?;
     print([format!("All elements in [{from}, {to}) in page {id} were cleared")])
 }
@@ -261,17 +275,25 @@ fn clear(
     to: i64,
 ) -> Result<(), Exit> {
     let output = OutputDb::new(call, copy_label)?;
+
     let clear = || {
         let raw = output.pages()?;
         let mut page = raw.page(id).map_err(|reason| format!("ReadPage failed: {reason}"))?;
-        let (old_overflow, is_branch) = (page.overflow(), page.kind() == PageKind::Branch);
+        let old_overflow = page.overflow();
+        let is_branch = page.kind() == PageKind::Branch;
+
         let Some(kept) = remaining_elements(&page, from, to)? else { return Ok(false) };
         shrink(&mut page, &kept, raw.page_size)?;
+
         output.write_page(&raw, &page).map_err(|reason| format!("WritePage failed: {reason}"))?;
         output.sync()?;
+
+        // Dropped overflow pages and the children of cleared branch elements become unreachable.
         Ok(old_overflow != page.overflow() || is_branch)
     };
-    if clear().map_err(failed(name))? {
+    let has_abandoned_pages = clear().map_err(failed(name))?;
+
+    if has_abandoned_pages {
         print([
             "WARNING: The clearing has abandoned some pages that are not yet referenced from free \
              list.",
@@ -286,10 +308,12 @@ fn remaining_elements(page: &Page, from: i64, to: i64) -> Result<Option<Vec<usiz
     if !matches!(page.kind(), PageKind::Leaf | PageKind::Branch) {
         return Err(format!("can't clear elements in \"{}\" page", page.kind()));
     }
+
     let count = page.count() as i64;
     if count == 0 {
         return Ok(None);
     }
+
     if !(0..count).contains(&from) {
         return Err(format!("the start index ({from}) is out of range [0, {count})"));
     }
@@ -302,8 +326,11 @@ fn remaining_elements(page: &Page, from: i64, to: i64) -> Result<Option<Vec<usiz
     if from == to {
         return Err(format!("invalid: the start index ({from}) is equal to the end index ({to})"));
     }
+
     let end = if to == -1 { count } else { to };
-    Ok(Some((0..count).filter(|n| !(from..end).contains(n)).map(|n| n as usize).collect()))
+    let cleared = from..end;
+    let kept = (0..count).filter(|index| !cleared.contains(index));
+    Ok(Some(kept.map(|index| index as usize).collect()))
 }
 
 const HEADER: usize = 16;
@@ -313,26 +340,31 @@ const ELEMENT: usize = 16;
 /// needed.
 fn shrink(page: &mut Page, kept: &[usize], page_size: u64) -> Result<(), String> {
     let old = page.clone();
-    let mut data = HEADER + ELEMENT * kept.len();
-    for (to, from) in kept.iter().enumerate() {
-        let element = old.element(*from)?;
-        let (at, key_len, len) =
-            (HEADER + ELEMENT * to, element.key.len(), element.key.len() + element.value.len());
-        let head = &old.bytes[HEADER + ELEMENT * from..][..ELEMENT];
-        page.bytes[at..at + ELEMENT].copy_from_slice(head);
-        let pos = if old.kind() == PageKind::Leaf { at + 4 } else { at };
+    let mut data_offset = HEADER + ELEMENT * kept.len();
+
+    for (new_index, old_index) in kept.iter().enumerate() {
+        let element = old.element(*old_index)?;
+
+        // Copy the element's header, and point its `pos` field at the new location of the key.
+        let header_offset = HEADER + ELEMENT * new_index;
+        let header = &old.bytes[HEADER + ELEMENT * old_index..][..ELEMENT];
+        page.bytes[header_offset..header_offset + ELEMENT].copy_from_slice(header);
+        let pos_offset =
+            if old.kind() == PageKind::Leaf { header_offset + 4 } else { header_offset };
         // The cast is safe, because a page and its overflow are smaller than 4 GiB.
-        page.bytes[pos..pos + 4].copy_from_slice(&((data - at) as u32).to_le_bytes());
+        let pos = (data_offset - header_offset) as u32;
+        page.bytes[pos_offset..pos_offset + 4].copy_from_slice(&pos.to_le_bytes());
+
+        let key_end = data_offset + element.key.len();
+        let value_end = key_end + element.value.len();
         let overlaps = "page elements overlap";
-        page.bytes.get_mut(data..data + key_len).ok_or(overlaps)?.copy_from_slice(element.key);
-        page.bytes
-            .get_mut(data + key_len..data + len)
-            .ok_or(overlaps)?
-            .copy_from_slice(element.value);
-        data += len;
+        page.bytes.get_mut(data_offset..key_end).ok_or(overlaps)?.copy_from_slice(element.key);
+        page.bytes.get_mut(key_end..value_end).ok_or(overlaps)?.copy_from_slice(element.value);
+        data_offset = value_end;
     }
+
     page.set_count(u16::try_from(kept.len()).map_err(|e| e.to_string())?);
-    let pages = (data as u64).div_ceil(page_size);
+    let pages = (data_offset as u64).div_ceil(page_size);
     page.set_overflow(u32::try_from(pages - 1).map_err(|e| e.to_string())?);
     page.bytes.truncate(usize::try_from(pages * page_size).map_err(|e| e.to_string())?);
     Ok(())
@@ -340,6 +372,7 @@ fn shrink(page: &mut Page, kept: &[usize], page_size: u64) -> Result<(), String>
 
 fn abandon(call: &mut Call) -> Result<(), Exit> {
     let output = OutputDb::new(call, "freelist abandon")?;
+
     let abandon = || {
         let raw = output.pages()?;
         for meta_id in 0..2 {
@@ -349,16 +382,19 @@ fn abandon(call: &mut Call) -> Result<(), Exit> {
                      {reason}"
                 )
             };
+
             let mut page = raw.page(meta_id).map_err(|reason| failed("ReadPage", reason))?;
             let mut meta = Meta::from_page(&page.bytes).ok_or("EOF")?;
             meta.freelist = NO_FREELIST;
             meta.checksum = meta.compute_checksum();
             meta.write_to(&mut page.bytes);
+
             output.write_page(&raw, &page).map_err(|reason| failed("WritePage", reason))?;
         }
         output.sync()
     };
     abandon().map_err(failed("abandon-freelist"))?;
+
     print([
         "The freelist was abandoned in both meta pages.",
         "It may cause some delay on next startup because bbolt needs to scan the whole db to \
@@ -370,12 +406,14 @@ fn rebuild(call: &mut Call) -> Result<(), Exit> {
     let path = source(call)?;
     let failed = |reason: String| Exit::error(format!("[freelist rebuild] {reason}"));
     let raw = RawDb::open_locked(&path, crate::file::lock_timeout(call))?;
+
     if newer_meta(&raw).map_err(failed)?.has_freelist() {
         return Err(Exit::error(
             "the file already has freelist, please consider to abandon the freelist to forcibly \
              rebuild it",
         ));
     }
+
     let (meta_id, meta) =
         raw.newest_meta().ok_or_else(|| failed("neither meta page is valid".into()))?;
     let used = raw.reachable_pages().map_err(failed)?;
@@ -386,6 +424,7 @@ fn rebuild(call: &mut Call) -> Result<(), Exit> {
         );
         return Err(Exit::error(text));
     }
+
     let free: Vec<u64> = (2..meta.end).filter(|id| !used.contains(id)).collect();
     let output = OutputDb::new(call, "freelist rebuild")?;
     write_freelist(&output, &meta, meta_id, &free).map_err(failed)?;
@@ -401,35 +440,43 @@ fn write_freelist(
     free: &[u64],
 ) -> Result<(), String> {
     const COUNT_OVERFLOW: usize = 0xffff;
-    let size = u64::from(meta.page_size);
-    let count = u64::from(free.len() >= COUNT_OVERFLOW)
-        .checked_mul(free.len() as u64)
-        .filter(|count| *count > 0);
-    let numbers: Vec<u8> = count.iter().chain(free).flat_map(|id| id.to_le_bytes()).collect();
-    let pages = ((HEADER + numbers.len()) as u64).div_ceil(size);
+    let page_size = u64::from(meta.page_size);
+
+    // A count that does not fit in the page header is stored before the page IDs.
+    let long_count = (free.len() >= COUNT_OVERFLOW).then_some(free.len() as u64);
+    let header_count = free.len().min(COUNT_OVERFLOW) as u16;
+    let numbers: Vec<u8> = long_count.iter().chain(free).flat_map(|id| id.to_le_bytes()).collect();
+    let pages = ((HEADER + numbers.len()) as u64).div_ceil(page_size);
+    let overflow = u32::try_from(pages - 1).map_err(|e| e.to_string())?;
+
+    // The page header has the page ID, the freelist flag, the count and the overflow.
     let mut list = vec![0; HEADER];
     list[..8].copy_from_slice(&meta.end.to_le_bytes());
     list[8] = 0x10;
-    list[10..12].copy_from_slice(&(free.len().min(COUNT_OVERFLOW) as u16).to_le_bytes());
-    list[12..16]
-        .copy_from_slice(&u32::try_from(pages - 1).map_err(|e| e.to_string())?.to_le_bytes());
+    list[10..12].copy_from_slice(&header_count.to_le_bytes());
+    list[12..16].copy_from_slice(&overflow.to_le_bytes());
     list.extend(numbers);
-    list.resize(usize::try_from(pages * size).map_err(|e| e.to_string())?, 0);
-    output.write(meta.end * size, &list)?;
+    list.resize(usize::try_from(pages * page_size).map_err(|e| e.to_string())?, 0);
+
+    // The freelist must be durable before a meta page points to it.
+    output.write(meta.end * page_size, &list)?;
     output.sync()?;
-    let other = 1 - meta_id;
-    let next =
+
+    let older_meta_id = 1 - meta_id;
+    let next_meta =
         Meta { freelist: meta.end, end: meta.end + pages, txid: meta.txid + 1, ..*meta }.repaired();
     let mut page = vec![0; HEADER + 64];
-    page[..8].copy_from_slice(&other.to_le_bytes());
+    page[..8].copy_from_slice(&older_meta_id.to_le_bytes());
     page[8] = 4;
-    next.write_to(&mut page);
-    output.write(other * size, &page)?;
+    next_meta.write_to(&mut page);
+
+    output.write(older_meta_id * page_size, &page)?;
     output.sync()
 }
 
 fn validate(call: &mut Call) -> Result<(), Exit> {
     let raw = RawDb::open_unvalidated(&source(call)?)?;
+
     let mut lines = Vec::new();
     for meta_id in 0..2 {
         let meta = raw
@@ -440,22 +487,25 @@ fn validate(call: &mut Call) -> Result<(), Exit> {
             None => format!("The meta page {meta_id} is valid!"),
         });
     }
+
     print(lines)
 }
 
 /// Parses the `name:value` pairs of `--fields`.
 fn fields(call: &Call) -> Result<Vec<(String, u64)>, Exit> {
-    let field = |field: &String| {
+    let parse_field = |field: &String| {
         let parts: Vec<&str> = field.split(':').collect();
         let [name, value] = parts.as_slice() else {
             return Err(Exit::error(format!("invalid key-value pair: {field}")));
         };
+
         if !["pageSize", "root", "freelist", "pgid"].contains(name) {
             return Err(Exit::error(format!(
                 "field {} isn't allowed to be updated",
                 gocompat::quote(name)
             )));
         }
+
         let bad = || {
             Exit::error(format!(
                 "invalid value {} for field {}",
@@ -463,13 +513,15 @@ fn fields(call: &Call) -> Result<Vec<(String, u64)>, Exit> {
                 gocompat::quote(name)
             ))
         };
+
         let number = number(value).map_err(|_| bad())?;
         if *name == "pageSize" && u32::try_from(number).is_err() {
             return Err(bad());
         }
         Ok(((*name).to_owned(), number))
     };
-    call.parsed.list("fields").iter().map(field).collect()
+
+    call.parsed.list("fields").iter().map(parse_field).collect()
 }
 
 fn update(call: &mut Call) -> Result<(), Exit> {
@@ -478,36 +530,45 @@ fn update(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::error(format!("invalid meta page id: {meta_id}")));
     }
     let fields = fields(call)?;
+
     let output = OutputDb::new(call, "meta update")?;
     let raw = RawDb::open_unvalidated(&output.source)?;
+
     let first = raw
         .meta(0)
         .map_err(|reason| Exit::error(format!("read the first meta page failed: {reason}")))?;
     let old = raw
         .meta(meta_id)
         .map_err(|reason| Exit::error(format!("read meta page {meta_id} failed: {reason}")))?;
+
     let mut meta = old;
     for (name, value) in &fields {
         match name.as_str() {
             "pageSize" => meta.page_size = *value as u32,
-            "root" => (meta.root, meta.sequence) = (*value, 0),
+            "root" => {
+                meta.root = *value;
+                meta.sequence = 0;
+            }
             "freelist" => meta.freelist = *value,
             _ => meta.end = *value,
         }
     }
     meta = meta.repaired();
-    let changed = !fields.is_empty() || meta != old;
-    let mut lines = Vec::new();
-    if changed {
-        let at = meta_id * u64::from(first.page_size);
+
+    let is_changed = !fields.is_empty() || meta != old;
+    if is_changed {
+        let offset = meta_id * u64::from(first.page_size);
         let mut page = vec![0; HEADER + 64];
         meta.write_to(&mut page);
+
         let written =
-            output.write(at + HEADER as u64, &page[HEADER..]).and_then(|()| output.sync());
+            output.write(offset + HEADER as u64, &page[HEADER..]).and_then(|()| output.sync());
         written.map_err(|reason| {
             Exit::error(format!("[meta update] write meta page {meta_id} failed: {reason}"))
         })?;
     }
+
+    let mut lines = Vec::new();
     if meta_id == 1 && first.page_size != meta.page_size {
         lines.push(format!(
             "WARNING: The page size ({}) in the first meta page doesn't match the second meta \
@@ -515,7 +576,7 @@ fn update(call: &mut Call) -> Result<(), Exit> {
             first.page_size, meta.page_size
         ));
     }
-    lines.push(match changed {
+    lines.push(match is_changed {
         true => format!("The meta page {meta_id} has been updated!"),
         false => "Nothing changed!".into(),
     });

@@ -82,13 +82,11 @@ pub static PROGRAM: Program = Program {
 fn database(call: &Call) -> Result<PathBuf, Exit> {
     let arg = PathBuf::from(call.arg(0));
     let path = if call.arg(0).ends_with("db") { arg } else { arg.join("member/snap/db") };
-    match path.exists() {
-        true => Ok(path),
-        false => Err(fatal(format!(
-            "{} does not exist",
-            gocompat::quote(path.as_os_str().as_encoded_bytes())
-        ))),
+    if !path.exists() {
+        let quoted = gocompat::quote(path.as_os_str().as_encoded_bytes());
+        return Err(fatal(format!("{quoted} does not exist")));
     }
+    Ok(path)
 }
 
 fn describe_args(call: &Call) -> String {
@@ -130,23 +128,29 @@ fn read_error(e: bolt::Error) -> Exit {
 fn list_bucket(call: &mut Call) -> Result<(), Exit> {
     require_arg(call)?;
     let db = open_db(call, &database(call)?)?;
+
     let mut out = Out::new();
-    db.view().buckets().map_err(read_error)?.iter().try_for_each(|name| out.line(name))?;
+    for name in &db.view().buckets().map_err(read_error)? {
+        out.line(name)?;
+    }
     out.flush()
 }
 
 fn iterate_bucket(call: &mut Call) -> Result<(), Exit> {
     require_two_args(call)?;
     let db = open_db(call, &database(call)?)?;
-    let (view, bucket) = (db.view(), &call.args()[1]);
+    let view = db.view();
+    let bucket = &call.args()[1];
     if !view.bucket_exists(bucket).map_err(read_error)? {
         return Err(fatal(format!("got nil bucket for {}", call.arg(1))));
     }
+
     let limit = match call.parsed.uint("limit") {
         0 => u64::MAX,
         limit => limit,
     };
     let decode = call.parsed.is_true("decode");
+
     let mut out = Out::new();
     let mut left = limit;
     for record in view.range_rev(bucket, Bound::Unbounded, Bound::Unbounded).map_err(read_error)? {
@@ -155,6 +159,7 @@ fn iterate_bucket(call: &mut Call) -> Result<(), Exit> {
             true => records::format_decoded(bucket, &key, &value),
             false => Ok(records::format_raw(&key, &value)),
         };
+
         match line {
             Ok(line) => out.line(line)?,
             Err(reason) => {
@@ -162,11 +167,13 @@ fn iterate_bucket(call: &mut Call) -> Result<(), Exit> {
                 return Err(fatal(reason));
             }
         }
+
         left -= 1;
         if left == 0 {
             break;
         }
     }
+
     out.flush()
 }
 
@@ -179,6 +186,7 @@ fn hash(call: &mut Call) -> Result<(), Exit> {
     let path = database(call)?;
     let db = open_db(call, &path)?;
     let hash = hash_of(&db.view()).map_err(read_error)?;
+
     let mut out = Out::new();
     out.line(format!("db path: {}\nHash: {hash}", path.display()))?;
     out.flush()
@@ -190,8 +198,10 @@ fn hash_of(view: &View) -> Result<u32, bolt::Error> {
         crc = crc32c::crc32c_append(crc, &bucket);
         for record in view.range(&bucket, Bound::Unbounded, Bound::Unbounded)? {
             let (key, value) = record?;
-            if bucket != b"meta"[..] || !IGNORED.contains(&&*key) {
-                crc = crc32c::crc32c_append(crc32c::crc32c_append(crc, &key), &value);
+            let is_ignored = bucket == b"meta"[..] && IGNORED.contains(&&*key);
+            if !is_ignored {
+                crc = crc32c::crc32c_append(crc, &key);
+                crc = crc32c::crc32c_append(crc, &value);
             }
         }
     }
@@ -219,7 +229,9 @@ fn scan_keys(call: &mut Call) -> Result<(), Exit> {
     let start = gocompat::parse_int(&call.arg(1), 10).map_err(fatal)?;
     let raw = RawDb::open_unlocked(&path)
         .map_err(|exit| into_fatal(exit, "failed to read page and HWM size: "))?;
+
     let mut out = Out::new();
+    // Pages 0 and 1 are the meta pages.
     let mut id = 2;
     while id < raw.walk_end() {
         match raw.page(id) {
@@ -234,11 +246,14 @@ fn scan_keys(call: &mut Call) -> Result<(), Exit> {
         }
         id += 1;
     }
+
     out.flush()
 }
 
 fn keys_of(page: &Page, start: i64, out: &mut Out) -> Result<(), Exit> {
-    let (id, count) = (page.id(), page.count());
+    let id = page.id();
+    let count = page.count();
+
     for index in 0..count {
         let element = match page.element(index) {
             Ok(element) => element,
@@ -247,6 +262,7 @@ fn keys_of(page: &Page, start: i64, out: &mut Out) -> Result<(), Exit> {
                 continue;
             }
         };
+
         let main = match records::parse_revision(element.key) {
             Ok((main, ..)) => main,
             Err(_) if BUCKETS.contains(&element.key) => break,
@@ -262,6 +278,7 @@ fn keys_of(page: &Page, start: i64, out: &mut Out) -> Result<(), Exit> {
         if start != 0 && main < start {
             continue;
         }
+
         match records::format_decoded(b"key", element.key, element.value) {
             Ok(line) => out.line(format!("pageID={id}, index={index}/{}, {line}", count - 1))?,
             Err(reason) => eprint_line(format!(

@@ -93,29 +93,33 @@ fn dump(flags: &ParsedFlags) -> Result<(), Exit> {
     if !text("start-snap").is_empty() && flags.uint(FLAGS, "start-index") != 0 {
         return Err(fatal("start-snap and start-index flags cannot be used together."));
     }
+
     let dir = Path::new(dir);
     let wal = match text("wal-dir") {
         "" => dir.join("member/wal"),
         dir => PathBuf::from(dir),
     };
+
     if flags.is_true(FLAGS, "raw") {
-        let plain = text("start-snap").is_empty() && text("stream-decoder").is_empty();
-        if !plain || text("entry-type") != DEFAULT_ENTRY_TYPES {
+        let is_plain = text("start-snap").is_empty() && text("stream-decoder").is_empty();
+        if !is_plain || text("entry-type") != DEFAULT_ENTRY_TYPES {
             return Err(fatal(
                 "Flags --entry-type, --stream-decoder, --entrytype not supported in the RAW mode.",
             ));
         }
         return raw(&wal, LogIndex(flags.uint(FLAGS, "start-index")));
     }
+
     let mut out = Out::new();
     let entries = read_entries(flags, dir, &wal, &mut out)?;
     out.line(format!("WAL entries: {}", entries.len()))?;
     if let Some(last) = entries.last() {
         out.line(format!("lastIndex={}", last.index))?;
     }
-    let more =
+
+    let decoder_columns =
         if text("stream-decoder").is_empty() { "" } else { "\tdecoder_status\tdecoded_data" };
-    out.line(format!("{:>4}\t{:>10}\ttype\tdata{more}", "term", "index"))?;
+    out.line(format!("{:>4}\t{:>10}\ttype\tdata{decoder_columns}", "term", "index"))?;
     let count = list(&entries, text("entry-type"), text("stream-decoder"), &mut out)?;
     out.line(format!("\nEntry types ({}) count is : {count}", text("entry-type")))?;
     out.flush()
@@ -141,12 +145,14 @@ fn read_entries(
         out.line("Start dumping log entries from snapshot.")?;
         snapshot.map_or(LogIndex(0), |snapshot| snapshot.metadata.index) + 1
     };
+
     let replay = wal::read_between(&RealDisk::shared(), wal, first, end.map(LogIndex));
     let failed =
         |reason| fatal(format!("Failed reading WAL: {}", wal_error_text(reason, MISSING_DIR_HINT)));
     let Replay { metadata, hard_state, entries } = replay.map_err(failed)?;
     let metadata = Metadata::decode(metadata)
         .map_err(|reason| fatal(format!("Failed reading WAL: invalid metadata: {reason}")))?;
+
     out.line("WAL metadata:")?;
     out.line(format!(
         "nodeID={:x} clusterID={:x} term={} commitIndex={} vote={:x}",
@@ -169,10 +175,12 @@ fn snapshot(dir: &Path, name: &str) -> Result<Option<Snapshot>, Exit> {
     };
     let failed =
         |reason| fatal(format!("Failed loading snapshot: {}", wal_error_text(reason, hint)));
+
     let snapshots = Snapshotter::new(RealDisk::shared(), &dir.join("member/snap"));
     if !name.is_empty() {
         return snapshots.load(name).map(Some).map_err(failed);
     }
+
     for name in snapshots.list().map_err(failed)? {
         match snapshots.load(&name) {
             Ok(snapshot) => return Ok(Some(snapshot)),
@@ -183,22 +191,22 @@ fn snapshot(dir: &Path, name: &str) -> Result<Option<Snapshot>, Exit> {
 }
 
 fn snapshot_line(snapshot: &Snapshot) -> String {
-    let (metadata, conf) = (&snapshot.metadata, &snapshot.metadata.conf_state);
+    let metadata = &snapshot.metadata;
+    let conf = &metadata.conf_state;
     let nodes: Vec<String> = conf.voters.iter().map(|id| format!("{id:x}")).collect();
+
     let lists = [
         ("voters", &conf.voters),
         ("learners", &conf.learners),
         ("voters_outgoing", &conf.voters_outgoing),
+        ("learners_next", &conf.learners_next),
     ];
-    let list = |(name, ids): (&str, &Vec<MemberId>)| {
+    let format_list = |(name, ids): (&str, &Vec<MemberId>)| {
         let ids: Vec<String> = ids.iter().map(MemberId::to_string).collect();
         (!ids.is_empty()).then(|| format!("\"{name}\":[{}],", ids.join(",")))
     };
-    let lists: String = lists
-        .into_iter()
-        .chain([("learners_next", &conf.learners_next)])
-        .filter_map(list)
-        .collect();
+    let lists: String = lists.into_iter().filter_map(format_list).collect();
+
     format!(
         "term={} index={} nodes=[{}] confstate={{{lists}\"auto_leave\":{}}}",
         metadata.term,
@@ -212,14 +220,17 @@ fn snapshot_line(snapshot: &Snapshot) -> String {
 fn list(entries: &[Entry], types: &str, decoder: &str, out: &mut Out) -> Result<usize, Exit> {
     let types = parse_entry_types(types);
     let mut decoder = if decoder.is_empty() { None } else { Some(Decoder::start(decoder)?) };
+
     let mut count = 0;
     for entry in entries {
         let Some(line) = format_entry(entry, &types) else { continue };
         count += 1;
+
         let Some(decoder) = &mut decoder else {
             out.line(line)?;
             continue;
         };
+
         out.text(line)?;
         match decoder.decode(&entry.data) {
             // The decoder's response already ends with a newline.
@@ -231,6 +242,7 @@ fn list(entries: &[Entry], types: &str, decoder: &str, out: &mut Out) -> Result<
             }
         }
     }
+
     if let Some(decoder) = decoder {
         decoder.end()?;
     }
@@ -253,8 +265,12 @@ const ENTRY_TYPES: [&str; 12] = [
 ];
 
 fn parse_entry_types(types: &str) -> Vec<&str> {
+    if types.is_empty() {
+        return Vec::new();
+    }
+
     let (known, unknown): (Vec<&str>, Vec<&str>) =
-        types.split(',').filter(|_| !types.is_empty()).partition(|name| ENTRY_TYPES.contains(name));
+        types.split(',').partition(|name| ENTRY_TYPES.contains(name));
     for name in unknown {
         log(format!(
             "[{name}] is not a valid entry-type, ignored.\nPlease set entry-type to one or more \
@@ -268,19 +284,20 @@ fn parse_entry_types(types: &str) -> Vec<&str> {
 
 /// Formats an entry, or returns `None` if it has none of the given types.
 fn format_entry(entry: &Entry, types: &[&str]) -> Option<String> {
-    let any = |names: &[&str]| names.iter().any(|name| types.contains(name));
+    let selects = |names: &[&str]| names.iter().any(|name| types.contains(name));
     let position = format!("{:>4}\t{:>10}", entry.term, entry.index);
+
     match entry.kind {
-        EntryKind::ConfChange => any(&["ConfigChange"])
+        EntryKind::ConfChange => selects(&["ConfigChange"])
             .then(|| format!("{position}\tconf\t{}", format_conf_change(&entry.data))),
         EntryKind::ConfChangeV2 => None,
         EntryKind::Normal => match decode_normal_entry(&entry.data) {
             Some((names, text)) => {
                 let names: Vec<&str> = names.iter().map(String::as_str).collect();
-                (any(&["Normal", "InternalRaftRequest"]) || any(&names))
-                    .then(|| format!("{position}\tnorm\t{text}"))
+                let is_selected = selects(&["Normal", "InternalRaftRequest"]) || selects(&names);
+                is_selected.then(|| format!("{position}\tnorm\t{text}"))
             }
-            None => any(&["Normal", "Request"]).then(|| format!("{position}\tnorm\t???")),
+            None => selects(&["Normal", "Request"]).then(|| format!("{position}\tnorm\t???")),
         },
     }
 }
@@ -310,6 +327,7 @@ pub fn decode_normal_entry(data: &Bytes) -> Option<(Vec<String>, String)> {
             api::wire::decode_entry(data).ok().filter(|request| request.header.is_some())?;
         decode(&known.encode_to_vec())
     })?;
+
     for name in ["authenticate", "auth_user_add", "auth_user_change_password"] {
         // Skip absent fields, because `get_field_by_name_mut` would create them and they would
         // appear in the dump.
@@ -322,6 +340,7 @@ pub fn decode_normal_entry(data: &Bytes) -> Option<(Vec<String>, String)> {
             inner.set_field_by_name("password", Value::String("<value removed>".into()));
         }
     }
+
     let type_if_set = |name: &str, entry_type: &str| {
         request.has_field_by_name(name).then(|| entry_type.to_owned())
     };
@@ -353,19 +372,22 @@ const RESPONSE_BYTES_MAX: u64 = 64 << 20;
 impl Decoder {
     fn start(command_line: &str) -> Result<Decoder, Exit> {
         let failed = |reason: String| fatal(format!("-stream-decoder {command_line}: {reason}"));
+
         let (program, arguments) = command_line.split_once(' ').unwrap_or((command_line, ""));
         let mut command = Command::new(program);
         command.args(arguments.split(' ').filter(|arg| !arg.is_empty()));
-        let started =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let mut child = started.map_err(|e| failed(gocompat::format_os_error(&e)))?;
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().map_err(|e| failed(gocompat::format_os_error(&e)))?;
+
         let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (Some(stdin), Some(stdout), Some(mut stderr)) = pipes else {
             return Err(failed("failed to open pipes to the -stream-decoder process".into()));
         };
+
         let stderr = std::thread::spawn(move || {
             let mut text = Vec::new();
-            stderr.read_to_end(&mut text).map(|_| text)
+            stderr.read_to_end(&mut text)?;
+            Ok(text)
         });
         Ok(Decoder { child, stdin, stdout: BufReader::new(stdout), stderr })
     }
@@ -374,22 +396,23 @@ impl Decoder {
     /// newline.
     fn decode(&mut self, data: &[u8]) -> Result<Vec<u8>, String> {
         let text = |e: std::io::Error| gocompat::format_os_error(&e);
-        self.stdin
-            .write_all((hex(data) + "\n").as_bytes())
-            .and_then(|()| self.stdin.flush())
-            .map_err(text)?;
+        let request = hex(data) + "\n";
+        self.stdin.write_all(request.as_bytes()).map_err(text)?;
+        self.stdin.flush().map_err(text)?;
+
         let mut response = Vec::new();
-        self.stdout
-            .by_ref()
-            .take(RESPONSE_BYTES_MAX)
-            .read_until(b'\n', &mut response)
-            .map_err(text)?;
+        let mut limited = self.stdout.by_ref().take(RESPONSE_BYTES_MAX);
+        limited.read_until(b'\n', &mut response).map_err(text)?;
+
         if response.ends_with(b"\n") { Ok(response) } else { Err("EOF".into()) }
     }
 
     fn end(self) -> Result<(), Exit> {
         let Decoder { mut child, stdin, stdout, stderr } = self;
-        drop((stdin, stdout));
+        // Closing the pipes makes the decoder see the end of its input.
+        drop(stdin);
+        drop(stdout);
+
         let failed = |e: std::io::Error| {
             fatal(format!(
                 "failed to wait for the -stream-decoder process: {}",
@@ -398,6 +421,7 @@ impl Decoder {
         };
         let status = child.wait().map_err(failed)?;
         let stderr = stderr.join().expect("reading a pipe does not panic").map_err(failed)?;
+
         if !status.success() {
             return Err(fatal(format!("the decoder failed: {status}")));
         }
@@ -424,6 +448,7 @@ fn columns(response: &[u8]) -> String {
         ),
         [] => (String::new(), String::new()),
     };
+
     format!("\t{status}\t{data}")
 }
 
@@ -436,31 +461,43 @@ fn raw(wal: &Path, first: LogIndex) -> Result<(), Exit> {
             wal.display()
         ))
     })?;
+
     let mut others: Vec<String> =
         names.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     others.retain(|name| !name.ends_with(".wal"));
     others.sort();
-    others.iter().for_each(|name| log(format!("Warning: Ignoring not .wal file: {name}")));
+    for name in &others {
+        log(format!("Warning: Ignoring not .wal file: {name}"));
+    }
 
     let mut out = Out::new();
-    let (mut crc_error_reported, mut failed) = (false, None);
+    let mut crc_error_reported = false;
+    let mut print_error = None;
     let ending = wal::inspect(&RealDisk::shared(), wal, &mut |wal_record| {
+        // Report only the first CRC error until the next CRC record.
         if !wal_record.crc_valid && !crc_error_reported {
-            let (file, offset) = (&wal_record.file, wal_record.offset);
+            let InspectedRecord { file, offset, .. } = &wal_record;
             log(format!(
                 "Error: Reading entry failed with CRC error: in file '{file}' at position: \
                  {offset}"
             ));
+            crc_error_reported = true;
         }
-        crc_error_reported = !matches!(wal_record.content, RecordContent::Crc(_))
-            && (crc_error_reported || !wal_record.crc_valid);
-        if failed.is_none() {
-            failed = format_record(&wal_record, first).and_then(|line| out.line(line).err());
+        if matches!(wal_record.content, RecordContent::Crc(_)) {
+            crc_error_reported = false;
+        }
+
+        if print_error.is_none()
+            && let Some(line) = format_record(&wal_record, first)
+        {
+            print_error = out.line(line).err();
         }
     });
-    if let Some(exit) = failed {
+
+    if let Some(exit) = print_error {
         return Err(exit);
     }
+
     match ending.map_err(fatal)? {
         WalEnd::Clean => out.line("EOF: All entries were processed.")?,
         WalEnd::Truncated(reason) => {
@@ -478,13 +515,17 @@ fn format_record(wal_record: &InspectedRecord, first: LogIndex) -> Option<String
     match &wal_record.content {
         RecordContent::Metadata(data) => Some(match Metadata::decode(data.clone()) {
             Ok(metadata) => {
-                let id = |name: &str, id: Option<u64>| id.map(|id| format!("{name}:{id}"));
-                let ids = [id("NodeID", metadata.node_id), id("ClusterID", metadata.cluster_id)];
-                format!("Metadata: {}", ids.into_iter().flatten().collect::<Vec<_>>().join(" "))
+                let field = |name: &str, id: Option<u64>| id.map(|id| format!("{name}:{id}"));
+                let ids =
+                    [field("NodeID", metadata.node_id), field("ClusterID", metadata.cluster_id)];
+                let ids: Vec<String> = ids.into_iter().flatten().collect();
+                format!("Metadata: {}", ids.join(" "))
             }
             Err(reason) => format!("Metadata: {reason}: {}", quote_octal(data)),
         }),
+
         RecordContent::Crc(crc) => Some(format!("CRC: {crc}")),
+
         RecordContent::Entry(entry) if entry.index >= first => {
             let kind = match entry.kind {
                 EntryKind::Normal => "",
@@ -498,17 +539,21 @@ fn format_record(wal_record: &InspectedRecord, first: LogIndex) -> Option<String
             };
             Some(format!("Entry: Term:{} Index:{}{kind}{data}", entry.term, entry.index))
         }
+
         RecordContent::Snapshot(snapshot) if snapshot.index >= first => {
             Some(format!("Snapshot: index:{} term:{}", snapshot.index, snapshot.term))
         }
+
         RecordContent::State(state) if state.commit >= first => Some(format!(
             "HardState: term:{} vote:{} commit:{}",
             state.term, state.vote, state.commit
         )),
+
         RecordContent::Unknown(kind) => {
             log(format!("Unexpected WAL log type: {kind}"));
             None
         }
+
         RecordContent::Entry(_) | RecordContent::Snapshot(_) | RecordContent::State(_) => None,
     }
 }

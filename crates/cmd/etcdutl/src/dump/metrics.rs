@@ -40,8 +40,10 @@ pub fn run(args: Vec<OsString>) -> u8 {
 }
 
 fn dispatch(flags: &ParsedFlags) -> Result<(), Exit> {
-    let (address, version) = (flags.text(FLAGS, "addr"), flags.text(FLAGS, "download-ver"));
+    let address = flags.text(FLAGS, "addr");
+    let version = flags.text(FLAGS, "download-ver");
     let debug = flags.is_true(FLAGS, "debug");
+
     match (address, version) {
         ("", "") => dump_temp_cluster(debug),
         (url, "") => dump(url, debug),
@@ -65,16 +67,18 @@ const KEY: &str = "X19fX3Rlc3Q=";
 /// that series exist for those RPCs.
 fn dump(url: &str, debug: bool) -> Result<(), Exit> {
     let address = web::origin(url).map_err(fatal)?;
+
     let key = format!("{{\"key\":\"{KEY}\"}}");
     for (label, path) in
         [("write", "/v3/kv/put"), ("read", "/v3/kv/range"), ("delete", "/v3/kv/deleterange")]
     {
-        let result = web::fetch(&address, "POST", path, &key);
-        result.map_err(|reason| fatal(format!("failed to {label} test key: {reason}")))?;
+        web::fetch(&address, "POST", path, &key)
+            .map_err(|reason| fatal(format!("failed to {label} test key: {reason}")))?;
     }
     let watch = format!("{{\"create_request\":{key}}}");
     web::touch_stream(&address, "/v3/watch", &watch)
         .map_err(|reason| fatal(format!("failed to watch test key: {reason}")))?;
+
     debug_log(debug, &format!("fetching metrics from {url}"));
     let path = url
         .split_once("://")
@@ -83,6 +87,7 @@ fn dump(url: &str, debug: bool) -> Result<(), Exit> {
     let path = format!("/{}", if path.is_empty() { "metrics" } else { path });
     let text = web::fetch(&address, "GET", &path, "")
         .map_err(|reason| fatal(format!("failed to fetch metrics: {reason}")))?;
+
     let mut out = Out::new();
     out.line(listing(&text))?;
     out.flush()
@@ -109,23 +114,34 @@ pub fn listing(text: &str) -> String {
                 help: help.to_owned(),
                 ..Metric::default()
             });
-        } else if let (Some(metric), false) = (metrics.last_mut(), line.is_empty()) {
-            match line.strip_prefix("# TYPE ") {
-                Some(rest) => metric.kind = rest.split(' ').nth(1).unwrap_or_default().to_owned(),
-                // Split at the last space, because labels may contain spaces but values cannot.
-                None => metric
-                    .series
-                    .push(line.rsplit_once(' ').map_or(line, |(series, _)| series).to_owned()),
-            }
+            continue;
+        }
+        if line.is_empty() {
+            continue;
+        }
+
+        let Some(metric) = metrics.last_mut() else { continue };
+        if let Some(rest) = line.strip_prefix("# TYPE ") {
+            metric.kind = rest.split(' ').nth(1).unwrap_or_default().to_owned();
+        } else {
+            // Split at the last space, because labels may contain spaces but values cannot.
+            let series = line.rsplit_once(' ').map_or(line, |(series, _)| series);
+            metric.series.push(series.to_owned());
         }
     }
-    metrics.iter_mut().for_each(normalize);
+
+    for metric in &mut metrics {
+        normalize(metric);
+    }
     metrics.sort_by(|a, b| a.name.cmp(&b.name));
-    let version = metrics.iter().filter(|metric| metric.name.starts_with("etcd_server_version"));
-    let version = version
+
+    let version = metrics
+        .iter()
+        .filter(|metric| metric.name.starts_with("etcd_server_version"))
         .filter_map(|metric| metric.series.first())
         .next_back()
         .map_or("unknown", String::as_str);
+
     let rendered: Vec<String> = metrics.iter().map(Metric::render).collect();
     format!("# server version: {version}\n\n{}", rendered.join("\n\n"))
 }
@@ -138,10 +154,14 @@ impl Metric {
         {
             text += &format!("# {label}: {}\n", gocompat::quote(value));
         }
+
         if !self.codes.is_empty() {
             text += "# gRPC codes: \n";
-            self.codes.iter().for_each(|code| text += &format!("#  - {}\n", gocompat::quote(code)));
+            for code in &self.codes {
+                text += &format!("#  - {}\n", gocompat::quote(code));
+            }
         }
+
         text + &self.series.join("\n")
     }
 }
@@ -153,36 +173,39 @@ fn normalize(metric: &mut Metric) {
             let peers = "{Local=\"LOCAL_NODE_ID\",Remote=\"REMOTE_PEER_NODE_ID\"}";
             metric.series = vec![format!("{}{peers}", metric.name)];
         }
+
         "etcd_network_peer_sent_bytes_total" => {
             metric.series = vec![format!("{}{{To=\"REMOTE_PEER_NODE_ID\"}}", metric.name)];
         }
+
         "etcd_network_peer_received_bytes_total" => {
             metric.series = vec![format!("{}{{From=\"REMOTE_PEER_NODE_ID\"}}", metric.name)];
         }
+
         "etcd_network_peer_round_trip_time_seconds" => {
             let masked: BTreeSet<String> =
                 metric.series.iter().map(|series| mask_peer_id(series)).collect();
             metric.series = masked.into_iter().collect();
         }
+
         "grpc_server_handled_total" => {
             let mut series = BTreeSet::new();
             for line in &metric.series {
                 // Search for the `grpc_code` label anywhere in the series, because servers differ
                 // in the order of labels.
                 const BEFORE: &str = "grpc_code=\"";
-                let parts = line
-                    .split_once(BEFORE)
-                    .and_then(|(head, rest)| Some((head, rest.split_once('"')?)));
-                match parts {
-                    Some((head, (code, tail))) => {
-                        metric.codes.insert(code.to_owned());
-                        series.insert(format!("{head}{BEFORE}CODE\"{tail}"));
-                    }
-                    None => drop(series.insert(line.clone())),
+                if let Some((head, rest)) = line.split_once(BEFORE)
+                    && let Some((code, tail)) = rest.split_once('"')
+                {
+                    metric.codes.insert(code.to_owned());
+                    series.insert(format!("{head}{BEFORE}CODE\"{tail}"));
+                } else {
+                    series.insert(line.clone());
                 }
             }
             metric.series = series.into_iter().collect();
         }
+
         _ => {}
     }
 }
@@ -221,19 +244,22 @@ const POLL: Duration = Duration::from_millis(100);
 /// member's metrics.
 fn dump_temp_cluster(debug: bool) -> Result<(), Exit> {
     let (members, address) = start(debug).map_err(fatal)?;
-    let end = Instant::now() + START_TIMEOUT;
+
     // Peer metrics appear only after the members have exchanged messages.
-    while !web::fetch(&address, "GET", "/metrics", "").is_ok_and(|text| {
+    let has_peer_metrics = |text: String| {
         text.contains("\netcd_network_peer_round_trip_time_seconds_count{")
             && text.contains("\netcd_network_active_peers{")
-    }) {
-        if Instant::now() > end {
+    };
+    let deadline = Instant::now() + START_TIMEOUT;
+    while !web::fetch(&address, "GET", "/metrics", "").is_ok_and(has_peer_metrics) {
+        if Instant::now() > deadline {
             return Err(fatal(
                 "the two temporary etcd members did not connect to each other within a minute",
             ));
         }
         std::thread::sleep(POLL);
     }
+
     debug_log(debug, "started a temporary two-member cluster to collect metrics from");
     let outcome = dump(&format!("{address}/metrics"), debug);
     drop(members);
@@ -244,18 +270,24 @@ fn start(debug: bool) -> Result<(TempCluster, web::Origin), String> {
     let text = |e: std::io::Error| gocompat::format_os_error(&e);
     let program = std::env::current_exe().map_err(text)?.with_file_name("etcd");
     let program = if program.exists() { program } else { PathBuf::from("etcd") };
+
     // Find a free client port and peer port for each of the two members. Binding all four at once
     // keeps them distinct.
     let listeners: Result<Vec<TcpListener>, _> =
         (0..4).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
-    let ports: Result<Vec<u16>, _> =
-        listeners.map_err(text)?.iter().map(|l| l.local_addr().map(|a| a.port())).collect();
+    let port_of = |listener: &TcpListener| listener.local_addr().map(|address| address.port());
+    // This statement drops the listeners, which frees their ports for the members.
+    let ports: Result<Vec<u16>, _> = listeners.map_err(text)?.iter().map(port_of).collect();
     let urls: Vec<String> =
         ports.map_err(text)?.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
+
     let dir = std::env::temp_dir().join(format!("etcd-dump-metrics-{}", std::process::id()));
     let cluster = format!("s1={},s2={}", urls[1], urls[3]);
     let mut members = TempCluster { processes: Vec::new(), dir };
     for (name, urls) in [("s1", &urls[0..2]), ("s2", &urls[2..4])] {
+        let client_url = &urls[0];
+        let peer_url = &urls[1];
+
         let mut command = Command::new(&program);
         command.args([
             "--name",
@@ -265,16 +297,18 @@ fn start(debug: bool) -> Result<(TempCluster, web::Origin), String> {
             "--initial-cluster-token",
             "tkn",
         ]);
-        command.args(["--listen-client-urls", &urls[0], "--advertise-client-urls", &urls[0]]);
-        command.args(["--listen-peer-urls", &urls[1], "--initial-advertise-peer-urls", &urls[1]]);
+        command.args(["--listen-client-urls", client_url, "--advertise-client-urls", client_url]);
+        command.args(["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]);
         command.arg("--data-dir").arg(members.dir.join(name));
         command.stdin(Stdio::null()).stdout(Stdio::null());
         command.stderr(if debug { Stdio::inherit() } else { Stdio::null() });
+
         let started = command
             .spawn()
             .map_err(|e| format!("{}: {}", program.display(), gocompat::format_os_error(&e)))?;
         members.processes.push(started);
     }
+
     let address = web::origin(&urls[0])?;
     Ok((members, address))
 }
@@ -293,6 +327,7 @@ mod tests {
                     counter\ngrpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Put\"} \
                     1\ngrpc_server_handled_total{grpc_code=\"Internal\",grpc_method=\"Put\"} 0\n# \
                     HELP a Gauge.\n# TYPE a gauge\na 1e+06\n";
+
         assert_eq!(
             listing(text),
             "# server version: unknown\n\n# name: \"a\"\n# description: \"Gauge.\"\n# type: \

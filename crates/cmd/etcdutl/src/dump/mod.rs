@@ -40,6 +40,7 @@ fn run_tool(
         Err(ParseError::Help) => (String::new(), 0),
         Err(ParseError::Invalid(reason)) => (reason + "\n", 2),
     };
+
     eprint(message + &flag::usage(program, flags));
     code
 }

@@ -23,10 +23,15 @@ pub fn descriptor(name: &str) -> MessageDescriptor {
 pub fn gogo_text(message: &DynamicMessage) -> String {
     let mut fields: Vec<FieldDescriptor> = message.descriptor().fields().collect();
     fields.sort_by_key(|field| field.path().to_vec());
+
     let mut text = String::new();
     for field in fields.iter().filter(|field| message.has_field(field)) {
         match message.get_field(field).as_ref() {
-            Value::List(items) => items.iter().for_each(|item| text += &gogo_field(field, item)),
+            Value::List(items) => {
+                for item in items {
+                    text += &gogo_field(field, item);
+                }
+            }
             item => text += &gogo_field(field, item),
         }
     }
@@ -94,7 +99,10 @@ pub fn quote_hex(bytes: &[u8]) -> String {
                 c => text.push(c),
             }
         }
-        chunk.invalid().iter().for_each(|byte| text += &format!("\\x{byte:02x}"));
+
+        for byte in chunk.invalid() {
+            text += &format!("\\x{byte:02x}");
+        }
     }
     text + "\""
 }

@@ -45,6 +45,7 @@ pub fn parse_revision(key: &[u8]) -> Result<(i64, i64, bool), String> {
         (17 | 18, Some(main), Some(sub)) => (main, sub),
         (len, ..) => return Err(format!("invalid revision length: {len}")),
     };
+
     if key[8] != b'_' {
         return Err(format!(
             "invalid separator in bucket key: {}",
@@ -54,7 +55,9 @@ pub fn parse_revision(key: &[u8]) -> Result<(i64, i64, bool), String> {
     if main < 0 || sub < 0 {
         return Err(format!("negative revision: main={main} sub={sub}"));
     }
-    Ok((main, sub, key.get(17) == Some(&b't')))
+
+    let is_tombstone = key.get(17) == Some(&b't');
+    Ok((main, sub, is_tombstone))
 }
 
 fn message<M: api::wire::Message>(value: &[u8]) -> Result<M, String> {
@@ -78,7 +81,8 @@ pub fn format_key_value(revision: &str, value: &[u8]) -> Result<String, String> 
 }
 
 fn lease(key: &[u8], value: &[u8]) -> Result<String, String> {
-    let id = i64::from_be_bytes(key.try_into().map_err(|_| "lease ID must be 8-byte".to_owned())?);
+    let id_bytes = key.try_into().map_err(|_| "lease ID must be 8-byte".to_owned())?;
+    let id = i64::from_be_bytes(id_bytes);
     let lease: leasepb::Lease = message(value)?;
     Ok(format!("lease ID={id:016x}, TTL={}s, remaining TTL={}s", lease.ttl, lease.remaining_ttl))
 }
@@ -102,6 +106,7 @@ fn auth(key: &[u8], value: &[u8]) -> Result<String, String> {
 
 fn role(value: &[u8]) -> Result<String, String> {
     let role: authpb::Role = message(value)?;
+
     let permission = |permission: &authpb::Permission| {
         let kind = match permission.perm_type {
             0 => None,
@@ -109,13 +114,16 @@ fn role(value: &[u8]) -> Result<String, String> {
             2 => Some("permType:READWRITE".to_owned()),
             other => Some(format!("permType:{other}")),
         };
-        let bytes = |name: &str, bytes: &[u8]| {
+        let format_bytes = |name: &str, bytes: &[u8]| {
             (!bytes.is_empty()).then(|| format!("{name}:{}", quote_hex(bytes)))
         };
-        let fields =
-            [kind, bytes("key", &permission.key), bytes("range_end", &permission.range_end)];
+
+        let key = format_bytes("key", &permission.key);
+        let range_end = format_bytes("range_end", &permission.range_end);
+        let fields = [kind, key, range_end];
         fields.into_iter().flatten().collect::<Vec<_>>().join(" ")
     };
+
     let permissions: Vec<String> = role.key_permission.iter().map(permission).collect();
     Ok(format!("role={}, keyPermission=[{}]", gocompat::quote(&role.name), permissions.join(" ")))
 }
@@ -128,6 +136,7 @@ fn user(value: &[u8]) -> Result<String, String> {
         Some(options) if options.no_password => "no_password:true",
         Some(_) => "",
     };
+
     Ok(format!(
         "user={}, roles=[{}], option={option}",
         gocompat::quote(&user.name),

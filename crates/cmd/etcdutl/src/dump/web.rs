@@ -17,12 +17,8 @@ pub struct Origin {
 
 impl std::fmt::Display for Origin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "{}://{}",
-            if self.is_tls { "https" } else { "http" },
-            gocompat::join_host_port(&self.host, self.port)
-        )
+        let scheme = if self.is_tls { "https" } else { "http" };
+        write!(f, "{scheme}://{}", gocompat::join_host_port(&self.host, self.port))
     }
 }
 
@@ -33,11 +29,13 @@ impl std::fmt::Display for Origin {
 pub fn origin(url: &str) -> Result<Origin, String> {
     let invalid = || format!("{url} is not a valid http:// or https:// URL");
     let url = gocompat::Url::parse(url).map_err(|_| invalid())?;
+
     let (is_tls, default_port) = match url.scheme.as_str() {
         "http" => (false, 80),
         "https" => (true, 443),
         _ => return Err(invalid()),
     };
+
     let (host, port) = url.host_and_port();
     let port = if port.is_empty() { default_port } else { port.parse().map_err(|_| invalid())? };
     Ok(Origin { is_tls, host: host.to_owned(), port })
@@ -54,15 +52,17 @@ fn send<T>(
     let address = Address::Tcp(gocompat::join_host_port(&origin.host, origin.port));
     let request = async {
         let tls_client =
-            origin.is_tls.then(client::Tls::default).map(http1::tls_client).transpose()?;
-        read(http1::send(&address, tls_client.as_ref(), method, path, body).await?).await
+            if origin.is_tls { Some(http1::tls_client(client::Tls::default())?) } else { None };
+        let response = http1::send(&address, tls_client.as_ref(), method, path, body).await?;
+        read(response).await
     };
     let timed = async { tokio::time::timeout(TIMEOUT, request).await.map_err(|e| e.to_string())? };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime
-        .map_err(|e| e.to_string())
-        .and_then(|runtime| runtime.block_on(timed))
-        .map_err(|e| format!("{method} {origin}{path}: {e}"))
+
+    let outcome = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime.block_on(timed),
+        Err(e) => Err(e.to_string()),
+    };
+    outcome.map_err(|e| format!("{method} {origin}{path}: {e}"))
 }
 
 /// Sends a request and returns the body of the response.

@@ -33,40 +33,51 @@ pub fn check(
     format_key: KeyFormatter,
 ) -> Result<Vec<String>, String> {
     let (_, meta) = raw.newest_meta().ok_or("invalid database")?;
-    let (free, errors) = (BTreeSet::new(), Vec::new());
-    let mut check =
-        Check { raw, end: meta.end, format_key, free, reached: BTreeSet::from([0, 1]), errors };
+    let mut check = Check {
+        raw,
+        end: meta.end,
+        format_key,
+        free: BTreeSet::new(),
+        reached: BTreeSet::from([0, 1]),
+        errors: Vec::new(),
+    };
+
     if meta.has_freelist() {
         check.check_freelist(meta.freelist);
     } else if let (Some(_), Ok(used)) = (from, raw.reachable_pages()) {
         // No freelist is stored, so treat the pages unreachable from the root bucket as free. Only
         // a check that starts at `from` needs this, because a full check visits only reachable
         // pages.
-        check.free =
-            (2..meta.end.min(raw.bytes / raw.page_size)).filter(|id| !used.contains(id)).collect();
+        let scan_end = meta.end.min(raw.bytes / raw.page_size);
+        check.free = (2..scan_end).filter(|id| !used.contains(id)).collect();
     }
+
     let root_bucket = Bucket { root: Root::Page(meta.root), sequence: meta.sequence };
     match from {
         Some(page) if !(2..meta.end).contains(&page) => {
             check.report(format!("page ID ({page}) out of range [2, {})", meta.end));
         }
+
         Some(page) => {
             check.check_tree(page);
             check.buckets_below(&Root::Page(page), 0);
         }
+
         None => {
             check.bucket(&root_bucket, 0);
+
             // Without a stored freelist, unreachable pages are free by definition.
             if meta.has_freelist() {
-                let lost = (0..meta.end.min(raw.bytes / raw.page_size))
-                    .filter(|id| !check.reached.contains(id));
-                let lost: Vec<u64> =
-                    lost.filter(|id| !check.free.contains(id)).take(ERRORS_MAX).collect();
-                lost.into_iter()
-                    .for_each(|id| check.report(format!("page {id}: unreachable unfreed")));
+                let scan_end = meta.end.min(raw.bytes / raw.page_size);
+                let is_lost = |id: &u64| !check.reached.contains(id) && !check.free.contains(id);
+                let lost: Vec<u64> = (0..scan_end).filter(is_lost).take(ERRORS_MAX).collect();
+                for id in lost {
+                    check.report(format!("page {id}: unreachable unfreed"));
+                }
             }
         }
     }
+
     Ok(check.errors)
 }
 
@@ -86,15 +97,20 @@ impl Check<'_> {
         let page = match self.raw.page(id) {
             Ok(page) if page.kind() == Kind::Freelist => page,
             Ok(page) => {
-                return self
-                    .report(format!("invalid freelist page: {id}, page type is {}", page.kind()));
+                self.report(format!("invalid freelist page: {id}, page type is {}", page.kind()));
+                return;
             }
-            Err(reason) => return self.report(format!("page {id}: {reason}")),
+            Err(reason) => {
+                self.report(format!("page {id}: {reason}"));
+                return;
+            }
         };
         self.reached.extend(id..=id + page.overflow());
+
         let (_, pages) = page.freelist();
         for id in pages.collect::<Vec<_>>() {
-            if !self.free.insert(id) {
+            let is_new = self.free.insert(id);
+            if !is_new {
                 self.report(format!("page {id}: already freed"));
             }
         }
@@ -109,11 +125,16 @@ impl Check<'_> {
 
     fn buckets_below(&mut self, root: &Root, depth: usize) {
         if depth > NESTED_MAX {
-            return self
-                .report("buckets are nested too deeply; the file may contain a cycle".into());
+            self.report("buckets are nested too deeply; the file may contain a cycle".into());
+            return;
         }
+
         match self.raw.buckets_in(root) {
-            Ok(buckets) => buckets.iter().for_each(|(_, bucket)| self.bucket(bucket, depth + 1)),
+            Ok(buckets) => {
+                for (_, bucket) in &buckets {
+                    self.bucket(bucket, depth + 1);
+                }
+            }
             // Report the read error only if there is no other error, because `check_tree` has
             // normally reported the unreadable page already.
             Err(reason) if self.errors.is_empty() => self.report(reason),
@@ -126,28 +147,34 @@ impl Check<'_> {
         let walked = raw.walk(&Root::Page(root), &mut |page, ancestors| {
             match page {
                 Ok(page) => self.page(page, ancestors),
-                Err(reason) => self.report(format!(
-                    "page {}: {reason}",
-                    ancestors.last().copied().unwrap_or_default()
-                )),
+                Err(reason) => {
+                    let id = ancestors.last().copied().unwrap_or_default();
+                    self.report(format!("page {id}: {reason}"));
+                }
             }
             if self.errors.len() < ERRORS_MAX { Ok(()) } else { Err("too many errors".into()) }
         });
+
         if walked.is_ok() {
             self.check_key_order(root, None, None, &mut Vec::new());
         }
     }
 
     fn page(&mut self, page: &Page, ancestors: &[u64]) {
-        let (id, stack) = (page.id(), format_stack(ancestors));
+        let id = page.id();
+        let stack = format_stack(ancestors);
+
         if id > self.end {
             self.report(format!("page {id}: out of bounds: {} (stack: {stack})", self.end));
         }
+
         for id in id..=id + page.overflow() {
-            if !self.reached.insert(id) {
+            let is_first_reference = self.reached.insert(id);
+            if !is_first_reference {
                 self.report(format!("page {id}: multiple references (stack: {stack})"));
             }
         }
+
         if self.free.contains(&id) {
             self.report(format!("page {id}: reachable freed"));
         } else if !matches!(page.kind(), Kind::Branch | Kind::Leaf) {
@@ -170,23 +197,29 @@ impl Check<'_> {
             return None;
         }
         let page = self.raw.page(id).ok()?;
+
         ancestors.push(id);
-        let elements: BTreeMap<usize, _> =
-            (0..page.count()).filter_map(|n| Some((n, page.element(n).ok()?))).collect();
+        let elements: BTreeMap<usize, _> = (0..page.count())
+            .filter_map(|index| Some((index, page.element(index).ok()?)))
+            .collect();
         let mut last = low.map(<[u8]>::to_vec);
+
         for (index, element) in &elements {
             let before = last.clone();
             let (page_id, kind) =
                 if page.kind() == Kind::Branch { (element.child, "branch") } else { (id, "leaf") };
             self.order((page_id, kind, *index), element.key, before.as_deref(), high, ancestors);
+
             last = match page.kind() {
                 Kind::Branch => {
-                    let next = elements.get(&(index + 1)).map(|next| next.key).or(high);
-                    self.check_key_order(element.child, Some(element.key), next, ancestors)
+                    // A child's keys are bounded by the key of the next element.
+                    let child_high = elements.get(&(index + 1)).map(|next| next.key).or(high);
+                    self.check_key_order(element.child, Some(element.key), child_high, ancestors)
                 }
                 _ => Some(element.key.to_vec()),
             };
         }
+
         ancestors.pop();
         if elements.is_empty() { None } else { last }
     }
@@ -199,16 +232,19 @@ impl Check<'_> {
         high: Option<&[u8]>,
         ancestors: &[u64],
     ) {
-        let ((page, kind, index), format_key, stack) =
-            (at, self.format_key, format_stack(ancestors));
+        let (page, kind, index) = at;
+        let format_key = self.format_key;
+        let stack = format_stack(ancestors);
         let name = format!("key[{index}]=(hex){} on {kind} page({page})", format_key(key));
         let above = before.map(format_key).unwrap_or_default();
-        if index == 0 && before.is_some_and(|before| before > key) {
+
+        let is_out_of_order = before.is_some_and(|before| before > key);
+        if index == 0 && is_out_of_order {
             self.report(format!(
                 "the first {name} needs to be >= the key in the ancestor ({above}). Stack: {stack}"
             ));
         }
-        if index > 0 && before.is_some_and(|before| before > key) {
+        if index > 0 && is_out_of_order {
             self.report(format!(
                 "{name} needs to be > (found <) than previous element (hex){above}. Stack: {stack}"
             ));
@@ -218,6 +254,7 @@ impl Check<'_> {
                 "{name} needs to be > (found =) than previous element (hex){above}. Stack: {stack}"
             ));
         }
+
         if high.is_some_and(|high| key >= high) {
             self.report(format!(
                 "{name} needs to be < than key of the next element in ancestor (hex){above}. \

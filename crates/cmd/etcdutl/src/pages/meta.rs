@@ -37,6 +37,7 @@ impl Meta {
     pub fn from_page(page: &[u8]) -> Option<Meta> {
         let field = |n: usize| read_u32(page, HEADER + 4 * n);
         let long = |n: usize| read_u64(page, HEADER + 16 + 8 * n);
+
         Some(Meta {
             magic: field(0)?,
             version: field(1)?,
@@ -53,15 +54,17 @@ impl Meta {
 
     fn bytes(&self) -> [u8; BYTES] {
         let mut bytes = [0; BYTES];
-        for (n, value) in
-            [self.magic, self.version, self.page_size, self.flags].into_iter().enumerate()
-        {
+
+        let short = [self.magic, self.version, self.page_size, self.flags];
+        for (n, value) in short.into_iter().enumerate() {
             bytes[4 * n..4 * n + 4].copy_from_slice(&value.to_le_bytes());
         }
+
         let long = [self.root, self.sequence, self.freelist, self.end, self.txid, self.checksum];
         for (n, value) in long.into_iter().enumerate() {
             bytes[16 + 8 * n..24 + 8 * n].copy_from_slice(&value.to_le_bytes());
         }
+
         bytes
     }
 
@@ -83,17 +86,23 @@ impl Meta {
 
     /// Returns bbolt's error message if the meta page is invalid.
     pub fn validation_error(&self) -> Option<&'static str> {
-        match () {
-            () if !self.has_magic() => Some("invalid database"),
-            () if self.version != VERSION => Some("version mismatch"),
-            () if self.checksum != self.compute_checksum() => Some("checksum error"),
-            () => None,
+        if !self.has_magic() {
+            Some("invalid database")
+        } else if self.version != VERSION {
+            Some("version mismatch")
+        } else if self.checksum != self.compute_checksum() {
+            Some("checksum error")
+        } else {
+            None
         }
     }
 
     /// Returns a copy with the magic number, version and flags reset and the checksum recomputed.
     pub fn repaired(mut self) -> Meta {
-        (self.magic, self.version, self.flags) = (MAGIC, VERSION, 4);
+        self.magic = MAGIC;
+        self.version = VERSION;
+        self.flags = 4;
+
         self.checksum = self.compute_checksum();
         self
     }

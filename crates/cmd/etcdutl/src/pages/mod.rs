@@ -86,11 +86,13 @@ pub struct Element<'a> {
 }
 
 pub(crate) fn read_u64(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(bytes.get(at..at.checked_add(8)?)?.try_into().ok()?))
+    let field = bytes.get(at..at.checked_add(8)?)?;
+    Some(u64::from_le_bytes(field.try_into().ok()?))
 }
 
 fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(bytes.get(at..at.checked_add(4)?)?.try_into().ok()?))
+    let field = bytes.get(at..at.checked_add(4)?)?;
+    Some(u32::from_le_bytes(field.try_into().ok()?))
 }
 
 impl Page {
@@ -136,17 +138,19 @@ impl Page {
     }
 
     fn element_as(&self, index: usize, is_leaf: bool) -> Option<Element<'_>> {
-        let at = HEADER + index * ELEMENT;
-        let field = |n: usize| Some(read_u32(&self.bytes, at + 4 * n)? as usize);
+        let header_offset = HEADER + index * ELEMENT;
+        let field = |n: usize| Some(read_u32(&self.bytes, header_offset + 4 * n)? as usize);
         let (pos, key_len, value_len) = match is_leaf {
             true => (field(1)?, field(2)?, field(3)?),
             false => (field(0)?, field(1)?, 0),
         };
-        let (start, middle) = (at + pos, at + pos + key_len);
+
+        let key_start = header_offset + pos;
+        let value_start = key_start + key_len;
         Some(Element {
-            key: self.bytes.get(start..middle)?,
-            value: self.bytes.get(middle..middle + value_len)?,
-            child: if is_leaf { 0 } else { read_u64(&self.bytes, at + 8)? },
+            key: self.bytes.get(key_start..value_start)?,
+            value: self.bytes.get(value_start..value_start + value_len)?,
+            child: if is_leaf { 0 } else { read_u64(&self.bytes, header_offset + 8)? },
             is_bucket: is_leaf && field(0)? & 1 != 0,
             end: pos + key_len + value_len,
         })
@@ -157,25 +161,21 @@ impl Page {
     /// # Errors
     /// Fails if the last element points outside the page.
     pub fn used_bytes(&self) -> Result<usize, String> {
-        match self.count() {
-            0 => Ok(HEADER),
-            count => Ok(HEADER + (count - 1) * ELEMENT + self.element(count - 1)?.end),
-        }
+        let Some(last_index) = self.count().checked_sub(1) else { return Ok(HEADER) };
+        let last = self.element(last_index)?;
+        Ok(HEADER + last_index * ELEMENT + last.end)
     }
 
     /// Returns the count that a freelist page declares, and the page IDs that it actually contains.
     pub fn freelist(&self) -> (u64, impl Iterator<Item = u64>) {
         const COUNT_OVERFLOW: usize = 0xffff;
-        let (count, first) = match self.count() {
+        let (count, ids_offset) = match self.count() {
             COUNT_OVERFLOW => (read_u64(&self.bytes, HEADER).unwrap_or_default(), HEADER + 8),
             count => (count as u64, HEADER),
         };
-        let pages = self
-            .bytes
-            .get(first..)
-            .unwrap_or_default()
-            .chunks_exact(8)
-            .filter_map(|id| read_u64(id, 0));
+
+        let id_bytes = self.bytes.get(ids_offset..).unwrap_or_default();
+        let pages = id_bytes.chunks_exact(8).filter_map(|id| read_u64(id, 0));
         (count, pages.take(usize::try_from(count).unwrap_or(usize::MAX)))
     }
 
@@ -205,6 +205,7 @@ impl RawDb {
         let failed = |e: std::io::Error| {
             Exit::error(format!("open {}: {}", path.display(), gocompat::format_os_error(&e)))
         };
+
         let file = RealDisk::shared().open(path, OpenOptions::read()).map_err(failed)?;
         let bytes = file.len().map_err(failed)?;
         Ok(RawDb { file, bytes, page_size: 0, high_water_mark: 0, read_budget: Cell::new(0) })
@@ -219,10 +220,10 @@ impl RawDb {
         let raw = RawDb::open_unvalidated(path)?;
         let meta =
             raw.meta(0).map_err(|reason| Exit::error(format!("read Page size: {reason}")))?;
-        match meta.has_magic() {
-            true => raw.with_meta(path, &meta),
-            false => Err(Exit::error("read Page size: the Meta Page has wrong (unexpected) magic")),
+        if !meta.has_magic() {
+            return Err(Exit::error("read Page size: the Meta Page has wrong (unexpected) magic"));
         }
+        raw.with_meta(path, &meta)
     }
 
     /// Takes a shared lock on a database and opens it by its newest valid meta page.
@@ -232,6 +233,7 @@ impl RawDb {
     /// database.
     pub fn open_locked(path: &Path, lock_timeout: Duration) -> Result<RawDb, Exit> {
         let raw = RawDb::open_unvalidated(path)?;
+
         let lock = || {
             raw.file.try_lock(LockKind::FlockShared).map_err(|e| {
                 Exit::error(format!("lock {}: {}", path.display(), gocompat::format_os_error(&e)))
@@ -240,20 +242,16 @@ impl RawDb {
         if !file::wait_for(lock_timeout, lock)? {
             return Err(file::locked_error(path));
         }
-        match raw.newest_meta() {
-            Some((_, meta)) => raw.with_meta(path, &meta),
-            None => {
-                let fault = raw
-                    .meta(0)
-                    .ok()
-                    .and_then(|meta| meta.validation_error())
-                    .unwrap_or("the file is too short");
-                Err(Exit::error(format!(
-                    "invalid database ({}: {fault}); use a backup of the file",
-                    path.display()
-                )))
-            }
-        }
+
+        let Some((_, meta)) = raw.newest_meta() else {
+            let fault = raw.meta(0).ok().and_then(|meta| meta.validation_error());
+            let fault = fault.unwrap_or("the file is too short");
+            return Err(Exit::error(format!(
+                "invalid database ({}: {fault}); use a backup of the file",
+                path.display()
+            )));
+        };
+        raw.with_meta(path, &meta)
     }
 
     fn with_meta(mut self, path: &Path, meta: &Meta) -> Result<RawDb, Exit> {
@@ -264,6 +262,7 @@ impl RawDb {
                 meta.page_size
             )));
         }
+
         self.page_size = meta.page_size.into();
         self.high_water_mark = meta.end;
         // Limit page reads to several passes over the file, so that a cycle cannot hang a walk.
@@ -276,6 +275,7 @@ impl RawDb {
         if !fits {
             return Err("EOF".into());
         }
+
         let mut bytes = vec![0; len];
         self.file.read_exact_at(&mut bytes, at).map_err(|e| e.to_string())?;
         Ok(bytes)
@@ -301,23 +301,23 @@ impl RawDb {
     /// Returns the page ID and contents of the newest valid meta page.
     pub fn newest_meta(&self) -> Option<(u64, Meta)> {
         let valid = |meta_id| {
-            self.meta(meta_id)
-                .ok()
-                .filter(|meta| meta.validation_error().is_none())
-                .map(|meta| (meta_id, meta))
+            let meta = self.meta(meta_id).ok()?;
+            meta.validation_error().is_none().then_some(meta)
         };
-        let (first, second) = (valid(0), valid(1));
-        if second.as_ref().is_some_and(|(_, b)| first.as_ref().is_none_or(|(_, a)| b.txid > a.txid))
-        {
-            return second;
+
+        match (valid(0), valid(1)) {
+            (Some(first), Some(second)) if second.txid > first.txid => Some((1, second)),
+            (Some(first), _) => Some((0, first)),
+            (None, Some(second)) => Some((1, second)),
+            (None, None) => None,
         }
-        first
     }
 
     /// Returns the page ID at which full scans stop. This is the high-water mark, capped near the
     /// end of the file in case the meta page is corrupted.
     pub fn walk_end(&self) -> u64 {
-        self.high_water_mark.min((self.bytes / self.page_size).saturating_add(PAGES_PAST_EOF_MAX))
+        let file_pages = self.bytes / self.page_size;
+        self.high_water_mark.min(file_pages.saturating_add(PAGES_PAST_EOF_MAX))
     }
 
     /// Reads a page including its overflow pages.
@@ -326,19 +326,21 @@ impl RawDb {
     /// Fails if the page is past the end of the file, has the wrong ID or has an impossible
     /// overflow count.
     pub fn page(&self, id: u64) -> Result<Page, String> {
-        match self.read_budget.get().checked_sub(1) {
-            Some(left) => self.read_budget.set(left),
-            None => return Err("page read limit exceeded: the page references form a cycle".into()),
-        }
-        let at = id.checked_mul(self.page_size).ok_or("EOF")?;
+        let Some(reads_left) = self.read_budget.get().checked_sub(1) else {
+            return Err("page read limit exceeded: the page references form a cycle".into());
+        };
+        self.read_budget.set(reads_left);
+
+        let offset = id.checked_mul(self.page_size).ok_or("EOF")?;
         // The cast is safe, because the page size is at most 1 MiB.
-        let page = Page::new(self.read(at, self.page_size as usize)?)?;
+        let page = Page::new(self.read(offset, self.page_size as usize)?)?;
         if page.id() != id {
             return Err(format!(
                 "error: invalid value due to unexpected Page id: {} != {id}",
                 page.id()
             ));
         }
+
         let overflow = page.overflow();
         // Reject an overflow count too large for the database, whose `high_water_mark` pages
         // include three that cannot be overflow pages: the two meta pages and this page.
@@ -349,8 +351,9 @@ impl RawDb {
                 self.high_water_mark
             ));
         }
+
         match usize::try_from((overflow + 1) * self.page_size) {
-            Ok(len) if overflow > 0 => Page::new(self.read(at, len)?),
+            Ok(len) if overflow > 0 => Page::new(self.read(offset, len)?),
             _ => Ok(page),
         }
     }
@@ -360,6 +363,7 @@ impl RawDb {
     /// # Errors
     /// Fails if the page is past the end of the file.
     pub fn page_bytes(&self, id: u64) -> Result<Vec<u8>, String> {
-        self.read(id.checked_mul(self.page_size).ok_or("EOF")?, self.page_size as usize)
+        let offset = id.checked_mul(self.page_size).ok_or("EOF")?;
+        self.read(offset, self.page_size as usize)
     }
 }

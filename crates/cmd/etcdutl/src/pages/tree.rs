@@ -30,6 +30,7 @@ impl Bucket {
         let (Some(root), Some(sequence)) = (read_u64(value, 0), read_u64(value, 8)) else {
             return Err(format!("bucket header has {} bytes, expected 16", value.len()));
         };
+
         let root = if root == 0 {
             Root::Inline(Page::new(value[16..].to_vec())?)
         } else {
@@ -70,10 +71,12 @@ impl RawDb {
             true => Err("the B+tree is too deep and probably contains a cycle".to_owned()),
             false => self.page(id),
         };
+
         match page {
             Err(reason) => visit(Err(reason), ancestors)?,
             Ok(page) => {
                 visit(Ok(&page), ancestors)?;
+
                 let count = if page.kind() == Kind::Branch { page.count() } else { 0 };
                 for index in 0..count {
                     match page.element(index) {
@@ -83,6 +86,7 @@ impl RawDb {
                 }
             }
         }
+
         ancestors.pop();
         Ok(())
     }
@@ -100,8 +104,14 @@ impl RawDb {
             let page = page.map_err(|reason| {
                 format!("page {}: {reason}", ancestors.last().copied().unwrap_or_default())
             })?;
+
             match page.kind() {
-                Kind::Leaf => (0..page.count()).try_for_each(|index| visit(page.element(index)?)),
+                Kind::Leaf => {
+                    for index in 0..page.count() {
+                        visit(page.element(index)?)?;
+                    }
+                    Ok(())
+                }
                 Kind::Branch => Ok(()),
                 other => Err(format!("page {}: unexpected page type {other} in a tree", page.id())),
             }
@@ -122,16 +132,18 @@ impl RawDb {
     /// # Errors
     /// Fails if the bucket does not exist or a page cannot be read.
     pub fn bucket(&self, names: &[Vec<u8>]) -> Result<Bucket, String> {
-        names.iter().try_fold(self.root_bucket()?, |outer, name| {
+        let mut bucket = self.root_bucket()?;
+        for name in names {
             let mut found = None;
-            self.for_each_element(&outer.root, &mut |element| {
+            self.for_each_element(&bucket.root, &mut |element| {
                 if element.is_bucket && element.key == name.as_slice() {
                     found = Some(Bucket::from_value(element.value)?);
                 }
                 Ok(())
             })?;
-            found.ok_or_else(|| "bucket not found".to_owned())
-        })
+            bucket = found.ok_or("bucket not found")?;
+        }
+        Ok(bucket)
     }
 
     /// Returns the names and headers of a bucket's direct child buckets.
@@ -156,17 +168,22 @@ impl RawDb {
     pub fn reachable_pages(&self) -> Result<BTreeSet<u64>, String> {
         let mut used = BTreeSet::new();
         let mut pending = vec![self.root_bucket()?.root];
+
         while let Some(root) = pending.pop() {
             self.walk(&root, &mut |page, ancestors| {
                 let page = page.map_err(|reason| {
                     format!("page {}: {reason}", ancestors.last().copied().unwrap_or_default())
                 })?;
-                if ancestors != [0] {
+                // An inline bucket has no page of its own.
+                let is_inline = ancestors == [0];
+                if !is_inline {
                     used.extend(page.id()..=page.id() + page.overflow());
                 }
                 Ok(())
             })?;
-            pending.extend(self.buckets_in(&root)?.into_iter().map(|(_, bucket)| bucket.root));
+
+            let children = self.buckets_in(&root)?;
+            pending.extend(children.into_iter().map(|(_, bucket)| bucket.root));
         }
         Ok(used)
     }
