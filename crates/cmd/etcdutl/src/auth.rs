@@ -88,7 +88,8 @@ pub const COMMAND: Command = Command {
 
 fn reset_root(call: &mut Call) -> Result<(), Exit> {
     let flags = &call.parsed;
-    let (disable, cost) = (flags.is_true("disable"), flags.uint("bcrypt-cost"));
+    let disable = flags.is_true("disable");
+    let cost = flags.uint("bcrypt-cost");
     if disable && flags.is_set("password-file") {
         return Err(Exit::arguments("--disable and --password-file are mutually exclusive"));
     }
@@ -97,27 +98,39 @@ fn reset_root(call: &mut Call) -> Result<(), Exit> {
             "--bcrypt-cost={cost}: the cost must be from 4 to 31"
         )));
     }
+
     let dir = Path::new(flags.text("data-dir")).to_owned();
     let wal_dir = Some(flags.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
     let lock_timeout = file::lock_timeout(call);
     let member = MemberState::load(&dir, wal_dir, lock_timeout)?;
     ensure_fully_applied(&member)?;
+
     let change = plan_change(&member, disable, || hash_password(call, cost as u32, &member))?;
-    let (others, last) = (member.members.len().saturating_sub(1), member.last_change());
+    let other_members = member.members.len().saturating_sub(1);
+    let last_change = member.last_change();
+
+    // Release the read-only database's lock, so that the file can be opened for writing.
     drop(member);
     write(&dir.join("member/snap/db"), lock_timeout, &change)?;
+
     verify::directory(&dir, wal_dir)?;
+
     print_result(&dir, disable, &change)?;
-    if others == 0 { Ok(()) } else { print_cluster_steps(disable, others, last) }
+    if other_members > 0 {
+        print_cluster_steps(disable, other_members, last_change)?;
+    }
+    Ok(())
 }
 
 /// Fails if the WAL has committed entries that the database has not applied. Applied after
 /// `reset-root`, they could change users again or be authorized differently.
 fn ensure_fully_applied(member: &MemberState) -> Result<(), Exit> {
-    let (applied, commit) = (member.applied, member.hard_state.commit);
+    let applied = member.applied;
+    let commit = member.hard_state.commit;
     if applied >= commit {
         return Ok(());
     }
+
     Err(Exit::error(format!(
         "{}: the WAL is committed up to index {commit}, but the database has only applied up to \
          {applied}: the member was not stopped gracefully. Start it, stop it with SIGTERM, and \
@@ -142,7 +155,8 @@ fn get(view: &View, bucket: &str, key: &str) -> Result<Option<Bytes>, Exit> {
 /// Reads the auth revision from the database.
 fn revision(view: &View) -> Result<u64, Exit> {
     let stored = get(view, "auth", "authRevision")?.unwrap_or_default();
-    Ok(stored.get(..8).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes))
+    let bytes = stored.get(..8).and_then(|bytes| bytes.try_into().ok());
+    Ok(bytes.map_or(0, u64::from_be_bytes))
 }
 
 fn plan_change(
@@ -153,6 +167,7 @@ fn plan_change(
     let view = member.db.view();
     let was_enabled = get(&view, "auth", "authEnabled")?.is_some_and(|flag| *flag == [1]);
     let revision = revision(&view)?;
+
     if disable {
         // Like `etcdctl auth disable`, increment the auth revision only if auth was enabled.
         let revision = revision + u64::from(was_enabled);
@@ -162,9 +177,11 @@ fn plan_change(
         ];
         return Ok(Change { records, was_enabled, revision });
     }
+
     let stored = get(&view, "authUsers", ROOT)?.unwrap_or_default();
     let mut user = api::wire::decode_stored::<User>(stored)
         .map_err(|e| Exit::error(format!("failed to decode the root user: {e}")))?;
+
     user.name = ROOT.into();
     user.password = hash()?;
     // Clear the `no_password` option, which would forbid password logins.
@@ -173,6 +190,7 @@ fn plan_change(
         user.roles.push(ROOT.into());
         user.roles.sort();
     }
+
     let mut records = vec![("authUsers", ROOT.into(), user.encode_to_vec().into())];
     if get(&view, "authRoles", ROOT)?.is_none() {
         let role = Role { name: ROOT.into(), ..Role::default() };
@@ -187,6 +205,7 @@ fn read_password(call: &Call) -> Result<Vec<u8>, Exit> {
     if name.is_empty() && io::stdin().is_terminal() {
         return cli::prompt::new_password(ROOT).map(String::into_bytes);
     }
+
     let line = match name {
         "" => first_line(io::stdin().lock()),
         name => std::fs::File::open(name).and_then(|file| first_line(io::BufReader::new(file))),
@@ -204,6 +223,7 @@ fn read_password(call: &Call) -> Result<Vec<u8>, Exit> {
 fn first_line(input: impl BufRead) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
     input.take(BYTES_MAX).read_until(b'\n', &mut line)?;
+
     let line = line.strip_suffix(b"\n").unwrap_or(&line);
     Ok(line.strip_suffix(b"\r").unwrap_or(line).to_vec())
 }
@@ -217,12 +237,14 @@ fn hash_password(call: &Call, cost: u32, member: &MemberState) -> Result<Bytes, 
     if line.len() > PASSWORD_MAX {
         return Err(Exit::error(format!("bcrypt: password length exceeds {PASSWORD_MAX} bytes")));
     }
+
     let seed = Sha256::new()
         .chain_update(b"etcdutl auth reset-root")
         .chain_update(member.cluster_id.0.to_be_bytes())
         .chain_update(revision(&member.db.view())?.to_be_bytes())
         .finalize();
     let salt = std::array::from_fn(|at| seed[at]);
+
     let parts = bcrypt::hash_with_salt(line, cost, salt).map_err(Exit::error)?;
     Ok(parts.format_for_version(bcrypt::Version::TwoA).into_bytes().into())
 }
@@ -236,6 +258,7 @@ fn write(path: &Path, lock_timeout: std::time::Duration, change: &Change) -> Res
         tx.put(bucket.as_bytes(), key.clone(), value.clone(), Fill::Half)
             .map_err(file::db_error_at(path))?;
     }
+
     tx.commit().map_err(file::db_error_at(path))
 }
 
@@ -268,6 +291,7 @@ fn print_cluster_steps(
             "has missed auth changes",
         ),
     };
+
     print_line(format!(
         "The cluster has {others} other members: run {command} on each of them before you start \
          any. {marker} must be the same on all members. A member where it is lower {consequence}; \

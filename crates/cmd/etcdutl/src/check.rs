@@ -32,11 +32,9 @@ pub const COMMAND: Command = Command {
 
 fn v2store(call: &mut Call) -> Result<(), Exit> {
     let wal_dir = Some(call.parsed.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
-    let member = MemberState::load(
-        Path::new(call.parsed.text("data-dir")),
-        wal_dir,
-        file::lock_timeout(call),
-    )?;
+    let data_dir = Path::new(call.parsed.text("data-dir"));
+    let member = MemberState::load(data_dir, wal_dir, file::lock_timeout(call))?;
+
     let data = member.v2_data().map_err(Exit::error)?;
     if !data.is_empty() {
         return Err(Exit::error(format!("detected custom content in v2store: {data}")));

@@ -39,17 +39,21 @@ pub fn verify(mut file: &File) -> io::Result<Checksum> {
     if !is_present(size) {
         return Ok(if size % SECTOR_BYTES == 0 { Checksum::Absent } else { Checksum::BadLength });
     }
+
     file.rewind()?;
-    let (mut hasher, mut buffer, mut contents) =
-        (Sha256::new(), vec![0; BUFFER_BYTES], file.take(size - BYTES));
+    let mut hasher = Sha256::new();
+    let mut buffer = vec![0; BUFFER_BYTES];
+    let mut contents = file.take(size - BYTES);
     let progress = cli::progress::Progress::bytes("verifying the checksum", size);
-    while let n @ 1.. = contents.read(&mut buffer)? {
-        progress.advance(n);
-        hasher.update(&buffer[..n]);
+    while let bytes_read @ 1.. = contents.read(&mut buffer)? {
+        progress.advance(bytes_read);
+        hasher.update(&buffer[..bytes_read]);
     }
+
     let mut stored = [0; BYTES as usize];
     file.read_exact(&mut stored)?;
     let computed = hasher.finalize();
+
     if computed.as_slice() == stored {
         return Ok(Checksum::Valid);
     }

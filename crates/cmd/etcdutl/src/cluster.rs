@@ -27,7 +27,7 @@ impl Cluster {
         let mut members = Vec::new();
         for (name, peer_urls) in urls {
             let id = member_id(peer_urls, token);
-            if members.iter().any(|m: &Member| m.id == id) {
+            if members.iter().any(|member: &Member| member.id == id) {
                 return Err(format!(
                     "member exists with identical ID {}",
                     format_member(id, name, peer_urls)
@@ -36,9 +36,13 @@ impl Cluster {
             members.push(Member { id, name: name.clone(), peer_urls: peer_urls.clone() });
         }
         members.sort_by_key(|member| member.id);
+
         let mut hash = Sha1::new();
-        members.iter().for_each(|member| hash.update(member.id.0.to_be_bytes()));
-        Ok(Cluster { id: ClusterId(id_from_digest(&hash.finalize())), members })
+        for member in &members {
+            hash.update(member.id.0.to_be_bytes());
+        }
+        let id = ClusterId(id_from_digest(&hash.finalize()));
+        Ok(Cluster { id, members })
     }
 }
 
@@ -53,7 +57,9 @@ fn id_from_digest(digest: &[u8]) -> u64 {
 /// Computes an initial member's ID from its sorted peer URLs and the cluster token.
 fn member_id(peer_urls: &[String], token: &str) -> MemberId {
     let mut hash = Sha1::new();
-    peer_urls.iter().for_each(|url| hash.update(url));
+    for url in peer_urls {
+        hash.update(url);
+    }
     hash.update(token);
     MemberId(id_from_digest(&hash.finalize()))
 }
@@ -68,6 +74,7 @@ pub fn initial_cluster(text: &str) -> Result<BTreeMap<String, Vec<String>>, Stri
         let (name, url) = part.split_once('=').unwrap_or((part, ""));
         urls.entry(name.to_owned()).or_default().push(url.to_owned());
     }
+
     urls.into_iter().map(|(name, list)| Ok((name, sorted_urls(&list)?))).collect()
 }
 
@@ -82,7 +89,8 @@ pub fn url_list(text: &str) -> Result<Vec<String>, String> {
 /// Returns the URLs sorted and formatted exactly as Go formats them, because a member's ID is a
 /// hash of its peer URL strings.
 fn sorted_urls(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Vec<String>, String> {
-    Ok(gocompat::MemberUrl::parse_all(texts)?.iter().map(ToString::to_string).collect())
+    let urls = gocompat::MemberUrl::parse_all(texts)?;
+    Ok(urls.iter().map(ToString::to_string).collect())
 }
 
 /// Validates a member's bootstrap configuration.
@@ -102,10 +110,13 @@ pub fn verify(
         ));
     };
     advertise_matches_cluster(name, own, advertised)?;
+
     let mut seen = BTreeSet::new();
-    if urls.values().flatten().all(|url| seen.insert(url)) {
+    let are_distinct = urls.values().flatten().all(|url| seen.insert(url));
+    if are_distinct {
         return Ok(());
     }
+
     let mut all: Vec<String> = urls
         .iter()
         .flat_map(|(name, list)| list.iter().map(move |url| format!("{name}={url}")))
@@ -125,6 +136,7 @@ fn advertise_matches_cluster(
     let join = |urls: Vec<&String>| {
         urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
     };
+
     let missing: Vec<&String> = own.iter().filter(|url| !advertised.contains(url)).collect();
     if !missing.is_empty() {
         return Err(format!(
@@ -133,6 +145,7 @@ fn advertise_matches_cluster(
             advertised.join(",")
         ));
     }
+
     // To match Go etcd, the errors below show the advertised URLs as the value of
     // `--initial-cluster`, instead of the member's actual entry.
     let claimed = join(advertised.iter().collect());
@@ -144,6 +157,7 @@ fn advertise_matches_cluster(
             "failed to resolve {all} to match --initial-cluster={claimed} ({reason})"
         ));
     }
+
     let surplus = surplus.join(",");
     Err(format!(
         "--initial-advertise-peer-urls has {surplus} but missing from --initial-cluster={claimed}"
@@ -155,15 +169,19 @@ fn same_addresses(a: &[String], b: &[String]) -> Result<(), String> {
         let urls: Vec<String> = urls.iter().map(gocompat::quote).collect();
         format!("[{}]", urls.join(" "))
     };
+
     if a.len() != b.len() {
         return Err(format!("len({}) != len({})", quoted(a), quoted(b)));
     }
     if a == b {
         return Ok(());
     }
-    let (mut left, mut right) = (resolve(a)?, resolve(b)?);
+
+    let mut left = resolve(a)?;
+    let mut right = resolve(b)?;
     left.sort();
     right.sort();
+
     match left.iter().zip(&right).find(|(a, b)| a != b) {
         None => Ok(()),
         Some((a, b)) => Err(format!("resolved urls: {a:?} != {b:?}")),
@@ -172,16 +190,23 @@ fn same_addresses(a: &[String], b: &[String]) -> Result<(), String> {
 
 /// Replaces the host name in each URL with its resolved address.
 fn resolve(urls: &[String]) -> Result<Vec<String>, String> {
-    let one = |url: &String| -> Result<String, String> {
+    let resolve_url = |url: &String| -> Result<String, String> {
         let parsed = gocompat::MemberUrl::parse(url)?;
-        let (scheme, host) = (parsed.scheme_text(), parsed.authority());
+        let scheme = parsed.scheme_text();
+        let host = parsed.authority();
+
         // Go does not resolve localhost, because it may have several addresses.
         if parsed.socket_path().is_some() || parsed.host == "localhost" {
             return Ok(url.clone());
         }
-        let found = (gocompat::resolvable(&parsed.host), parsed.port).to_socket_addrs();
-        let address = found.map_err(|e| format!("failed to resolve {url:?} ({e})"))?.next();
-        let address = address.ok_or_else(|| format!("failed to resolve {url:?} (no such host)"))?;
+
+        let target = (gocompat::resolvable(&parsed.host), parsed.port);
+        let mut addresses =
+            target.to_socket_addrs().map_err(|e| format!("failed to resolve {url:?} ({e})"))?;
+        let Some(address) = addresses.next() else {
+            return Err(format!("failed to resolve {url:?} (no such host)"));
+        };
+
         log::info(
             "netutil/netutil.go:112",
             "resolved URL Host",
@@ -193,7 +218,8 @@ fn resolve(urls: &[String]) -> Result<Vec<String>, String> {
         );
         Ok(format!("{scheme}://{address}"))
     };
-    urls.iter().map(one).collect()
+
+    urls.iter().map(resolve_url).collect()
 }
 
 #[cfg(test)]
@@ -208,6 +234,7 @@ mod tests {
             (cluster.id, cluster.members[0].id),
             (ClusterId(0xcdf8_1819_4e3a_8c32), MemberId(0x8e9e_05c5_2164_694d))
         );
+
         let three =
             initial_cluster("a=http://127.0.0.1:1,b=http://127.0.0.1:3,c=http://127.0.0.1:2")
                 .unwrap();
@@ -222,9 +249,10 @@ mod tests {
         let urls =
             initial_cluster("b=HTTP://127.0.0.1:2,a=http://127.0.0.1:3,,a= http://127.0.0.1:1,")
                 .unwrap();
+
         let all: Vec<_> = urls.iter().map(|(name, list)| (name.as_str(), list.join(" "))).collect();
-        let (a, b) =
-            ("http://127.0.0.1:1 http://127.0.0.1:3".to_owned(), "http://127.0.0.1:2".to_owned());
+        let a = "http://127.0.0.1:1 http://127.0.0.1:3".to_owned();
+        let b = "http://127.0.0.1:2".to_owned();
         assert_eq!(all, [("a", a), ("b", b)]);
     }
 
@@ -233,6 +261,7 @@ mod tests {
         let urls = initial_cluster("a=http://127.0.0.1:1,b=http://127.0.0.1:2").unwrap();
         let own = vec!["http://127.0.0.1:1".to_owned()];
         assert_eq!(verify("a", &urls, &own), Ok(()));
+
         for (name, text) in [
             ("c", "couldn't find local name \"c\" in the initial cluster configuration"),
             (
@@ -244,12 +273,14 @@ mod tests {
         ] {
             assert_eq!(verify(name, &urls, &own).unwrap_err(), text);
         }
+
         let more = ["http://127.0.0.1:1".to_owned(), "http://127.0.0.1:3".to_owned()];
         assert_eq!(
             verify("a", &urls, &more).unwrap_err(),
             "--initial-advertise-peer-urls has http://127.0.0.1:3 but missing from \
              --initial-cluster=a=http://127.0.0.1:1,a=http://127.0.0.1:3"
         );
+
         let same = ["http://127.0.0.1:1".to_owned(), "http://127.0.0.1:1".to_owned()];
         assert_eq!(
             verify("a", &urls, &same).unwrap_err(),
@@ -257,6 +288,7 @@ mod tests {
              --initial-cluster=a=http://127.0.0.1:1,a=http://127.0.0.1:1 (len([\"http://127.0.0.1:1\" \
              \"http://127.0.0.1:1\"]) != len([\"http://127.0.0.1:1\"]))"
         );
+
         let twice = initial_cluster("a=http://127.0.0.1:1,b=http://127.0.0.1:1").unwrap();
         assert_eq!(
             verify("a", &twice, &own).unwrap_err(),

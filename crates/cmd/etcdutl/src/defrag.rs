@@ -21,15 +21,18 @@ pub static FLAGS: &[Flag] = &[Flag::new(
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     let dir = call.parsed.text("data-dir").to_owned();
     let db = Path::new(&dir).join("member/snap/db");
+
     defragment(&db, file::lock_timeout(call)).map_err(|exit| {
         let reason = exit.error.unwrap_or_default();
         Exit::error(format!("Failed to defragment etcd data[{dir}] ({reason})"))
     })?;
+
     crate::verify::directory(Path::new(&dir), None)
 }
 
 fn sizes(db: &bolt::Db) -> [(&'static str, String); 4] {
-    let (size, used) = (db.size(), db.in_use_bytes());
+    let size = db.size();
+    let used = db.in_use_bytes();
     [
         ("current-db-size-bytes", size.to_string()),
         ("current-db-size", log_string(&gocompat::format_bytes(size))),
@@ -42,10 +45,13 @@ fn defragment(path: &Path, lock_timeout: Duration) -> Result<(), Exit> {
     file::must_exist(path)?;
     let start = Instant::now();
     let db = file::open(path, false, lock_timeout)?;
+
     let path_field = ("path", log_string(&path.display().to_string()));
-    let (size, used) = (db.size(), db.in_use_bytes());
+    let size_before = db.size();
+    let used_before = db.in_use_bytes();
     let fields: Vec<_> = [path_field.clone()].into_iter().chain(sizes(&db)).collect();
     log::info("backend/backend.go:537", "defragmenting", &fields);
+
     let temporary = temporary(path);
     // Remove any `db.tmp.<pid>` left by a killed defrag, which can have the same PID in a
     // container. No other process is using it, because this one holds the database lock.
@@ -58,46 +64,55 @@ fn defragment(path: &Path, lock_timeout: Duration) -> Result<(), Exit> {
             gocompat::format_os_error(&e)
         )));
     }
-    let progress = cli::progress::Progress::bytes("defragmenting", used);
-    let outcome = db
-        .compact_to(RealDisk::shared(), &temporary, &move |bytes| progress.advance(bytes))
-        .map_err(|e| {
-            Exit::error(format!("copy {} to {}: {e}", path.display(), temporary.display()))
-        })
-        .and_then(|()| {
-            std::fs::rename(&temporary, path)
-                .and_then(|()| std::fs::File::open(disk::parent_dir(path))?.sync_all())
-                .map_err(|e| {
-                    Exit::error(format!(
-                        "rename {}: {}",
-                        temporary.display(),
-                        gocompat::format_os_error(&e)
-                    ))
-                })
-        });
+
+    let progress = cli::progress::Progress::bytes("defragmenting", used_before);
+    let copied = db.compact_to(RealDisk::shared(), &temporary, &|bytes| progress.advance(bytes));
+    let outcome = match copied {
+        Ok(()) => rename_durably(&temporary, path).map_err(|e| {
+            Exit::error(format!(
+                "rename {}: {}",
+                temporary.display(),
+                gocompat::format_os_error(&e)
+            ))
+        }),
+        Err(e) => {
+            Err(Exit::error(format!("copy {} to {}: {e}", path.display(), temporary.display())))
+        }
+    };
+    drop(progress);
+
     if outcome.is_err() {
         // The original file is intact. If the removal fails, the server deletes the temporary file
         // on its next start.
         let _ = std::fs::remove_file(&temporary);
     }
     outcome?;
+
+    // Reopen the database for its new sizes, because `db` still refers to the replaced file.
     drop(db);
     let db = file::open(path, false, lock_timeout)?;
+
     let took = ("took", log_string(&gocompat::format_duration(start.elapsed())));
     let diff = |now: u64, before: u64| (i128::from(now) - i128::from(before)).to_string();
     let [bytes, text, used_bytes, used_text] = sizes(&db);
     let fields = [
         path_field,
-        ("current-db-size-bytes-diff", diff(db.size(), size)),
+        ("current-db-size-bytes-diff", diff(db.size(), size_before)),
         bytes,
         text,
-        ("current-db-size-in-use-bytes-diff", diff(db.in_use_bytes(), used)),
+        ("current-db-size-in-use-bytes-diff", diff(db.in_use_bytes(), used_before)),
         used_bytes,
         used_text,
         took,
     ];
     log::info("backend/backend.go:612", "finished defragmenting directory", &fields);
     Ok(())
+}
+
+/// Renames `from` to `to`, and syncs the directory of `to` so that the rename survives a crash.
+fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {
+    std::fs::rename(from, to)?;
+    std::fs::File::open(disk::parent_dir(to))?.sync_all()
 }
 
 /// Returns a temporary file name that the server cleans up on startup.

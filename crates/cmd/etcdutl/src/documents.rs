@@ -46,6 +46,7 @@ mod tests {
         let path =
             std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/man/etcdutl.1");
         let committed = std::fs::read_to_string(path).unwrap_or_default();
+
         assert!(committed == page(), "docs/man/etcdutl.1 is stale: run `cargo xtask docs`");
         for usage in [
             "snapshot restore <filename>",

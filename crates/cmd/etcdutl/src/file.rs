@@ -26,6 +26,7 @@ pub fn lock_timeout(call: &Call) -> Duration {
     if call.parsed.value("timeout").is_none() {
         return LOCK_TIMEOUT;
     }
+
     match call.parsed.nanoseconds("timeout") {
         0 => Duration::MAX,
         wait => gocompat::clamp(wait),
@@ -37,9 +38,12 @@ pub fn lock_timeout(call: &Call) -> Duration {
 /// # Errors
 /// Exits with code 1 and the `stat` error.
 pub fn must_exist(path: &Path) -> Result<(), Exit> {
-    std::fs::metadata(path).map(drop).map_err(|e| {
-        Exit::error(format!("stat {}: {}", path.display(), gocompat::format_os_error(&e)))
-    })
+    match std::fs::metadata(path) {
+        Ok(_) => Ok(()),
+        Err(e) => {
+            Err(Exit::error(format!("stat {}: {}", path.display(), gocompat::format_os_error(&e))))
+        }
+    }
 }
 
 /// Polls `done` until it returns `true` or `timeout` expires, and returns whether it succeeded.
@@ -67,10 +71,9 @@ pub fn wait_for(
 pub fn open(path: &Path, read_only: bool, timeout: Duration) -> Result<Db, Exit> {
     // Verify a member's backend against its page checksums, so that no tool copies damaged data.
     let side_file = disk::parent_dir(path).join("../db.checksums");
-    let checksums = match path.ends_with("snap/db") && side_file.exists() {
-        true => Checksums::File(side_file),
-        false => Checksums::Off,
-    };
+    let has_checksums = path.ends_with("snap/db") && side_file.exists();
+    let checksums = if has_checksums { Checksums::File(side_file) } else { Checksums::Off };
+
     let mut opened = None;
     wait_for(timeout, || {
         let options = Options {
@@ -86,6 +89,7 @@ pub fn open(path: &Path, read_only: bool, timeout: Duration) -> Result<Db, Exit>
         }
         Ok(true)
     })?;
+
     opened.ok_or_else(|| locked_error(path))
 }
 
@@ -138,6 +142,7 @@ pub fn restore_owner(layout: &member::Layout) -> Result<(), Exit> {
         set_owner(&layout.member.canonicalize()?, &owner)?;
         set_owner(&layout.wal.canonicalize()?, &owner)
     };
+
     restore().map_err(|e| {
         Exit::error(format!("cannot set the owner of the files in {}: {e}", layout.data.display()))
     })
@@ -146,7 +151,9 @@ pub fn restore_owner(layout: &member::Layout) -> Result<(), Exit> {
 fn set_owner(path: &Path, owner: &Metadata) -> std::io::Result<()> {
     let current = path.symlink_metadata()?;
     if current.is_dir() {
-        path.read_dir()?.try_for_each(|entry| set_owner(&entry?.path(), owner))?;
+        for entry in path.read_dir()? {
+            set_owner(&entry?.path(), owner)?;
+        }
     }
 
     if current.uid() != owner.uid() {

@@ -28,8 +28,10 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let path = call.arg(0);
     let format = crate::Format::from_flags(&call.parsed)?;
     file::must_exist(Path::new(&path))?;
+
     let db = file::open(Path::new(&path), true, file::lock_timeout(call))?;
     let hash = hash_by_rev(&db.view(), call.parsed.int("rev"))?;
+
     // A snapshot checksum mismatch only produces a hint, because comparing KV hashes helps to find
     // out what a corrupted backup still holds.
     if let Checksum::Mismatch(_) = checksum::verify_path(Path::new(&path))? {
@@ -37,6 +39,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
             "{path} does not match its sha256 checksum; this is the hash of a damaged snapshot"
         ));
     }
+
     let row = |title, n: String| (title, n.clone(), n);
     crate::print(
         format,
@@ -58,6 +61,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 pub fn hash_by_rev(view: &View, revision: i64) -> Result<KvHash, Exit> {
     let compacted =
         store::offline::compact_revision(view).map_err(file::db_error_at(view.path()))?.0;
+
     let mut newest = 1.max(compacted);
     // The latest revision of each key that is live at `revision`.
     let mut kept: HashMap<Bytes, (i64, i64)> = HashMap::new();
@@ -67,36 +71,43 @@ pub fn hash_by_rev(view: &View, revision: i64) -> Result<KvHash, Exit> {
         if revision != 0 && record.main > revision {
             continue;
         }
+
         let key = Bytes::copy_from_slice(&record.key);
-        match record.tombstone {
-            true => drop(kept.remove(&key)),
-            false => drop(kept.insert(key, (record.main, record.sub))),
+        if record.tombstone {
+            kept.remove(&key);
+        } else {
+            kept.insert(key, (record.main, record.sub));
         }
     }
+
     if revision > 0 && revision < compacted {
         return Err(Exit::error("mvcc: required revision has been compacted"));
     }
     if revision > newest {
         return Err(Exit::error("mvcc: required revision is a future revision"));
     }
-    let at = if revision == 0 { newest } else { revision };
+
+    let hash_revision = if revision == 0 { newest } else { revision };
     let mut crc = crc32c::crc32c(crate::status::KEY_BUCKET);
     for record in records(view)? {
         let record = record?;
-        if is_hashed(&record, at, compacted, &kept) {
-            crc = crc32c::crc32c_append(crc, &record.stored.0);
-            crc = crc32c::crc32c_append(crc, &record.stored.1);
+        if is_hashed(&record, hash_revision, compacted, &kept) {
+            let (stored_key, stored_value) = &record.stored;
+            crc = crc32c::crc32c_append(crc, stored_key);
+            crc = crc32c::crc32c_append(crc, stored_value);
         }
     }
-    Ok(KvHash { hash: crc, revision: at, compact_revision: compacted })
+    Ok(KvHash { hash: crc, revision: hash_revision, compact_revision: compacted })
 }
 
 /// Returns whether a record is included in the hash. Records that a running compaction will remove
 /// are excluded, so that members agree regardless of their compaction progress.
 fn is_hashed(record: &Record, at: i64, compacted: i64, kept: &HashMap<Bytes, (i64, i64)>) -> bool {
-    if record.main > at || record.tombstone && record.main == compacted {
+    let is_compacted_tombstone = record.tombstone && record.main == compacted;
+    if record.main > at || is_compacted_tombstone {
         return false;
     }
+
     kept.is_empty()
         || record.main > compacted
         || kept.get(&record.key) == Some(&(record.main, record.sub))

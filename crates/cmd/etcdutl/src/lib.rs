@@ -221,13 +221,16 @@ fn print(
 ) -> Result<(), Exit> {
     let text = match format {
         Format::Simple => {
-            row.iter().map(|(_, text, _)| text.as_str()).collect::<Vec<_>>().join(", ") + "\n"
+            let values: Vec<&str> = row.iter().map(|(_, text, _)| text.as_str()).collect();
+            values.join(", ") + "\n"
         }
+
         Format::Fields => fields
             .iter()
             .zip(row)
             .map(|(name, (_, _, exact))| format!("\"{name}\" : {exact}\n"))
             .collect(),
+
         Format::Json => {
             let value = |exact: &str| match exact.parse::<i128>() {
                 Ok(_) => exact.to_owned(),
@@ -239,11 +242,15 @@ fn print(
                 .map(|(name, (_, _, exact))| format!("\"{name}\":{}", value(exact)));
             format!("{{{}}}\n", items.collect::<Vec<_>>().join(","))
         }
+
         Format::Table => {
             let headers: Vec<&str> = row.iter().map(|(title, _, _)| *title).collect();
-            cli::table::draw(&headers, &[row.iter().map(|(_, text, _)| text.clone()).collect()])
+            let values = row.iter().map(|(_, text, _)| text.clone()).collect();
+            cli::table::draw(&headers, &[values])
         }
+
         Format::Protobuf => return Err(Exit::feature("protobuf not supported as output format")),
     };
+
     cli::print(text)
 }

@@ -22,5 +22,6 @@ fn line(level: &str, caller: &str, message: &str, fields: &[(&str, String)]) {
         fields.iter().map(|(name, value)| format!("\"{name}\": {value}")).collect();
     let fields =
         if fields.is_empty() { String::new() } else { format!("\t{{{}}}", fields.join(", ")) };
+
     cli::eprint_line(format!("{now}\t{level}\t{caller}\t{message}{fields}"));
 }

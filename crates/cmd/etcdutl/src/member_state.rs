@@ -58,6 +58,7 @@ impl MemberState {
     ) -> Result<MemberState, Exit> {
         let layout = Layout::new(dir, wal_dir);
         file::must_exist(&layout.db)?;
+
         let disk = RealDisk::shared();
         let quarantine =
             Quarantine::load(&disk, &layout).map_err(|e| Exit::error(e.to_string()))?;
@@ -72,6 +73,7 @@ impl MemberState {
 
         let db = file::open(&layout.db, true, lock_timeout)?;
         db.check().map_err(file::db_error_at(&layout.db))?;
+
         let failed = |e| Exit::error(file::wal_error_text(e, MISSING_WAL_HINT));
         let snapshots = wal::valid_snapshots(&disk, &layout.wal).map_err(failed)?;
         let snapshot =
@@ -81,16 +83,17 @@ impl MemberState {
         let metadata = Metadata::decode(log.metadata).map_err(|e| {
             Exit::error(format!("{}: failed to decode the WAL metadata: {e}", layout.wal.display()))
         })?;
+
         let view = db.view();
         let applied = LogIndex(read_meta_u64(&view, b"consistent_index")?);
-        let last = last_position.index;
         let revision =
             status::records(&view)?.try_fold(0, |_, record| record.map(|record| record.main))?;
+
+        // The database has the membership as of the applied index, and the WAL has later changes.
         let mut members = members(&view)?;
-        log.entries
-            .iter()
-            .filter(|entry| entry.index > applied)
-            .try_for_each(|entry| apply_conf_change(&mut members, entry))?;
+        for entry in log.entries.iter().filter(|entry| entry.index > applied) {
+            apply_conf_change(&mut members, entry)?;
+        }
 
         let identity = Identity {
             member_id: MemberId(metadata.node_id()),
@@ -100,10 +103,19 @@ impl MemberState {
             Provenance::load(&disk, &layout).map_err(|e| Exit::error(e.to_string()))?;
         let provenance =
             provenance.filter(|stored| stored.identity == identity).unwrap_or_default();
-        let has_lost_entries = Wal::has_lost_records(&disk, &layout.wal, &snapshot)
-            .map_err(failed)?
+
+        let has_lost_records =
+            Wal::has_lost_records(&disk, &layout.wal, &snapshot).map_err(failed)?;
+        let has_lost_entries = has_lost_records
             || last_position < provenance.vote_floor
             || quarantine.is_some_and(|marker| marker.cause != QuarantineCause::Damaged);
+
+        // A torn WAL record counts as damage only if committed entries are missing after it. The
+        // applied index is a lower bound on the commit index, because only committed entries are
+        // applied.
+        let damage = torn
+            .map(|torn| TornRecord { commit: torn.commit.max(applied), ..torn })
+            .filter(|torn| torn.commit > last_position.index);
 
         let state = MemberState {
             dir: dir.to_path_buf(),
@@ -114,12 +126,7 @@ impl MemberState {
             hard_state: log.hard_state,
             snapshot: (snapshot.term, snapshot.index),
             entries: log.entries,
-            // A torn WAL record counts as damage only if committed entries are missing after it.
-            // The applied index is a lower bound on the commit index, because only committed
-            // entries are applied.
-            damage: torn
-                .map(|torn| TornRecord { commit: torn.commit.max(applied), ..torn })
-                .filter(|torn| torn.commit > last),
+            damage,
             applied,
             revision: Revision(revision),
             members,
@@ -132,10 +139,12 @@ impl MemberState {
     /// Checks that raft snapshot index ≤ consistent index ≤ last WAL index, as the server does at
     /// startup.
     fn check_consistent(&self, layout: &Layout) -> Result<(), Exit> {
-        let (first, last) = (self.snapshot.1, self.last().1);
+        let (_, first) = self.snapshot;
+        let (_, last) = self.last();
         if (first..=last).contains(&self.applied) {
             return Ok(());
         }
+
         if let Some(TornRecord { path, offset, .. }) = &self.damage
             && self.applied > last
         {
@@ -147,6 +156,7 @@ impl MemberState {
                 self.applied
             )));
         }
+
         Err(Exit::error(format!(
             "{} has applied up to index {}, but the WAL covers indexes {first} to {last}: the \
              files do not belong together, or the member stopped while installing a snapshot from \
@@ -186,8 +196,9 @@ impl MemberState {
 
     /// Returns the term of the entry at `index`, if the WAL still has it.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
-        let at = index.offset_from(self.entries.first()?.index)?;
-        self.entries.get(usize::try_from(at).ok()?).map(|entry| entry.term)
+        let offset = index.offset_from(self.entries.first()?.index)?;
+        let entry = self.entries.get(usize::try_from(offset).ok()?)?;
+        Some(entry.term)
     }
 
     /// Returns the member's v2 keys, users and roles.
@@ -218,16 +229,15 @@ impl MemberState {
 fn read_meta_u64(view: &View, name: &[u8]) -> Result<u64, Exit> {
     let stored =
         view.get(b"meta", name).map_err(file::db_error_at(view.path()))?.unwrap_or_default();
-    Ok(stored.get(..8).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes))
+    let bytes = stored.get(..8).and_then(|bytes| bytes.try_into().ok());
+    Ok(bytes.map_or(0, u64::from_be_bytes))
 }
 
 fn members(view: &View) -> Result<BTreeMap<MemberId, Member>, Exit> {
+    let failed = file::db_error_at(view.path());
     let mut members = BTreeMap::new();
-    for pair in view
-        .range(b"members", Bound::Unbounded, Bound::Unbounded)
-        .map_err(file::db_error_at(view.path()))?
-    {
-        let (_, json) = pair.map_err(file::db_error_at(view.path()))?;
+    for pair in view.range(b"members", Bound::Unbounded, Bound::Unbounded).map_err(failed)? {
+        let (_, json) = pair.map_err(failed)?;
         let member = parse_member(&json).map_err(Exit::error)?;
         members.insert(member.id, member);
     }
@@ -247,14 +257,17 @@ fn apply_conf_change(members: &mut BTreeMap<MemberId, Member>, entry: &Entry) ->
     if entry.kind != EntryKind::ConfChange {
         return Ok(());
     }
+
     let bad = |reason: String| {
         Exit::error(format!("WAL entry {} has an invalid conf change: {reason}", entry.index))
     };
     let change = ConfChange::decode(entry.data.clone()).map_err(|e| bad(e.to_string()))?;
+
     if change.kind == ConfChangeKind::RemoveNode {
         members.remove(&change.node_id);
         return Ok(());
     }
+
     let proposed = parse_member(&change.context).map_err(bad)?;
     let member = members
         .entry(change.node_id)

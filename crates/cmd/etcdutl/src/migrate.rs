@@ -51,12 +51,14 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let path = dir.join("member/snap/db");
     file::must_exist(&path)?;
     let db = file::open(&path, false, file::lock_timeout(call))?;
+
     let current = detect_storage_version(&db.view())?;
     if current == target {
         let version = ("storage-version", log_string(&short(current)));
         log::info("etcdutl/migrate_command.go:138", "storage version up-to-date", &[version]);
         return Ok(());
     }
+
     let needed = min_version_for_wal(&dir.join("member/wal")).map_err(|reason| {
         log::error(
             "etcdutl/migrate_command.go:143",
@@ -65,15 +67,19 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         );
         Exit::error(reason)
     })?;
-    let outcome = match steps(current, target)
-        .and_then(|steps| check_wal_compatible(current, target, needed).map(|()| steps))
-    {
+
+    let plan = steps(current, target).and_then(|steps| {
+        check_wal_compatible(current, target, needed)?;
+        Ok(steps)
+    });
+    let outcome = match plan {
         Ok(steps) => apply_steps(&db, &steps),
         Err(reason) if call.parsed.is_true("force") => force(&db, target, &reason),
         Err(reason) => Err(Exit::error(reason)),
     };
     drop(db);
     outcome?;
+
     crate::verify::directory(dir, None)
 }
 
@@ -85,6 +91,7 @@ fn parse_target(text: &str) -> Result<Version, String> {
             gocompat::quote(text)
         ));
     }
+
     let failed = |reason: String| format!("failed to parse target version: {reason}");
     // Reject `+` and `-` with go-semver's error. Go etcd appends `.0` to the version, but go-semver
     // drops everything from the first `+` or `-` and then finds too few components.
@@ -92,11 +99,13 @@ fn parse_target(text: &str) -> Result<Version, String> {
     if core != text {
         return Err(failed(format!("{core} is not in dotted-tri format")));
     }
+
     let number = |digits: &str| gocompat::parse_int(digits, 10).map_err(|e| failed(e.to_string()));
-    let (x, y) = text.split_once('.').unwrap_or((text, ""));
+    let (major_digits, minor_digits) = text.split_once('.').unwrap_or((text, ""));
     // The major and minor numbers cannot be negative, because a version containing `-` was rejected
     // above.
-    let version = minor(number(x)?.unsigned_abs(), number(y)?.unsigned_abs());
+    let version = minor(number(major_digits)?.unsigned_abs(), number(minor_digits)?.unsigned_abs());
+
     if version < OLDEST {
         return Err(format!(
             "target version {} not supported. Minimal \"3.5\"",
@@ -117,14 +126,16 @@ fn detect_storage_version(view: &View) -> Result<Version, Exit> {
     let stored = |name: &[u8]| {
         view.get(META, name).map_err(file::db_error_at(view.path())).map(Option::unwrap_or_default)
     };
-    if let Some(version) =
-        std::str::from_utf8(&stored(STORAGE_VERSION)?).ok().and_then(Version::parse)
-    {
+
+    let version = std::str::from_utf8(&stored(STORAGE_VERSION)?).ok().and_then(Version::parse);
+    if let Some(version) = version {
         return Ok(version);
     }
+
     if stored(TERM)?.iter().any(|byte| *byte != 0) {
         return Ok(OLDEST);
     }
+
     log::error(
         "etcdutl/migrate_command.go:134",
         "failed to detect storage version. Please make sure you are using data dir from etcd v3.5 \
@@ -143,6 +154,7 @@ fn min_version_for_wal(dir: &Path) -> Result<Option<Version>, String> {
     let newest = snapshots.last().cloned().unwrap_or_default();
     let log =
         Wal::read_only(&disk, dir, &newest).map_err(|e| format!("failed to read wal: {e}"))?;
+
     let needed: Result<Vec<_>, String> = log.entries.iter().map(min_version_for_entry).collect();
     Ok(needed?.into_iter().flatten().max())
 }
@@ -156,10 +168,12 @@ pub fn min_version_for_entry(entry: &Entry) -> Result<Option<Version>, String> {
     if entry.kind != EntryKind::Normal {
         return Ok(None);
     }
+
     let failed = |reason: &dyn std::fmt::Display| {
         format!("failed to read wal: entry {}: {reason}", entry.index)
     };
     let request = api::wire::decode_entry(&entry.data).map_err(|e| failed(&e))?;
+
     let Some(mark) = request.downgrade_version_test else { return Ok(None) };
     let version = Version::parse(&mark.ver)
         .ok_or_else(|| failed(&format!("invalid version {:?}", mark.ver)))?;
@@ -171,7 +185,7 @@ fn steps(current: Version, target: Version) -> Result<Vec<Version>, String> {
     let failed = |reason: &str| format!("cannot create migration plan: {reason}");
     if current.major != target.major {
         let versions = [("storage-version", current), ("target-storage-version", target)]
-            .map(|(name, v)| (name, quoted(v)));
+            .map(|(name, version)| (name, quoted(version)));
         log::error(
             "schema/migration.go:33",
             "Changing major storage version is not supported",
@@ -179,17 +193,20 @@ fn steps(current: Version, target: Version) -> Result<Vec<Version>, String> {
         );
         return Err(failed("changing major storage version is not supported"));
     }
-    let (mut at, mut steps) = (minor(current.major, current.minor), Vec::new());
-    while at != target {
-        let up = at < target;
+
+    let mut version = minor(current.major, current.minor);
+    let mut steps = Vec::new();
+    while version != target {
+        let is_upgrade = version < target;
         // `STEPS` identifies a migration between two adjacent minor versions by the newer one, for
         // upgrades and downgrades alike.
-        let newer = if up { minor(at.major, at.minor + 1) } else { at };
+        let newer = if is_upgrade { minor(version.major, version.minor + 1) } else { version };
         if !STEPS.contains(&newer) {
             return Err(failed(&format!("version \"{newer}\" is not supported")));
         }
-        at = if up { newer } else { minor(at.major, at.minor - 1) };
-        steps.push(at);
+
+        version = if is_upgrade { newer } else { minor(version.major, version.minor - 1) };
+        steps.push(version);
     }
     Ok(steps)
 }
@@ -199,13 +216,17 @@ fn check_wal_compatible(
     target: Version,
     needed: Option<Version>,
 ) -> Result<(), String> {
-    match needed.filter(|needed| target < current && target < *needed) {
-        None => Ok(()),
-        Some(needed) => Err(format!(
+    let is_downgrade = target < current;
+    if is_downgrade
+        && let Some(needed) = needed
+        && target < needed
+    {
+        return Err(format!(
             "cannot downgrade storage, WAL contains newer entries, as the target version \
              ({target}) is lower than the version ({needed}) detected from WAL logs"
-        )),
+        ));
     }
+    Ok(())
 }
 
 fn quoted(version: Version) -> String {
@@ -216,6 +237,7 @@ fn apply_steps(db: &Db, steps: &[Version]) -> Result<(), Exit> {
     if let Some(last) = steps.last() {
         set_storage_version(db, *last)?;
     }
+
     for step in steps {
         let version = ("new-storage-version", quoted(*step));
         log::info("schema/migration.go:65", "updated storage version", &[version]);
@@ -230,6 +252,7 @@ fn force(db: &Db, target: Version, reason: &str) -> Result<(), Exit> {
         "normal migrate failed, trying with force",
         &[error],
     );
+
     set_storage_version(db, target)?;
     if target > OLDEST {
         let version = ("storage-version", log_string(&short(target)));
@@ -250,6 +273,7 @@ fn set_storage_version(db: &Db, version: Version) -> Result<(), Exit> {
     } else {
         tx.delete(META, STORAGE_VERSION).map_err(file::db_error_at(db.path()))?;
     }
+
     tx.commit().map_err(file::db_error_at(db.path()))
 }
 
@@ -262,6 +286,7 @@ mod tests {
     #[test]
     fn target_version_parsing_matches_go() {
         assert_eq!(parse_target("3.6"), Ok(minor(3, 6)));
+
         for (text, reason) in [
             ("3", "wrong target version format, expected \"X.Y\", got \"3\""),
             ("3.6.0", "wrong target version format, expected \"X.Y\", got \"3.6.0\""),
@@ -286,6 +311,7 @@ mod tests {
     fn migration_steps_one_minor_at_a_time() {
         assert_eq!(steps(minor(3, 5), minor(3, 7)), Ok(vec![minor(3, 6), minor(3, 7)]));
         assert_eq!(steps(minor(3, 7), minor(3, 5)), Ok(vec![minor(3, 6), minor(3, 5)]));
+
         for (current, target, unsupported) in [
             (minor(3, 7), minor(3, 8), "3.8.0"),
             (minor(3, 9), minor(3, 6), "3.9.0"),
@@ -308,10 +334,12 @@ mod tests {
                 ..Entry::default()
             })
         };
+
         assert_eq!(min_version_for_entry(&Entry::default()), Ok(None));
         assert_eq!(marked("3.0.0"), Ok(Some(minor(3, 6))));
         assert_eq!(marked("3.7.0"), Ok(Some(minor(3, 7))));
         assert!(marked("x").is_err());
+
         assert_eq!(check_wal_compatible(minor(3, 7), minor(3, 6), Some(minor(3, 6))), Ok(()));
         assert_eq!(
             check_wal_compatible(minor(3, 5), minor(3, 6), Some(minor(3, 7))),

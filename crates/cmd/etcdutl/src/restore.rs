@@ -90,12 +90,15 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("snapshot restore requires exactly one argument"));
     }
+
     let plan = RestorePlan::new(call, Path::new(&call.arg(0)))?;
     plan.ensure_target_empty()?;
+
     plan.log("snapshot/v3_snapshot.go:306", "restoring snapshot");
     let (mut source, size) = open_verified(&plan)?;
     plan.copy(&mut source, size)?;
     plan.bootstrap()?;
+
     plan.log("snapshot/v3_snapshot.go:334", "restored snapshot");
     Ok(())
 }
@@ -115,10 +118,12 @@ fn warn_of_old_revisions(newest: i64) {
 /// Builds a restore plan from the values of [`FLAGS`].
 fn plan_from_flags(call: &Call, source: &Path) -> Result<RestorePlan, Exit> {
     let flags = &call.parsed;
-    let (bump, mark_compacted) = (flags.uint("bump-revision"), flags.is_true("mark-compacted"));
+    let bump = flags.uint("bump-revision");
+    let mark_compacted = flags.is_true("mark-compacted");
     if (bump > 0) != mark_compacted {
         return Err(Exit::arguments("--mark-compacted and --bump-revision must be used together"));
     }
+
     let name = flags.text("name").to_owned();
     let data_dir = match flags.text("data-dir") {
         "" => PathBuf::from(format!("{name}.etcd")),
@@ -128,11 +133,13 @@ fn plan_from_flags(call: &Call, source: &Path) -> Result<RestorePlan, Exit> {
         "" => data_dir.join("member/wal"),
         dir => PathBuf::from(dir),
     };
+
     let advertised =
         cluster::url_list(flags.text("initial-advertise-peer-urls")).map_err(Exit::error)?;
     let urls = cluster::initial_cluster(flags.text("initial-cluster")).map_err(Exit::error)?;
     cluster::verify(&name, &urls, &advertised).map_err(Exit::error)?;
     let cluster = Cluster::new(&urls, flags.text("initial-cluster-token")).map_err(Exit::error)?;
+
     Ok(RestorePlan {
         source: source.to_path_buf(),
         data_dir,
@@ -198,6 +205,7 @@ impl RestorePlan {
         let text = |e: std::io::Error| {
             Exit::error(format!("{}: {}", self.data_dir.display(), gocompat::format_os_error(&e)))
         };
+
         std::fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -215,6 +223,7 @@ impl RestorePlan {
         let newest = rewrite_database(self, &self.db_path())?;
         write_wal(self)?;
         crate::verify::directory(&self.data_dir, Some(&self.wal_dir))?;
+
         if self.bump == 0 {
             warn_of_old_revisions(newest);
         }
@@ -240,21 +249,20 @@ impl RestorePlan {
 /// Fails if the WAL directory exists, or the data directory holds more than the `lost+found` of a
 /// new file system.
 fn ensure_target_empty(plan: &RestorePlan) -> Result<(), Exit> {
-    let taken = match std::fs::read_dir(&plan.data_dir) {
+    let is_taken = match std::fs::read_dir(&plan.data_dir) {
         Ok(mut entries) => entries.any(|entry| !entry.is_ok_and(|e| e.file_name() == "lost+found")),
         Err(e) => e.kind() != std::io::ErrorKind::NotFound,
     };
-    if taken {
+    if is_taken {
         let dir = log_string(&plan.data_dir.display().to_string());
         return Err(Exit::error(format!("data-dir {dir} not empty or could not be read")));
     }
-    match plan.wal_dir.exists() {
-        true => Err(Exit::error(format!(
-            "wal-dir {} exists",
-            log_string(&plan.wal_dir.display().to_string())
-        ))),
-        false => Ok(()),
+
+    if plan.wal_dir.exists() {
+        let dir = log_string(&plan.wal_dir.display().to_string());
+        return Err(Exit::error(format!("wal-dir {dir} exists")));
     }
+    Ok(())
 }
 
 /// Opens the snapshot file and verifies its checksum. Returns the rewound file and the database
@@ -264,24 +272,27 @@ fn open_verified(plan: &RestorePlan) -> Result<(File, u64), Exit> {
     let text = |operation: &str, e: &std::io::Error| {
         Exit::error(format!("{operation} {path}: {}", gocompat::format_os_error(e)))
     };
+
     let mut source = File::open(&plan.source).map_err(|e| text("open", &e))?;
     let size = source.metadata().map_err(|e| text("stat", &e))?.len();
     if size < checksum::BYTES {
         return Err(Exit::error(format!("seek {path}: invalid argument")));
     }
+
     let has_checksum = checksum::is_present(size);
     if !has_checksum && !plan.skip_hash_check {
         return Err(Exit::error("snapshot missing hash but --skip-hash-check=false"));
     }
-    let size = if has_checksum { size - checksum::BYTES } else { size };
-    if !plan.skip_hash_check
-        && let Checksum::Mismatch(error) =
-            checksum::verify(&source).map_err(|e| text("read", &e))?
-    {
-        return Err(Exit::error(error));
+    if !plan.skip_hash_check {
+        let verified = checksum::verify(&source).map_err(|e| text("read", &e))?;
+        if let Checksum::Mismatch(error) = verified {
+            return Err(Exit::error(error));
+        }
     }
+
     source.seek(SeekFrom::Start(0)).map_err(|e| text("seek", &e))?;
-    Ok((source, size))
+    let db_size = if has_checksum { size - checksum::BYTES } else { size };
+    Ok((source, db_size))
 }
 
 fn for_each_chunk(
@@ -292,21 +303,23 @@ fn for_each_chunk(
     let mut buffer = vec![0; COPY_BYTES];
     let mut left = size;
     while left > 0 {
-        let n = usize::try_from(left).unwrap_or(COPY_BYTES).min(COPY_BYTES);
-        source.read_exact(&mut buffer[..n])?;
-        each(&buffer[..n])?;
-        left -= n as u64;
+        let chunk_len = usize::try_from(left).unwrap_or(COPY_BYTES).min(COPY_BYTES);
+        source.read_exact(&mut buffer[..chunk_len])?;
+        each(&buffer[..chunk_len])?;
+        left -= chunk_len as u64;
     }
     Ok(())
 }
 
 fn copy(source: &mut File, size: u64, target: &Path) -> std::io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(target)?;
+
     let progress = Progress::bytes("copying the database", size);
     for_each_chunk(source, size, |chunk| {
         progress.advance(chunk.len());
         file.write_all(chunk)
     })?;
+
     file.sync_all()
 }
 
@@ -315,27 +328,31 @@ fn copy(source: &mut File, size: u64, target: &Path) -> std::io::Result<()> {
 /// the bump.
 fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
     let db = file::open(path, false, Duration::ZERO)?;
-    let newest = status::records(&db.view())?.try_fold(0, |_, record| record.map(|r| r.main))?;
+    let newest =
+        status::records(&db.view())?.try_fold(0, |_, record| record.map(|record| record.main))?;
+
     let mut tx = db.begin().map_err(file::db_error_at(path))?;
     log::info(
         "schema/membership.go:125",
         "Trimming membership information from the backend...",
         &[],
     );
-
-    if db.view().last(b"alarm").map_err(file::db_error_at(path))?.is_some() {
+    let has_alarms = db.view().last(b"alarm").map_err(file::db_error_at(path))?.is_some();
+    if has_alarms {
         log::info(
             "snapshot/v3_snapshot.go",
             "dropping the alarms of the old cluster; if one was CORRUPT, verify the restored data",
             &[],
         );
     }
+
     member::restore::replace_members(&mut tx, &plan.cluster.members)
         .map_err(file::db_error_at(path))?;
     if plan.bump > 0 {
         let bumped = Revision(bump_revision(newest, plan.bump)?);
         store::offline::bump_revision(&mut tx, bumped).map_err(file::db_error_at(path))?;
     }
+
     for member in &plan.cluster.members {
         let urls: Vec<String> = member.peer_urls.iter().map(|url| log_string(url)).collect();
         log::info(
@@ -350,19 +367,21 @@ fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
             ],
         );
     }
+
     tx.commit().map_err(file::db_error_at(path))?;
     Ok(newest)
 }
 
 fn bump_revision(newest: i64, bump: u64) -> Result<i64, Exit> {
     let bumped = i64::try_from(bump).ok().and_then(|bump| newest.checked_add(bump));
-    let bumped = bumped.filter(|bumped| *bumped <= store::REVISION_MAX.0).ok_or_else(|| {
-        Exit::error(format!(
+    let Some(bumped) = bumped.filter(|bumped| *bumped <= store::REVISION_MAX.0) else {
+        return Err(Exit::error(format!(
             "--bump-revision={bump} raises revision {newest} beyond the largest supported \
              revision ({})",
             store::REVISION_MAX
-        ))
-    })?;
+        )));
+    };
+
     log::info(
         "snapshot/v3_snapshot.go:397",
         "bumping latest revision",
@@ -383,8 +402,11 @@ fn bump_revision(newest: i64, bump: u64) -> Result<i64, Exit> {
 /// Writes the WAL and `.snap` file of a new cluster, whose only entries add its members.
 fn write_wal(plan: &RestorePlan) -> Result<(), Exit> {
     let members = plan.cluster.members.clone();
-    let own = members.iter().find(|m| m.name == plan.name);
-    let id = own.ok_or_else(|| Exit::error("--name is not in --initial-cluster"))?.id;
+    let Some(own) = members.iter().find(|member| member.name == plan.name) else {
+        return Err(Exit::error("--name is not in --initial-cluster"));
+    };
+    let id = own.id;
+
     let cluster = InitialCluster { cluster_id: plan.cluster.id, id, members };
     let layout = Layout::new(&plan.data_dir, Some(&plan.wal_dir));
     member::restore::write_wal(RealDisk::shared(), &layout, &cluster, Default::default())

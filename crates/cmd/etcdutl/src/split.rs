@@ -24,10 +24,12 @@ pub const COMMAND: Command = Command {
 
 fn run(call: &mut Call) -> Result<(), Exit> {
     let format = Format::from_flags(&call.parsed)?;
-    let (source, path) = (call.arg(0), call.parsed.text("output"));
+    let source = call.arg(0);
+    let path = call.parsed.text("output");
     if let Checksum::Mismatch(_) | Checksum::BadLength = checksum::verify_path(source.as_ref())? {
         return Err(Exit::error(format!("{source} is damaged or not a snapshot; save a new one")));
     }
+
     let from = file::open(source.as_ref(), true, file::lock_timeout(call))?;
     let steps = Steps::cancelable()?;
 
@@ -38,8 +40,9 @@ fn run(call: &mut Call) -> Result<(), Exit> {
 
     let to = open_db(&disk, &copy, false).map_err(file::db_error_at(&copy))?;
     steps.begin("copying keys", 2 * from.size());
+    let prefixes = &call.args()[1..];
     let (keys, leases) =
-        offline::copy_prefixes(&from, &to, &call.args()[1..], &|n| steps.advance(n))
+        offline::copy_prefixes(&from, &to, prefixes, &|bytes| steps.advance(bytes))
             .map_err(|e| Exit::error(format!("copy {source} to {path}: {e}")))?;
     let revision = offline::revision(&to.view()).map_err(file::db_error_at(&copy))?;
     drop(to);
@@ -50,11 +53,13 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     if keys == 0 {
         cli::eprint_line("Warning: the snapshot has no keys under these prefixes");
     }
+
     if format == Format::Simple {
         return print_line(format!(
             "Wrote {keys} keys and {leases} leases at revision {revision} to {path}"
         ));
     }
+
     let row = [("revision", revision.0), ("keys", keys as i64), ("leases", leases as i64)];
     let columns = row.map(|(title, n)| (title, n.to_string(), n.to_string()));
     crate::print(format, &columns, &["Revision", "Keys", "Leases"], &row.map(|(title, _)| title))

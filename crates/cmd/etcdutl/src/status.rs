@@ -38,13 +38,16 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("snapshot status requires exactly one argument"));
     }
+
     let path = call.arg(0);
     file::must_exist(Path::new(&path))?;
     let format = crate::Format::from_flags(&call.parsed)?;
+
     let db = file::open(Path::new(&path), true, file::lock_timeout(call))?;
     check_integrity(Path::new(&path))?;
     let status = read(&db)?;
     verify_checksum(Path::new(&path))?;
+
     crate::print(
         format,
         &[
@@ -83,6 +86,7 @@ fn verify_checksum(path: &Path) -> Result<(), Exit> {
         }
         Checksum::Mismatch(error) => error,
     };
+
     Err(Exit::error(format!(
         "snapshot file integrity check failed. {name} is damaged, use another backup: {problem}"
     )))
@@ -95,7 +99,9 @@ fn check_integrity(path: &Path) -> Result<(), Exit> {
     if errors.is_empty() {
         return Ok(());
     }
-    let (count, errors) = (errors.len(), errors.join("\n"));
+
+    let count = errors.len();
+    let errors = errors.join("\n");
     Err(Exit::error(format!(
         "snapshot file integrity check failed. {count} errors found.\n{errors}"
     )))
@@ -109,24 +115,22 @@ pub fn read(db: &Db) -> Result<Status, Exit> {
     db.check().map_err(|e| {
         Exit::error(format!("snapshot file integrity check failed. 1 errors found.\n{e}"))
     })?;
+
     let view = db.view();
+    let failed = file::db_error_at(view.path());
+
     let mut hash = 0;
-    for name in view.buckets().map_err(file::db_error_at(view.path()))? {
+    for name in view.buckets().map_err(failed)? {
         hash = crc32c::crc32c_append(hash, &name);
-        for pair in view
-            .range(&name, Bound::Unbounded, Bound::Unbounded)
-            .map_err(file::db_error_at(view.path()))?
-        {
-            let (key, value) = pair.map_err(file::db_error_at(view.path()))?;
+        for pair in view.range(&name, Bound::Unbounded, Bound::Unbounded).map_err(failed)? {
+            let (key, value) = pair.map_err(failed)?;
             hash = crc32c::crc32c_append(hash, &key);
             hash = crc32c::crc32c_append(hash, &value);
         }
     }
+
     let (revision, total_key) = keys(&view)?;
-    let version = view
-        .get(b"meta", b"storageVersion")
-        .map_err(file::db_error_at(view.path()))?
-        .unwrap_or_default();
+    let version = view.get(b"meta", b"storageVersion").map_err(failed)?.unwrap_or_default();
     let version = String::from_utf8_lossy(&version).into_owned();
     Ok(Status { hash, revision, total_key, total_size: view.size(), version })
 }
@@ -167,7 +171,10 @@ pub fn records(view: &View) -> Result<impl Iterator<Item = Result<Record, Exit>>
     let range = view
         .range(KEY_BUCKET, Bound::Unbounded, Bound::Unbounded)
         .map_err(file::db_error_at(view.path()))?;
-    Ok(range.map(|pair| record(pair.map_err(file::db_error_at(view.path()))?)))
+    Ok(range.map(|pair| {
+        let pair = pair.map_err(file::db_error_at(view.path()))?;
+        record(pair)
+    }))
 }
 
 /// Decodes a record. The key is `main u64 BE | '_' | sub u64 BE`, followed by `t` for a tombstone.
@@ -188,6 +195,7 @@ fn record((stored, value): (Bytes, Bytes)) -> Result<Record, Exit> {
         );
         return Err(Exit::error(text));
     };
+
     let kv = KeyValue::decode(value.clone()).map_err(|e| {
         Exit::error(format!(
             "cannot unmarshal value of revision {main}.{sub}: {e}; use another snapshot"

@@ -24,10 +24,13 @@ impl Steps {
     /// The signal handlers cannot be installed.
     pub fn cancelable() -> Result<Steps, Exit> {
         let steps = Steps::default();
+        let failed = |e: std::io::Error| Exit::error(format!("cannot handle signals: {e}"));
         for signal in [SIGINT, SIGTERM] {
+            // Handlers run in the order of registration. The terminating one comes first, so that
+            // it finds the flag still unset on the first signal.
             flag::register_conditional_default(signal, steps.is_interrupted.clone())
-                .and_then(|_| flag::register(signal, steps.is_interrupted.clone()))
-                .map_err(|e| Exit::error(format!("cannot handle signals: {e}")))?;
+                .map_err(failed)?;
+            flag::register(signal, steps.is_interrupted.clone()).map_err(failed)?;
         }
         Ok(steps)
     }
@@ -51,7 +54,9 @@ impl Observer for Steps {
     }
 
     fn advance(&self, bytes: usize) {
-        self.current.borrow().iter().for_each(|bar| bar.advance(bytes));
+        if let Some(bar) = self.current.borrow().as_ref() {
+            bar.advance(bytes);
+        }
     }
 
     fn is_canceled(&self) -> bool {

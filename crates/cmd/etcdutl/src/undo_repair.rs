@@ -18,6 +18,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     if data_dir.is_empty() || call.args().len() > 1 {
         return Err(Exit::arguments("undo-repair takes --data-dir, and at most one repair number"));
     }
+
     let wal_dir = Some(call.parsed.text("wal-dir")).filter(|dir| !dir.is_empty());
     let layout = Layout::new(Path::new(&data_dir), wal_dir.as_ref().map(Path::new));
     let disk = RealDisk::shared();
@@ -28,6 +29,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         eprint_line("Finished an interrupted replacement of the files, and changed nothing else.");
         return crate::file::restore_owner(&layout);
     }
+
     if layout.db.exists() && !layout.wal.exists() {
         return Err(Exit::error(format!(
             "{} does not exist; if this member uses --wal-dir, pass that directory too",
@@ -35,25 +37,29 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         )));
     }
 
-    let all = repair::kept_files(&disk, &layout).map_err(failed)?;
-    if all.is_empty() {
+    let repairs = repair::kept_files(&disk, &layout).map_err(failed)?;
+    if repairs.is_empty() {
         return Err(Exit::error(format!(
             "{} holds no files of a repair",
             layout.damaged().display()
         )));
     }
+
     if call.args().is_empty() {
-        all.iter().try_for_each(print)?;
+        for kept in &repairs {
+            print(kept)?;
+        }
         eprint_line("Pass one of these numbers to put its files back. Nothing has been changed.");
         return Ok(());
     }
 
     let number = call.arg(0);
-    let Some(kept) = all.iter().find(|kept| kept.number.to_string() == number) else {
+    let Some(kept) = repairs.iter().find(|kept| kept.number.to_string() == number) else {
         return Err(Exit::arguments(format!(
             "there is no repair {number}; run undo-repair without a number to list them"
         )));
     };
+
     let replaced = repair::undo(&disk, &layout, kept).map_err(failed)?;
     crate::file::restore_owner(&layout)?;
 

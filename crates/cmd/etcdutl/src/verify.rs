@@ -9,7 +9,8 @@ use std::path::Path;
 
 /// Returns the verifications that `ETCD_VERIFY` enables.
 fn from_env() -> Verify {
-    std::env::var(Verify::ENV_VAR).ok().and_then(|value| Verify::parse(&value)).unwrap_or_default()
+    let Ok(value) = std::env::var(Verify::ENV_VAR) else { return Verify::default() };
+    Verify::parse(&value).unwrap_or_default()
 }
 
 /// Verifies a data directory if `ETCD_VERIFY` enables it. The database must not be open.

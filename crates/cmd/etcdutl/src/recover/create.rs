@@ -25,10 +25,12 @@ pub fn create_member(best: &MemberState, plan: &RestorePlan) -> Result<(), Exit>
     let failed = |e: std::io::Error| {
         Exit::error(format!("{}: {}", path.display(), gocompat::format_os_error(&e)))
     };
+
     // The old member's database cannot change during the copy, because `best` still holds its file
     // lock.
     let mut source = File::open(&path).map_err(failed)?;
     plan.copy(&mut source, best.db.size())?;
+
     apply(best, &plan.db_path())?;
     plan.bootstrap()
 }
@@ -42,11 +44,13 @@ fn apply(best: &MemberState, path: &Path) -> Result<(), Exit> {
         ..Options::default()
     };
     let mut store = Store::open(RealDisk::shared(), path, options).map_err(Exit::error)?;
-    let applied = best.entries.partition_point(|entry| entry.index <= best.applied);
-    let missing = &best.entries[applied..];
+
+    let applied_count = best.entries.partition_point(|entry| entry.index <= best.applied);
+    let missing = &best.entries[applied_count..];
     member::restore::apply_entries(&mut store, missing).map_err(|e| Exit::error(e.cause()))?;
 
-    let (first, last) = (best.applied + 1, best.last().1);
+    let first = best.applied + 1;
+    let (_, last) = best.last();
     if !missing.is_empty() {
         let path = log_string(&path.display().to_string());
         let fields =

@@ -30,7 +30,8 @@ pub fn prepare(call: &Call) -> Result<Option<Layout>, Exit> {
 
     let (dir, wal_dir) = parse_dir_arg(&call.arg(0));
     let layout = Layout::new(Path::new(&dir), wal_dir.as_deref().map(Path::new));
-    if repair::resume(&RealDisk::shared(), &layout).map_err(Exit::error)? != Resumed::Recovery {
+    let resumed = repair::resume(&RealDisk::shared(), &layout).map_err(Exit::error)?;
+    if resumed != Resumed::Recovery {
         return Ok(Some(layout));
     }
 
@@ -46,6 +47,7 @@ pub fn run(old: &MemberState, layout: &Layout) -> Result<(), Exit> {
             "this member is not in its own member list; use --data-dir instead of --in-place",
         ));
     };
+
     let peer_urls = own.peer_urls.clone().unwrap_or_default();
     let member = Member { id: old.member_id, name: own.name.clone(), peer_urls };
     let identity = Identity { cluster_id: old.cluster_id, member_id: old.member_id };
@@ -57,6 +59,7 @@ pub fn run(old: &MemberState, layout: &Layout) -> Result<(), Exit> {
         repair::revision_after_recovery(&disk, layout, old.revision).map_err(Exit::error)?;
     let staging = repair::begin(&disk, layout).map_err(Exit::error)?;
     let bump = revision.0.abs_diff(old.revision.0);
+
     let plan = RestorePlan::sole_member(&layout.db, staging.data, cluster, bump);
     if let Err(error) = create::create_member(old, &plan) {
         let _ = repair::discard_staging(&disk, layout);
@@ -67,13 +70,15 @@ pub fn run(old: &MemberState, layout: &Layout) -> Result<(), Exit> {
     let point = RecoveryPoint { cluster_id, last: LogPosition { term, index } };
     let reason = "an operator has run etcdutl recover --in-place".to_owned();
     let kept = repair::commit_recovery(&disk, layout, reason, point);
+    // The owner is restored even if the commit has failed.
     file::restore_owner(layout)?;
+    let kept = kept.map_err(Exit::error)?;
 
     eprint_line(format!(
         "{} now holds the only member of a new cluster, and its old files are in {}. Start it, and \
          then start the other members with empty data directories and --join or --autopilot.",
         layout.data.display(),
-        kept.map_err(Exit::error)?.display()
+        kept.display()
     ));
     Ok(())
 }

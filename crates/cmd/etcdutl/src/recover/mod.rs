@@ -110,13 +110,16 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
             "recover requires the data directories of the surviving members as arguments",
         ));
     }
+
     let mut in_place = None;
     if call.parsed.is_true("in-place") {
         let Some(layout) = in_place::prepare(call)? else { return Ok(()) };
         in_place = Some(layout);
     }
+
     let assessment = assess(call)?;
     report::print(&assessment, format)?;
+
     let Some(best) = assessment.best() else {
         return Err(Exit::error(
             "none of the directories can be used; see the remarks. If only a WAL is damaged, start \
@@ -124,12 +127,15 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
              restore a snapshot (etcdutl snapshot restore)",
         ));
     };
-    if let Some(data) = best.v2_data().ok().filter(|data| !data.is_empty()) {
+    if let Ok(data) = best.v2_data()
+        && !data.is_empty()
+    {
         eprint_line(format!(
             "Warning: {} holds {data}; v2 data is not copied to the new cluster",
             best.dir.display()
         ));
     }
+
     if let Some(layout) = in_place {
         return in_place::run(best, &layout);
     }
@@ -137,9 +143,11 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         report::print_next_steps(&assessment);
         return Ok(());
     }
+
     let plan = RestorePlan::new(call, &best.dir.join("member/snap/db"))?;
     plan.ensure_target_empty()?;
     create::create_member(best, &plan)?;
+
     eprint_line(format!("{} holds the first member of a new cluster", plan.data_dir.display()));
     Ok(())
 }
@@ -147,22 +155,25 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 /// Reads and ranks all input directories.
 fn assess(call: &Call) -> Result<Assessment, Exit> {
     let lock_timeout = file::lock_timeout(call);
-    let mut candidates: Vec<Candidate> = (0..call.args().len())
-        .map(|at| {
-            let (dir, wal_dir) = parse_dir_arg(&call.arg(at));
-            let state =
-                MemberState::load(Path::new(&dir), wal_dir.as_deref().map(Path::new), lock_timeout);
-            Candidate { dir, wal_dir, state: state.map_err(|exit| exit.error.unwrap_or_default()) }
-        })
-        .collect();
+    let load = |index: usize| {
+        let (dir, wal_dir) = parse_dir_arg(&call.arg(index));
+        let state =
+            MemberState::load(Path::new(&dir), wal_dir.as_deref().map(Path::new), lock_timeout);
+        Candidate { dir, wal_dir, state: state.map_err(|exit| exit.error.unwrap_or_default()) }
+    };
+    let mut candidates: Vec<Candidate> = (0..call.args().len()).map(load).collect();
+
+    // An unusable directory has the key `None`, which sorts last in descending order.
     let order = |candidate: &Candidate| {
         candidate.state.as_ref().ok().map(|state| (state.last(), state.applied))
     };
     candidates.sort_by_key(|candidate| std::cmp::Reverse(order(candidate)));
     ensure_same_cluster(&candidates)?;
+
     let usable: Vec<&MemberState> =
         candidates.iter().filter_map(|candidate| candidate.state.as_ref().ok()).collect();
     let voters = usable.first().map(|best| best.voters()).unwrap_or_default();
+
     let is_complete = |state: &MemberState| state.damage.is_none() && !state.has_lost_entries;
     let is_intact =
         |id: MemberId| usable.iter().any(|state| state.member_id == id && is_complete(state));

@@ -14,21 +14,25 @@ fn divergent_entries(
 ) -> Option<(usize, LogIndex, LogIndex)> {
     // Skip entries up to the raft snapshot of `best`, because `best` has no log entries there to
     // compare them with.
+    let (_, snapshot_index) = best.snapshot;
     let differs =
-        |index: LogIndex, term: Term| index > best.snapshot.1 && best.term_at(index) != Some(term);
-    let others: Vec<LogIndex> = other
+        |index: LogIndex, term: Term| index > snapshot_index && best.term_at(index) != Some(term);
+
+    let indexes: Vec<LogIndex> = other
         .entries
         .iter()
         .filter(|entry| differs(entry.index, entry.term))
         .map(|entry| entry.index)
         .collect();
-    Some((others.len(), *others.first()?, *others.last()?))
+    Some((indexes.len(), *indexes.first()?, *indexes.last()?))
 }
 
 /// Returns whether `other` ends before the raft snapshot of `best`, so that their logs cannot be
 /// compared.
 fn is_far_behind(best: &MemberState, other: &MemberState) -> bool {
-    other.last().1 < best.snapshot.1
+    let (_, last_index) = other.last();
+    let (_, snapshot_index) = best.snapshot;
+    last_index < snapshot_index
 }
 
 fn remark(assessment: &Assessment, at: usize) -> String {
@@ -37,6 +41,7 @@ fn remark(assessment: &Assessment, at: usize) -> String {
     else {
         return "unusable".into();
     };
+
     let mut remarks = Vec::new();
     if at == 0 {
         remarks.push("most up to date".to_owned());
@@ -45,21 +50,25 @@ fn remark(assessment: &Assessment, at: usize) -> String {
     } else if is_far_behind(best, state) {
         remarks.push("far behind".to_owned());
     }
+
     if let Some((count, first, last)) = divergent_entries(best, state) {
         remarks.push(format!(
             "has {count} entries not in the most up-to-date directory, indexes {first} to {last}"
         ));
     }
+
     if let Some(damage) = &state.damage {
+        let (_, last_index) = state.last();
         remarks.push(format!(
             "WAL is damaged: indexes {} to {} are missing",
-            state.last().1 + 1,
+            last_index + 1,
             damage.commit
         ));
     }
     if state.has_lost_entries && state.damage.is_none() {
         remarks.push("has lost entries, and does not count toward the quorum".to_owned());
     }
+
     for opponent in state.provenance.disputed.keys() {
         remarks.push(format!("DISPUTES the data of member {opponent:x}; one of the two is wrong"));
     }
@@ -68,6 +77,7 @@ fn remark(assessment: &Assessment, at: usize) -> String {
         Some(member) if member.is_learner => remarks.push("is a learner".to_owned()),
         Some(_) => {}
     }
+
     remarks.join("; ")
 }
 
@@ -87,23 +97,24 @@ const HEADERS: [&str; 10] = [
 fn cells(assessment: &Assessment, at: usize) -> Vec<String> {
     let candidate = &assessment.candidates[at];
     let mut cells = vec![(at + 1).to_string(), candidate.dir.clone()];
+
     match &candidate.state {
         Err(reason) => {
             cells.resize(HEADERS.len() - 1, String::new());
             cells.push(format!("unusable: {reason}"));
         }
         Ok(state) => {
-            let ((term, index), name) = (state.last(), state.name().to_owned());
+            let (term, index) = state.last();
             cells.extend([
                 format!("{:x}", state.member_id),
-                name,
+                state.name().to_owned(),
                 term.to_string(),
                 index.to_string(),
+                state.hard_state.commit.to_string(),
+                state.applied.to_string(),
+                state.revision.to_string(),
+                remark(assessment, at),
             ]);
-            let numbers = [state.hard_state.commit.to_string(), state.applied.to_string()];
-            cells.extend(
-                numbers.into_iter().chain([state.revision.to_string(), remark(assessment, at)]),
-            );
         }
     }
     cells
@@ -112,10 +123,13 @@ fn cells(assessment: &Assessment, at: usize) -> Vec<String> {
 /// Describes each damaged WAL and the entries that it has lost. Such a directory does not count
 /// toward the quorum.
 fn describe_damage(assessment: &Assessment) -> String {
-    let Some((_, best)) = assessment.best().map(MemberState::last) else { return String::new() };
+    let Some(best) = assessment.best() else { return String::new() };
+    let (_, last_index) = best.last();
+
     let mut text = String::new();
     for candidate in &assessment.candidates {
         let Ok(MemberState { damage: Some(damage), .. }) = &candidate.state else { continue };
+
         text += &format!(
             " {} does not count toward the quorum: its WAL is damaged or was truncated by a power \
              failure ({} at offset {}), and entries up to index {} were committed.",
@@ -124,8 +138,8 @@ fn describe_damage(assessment: &Assessment) -> String {
             damage.offset,
             damage.commit
         );
-        if damage.commit > best {
-            text += &format!(" Indexes {} to {} would be lost.", best + 1, damage.commit);
+        if damage.commit > last_index {
+            text += &format!(" Indexes {} to {} would be lost.", last_index + 1, damage.commit);
         }
     }
     text
@@ -134,7 +148,9 @@ fn describe_damage(assessment: &Assessment) -> String {
 /// Describes what data the recovery would lose.
 fn describe_loss(assessment: &Assessment) -> String {
     let Some(best) = assessment.best() else { return "No directory can be used.".into() };
-    let (Assessment { voters, present, .. }, (term, index)) = (assessment, best.last());
+    let Assessment { voters, present, .. } = assessment;
+    let (term, index) = best.last();
+
     let missing = voters.saturating_sub(*present);
     let damages = describe_damage(assessment);
     let (intact, absent) = if damages.is_empty() {
@@ -142,6 +158,7 @@ fn describe_loss(assessment: &Assessment) -> String {
     } else {
         (" with an intact WAL", "missing or damaged")
     };
+
     let mut text = match assessment.is_quorum() {
         true => format!(
             "{present} of {voters} voters are present{intact} (quorum): the most up-to-date \
@@ -153,20 +170,23 @@ fn describe_loss(assessment: &Assessment) -> String {
         ),
     };
     text += &damages;
-    let dropped = assessment.candidates.iter().skip(1).filter_map(|candidate| {
-        let (count, first, last) = divergent_entries(best, candidate.state.as_ref().ok()?)?;
-        Some(format!(
-            " {} has {count} entries, indexes {first} to {last}, that would be discarded",
-            candidate.dir
-        ))
-    });
+
     let reason = match assessment.is_quorum() {
         true => ": they were never committed.",
         false => ": a later leader replaced them, so they were never committed.",
     };
-    dropped.for_each(|dropped| text += &(dropped + reason));
-    if present < voters && best.entries.iter().any(|entry| entry.index > best.hard_state.commit) {
-        let unknown = index - best.hard_state.commit;
+    for candidate in assessment.candidates.iter().skip(1) {
+        let Ok(state) = &candidate.state else { continue };
+        let Some((count, first, last)) = divergent_entries(best, state) else { continue };
+        text += &format!(
+            " {} has {count} entries, indexes {first} to {last}, that would be discarded{reason}",
+            candidate.dir
+        );
+    }
+
+    let commit = best.hard_state.commit;
+    if present < voters && best.entries.iter().any(|entry| entry.index > commit) {
+        let unknown = index - commit;
         text += &format!(
             " The last {unknown} entries of the most up-to-date directory may not have been \
              committed. They would be kept, because the commit index in a WAL can lag."
@@ -179,10 +199,12 @@ fn describe_loss(assessment: &Assessment) -> String {
 pub fn print(assessment: &Assessment, format: Format) -> Result<(), Exit> {
     let rows: Vec<Vec<String>> =
         (0..assessment.candidates.len()).map(|at| cells(assessment, at)).collect();
+
     match format {
         Format::Simple => {
             let line = |row: &Vec<String>| format!("{}\n", row.join(", "));
-            print_line(rows.iter().map(line).collect::<String>() + &describe_loss(assessment))
+            let lines: String = rows.iter().map(line).collect();
+            print_line(lines + &describe_loss(assessment))
         }
         Format::Table => print_line(cli::table::draw(&HEADERS, &rows) + &describe_loss(assessment)),
         Format::Json => print_line(json(assessment)),
@@ -196,26 +218,31 @@ fn json(assessment: &Assessment) -> String {
         let candidate = &assessment.candidates[at];
         let mut object = match &candidate.state {
             Err(reason) => serde_json::json!({"dataDir": candidate.dir, "error": reason}),
-            Ok(state) => serde_json::json!({
-                "dataDir": candidate.dir,
-                "clusterID": state.cluster_id,
-                "memberID": state.member_id,
-                "name": state.name(),
-                "term": state.last().0,
-                "index": state.last().1,
-                "commit": state.hard_state.commit,
-                "applied": state.applied,
-                "revision": state.revision,
-                "remark": remark(assessment, at),
-            }),
+            Ok(state) => {
+                let (term, index) = state.last();
+                serde_json::json!({
+                    "dataDir": candidate.dir,
+                    "clusterID": state.cluster_id,
+                    "memberID": state.member_id,
+                    "name": state.name(),
+                    "term": term,
+                    "index": index,
+                    "commit": state.hard_state.commit,
+                    "applied": state.applied,
+                    "revision": state.revision,
+                    "remark": remark(assessment, at),
+                })
+            }
         };
         if let Some(wal_dir) = &candidate.wal_dir {
             object["walDir"] = wal_dir.as_str().into();
         }
         object
     };
+
+    let directories: Vec<_> = (0..assessment.candidates.len()).map(directory).collect();
     serde_json::json!({
-        "directories": (0..assessment.candidates.len()).map(directory).collect::<Vec<_>>(),
+        "directories": directories,
         "voters": assessment.voters,
         "present": assessment.present,
         "quorum": assessment.is_quorum(),
@@ -229,6 +256,7 @@ pub fn print_next_steps(assessment: &Assessment) {
     let (Some(best), Some(candidate)) = (assessment.best(), assessment.candidates.first()) else {
         return;
     };
+
     let name = if best.name().is_empty() { "default" } else { best.name() };
     eprint_line(format!(
         "No files were written. To create a new cluster, run: etcdutl recover {} --data-dir \
@@ -254,6 +282,7 @@ mod tests {
     fn new_candidate(member: u64, terms: &[u64], commit: u64) -> Candidate {
         let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
         let db = bolt::Db::open(disk.shared(), Path::new("/db"), bolt::Options::default()).unwrap();
+
         let entry = |(index, term): (u64, &u64)| Entry {
             index: LogIndex(index),
             term: Term(*term),
@@ -264,6 +293,7 @@ mod tests {
                 (MemberId(id), store::Member { id: MemberId(id), ..store::Member::default() })
             })
             .collect();
+
         let dir = format!("m{member}");
         let state = MemberState {
             provenance: Default::default(),
@@ -296,6 +326,7 @@ mod tests {
             new_candidate(1, &[1, 1, 3], 3),
             new_candidate(2, &[1, 1, 2, 2, 2], 2),
         ]);
+
         assert_eq!(remark(&assessment, 0), "most up to date");
         assert_eq!(
             remark(&assessment, 1),
@@ -312,6 +343,7 @@ mod tests {
     #[test]
     fn possible_loss_is_reported_without_quorum() {
         let assessment = new_assessment(vec![new_candidate(1, &[1, 1, 1], 1)]);
+
         let text = describe_loss(&assessment);
         assert!(text.starts_with("1 of 3 voters are present (no quorum, 2 missing): "));
         assert!(
@@ -329,6 +361,7 @@ mod tests {
         let damage = wal::TornRecord { path: "m1/0.wal".into(), offset: 640, commit: LogIndex(5) };
         damaged.state.as_mut().unwrap().damage = Some(damage);
         let mut assessment = Assessment { candidates: vec![damaged], voters: 1, present: 0 };
+
         assert_eq!(
             remark(&assessment, 0),
             "most up to date; WAL is damaged: indexes 4 to 5 are missing"
@@ -340,6 +373,7 @@ mod tests {
              the quorum: its WAL is damaged or was truncated by a power failure (m1/0.wal at \
              offset 640), and entries up to index 5 were committed. Indexes 4 to 5 would be lost."
         );
+
         // Entries 4 and 5, which the damaged WAL lacks, are not reported as lost once member 2's
         // directory supplies them.
         assessment.candidates.insert(0, new_candidate(2, &[1; 5], 5));
@@ -357,6 +391,7 @@ mod tests {
             new_candidate(2, &[1, 2], 1),
             new_candidate(3, &[1], 1),
         ]);
+
         assert_eq!(
             (remark(&assessment, 1), remark(&assessment, 2)),
             ("equally up to date".into(), String::new())
