@@ -120,19 +120,22 @@ impl<R> Stream<R> {
     /// # Errors
     /// Returns the server's error, `Unavailable` if the connection broke, or `DeadlineExceeded`.
     pub async fn next(&mut self) -> Result<Option<R>, Error> {
-        let message = within(self.deadline, self.inner.message()).await;
-        let Some(message) =
-            message.filter(|m| !m.as_ref().is_err_and(|status| timed_out(status, self.deadline)))
-        else {
-            self.failures.record(&self.conn.endpoint, Cause::NoResponse);
-            return Err(Error::DeadlineExceeded);
+        let received = within(self.deadline, self.inner.message()).await;
+        let mut message = match received {
+            Some(Ok(message)) => message,
+            Some(Err(status)) if !timed_out(&status, self.deadline) => {
+                let (status, cause) = classify(status, &self.conn, 0);
+                self.failures.record(&self.conn.endpoint, cause);
+                return Err(Error::from(status));
+            }
+            Some(Err(_)) | None => {
+                self.failures.record(&self.conn.endpoint, Cause::NoResponse);
+                return Err(Error::DeadlineExceeded);
+            }
         };
-        let mut message = message.map_err(|status| {
-            let (status, cause) = classify(status, &self.conn, 0);
-            self.failures.record(&self.conn.endpoint, cause);
-            Error::from(status)
-        })?;
-        if let (Some((namespace, strip_prefix)), Some(message)) = (&self.strip_prefix, &mut message)
+
+        if let Some((namespace, strip_prefix)) = &self.strip_prefix
+            && let Some(message) = &mut message
         {
             strip_prefix(namespace, message);
         }
@@ -156,11 +159,15 @@ impl Client {
     /// # Errors
     /// Fails if there are no endpoints, the TLS files are invalid, or authentication fails.
     pub async fn connect(config: Config) -> Result<Client, Error> {
-        let (client, dial_timeout) = (Client::new(&config)?, config.dial_timeout);
+        let client = Client::new(&config)?;
+
         if config.token.is_none() {
-            let deadline = (!dial_timeout.is_zero()).then(|| Instant::now() + dial_timeout);
-            Client { deadline, ..client.clone() }.authenticate().await?;
+            let timeout = config.dial_timeout;
+            let deadline = if timeout.is_zero() { None } else { Some(Instant::now() + timeout) };
+            let login_client = Client { deadline, ..client.clone() };
+            login_client.authenticate().await?;
         }
+
         Ok(client)
     }
 
@@ -182,6 +189,7 @@ impl Client {
         if config.endpoints.is_empty() {
             return Err(Error::NoEndpoints);
         }
+
         let token_source = Arc::new(TokenSource::new(config.user.clone(), config.token.clone()));
         let pool = Pool::new(config);
         if let Err(reason) = pool.check_tls() {
@@ -190,6 +198,7 @@ impl Client {
             }
             return Err(Error::Tls(reason.clone()));
         }
+
         Ok(Client {
             pool: Arc::new(pool),
             token_source,
@@ -215,7 +224,8 @@ impl Client {
     /// Brings the deadline forward to `timeout` from now, if that is earlier.
     pub(crate) fn limited_to(self, timeout: Option<Duration>) -> Client {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        Client { deadline: deadline.into_iter().chain(self.deadline).min(), ..self }
+        let earliest = [deadline, self.deadline].into_iter().flatten().min();
+        Client { deadline: earliest, ..self }
     }
 
     /// Returns a client whose calls have no deadline.
@@ -260,8 +270,10 @@ impl Client {
     /// ```
     pub fn namespaced(&self, prefix: impl Into<Bytes>) -> Client {
         let prefix = prefix.into();
-        let prefix =
-            self.namespace.as_ref().map_or(prefix.clone(), |outer| outer.prefix_key(&prefix));
+        let prefix = match &self.namespace {
+            Some(outer) => outer.prefix_key(&prefix),
+            None => prefix,
+        };
         Client { namespace: Some(Namespace::new(prefix)), ..self.clone() }
     }
 
@@ -387,11 +399,13 @@ impl Client {
     /// Fails if the server returns an error or the deadline expires.
     pub async fn sync(&self) -> Result<Vec<String>, Error> {
         let response = self.send(pb::MemberListRequest { linearizable: true }).await?;
+
         let serving = response
             .members
             .into_iter()
             .filter(|member| !member.name.is_empty() && !member.is_learner);
         let endpoints: Vec<String> = serving.flat_map(|member| member.client_ur_ls).collect();
+
         self.set_endpoints(&endpoints);
         Ok(self.pool.endpoints())
     }
@@ -415,8 +429,10 @@ impl Client {
     /// Fetches an auth token. Succeeds without one if auth is disabled on the server.
     async fn authenticate(&self) -> Result<(), Error> {
         let Some((name, password)) = self.token_source.user.clone() else { return Ok(()) };
+
         let method = Method { path: "/etcdserverpb.Auth/Authenticate", repeatable: true };
         let request = pb::AuthenticateRequest { name, password };
+
         match self.call_with_retries::<_, pb::AuthenticateResponse>(method, request).await {
             Ok(response) => {
                 self.token_source.set_token(response.token);
@@ -434,6 +450,7 @@ impl Client {
         let Some(_guard) = within(self.deadline, self.token_source.login_lock.lock()).await else {
             return Err(Error::DeadlineExceeded);
         };
+
         match self.token_source.logins() == logins {
             true => self.authenticate().await,
             false => Ok(()),
@@ -468,9 +485,12 @@ impl Client {
     /// earlier token rejections of this call.
     async fn refresh_token_with_backoff(&self, logins: u64, rejections: u32) -> Result<(), Error> {
         let wait = RETRY_BACKOFF * ((1 << rejections) - 1);
-        if within(self.deadline, tokio::time::sleep(wait)).await.is_none() {
+
+        let slept = within(self.deadline, tokio::time::sleep(wait)).await;
+        if slept.is_none() {
             return Err(Error::DeadlineExceeded);
         }
+
         self.refresh_token(logins).await
     }
 
@@ -482,35 +502,37 @@ impl Client {
         let mut attempt = 0;
         loop {
             self.observe(method, attempt, None, None);
-            let AttemptError { status, conn, unsent, timed_out } =
-                match self.attempt(method, request.clone()).await {
-                    Ok(response) => {
-                        self.clear_failures();
-                        return Ok(response);
-                    }
-                    Err(failed) => failed,
-                };
+            let failed = match self.attempt(method, request.clone()).await {
+                Ok(response) => {
+                    self.clear_failures();
+                    return Ok(response);
+                }
+                Err(failed) => failed,
+            };
+
+            let AttemptError { status, conn, unsent, timed_out } = failed;
             self.observe(method, attempt, conn.as_deref(), Some(&status));
             if timed_out || self.is_past_deadline() {
                 return Err(Error::DeadlineExceeded);
             }
             attempt += 1;
+
+            let is_transient = (method.repeatable || unsent) && status.code() == Code::Unavailable;
+            let is_retryable = is_transient || self.is_retryable_rejection(&status);
             // Do not retry an attempt that obtained no connection, because the pool has already
             // waited for all endpoints.
-            let is_transient = (method.repeatable || unsent) && status.code() == Code::Unavailable;
-            if !(is_transient || self.is_retryable_rejection(&status))
-                || conn.is_none()
-                || attempt == ATTEMPTS_MAX
-            {
+            if !is_retryable || conn.is_none() || attempt == ATTEMPTS_MAX {
                 return Err(status.into());
             }
+
             // As in clientv3, sleep only each time a majority of the endpoints has been tried, not
             // after every attempt.
-            let ends_round = attempt.is_multiple_of(self.pool.len() / 2 + 1);
-            if ends_round
-                && within(self.deadline, tokio::time::sleep(RETRY_BACKOFF)).await.is_none()
-            {
-                return Err(Error::DeadlineExceeded);
+            let majority = self.pool.len() / 2 + 1;
+            if attempt.is_multiple_of(majority) {
+                let slept = within(self.deadline, tokio::time::sleep(RETRY_BACKOFF)).await;
+                if slept.is_none() {
+                    return Err(Error::DeadlineExceeded);
+                }
             }
         }
     }
@@ -527,11 +549,15 @@ impl Client {
                 .deadline
                 .is_none_or(|deadline| Instant::now() + Duration::from_secs(1) < deadline);
         }
+
+        if self.can_avoid_learner(&error) {
+            return true;
+        }
+
         // A write fails with `AuthOldRevision` if the auth configuration changes before it is
         // applied. A client that authenticates by certificate has no token to refresh, so it simply
         // resends the write.
-        self.can_avoid_learner(&error)
-            || error.is(&api::Error::AuthOldRevision) && self.token_source.token().is_none()
+        error.is(&api::Error::AuthOldRevision) && self.token_source.token().is_none()
     }
 
     /// Returns whether a learner member rejected the request as unsupported, and there is another
@@ -550,7 +576,8 @@ impl Client {
         R: Message,
     {
         let conn = self.connection().await.map_err(AttemptError::unconnected)?;
-        let bytes = request.encoded_len();
+        let request_bytes = request.encoded_len();
+
         let call = async {
             self.check_size(&request)?;
             let mut grpc = self.grpc(&conn);
@@ -558,9 +585,10 @@ impl Client {
             let path = PathAndQuery::from_static(method.path);
             grpc.unary(self.request(request)?, path, Codec::<Q, R>::default()).await
         };
+
         match within(self.deadline, call).await {
             Some(Ok(response)) => Ok(response.into_inner()),
-            Some(Err(status)) => Err(self.attempt_error(status, conn, bytes)),
+            Some(Err(status)) => Err(self.attempt_error(status, conn, request_bytes)),
             None => Err(self.timeout_error(conn)),
         }
     }
@@ -575,22 +603,26 @@ impl Client {
         Q: Message + Clone,
         R: Message,
     {
-        let (mut attempt, mut rejections) = (0, 0);
+        let mut attempt = 0;
+        let mut rejections = 0;
+
         loop {
             let logins = self.token_source.logins();
             let failed = match self.open(method, tokio_stream::once(request.clone())).await {
                 Ok(stream) => return Ok(stream),
                 Err(failed) => failed,
             };
+
             let is_safe = failed.unsent || self.is_retryable_rejection(&failed.status);
-            let (should_retry, e) =
-                (is_safe && failed.conn.is_some() && attempt < ATTEMPTS_MAX, failed.into());
+            let should_retry = is_safe && failed.conn.is_some() && attempt < ATTEMPTS_MAX;
             attempt += 1;
-            if rejections < LOGINS_MAX && self.token_source.should_refresh(&e) {
+
+            let error = Error::from(failed);
+            if rejections < LOGINS_MAX && self.token_source.should_refresh(&error) {
                 self.refresh_token_with_backoff(logins, rejections).await?;
                 rejections += 1;
             } else if !should_retry {
-                return Err(e);
+                return Err(error);
             }
         }
     }
@@ -622,12 +654,14 @@ impl Client {
         R: Message,
     {
         let conn = self.connection().await.map_err(AttemptError::unconnected)?;
+
         let call = async {
             let mut grpc = self.grpc(&conn);
             grpc.ready().await.map_err(|_| Status::from_error(Box::new(ConnectionClosed)))?;
             let path = PathAndQuery::from_static(method.path);
             grpc.streaming(self.request(requests)?, path, Codec::<Q, R>::default()).await
         };
+
         match within(self.deadline, call).await {
             Some(Ok(response)) => {
                 self.clear_failures();
@@ -655,6 +689,7 @@ impl Client {
         if !unsent && timed_out(&status, self.deadline) {
             return self.timeout_error(conn);
         }
+
         let (status, cause) = classify(status, &conn, request_bytes);
         self.record_failure_at(&conn, cause);
         AttemptError { status, conn: Some(conn), unsent, timed_out: false }
@@ -668,9 +703,10 @@ impl Client {
 
     /// Returns a connection to the next available endpoint, waiting for one if necessary.
     pub(crate) async fn connection(&self) -> Result<Arc<Connection>, Status> {
-        let wait = self.pool.config().connect_wait.map(|wait| Instant::now() + wait);
-        if let Some(until) =
-            wait.filter(|until| self.deadline.is_none_or(|deadline| *until < deadline))
+        // `connect_wait` applies only if it ends before the call's deadline.
+        let wait_until = self.pool.config().connect_wait.map(|wait| Instant::now() + wait);
+        if let Some(until) = wait_until
+            && self.deadline.is_none_or(|deadline| until < deadline)
         {
             return self.pool.ready(Some(until)).await.map_err(|failure| {
                 Status::unavailable(format!(
@@ -678,6 +714,7 @@ impl Client {
                 ))
             });
         }
+
         self.pool.ready(self.deadline).await.map_err(|failure| match failure.as_str() {
             "" => Status::deadline_exceeded(
                 "context deadline exceeded while waiting for connections to become ready",
@@ -701,26 +738,32 @@ impl Client {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
         metadata.insert("client-api-version", MetadataValue::from_static(API_VERSION));
+
         if self.require_leader {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
         }
+
         if let Some(token) = self.token_source.token() {
             let token = token
                 .parse()
                 .map_err(|_| Status::invalid_argument("auth token is not a valid header value"))?;
             metadata.insert("token", token);
         }
+
         if let Some(deadline) = self.deadline {
             request.set_timeout(deadline.saturating_duration_since(Instant::now()));
         }
+
         Ok(request)
     }
 
     fn check_size(&self, request: &impl Message) -> Result<(), Status> {
-        let (size, max) = (request.encoded_len(), self.pool.config().send_bytes_max);
+        let size = request.encoded_len();
+        let max = self.pool.config().send_bytes_max;
         if size <= max {
             return Ok(());
         }
+
         Err(Status::resource_exhausted(format!(
             "trying to send message larger than max ({size} vs. {max})"
         )))

@@ -150,6 +150,7 @@ impl Cause {
             | Cause::Rejected { message: text, .. } => text,
             _ => return self,
         };
+
         if text.len() > TEXT_BYTES_MAX {
             let end = (0..=TEXT_BYTES_MAX).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
             text.truncate(end);
@@ -219,8 +220,10 @@ mod tests {
         failures.record("b", Cause::NotTls);
         failures.record("a", Cause::Closed);
         failures.record_if_absent("a", Cause::Refused);
+
         let causes: Vec<Cause> = failures.list().into_iter().map(|failure| failure.cause).collect();
         assert_eq!(causes, [Cause::Closed, Cause::NotTls]);
+
         failures.clear(&["a".to_owned()]);
         assert_eq!(
             failures.list().iter().map(|failure| failure.endpoint.as_str()).collect::<Vec<_>>(),
@@ -234,6 +237,7 @@ mod tests {
         for n in 0..2 * ENDPOINTS_MAX {
             failures.record(&n.to_string(), Cause::Other("ä".repeat(TEXT_BYTES_MAX)));
         }
+
         let list = failures.list();
         assert_eq!(list.len(), ENDPOINTS_MAX);
         for failure in list {
@@ -248,6 +252,7 @@ mod tests {
             Cause::from_first_bytes(b"HTTP/1.0 400 Bad Request"),
             Some(Cause::UnexpectedHttp1)
         );
+
         // An HTTP/2 SETTINGS frame.
         assert_eq!(Cause::from_first_bytes(&[0, 0, 18, 4, 0, 0, 0, 0, 0]), None);
         assert_eq!(Cause::from_first_bytes(&[]), None);

@@ -51,10 +51,12 @@ impl<E, D: Message> Decoder for Codec<E, D> {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<D>, Status> {
         let bytes = buffer.copy_to_bytes(buffer.remaining());
+
         // The response to the most deeply nested valid transaction has one more nesting level than
         // `wire::decode` allows, so it needs `wire::decode_stored`.
         let message =
             if D::NAME == "TxnResponse" { wire::decode_stored(bytes) } else { wire::decode(bytes) };
+
         message.map(Some).map_err(|e| {
             Status::internal(format!("grpc: failed to unmarshal the received message: {e}"))
         })

@@ -120,20 +120,24 @@ impl TlsMode {
 impl Address {
     /// Parses an endpoint by clientv3's rules. A path after `host:port` is ignored.
     pub fn parse(endpoint: &str) -> Address {
-        if let Some(path) =
-            endpoint.strip_prefix("unix:").or_else(|| endpoint.strip_prefix("unixs:"))
-        {
+        let socket_path =
+            endpoint.strip_prefix("unix:").or_else(|| endpoint.strip_prefix("unixs:"));
+        if let Some(path) = socket_path {
             return Address::Unix(path.strip_prefix("//").unwrap_or(path).to_owned());
         }
-        let Some((_, rest)) =
-            endpoint.split_once("://").filter(|_| TlsMode::of(endpoint) != TlsMode::Either)
-        else {
-            return Address::Tcp(endpoint.to_owned());
+
+        let rest = match endpoint.split_once("://") {
+            Some((_, rest)) if TlsMode::of(endpoint) != TlsMode::Either => rest,
+            _ => return Address::Tcp(endpoint.to_owned()),
         };
+
         // If URL parsing fails, use the text up to the first `/` as the address. Go 1.25 and later
         // reject `https://[127.0.0.1]:2379`, but kubeadm's older probes use that form.
-        let lenient = |_| rest.split('/').next().unwrap_or_default().to_owned();
-        Address::Tcp(gocompat::Url::parse(endpoint).map_or_else(lenient, |url| url.host))
+        let authority = match gocompat::Url::parse(endpoint) {
+            Ok(url) => url.host,
+            Err(_) => rest.split('/').next().unwrap_or_default().to_owned(),
+        };
+        Address::Tcp(authority)
     }
 
     /// Returns the address without a scheme, as used in a gRPC target.
@@ -157,9 +161,8 @@ impl Address {
     pub fn server_name(&self) -> &str {
         let name = self.http_authority();
         let host = gocompat::split_host_port(name).map_or(name, |(host, _)| host);
-        gocompat::without_zone(
-            host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host),
-        )
+        let unbracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        gocompat::without_zone(unbracketed.unwrap_or(host))
     }
 }
 
@@ -193,7 +196,9 @@ impl Config {
             (TlsMode::Plain, _) | (TlsMode::Either, None) => return Ok(None),
             (_, settings) => settings.clone().unwrap_or_default(),
         };
-        tls::Client::new(tls::CertStore::open(settings)?, &["h2"]).map(Some)
+
+        let certs = tls::CertStore::open(settings)?;
+        tls::Client::new(certs, &["h2"]).map(Some)
     }
 }
 

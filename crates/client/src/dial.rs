@@ -85,6 +85,7 @@ impl AsyncRead for MonitoredStream {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let outcome = Pin::new(&mut self.inner).poll_read(cx, buffer);
+
         let preface = match &outcome {
             Poll::Pending => return outcome,
             Poll::Ready(Ok(())) if buffer.filled().len() == before => Err("EOF".to_owned()),
@@ -94,6 +95,7 @@ impl AsyncRead for MonitoredStream {
             #[cfg(not(feature = "tls"))]
             Poll::Ready(Err(e)) => Err(gocompat::format_os_error(e)),
         };
+
         if let Some(first) = self.first_read.take() {
             // Ignore a send error: it only means that the connection attempt timed out.
             let _ = first.send(preface);
@@ -163,11 +165,17 @@ pub async fn dial(
     tls_client: Option<&TlsClient>,
     timeout: Duration,
 ) -> Result<Connection, DialError> {
-    let (address, deadline) = (&Address::parse(name), tokio::time::Instant::now() + timeout);
+    let address = &Address::parse(name);
+    let deadline = tokio::time::Instant::now() + timeout;
+
     // As in grpc-go, if the first configured endpoint bypasses `HTTPS_PROXY`, for example because
     // `NO_PROXY` lists it, all endpoints bypass the proxy.
-    let first = config.endpoints.first().map(|first| Address::parse(first));
-    let may_proxy = !matches!(&first, Some(Address::Tcp(first)) if proxy_for(first).is_none());
+    let may_proxy = match config.endpoints.first().map(|first| Address::parse(first)) {
+        Some(Address::Tcp(first)) => proxy_for(&first).is_some(),
+        Some(Address::Unix(_)) | None => true,
+    };
+
+    // Open the byte stream, including the TLS handshake.
     let connect = open(address, tls_client, may_proxy);
     let (stream, peer, local) = match tokio::time::timeout_at(deadline, connect).await {
         Ok(outcome) => outcome?,
@@ -176,18 +184,22 @@ pub async fn dial(
             return Err(DialError { text, cause: Cause::DialTimeout(timeout) });
         }
     };
-    let (first, preface) = oneshot::channel();
+
+    // Start HTTP/2 on the stream.
+    let (first_read, preface) = oneshot::channel();
     let lost = Arc::new(AtomicBool::new(false));
     let io = TokioIo::new(MonitoredStream {
         inner: stream,
-        first_read: Some(first),
+        first_read: Some(first_read),
         lost: lost.clone(),
     });
     let other = |text: String| DialError { cause: Cause::Other(text.clone()), text };
     let connected =
         endpoint(address, config).connect_with_connector(OneShotConnector(Some(io))).await;
     let channel = connected.map_err(|e| other(e.to_string()))?;
-    let failure = match tokio::time::timeout_at(deadline, preface).await {
+
+    // Wait for the server's first bytes, which must be its HTTP/2 preface.
+    let (text, cause) = match tokio::time::timeout_at(deadline, preface).await {
         Ok(Ok(Ok(None))) => {
             let endpoint = name.to_owned();
             return Ok(Connection { endpoint, channel, peer, local, lost });
@@ -209,7 +221,8 @@ pub async fn dial(
             (text, Cause::PrefaceTimeout(timeout))
         }
     };
-    Err(DialError { text: failure.0, cause: failure.1 })
+
+    Err(DialError { text, cause })
 }
 
 fn endpoint(address: &Address, config: &Config) -> Endpoint {
@@ -217,12 +230,15 @@ fn endpoint(address: &Address, config: &Config) -> Endpoint {
         Some((host, port)) => gocompat::join_host_port(gocompat::without_zone(host), port),
         None => address.http_authority().to_owned(),
     };
+
     // Fall back to `localhost` if the URI is invalid, because a Unix socket's file name may contain
     // characters that a URI authority cannot.
     let uri = Uri::builder().scheme("http").authority(authority).path_and_query("/").build();
-    let endpoint = Endpoint::from(uri.unwrap_or_else(|_| Uri::from_static("http://localhost")))
+    let uri = uri.unwrap_or_else(|_| Uri::from_static("http://localhost"));
+    let endpoint = Endpoint::from(uri)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+
     match keepalive(config) {
         Some((interval, timeout)) => endpoint
             .http2_keep_alive_interval(interval)
@@ -235,8 +251,11 @@ fn endpoint(address: &Address, config: &Config) -> Endpoint {
 /// Returns the ping interval and timeout, or `None` if pings are disabled.
 fn keepalive(config: &Config) -> Option<(Duration, Duration)> {
     let interval = config.keepalive_time.filter(|interval| !interval.is_zero())?;
-    let timeout = Some(config.keepalive_timeout).filter(|timeout| !timeout.is_zero());
-    Some((interval.max(KEEPALIVE_MIN), timeout.unwrap_or(KEEPALIVE_TIMEOUT_DEFAULT)))
+    let timeout = match config.keepalive_timeout {
+        Duration::ZERO => KEEPALIVE_TIMEOUT_DEFAULT,
+        timeout => timeout,
+    };
+    Some((interval.max(KEEPALIVE_MIN), timeout))
 }
 
 /// Returns the proxy for `host:port`. grpc-go uses `HTTPS_PROXY` for plaintext connections too, and
@@ -261,6 +280,7 @@ pub async fn connect_tcp(authority: &str) -> io::Result<TcpStream> {
 async fn resolve(authority: &str) -> io::Result<Vec<SocketAddr>> {
     let address = gocompat::split_host_port(authority)
         .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
+
     Ok(match address {
         Some(("", port)) => tokio::net::lookup_host(("localhost", port)).await?.collect(),
         Some((host, port)) => {
@@ -272,12 +292,14 @@ async fn resolve(authority: &str) -> io::Result<Vec<SocketAddr>> {
 
 async fn tunnel(proxy: &gocompat::Url, authority: &str) -> io::Result<TcpStream> {
     let (host, port) = proxy.host_and_port();
-    let address =
-        gocompat::join_host_port(host, if port.is_empty() { PROXY_PORT_DEFAULT } else { port });
+    let port = if port.is_empty() { PROXY_PORT_DEFAULT } else { port };
+    let address = gocompat::join_host_port(host, port);
+
     let connect = async {
         let mut stream = oxetcd_dial::dial(resolve(&address).await?, None).await?;
         oxetcd_dial::http_connect(&mut stream, proxy, authority).await.map(|()| stream)
     };
+
     connect.await.map_err(|e| {
         io::Error::other(format!(
             "proxy {address} from HTTPS_PROXY: {}; to connect directly, add the host to NO_PROXY",
@@ -296,28 +318,37 @@ async fn open(
         cause,
     };
     let connect_error = |e: io::Error| failed(Cause::from_connect_error(&e), &e);
+
     match address {
         Address::Tcp(host) => {
-            let stream = match proxy_for(host).filter(|_| may_proxy) {
-                Some(proxy) => tunnel(proxy, host)
+            let stream = match proxy_for(host) {
+                Some(proxy) if may_proxy => tunnel(proxy, host)
                     .await
                     .map_err(|e| failed(Cause::Other(e.to_string()), &e))?,
-                None => {
+                _ => {
                     let addresses = resolve(host)
                         .await
                         .map_err(|e| failed(Cause::Unresolved(e.to_string()), &e))?;
                     oxetcd_dial::dial(addresses, None).await.map_err(connect_error)?
                 }
             };
+
             stream.set_nodelay(true).map_err(connect_error)?;
             enable_tcp_keepalive(&stream).map_err(connect_error)?;
-            let name = |a: io::Result<SocketAddr>| a.map(|a| a.to_string()).unwrap_or_default();
-            let (peer, local) = (name(stream.peer_addr()), name(stream.local_addr()));
-            Ok((maybe_wrap_tls(stream, address, tls_client).await?, peer, local))
+
+            let to_text = |addr: io::Result<SocketAddr>| {
+                addr.map(|addr| addr.to_string()).unwrap_or_default()
+            };
+            let peer = to_text(stream.peer_addr());
+            let local = to_text(stream.local_addr());
+
+            let stream = maybe_wrap_tls(stream, address, tls_client).await?;
+            Ok((stream, peer, local))
         }
         Address::Unix(path) => {
             let stream = UnixStream::connect(path).await.map_err(connect_error)?;
-            Ok((maybe_wrap_tls(stream, address, tls_client).await?, path.clone(), "@".into()))
+            let stream = maybe_wrap_tls(stream, address, tls_client).await?;
+            Ok((stream, path.clone(), "@".into()))
         }
     }
 }
@@ -339,6 +370,7 @@ where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let Some(tls_client) = tls_client else { return Ok(Box::new(stream)) };
+
     #[cfg(not(feature = "tls"))]
     match (*tls_client, address) {}
     #[cfg(feature = "tls")]
@@ -346,10 +378,8 @@ where
         Ok(stream) => Ok(Box::new(stream)),
         Err(failed) => {
             let text = format!("transport: authentication handshake failed: {}", failed.text);
-            Err(DialError {
-                text,
-                cause: Cause::from_handshake_error(address.server_name(), failed),
-            })
+            let cause = Cause::from_handshake_error(address.server_name(), failed);
+            Err(DialError { text, cause })
         }
     }
 }
@@ -413,9 +443,11 @@ mod tests {
     fn zero_keepalive_settings_follow_grpc_go() {
         let seconds = Duration::from_secs;
         let pings = |interval, timeout| {
-            let (keepalive_time, keepalive_timeout) = (Some(seconds(interval)), seconds(timeout));
+            let keepalive_time = Some(seconds(interval));
+            let keepalive_timeout = seconds(timeout);
             keepalive(&Config { keepalive_time, keepalive_timeout, ..Config::default() })
         };
+
         assert_eq!(pings(0, 6), None);
         assert_eq!(pings(2, 0), Some((seconds(10), seconds(20))));
         assert_eq!(pings(11, 6), Some((seconds(11), seconds(6))));

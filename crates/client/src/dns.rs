@@ -104,32 +104,41 @@ impl Resolver {
             search_domains: Vec::new(),
             ndots: 1,
         };
+
         for line in text.lines().filter(|line| !line.starts_with(['#', ';'])) {
             let mut words = line.split_whitespace();
             match words.next() {
                 Some("nameserver") => {
-                    let server = words.next().and_then(|ip| ip.parse::<IpAddr>().ok());
-                    resolver.servers.extend(server.map(|ip| SocketAddr::new(ip, PORT)));
+                    if let Some(ip) = words.next().and_then(|ip| ip.parse::<IpAddr>().ok()) {
+                        resolver.servers.push(SocketAddr::new(ip, PORT));
+                    }
                 }
                 // The last `search` or `domain` line wins.
                 Some("search" | "domain") => {
                     resolver.search_domains = words.map(str::to_owned).collect()
                 }
-                Some("options") => words.for_each(|option| resolver.option(option)),
+                Some("options") => {
+                    for option in words {
+                        resolver.option(option);
+                    }
+                }
                 _ => {}
             }
         }
+
         resolver.servers.truncate(SERVERS_MAX);
         resolver.search_domains.truncate(SUFFIXES_MAX);
         if resolver.servers.is_empty() {
             resolver.servers.push((Ipv4Addr::LOCALHOST, PORT).into());
         }
+
         resolver
     }
 
     fn option(&mut self, option: &str) {
         let Some((name, value)) = option.split_once(':') else { return };
         let Ok(value) = value.parse::<u32>() else { return };
+
         match name {
             "timeout" => self.timeout = Duration::from_secs(u64::from(value.clamp(1, 30))),
             "attempts" => self.attempts = value.clamp(1, 5),
@@ -152,9 +161,12 @@ impl Resolver {
                 Err(reason) if candidate.trim_end_matches('.') == name.trim_end_matches('.') => {
                     failure = Some(reason)
                 }
-                Err(reason) => drop(failure.get_or_insert(reason)),
+                Err(reason) => {
+                    failure.get_or_insert(reason);
+                }
             }
         }
+
         Err(format!("lookup {name}{}", failure.unwrap_or_else(|| ": no such host".into())))
     }
 
@@ -165,20 +177,23 @@ impl Resolver {
     /// Returns Go's error text if both the TLS and the plaintext lookup fail.
     pub fn client_endpoints(&self, domain: &str, name: &str) -> Result<Vec<SrvEndpoint>, String> {
         let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
-        let (mut found, mut failures) = (Vec::new(), Vec::new());
+
+        let mut found = Vec::new();
+        let mut failures = Vec::new();
         for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
+            let to_endpoint = |mut record: Record| {
+                record.target.truncate(record.target.trim_end_matches('.').len());
+                // An SRV target is a host name, so it never needs IPv6 brackets.
+                let url = format!("{scheme}://{}:{}", record.target, record.port);
+                SrvEndpoint { url, record }
+            };
+
             match self.srv(&format!("_{service}{suffix}._tcp.{domain}")) {
-                Ok(records) => found.extend(records.into_iter().map(|mut record| {
-                    record.target.truncate(record.target.trim_end_matches('.').len());
-                    // An SRV target is a host name, so it never needs IPv6 brackets.
-                    SrvEndpoint {
-                        url: format!("{scheme}://{}:{}", record.target, record.port),
-                        record,
-                    }
-                })),
+                Ok(records) => found.extend(records.into_iter().map(to_endpoint)),
                 Err(reason) => failures.push(reason),
             }
         }
+
         match failures.len() {
             2 => Err(format!("dns lookup errors: {}", failures.join(" and "))),
             _ => Ok(found),
@@ -190,10 +205,12 @@ impl Resolver {
     /// # Errors
     /// Returns Go's error text if there is no record or no server responded.
     pub fn reverse_lookup(&self, address: IpAddr) -> Result<Vec<String>, String> {
-        let known = hosts_file_names(&fs::read_to_string(HOSTS).unwrap_or_default(), address);
+        let hosts = fs::read_to_string(HOSTS).unwrap_or_default();
+        let known = hosts_file_names(&hosts, address);
         if !known.is_empty() {
             return Ok(known);
         }
+
         let found = self
             .query_servers(&reverse(address), TYPE::PTR)
             .map_err(|reason| format!("lookup {address}{reason}"))?;
@@ -205,15 +222,18 @@ impl Resolver {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
+
         let mut names: Vec<String> =
             self.search_domains.iter().map(|suffix| format!("{name}.{suffix}")).collect();
-        let enough = name.bytes().filter(|b| *b == b'.').count() >= self.ndots;
-        names.insert(if enough { 0 } else { names.len() }, name.to_owned());
+
+        let dots = name.bytes().filter(|b| *b == b'.').count();
+        let position = if dots >= self.ndots { 0 } else { names.len() };
+        names.insert(position, name.to_owned());
         names
     }
 
     fn query_servers(&self, name: &str, kind: TYPE) -> Result<Vec<Record>, String> {
-        let mut last = ": no such host".to_owned();
+        let mut last_failure = ": no such host".to_owned();
         for _ in 0..self.attempts {
             for server in &self.servers {
                 match query_server(*server, name, kind, self.timeout) {
@@ -221,20 +241,25 @@ impl Resolver {
                     Err(QueryError::NoSuchHost) => {
                         return Err(format!(" on {server}: no such host"));
                     }
-                    Err(QueryError::Failed(reason)) => last = format!(" on {server}: {reason}"),
+                    Err(QueryError::Failed(reason)) => {
+                        last_failure = format!(" on {server}: {reason}")
+                    }
                 }
             }
         }
-        Err(last)
+
+        Err(last_failure)
     }
 }
 
 /// Returns the names of `address` in the contents of a hosts file.
 fn hosts_file_names(hosts: &str, address: IpAddr) -> Vec<String> {
     let lines = hosts.lines().map(|line| line.split('#').next().unwrap_or_default());
+
     let mut found = Vec::new();
     for mut words in lines.map(str::split_whitespace) {
-        if words.next().and_then(|ip| ip.parse::<IpAddr>().ok()) == Some(address) {
+        let ip = words.next().and_then(|ip| ip.parse::<IpAddr>().ok());
+        if ip == Some(address) {
             found.extend(words.map(str::to_owned));
         }
     }
@@ -268,22 +293,27 @@ fn query_server(
     let mut id = [0; 2];
     getrandom::fill(&mut id).map_err(|e| QueryError::Failed(e.to_string()))?;
     let id = u16::from_be_bytes(id);
+
     let question = encode_query(id, name, kind)?;
     let response = exchange_udp(server, &question, id, timeout)?;
-    match parse_records(&response, id)? {
-        Some(records) => Ok(records),
-        None => parse_records(&exchange_tcp(server, &question, timeout)?, id)?
-            .ok_or_else(|| QueryError::Failed("server misbehaving".into())),
+    if let Some(records) = parse_records(&response, id)? {
+        return Ok(records);
     }
+
+    // The UDP response was truncated, so repeat the query over TCP.
+    let response = exchange_tcp(server, &question, timeout)?;
+    parse_records(&response, id)?.ok_or_else(|| QueryError::Failed("server misbehaving".into()))
 }
 
 fn encode_query(id: u16, name: &str, kind: TYPE) -> Result<Vec<u8>, QueryError> {
-    let bad = |e: simple_dns::SimpleDnsError| QueryError::Failed(e.to_string());
+    let failed = |e: simple_dns::SimpleDnsError| QueryError::Failed(e.to_string());
+
     let mut packet = Packet::new_query(id);
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
-    let name = Name::new(name.trim_end_matches('.')).map_err(bad)?;
+    let name = Name::new(name.trim_end_matches('.')).map_err(failed)?;
     packet.questions.push(Question::new(name, kind.into(), CLASS::IN.into(), false));
-    packet.build_bytes_vec().map_err(bad)
+
+    packet.build_bytes_vec().map_err(failed)
 }
 
 /// Sends a query over UDP. Ignores datagrams that do not match the query, because they may be
@@ -299,6 +329,7 @@ fn exchange_udp(
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(server)?;
     socket.send(question)?;
+
     let deadline = Instant::now() + timeout;
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
@@ -306,6 +337,7 @@ fn exchange_udp(
         if left.is_zero() {
             return Err(QueryError::Failed("i/o timeout".into()));
         }
+
         socket.set_read_timeout(Some(left))?;
         let length = socket.recv(&mut buffer)?;
         if is_response_to(&buffer[..length], question, id) {
@@ -323,9 +355,12 @@ fn exchange_tcp(
     let mut stream = TcpStream::connect_timeout(&server, timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
+
+    // Over TCP, each DNS message is preceded by its length in two bytes.
     let length = u16::try_from(question.len())
         .map_err(|_| QueryError::Failed("the name is too long for a DNS query".into()))?;
     stream.write_all(&[&length.to_be_bytes(), question].concat())?;
+
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;
     let mut response = vec![0; usize::from(u16::from_be_bytes(length))];
@@ -336,8 +371,12 @@ fn exchange_tcp(
 /// Returns the number of records in `bytes`, or `None` if it is not a response to `question`.
 /// Exposes the parser of untrusted input for fuzzing.
 pub fn count_records(bytes: &[u8], question: &[u8], id: u16) -> Option<usize> {
-    is_response_to(bytes, question, id)
-        .then(|| parse_records(bytes, id).ok().flatten().map_or(0, |found| found.len()))
+    if !is_response_to(bytes, question, id) {
+        return None;
+    }
+
+    let records = parse_records(bytes, id).ok().flatten();
+    Some(records.map_or(0, |records| records.len()))
 }
 
 /// Parses the contents of a `resolv.conf` and returns the number of name servers and search domains
@@ -352,11 +391,12 @@ fn is_response_to(bytes: &[u8], question: &[u8], id: u16) -> bool {
     let (Ok(response), Ok(query)) = (Packet::parse(bytes), Packet::parse(question)) else {
         return false;
     };
-    let same = |a: &Question<'_>, b: &Question<'_>| a.qname == b.qname && a.qtype == b.qtype;
+
+    let is_same = |(a, b): (&Question<'_>, &Question<'_>)| a.qname == b.qname && a.qtype == b.qtype;
     response.id() == id
         && response.has_flags(PacketFlag::RESPONSE)
         && response.questions.len() == 1
-        && query.questions.iter().zip(&response.questions).all(|(a, b)| same(a, b))
+        && query.questions.iter().zip(&response.questions).all(is_same)
 }
 
 /// Parses the records of a response. Returns `None` if the response is truncated.
@@ -366,6 +406,7 @@ fn parse_records(bytes: &[u8], id: u16) -> Result<Option<Vec<Record>>, QueryErro
     if packet.id() != id {
         return Err(misbehaving());
     }
+
     if packet.has_flags(PacketFlag::TRUNCATION) {
         return Ok(None);
     }
@@ -374,6 +415,7 @@ fn parse_records(bytes: &[u8], id: u16) -> Result<Option<Vec<Record>>, QueryErro
         RCODE::NameError => return Err(QueryError::NoSuchHost),
         _ => return Err(misbehaving()),
     }
+
     let mut found: Vec<Record> = Vec::new();
     for resource in &packet.answers {
         match &resource.rdata {
@@ -389,6 +431,7 @@ fn parse_records(bytes: &[u8], id: u16) -> Result<Option<Vec<Record>>, QueryErro
             _ => {}
         }
     }
+
     found.sort_by_key(|record| record.priority);
     match found.is_empty() {
         true => Err(QueryError::NoSuchHost),
@@ -412,17 +455,26 @@ mod tests {
         let name = query.questions[0].qname.clone();
         let mut reply = Packet::new_reply(query.id());
         let records = zone(&name.to_string());
+
         if records.is_empty() {
             *reply.rcode_mut() = RCODE::NameError;
         }
+
         if truncated {
             reply.set_flags(PacketFlag::TRUNCATION);
+        } else {
+            for (priority, port, target) in &records {
+                let target = Name::new_unchecked(target);
+                let srv = SRV { priority: *priority, weight: 0, port: *port, target };
+                reply.answers.push(ResourceRecord::new(
+                    name.clone(),
+                    CLASS::IN,
+                    1,
+                    RData::SRV(srv),
+                ));
+            }
         }
-        for (priority, port, target) in records.iter().filter(|_| !truncated) {
-            let target = Name::new_unchecked(target);
-            let srv = SRV { priority: *priority, weight: 0, port: *port, target };
-            reply.answers.push(ResourceRecord::new(name.clone(), CLASS::IN, 1, RData::SRV(srv)));
-        }
+
         reply.questions = query.questions.clone();
         reply.build_bytes_vec_compressed().unwrap()
     }
@@ -437,6 +489,7 @@ mod tests {
             }
         };
         let address = datagrams.local_addr().unwrap();
+
         thread::spawn(move || {
             let mut buffer = [0; 512];
             while let Ok((length, from)) = datagrams.recv_from(&mut buffer) {
@@ -450,6 +503,7 @@ mod tests {
                 datagrams.send_to(&reply, from).unwrap();
             }
         });
+
         thread::spawn(move || {
             for stream in streams.incoming() {
                 let mut stream = stream.unwrap();
@@ -457,11 +511,13 @@ mod tests {
                 stream.read_exact(&mut length).unwrap();
                 let mut question = vec![0; usize::from(u16::from_be_bytes(length))];
                 stream.read_exact(&mut question).unwrap();
+
                 let reply = build_response(&question, zone, false);
                 let length = u16::try_from(reply.len()).unwrap().to_be_bytes();
                 stream.write_all(&[&length[..], &reply].concat()).unwrap();
             }
         });
+
         Resolver {
             servers: vec![address],
             timeout: Duration::from_secs(5),
@@ -510,6 +566,7 @@ mod tests {
             search_domains: vec!["y.org".into(), "org".into()],
             ..server(zone, false, false)
         };
+
         assert_eq!(resolver.srv("_etcd-server._tcp.x").unwrap(), expected());
         assert_eq!(resolver.candidates("a.b"), ["a.b", "a.b.y.org", "a.b.org"]);
         assert_eq!(resolver.candidates("a"), ["a.y.org", "a.org", "a"]);
@@ -524,16 +581,18 @@ mod tests {
             resolver.srv("_x._tcp.x.org").unwrap_err(),
             format!("lookup _x._tcp.x.org on {server}: no such host")
         );
-        let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let silent = silent.local_addr().map(|address| (silent, address)).unwrap();
+
+        let silent_socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let silent = silent_socket.local_addr().unwrap();
         let timeout = Duration::from_millis(50);
-        let resolver = Resolver { servers: vec![silent.1], timeout, ..resolver };
+        let resolver = Resolver { servers: vec![silent], timeout, ..resolver };
         assert_eq!(
             resolver.srv("x.org").unwrap_err(),
-            format!("lookup x.org on {}: i/o timeout", silent.1)
+            format!("lookup x.org on {silent}: i/o timeout")
         );
+
         // After a timeout, the next server is queried.
-        let resolver = Resolver { servers: vec![silent.1, server], ..resolver };
+        let resolver = Resolver { servers: vec![silent, server], ..resolver };
         assert_eq!(resolver.srv("_etcd-server._tcp.x.org").unwrap(), expected());
     }
 
@@ -542,8 +601,10 @@ mod tests {
         let hosts =
             "127.0.0.1 localhost # here\n10.0.0.1\tm1.x.org m1\n10.0.0.1 other\n::1 localhost\n";
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+
         assert_eq!(hosts_file_names(hosts, ip("10.0.0.1")), ["m1.x.org", "m1", "other"]);
         assert_eq!(hosts_file_names(hosts, ip("10.0.0.2")), Vec::<String>::new());
+
         assert_eq!(reverse(ip("10.1.2.3")), "3.2.1.10.in-addr.arpa.");
         assert_eq!(
             reverse(ip("2001:db8::1")),
@@ -558,6 +619,7 @@ mod tests {
                     rotate\nnameserver 10.0.0.2\nnameserver 10.0.0.3\n";
         let resolver = Resolver::parse(text);
         let server = |text: &str| text.parse::<SocketAddr>().unwrap();
+
         assert_eq!(
             resolver.servers,
             [server("10.0.0.1:53"), server("[::1]:53"), server("10.0.0.2:53")]

@@ -35,13 +35,15 @@ impl Response {
     pub async fn body(&mut self, limit: usize) -> Result<Vec<u8>, String> {
         let mut body = Vec::new();
         while let Some(frame) = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {
-            if let Some(data) = frame.map_err(format_error)?.data_ref() {
+            let frame = frame.map_err(format_error)?;
+            if let Some(data) = frame.data_ref() {
                 body.extend_from_slice(data);
             }
             if body.len() > limit {
                 return Err(format!("HTTP response exceeds {limit} bytes"));
             }
         }
+
         Ok(body)
     }
 }
@@ -75,15 +77,18 @@ pub async fn send(
         request = request.header(CONTENT_TYPE, "application/json");
     }
     let request = request.body(json.to_owned()).map_err(|e| e.to_string())?;
+
     let os_error = |e: io::Error| gocompat::format_os_error(&e);
     let stream: Box<dyn Transport> = match address {
         Address::Tcp(authority) => Box::new(connect_tcp(authority).await.map_err(os_error)?),
         Address::Unix(path) => Box::new(UnixStream::connect(path).await.map_err(os_error)?),
     };
+
     let Some(tls_client) = tls_client else { return exchange(stream, request).await };
     let stream = tls_client.connect(address.server_name(), stream).await?;
     let cert = stream.peer_cert();
-    Ok(Response { cert, ..exchange(Box::new(stream), request).await? })
+    let response = exchange(Box::new(stream), request).await?;
+    Ok(Response { cert, ..response })
 }
 
 async fn exchange(
@@ -92,11 +97,13 @@ async fn exchange(
 ) -> Result<Response, String> {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(format_error)?;
+
     // Queue the request before the connection task starts, so that an early connection error, such
     // as a TLS alert, is reported as the request's error.
     let response = sender.send_request(request);
     // The task exits when the response is complete or dropped.
     tokio::spawn(connection);
+
     let (head, body) = response.await.map_err(format_error)?.into_parts();
     Ok(Response { status: head.status, headers: head.headers, cert: None, body })
 }
@@ -121,12 +128,14 @@ mod tests {
     async fn fetch(raw: &'static str, limit: usize) -> Result<(u16, Vec<u8>), String> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = Address::Tcp(listener.local_addr().unwrap().to_string());
+
         tokio::spawn(async move {
             let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
             assert_eq!(lines.next_line().await.unwrap().unwrap(), "GET /metrics HTTP/1.1");
             while !lines.next_line().await.unwrap().unwrap().is_empty() {}
             lines.get_mut().write_all(raw.as_bytes()).await.unwrap();
         });
+
         let mut response = send(&address, None, "GET", "/metrics", "").await?;
         Ok((response.status.as_u16(), response.body(limit).await?))
     }
@@ -139,6 +148,7 @@ mod tests {
                 assert!(fetch(&raw[..end], 3).await.is_err(), "{:?}", &raw[..end]);
             }
         }
+
         assert!(fetch("SSH-2.0-x\r\n\r\n", 3).await.is_err());
     }
 

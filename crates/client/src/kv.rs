@@ -93,7 +93,9 @@ impl IntoFuture for Request<pb::WatchCreateRequest> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let mut watch = self.client.watch_with(self.message);
-            match self.client.limited_to(self.timeout).until_deadline(watch.next()).await? {
+            let client = self.client.limited_to(self.timeout);
+
+            match client.until_deadline(watch.next()).await? {
                 Some(created) if !created.canceled => Ok(watch),
                 refused => Err(crate::watch::cancellation(refused.unwrap_or_default())),
             }
@@ -229,7 +231,10 @@ impl<Q: KeyRange, C> Request<Q, C> {
             match end.as_ref() {
                 // No key is below these ends, but the server would read them as "one key" and "no
                 // end".
-                [] | [0] => (*start, *range_end) = (copy([1]), copy([1])),
+                [] | [0] => {
+                    *start = copy([1]);
+                    *range_end = copy([1]);
+                }
                 end => *range_end = copy(end),
             }
         })
@@ -245,7 +250,10 @@ impl<Q: KeyRange, C> Request<Q, C> {
     /// # Ok(()) });
     /// ```
     pub fn onward(self) -> Self {
-        self.prefix().with(|message| *message.bounds().1 = ZERO)
+        self.prefix().with(|message| {
+            let (_, range_end) = message.bounds();
+            *range_end = ZERO;
+        })
     }
 }
 
@@ -290,7 +298,10 @@ impl<C> Request<pb::RangeRequest, C> {
     /// # Ok(()) });
     /// ```
     pub fn sort(self, target: SortTarget, order: SortOrder) -> Self {
-        self.with(|range| (range.sort_target, range.sort_order) = (target.into(), order.into()))
+        self.with(|range| {
+            range.sort_target = target.into();
+            range.sort_order = order.into();
+        })
     }
 
     /// Reads one member's local state. This needs no quorum, but the result may be stale.

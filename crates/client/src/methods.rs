@@ -136,9 +136,15 @@ impl Client {
     }
 
     async fn send_as<Q: Rpc>(&self, method: Method, mut request: Q) -> Result<Q::Response, Error> {
-        self.namespace.iter().try_for_each(|namespace| request.add_prefix(namespace))?;
+        if let Some(namespace) = &self.namespace {
+            request.add_prefix(namespace)?;
+        }
+
         let mut response = self.unary(method, request).await?;
-        self.namespace.iter().for_each(|namespace| Q::strip_prefix(namespace, &mut response));
+
+        if let Some(namespace) = &self.namespace {
+            Q::strip_prefix(namespace, &mut response);
+        }
         Ok(response)
     }
 
@@ -162,7 +168,10 @@ impl Client {
         &self,
         mut request: pb::RangeRequest,
     ) -> Result<Stream<pb::RangeStreamResponse>, Error> {
-        self.namespace.as_ref().map_or(Ok(()), |namespace| namespace.prefix_range(&mut request))?;
+        if let Some(namespace) = &self.namespace {
+            namespace.prefix_range(&mut request)?;
+        }
+
         let method = Method { path: "/etcdserverpb.KV/RangeStream", repeatable: true };
         let chunks = self.server_stream(method, request).await?;
         Ok(chunks.with_namespace(&self.namespace, Namespace::unprefix_range_stream))

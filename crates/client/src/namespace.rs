@@ -49,6 +49,7 @@ impl Namespace {
         if key.is_empty() {
             return Err(Error::from_server_error(&api::Error::EmptyKey));
         }
+
         (*key, *end) = self.prefix_interval(key, end);
         Ok(())
     }
@@ -85,6 +86,7 @@ impl Namespace {
         for compare in &mut request.compare {
             self.prefix_in_place(&mut compare.key, &mut compare.range_end)?;
         }
+
         for operation in request.success.iter_mut().chain(&mut request.failure) {
             match &mut operation.request {
                 Some(Request::RequestRange(range)) => self.prefix_range(range)?,
@@ -95,6 +97,7 @@ impl Namespace {
                 None => {}
             }
         }
+
         Ok(())
     }
 
@@ -111,7 +114,9 @@ impl Namespace {
     }
 
     fn unprefix_all<'a>(&self, kvs: impl IntoIterator<Item = &'a mut KeyValue>) {
-        kvs.into_iter().for_each(|kv| self.unprefix(kv));
+        for kv in kvs {
+            self.unprefix(kv);
+        }
     }
 
     /// Strips the prefix from the keys of a range response.
@@ -121,7 +126,9 @@ impl Namespace {
 
     /// Strips the namespace prefix from the keys in one message of a `RangeStream` response.
     pub fn unprefix_range_stream(&self, response: &mut pb::RangeStreamResponse) {
-        response.range_response.iter_mut().for_each(|chunk| self.unprefix_range(chunk));
+        if let Some(chunk) = &mut response.range_response {
+            self.unprefix_range(chunk);
+        }
     }
 
     /// Strips the prefix from the previous key-value pair of a put response.
@@ -175,6 +182,7 @@ mod tests {
         let interval = |prefix: &'static [u8], key: &[u8], end: &[u8]| {
             Namespace::new(prefix).prefix_interval(key, end)
         };
+
         for (prefix, key, end, expected) in [
             (&b"pfx/"[..], &b"a"[..], &b""[..], (&b"pfx/a"[..], &b""[..])),
             (b"pfx/", b"abc", b"def", (b"pfx/abc", b"pfx/def")),
@@ -206,10 +214,12 @@ mod tests {
             ],
             failure: Vec::new(),
         };
+
         namespace.prefix_txn(&mut txn).unwrap();
         assert_eq!(txn.compare[0].key, "p/c");
         let debug = format!("{txn:?}");
         assert!(debug.contains("p/a") && debug.contains("p/b") && debug.contains("p0"), "{debug}");
+
         let empty = operation(Request::RequestPut(pb::PutRequest::default()));
         let mut invalid = pb::TxnRequest { success: vec![empty], ..Default::default() };
         assert!(namespace.prefix_txn(&mut invalid).unwrap_err().is(&api::Error::EmptyKey));
@@ -223,6 +233,7 @@ mod tests {
             pb::RangeResponse { kvs: vec![kv("p/a"), kv("p/")], ..Default::default() };
         namespace.unprefix_range(&mut response);
         assert_eq!(response.kvs.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>(), [&b"a"[..], b""]);
+
         let keys = ["p/a", "q/b", "p"].map(Bytes::from).to_vec();
         let mut attached = pb::LeaseTimeToLiveResponse { keys, ..Default::default() };
         namespace.unprefix_lease_keys(&mut attached);

@@ -95,13 +95,14 @@ enum Readiness {
 
 impl Pool {
     pub fn new(config: &Config) -> Pool {
-        let slots =
-            RwLock::new(config.endpoints.iter().map(|endpoint| Slot::new(endpoint)).collect());
+        let slots = config.endpoints.iter().map(|endpoint| Slot::new(endpoint)).collect();
+        let slots = RwLock::new(slots);
         let setup = Setup {
             config: config.clone(),
             tls_client: config.tls_client(),
             dial_finished: Notify::new(),
         };
+
         // Start at a random endpoint, as grpc-go's round robin does. Otherwise every etcdctl
         // command would use the first.
         let first = getrandom::u32().unwrap_or(0) as u16;
@@ -129,13 +130,14 @@ impl Pool {
     /// Replaces the endpoints. Those that remain keep their connections, and in-flight calls
     /// continue.
     pub fn replace(&self, endpoints: &[String]) {
-        let before = self.slots();
-        let known =
-            |endpoint: &String| before.iter().find(|slot| slot.endpoint == *endpoint).cloned();
+        let old_slots = self.slots();
+        let existing_slot =
+            |endpoint: &String| old_slots.iter().find(|slot| slot.endpoint == *endpoint).cloned();
         let slots = endpoints
             .iter()
-            .map(|endpoint| known(endpoint).unwrap_or_else(|| Slot::new(endpoint)))
+            .map(|endpoint| existing_slot(endpoint).unwrap_or_else(|| Slot::new(endpoint)))
             .collect();
+
         *self.slots.write().unwrap_or_else(PoisonError::into_inner) = slots;
     }
 
@@ -157,14 +159,15 @@ impl Pool {
             let mut dial_finished = pin!(self.setup.dial_finished.notified());
             // Subscribe to finished dials before checking the endpoints, so that none is missed.
             dial_finished.as_mut().enable();
+
             let retry_at = match self.try_pick(first) {
                 Ok(conn) => return Ok(conn),
                 Err(retry_at) => retry_at,
             };
-            let wake = [retry_at, deadline].into_iter().flatten().min();
-            if within(wake, dial_finished).await.is_none()
-                && deadline.is_some_and(|deadline| Instant::now() >= deadline)
-            {
+
+            let wake_at = [retry_at, deadline].into_iter().flatten().min();
+            let timed_out = within(wake_at, dial_finished).await.is_none();
+            if timed_out && deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return Err(self.deadline_error());
             }
         }
@@ -174,9 +177,12 @@ impl Pool {
     /// as needed. Otherwise returns the time at which to check again, unless a dial finishes
     /// earlier.
     fn try_pick(&self, first: usize) -> Result<Arc<Connection>, Option<Instant>> {
-        let (slots, now) = (self.slots(), Instant::now());
+        let slots = self.slots();
+        let now = Instant::now();
+
         let mut retry_at: Option<Instant> = None;
-        for slot in (0..slots.len()).map(|i| &slots[(first + i) % slots.len()]) {
+        for offset in 0..slots.len() {
+            let slot = &slots[(first + offset) % slots.len()];
             match slot.poll(&self.setup, now) {
                 Readiness::Ready(conn) => return Ok(conn),
                 Readiness::Connecting(until) if until > now => return Err(Some(until)),
@@ -186,6 +192,7 @@ impl Pool {
                 }
             }
         }
+
         Err(retry_at)
     }
 
@@ -193,18 +200,18 @@ impl Pool {
     /// returns the latest dial error.
     fn deadline_error(&self) -> String {
         let config = self.config();
-        let mut last: Option<(Instant, String)> = None;
+
+        let mut latest_failure: Option<(Instant, String)> = None;
         for slot in self.slots().iter() {
             let state = slot.state.lock();
             if matches!(state.phase, Phase::Dialing { .. }) {
-                config.failures.record_if_absent(
-                    &slot.endpoint,
-                    Cause::DialTimeout(attempt_timeout(config, false)),
-                );
+                let cause = Cause::DialTimeout(attempt_timeout(config, false));
+                config.failures.record_if_absent(&slot.endpoint, cause);
             }
-            last = last.max(state.failure.clone());
+            latest_failure = latest_failure.max(state.failure.clone());
         }
-        last.map(|(_, failure)| failure).unwrap_or_default()
+
+        latest_failure.map(|(_, message)| message).unwrap_or_default()
     }
 }
 
@@ -241,16 +248,14 @@ impl Slot {
             Phase::Dialing { since, task } if !task.is_finished() => *since,
             _ => {
                 let timeout = attempt_timeout(&setup.config, state.has_timed_out);
-                let task = tokio::spawn(Slot::connect(
-                    Arc::downgrade(self),
-                    self.endpoint.clone(),
-                    setup.clone(),
-                    timeout,
-                ));
+                let slot = Arc::downgrade(self);
+                let connect = Slot::connect(slot, self.endpoint.clone(), setup.clone(), timeout);
+                let task = tokio::spawn(connect);
                 state.phase = Phase::Dialing { since: now, task };
                 now
             }
         };
+
         // Give the dial `HEAD_START` to finish before other endpoints are tried, unless this
         // endpoint's previous dial failed.
         Readiness::Connecting(if state.failure.is_none() { since + HEAD_START } else { now })
@@ -266,6 +271,7 @@ impl Slot {
             }
         };
         let Some(slot) = slot.upgrade() else { return };
+
         match result {
             Ok(conn) => {
                 *slot.state.lock() = State {
@@ -278,7 +284,9 @@ impl Slot {
             Err(DialError { text, cause }) => {
                 let timed_out = matches!(cause, Cause::DialTimeout(_) | Cause::PrefaceTimeout(_));
                 setup.config.failures.record(&endpoint, cause);
-                let (mut state, now) = (slot.state.lock(), Instant::now());
+
+                let mut state = slot.state.lock();
+                let now = Instant::now();
                 *state = State {
                     phase: Phase::Down { until: now + state.backoff },
                     backoff: (state.backoff * 2).min(BACKOFF_MAX),
@@ -287,6 +295,7 @@ impl Slot {
                 };
             }
         }
+
         setup.dial_finished.notify_waiters();
     }
 }

@@ -31,13 +31,18 @@ pub async fn probe_protocol(endpoint: &str, timeout: Duration) -> io::Result<Pro
     let probe = async {
         let address = Address::parse(endpoint);
         match first_bytes(&address).await? {
+            // The fourth byte of an HTTP/2 frame is its type, and 4 is SETTINGS.
             [_, _, _, 4, ..] => return Ok(Protocol::Plain),
             [b'H', b'T', b'T', b'P', ..] => return Ok(Protocol::Http1),
+            // A TLS alert or handshake record.
             [0x15 | 0x16, 3, ..] => return Ok(Protocol::Tls),
             _ => {}
         }
-        Ok(if responds_to_tls(&address).await? { Protocol::Tls } else { Protocol::Unknown })
+
+        let is_tls = responds_to_tls(&address).await?;
+        Ok(if is_tls { Protocol::Tls } else { Protocol::Unknown })
     };
+
     tokio::time::timeout(timeout, probe)
         .await
         .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
@@ -47,6 +52,7 @@ pub async fn probe_protocol(endpoint: &str, timeout: Duration) -> io::Result<Pro
 async fn first_bytes(address: &Address) -> io::Result<[u8; 5]> {
     let mut stream = connect(address).await?;
     let mut bytes = [0; 5];
+
     // If the server closes the connection immediately, the response buffer stays zeroed.
     if stream.write_all(PREFACE).await.is_ok() {
         let mut filled = 0;
@@ -54,6 +60,7 @@ async fn first_bytes(address: &Address) -> io::Result<[u8; 5]> {
             filled += read;
         }
     }
+
     Ok(bytes)
 }
 
@@ -61,8 +68,9 @@ async fn first_bytes(address: &Address) -> io::Result<[u8; 5]> {
 async fn responds_to_tls(address: &Address) -> io::Result<bool> {
     let settings = tls::Settings { skip_verify: true, ..tls::Settings::default() };
     let client = tls::CertStore::open(settings)
-        .and_then(|live| tls::Client::new(live, &["h2"]))
+        .and_then(|certs| tls::Client::new(certs, &["h2"]))
         .map_err(io::Error::other)?;
+
     let stream = connect(address).await?;
     Ok(match client.handshake(address.server_name(), stream).await {
         Ok(_) => true,

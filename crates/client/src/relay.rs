@@ -29,6 +29,7 @@ impl Client {
             poll_fn(|cx| channel.poll_ready(cx)).await?;
             channel.call(request).await
         };
+
         match response.await {
             Ok(response) => {
                 Ok(response.map(|body| Body::new(RelayedBody { body, conn, finished: false })))
@@ -60,15 +61,19 @@ impl http_body::Body for RelayedBody {
         if this.finished {
             return Poll::Ready(None);
         }
+
         let error = match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
             Some(Err(error)) => error,
             other => return Poll::Ready(other),
         };
+
         this.finished = true;
         this.conn.mark_lost();
+
         let status = Status::unavailable(format!("error reading from server: {}", error.message()));
         let mut trailers = http::HeaderMap::with_capacity(2);
-        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
+        let frame = status.add_header(&mut trailers).map(|()| Frame::trailers(trailers));
+        Poll::Ready(Some(frame))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -43,21 +43,26 @@ impl From<AttemptError> for crate::Error {
 /// and the status becomes `Unavailable`.
 pub fn classify(status: Status, conn: &Connection, request_bytes: usize) -> (Status, Cause) {
     let rejected = |status: Status| {
-        let (code, message) = (status.code(), status.message().to_owned());
+        let code = status.code();
+        let message = status.message().to_owned();
         let cause = match code {
             Code::DeadlineExceeded => Cause::NoResponse,
             _ => Cause::Rejected { code, message, request_bytes },
         };
         (status, cause)
     };
+
     if let Some(sizes) = too_large(status.message()) {
         return rejected(Status::resource_exhausted(format!(
             "grpc: received message larger than max {sizes}"
         )));
     }
+
+    // Only a status produced by the transport has a source.
     if status.source().is_none() {
         return rejected(status);
     }
+
     conn.mark_lost();
     let cause = Cause::Broken(status.message().to_owned());
     (Status::unavailable(format!("error reading from server: {}", status.message())), cause)
@@ -68,7 +73,8 @@ pub fn classify(status: Status, conn: &Connection, request_bytes: usize) -> (Sta
 fn too_large(message: &str) -> Option<String> {
     let rest = message.strip_prefix("Error, decoded message length too large: found ")?;
     let (size, rest) = rest.split_once(" bytes, the limit is: ")?;
-    Some(format!("({size} vs. {})", rest.strip_suffix(" bytes")?))
+    let limit = rest.strip_suffix(" bytes")?;
+    Some(format!("({size} vs. {limit})"))
 }
 
 /// Returns whether the error proves that the request was never sent or never processed. Returns

@@ -143,7 +143,9 @@ fn decode_txn<S: Ops, F: Ops>(
     failure: &F,
     response: pb::TxnResponse,
 ) -> Option<TxnResult<S::Output, F::Output>> {
-    let (revision, responses) = (response.revision(), &mut response.responses.into_iter());
+    let revision = response.revision();
+    let responses = &mut response.responses.into_iter();
+
     let branch = match response.succeeded {
         true => Branch::Then(success.decode(responses)?),
         false => Branch::Otherwise(failure.decode(responses)?),
@@ -283,7 +285,9 @@ impl<T: Ops> Ops for Vec<T> {
     type Output = Vec<T::Output>;
 
     fn encode(&self, requests: &mut Vec<pb::RequestOp>) {
-        self.iter().for_each(|op| op.encode(requests));
+        for op in self {
+            op.encode(requests);
+        }
     }
 
     fn decode(&self, responses: &mut Responses) -> Option<Self::Output> {
