@@ -57,12 +57,14 @@ impl Client {
                     self.server_stream::<_, pb::LeaseKeepAliveResponse>(METHOD, request).await?;
                 stream.next().await
             };
+
             match outcome.await {
                 Ok(Some(response)) => return Ok(response),
                 Ok(None) => {}
                 Err(e) if !is_transient(self, &e) => return Err(e),
                 Err(_) => {}
             }
+
             tokio::time::sleep(RECONNECT_WAIT).await;
         }
     }
@@ -140,15 +142,18 @@ impl KeepAlive {
     /// The first renewal fails on any non-transient server error. Later renewals fail only if the
     /// password is rejected or the client's deadline expires.
     pub async fn next(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
-        if let Some(at) = self.next_renewal {
-            tokio::time::sleep_until(at).await;
+        if let Some(due) = self.next_renewal {
+            tokio::time::sleep_until(due).await;
         }
+
         loop {
             let sent = Instant::now();
             if self.valid_until.is_some_and(|until| until <= sent) {
                 return Ok(None);
             }
-            match within(Some(self.clamp_to_expiry(sent + self.timeout)), self.renew()).await {
+
+            let deadline = self.clamp_to_expiry(sent + self.timeout);
+            match within(Some(deadline), self.renew()).await {
                 Some(Ok(Some(response))) if response.ttl <= 0 => return Ok(None),
                 Some(Ok(Some(response))) => {
                     let ttl = Duration::from_secs(response.ttl.unsigned_abs());
@@ -172,7 +177,9 @@ impl KeepAlive {
                 // The attempt timed out, so retry without further delay.
                 None => continue,
             }
-            tokio::time::sleep_until(self.clamp_to_expiry(Instant::now() + RECONNECT_WAIT)).await;
+
+            let retry_at = self.clamp_to_expiry(Instant::now() + RECONNECT_WAIT);
+            tokio::time::sleep_until(retry_at).await;
         }
     }
 
@@ -213,6 +220,7 @@ impl KeepAlive {
 
     async fn send_renewal(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
         let request = pb::LeaseKeepAliveRequest { id: self.lease };
+
         // Take the stream and put it back only after the response, so that a late response is never
         // attributed to the next renewal.
         let (sender, mut stream) = match self.stream.take() {
@@ -224,10 +232,13 @@ impl KeepAlive {
                 let (sender, receiver) = mpsc::channel(1);
                 // Queuing the first request cannot fail, because the channel is empty.
                 let _ = sender.try_send(request);
+
                 self.logins = self.client.token_source.logins();
-                (sender, self.client.stream(METHOD, ReceiverStream::new(receiver)).await?)
+                let stream = self.client.stream(METHOD, ReceiverStream::new(receiver)).await?;
+                (sender, stream)
             }
         };
+
         let response = stream.next().await?;
         if response.is_some() {
             self.stream = Some((sender, stream));

@@ -65,7 +65,8 @@ impl Client {
     /// ```
     pub fn mirror(&self, prefix: impl Into<Bytes>) -> Mirror {
         let prefix = prefix.into();
-        let page = Page::Next(range_of(&prefix).0, PAGE_KEYS_FIRST);
+        let (first_key, _) = range_of(&prefix);
+        let page = Page::Next(first_key, PAGE_KEYS_FIRST);
         Mirror { client: self.clone(), prefix, revision: 0, page }
     }
 
@@ -124,8 +125,9 @@ impl Mirror {
     /// Fails if the deadline expires or the server returns an error, for example because the
     /// revision was compacted.
     pub async fn next_page(&mut self) -> Result<Option<pb::RangeResponse>, Error> {
-        let Page::Next(key, limit) = &self.page else { return Ok(None) };
-        let (key, limit) = (key.clone(), *limit);
+        let Page::Next(ref key, limit) = self.page else { return Ok(None) };
+        let key = key.clone();
+
         if self.revision == 0 {
             // Read one key only to learn the store's current revision. Use the prefix as that key,
             // because the user may not be permitted to read outside it.
@@ -134,11 +136,12 @@ impl Mirror {
             } else {
                 self.prefix.clone()
             };
-            let now =
-                self.client.send(pb::RangeRequest { key: readable, ..Default::default() }).await?;
-            self.revision = now.header.map_or(0, |header| header.revision);
+            let request = pb::RangeRequest { key: readable, ..Default::default() };
+            let response = self.client.send(request).await?;
+            self.revision = response.header.map_or(0, |header| header.revision);
         }
-        let range_end = range_of(&self.prefix).1;
+
+        let (_, range_end) = range_of(&self.prefix);
         let request = pb::RangeRequest {
             key,
             range_end,
@@ -147,16 +150,17 @@ impl Mirror {
             ..Default::default()
         };
         let page = self.client.send(request).await?;
-        self.page = match page.kvs.last().filter(|_| page.more) {
-            Some(last) => {
+
+        self.page = match page.kvs.last() {
+            Some(last) if page.more => {
+                // Appending a zero byte gives the smallest key after the last one.
+                let next_key = [&last.key[..], &[0]].concat().into();
                 let bytes = i64::try_from(page.encoded_len()).unwrap_or(i64::MAX).max(1);
-                Page::Next(
-                    [&last.key[..], &[0]].concat().into(),
-                    next_page_limit(page.kvs.len() as i64, bytes),
-                )
+                Page::Next(next_key, next_page_limit(page.kvs.len() as i64, bytes))
             }
-            None => Page::Done,
+            _ => Page::Done,
         };
+
         Ok(Some(page))
     }
 
@@ -176,6 +180,7 @@ impl Mirror {
     /// ```
     pub fn changes(&self) -> Watch {
         assert!(self.revision > 0, "next_page must be called before changes");
+
         let (key, range_end) = range_of(&self.prefix);
         let start_revision = self.revision.saturating_add(1);
         self.client.watch_with(pb::WatchCreateRequest {

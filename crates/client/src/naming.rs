@@ -79,23 +79,31 @@ impl Endpoint {
         if value.len() > VALUE_BYTES_MAX {
             return None;
         }
+
         let Ok(Value::Object(mut fields)) = serde_json::from_slice(value) else { return None };
         let mut field = |name: &str| {
-            let same = fields.keys().find(|key| key.eq_ignore_ascii_case(name)).cloned();
-            same.and_then(|key| fields.remove(&key)).unwrap_or_default()
+            let key = fields.keys().find(|key| key.eq_ignore_ascii_case(name)).cloned();
+            let Some(key) = key else { return Value::Null };
+            fields.remove(&key).unwrap_or_default()
         };
-        let is_op =
-            |op: &Value| op.is_null() || op.as_u64().is_some_and(|op| op <= u64::from(u8::MAX));
-        if !is_op(&field("Op")) {
+
+        let op = field("Op");
+        let is_valid_op = op.is_null() || op.as_u64().is_some_and(|op| op <= u64::from(u8::MAX));
+        if !is_valid_op {
             return None;
         }
+
         let addr = match field("Addr") {
             Value::Null => String::new(),
             Value::String(addr) => addr,
             _ => return None,
         };
         let metadata = field("Metadata");
-        (!addr.is_empty() || !metadata.is_null()).then_some(Endpoint { addr, metadata })
+        if addr.is_empty() && metadata.is_null() {
+            return None;
+        }
+
+        Some(Endpoint { addr, metadata })
     }
 }
 
@@ -168,6 +176,7 @@ impl Naming {
         if target.is_empty() {
             return Err(invalid("invalid target: the service name is empty".into()));
         }
+
         Ok(Naming { client: client.clone(), prefix: [target, b"/"].concat().into() })
     }
 
@@ -251,7 +260,7 @@ impl Naming {
     }
 
     fn operation(&self, update: &Update, lease: i64) -> Result<pb::RequestOp, Error> {
-        Ok(op(match update {
+        let request = match update {
             Update::Add { name, endpoint } => {
                 let value = endpoint.encode();
                 if value.len() > VALUE_BYTES_MAX {
@@ -261,6 +270,7 @@ impl Naming {
                          {VALUE_BYTES_MAX} bytes"
                     )));
                 }
+
                 Op::RequestPut(pb::PutRequest {
                     key: self.key(name),
                     value: value.into(),
@@ -272,7 +282,9 @@ impl Naming {
                 key: self.key(name),
                 ..Default::default()
             }),
-        }))
+        };
+
+        Ok(op(request))
     }
 
     /// Returns all endpoints by name, skipping invalid values. The read is serializable, so it
@@ -305,9 +317,11 @@ impl Naming {
         if response.kvs.len() > ENDPOINTS_MAX {
             return Err(self.too_many());
         }
-        let known = |kv: &KeyValue| Some((self.name(&kv.key)?, Endpoint::parse(&kv.value)?));
-        let found = response.kvs.iter().filter_map(known).collect();
-        Ok((found, response.header.map_or(0, |header| header.revision)))
+
+        let to_entry = |kv: &KeyValue| Some((self.name(&kv.key)?, Endpoint::parse(&kv.value)?));
+        let found = response.kvs.iter().filter_map(to_entry).collect();
+        let revision = response.header.map_or(0, |header| header.revision);
+        Ok((found, revision))
     }
 
     fn name(&self, key: &Bytes) -> Option<Bytes> {
@@ -381,7 +395,7 @@ impl Updates {
     /// next call resumes from the last returned state.
     pub async fn next(&mut self) -> Result<Vec<Update>, Error> {
         loop {
-            let first = !self.initialized;
+            let is_first_call = !self.initialized;
             let updates = match &mut self.watch {
                 None => self.read_all().await?,
                 Some(watch) => {
@@ -389,7 +403,8 @@ impl Updates {
                     self.handle_response(response)?
                 }
             };
-            if first || !updates.is_empty() {
+
+            if is_first_call || !updates.is_empty() {
                 return Ok(updates);
             }
         }
@@ -402,13 +417,16 @@ impl Updates {
         response: Result<Option<pb::WatchResponse>, Error>,
     ) -> Result<Vec<Update>, Error> {
         let watch = self.watch.take();
+
         match response? {
             Some(response) if response.canceled && response.compact_revision == 0 => {
                 Err(Error::WatchCanceled(response.cancel_reason))
             }
             Some(response) if !response.canceled => {
                 let (updates, is_complete) = self.known.apply(&self.naming, &response.events);
-                self.watch = watch.filter(|_| is_complete);
+                if is_complete {
+                    self.watch = watch;
+                }
                 Ok(updates)
             }
             // The history was compacted. The next full read finds the missed changes.
@@ -420,7 +438,9 @@ impl Updates {
     /// ones are linearizable, because stale data from a lagging member could undo updates that were
     /// already reported.
     async fn read_all(&mut self) -> Result<Vec<Update>, Error> {
-        let (found, revision) = self.naming.read(!self.initialized).await?;
+        let serializable = !self.initialized;
+        let (found, revision) = self.naming.read(serializable).await?;
+
         let request = pb::WatchCreateRequest {
             key: self.naming.prefix.clone(),
             range_end: prefix_end(&self.naming.prefix),
@@ -431,6 +451,7 @@ impl Updates {
             ..Default::default()
         };
         self.watch = Some(self.naming.client.watch_with(request));
+
         self.initialized = true;
         Ok(self.known.replace(found))
     }
@@ -444,11 +465,14 @@ impl KnownEndpoints {
     /// Replaces the set with `found` and returns the differences as updates.
     fn replace(&mut self, found: BTreeMap<Bytes, Endpoint>) -> Vec<Update> {
         let old = std::mem::replace(&mut self.0, found);
+
         let gone = old.keys().filter(|name| !self.0.contains_key(*name));
         let deleted = gone.map(|name| Update::Delete { name: name.clone() });
+
         let fresh = self.0.iter().filter(|(name, endpoint)| old.get(*name) != Some(endpoint));
         let added = fresh
             .map(|(name, endpoint)| Update::Add { name: name.clone(), endpoint: endpoint.clone() });
+
         deleted.chain(added).collect()
     }
 
@@ -457,13 +481,14 @@ impl KnownEndpoints {
     fn apply(&mut self, naming: &Naming, events: &[Event]) -> (Vec<Update>, bool) {
         let mut updates = Vec::new();
         for event in events {
-            let Some((kv, name)) =
-                event.kv.as_ref().and_then(|kv| Some((kv, naming.name(&kv.key)?)))
-            else {
-                continue;
+            let Some(kv) = &event.kv else { continue };
+            let Some(name) = naming.name(&kv.key) else { continue };
+            let endpoint = match event.r#type() {
+                EventType::Put => Endpoint::parse(&kv.value),
+                EventType::Delete => None,
             };
-            let put = event.r#type() == EventType::Put;
-            match Endpoint::parse(&kv.value).filter(|_| put) {
+
+            match endpoint {
                 Some(_) if self.0.len() >= ENDPOINTS_MAX && !self.0.contains_key(&name) => {
                     return (updates, false);
                 }
@@ -471,10 +496,16 @@ impl KnownEndpoints {
                     self.0.insert(name.clone(), endpoint.clone());
                     updates.push(Update::Add { name, endpoint });
                 }
-                None if self.0.remove(&name).is_some() => updates.push(Update::Delete { name }),
-                None => {}
+                // The key was deleted, or its value is no longer a valid endpoint.
+                None => {
+                    let was_known = self.0.remove(&name).is_some();
+                    if was_known {
+                        updates.push(Update::Delete { name });
+                    }
+                }
             }
         }
+
         (updates, true)
     }
 }
@@ -537,6 +568,7 @@ mod tests {
         ] {
             assert_eq!(Endpoint::parse(value.as_bytes()), Some(Endpoint::new("a")), "{value}");
         }
+
         for value in [
             "",
             "null",
@@ -549,6 +581,7 @@ mod tests {
         ] {
             assert_eq!(Endpoint::parse(value.as_bytes()), None, "{value}");
         }
+
         let long = |size: usize| {
             Endpoint::new("a".repeat(size - Endpoint::new("").encode().len())).encode()
         };
@@ -566,7 +599,9 @@ mod tests {
                 .map(|(name, addr)| (Bytes::from(*name), Endpoint::new(*addr)))
                 .collect::<BTreeMap<_, _>>()
         };
+
         assert_eq!(known.replace(all(&[("a", "1"), ("b", "2")])), [add("a", "1"), add("b", "2")]);
+
         let gone = Event { r#type: EventType::Delete as i32, ..put("svc/b", String::new()) };
         let events = [
             put("svc/c", value("3")),
@@ -579,6 +614,7 @@ mod tests {
             known.apply(&naming, &events),
             (vec![add("c", "3"), delete("b"), delete("a")], true)
         );
+
         // Simulate the full read after a compaction: endpoint c changed its address, and d is new.
         assert_eq!(known.replace(all(&[("c", "4"), ("d", "5")])), [add("c", "4"), add("d", "5")]);
         assert_eq!(known.replace(all(&[("d", "5")])), [delete("c")]);
@@ -590,6 +626,7 @@ mod tests {
         let many = (0..ENDPOINTS_MAX).map(|n| (Bytes::from(n.to_string()), Endpoint::new("x")));
         let mut known = KnownEndpoints(many.collect());
         let value = || Endpoint::new("y").encode();
+
         let (updates, is_complete) =
             known.apply(&naming, &[put("svc/0", value()), put("svc/new", value())]);
         assert_eq!((updates, is_complete), (vec![add("0", "y")], false));
@@ -600,6 +637,7 @@ mod tests {
     async fn invalid_arguments_are_rejected() {
         let client = Client::connect(crate::Config::default()).await.unwrap();
         assert_eq!(Naming::new(&client, "").unwrap_err().code(), Some(Code::InvalidArgument));
+
         let large = Endpoint::new("a".repeat(VALUE_BYTES_MAX));
         let error = naming().await.add("a", &large, 0).await.unwrap_err();
         assert!(

@@ -89,12 +89,15 @@ impl Ordered {
     /// revision.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         let before = self.seen.get();
+
         for _ in 0..self.attempts() {
             let response = self.client.send(request.clone()).await?;
-            if self.seen.observe(before, response.header.as_ref()) {
+            let is_fresh = self.seen.observe(before, response.header.as_ref());
+            if is_fresh {
                 return Ok(response);
             }
         }
+
         Err(Error::NoGreaterRevision)
     }
 
@@ -114,12 +117,15 @@ impl Ordered {
     /// highest revision seen.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         let before = self.seen.get();
+
         for _ in 0..self.attempts() {
             let response = self.client.send(request.clone()).await?;
-            if self.seen.observe(before, response.header.as_ref()) || has_writes(&request) {
+            let is_fresh = self.seen.observe(before, response.header.as_ref());
+            if is_fresh || has_writes(&request) {
                 return Ok(response);
             }
         }
+
         Err(Error::NoGreaterRevision)
     }
 
@@ -146,7 +152,9 @@ mod tests {
         let seen = MaxRevision::default();
         let header = |revision| pb::ResponseHeader { revision, ..Default::default() };
         let take = |revision| seen.observe(seen.get(), Some(&header(revision)));
+
         assert_eq!([5, 5, 4, 7, 6, 7].map(take), [true, true, false, true, false, true]);
+
         // Revision 4 is accepted although 7 has been seen, because the highest revision seen was 3
         // when its request was sent.
         assert!(seen.observe(3, Some(&header(4))));

@@ -50,6 +50,7 @@ impl Session {
         let ttl = session_ttl(ttl);
         let sent = Instant::now();
         let granted = client.send(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
+
         let valid_until = Lock::new(sent + Duration::from_secs(granted.ttl.unsigned_abs()));
         Ok(Session { client: client.clone(), lease: granted.id, valid_until })
     }
@@ -133,11 +134,9 @@ impl Session {
 /// Joins the queue for `name` by creating the session's key if it does not exist, and reads the
 /// head of the queue.
 async fn enqueue(session: &Session, name: &str, value: Bytes) -> Result<QueuePosition, Error> {
-    session
-        .client
-        .send(recipes::enqueue_txn(name.as_bytes(), session.lease, value))
-        .await
-        .map(QueuePosition::from_response)
+    let request = recipes::enqueue_txn(name.as_bytes(), session.lease, value);
+    let response = session.client.send(request).await?;
+    Ok(QueuePosition::from_response(response))
 }
 
 /// Waits until the session's key, created at `revision`, is the oldest in the queue of the lock or
@@ -148,19 +147,25 @@ async fn wait_until_first(
     name: &str,
     revision: i64,
 ) -> Result<Option<i64>, Error> {
-    let (client, key) = (&session.client, session.queue_key(name));
-    let older = recipes::newest_before(&recipes::key_prefix(name.as_bytes()), revision);
+    let client = &session.client;
+    let key = session.queue_key(name);
+    let read_older = recipes::newest_before(&recipes::key_prefix(name.as_bytes()), revision);
+
     loop {
-        let older = client.send(older.clone()).await?;
+        let older = client.send(read_older.clone()).await?;
+
         // Read the session's own key after the older waiters' keys. The lock or election is won
         // only if that key still exists at a time when no older one does.
         let own = client.send(pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
         if own.kvs.first().is_none_or(|kv| kv.create_revision != revision) {
             return Ok(None);
         }
-        let [older_at, own_at] =
-            [older.header, own.header].map(|header| header.map_or(0, |h| h.revision));
+
+        let older_at = older.header.map_or(0, |header| header.revision);
+        let own_at = own.header.map_or(0, |header| header.revision);
         let Some(ahead) = older.kvs.first() else { return Ok(Some(own_at)) };
+
+        // Check again once the waiter just ahead, or the session's own key, is deleted.
         tokio::select! {
             deleted = wait_for_deletion(client, ahead.key.clone(), older_at) => deleted?,
             deleted = wait_for_deletion(client, key.clone(), own_at) => deleted?,
@@ -174,7 +179,7 @@ async fn wait_or_leave(session: &Session, name: &str, revision: i64) -> Result<O
     if result.is_err() {
         // Report the original error. If the delete fails too, the key is removed when the lease
         // expires.
-        drop(session.leave(name).await);
+        let _ = session.leave(name).await;
     }
     result
 }
@@ -199,6 +204,7 @@ pub(crate) async fn wait_for_deletion(
 ) -> Result<(), Error> {
     let mut watch =
         client.watch_with(pb::WatchCreateRequest { key, start_revision, ..Default::default() });
+
     while let Some(response) = watch.next().await? {
         if is_compacted(&response)? {
             return Ok(());
@@ -207,6 +213,7 @@ pub(crate) async fn wait_for_deletion(
             return Ok(());
         }
     }
+
     Err(Error::WatchCanceled("lost watcher waiting for delete".into()))
 }
 
@@ -295,9 +302,9 @@ impl<'a> Mutex<'a> {
         if position.is_first() {
             return Ok(position.header.map_or(0, |h| h.revision));
         }
-        wait_or_leave(self.session, &self.name, position.revision)
-            .await?
-            .ok_or(Error::SessionExpired)
+
+        let held_at = wait_or_leave(self.session, &self.name, position.revision).await?;
+        held_at.ok_or(Error::SessionExpired)
     }
 
     /// Acquires the lock without waiting and returns the revision at which it was held, or `None`
@@ -321,6 +328,7 @@ impl<'a> Mutex<'a> {
         if position.is_first() {
             return Ok(position.header.map(|h| h.revision));
         }
+
         self.unlock().await?;
         Ok(None)
     }
@@ -405,14 +413,21 @@ impl<'a> Election<'a> {
     /// lease expired. If the wait fails for another reason, the key is deleted if possible.
     pub async fn campaign(&self, value: Bytes) -> Result<(), Error> {
         let position = enqueue(self.session, &self.name, value.clone()).await?;
-        if position.existing.is_some_and(|old| old.value != value)
-            && !self.set_value(position.revision, value).await?
-        {
+
+        // The session may already be a candidate, with another value.
+        let has_other_value = position.existing.is_some_and(|old| old.value != value);
+        if has_other_value {
+            let is_updated = self.set_value(position.revision, value).await?;
+            if !is_updated {
+                return Err(Error::NotLeader);
+            }
+        }
+
+        let elected_at = wait_or_leave(self.session, &self.name, position.revision).await?;
+        if elected_at.is_none() {
             return Err(Error::NotLeader);
         }
-        wait_or_leave(self.session, &self.name, position.revision)
-            .await?
-            .ok_or(Error::NotLeader)?;
+
         self.elected.store(position.revision, Ordering::Relaxed);
         Ok(())
     }
@@ -431,6 +446,7 @@ impl<'a> Election<'a> {
             success: vec![recipes::op(Op::RequestPut(put))],
             failure: Vec::new(),
         };
+
         Ok(self.session.client.send(request).await?.succeeded)
     }
 
@@ -455,13 +471,13 @@ impl<'a> Election<'a> {
         if elected == NO_REVISION {
             return Err(Error::NotLeader);
         }
-        match self.set_value(elected, value).await? {
-            true => Ok(()),
-            false => {
-                self.elected.store(NO_REVISION, Ordering::Relaxed);
-                Err(Error::NotLeader)
-            }
+
+        let is_updated = self.set_value(elected, value).await?;
+        if !is_updated {
+            self.elected.store(NO_REVISION, Ordering::Relaxed);
+            return Err(Error::NotLeader);
         }
+        Ok(())
     }
 
     /// Gives up leadership, or withdraws the candidacy.
@@ -496,7 +512,8 @@ impl<'a> Election<'a> {
     /// # Errors
     /// Returns [`Error::NoLeader`] if there is no leader. Also fails if the request fails.
     pub async fn leader(client: &Client, name: &str) -> Result<mvccpb::KeyValue, Error> {
-        let response = client.send(recipes::oldest(&recipes::key_prefix(name.as_bytes()))).await?;
+        let request = recipes::oldest(&recipes::key_prefix(name.as_bytes()));
+        let response = client.send(request).await?;
         response.kvs.into_iter().next().ok_or(Error::NoLeader)
     }
 
@@ -523,29 +540,32 @@ impl<'a> Election<'a> {
         mut on_change: impl FnMut(pb::RangeResponse) -> bool,
     ) -> Result<(), Error> {
         let candidates = recipes::oldest(&recipes::key_prefix(name.as_bytes()));
+
         loop {
+            // The oldest candidate is the leader. If there is none, wait for the first.
             let response = client.send(candidates.clone()).await?;
             let (header, leader) = match response.kvs.into_iter().next() {
                 Some(leader) => (response.header, leader),
-                None => match first_candidate(
-                    client,
-                    &candidates,
-                    response.header.map_or(0, |h| h.revision),
-                )
-                .await?
-                {
-                    Some(first) => first,
-                    None => continue,
-                },
+                None => {
+                    let revision = response.header.map_or(0, |header| header.revision);
+                    let first = first_candidate(client, &candidates, revision).await?;
+                    let Some(first) = first else { continue };
+                    first
+                }
             };
+
             // Watch from the revision of the read, because the leader's last update may have been
             // compacted.
-            let from = header.map_or(leader.mod_revision, |h| h.revision) + 1;
+            let start_revision = header.map_or(leader.mod_revision, |header| header.revision) + 1;
             let key = leader.key.clone();
-            if !on_change(pb::RangeResponse { header, kvs: vec![leader], ..Default::default() }) {
+
+            let change = pb::RangeResponse { header, kvs: vec![leader], ..Default::default() };
+            if !on_change(change) {
                 return Ok(());
             }
-            if !watch_leader(client, key, from, &mut on_change).await? {
+
+            let should_continue = watch_leader(client, key, start_revision, &mut on_change).await?;
+            if !should_continue {
                 return Ok(());
             }
         }
@@ -566,10 +586,12 @@ async fn first_candidate(
         filters: vec![pb::watch_create_request::FilterType::Nodelete as i32],
         ..Default::default()
     });
+
     while let Some(response) = watch.next().await? {
         if is_compacted(&response)? {
             return Ok(None);
         }
+
         if let Some(kv) = response.events.into_iter().next().and_then(|event| event.kv) {
             // Use the event's revision, because the response may also contain later events.
             let header = response
@@ -578,6 +600,7 @@ async fn first_candidate(
             return Ok(Some((header, kv)));
         }
     }
+
     Err(Error::WatchCanceled("election: no leader".into()))
 }
 
@@ -591,21 +614,25 @@ async fn watch_leader(
 ) -> Result<bool, Error> {
     let mut watch =
         client.watch_with(pb::WatchCreateRequest { key, start_revision, ..Default::default() });
+
     while let Some(response) = watch.next().await? {
         if is_compacted(&response)? {
             return Ok(true);
         }
+
         for event in response.events {
-            let deleted = event.r#type() == mvccpb::event::EventType::Delete;
-            let Some(kv) = event.kv.filter(|_| !deleted) else { return Ok(true) };
-            if !on_change(pb::RangeResponse {
-                header: response.header,
-                kvs: vec![kv],
-                ..Default::default()
-            }) {
+            if event.r#type() == mvccpb::event::EventType::Delete {
+                return Ok(true);
+            }
+            let Some(kv) = event.kv else { return Ok(true) };
+
+            let change =
+                pb::RangeResponse { header: response.header, kvs: vec![kv], ..Default::default() };
+            if !on_change(change) {
                 return Ok(false);
             }
         }
     }
+
     Ok(true)
 }

@@ -91,6 +91,7 @@ impl Client {
         let mut part = path.as_os_str().to_owned();
         part.push(".part");
         let part = Path::new(&part);
+
         let outcome = self.save_part(part).await.and_then(|saved| {
             std::fs::rename(part, path)?;
             Ok(saved)
@@ -100,6 +101,7 @@ impl Client {
             // one.
             let _ = std::fs::remove_file(part);
         }
+
         let saved = outcome?;
         sync_directory_of(path)?;
         Ok(saved)
@@ -107,7 +109,8 @@ impl Client {
 
     async fn save_part(&self, part: &Path) -> Result<SavedSnapshot, SaveError> {
         let mut file = create(part)?;
-        let saved = receive(self.snapshot().await?, &mut file, |_, _| ()).await?;
+        let stream = self.snapshot().await?;
+        let saved = receive(stream, &mut file, |_, _| ()).await?;
         file.sync_all()?;
         Ok(saved)
     }
@@ -147,6 +150,7 @@ pub async fn receive(
         verifier.update(&chunk);
         progress(verifier.saved.size, chunk.remaining_bytes);
     }
+
     verifier.finish()
 }
 
@@ -165,6 +169,7 @@ impl Verifier {
         if !chunk.version.is_empty() {
             self.saved.version.clone_from(&chunk.version);
         }
+
         self.tail.extend_from_slice(&chunk.blob);
         let surplus = self.tail.len().saturating_sub(CHECKSUM_BYTES as usize);
         self.sum.update(&self.tail[..surplus]);
@@ -175,6 +180,7 @@ impl Verifier {
         if self.saved.size % SECTOR_BYTES != CHECKSUM_BYTES {
             return Err(SaveError::MissingChecksum { bytes: self.saved.size });
         }
+
         match self.sum.finalize().as_slice() == self.tail {
             true => Ok(self.saved),
             false => Err(SaveError::ChecksumMismatch),
@@ -194,6 +200,7 @@ mod tests {
                 ..Default::default()
             });
         }
+
         verifier.finish()
     }
 
@@ -201,15 +208,18 @@ mod tests {
     fn truncated_or_corrupted_snapshot_is_rejected() {
         let pages = vec![7; 1024];
         let sum = Sha256::digest(&pages);
+
         // The checksum may be split across chunks.
         assert_eq!(verify(&[&pages, &sum]).unwrap().size, 1056);
         assert_eq!(verify(&[&pages[..1], &pages[1..], &sum[..5], &sum[5..]]).unwrap().size, 1056);
+
         assert!(matches!(verify(&[&pages]), Err(SaveError::MissingChecksum { bytes: 1024 })));
         assert!(matches!(
             verify(&[&pages, &sum[..31]]),
             Err(SaveError::MissingChecksum { bytes: 1055 })
         ));
         assert!(matches!(verify(&[]), Err(SaveError::MissingChecksum { bytes: 0 })));
+
         let mut damaged = pages.clone();
         damaged[100] ^= 1;
         assert!(matches!(verify(&[&damaged, &sum]), Err(SaveError::ChecksumMismatch)));

@@ -158,11 +158,13 @@ impl Client {
         for runs in 1.. {
             let stm = Stm { client: self.clone(), isolation, run: Arc::new(Mutex::new(run)) };
             let outcome = apply(stm.clone()).await;
+
             // The pinned revision was compacted, so discard the result, even an error, and retry.
             if stm.run.lock().compacted {
                 run = Run { bypass_cache: true, ..Run::default() };
                 continue;
             }
+
             let value = outcome?;
             match stm.commit().await? {
                 CommitOutcome::Committed(revision) => {
@@ -171,6 +173,7 @@ impl Client {
                 CommitOutcome::Conflict(fetched) => run = Run { fetched, ..Run::default() },
             }
         }
+
         unreachable!("the STM retry loop only exits by returning")
     }
 }
@@ -208,7 +211,9 @@ impl Stm {
             Some(Write::Delete) => return Ok(None),
             None => {}
         }
-        Ok(self.read(key).await?.kv.map(|kv| kv.value))
+
+        let read = self.read(key).await?;
+        Ok(read.kv.map(|kv| kv.value))
     }
 
     /// Returns the mod revision of a key, ignoring this transaction's own writes, or 0 if it does
@@ -272,10 +277,13 @@ impl Stm {
             }
             reads => reads?,
         };
+
         let mut run = self.run.lock();
-        if !reads.iter().all(|read| run.is_consistent(read, self.pins_revision())) {
+        let is_consistent = reads.iter().all(|read| run.is_consistent(read, self.pins_revision()));
+        if !is_consistent {
             return Ok(false);
         }
+
         for (key, read) in keys.iter().zip(reads) {
             run.record_read(key.clone(), read, self.pins_revision());
         }
@@ -286,18 +294,19 @@ impl Stm {
     /// to be read.
     fn missing(&self, keys: impl Iterator<Item = Bytes>) -> Vec<Bytes> {
         let mut run = self.run.lock();
+
         let mut missing = Vec::new();
         for key in keys {
-            let fetched = run
-                .fetched
-                .remove(&key)
-                .filter(|read| run.is_consistent(read, self.pins_revision()));
-            match fetched {
-                Some(read) => run.record_read(key, read, self.pins_revision()),
-                None if !run.reads.contains_key(&key) => missing.push(key),
-                None => {}
+            let fetched = run.fetched.remove(&key);
+            if let Some(read) = fetched
+                && run.is_consistent(&read, self.pins_revision())
+            {
+                run.record_read(key, read, self.pins_revision());
+            } else if !run.reads.contains_key(&key) {
+                missing.push(key);
             }
         }
+
         missing
     }
 
@@ -389,18 +398,20 @@ impl Stm {
 
     async fn send_reads(&self, keys: &[Bytes], serializable: bool) -> Result<Vec<Read>, Error> {
         let revision = self.pinned().unwrap_or(0);
+
         // To bypass a leasing proxy's cache, request each key as the range `[key, key + "\0")`,
         // because that cache serves only single-key reads.
         let is_range = revision == 0 && self.run.lock().bypass_cache;
-        let end =
+        let range_end =
             |key: &Bytes| if is_range { [key, &b"\0"[..]].concat().into() } else { Bytes::new() };
         let get = |key: &Bytes| pb::RangeRequest {
             key: key.clone(),
-            range_end: end(key),
+            range_end: range_end(key),
             revision,
             serializable,
             ..Default::default()
         };
+
         let (header, ranges) = match keys {
             [key] => {
                 let range = self.client.send(get(key)).await?;
@@ -408,32 +419,34 @@ impl Stm {
             }
             keys => {
                 let success = keys.iter().map(|key| op(Op::RequestRange(get(key)))).collect();
-                let response = self
-                    .client
-                    .repeatable_txn(pb::TxnRequest { success, ..Default::default() })
-                    .await?;
+                let request = pb::TxnRequest { success, ..Default::default() };
+                let response = self.client.repeatable_txn(request).await?;
                 (response.header, ranges_of(response))
             }
         };
-        let at = if revision > 0 { revision } else { header.map_or(0, |header| header.revision) };
-        let reads: Vec<Read> = reads_of(ranges, at).collect();
-        match reads.len() == keys.len() {
-            true => Ok(reads),
-            false => Err(Error::Rpc {
+
+        let read_at =
+            if revision > 0 { revision } else { header.map_or(0, |header| header.revision) };
+        let reads: Vec<Read> = reads_of(ranges, read_at).collect();
+        if reads.len() != keys.len() {
+            return Err(Error::Rpc {
                 code: Code::Internal,
                 message: "stm: the server did not return one result for each requested key".into(),
-            }),
+            });
         }
+        Ok(reads)
     }
 
     async fn commit(&self) -> Result<CommitOutcome, Error> {
         // Take the state, so that tasks that the closure left running cannot affect the commit.
         let Run { reads, writes, .. } = std::mem::take(&mut *self.run.lock());
         let compare = conflicts(self.isolation, &reads, &writes);
+
         // With nothing to write or validate, no request is needed.
         if compare.is_empty() && writes.is_empty() {
             return Ok(CommitOutcome::Committed(first_read(&reads).unwrap_or(0)));
         }
+
         let keys: Vec<Bytes> = reads.into_keys().collect();
         let get = |key: &Bytes| {
             op(Op::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() }))
@@ -443,18 +456,21 @@ impl Stm {
         let failure = if compare.is_empty() { Vec::new() } else { keys.iter().map(get).collect() };
         let success = writes.into_iter().map(write).collect();
         let response = self.client.send(pb::TxnRequest { compare, success, failure }).await?;
+
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if response.succeeded {
             return Ok(CommitOutcome::Committed(revision));
         }
+
         // At isolation levels that do not read at one fixed revision, discard the values that the
         // failed commit read back, so that the retry reads current ones.
         if !self.pins_revision() {
             return Ok(CommitOutcome::Conflict(BTreeMap::new()));
         }
-        Ok(CommitOutcome::Conflict(
-            keys.into_iter().zip(reads_of(ranges_of(response), revision)).collect(),
-        ))
+
+        let current_values = reads_of(ranges_of(response), revision);
+        let fetched = keys.into_iter().zip(current_values).collect();
+        Ok(CommitOutcome::Conflict(fetched))
     }
 }
 
@@ -485,16 +501,18 @@ fn conflicts(
     writes: &BTreeMap<Bytes, Write>,
 ) -> Vec<pb::Compare> {
     let unchanged = |(key, read): (&Bytes, &Read)| modified_at(key, read.revision());
-    let mut all: Vec<pb::Compare> = match isolation {
+    let mut compares: Vec<pb::Compare> = match isolation {
         Isolation::ReadCommitted => Vec::new(),
         _ => reads.iter().map(unchanged).collect(),
     };
+
     if let (Isolation::SerializableSnapshot, Some(first)) = (isolation, first_read(reads)) {
         // Skip written keys that were also read, because they already have a conflict check.
         let unread = writes.keys().filter(|key| !reads.contains_key(*key));
-        all.extend(unread.map(|key| modified_before(key, first + 1)));
+        compares.extend(unread.map(|key| modified_before(key, first + 1)));
     }
-    all
+
+    compares
 }
 
 fn write((key, write): (Bytes, Write)) -> pb::RequestOp {

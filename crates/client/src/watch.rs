@@ -45,7 +45,10 @@ impl Client {
     /// # Ok(()) });
     /// ```
     pub fn watch_with(&self, mut request: pb::WatchCreateRequest) -> Watch {
-        self.namespace.iter().for_each(|namespace| namespace.prefix_watch(&mut request));
+        if let Some(namespace) = &self.namespace {
+            namespace.prefix_watch(&mut request);
+        }
+
         Watch {
             client: self.clone(),
             request,
@@ -123,6 +126,7 @@ impl Watch {
                 Err(e) => return Err(e),
             }
         }
+
         Ok(None)
     }
 
@@ -135,6 +139,7 @@ impl Watch {
     /// server rejected it.
     async fn receive(&mut self) -> Result<Option<pb::WatchResponse>, Error> {
         let received = self.next_message().await;
+
         let token_source = &self.client.token_source;
         let should_refresh = match &received {
             Ok(Some(response)) => {
@@ -146,6 +151,7 @@ impl Watch {
         if !should_refresh {
             return received;
         }
+
         self.stream = None;
         self.client.refresh_token(self.logins).await.map(|()| None)
     }
@@ -154,6 +160,7 @@ impl Watch {
         if self.stream.is_none() {
             self.connect().await?;
         }
+
         match &mut self.stream {
             Some((_, stream)) => stream.next().await,
             None => Ok(None),
@@ -162,10 +169,14 @@ impl Watch {
 
     /// Merges `response` with the preceding fragments. Returns `None` if more fragments follow.
     fn merge_fragments(&mut self, mut response: pb::WatchResponse) -> Option<pb::WatchResponse> {
-        if let Some(mut partial) = self.partial.take().filter(|_| !response.canceled) {
+        let partial = self.partial.take();
+        if let Some(mut partial) = partial
+            && !response.canceled
+        {
             partial.events.append(&mut response.events);
             response.events = partial.events;
         }
+
         if response.fragment {
             self.partial = Some(response);
             return None;
@@ -186,7 +197,7 @@ impl Watch {
         if let Some((sender, _)) = &self.stream {
             let union = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
             // Ignore send errors, because the receiving side reports a broken stream.
-            drop(sender.send(pb::WatchRequest { request_union: Some(union) }).await);
+            let _ = sender.send(pb::WatchRequest { request_union: Some(union) }).await;
         }
     }
 
@@ -194,26 +205,28 @@ impl Watch {
         let (sender, receiver) = mpsc::channel(REQUESTS_MAX);
         let union = RequestUnion::CreateRequest(self.request.clone());
         // Queuing the first request cannot fail, because the channel is empty.
-        drop(sender.try_send(pb::WatchRequest { request_union: Some(union) }));
+        let _ = sender.try_send(pb::WatchRequest { request_union: Some(union) });
+
         self.partial = None;
         self.logins = self.client.token_source.logins();
+
         let stream = self.client.stream(METHOD, ReceiverStream::new(receiver)).await?;
-        self.stream = Some((
-            sender,
-            stream.with_namespace(&self.client.namespace, Namespace::unprefix_watch),
-        ));
+        let stream = stream.with_namespace(&self.client.namespace, Namespace::unprefix_watch);
+        self.stream = Some((sender, stream));
         Ok(())
     }
 
     /// Advances the revision from which the watch resumes after a reconnect.
     fn record_progress(&mut self, response: &pb::WatchResponse) {
         self.canceled = response.canceled;
+
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
+        let starts_now = response.created && self.request.start_revision == 0;
+        let is_progress = !response.created && !response.canceled;
+
         if let Some(last) = response.events.last().and_then(|event| event.kv.as_ref()) {
             self.request.start_revision = self.request.start_revision.max(last.mod_revision + 1);
-        } else if response.created && self.request.start_revision == 0
-            || !response.created && !response.canceled
-        {
+        } else if starts_now || is_progress {
             self.request.start_revision = self.request.start_revision.max(revision + 1);
         }
     }

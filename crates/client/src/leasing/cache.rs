@@ -104,17 +104,23 @@ pub struct Cache {
 }
 
 fn size(key: &Bytes, cached: &Option<CachedValue>) -> usize {
-    key.len()
-        + cached
-            .as_ref()
-            .and_then(|cached| cached.kv.as_ref())
-            .map_or(0, |kv| kv.key.len() + kv.value.len())
+    let kv = cached.as_ref().and_then(|cached| cached.kv.as_ref());
+    key.len() + kv.map_or(0, |kv| kv.key.len() + kv.value.len())
 }
 
 impl Cache {
     pub fn new(limits: Limits) -> Cache {
-        let (entries, lru, reading, revoked) = Default::default();
-        Cache { limits, entries, lru, bytes: 0, reading, revoked, session: 0, ids: 0, uses: 0 }
+        Cache {
+            limits,
+            entries: BTreeMap::new(),
+            lru: BTreeMap::new(),
+            bytes: 0,
+            reading: BTreeMap::new(),
+            revoked: BTreeMap::new(),
+            session: 0,
+            ids: 0,
+            uses: 0,
+        }
     }
 
     /// Drops all entries when the session ends, because other clients may now own the keys.
@@ -129,10 +135,12 @@ impl Cache {
     pub fn get(&mut self, key: &Bytes) -> Option<&CachedValue> {
         let entry = self.entries.get_mut(key)?;
         entry.cached.as_ref()?;
+
         self.uses += 1;
         self.lru.remove(&entry.used);
         entry.used = self.uses;
         self.lru.insert(entry.used, key.clone());
+
         entry.cached.as_ref()
     }
 
@@ -148,12 +156,15 @@ impl Cache {
         if self.revoked.get(key).is_some_and(|until| now < *until) {
             return None;
         }
+
         let entry = self.entries.get(key);
         if entry.is_some_and(|entry| entry.is_releasing) {
             return None;
         }
+
         let refreshes = entry.map(|entry| {
-            (entry.id, Some(entry.writes_started).filter(|_| entry.writes_in_flight == 0))
+            let is_idle = entry.writes_in_flight == 0;
+            (entry.id, is_idle.then_some(entry.writes_started))
         });
         self.reading.entry(key.clone()).or_default().readers += 1;
         Some(PendingRead { key: key.clone(), session: self.session, refreshes })
@@ -163,16 +174,19 @@ impl Cache {
     /// revision. Returns the keys to release to stay within the limits.
     pub fn end_read(&mut self, pending: PendingRead, cached: Option<CachedValue>) -> Vec<Release> {
         let lost_at = self.end_reading(&pending.key);
-        let Some(cached) = cached.filter(|cached| cached.header.revision > lost_at) else {
-            return Vec::new();
-        };
-        if pending.session != self.session {
+
+        // Discard the result if its ownership or its session has ended in the meantime.
+        let Some(cached) = cached else { return Vec::new() };
+        let revision = cached.header.revision;
+        if revision <= lost_at || pending.session != self.session {
             return Vec::new();
         }
-        let revision = cached.header.revision;
+
         match (self.entries.get_mut(&pending.key), pending.refreshes) {
-            (Some(entry), Some((id, begun))) if entry.id == id && !entry.is_releasing => {
-                if entry.writes_in_flight == 0 && begun == Some(entry.writes_started) {
+            (Some(entry), Some((id, writes_started))) if entry.id == id && !entry.is_releasing => {
+                let overlaps_write =
+                    entry.writes_in_flight != 0 || writes_started != Some(entry.writes_started);
+                if !overlaps_write {
                     entry.revision = entry.revision.max(revision);
                     self.store(&pending.key, cached);
                 }
@@ -182,12 +196,14 @@ impl Cache {
             (Some(_), _) | (None, Some(_)) => {}
             (None, None) => self.insert(pending.key, cached),
         }
+
         self.evict()
     }
 
     fn end_reading(&mut self, key: &Bytes) -> i64 {
         let Some(reading) = self.reading.get_mut(key) else { return 0 };
         let lost_at = reading.lost_at;
+
         reading.readers -= 1;
         if reading.readers == 0 {
             self.reading.remove(key);
@@ -196,28 +212,29 @@ impl Cache {
     }
 
     fn insert(&mut self, key: Bytes, cached: CachedValue) {
-        (self.ids, self.uses) = (self.ids + 1, self.uses + 1);
+        self.ids += 1;
+        self.uses += 1;
         self.lru.insert(self.uses, key.clone());
         self.bytes += size(&key, &None);
-        let revision = cached.header.revision;
-        let (id, used) = (self.ids, self.uses);
+
         let entry = Entry {
-            id,
-            revision,
+            id: self.ids,
+            revision: cached.header.revision,
             writes_in_flight: 0,
             writes_started: 0,
             cached: None,
             is_releasing: false,
-            used,
+            used: self.uses,
         };
         self.entries.insert(key.clone(), entry);
+
         self.store(&key, cached);
     }
 
     /// Caches a value unless the key has a lease, whose expiry would delete the key without notice.
     fn store(&mut self, key: &Bytes, cached: CachedValue) {
         let has_lease = cached.kv.as_ref().is_some_and(|kv| kv.lease != 0);
-        self.set(key, Some(cached).filter(|_| !has_lease));
+        self.set(key, if has_lease { None } else { Some(cached) });
     }
 
     fn set(&mut self, key: &Bytes, cached: Option<CachedValue>) {
@@ -250,19 +267,18 @@ impl Cache {
         self.set(key, None);
         let entry = self.entries.get_mut(key)?;
         self.lru.remove(&entry.used);
-        if std::mem::replace(&mut entry.is_releasing, true) {
+
+        if entry.is_releasing {
             return None;
         }
+        entry.is_releasing = true;
         Some(Release { key: key.clone(), revision: entry.revision })
     }
 
     /// Removes an entry after its leasing key was deleted on the server.
     pub fn end_release(&mut self, release: &Release) {
-        if self
-            .entries
-            .get(&release.key)
-            .is_some_and(|entry| entry.is_releasing && entry.revision == release.revision)
-        {
+        let Some(entry) = self.entries.get(&release.key) else { return };
+        if entry.is_releasing && entry.revision == release.revision {
             self.remove(&release.key);
         }
     }
@@ -273,11 +289,13 @@ impl Cache {
         if let Some(reading) = self.reading.get_mut(key) {
             reading.lost_at = reading.lost_at.max(revision);
         }
+
         // Keep the entry if the key was reacquired at or after `revision`, because the invalidation
         // then concerns an earlier ownership.
         if self.entries.get(key).is_some_and(|entry| entry.revision < revision) {
             self.remove(key);
         }
+
         if is_revoked {
             self.revoked.retain(|_, until| now < *until);
             self.revoked.insert(key.clone(), now + BACKOFF);
@@ -286,38 +304,45 @@ impl Cache {
 
     /// Registers a write to `keys` and `ranges` before it is sent, and drops their cached values.
     pub fn begin_write(&mut self, keys: &[Bytes], ranges: &[(Bytes, Bytes)]) -> PendingWrite {
+        let is_in_ranges = |key: &Bytes| {
+            ranges.iter().any(|(start, end)| key >= start && (end == "\0" || key < end))
+        };
+
+        // Find the owned keys that the write affects.
         let mut touched: Vec<Bytes> =
             keys.iter().filter(|key| self.entries.contains_key(*key)).cloned().collect();
-        let is_in =
-            |key: &Bytes, (from, end): &(Bytes, Bytes)| key >= from && (end == "\0" || key < end);
-        touched.extend(
-            self.entries.keys().filter(|key| ranges.iter().any(|range| is_in(key, range))).cloned(),
-        );
+        touched.extend(self.entries.keys().filter(|key| is_in_ranges(key)).cloned());
         touched.sort();
         touched.dedup();
+
         let mut pending = PendingWrite::default();
         for key in touched {
             self.set(&key, None);
             let Some(entry) = self.entries.get_mut(&key) else { continue };
+
             let is_alone = entry.writes_in_flight == 0;
             entry.writes_in_flight += 1;
             entry.writes_started += 1;
-            pending.touched.push((key, entry.id, Some(entry.writes_started).filter(|_| is_alone)));
+            pending.touched.push((key, entry.id, is_alone.then_some(entry.writes_started)));
         }
+
         pending
     }
 
     /// Completes a write whose outcome is known. `cached` is the new value, as read back by the
     /// same transaction.
     pub fn end_write(&mut self, pending: PendingWrite, cached: Option<(&Bytes, CachedValue)>) {
-        for (key, id, begun) in pending.touched {
+        for (key, id, writes_started) in pending.touched {
             let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.id == id) else {
                 continue;
             };
             entry.writes_in_flight -= 1;
-            let is_only_writer = !entry.is_releasing && begun == Some(entry.writes_started);
-            if let Some((_, cached)) =
-                cached.as_ref().filter(|(of, _)| is_only_writer && **of == key)
+
+            let is_only_writer =
+                !entry.is_releasing && writes_started == Some(entry.writes_started);
+            if is_only_writer
+                && let Some((read_key, cached)) = &cached
+                && **read_key == key
             {
                 self.store(&key, cached.clone());
             }
@@ -334,6 +359,7 @@ impl Cache {
             entry.writes_in_flight -= 1;
             releases.extend(self.begin_release(&key));
         }
+
         releases
     }
 }
@@ -367,16 +393,21 @@ mod tests {
 
     #[test]
     fn key_lost_during_read_is_not_cached() {
-        let (mut cache, key, now) = (new_cache(), Bytes::from("k"), Instant::now());
+        let mut cache = new_cache();
+        let key = Bytes::from("k");
+        let now = Instant::now();
+
         let pending = cache.begin_read(&key, now).unwrap();
         // The watch event for revision 8 arrives before the read response for revision 7.
         cache.invalidate(&key, 8, false, now);
         cache.end_read(pending, Some(cached_value(7, "old")));
         assert_eq!(value(&mut cache, "k"), None);
+
         // A late invalidation for revision 8 does not affect an ownership acquired at revision 9.
         acquire(&mut cache, "k", 9);
         cache.invalidate(&key, 8, false, now);
         assert!(value(&mut cache, "k").is_some());
+
         cache.invalidate(&key, 10, true, now);
         assert_eq!(value(&mut cache, "k"), None);
         assert!(
@@ -389,16 +420,20 @@ mod tests {
 
     #[test]
     fn overlapping_writes_are_not_cached() {
-        let (mut cache, key) = (new_cache(), Bytes::from("k"));
+        let mut cache = new_cache();
+        let key = Bytes::from("k");
         acquire(&mut cache, "k", 5);
+
         let first = cache.begin_write(std::slice::from_ref(&key), &[]);
         assert_eq!(value(&mut cache, "k"), None);
         let second = cache.begin_write(std::slice::from_ref(&key), &[]);
+
         // The cache does not know which of the two writes was applied last.
         cache.end_write(second, Some((&key, cached_value(7, "second"))));
         assert_eq!(value(&mut cache, "k"), None);
         cache.end_write(first, Some((&key, cached_value(6, "first"))));
         assert_eq!(value(&mut cache, "k"), None);
+
         let alone = cache.begin_write(std::slice::from_ref(&key), &[]);
         cache.end_write(alone, Some((&key, cached_value(8, "alone"))));
         assert_eq!(value(&mut cache, "k"), Some("alone".into()));
@@ -406,15 +441,20 @@ mod tests {
 
     #[test]
     fn read_concurrent_with_write_is_not_cached() {
-        let (mut cache, key, now) = (new_cache(), Bytes::from("k"), Instant::now());
+        let mut cache = new_cache();
+        let key = Bytes::from("k");
+        let now = Instant::now();
         acquire(&mut cache, "k", 5);
+
         let before = cache.begin_read(&key, now).unwrap();
         let write = cache.begin_write(std::slice::from_ref(&key), &[]);
         let concurrent = cache.begin_read(&key, now).unwrap();
         cache.end_write(write, None);
+
         cache.end_read(before, Some(cached_value(5, "before")));
         cache.end_read(concurrent, Some(cached_value(6, "beside")));
         assert_eq!(value(&mut cache, "k"), None);
+
         let after = cache.begin_read(&key, now).unwrap();
         cache.end_read(after, Some(cached_value(7, "after")));
         assert_eq!(value(&mut cache, "k"), Some("after".into()));
@@ -423,13 +463,18 @@ mod tests {
 
     #[test]
     fn write_with_unknown_outcome_releases_key() {
-        let (mut cache, key, now) = (new_cache(), Bytes::from("k"), Instant::now());
+        let mut cache = new_cache();
+        let key = Bytes::from("k");
+        let now = Instant::now();
         acquire(&mut cache, "k", 5);
+
         let write = cache.begin_write(&[], &[("a".into(), "\0".into())]);
         let releases = cache.abandon_write(write);
         assert_eq!(releases, [Release { key: key.clone(), revision: 5 }]);
+
         assert!(cache.begin_read(&key, now).is_none());
         assert_eq!(cache.revision(&key), 5, "writes must stay guarded until the release completes");
+
         cache.end_release(&releases[0]);
         assert_eq!(cache.revision(&key), 0);
         acquire(&mut cache, "k", 9);
@@ -438,12 +483,16 @@ mod tests {
 
     #[test]
     fn leased_keys_and_stale_sessions_are_not_cached() {
-        let (mut cache, key, now) = (new_cache(), Bytes::from("k"), Instant::now());
+        let mut cache = new_cache();
+        let key = Bytes::from("k");
+        let now = Instant::now();
+
         let pending = cache.begin_read(&key, now).unwrap();
         let mut leased = cached_value(5, "v");
         leased.kv.as_mut().unwrap().lease = 7;
         cache.end_read(pending, Some(leased));
         assert_eq!((value(&mut cache, "k"), cache.revision(&key)), (None, 5));
+
         let pending = cache.begin_read(&key, now).unwrap();
         let write = cache.begin_write(std::slice::from_ref(&key), &[]);
         cache.clear();
@@ -458,10 +507,12 @@ mod tests {
         for (key, revision) in [("a", 1), ("b", 2), ("c", 3)] {
             assert_eq!(acquire(&mut cache, key, revision), []);
         }
+
         assert!(value(&mut cache, "a").is_some());
         let releases = acquire(&mut cache, "d", 4);
         assert_eq!(releases, [Release { key: "b".into(), revision: 2 }]);
         cache.end_release(&releases[0]);
+
         // A value larger than the whole cache is evicted immediately.
         let pending = cache.begin_read(&"e".into(), Instant::now()).unwrap();
         let mut large = cached_value(5, "");
@@ -475,10 +526,12 @@ mod tests {
         let mut cache = new_cache();
         acquire(&mut cache, "a", 1);
         acquire(&mut cache, "b", 2);
+
         let write = cache.begin_write(&["a".into()], &[]);
         cache.end_write(write, Some((&"a".into(), cached_value(3, "longer"))));
         cache.invalidate(&"b".into(), 9, false, Instant::now());
         assert_eq!(cache.bytes, 1 + 1 + 6);
+
         cache.invalidate(&"a".into(), 9, false, Instant::now());
         assert_eq!((cache.bytes, cache.entries.len(), cache.lru.len()), (0, 0, 0));
     }

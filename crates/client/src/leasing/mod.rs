@@ -33,6 +33,7 @@ use crate::call::Client;
 use crate::error::Error;
 use crate::recipes::wait_for_deletion;
 use api::pb::etcdserverpb as pb;
+use api::pb::mvccpb::KeyValue;
 use api::recipes::{self, created_at, created_before, op, prefix_end};
 use bytes::Bytes;
 pub use cache::Limits;
@@ -186,19 +187,22 @@ impl Leasing {
     ) -> Result<Leasing, Error> {
         let mapper = KeyMapper { namespace: namespace.into(), prefix: prefix.into() };
         let cache = Mutex::new(Cache::new(limits));
+
         // The background task must outlive the caller's deadline.
-        let background = client.without_deadline();
+        let background_client = client.without_deadline();
         let shared = Arc::new(Shared {
-            client: background,
+            client: background_client,
             mapper,
             ttl,
             cache,
             session: Mutex::new(None),
             lease_lost: Notify::new(),
         });
-        let first = session::open(&shared).await?;
-        *shared.session.lock() = Some(first.0);
-        let task = tokio::spawn(session::maintain(shared.clone(), first));
+
+        let (session, watch) = session::open(&shared).await?;
+        *shared.session.lock() = Some(session);
+
+        let task = tokio::spawn(session::maintain(shared.clone(), (session, watch)));
         let background = Arc::new(Background(task.abort_handle()));
         Ok(Leasing { shared, client: client.clone(), _background: background })
     }
@@ -237,13 +241,10 @@ impl Leasing {
     pub async fn close(self) -> Result<(), Error> {
         self._background.0.abort();
         self.shared.cache.lock().clear();
+
         let session = self.shared.session.lock().take();
-        match session {
-            Some(session) => {
-                self.client.send(pb::LeaseRevokeRequest { id: session.lease }).await.map(drop)
-            }
-            None => Ok(()),
-        }
+        let Some(session) = session else { return Ok(()) };
+        self.client.send(pb::LeaseRevokeRequest { id: session.lease }).await.map(drop)
     }
 
     /// Reads keys. A read of a single owned key is served from the cache.
@@ -265,12 +266,14 @@ impl Leasing {
         if !is_cacheable(&request) || !self.is_session_user() {
             return self.client.send(request).await;
         }
+
         if let Some(cached) = self.get_cached(&request.key) {
             return Ok(cached_response(&cached, &request));
         }
         if request.serializable {
             return self.client.send(request).await;
         }
+
         match self.acquire(&request.key).await? {
             Some(cached) => Ok(cached_response(&cached, &request)),
             None => self.client.send(request).await,
@@ -292,7 +295,8 @@ impl Leasing {
     }
 
     fn own_lease(&self) -> Option<i64> {
-        self.lease().filter(|_| self.is_session_user())
+        let lease = self.lease()?;
+        self.is_session_user().then_some(lease)
     }
 
     /// Returns the ID of the session lease, unless the lease may have expired.
@@ -308,11 +312,12 @@ impl Leasing {
             return Ok(None);
         };
         let reading = ReadGuard { leasing: self, pending: Some(pending) };
+
         let outcome = match self.lease() {
             Some(lease) => self.send_acquire(key, lease).await,
             None => Ok(None),
         };
-        let (cached, is_ours) = match outcome {
+        let (result, is_ours) = match outcome {
             Ok(Some((cached, is_ours))) => (Ok(Some(cached)), is_ours),
             Ok(None) => (Ok(None), false),
             Err(e) if e.is(&api::Error::LeaseNotFound) => {
@@ -321,13 +326,15 @@ impl Leasing {
             }
             Err(e) => (Err(e), false),
         };
-        let cacheable = cached
-            .as_ref()
-            .ok()
-            .and_then(Clone::clone)
-            .filter(|_| is_ours && self.lease().is_some());
+
+        // Check the lease again, because it may have expired during the request.
+        let cacheable = match &result {
+            Ok(Some(cached)) if is_ours && self.lease().is_some() => Some(cached.clone()),
+            _ => None,
+        };
         reading.end(cacheable);
-        cached
+
+        result
     }
 
     /// Reads a key and creates its leasing key if there is none. Also returns whether this client
@@ -346,19 +353,25 @@ impl Leasing {
             success: vec![get(key.clone()), op(Op::RequestPut(put))],
             failure: vec![get(key.clone()), get(leasing_key)],
         };
+
         let result = self.client.repeatable_txn(request).await?;
-        let succeeded = result.succeeded;
+
+        // Both branches read the key first. The failure branch then reads its leasing key.
         let header = result.header.unwrap_or_default();
-        let mut ranges =
+        let mut reads =
             result.responses.into_iter().filter_map(|response| match response.response {
                 Some(OpResponse::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
                 _ => None,
             });
-        let Some(kv) = ranges.next() else { return Ok(None) };
-        // A leasing key marked `REVOKE` no longer counts as owned.
-        let mut is_ours =
-            || ranges.next().flatten().is_some_and(|kv| kv.lease == lease && kv.value.is_empty());
-        let is_ours = succeeded || is_ours();
+        let Some(kv) = reads.next() else { return Ok(None) };
+
+        let is_ours = if result.succeeded {
+            true
+        } else {
+            // A leasing key marked `REVOKE` no longer counts as owned.
+            let owner = reads.next().flatten();
+            owner.is_some_and(|owner| owner.lease == lease && owner.value.is_empty())
+        };
         Ok(Some((CachedValue { header, kv }, is_ours)))
     }
 
@@ -390,6 +403,7 @@ impl Leasing {
     pub async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
         let key = request.key.clone();
         let (header, result) = self.write_one(&key, Op::RequestPut(request)).await?;
+
         match result {
             Some(OpResponse::ResponsePut(put)) => Ok(pb::PutResponse { header, ..put }),
             _ => Err(unexpected()),
@@ -418,8 +432,9 @@ impl Leasing {
     ) -> Result<pb::DeleteRangeResponse, Error> {
         let key = request.key.clone();
         let range = (key.clone(), request.range_end.clone());
-        let is_single_key = range.1.is_empty();
+        let is_single_key = request.range_end.is_empty();
         let request = Op::RequestDeleteRange(request);
+
         let (header, result) = match is_single_key {
             true => self.write_one(&key, request).await?,
             false => {
@@ -428,6 +443,7 @@ impl Leasing {
                 (header, responses.drain(..).next().and_then(|response| response.response))
             }
         };
+
         match result {
             Some(OpResponse::ResponseDeleteRange(delete)) => {
                 Ok(pb::DeleteRangeResponse { header, ..delete })
@@ -466,17 +482,18 @@ impl Leasing {
     ) -> Result<(Option<pb::ResponseHeader>, Option<OpResponse>), Error> {
         let written = txn::WriteSet { keys: vec![key.clone()], ranges: Vec::new() };
         let mut requests = vec![op(request)];
+
         // Read the key back for the cache only as the user that created the session, because
         // another user may have only write permission.
-        let read_key = Some(key).filter(|_| self.is_session_user());
+        let read_key = self.is_session_user().then_some(key);
         if read_key.is_some() {
-            requests.push(op(Op::RequestRange(pb::RangeRequest {
-                key: key.clone(),
-                ..Default::default()
-            })));
+            let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
+            requests.push(op(Op::RequestRange(get)));
         }
+
         let (header, mut responses) = self.write(&written, requests, read_key).await?;
-        Ok((header, responses.drain(..).next().and_then(|response| response.response)))
+        let response = responses.drain(..).next().and_then(|response| response.response);
+        Ok((header, response))
     }
 
     /// Requests that a key's owner release it: sets the leasing key `key` to `REVOKE`, if its
@@ -493,14 +510,16 @@ impl Leasing {
             success: vec![op(Op::RequestPut(put))],
             failure: Vec::new(),
         };
+
         // The request is idempotent, so it is safe to resend.
         let result = self.client.repeatable_txn(request).await?;
         if !result.succeeded {
             return Ok(());
         }
-        let from = result.header.map_or(0, |header| header.revision) + 1;
-        let gone = wait_for_deletion(&self.client, key.clone(), from);
-        self.client.until_deadline(gone).await
+
+        let start_revision = result.header.map_or(0, |header| header.revision) + 1;
+        let deletion = wait_for_deletion(&self.client, key.clone(), start_revision);
+        self.client.until_deadline(deletion).await
     }
 
     /// Returns a comparison that holds if `key` has no owner, or is still owned by this client.
@@ -523,8 +542,8 @@ impl ReadGuard<'_> {
 
     fn finish(&mut self, cached: Option<CachedValue>) {
         let Some(pending) = self.pending.take() else { return };
-        let release = self.leasing.shared.cache.lock().end_read(pending, cached);
-        self.leasing.spawn_releases(release);
+        let releases = self.leasing.shared.cache.lock().end_read(pending, cached);
+        self.leasing.spawn_releases(releases);
     }
 }
 
@@ -553,8 +572,8 @@ impl WriteGuard<'_> {
 impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         let Some(pending) = self.pending.take() else { return };
-        let release = self.leasing.shared.cache.lock().abandon_write(pending);
-        self.leasing.spawn_releases(release);
+        let releases = self.leasing.shared.cache.lock().abandon_write(pending);
+        self.leasing.spawn_releases(releases);
     }
 }
 
@@ -572,22 +591,26 @@ fn is_cacheable(request: &pb::RangeRequest) -> bool {
 
 /// Builds the response that the server would return for `request` from a cached value.
 fn cached_response(cached: &CachedValue, request: &pb::RangeRequest) -> pb::RangeResponse {
-    let is_wanted =
+    let is_within =
         |revision: i64, min: i64, max: i64| revision >= min && (max == 0 || revision <= max);
-    let kv = cached.kv.as_ref();
-    let found = kv.filter(|kv| {
-        !request.count_only
-            && is_wanted(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
-            && is_wanted(
+    let passes_filters = |kv: &KeyValue| {
+        is_within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
+            && is_within(
                 kv.create_revision,
                 request.min_create_revision,
                 request.max_create_revision,
             )
-    });
+    };
+
+    let kv = cached.kv.as_ref();
+    let found = kv.filter(|kv| !request.count_only && passes_filters(kv));
     let mut kvs: Vec<_> = found.cloned().into_iter().collect();
     if request.keys_only {
-        kvs.iter_mut().for_each(|kv| kv.value.clear());
+        for kv in &mut kvs {
+            kv.value.clear();
+        }
     }
+
     pb::RangeResponse {
         header: Some(cached.header),
         kvs,
@@ -606,6 +629,7 @@ mod tests {
             namespace: namespace.into(),
             prefix: "l/".into(),
         };
+
         for (namespace, key, leasing_key) in
             [("", "a", "l/a"), ("ns/", "ns/a", "ns/l/a"), ("ns/", "ns/", "ns/l/")]
         {
@@ -613,6 +637,7 @@ mod tests {
             assert_eq!(mapper(namespace).key_of(leasing_key.as_bytes()).unwrap(), key);
         }
         assert_eq!(mapper("ns/").key_of(b"ns/a"), None);
+
         for (namespace, key, end, first, last) in [
             ("", "a", "b", "l/a", "l/b"),
             ("", "a", "\0", "l/a", "l0"),
@@ -628,7 +653,7 @@ mod tests {
 
     #[test]
     fn cached_responses_apply_request_filters() {
-        let kv = api::pb::mvccpb::KeyValue {
+        let kv = KeyValue {
             key: "a".into(),
             value: "v".into(),
             create_revision: 3,
@@ -641,8 +666,10 @@ mod tests {
         };
         let get = pb::RangeRequest::default();
         let found = |request: pb::RangeRequest| cached_response(&cached, &request);
+
         assert_eq!(found(get.clone()).kvs[0].value, "v");
         assert_eq!(found(pb::RangeRequest { keys_only: true, ..get.clone() }).kvs[0].value, "");
+
         for request in [
             pb::RangeRequest { count_only: true, ..get.clone() },
             pb::RangeRequest { min_mod_revision: 6, ..get.clone() },

@@ -36,11 +36,14 @@ pub(super) async fn open(shared: &Shared) -> Result<(Session, Watch), Error> {
     // lease cannot expire before `valid_until`.
     let valid_until = Instant::now() + Duration::from_secs(ttl.unsigned_abs());
     let granted = shared.client.send(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
+
     let revision = granted.header.as_ref().map_or(0, |header| header.revision);
     let (key, range_end) = shared.mapper.all();
     let start_revision = revision + 1;
     let request = pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
-    Ok((Session { lease: granted.id, valid_until }, shared.client.watch_with(request)))
+    let watch = shared.client.watch_with(request);
+
+    Ok((Session { lease: granted.id, valid_until }, watch))
 }
 
 /// Maintains a session forever, creating a new one whenever the current one is lost.
@@ -50,12 +53,15 @@ pub(super) async fn maintain(shared: Arc<Shared>, first: (Session, Watch)) {
         if let Some((session, watch)) = next.take() {
             *shared.session.lock() = Some(session);
             run_session(&shared, session, watch).await;
+
             *shared.session.lock() = None;
             shared.cache.lock().clear();
+
             // Ignore errors: the lease is either already gone or will expire.
             let revoke = pb::LeaseRevokeRequest { id: session.lease };
-            drop(shared.client.with_timeout(RETRY).send(revoke).await);
+            let _ = shared.client.with_timeout(RETRY).send(revoke).await;
         }
+
         tokio::time::sleep(RETRY).await;
         next = open(&shared).await.ok();
     }
@@ -66,6 +72,7 @@ async fn run_session(shared: &Arc<Shared>, session: Session, watch: Watch) {
     let mut tasks = JoinSet::new();
     tasks.spawn(renew(shared.clone(), session));
     tasks.spawn(watch_revocations(shared.clone(), session.lease, watch));
+
     tokio::select! {
         _ = tasks.join_next() => {}
         () = shared.lease_lost.notified() => {}
@@ -75,8 +82,8 @@ async fn run_session(shared: &Arc<Shared>, session: Session, watch: Watch) {
 async fn renew(shared: Arc<Shared>, session: Session) {
     let mut renewals = shared.client.keep_alive_from(session.lease, session.valid_until);
     while let Ok(Some(_)) = renewals.next().await {
-        if let (Some(session), Some(valid_until)) =
-            (&mut *shared.session.lock(), renewals.valid_until())
+        if let Some(session) = &mut *shared.session.lock()
+            && let Some(valid_until) = renewals.valid_until()
         {
             session.valid_until = valid_until;
         }
@@ -88,13 +95,15 @@ async fn renew(shared: Arc<Shared>, session: Session) {
 async fn watch_revocations(shared: Arc<Shared>, lease: i64, mut watch: Watch) {
     let permits = Arc::new(Semaphore::new(CONCURRENT_RELEASES_MAX));
     let mut tasks = JoinSet::new();
+
     while let Ok(Some(response)) = watch.next().await {
         if response.canceled {
             return;
         }
-        for release in
-            response.events.iter().filter_map(|event| handle_event(&shared, lease, event))
-        {
+
+        let releases =
+            response.events.iter().filter_map(|event| handle_event(&shared, lease, event));
+        for release in releases {
             let permit = permits.clone().acquire_owned().await.expect("semaphore is never closed");
             let shared = shared.clone();
             tasks.spawn(async move {
@@ -102,6 +111,8 @@ async fn watch_revocations(shared: Arc<Shared>, lease: i64, mut watch: Watch) {
                 drop(permit);
             });
         }
+
+        // Remove the finished tasks from the set.
         while tasks.try_join_next().is_some() {}
     }
 }
@@ -112,11 +123,14 @@ fn handle_event(shared: &Shared, lease: i64, event: &Event) -> Option<Release> {
     let kv = event.kv.as_ref()?;
     let key = shared.mapper.key_of(&kv.key)?;
     let revision = kv.mod_revision;
+
     if event.r#type() == EventType::Delete {
         shared.cache.lock().invalidate(&key, revision, false, Instant::now());
         return None;
     }
-    if kv.value != super::REVOKE || kv.lease != lease {
+
+    let is_our_key_revoked = kv.value == super::REVOKE && kv.lease == lease;
+    if !is_our_key_revoked {
         return None;
     }
     shared.cache.lock().invalidate(&key, revision, true, Instant::now());
@@ -130,11 +144,13 @@ fn handle_event(shared: &Shared, lease: i64, event: &Event) -> Option<Release> {
 pub(super) async fn release_key(shared: &Shared, release: &Release) {
     let key = shared.mapper.leasing_key(&release.key);
     let compare = vec![created_before(&key, release.revision + 1)];
-    let success =
-        vec![op(Op::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }))];
+    let delete = pb::DeleteRangeRequest { key, ..Default::default() };
+    let success = vec![op(Op::RequestDeleteRange(delete))];
     let request = pb::TxnRequest { compare, success, failure: Vec::new() };
+
     while shared.client.send(request.clone()).await.is_err() {
         tokio::time::sleep(RETRY).await;
     }
+
     shared.cache.lock().end_release(release);
 }

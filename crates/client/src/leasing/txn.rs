@@ -43,6 +43,7 @@ impl WriteSet {
         let mut written = WriteSet::default();
         written.collect(&request.success);
         written.collect(&request.failure);
+
         written.keys.sort();
         written.keys.dedup();
         written
@@ -74,12 +75,14 @@ impl Leasing {
         if let Some(response) = self.evaluate_locally(&request) {
             return Ok(response);
         }
+
         let written = WriteSet::of(&request);
         if written.is_empty() {
             return self.client.send(request).await;
         }
-        let (header, mut responses) =
-            self.write(&written, vec![op(Op::RequestTxn(request))], None).await?;
+
+        let requests = vec![op(Op::RequestTxn(request))];
+        let (header, mut responses) = self.write(&written, requests, None).await?;
         match responses.drain(..).next().and_then(|response| response.response) {
             Some(OpResponse::ResponseTxn(txn)) => Ok(pb::TxnResponse { header, ..txn }),
             _ => Err(super::unexpected()),
@@ -105,16 +108,21 @@ impl Leasing {
             for (key, end) in &written.ranges {
                 compare.push(self.guard_range(key, end).await?);
             }
+
+            // Send the write, guarded by comparisons that fail if a key has another owner.
             let pending = self.shared.cache.lock().begin_write(&written.keys, &written.ranges);
             let writing = WriteGuard { leasing: self, pending: Some(pending) };
             compare.extend(written.keys.iter().map(|key| self.guard(key)));
             let failure = written.keys.iter().map(|key| self.owner_of(key)).collect();
             let request = pb::TxnRequest { compare, success: requests.clone(), failure };
             let result = self.client.send(request).await?;
-            let cached = read_key
-                .filter(|_| result.succeeded)
-                .and_then(|key| Some((key, read_back_value(&result)?)));
+
+            let cached = match read_key {
+                Some(key) if result.succeeded => read_back_value(&result).map(|value| (key, value)),
+                _ => None,
+            };
             writing.end(cached);
+
             if result.succeeded {
                 return Ok((result.header, result.responses));
             }
@@ -145,14 +153,15 @@ impl Leasing {
         let mut newest = 0;
         for kv in &range.kvs {
             let key = self.shared.mapper.key_of(&kv.key).unwrap_or_default();
-            if self.lease() == Some(kv.lease)
-                && self.shared.cache.lock().revision(&key) >= kv.create_revision
-            {
+            let is_ours = self.lease() == Some(kv.lease)
+                && self.shared.cache.lock().revision(&key) >= kv.create_revision;
+            if is_ours {
                 newest = newest.max(kv.create_revision);
-                continue;
+            } else {
+                self.revoke(&kv.key, kv.create_revision).await?;
             }
-            self.revoke(&kv.key, kv.create_revision).await?;
         }
+
         Ok(newest)
     }
 
@@ -160,9 +169,15 @@ impl Leasing {
     /// the range gets a new owner.
     async fn guard_range(&self, key: &Bytes, end: &Bytes) -> Result<pb::Compare, Error> {
         let (first, end) = self.shared.mapper.range(key, end);
-        let (key, range_end) = (first.clone(), end.clone());
-        let request = pb::RangeRequest { key, range_end, keys_only: true, ..Default::default() };
-        let newest = self.revoke_all(&self.client.send(request).await?).await?;
+        let request = pb::RangeRequest {
+            key: first.clone(),
+            range_end: end.clone(),
+            keys_only: true,
+            ..Default::default()
+        };
+        let owners = self.client.send(request).await?;
+
+        let newest = self.revoke_all(&owners).await?;
         Ok(pb::Compare { range_end: end, ..created_before(&first, newest + 1) })
     }
 }
@@ -180,20 +195,22 @@ fn read_back_value(result: &pb::TxnResponse) -> Option<CachedValue> {
 /// server.
 fn evaluate(cache: &mut Cache, request: &pb::TxnRequest) -> Option<pb::TxnResponse> {
     let mut header = pb::ResponseHeader::default();
-    let mut newest = |cached: &CachedValue| {
+    let mut keep_newest_header = |cached: &CachedValue| {
         if cached.header.revision >= header.revision {
             header = cached.header;
         }
     };
+
     let mut succeeded = true;
     for compare in &request.compare {
         if !compare.range_end.is_empty() {
             return None;
         }
         let cached = cache.get(&compare.key)?;
-        newest(cached);
+        keep_newest_header(cached);
         succeeded &= apply_compare(cached, compare)?;
     }
+
     let operations = if succeeded { &request.success } else { &request.failure };
     let mut responses = Vec::with_capacity(operations.len());
     for operation in operations {
@@ -201,34 +218,41 @@ fn evaluate(cache: &mut Cache, request: &pb::TxnRequest) -> Option<pb::TxnRespon
         if !is_cacheable(get) {
             return None;
         }
+
         let cached = cache.get(&get.key)?;
-        newest(cached);
+        keep_newest_header(cached);
         // As in etcd, responses nested in a transaction have no header of their own.
         let range = pb::RangeResponse { header: None, ..cached_response(cached, get) };
         responses.push(pb::ResponseOp { response: Some(OpResponse::ResponseRange(range)) });
     }
+
     // A transaction that reads no key has no revision to report, so it goes to the server.
-    (header.revision > 0).then_some(pb::TxnResponse { header: Some(header), succeeded, responses })
+    if header.revision <= 0 {
+        return None;
+    }
+    Some(pb::TxnResponse { header: Some(header), succeeded, responses })
 }
 
 /// Evaluates a comparison as etcd's `applyCompare` does. Returns `None` for an unknown target or
 /// operator.
 fn apply_compare(cached: &CachedValue, compare: &pb::Compare) -> Option<bool> {
     let kv = cached.kv.as_ref();
-    let number = |field: fn(&api::pb::mvccpb::KeyValue) -> i64, operand: &i64| {
+    let compare_field = |field: fn(&api::pb::mvccpb::KeyValue) -> i64, operand: &i64| {
         kv.map_or(0, field).cmp(operand)
     };
+
     let order = match compare.target_union.as_ref()? {
         // A value comparison on a missing key always fails, even against the empty value.
         TargetUnion::Value(value) => match kv {
             Some(kv) => kv.value.as_ref().cmp(value.as_ref()),
             None => return Some(false),
         },
-        TargetUnion::CreateRevision(operand) => number(|kv| kv.create_revision, operand),
-        TargetUnion::ModRevision(operand) => number(|kv| kv.mod_revision, operand),
-        TargetUnion::Version(operand) => number(|kv| kv.version, operand),
-        TargetUnion::Lease(operand) => number(|kv| kv.lease, operand),
+        TargetUnion::CreateRevision(operand) => compare_field(|kv| kv.create_revision, operand),
+        TargetUnion::ModRevision(operand) => compare_field(|kv| kv.mod_revision, operand),
+        TargetUnion::Version(operand) => compare_field(|kv| kv.version, operand),
+        TargetUnion::Lease(operand) => compare_field(|kv| kv.lease, operand),
     };
+
     Some(match CompareResult::try_from(compare.result).ok()? {
         CompareResult::Equal => order == Ordering::Equal,
         CompareResult::NotEqual => order != Ordering::Equal,
@@ -255,11 +279,13 @@ mod tests {
             version: 2,
             lease: 0,
         };
+
         for (key, revision, kv) in [("a", 6, Some(kv)), ("none", 7, None)] {
             let pending = cache.begin_read(&key.into(), Instant::now()).unwrap();
             let header = pb::ResponseHeader { revision, ..Default::default() };
             cache.end_read(pending, Some(CachedValue { header, kv }));
         }
+
         cache
     }
 
@@ -274,15 +300,18 @@ mod tests {
             success: vec![get("a"), get("none")],
             failure: vec![get("unknown")],
         };
+
         let result = evaluate(&mut populated_cache(), &txn).unwrap();
         assert!(result.succeeded);
         assert_eq!(result.header.unwrap().revision, 7);
         assert_eq!(result.responses.len(), 2);
+
         let other = pb::TxnRequest { compare: vec![modified_at(&"a".into(), 4)], ..txn.clone() };
         assert!(
             evaluate(&mut populated_cache(), &other).is_none(),
             "the chosen branch reads an uncached key"
         );
+
         let put = op(Op::RequestPut(pb::PutRequest { key: "a".into(), ..Default::default() }));
         let writes = pb::TxnRequest { success: vec![get("a"), put], ..txn.clone() };
         assert!(evaluate(&mut populated_cache(), &writes).is_none());
@@ -298,6 +327,7 @@ mod tests {
             target_union: Some(TargetUnion::Value(value.into())),
             ..Default::default()
         };
+
         for (compare, expected) in [
             (value("a", CompareResult::Equal, "v"), true),
             (value("a", CompareResult::Less, "w"), true),
@@ -331,6 +361,7 @@ mod tests {
             failure: vec![op(Op::RequestTxn(inner)), delete("d", "e")],
             ..Default::default()
         };
+
         let written = WriteSet::of(&txn);
         assert_eq!(written.keys, ["a", "b", "c"]);
         assert_eq!(written.ranges, [("d".into(), "e".into())]);
