@@ -13,12 +13,15 @@ async fn deadline_during_dial_reports_previous_dial_error() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to loopback");
     let port = listener.local_addr().expect("listener is bound").port();
     let server = tokio::spawn(async move {
-        drop(listener.accept().await.expect("accept first connection"));
+        let first = listener.accept().await.expect("accept first connection");
+        drop(first);
+
         let mut silent = Vec::new();
         loop {
             silent.push(listener.accept().await.expect("accept later connection"));
         }
     });
+
     let errors: Arc<Mutex<Vec<String>>> = Arc::default();
     let observer: Observer = {
         let errors = errors.clone();
@@ -36,10 +39,12 @@ async fn deadline_during_dial_reports_previous_dial_error() {
         .await
         .expect("create client")
         .with_timeout(Duration::from_millis(600));
+
     let range = Method { path: "/etcdserverpb.KV/Range", repeatable: true };
     let result: Result<pb::RangeResponse, _> =
         client.unary(range, pb::RangeRequest::default()).await;
     server.abort();
+
     result.expect_err("the call must fail");
     let errors = errors.lock().expect("lock is not poisoned").clone();
     assert_eq!(errors.len(), 1, "{errors:?}");

@@ -50,14 +50,16 @@ impl FakeServer {
     ) -> FakeServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to loopback");
         let address = listener.local_addr().expect("listener is bound").to_string();
-        let (calls, called) = (Arc::default(), Arc::new(Notify::new()));
-        let fake = FakeServer { address, calls, called };
-        let (calls, called) = (fake.calls.clone(), fake.called.clone());
+        let fake = FakeServer { address, calls: Arc::default(), called: Arc::new(Notify::new()) };
+
+        let calls = fake.calls.clone();
+        let called = fake.called.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 tokio::spawn(serve(stream, handler.clone(), calls.clone(), called.clone()));
             }
         });
+
         fake
     }
 
@@ -96,8 +98,10 @@ async fn serve(
     called: Arc<Notify>,
 ) {
     // Keep the handles of unfinished calls, because dropping one resets its stream.
-    let (mut held, mut stalled) = (Vec::new(), Vec::new());
+    let mut held = Vec::new();
+    let mut stalled = Vec::new();
     let Ok(mut connection) = h2::server::handshake(stream).await else { return };
+
     while let Some(Ok((request, mut respond))) = connection.accept().await {
         let path = request.uri().path().to_owned();
         let message = tokio::select! {
@@ -105,6 +109,7 @@ async fn serve(
             // Keep driving the connection while reading the body. Calls are handled one at a time.
             _ = std::future::poll_fn(|cx| connection.poll_closed(cx)) => return,
         };
+
         let call = (path, message);
         let call_index = {
             let mut calls = calls.lock().expect("lock is not poisoned");
@@ -112,6 +117,7 @@ async fn serve(
             calls.len() - 1
         };
         called.notify_waiters();
+
         match handler(&call, call_index) {
             Action::Respond(messages, code) => send_response(&mut respond, messages, code),
             Action::SendAndStall(messages) => {
@@ -154,18 +160,21 @@ fn start_response(
         .body(())
         .expect("a response");
     let mut body = respond.send_response(response, false).ok()?;
+
     for message in messages {
         let length = u32::try_from(message.len()).expect("messages here are small").to_be_bytes();
-        drop(body.send_data([&[0], &length[..], &message].concat().into(), false));
+        let _ = body.send_data([&[0], &length[..], &message].concat().into(), false);
     }
+
     Some(body)
 }
 
 fn send_response(respond: &mut SendResponse<Bytes>, messages: Vec<Bytes>, code: Code) {
     let Some(mut body) = start_response(respond, messages) else { return };
+
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", (code as i32).into());
-    drop(body.send_trailers(trailers));
+    let _ = body.send_trailers(trailers);
 }
 
 /// Sends an error as a trailers-only response, as real servers do.
@@ -174,5 +183,5 @@ fn reject(respond: &mut SendResponse<Bytes>, error: &api::Error) {
         .header("content-type", "application/grpc")
         .header("grpc-status", error.code() as i32)
         .header("grpc-message", error.message());
-    drop(respond.send_response(response.body(()).expect("a response"), true));
+    let _ = respond.send_response(response.body(()).expect("a response"), true);
 }

@@ -20,11 +20,13 @@ async fn session_expires_when_server_is_unresponsive() {
         _ => Action::Hang,
     });
     let fake = fake.await;
+
     let start = Instant::now();
     let session = Session::new(&fake.client().await, 3).await.expect("a session");
     tokio::time::timeout(Duration::from_secs(20), session.until_expired())
         .await
         .expect("session expires locally");
+
     assert!(start.elapsed() >= Duration::from_millis(2900), "{:?}", start.elapsed());
     assert!(fake.count("LeaseKeepAlive") > 1, "keep-alive must retry on a new stream");
 }
@@ -43,6 +45,7 @@ async fn learner_rejection_does_not_expire_session() {
         _ => Action::Reject(api::Error::NotSupportedForLearner),
     });
     let fake = fake.await;
+
     let session = Session::new(&fake.client().await, 3).await.expect("a session");
     tokio::time::timeout(Duration::from_secs(5), session.until_expired())
         .await
@@ -57,9 +60,11 @@ async fn stalled_stream_fails_at_deadline() {
         Action::SendAndStall(vec![pb::SnapshotResponse::default().encode_to_vec().into()])
     })
     .await;
+
     let client = fake.client().await.with_timeout(Duration::from_secs(1));
     let mut stream = client.snapshot().await.expect("open snapshot stream");
     assert_eq!(stream.next().await, Ok(Some(pb::SnapshotResponse::default())));
+
     let result = tokio::time::timeout(Duration::from_secs(20), stream.next())
         .await
         .expect("stream times out");
@@ -79,6 +84,7 @@ async fn watch_broken_between_fragments_loses_no_events() {
         events: vec![event(key)],
         ..Default::default()
     };
+
     let fake = FakeServer::start(move |_, call_index| match call_index {
         0 => Action::Respond(
             vec![make_response(true, "a").encode_to_vec().into()],
@@ -93,6 +99,7 @@ async fn watch_broken_between_fragments_loses_no_events() {
         ),
     });
     let fake = fake.await;
+
     let request =
         pb::WatchCreateRequest { start_revision: 3, fragment: true, ..Default::default() };
     let mut watch = fake.client().await.watch_with(request);
@@ -100,6 +107,7 @@ async fn watch_broken_between_fragments_loses_no_events() {
     let keys: Vec<_> =
         response.events.into_iter().filter_map(|event| event.kv).map(|kv| kv.key).collect();
     assert_eq!(keys, ["a", "b"]);
+
     let starts = fake.calls().into_iter().map(|(_, message)| {
         match pb::WatchRequest::decode(message).expect("a request").request_union {
             Some(pb::watch_request::RequestUnion::CreateRequest(request)) => request.start_revision,
@@ -121,6 +129,7 @@ async fn client_with_password_refreshes_token() {
     let user = Some(("root".to_owned(), "secret".to_owned()));
     let client =
         Client::connect(Config { user, ..config }).await.expect("connect while auth is disabled");
+
     let add = pb::AuthUserAddRequest {
         name: "root".into(),
         password: "secret".into(),
@@ -134,6 +143,7 @@ async fn client_with_password_refreshes_token() {
     let put =
         |key: &'static str| client.send(pb::PutRequest { key: key.into(), ..Default::default() });
     put("a").await.expect("put succeeds after automatic login");
+
     let mut watch =
         client.watch_with(pb::WatchCreateRequest { key: "b".into(), ..Default::default() });
     assert!(
@@ -143,12 +153,14 @@ async fn client_with_password_refreshes_token() {
             .expect("watch response")
             .is_some_and(|response| response.created && !response.canceled)
     );
+
     let session = Session::new(&client, 9).await.expect("a session");
     let mut renewals = client.keep_alive(session.lease());
     assert!(renewals.next().await.expect("a renewal").is_some());
 
     server.stop();
     let _server = launch.start();
+
     let seen = async {
         loop {
             let response = watch.next().await.expect("watch resumes").expect("watch is open");
@@ -158,6 +170,7 @@ async fn client_with_password_refreshes_token() {
             }
         }
     };
+
     // The restart invalidated the auth token. Poll the watch first, so that it needs a new token
     // before the keep-alive and the put do.
     let (key, ()) = tokio::join!(seen, async {

@@ -82,47 +82,59 @@ async fn write(leasing: &Leasing, key: &str, value: &str) -> pb::PutResponse {
 #[tokio::test]
 async fn owned_key_is_cached_until_another_client_writes() {
     let fixture = Fixture::new("leasing-one").await;
-    let (one, other) = (fixture.leasing().await, fixture.leasing().await);
+    let one = fixture.leasing().await;
+    let other = fixture.leasing().await;
+
     write(&one, "a", "1").await;
     assert_eq!(fixture.cached(&one, "a").await, None, "a write must not acquire the key");
+
     assert_eq!(read(&one, "a").await.unwrap(), "1");
     assert_eq!(fixture.leased().await, ["leases/a"]);
     assert_eq!(fixture.cached(&one, "a").await.flatten().unwrap(), "1");
+
     // A key owned by another client is read from the server.
     assert_eq!(read(&other, "a").await.unwrap(), "1");
     assert_eq!(fixture.cached(&other, "a").await, None);
+
     // The owner's own write updates its cache, including the revisions.
     write(&one, "a", "2").await;
     assert_eq!(fixture.cached(&one, "a").await.flatten().unwrap(), "2");
     let cached = one.range(get("a")).await.unwrap().kvs;
     assert_eq!(cached, fixture.client.send(get("a")).await.unwrap().kvs);
+
     // Another client's write revokes the ownership.
     write(&other, "a", "3").await;
     assert_eq!(fixture.leased().await, Vec::<Bytes>::new());
     assert_eq!(read(&one, "a").await.unwrap(), "3");
+
     // The absence of a key is cached too.
     assert_eq!(read(&one, "none").await, None);
     assert_eq!(fixture.cached(&one, "none").await, Some(None));
     write(&other, "none", "now").await;
     assert_eq!(read(&one, "none").await.unwrap(), "now");
+
     one.close().await.expect("revoke session lease");
 }
 
 #[tokio::test]
 async fn deletes_and_txns_keep_caches_consistent() {
     let fixture = Fixture::new("leasing-txn").await;
-    let (one, other) = (fixture.leasing().await, fixture.leasing().await);
+    let one = fixture.leasing().await;
+    let other = fixture.leasing().await;
     let range = |key: &'static str, end: &'static str| pb::DeleteRangeRequest {
         key: key.into(),
         range_end: end.into(),
         ..Default::default()
     };
+
     for key in ["a", "b", "c"] {
         write(&one, key, "1").await;
         assert_eq!(read(if key == "c" { &other } else { &one }, key).await.unwrap(), "1");
     }
+
     assert_eq!(one.delete_range(range("a", "")).await.unwrap().deleted, 1);
     assert_eq!(fixture.cached(&one, "a").await, Some(None));
+
     // The range includes `c`, which `other` owns and caches, so the delete must revoke that
     // ownership.
     assert_eq!(one.delete_range(range("a", "\0")).await.unwrap().deleted, 2);
@@ -136,6 +148,7 @@ async fn deletes_and_txns_keep_caches_consistent() {
             ..Default::default()
         }))
     };
+
     assert_eq!(read(&other, "y").await, None);
     let success = vec![put("x", "1"), put("y", "2"), op(Op::RequestRange(get("x")))];
     let response = one.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
@@ -144,6 +157,7 @@ async fn deletes_and_txns_keep_caches_consistent() {
         (read(&one, "x").await.unwrap(), read(&other, "y").await.unwrap()),
         ("1".into(), "2".into())
     );
+
     // A transaction that reads only owned keys does not contact the server.
     let read_only =
         pb::TxnRequest { success: vec![op(Op::RequestRange(get("x")))], ..Default::default() };
@@ -158,12 +172,15 @@ async fn keys_with_leases_are_not_cached() {
     let fixture = Fixture::new("leasing-lease").await;
     let one = fixture.leasing().await;
     assert_eq!(read(&one, "a").await, None);
+
     let lease = fixture.client.send(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
     let request =
         pb::PutRequest { key: "a".into(), value: "1".into(), lease, ..Default::default() };
     one.put(request).await.unwrap();
+
     assert_eq!(read(&one, "a").await.unwrap(), "1");
     assert_eq!(fixture.cached(&one, "a").await, None);
+
     fixture.client.send(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
     assert_eq!(read(&one, "a").await, None);
 }
@@ -174,11 +191,13 @@ async fn lost_session_is_replaced() {
     let one = fixture.leasing().await;
     write(&one, "a", "1").await;
     assert_eq!(read(&one, "a").await.unwrap(), "1");
+
     let owner = || async {
         fixture.client.send(get("leases/a")).await.unwrap().kvs.pop().map_or(0, |kv| kv.lease)
     };
     let first = owner().await;
     assert_ne!(first, 0);
+
     fixture.client.send(pb::LeaseRevokeRequest { id: first }).await.unwrap();
     // A read reacquires the key once the client has a new session.
     while [0, first].contains(&owner().await) {
@@ -192,9 +211,11 @@ async fn keys_beyond_limit_are_released() {
     let fixture = Fixture::new("leasing-limits").await;
     let limits = Limits { keys: 2, ..Limits::default() };
     let one = Leasing::join(&fixture.client, PREFIX, TTL, limits).await.unwrap();
+
     for key in ["a", "b", "c"] {
         read(&one, key).await;
     }
+
     while fixture.leased().await.len() > 2 {
         tokio::task::yield_now().await;
     }
@@ -204,18 +225,22 @@ async fn keys_beyond_limit_are_released() {
 #[tokio::test]
 async fn write_waiting_for_owner_respects_deadline() {
     let fixture = Fixture::new("leasing-wait").await;
+
     // Simulate an unresponsive owner with a leasing key that no client watches.
     let lease = fixture.client.send(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
     let owned = pb::PutRequest { key: "leases/a".into(), lease, ..Default::default() };
     fixture.client.send(owned).await.unwrap();
+
     let one = fixture.leasing().await;
     let with_timeout = one.with_client(fixture.client.with_timeout(SHORT_TIMEOUT));
     let put = || pb::PutRequest { key: "a".into(), value: "1".into(), ..Default::default() };
+
     // Check only the code, because the message depends on whether the client or the server times
     // out first.
     assert_eq!(with_timeout.put(put()).await.unwrap_err().code(), Some(Code::DeadlineExceeded));
     assert_eq!(fixture.client.send(get("leases/a")).await.unwrap().kvs[0].value, "REVOKE");
     assert_eq!(read(&one, "a").await, None, "nothing was written");
+
     fixture.client.send(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
     one.put(put()).await.unwrap();
     assert_eq!(read(&one, "a").await.unwrap(), "1");
@@ -231,16 +256,21 @@ async fn reads_are_linearizable_while_owners_change() {
     for _ in 0..3 {
         clients.push(fixture.leasing().await);
     }
+
     let numbers = Arc::new(tokio::sync::Mutex::new(0_u64));
     let mut tasks = Vec::new();
     for (n, leasing) in clients.iter().cloned().enumerate() {
-        let (written, numbers) = (written.clone(), numbers.clone());
+        let written = written.clone();
+        let numbers = numbers.clone();
         tasks.push(tokio::spawn(async move {
             for round in 0..60 {
                 let mut number = numbers.lock().await;
                 *number += 1;
+
                 match (n + round) % 3 {
-                    0 => drop(write(&leasing, "key", &number.to_string()).await),
+                    0 => {
+                        write(&leasing, "key", &number.to_string()).await;
+                    }
                     _ => {
                         let put = pb::PutRequest {
                             key: "key".into(),
@@ -254,10 +284,12 @@ async fn reads_are_linearizable_while_owners_change() {
                             .expect("a transaction");
                     }
                 }
+
                 written.store(*number, Ordering::SeqCst);
             }
         }));
     }
+
     let mut readers = Vec::new();
     for leasing in clients {
         let written = written.clone();
@@ -274,6 +306,7 @@ async fn reads_are_linearizable_while_owners_change() {
             }
         }));
     }
+
     for task in tasks.into_iter().chain(readers) {
         task.await.expect("no panic");
     }
@@ -283,6 +316,7 @@ async fn reads_are_linearizable_while_owners_change() {
 #[tokio::test]
 async fn interoperates_with_go_leasing_proxy() {
     let Some(reference) = Reference::find() else { return };
+
     let fixture = Fixture::new("leasing-go").await;
     let endpoints = format!("--endpoints={}", fixture.server.client_address());
     let flags = [endpoints.as_str(), "--experimental-leasing-prefix=leases/"];
@@ -290,8 +324,10 @@ async fn interoperates_with_go_leasing_proxy() {
         Proxy::start(&reference.program("3.7", "etcd"), "grpc-proxy", &flags, "started gRPC proxy");
     let go_client = client_of(go.address().to_owned()).await;
     let one = fixture.leasing().await;
+
     write(&one, "a", "1").await;
     assert_eq!(read(&one, "a").await.unwrap(), "1");
+
     let put = |value: &'static str| pb::PutRequest {
         key: "a".into(),
         value: value.into(),
@@ -299,6 +335,7 @@ async fn interoperates_with_go_leasing_proxy() {
     };
     go_client.send(put("theirs")).await.expect("the Rust client releases the key");
     assert_eq!(read(&one, "a").await.unwrap(), "theirs");
+
     // A write to a key that the Go proxy owns waits for its release, and the proxy's next read sees
     // the write.
     go_client.send(get("b")).await.expect("the Go proxy acquires the key");
@@ -314,11 +351,13 @@ async fn leasing_is_scoped_to_namespace() {
     fixture.client = fixture.client.namespaced("team/");
     let one = Leasing::join(&fixture.client, PREFIX, TTL, Limits::default()).await.unwrap();
     let other = Leasing::join(&fixture.client, PREFIX, TTL, Limits::default()).await.unwrap();
+
     write(&unprefixed, "a", "outside").await;
     write(&one, "a", "1").await;
     assert_eq!(read(&one, "a").await.unwrap(), "1");
     assert_eq!(fixture.cached(&one, "a").await.flatten().unwrap(), "1");
     assert_eq!(fixture.leased().await, ["leases/a"]);
+
     write(&other, "a", "2").await;
     assert_eq!(read(&one, "a").await.unwrap(), "2");
     assert_eq!(read(&unprefixed, "a").await.unwrap(), "outside");

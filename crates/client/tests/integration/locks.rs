@@ -41,18 +41,23 @@ async fn guarded_put(client: &Client, mutex: &Mutex<'_>) -> bool {
 #[tokio::test]
 async fn try_lock_does_not_wait() {
     let (_dir, _server, client) = serve("try-lock").await;
-    let (one, two) =
-        (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
-    let (first, second) = (Mutex::new(&one, "l"), Mutex::new(&two, "l"));
+    let one = Session::new(&client, 600).await.unwrap();
+    let two = Session::new(&client, 600).await.unwrap();
+    let first = Mutex::new(&one, "l");
+    let second = Mutex::new(&two, "l");
+
     assert!(!guarded_put(&client, &first).await, "the lock is not held yet");
+
     assert!(first.try_lock().await.unwrap().is_some());
     assert_eq!(second.try_lock().await.unwrap(), None);
     assert_eq!(queue_len(&client, "l").await, 1, "a failed try_lock must leave the queue");
     assert!(guarded_put(&client, &first).await && !guarded_put(&client, &second).await);
+
     first.unlock().await.unwrap();
     assert!(!guarded_put(&client, &first).await);
     assert!(second.try_lock().await.unwrap().is_some());
     assert!(guarded_put(&client, &second).await);
+
     two.close().await.unwrap();
     assert!(!guarded_put(&client, &second).await, "closing the session must release the lock");
 }
@@ -60,12 +65,16 @@ async fn try_lock_does_not_wait() {
 #[tokio::test]
 async fn waiter_fails_when_its_session_ends() {
     let (_dir, _server, client) = serve("lock-expires").await;
-    let (holder, waiter) =
-        (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
-    let (held, wanted) = (Mutex::new(&holder, "l"), Mutex::new(&waiter, "l"));
-    let (leader, rival) = (Election::new(&holder, "e"), Election::new(&waiter, "e"));
+    let holder = Session::new(&client, 600).await.unwrap();
+    let waiter = Session::new(&client, 600).await.unwrap();
+    let held = Mutex::new(&holder, "l");
+    let wanted = Mutex::new(&waiter, "l");
+    let leader = Election::new(&holder, "e");
+    let rival = Election::new(&waiter, "e");
+
     held.lock().await.unwrap();
     leader.campaign("one".into()).await.unwrap();
+
     let waits = async { tokio::join!(wanted.lock(), rival.campaign("two".into())) };
     let ends = async {
         wait_for_queue_len(&client, "l", 2).await;
@@ -75,6 +84,7 @@ async fn waiter_fails_when_its_session_ends() {
         leader.resign().await.unwrap();
     };
     let (waited, ()) = tokio::join!(waits, ends);
+
     assert_eq!(waited, (Err(Error::SessionExpired), Err(Error::NotLeader)));
     assert!(!guarded_put(&client, &wanted).await);
     assert_eq!((queue_len(&client, "l").await, queue_len(&client, "e").await), (0, 0));
@@ -83,12 +93,16 @@ async fn waiter_fails_when_its_session_ends() {
 #[tokio::test]
 async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
     let (_dir, _server, client) = serve("lock-deleted").await;
-    let (holder, waiter) =
-        (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
-    let (held, wanted) = (Mutex::new(&holder, "l"), Mutex::new(&waiter, "l"));
-    let (leader, rival) = (Election::new(&holder, "e"), Election::new(&waiter, "e"));
+    let holder = Session::new(&client, 600).await.unwrap();
+    let waiter = Session::new(&client, 600).await.unwrap();
+    let held = Mutex::new(&holder, "l");
+    let wanted = Mutex::new(&waiter, "l");
+    let leader = Election::new(&holder, "e");
+    let rival = Election::new(&waiter, "e");
+
     held.lock().await.unwrap();
     leader.campaign("one".into()).await.unwrap();
+
     let waits = async { tokio::join!(wanted.lock(), rival.campaign("two".into())) };
     let recreate = async {
         for (name, key) in [("l", wanted.key()), ("e", rival.key())] {
@@ -107,6 +121,7 @@ async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
         tokio::join!(waits, recreate)
     });
     let (waited, ()) = both.await.expect("the waiters fail while the lock is still held");
+
     assert_eq!(waited, (Err(Error::SessionExpired), Err(Error::NotLeader)));
     assert_eq!(
         (queue_len(&client, "l").await, queue_len(&client, "e").await),
@@ -118,15 +133,19 @@ async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
 #[tokio::test]
 async fn only_leader_can_proclaim() {
     let (_dir, _server, client) = serve("proclaim").await;
-    let (one, two) =
-        (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
-    let (first, second) = (Election::new(&one, "e"), Election::new(&two, "e"));
+    let one = Session::new(&client, 600).await.unwrap();
+    let two = Session::new(&client, 600).await.unwrap();
+    let first = Election::new(&one, "e");
+    let second = Election::new(&two, "e");
+
     assert_eq!(Election::leader(&client, "e").await, Err(Error::NoLeader));
     assert_eq!(first.proclaim("early".into()).await, Err(Error::NotLeader));
+
     first.campaign("one".into()).await.unwrap();
     first.proclaim("uno".into()).await.unwrap();
     let leader = Election::leader(&client, "e").await.unwrap();
     assert_eq!((leader.key, &*leader.value), (first.key(), &b"uno"[..]));
+
     let campaign = second.campaign("two".into());
     let resign = async {
         wait_for_queue_len(&client, "e", 2).await;
@@ -135,8 +154,10 @@ async fn only_leader_can_proclaim() {
     };
     let (elected, ()) = tokio::join!(campaign, resign);
     elected.unwrap();
+
     assert_eq!(first.proclaim("late".into()).await, Err(Error::NotLeader));
     assert_eq!(Election::leader(&client, "e").await.unwrap().value, "two");
+
     two.close().await.unwrap();
     assert_eq!(second.proclaim("gone".into()).await, Err(Error::NotLeader));
 }
@@ -146,10 +167,12 @@ async fn only_leader_can_proclaim() {
 #[tokio::test]
 async fn waiter_survives_compaction_and_restart() {
     let (_dir, server, client) = serve("lock-compacted").await;
-    let (holder, waiter) =
-        (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
-    let (held, wanted) = (Mutex::new(&holder, "l"), Mutex::new(&waiter, "l"));
+    let holder = Session::new(&client, 600).await.unwrap();
+    let waiter = Session::new(&client, 600).await.unwrap();
+    let held = Mutex::new(&holder, "l");
+    let wanted = Mutex::new(&waiter, "l");
     held.lock().await.unwrap();
+
     let disrupt = async {
         wait_for_queue_len(&client, "l", 2).await;
         let put = || client.send(pb::PutRequest { key: "a".into(), ..Default::default() });
@@ -158,6 +181,7 @@ async fn waiter_survives_compaction_and_restart() {
         }
         let revision = put().await.unwrap().header.unwrap().revision;
         client.send(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+
         let launch = server.launch().clone();
         server.kill();
         let server = launch.try_start().unwrap_or_else(|error| panic!("{error}"));
@@ -166,6 +190,7 @@ async fn waiter_survives_compaction_and_restart() {
         held.unlock().await.unwrap();
         server
     };
+
     let (locked, _server) = tokio::join!(wanted.lock(), disrupt);
     assert!(locked.is_ok(), "{locked:?}");
 }
@@ -173,10 +198,13 @@ async fn waiter_survives_compaction_and_restart() {
 #[tokio::test]
 async fn namespaces_isolate_locks_ranges_and_watches() {
     let (_dir, _server, client) = serve("namespaces").await;
-    let (red, blue) = (client.namespaced("red/"), client.namespaced("teams/").namespaced("blue/"));
-    let (one, two) =
-        (Session::new(&red, 600).await.unwrap(), Session::new(&blue, 600).await.unwrap());
-    let (first, second) = (Mutex::new(&one, "l"), Mutex::new(&two, "l"));
+    let red = client.namespaced("red/");
+    let blue = client.namespaced("teams/").namespaced("blue/");
+    let one = Session::new(&red, 600).await.unwrap();
+    let two = Session::new(&blue, 600).await.unwrap();
+    let first = Mutex::new(&one, "l");
+    let second = Mutex::new(&two, "l");
+
     assert!(
         first.try_lock().await.unwrap().is_some() && second.try_lock().await.unwrap().is_some()
     );
@@ -185,6 +213,7 @@ async fn namespaces_isolate_locks_ranges_and_watches() {
         (queue_len(&client, "red/l").await, queue_len(&client, "teams/blue/l").await),
         (1, 1)
     );
+
     let attached = pb::LeaseTimeToLiveRequest { id: two.lease(), keys: true };
     assert_eq!(blue.send(attached).await.unwrap().keys, [second.key()]);
 
@@ -196,6 +225,7 @@ async fn namespaces_isolate_locks_ranges_and_watches() {
         keys.extend(chunk.range_response.into_iter().flat_map(|chunk| chunk.kvs).map(|kv| kv.key));
     }
     assert_eq!(keys, [second.key(), "mark".into()]);
+
     let mut watch = blue.watch_with(pb::WatchCreateRequest {
         range_end: "\0".into(),
         start_revision: 1,

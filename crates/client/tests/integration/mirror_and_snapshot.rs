@@ -35,6 +35,7 @@ async fn run_mirror(mut mirror: Mirror, between: impl AsyncFnOnce() -> i64) -> K
             last = between().await;
         }
     }
+
     let mut changes = mirror.changes();
     let mut at = mirror.revision();
     while at < last {
@@ -43,12 +44,14 @@ async fn run_mirror(mut mirror: Mirror, between: impl AsyncFnOnce() -> i64) -> K
             let is_put = event.r#type() == EventType::Put;
             let kv = event.kv.expect("an event has a key");
             at = kv.mod_revision;
-            match is_put {
-                true => drop(copy.insert(kv.key.to_vec(), kv.value.to_vec())),
-                false => drop(copy.remove(&kv.key[..])),
+            if is_put {
+                copy.insert(kv.key.to_vec(), kv.value.to_vec());
+            } else {
+                copy.remove(&kv.key[..]);
             }
         }
     }
+
     copy
 }
 
@@ -67,6 +70,7 @@ async fn mirror_includes_changes_during_initial_copy() {
         put(&client, format!("m/{n:03}"), "old".into()).await;
     }
     put(&client, "other".into(), "not copied".into()).await;
+
     let writer = client.clone();
     let copy = run_mirror(client.mirror("m/"), async move || {
         // Between two pages of the initial copy, write keys that the mirror has already read and
@@ -81,6 +85,7 @@ async fn mirror_includes_changes_during_initial_copy() {
         put(&writer, "m/last".into(), "new".into()).await
     })
     .await;
+
     assert_eq!(copy.len(), 350 + 2 - 10);
     assert_eq!(copy, read_prefix(&client, "m/").await);
 
@@ -90,6 +95,7 @@ async fn mirror_includes_changes_during_initial_copy() {
         run_mirror(client.mirror_from("m/", from), async || unreachable!("there are no pages"))
             .await;
     assert!(copy.is_empty(), "mirror_from must not copy existing keys");
+
     let mut changes = client.mirror_from("m/", from).changes();
     let events = loop {
         let response = changes.next().await.expect("a watch").expect("watch is open");
@@ -105,6 +111,7 @@ async fn snapshot_save_is_atomic() {
     let dir = TempDir::new("client-snapshot");
     let (server, client) = serve(&dir).await;
     put(&client, "key".into(), "value".repeat(1000)).await;
+
     let file = dir.join("backup.db");
     let member = client.with_endpoint(&server.client_address());
     let saved = member.save_snapshot(&file).await.expect("a snapshot");
@@ -114,10 +121,12 @@ async fn snapshot_save_is_atomic() {
 
     let missing = member.save_snapshot(&dir.join("missing/backup.db")).await;
     assert!(matches!(missing, Err(SaveError::Io(_))), "{missing:?}");
+
     let size = |name: &str| std::fs::metadata(dir.join(name)).map(|meta| meta.len()).ok();
     std::fs::create_dir(dir.join("taken")).unwrap();
     let taken = member.save_snapshot(&dir.join("taken")).await;
     assert!(matches!(taken, Err(SaveError::Io(_))) && size("taken.part").is_none(), "{taken:?}");
+
     server.kill();
     let with_timeout = member.with_timeout(std::time::Duration::from_millis(300));
     let gone = with_timeout.save_snapshot(&dir.join("backup.db")).await;

@@ -13,6 +13,7 @@ use std::time::Duration;
 async fn write_is_not_retried_after_disconnect() {
     let fake = FakeServer::start(|_, _| Action::Disconnect).await;
     let client = fake.client().await.with_timeout(Duration::from_secs(20));
+
     let raise = pb::AlarmRequest {
         action: pb::alarm_request::AlarmAction::Activate as i32,
         ..Default::default()
@@ -29,6 +30,7 @@ async fn write_is_not_retried_after_disconnect() {
         ("Maintenance/MoveLeader", client.send(pb::MoveLeaderRequest::default()).await.map(drop)),
         ("Auth/UserAdd", client.send(pb::AuthUserAddRequest::default()).await.map(drop)),
     ];
+
     for (method, outcome) in outcomes {
         assert_eq!(outcome.map_err(|e| e.code()), Err(Some(Code::Unavailable)), "{method}");
         assert_eq!(fake.count(method), 1, "{method}");
@@ -43,11 +45,13 @@ async fn read_is_retried_after_disconnect() {
     });
     let fake = fake.await;
     let client = fake.client().await.with_timeout(Duration::from_secs(20));
+
     assert_eq!(
         client.send(pb::RangeRequest::default()).await.map(|response| response.count),
         Ok(7)
     );
     assert_eq!(fake.count("Range"), 6);
+
     // Listing alarms has no side effects, so it counts as a read.
     client.send(pb::AlarmRequest::default()).await.expect("list alarms");
 }
@@ -62,11 +66,13 @@ async fn unprocessed_write_is_retried_after_goaway() {
     });
     let fake = fake.await;
     let client = fake.client().await;
+
     let open = tokio::spawn({
         let client = client.clone();
         async move { client.snapshot().await.map(drop) }
     });
     fake.wait_for_call("Snapshot").await;
+
     for _ in 0..20 {
         client.send(pb::PutRequest::default()).await.expect("a put");
     }
@@ -78,6 +84,7 @@ async fn unprocessed_write_is_retried_after_goaway() {
 async fn a_write_that_fails_with_no_leader_is_not_retried() {
     let fake = FakeServer::start(|_, _| Action::Reject(api::Error::NoLeader)).await;
     let client = fake.client().await.with_timeout(Duration::from_secs(60));
+
     assert_eq!(
         client.send(pb::PutRequest::default()).await,
         Err(Error::from_server_error(&api::Error::NoLeader))
@@ -93,9 +100,11 @@ async fn a_write_that_reaches_a_learner_goes_to_the_next_endpoint() {
     let endpoints = vec![learner.address.clone(), voter.address.clone()];
     let client =
         Client::connect(Config { endpoints, ..Config::default() }).await.expect("a client");
+
     while learner.count("Put") == 0 {
         client.send(pb::PutRequest::default()).await.expect("a put");
     }
+
     let alone = learner.client().await.send(pb::PutRequest::default()).await;
     assert_eq!(alone, Err(Error::from_server_error(&api::Error::NotSupportedForLearner)));
 }
@@ -108,6 +117,7 @@ async fn a_write_without_a_token_is_resent_after_an_auth_change_or_a_wait_for_a_
         _ => Action::message(&pb::PutResponse::default()),
     })
     .await;
+
     fake.client().await.send(pb::PutRequest::default()).await.expect("a put");
 }
 
@@ -115,12 +125,14 @@ async fn a_write_without_a_token_is_resent_after_an_auth_change_or_a_wait_for_a_
 async fn new_clients_spread_their_first_call_over_the_endpoints() {
     let start = || FakeServer::start(|_, _| Action::message(&pb::PutResponse::default()));
     let fakes = [start().await, start().await];
+
     for _ in 0..40 {
         let endpoints = fakes.iter().map(|fake| fake.address.clone()).collect();
         let client =
             Client::connect(Config { endpoints, ..Config::default() }).await.expect("a client");
         client.send(pb::PutRequest::default()).await.expect("a put");
     }
+
     assert!(fakes.iter().all(|fake| fake.count("Put") > 0));
 }
 
@@ -131,8 +143,10 @@ async fn first_write_after_server_restart_succeeds() {
     let server = launch.start();
     let config = Config { endpoints: vec![server.client_address()], ..Config::default() };
     let client = Client::connect(config).await.expect("connect to server");
+
     let put = || client.send(pb::PutRequest { key: "a".into(), ..Default::default() });
     put().await.expect("a put");
+
     server.stop();
     let _server = launch.start();
     let again = put().await.expect("another put");
@@ -147,10 +161,12 @@ async fn unresponsive_endpoint_does_not_delay_calls() {
     let fake = FakeServer::start(|_, _| Action::message(&pb::RangeResponse::default())).await;
     let endpoints = vec![dead, fake.address.clone()];
     let config = Config { endpoints, dial_timeout: Duration::from_secs(60), ..Config::default() };
+
     // All calls share one deadline. Round-robin picks the dead host for every second call, so
     // waiting for it each time would exceed the deadline.
     let client =
         Client::connect(config).await.expect("create client").with_timeout(Duration::from_secs(5));
+
     for _ in 0..80 {
         assert_eq!(
             client.send(pb::RangeRequest::default()).await.map_err(|e: Error| e.to_string()),
@@ -178,13 +194,16 @@ async fn repeated_token_rejection_retries_login() {
             _ => Action::Respond(vec!["".into()], Code::Ok),
         });
         let fake = fake.await;
+
         let user = Some(("alice".to_owned(), "secret".to_owned()));
         let config = Config { endpoints: vec![fake.address.clone()], user, ..Config::default() };
         let client = Client::new(&config).expect("a client").with_timeout(Duration::from_secs(60));
+
         let outcome = match method {
             "Range" => client.send(pb::RangeRequest::default()).await.map(drop),
             _ => client.snapshot().await.map(drop),
         };
+
         let logins = fake.count("Authenticate");
         match always_reject {
             true => assert_eq!(

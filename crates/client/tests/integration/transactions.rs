@@ -42,6 +42,7 @@ async fn run_with_conflict(
     for name in ["a", "b", "c"] {
         put(client, name, "old").await;
     }
+
     let interferes = &AtomicBool::new(true);
     let committed = client
         .transact_with(isolation, |stm| async move {
@@ -55,6 +56,7 @@ async fn run_with_conflict(
         })
         .await
         .expect("transaction commits");
+
     assert_eq!(get(client, "c").await.unwrap(), "done");
     (committed.value, committed.runs)
 }
@@ -64,6 +66,7 @@ async fn isolation_levels_detect_different_conflicts() {
     let (_dir, _server, ref client) = serve("stm-isolation").await;
     let new = || Some(Bytes::from("new"));
     let old = || Some(Bytes::from("old"));
+
     use Isolation::{ReadCommitted, RepeatableReads, Serializable, SerializableSnapshot};
     for (isolation, key, value, runs) in [
         // `a` changes after the transaction has read it. Every level except `ReadCommitted`
@@ -98,9 +101,11 @@ async fn txn_reads_own_writes_at_one_revision() {
     let (_dir, _server, ref client) = serve("stm-own").await;
     let before = put(client, "here", "1").await;
     let interferes = &AtomicBool::new(true);
+
     let committed = client
         .transact(|stm| async move {
             assert_eq!(stm.get("here").await?.unwrap(), "1");
+
             let is_first = interferes.swap(false, Ordering::Relaxed);
             if is_first {
                 put(client, "other", "x").await;
@@ -108,16 +113,20 @@ async fn txn_reads_own_writes_at_one_revision() {
             // `other` was written after the revision at which the transaction's first attempt
             // reads, so only the retry sees it.
             assert_eq!(stm.get("other").await?.is_none(), is_first);
+
             stm.put("here", "2");
             assert_eq!(stm.get("here").await?.unwrap(), "2");
             assert_eq!(stm.revision("here").await?, before);
+
             stm.delete("here");
             assert_eq!(stm.get("here").await?, None);
+
             stm.put("there", "3");
             stm.revision("there").await
         })
         .await
         .expect("transaction commits");
+
     assert_eq!((committed.value, committed.runs, committed.revision), (0, 2, before + 2));
     assert_eq!(get(client, "here").await, None);
     assert_eq!(get(client, "there").await.unwrap(), "3");
@@ -139,11 +148,13 @@ async fn concurrent_reads_use_one_revision() {
     });
     let fake = fake.await;
     let client = fake.client().await;
+
     let apply = |stm: oxetcd_client::Stm| async move {
         let (a, b) = tokio::join!(stm.get("a"), stm.get("b"));
         a.and(b)
     };
     client.transact(apply).await.expect("transaction commits");
+
     let ranges = fake.calls().into_iter().filter(|(path, _)| path.ends_with("Range"));
     let revisions: Vec<i64> =
         ranges.map(|(_, r)| pb::RangeRequest::decode(r).expect("a read").revision).collect();
@@ -153,6 +164,7 @@ async fn concurrent_reads_use_one_revision() {
 #[tokio::test]
 async fn failed_txn_writes_nothing() {
     let (_dir, _server, ref client) = serve("stm-fail").await;
+
     #[derive(Debug, PartialEq)]
     enum Failure {
         Own,
@@ -163,6 +175,7 @@ async fn failed_txn_writes_nothing() {
             Failure::Client(e)
         }
     }
+
     let outcome = client
         .transact(|stm| async move {
             stm.put("key", "value");
@@ -171,6 +184,7 @@ async fn failed_txn_writes_nothing() {
         .await;
     assert_eq!(outcome.unwrap_err(), Failure::Own);
     assert_eq!(get(client, "key").await, None);
+
     // Server errors are returned to the caller too.
     let empty = client
         .transact(|stm| async move {
@@ -187,6 +201,7 @@ async fn txn_retries_after_compaction() {
     let (_dir, _server, ref client) = serve("stm-compacted").await;
     put(client, "a", "1").await;
     let compacts = &AtomicBool::new(true);
+
     let committed = client
         .transact(|stm| async move {
             stm.get("a").await?;
@@ -198,6 +213,7 @@ async fn txn_retries_after_compaction() {
         })
         .await
         .expect("transaction commits");
+
     assert_eq!((committed.value.unwrap(), committed.runs), ("2".into(), 2));
 }
 
@@ -206,6 +222,7 @@ async fn fetch_prefetches_many_keys() {
     let (_dir, _server, ref client) = serve("stm-many").await;
     let names: &Vec<String> = &(0..300).map(|n| format!("key{n}")).collect();
     let last = put(client, "key299", "last").await;
+
     let committed = client
         .transact_with(Isolation::ReadCommitted, |stm| async move {
             stm.fetch(names.iter().cloned()).await?;
@@ -216,6 +233,7 @@ async fn fetch_prefetches_many_keys() {
         })
         .await
         .expect("transaction commits");
+
     assert_eq!(committed.value, last);
 }
 
@@ -224,13 +242,16 @@ async fn fetch_prefetches_many_keys() {
 async fn transfers_preserve_total_balance() {
     const ACCOUNTS: u64 = 4;
     const EACH: i64 = 100;
+
     let (_dir, _server, ref client) = serve("stm-bank").await;
     let number = |value: Option<Bytes>| -> i64 {
         std::str::from_utf8(&value.unwrap()).unwrap().parse().unwrap()
     };
+
     for n in 0..ACCOUNTS {
         put(client, &n.to_string(), &EACH.to_string()).await;
     }
+
     let transfers = (0..4_u64).map(|task| {
         let client = client.clone();
         tokio::spawn(async move {
@@ -249,6 +270,7 @@ async fn transfers_preserve_total_balance() {
         })
     });
     let transfers: Vec<_> = transfers.collect();
+
     for _ in 0..60 {
         let sum = client
             .transact(|stm| async move {
@@ -262,6 +284,7 @@ async fn transfers_preserve_total_balance() {
             .expect("a sum");
         assert_eq!(sum.value, EACH * ACCOUNTS as i64);
     }
+
     for transfer in transfers {
         transfer.await.expect("no panic");
     }
