@@ -44,6 +44,8 @@ pub enum OwnershipStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Relation {
     Unknown,
+    /// It has only changes of the history, but a copy may have reached it by its own election.
+    Contained,
     /// It is part of the history.
     Own,
     /// It is part of the history since this process started.
@@ -300,6 +302,17 @@ impl History<'_> {
         let Some(provenance) = &self.listing.provenance else { return Relation::Unknown };
         let in_log = |p: Point| LogPosition { term: p.term, index: LogIndex(p.position) };
         let committed = in_log(self.listing.confirmation.point);
+
+        // A term without a request has no hash, so an object carries that of an earlier term.
+        let is_own_term = term_hash == provenance.term_hash(stored.term);
+        if !is_own_term && stored.position <= committed.index.0 {
+            match provenance.hash_before(in_log(stored)) {
+                Some(0) => return Relation::Unknown,
+                Some(hash) if hash == term_hash => return Relation::Contained,
+                _ => {}
+            }
+        }
+
         match provenance.has_committed(committed, in_log(stored), term_hash) {
             Some(true) => Relation::Own,
             Some(false) => Relation::Foreign,
@@ -338,9 +351,12 @@ impl History<'_> {
     /// Returns whether this history has all changes of `timeline`.
     fn contains(&self, timeline: Timeline) -> bool {
         let Some((end, term_hash)) = self.end_of(timeline) else { return false };
-        !self.config.is_external
-            && self.relation(timeline) != Relation::Foreign
-            && self.relation_of_point(end, term_hash).is_own()
+        if self.config.is_external || self.relation(timeline) == Relation::Foreign {
+            return false;
+        }
+
+        let relation = self.relation_of_point(end, term_hash);
+        relation.is_own() || relation == Relation::Contained
     }
 
     /// Returns whether the cluster that has claimed `timeline` must not upload.

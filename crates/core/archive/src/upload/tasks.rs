@@ -6,7 +6,7 @@ use crate::clock::StoreClock;
 use crate::format::{self, Failure, Invalid, ObjectReader, WriteKeys};
 use crate::{Catalog, Contents, Error, Inventory, Kind, Link, Now, Object, ObjectStore, Period};
 use crate::{Record, TimeRange, Timeline, names};
-use api::{ClusterId, Term};
+use api::{ClusterId, LogIndex, LogPosition};
 use member::Provenance;
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -300,15 +300,22 @@ impl Worker<'_> {
             time,
             kind,
             uptime_ms: to.uptime_ms,
-            term_hash: self.term_hash(end.term),
+            term_hash: self.term_hash(end),
             key_id: self.keys.id(),
             is_encrypted: self.keys.encryptor.is_some(),
             size: 0,
         }
     }
 
-    fn term_hash(&self, term: Term) -> u32 {
-        self.source.provenance().map_or(0, |provenance| provenance.term_hash(term))
+    /// Returns the [`Object::term_hash`] of an object that ends at `end`.
+    fn term_hash(&self, end: Point) -> u32 {
+        let Some(provenance) = self.source.provenance() else { return 0 };
+        let position = LogPosition { term: end.term, index: LogIndex(end.position) };
+
+        match provenance.term_hash(end.term) {
+            0 => provenance.hash_before(position).unwrap_or(0),
+            hash => hash,
+        }
     }
 
     /// Stores `object`, whose `size` is an estimate, and returns it with its actual size.
