@@ -14,41 +14,62 @@
 //! ([`call`]), reads ([`read`], [`coalesce`]), watches ([`watch`]) and the receipt of database
 //! snapshots ([`incoming`]). So are the decisions that precede a start: how a machine without data
 //! becomes a member ([`join`]), and how one with bad data is repaired ([`repair`]).
+//!
+//! The source is grouped by subject. Each directory has the components of `Member` for that
+//! subject, and the methods of `Member` that connect them to the others.
 
-pub mod access;
-pub mod activity;
-mod autocompact;
-pub mod call;
-pub mod coalesce;
-pub mod corruption;
-pub mod fair;
+mod config;
+mod consensus;
+mod event_loop;
 mod fatal;
-mod ids;
-pub mod incoming;
-pub mod join;
-mod layout;
+mod integrity;
+mod lifecycle;
 mod member;
-mod provenance;
-pub mod read;
-pub mod repair;
-mod request;
-pub mod restore;
-pub mod status;
-mod tokens;
-pub mod v2;
-mod wal_writer;
-pub mod watch;
-mod watch_access;
+mod membership;
+mod reads;
+mod recovery;
+mod requests;
+mod storage;
+mod telemetry;
 
-pub use access::Principal;
-pub use autocompact::{AutoCompactor, Policy};
-pub use call::{Call, Responder};
+pub use config::{Autopilot, Config, Tuning};
+pub use event_loop::{Effects, Input, Output};
 pub use fatal::Fatal;
-pub use ids::IdGenerator;
-pub use layout::Layout;
-pub use member::*;
-pub use provenance::Provenance;
-pub use request::{Request, Response};
-pub use tokens::{TokenChange, TokenStatus, Tokens};
-pub use wal_writer::{WalSynced, WalTask, WalWriter};
-pub use watch_access::WatchAccess;
+pub use member::Member;
+
+pub use consensus::apply::{ApplyDone, ApplyJob};
+pub use consensus::incoming;
+pub use consensus::install::db_snapshot_name;
+pub use consensus::outgoing_snapshots::{RELEASE_DELAY_MS, RELEASE_ENTRIES};
+pub use consensus::peers::PeerMessage;
+
+pub use integrity::provenance::Provenance;
+pub use integrity::verify::Verify;
+pub use integrity::{corruption, status};
+
+pub use lifecycle::boot::{BootConfig, InitialCluster, InitialMember, Joined};
+pub use membership::{join, v2};
+pub use recovery::{repair, restore};
+
+pub use reads::watch_access::WatchAccess;
+pub use reads::{coalesce, read, watch};
+
+pub use requests::access::Principal;
+pub use requests::admit::APPLY_GAP_MAX;
+pub use requests::call::{Call, Responder};
+pub use requests::forward::ForwardAttempt;
+pub use requests::ids::IdGenerator;
+pub use requests::proposals::Outcome;
+pub use requests::request::{Request, Response};
+pub use requests::tokens::{TokenChange, TokenStatus, Tokens};
+pub use requests::{access, call, fair};
+
+pub use storage::autocompact::{AutoCompactor, Policy};
+pub use storage::flush_job::{FlushDone, FlushJob, JobKind};
+pub use storage::layout::Layout;
+pub use storage::raft_snapshots::PURGE_INTERVAL_MS;
+pub use storage::wal_writer::{WalSynced, WalTask, WalWriter};
+
+pub use telemetry::actions::{Action, ActionCounts};
+pub use telemetry::activity;
+pub use telemetry::stats::{Counters, MemberStats};

@@ -1,0 +1,10 @@
+//! Drives raft: messages, the `Ready` loop, apply, and the database snapshots that replace a log.
+
+pub mod apply;
+pub mod incoming;
+pub mod install;
+pub mod leadership;
+pub mod outgoing_snapshots;
+pub mod peers;
+pub mod ready;
+pub mod wal_sync;

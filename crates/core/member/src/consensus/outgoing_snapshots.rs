@@ -1,0 +1,209 @@
+//! Sends database snapshots to lagging followers, and compacts the in-memory raft log once no
+//! follower needs it.
+//!
+//! The leader turns raft's `MsgSnap` into a *merged* snapshot (etcd `snapshot_merge.go`): a copy of
+//! the backend right after a flush, plus a raft snapshot with its index, term and membership. The
+//! in-memory raft log is not compacted until the follower has caught up, because the follower needs
+//! the subsequent entries.
+
+use crate::{Member, Output};
+use api::raft::{Message, Snapshot, SnapshotMetadata};
+use api::{LogIndex, MemberId, Term};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// How long to retain the raft log after sending a database snapshot, if the follower is
+/// unresponsive or this member is no longer its leader. Otherwise the log is retained until the
+/// follower catches up. Go etcd always uses this fixed delay (`releaseDelayAfterSnapshot`).
+pub const RELEASE_DELAY_MS: u64 = 30_000;
+
+/// Number of applied entries between compactions of the in-memory raft log (etcd
+/// `memorySnapshotCount`).
+pub const RELEASE_ENTRIES: u64 = 100;
+/// Memory limit for applied entries in the raft log, in bytes. Go etcd has no such limit, so 5000
+/// entries of 1 MiB use 5 GiB.
+const MAX_LOG_BYTES: usize = 256 << 20;
+
+/// Returns the memory limit for the raft log, in bytes, while it is retained for a follower that is
+/// receiving a database snapshot of `db_bytes`. Beyond it the follower needs another snapshot,
+/// which is better than the leader running out of memory. The limit grows with the database, so
+/// that a transfer succeeds if it is eight times as fast as the writes.
+fn max_retained_log_bytes(db_bytes: i64) -> usize {
+    usize::try_from(db_bytes / 8).unwrap_or(0).max(1 << 30)
+}
+
+/// Tracks the database snapshots that are being sent to peers.
+#[derive(Debug, Default)]
+pub struct OutgoingSnapshots {
+    /// Raft's `MsgSnap` for each peer that needs a database snapshot, by peer ID. When the next
+    /// backend flush starts, the raft snapshot in the message is replaced with one that matches the
+    /// flushed state.
+    requested: BTreeMap<MemberId, Message>,
+    /// Snapshot messages to send when the running flush finishes.
+    flushing: Vec<Message>,
+    /// Sent snapshots by peer ID, tracked until the peer has caught up.
+    sent: BTreeMap<MemberId, SentSnapshot>,
+}
+
+/// A database snapshot sent to a peer that has not caught up yet.
+#[derive(Debug)]
+struct SentSnapshot {
+    index: LogIndex,
+    /// Time until which the raft log is retained for the peer; `None` during the transfer.
+    until_ms: Option<u64>,
+}
+
+impl OutgoingSnapshots {
+    pub fn has_requests(&self) -> bool {
+        !self.requested.is_empty()
+    }
+
+    /// Assigns the requested snapshots to the flush that is starting. `envelope` is the raft
+    /// snapshot that describes the flushed state.
+    pub fn on_flush_started(&mut self, envelope: &Snapshot) {
+        let requested = std::mem::take(&mut self.requested);
+        for message in requested.into_values() {
+            self.flushing.push(Message { snapshot: Some(envelope.clone()), ..message });
+        }
+    }
+
+    /// Requeues the snapshot requests of a flush that failed.
+    pub fn on_flush_aborted(&mut self) {
+        let frozen = std::mem::take(&mut self.flushing);
+        for message in frozen {
+            self.requested.entry(message.to).or_insert(message);
+        }
+    }
+
+    /// Returns whether the raft log must be retained so that a follower can continue after its
+    /// snapshot. This starts as soon as raft requests the snapshot.
+    fn must_retain_log(&self) -> bool {
+        self.has_requests() || !self.flushing.is_empty() || !self.sent.is_empty()
+    }
+
+    /// Drops the snapshot requests that were not made in the current leader term.
+    pub fn drop_stale_requests(&mut self, leader_term: Option<Term>) {
+        self.requested.retain(|_, message| Some(message.term) == leader_term);
+    }
+
+    /// Drops the snapshots for removed members, because the transport never reports the outcome of
+    /// those transfers.
+    fn retain(&mut self, is_member: impl Fn(MemberId) -> bool) {
+        self.requested.retain(|peer, _| is_member(*peer));
+        self.flushing.retain(|message| is_member(message.to));
+        self.sent.retain(|peer, _| is_member(*peer));
+    }
+}
+
+impl<T> Member<T> {
+    /// Queues raft's request to send a snapshot to a peer, unless the peer would reject it. Raft
+    /// then asks again after the next heartbeat.
+    pub(crate) fn queue_snapshot(&mut self, message: Message) {
+        if self.is_disputed_by(message.to) {
+            return self.raft.report_snapshot(message.to, false);
+        }
+        self.outgoing_snapshots.requested.insert(message.to, message);
+    }
+
+    /// Sends database snapshots to the peers that waited for the flush that just finished.
+    pub(crate) fn send_snapshots(&mut self) {
+        for mut message in std::mem::take(&mut self.outgoing_snapshots.flushing) {
+            // Go etcd ignores the context of a `MsgSnap`.
+            message.context = self.provenance().encode().into();
+            self.history.stamp(&mut message);
+
+            let index =
+                message.snapshot.as_ref().map_or(LogIndex(0), |snapshot| snapshot.metadata.index);
+            self.outgoing_snapshots.sent.insert(message.to, SentSnapshot { index, until_ms: None });
+            self.out.push(Output::SendSnapshot { message, applied: self.applied.clone() });
+        }
+    }
+
+    pub(crate) fn snapshot_sent(&mut self, peer: MemberId, arrived: bool) {
+        let until_ms = self.now_ms + self.config.release_delay_ms;
+        match self.outgoing_snapshots.sent.get_mut(&peer) {
+            Some(sent) if arrived => sent.until_ms = Some(until_ms),
+            _ => {
+                self.outgoing_snapshots.sent.remove(&peer);
+            }
+        }
+    }
+
+    /// Stops tracking snapshots for members that have been removed.
+    pub(crate) fn drop_snapshots_for_removed(&mut self) {
+        self.outgoing_snapshots.retain(|peer| !self.applied.is_removed(peer));
+    }
+
+    /// Stops tracking snapshots whose followers have caught up. A follower that is active but still
+    /// behind gets more time, because installing a snapshot reads all its keys.
+    fn prune_sent_snapshots(&mut self) {
+        if self.outgoing_snapshots.sent.is_empty() {
+            return;
+        }
+
+        let now_ms = self.now_ms;
+        let retain_until_ms = now_ms + self.config.release_delay_ms;
+        let last = self.raft.last_index();
+
+        // Only the leader knows the followers' progress.
+        if self.leader_term.is_some() {
+            for (peer, progress) in self.raft.progress() {
+                let Some(sent) = self.outgoing_snapshots.sent.get_mut(&peer) else { continue };
+
+                // A follower has caught up only when it is also within `catchup_entries` of the end
+                // of the log. Passing the snapshot index is not enough, because a follower that is
+                // still installing stops appending entries at its memory limit.
+                let is_caught_up = progress.match_index >= sent.index
+                    && progress.match_index.saturating_add(self.config.catchup_entries) >= last;
+                if is_caught_up {
+                    sent.until_ms = Some(now_ms);
+                } else if progress.recent_active && sent.until_ms.is_some() {
+                    sent.until_ms = Some(retain_until_ms);
+                }
+            }
+        }
+
+        self.outgoing_snapshots
+            .sent
+            .retain(|_, sent| sent.until_ms.is_none_or(|until_ms| until_ms > now_ms));
+    }
+
+    /// Compacts the in-memory raft log, unless a follower needs it after a snapshot. Applied
+    /// entries are kept only for followers; one that needs compacted entries gets a database
+    /// snapshot instead.
+    pub(crate) fn tick_log_compaction(&mut self) {
+        self.prune_sent_snapshots();
+
+        let storage = self.raft.storage();
+        let is_retained = self.outgoing_snapshots.must_retain_log()
+            && storage.bytes() <= max_retained_log_bytes(self.apply.status().size);
+        if is_retained {
+            return;
+        }
+
+        // After a restart the backend can be ahead of raft's applied index. Do not compact entries
+        // that raft has yet to deliver.
+        let index = self.applied.index();
+        if self.raft.basic_status().applied < index {
+            return;
+        }
+
+        let last_v2 = self.versions.last_v2_index;
+        let due_index = storage.snapshot().metadata.index + self.config.release_entries;
+        let should_compact = index >= due_index
+            || storage.bytes() > MAX_LOG_BYTES
+            || (storage.first_index()..index).contains(&last_v2);
+        if !should_compact {
+            return;
+        }
+        let Some(term) = storage.term(index) else { return };
+
+        let metadata =
+            SnapshotMetadata { index, term, conf_state: self.applied.conf_state().clone() };
+        let keep = self.config.catchup_entries.min(index.ahead_of(last_v2));
+
+        let storage = self.raft.storage_mut();
+        storage.set_snapshot(Snapshot { data: Bytes::new(), metadata });
+        storage.compact(index, keep, MAX_LOG_BYTES);
+    }
+}

@@ -1,0 +1,328 @@
+//! Raft message exchange with peers, and leader tracking.
+//!
+//! Everything that [`Member::take_messages`] returns may be sent immediately, including a leader's
+//! appends that are not yet synced locally. Messages that require durability (votes and
+//! acknowledgments) appear there only after the WAL writer has synced.
+
+use crate::lifecycle::phase::Phase;
+use crate::storage::wal_writer;
+use crate::{Member, Output};
+use api::raft::{Entry, EntryKind, Message, MessageType, Snapshot};
+use api::wire;
+use api::{LogPosition, MemberId};
+use store::validate;
+
+/// Size limit, in bytes, below which a forwarded proposal that publishes a member's name and client
+/// URLs is accepted even when the WAL is reported full.
+const ATTRIBUTES_MAX: usize = 64 << 10;
+
+/// Minimum time between two warnings about invalid entries from peers, in milliseconds.
+const INVALID_ENTRY_WARNING_INTERVAL_MS: u64 = 5000;
+
+/// A raft message from a peer, with the result of checking that its entries can be applied.
+#[derive(Debug)]
+pub struct PeerMessage {
+    pub(crate) message: Message,
+    invalid: Option<Box<store::InvalidEntry>>,
+}
+
+impl PeerMessage {
+    /// Checks the entries that `message` would add to a log. Do not call this on the consensus
+    /// thread, because it decodes them.
+    pub fn new(message: Message) -> PeerMessage {
+        let invalid = match message.kind {
+            MessageType::MsgProp | MessageType::MsgApp => {
+                message.entries.iter().try_for_each(store::check_entry).err().map(Box::new)
+            }
+            _ => None,
+        };
+        PeerMessage { message, invalid }
+    }
+}
+
+fn sets_attributes(entry: &Entry) -> bool {
+    entry.data.len() < ATTRIBUTES_MAX
+        && wire::decode_entry(&entry.data)
+            .is_ok_and(|request| request.cluster_member_attr_set.is_some())
+}
+
+/// Returns whether an entry adds no data, and is therefore allowed on a full disk.
+fn adds_no_data(entry: &Entry) -> bool {
+    if entry.kind != EntryKind::Normal {
+        return true;
+    }
+
+    wire::decode_entry(&entry.data).is_ok_and(|request| validate::cost(&request) == 0)
+}
+
+impl<T> Member<T> {
+    /// Takes the raft messages to send to peers, in order. The transport omits acknowledgments that
+    /// a later one supersedes.
+    pub fn take_messages(&mut self) -> Vec<Message> {
+        if !self.out.messages.is_empty() && self.leader_term.is_none() {
+            failpoint::point!("raftBeforeFollowerSend");
+        }
+
+        let mut messages = std::mem::take(&mut self.out.messages);
+        for message in &mut messages {
+            self.history.stamp(message);
+        }
+        messages
+    }
+
+    /// Queues a message for a peer, or steps it into raft if it is addressed to this node.
+    ///
+    /// Messages to removed members are dropped. A member still learns that its removal is
+    /// committed, because that message is queued before the removal is applied.
+    pub(crate) fn send(&mut self, message: Message) {
+        if message.to == self.member_id {
+            // Errors such as stale storage responses and dropped proposals are normal in raft.
+            let _refused = self.raft.step(message);
+        } else if message.to != MemberId::NONE && !self.applied.is_removed(message.to) {
+            match message.kind {
+                MessageType::MsgSnap => self.queue_snapshot(message),
+                _ => self.out.messages.push(message),
+            }
+        }
+    }
+
+    /// Handles a raft message from a peer. Messages with the wrong recipient or an invalid sender
+    /// are dropped.
+    ///
+    /// A database snapshot is saved before its `MsgSnap` arrives here. If raft ignores the message,
+    /// for example because of a stale term, the file is deleted to leave space for the next one.
+    pub fn receive(&mut self, PeerMessage { message, invalid }: PeerMessage) {
+        // Drop a message that contains an invalid entry, which is always safe in raft. A proposal
+        // is then lost. An append is sent again, which repairs corruption in transit; if the
+        // leader's own copy is invalid, this member does not help to commit it.
+        if let Some(e) = invalid {
+            return self.log_invalid_entry(&message, &e);
+        }
+
+        match &message.snapshot {
+            Some(Snapshot { metadata, .. }) if message.kind == MessageType::MsgSnap => {
+                let position = LogPosition { term: metadata.term, index: metadata.index };
+                if self.has_db_snapshot(position.index) {
+                    self.receive_snapshot(message, position);
+                }
+            }
+            _ => self.step_message(message),
+        }
+    }
+
+    /// Returns whether `message` is meant for this member, and has a possible sender.
+    pub(crate) fn is_well_addressed(&self, message: &Message) -> bool {
+        // Only proposals and ReadIndex requests may name this member as their sender: the old
+        // leader forwards them back if this member has since become the leader.
+        let forwarded = matches!(message.kind, MessageType::MsgProp | MessageType::MsgReadIndex);
+        let from_self = message.from == self.member_id && !forwarded;
+
+        // Reject sender ID 0 and the IDs reserved for raft's local storage threads, because raft
+        // trusts messages from those threads.
+        let from_reserved_id = !(1..raft::LOCAL_APPLY_THREAD.0).contains(&message.from.0);
+
+        let mut misaddressed = message.to != self.member_id;
+        if failpoint::mutant!("strayMessageTaken") {
+            misaddressed = false;
+        }
+
+        !(misaddressed || from_self || from_reserved_id || self.applied.is_removed(message.from))
+    }
+
+    pub(crate) fn step_message(&mut self, message: Message) {
+        if !self.is_well_addressed(&message) || self.phase == Phase::Stopping {
+            return;
+        }
+
+        // A foreign peer is alive too, and only an operator may remove it.
+        self.membership.auto.on_message(message.from);
+        if !self.admit_history(&message) || self.awaits_snapshot_check(&message) {
+            return;
+        }
+
+        let Some(message) = self.hold_peer_proposal(message) else { return };
+        if !self.admit_entries(&message) {
+            return;
+        }
+
+        // A heartbeat's commit index never exceeds what the follower acknowledged, so one beyond
+        // the local log means that entries were lost.
+        let is_current_heartbeat = message.kind == MessageType::MsgHeartbeat
+            && message.term >= self.raft.basic_status().hard_state.term;
+        if is_current_heartbeat && message.commit > self.raft.last_index() {
+            self.lost_commit = Some((message.term, message.commit));
+        }
+
+        // Ignore errors such as stale terms or proposals without a leader, because raft tolerates
+        // message loss.
+        let _refused = self.raft.step(message);
+    }
+
+    fn log_invalid_entry(&mut self, message: &Message, e: &store::InvalidEntry) {
+        if self.now_ms >= self.events.next_invalid_entry_warning_ms {
+            self.events.next_invalid_entry_warning_ms =
+                self.now_ms + INVALID_ENTRY_WARNING_INTERVAL_MS;
+            tracing::warn!(
+                "local-member-id" = format!("{:x}", self.member_id),
+                "remote-peer-id" = format!("{:x}", message.from),
+                "message-type" = message.kind.as_str_name(),
+                error = %e,
+                "dropped Raft message with an invalid entry; check the sender's version and the network"
+            );
+        }
+    }
+
+    /// Returns whether the entries of a peer's message fit in the WAL and, during a snapshot
+    /// installation, in memory, and whether it may propose them. A dropped append is resent; a
+    /// dropped proposal times out.
+    pub(crate) fn admit_entries(&mut self, message: &Message) -> bool {
+        let is_proposal = message.kind == MessageType::MsgProp;
+        if is_proposal && !self.admit_automatic_changes(message) {
+            return false;
+        }
+
+        let is_append = message.kind == MessageType::MsgApp;
+        let extends_log = is_append || (is_proposal && self.leader_term.is_some());
+        if !extends_log || message.entries.is_empty() {
+            return true;
+        }
+
+        // Forwarded proposals are subject to the same disk and memory limits as local ones.
+        let bytes = message.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+        if is_proposal {
+            let lacks_space =
+                !self.has_space_for(bytes as u64) && !message.entries.iter().all(adds_no_data);
+            if lacks_space || self.uncommitted_bytes() > self.config.max_unwritten_bytes {
+                return false;
+            }
+        }
+
+        let fits = self.space.reserve_wal_space(wal_writer::max_encoded_size(&message.entries));
+        if is_append {
+            self.space.on_leader_append(fits, message.index <= self.raft.last_index());
+        }
+
+        // A starting member cannot serve until its attributes are published, so that entry may use
+        // the reserved WAL space.
+        let is_attributes = || is_proposal && message.entries.iter().all(sets_attributes);
+        if !fits && !is_attributes() {
+            // With a full WAL this member cannot catch up soon, so start serving from the state
+            // that it has.
+            if !self.versions.published {
+                self.out.push(Output::Serving);
+            }
+            return false;
+        }
+
+        self.deferred_syncs.admit(bytes, self.config.max_unwritten_bytes)
+    }
+
+    /// Reports whether the database snapshot sent to `peer` was delivered.
+    pub fn report_snapshot(&mut self, peer: MemberId, arrived: bool) {
+        self.snapshot_sent(peer, arrived);
+        self.raft.report_snapshot(peer, arrived);
+    }
+
+    /// Fast-forwards all but two ticks of the election timeout (etcd `advanceTicks`), to shorten
+    /// the first election after startup once peers are connected. Does nothing if a leader is
+    /// known.
+    pub fn advance_election_ticks(&mut self) {
+        if self.raft.leader() != MemberId::NONE {
+            return;
+        }
+
+        for _ in 2..self.config.election_ticks {
+            self.raft.tick();
+        }
+    }
+
+    /// Returns whether the cluster has other members, as of the last applied entry.
+    pub fn has_peers(&self) -> bool {
+        let conf = self.applied.conf_state();
+        conf.voters.iter().chain(&conf.learners).any(|id| *id != self.member_id)
+    }
+
+    /// Returns whether this member is a learner, as of the last applied entry.
+    pub fn is_learner(&self) -> bool {
+        self.applied.conf_state().learners.contains(&self.member_id)
+    }
+
+    /// Returns whether the published state can serve linearizable reads without ReadIndex: this
+    /// member is the only member, is the leader and has applied its whole log. The result is valid
+    /// until the member's next input.
+    pub fn can_skip_read_index(&self) -> bool {
+        let is_current_leader = self.leader_term.is_some()
+            && self.phase != Phase::Stopping
+            && self.applied.index() == self.raft.last_index();
+        if failpoint::mutant!("fastPathWithPeers") {
+            return is_current_leader;
+        }
+
+        is_current_leader && self.is_single_member()
+    }
+
+    /// Returns whether this member is the only member of its cluster, as of the newest applied
+    /// entry.
+    ///
+    /// A leader that has removed itself from a two-member cluster also sees a single voter, but
+    /// that voter is the other member, which can elect itself and accept writes.
+    pub(crate) fn is_single_member(&self) -> bool {
+        let conf = self.applied.conf_state();
+        if failpoint::mutant!("soleVoterIsAnother") {
+            return conf.voters.len() == 1 && conf.learners.is_empty();
+        }
+
+        conf.voters == [self.member_id] && conf.learners.is_empty()
+    }
+
+    /// Returns whether this member has known no leader for an election timeout.
+    pub fn is_leaderless(&self) -> bool {
+        let timeout_ms = self.config.election_timeout_ms();
+        self.raft.leader() == MemberId::NONE
+            && self.leadership.leaderless_ms(self.now_ms) >= timeout_ms
+    }
+
+    /// Emits raft's log lines, then any leader change in the wording of etcd-io/raft's `node.go`.
+    pub(crate) fn log_elections(&mut self) {
+        self.log_raft();
+
+        let status = self.raft.basic_status();
+        let Some(change) = self.leadership.take_change(status.leader) else { return };
+
+        let term = status.hard_state.term;
+        let text = format!("raft.node: {:x} {change} at term {term}", self.member_id);
+        self.out.push(Output::RaftLog(raft::LogLine { level: raft::LogLevel::Info, text }));
+    }
+
+    /// Returns the error that best explains why a proposal made at `since_ms` timed out (etcd
+    /// `parseProposeCtxErr`).
+    pub(crate) fn timeout_error(&self, since_ms: u64) -> api::Error {
+        let election_ms = self.config.election_timeout_ms();
+        if self.leadership.was_elected_within(since_ms, 2 * election_ms) {
+            return api::Error::TimeoutDueToLeaderFail;
+        }
+
+        let is_connected = match self.raft.leader() {
+            MemberId::NONE => true,
+            local_id if local_id == self.member_id => {
+                let members = self.applied.members();
+                self.count_connected(&members, since_ms) > members.len() / 2
+            }
+            leader => self.is_connected(leader, since_ms),
+        };
+        if is_connected { api::Error::Timeout } else { api::Error::TimeoutDueToConnectionLost }
+    }
+
+    /// Notifies the runtime of a membership change, so that it updates the transport or stops this
+    /// member if it was removed.
+    pub(crate) fn members_changed(&mut self) {
+        self.drop_snapshots_for_removed();
+        self.record_members();
+
+        if self.applied.is_removed(self.member_id) {
+            self.out.push(Output::Removed);
+        } else {
+            self.out.push(Output::MembersChanged);
+        }
+    }
+}

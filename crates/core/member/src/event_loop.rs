@@ -1,0 +1,260 @@
+//! The member's event loop. The production runtime and both simulators drive it in the same way:
+//!
+//! 1. Wait for input, but no longer than until [`Member::next_tick_ms`].
+//! 2. Pass each input to [`Member::handle`].
+//! 3. Call [`Member::step`] and carry out the [`Effects`] in order.
+
+use crate::consensus::peers::PeerMessage;
+use crate::lifecycle::phase::Phase;
+use crate::repair::Order;
+use crate::status::{DatabaseRequest, PeerStatus};
+use crate::{
+    ApplyDone, ApplyJob, Call, Fatal, FlushDone, FlushJob, ForwardAttempt, Member, Outcome,
+    Principal, Request, Responder, TokenChange, WalSynced, WalTask,
+};
+use api::MemberId;
+use api::raft::Message;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use store::{Applied, Change};
+
+/// An event that a member reacts to.
+#[derive(Debug)]
+pub enum Input<T> {
+    /// A request from a client, or one that a peer forwarded.
+    Call(Call<T>),
+    /// A raft message from a peer.
+    Raft(Box<PeerMessage>),
+    /// The transport could not reach this peer, so messages in flight are probably lost.
+    Unreachable(MemberId),
+    /// The database snapshot for peer `to` was delivered, or its transfer failed.
+    SnapshotStatus { to: MemberId, arrived: bool },
+    /// The time at which each connected peer became active, by member ID. The runtime must supply
+    /// this input once per tick.
+    ActivePeers(BTreeMap<MemberId, u64>),
+    /// The WAL writer executed and synced a batch of tasks.
+    WalSynced(Box<WalSynced>),
+    /// An [`Output::Apply`] job finished.
+    ApplyDone(Box<ApplyDone>),
+    /// An [`Output::Flush`] job finished.
+    FlushDone(Box<FlushDone>),
+    /// An [`Output::Forward`] attempt ended. `result` is `None` if no leader served it.
+    Forwarded { id: u64, result: Option<Outcome> },
+    /// The server version of each peer, or `None` for one that did not respond.
+    Versions(BTreeMap<MemberId, Option<String>>),
+    /// The status at the URL of each peer that responded to an [`Output::FetchStatuses`].
+    Statuses(BTreeMap<MemberId, PeerStatus>),
+    /// A damaged peer requests a copy of the database. Yields [`Output::Snapshot`] or an error.
+    DatabaseRequest { responder: T, request: DatabaseRequest },
+    /// An operator asks how the cluster could be recovered, or gives an order to do it.
+    Recovery { responder: T, order: Option<Order> },
+    /// A corruption check failed for this member ID, which is 0 if the member is unknown.
+    Corrupt(MemberId),
+    /// Whether any watcher needs previous values in its events.
+    CapturePrev(bool),
+    /// Begin a graceful shutdown. Keep stepping until [`Member::is_stopped`].
+    Shutdown,
+}
+
+impl<T> Input<T> {
+    /// Validates a peer's message on the calling thread. See [`PeerMessage::new`].
+    pub fn raft(message: Message) -> Input<T> {
+        Input::Raft(Box::new(PeerMessage::new(message)))
+    }
+}
+
+/// Everything that one step asks the runtime to do.
+#[derive(Debug)]
+pub struct Effects<T> {
+    /// Raft messages for peers. Send them first, so that a leader replicates in parallel with its
+    /// own WAL sync.
+    pub messages: Vec<Message>,
+    /// Tasks for the WAL writer. Execute them in order, sync, and pass the result back as
+    /// [`Input::WalSynced`].
+    pub wal_tasks: Vec<WalTask>,
+    /// The actions other than raft messages and WAL tasks, such as replies and jobs. They need not
+    /// wait for `wal_tasks` to complete.
+    pub outputs: Vec<Output<T>>,
+}
+
+impl<T> Effects<T> {
+    pub(crate) fn push(&mut self, output: Output<T>) {
+        self.outputs.push(output);
+    }
+}
+
+/// An action that the runtime must carry out for the member. Outputs must be handled in order.
+#[derive(Debug)]
+pub enum Output<T> {
+    /// Send this result to the caller of a request.
+    Reply { responder: T, result: Outcome },
+    /// Run this read on the latest published [`Applied`], which is recent enough for it, after
+    /// authorizing it with [`crate::access::check_read`].
+    Read { responder: T, principal: Principal, request: Request },
+    /// A batch of entries was applied. The new state must reach readers before the replies that
+    /// follow are sent, and the watch hub before the next batch.
+    Published { applied: Arc<Applied>, changes: Vec<Change> },
+    /// Pass the writes of newly applied entries to the backup's uploader. `leader_term` is the term
+    /// in which this member leads, if any. Needs [`store::Options::capture_writes`].
+    Captured { leader_term: Option<api::Term>, deltas: Vec<store::capture::Delta> },
+    /// Run the job on a background thread and pass the result back as [`Input::FlushDone`].
+    Flush(Box<FlushJob>),
+    /// The backend has been flushed. Stream a database snapshot of the latest published `Applied`
+    /// to the caller.
+    Snapshot { responder: T },
+    /// The member has published its name and client URLs and is ready to serve clients.
+    Serving,
+    /// Send `message` to the peer with a database snapshot of `applied`, then report the result as
+    /// [`Input::SnapshotStatus`].
+    SendSnapshot { message: Message, applied: Arc<Applied> },
+    /// A database snapshot from the leader replaced the local backend. Watchers have not received
+    /// the events between the old state and `applied`.
+    Replaced { applied: Arc<Applied> },
+    /// Fetch the versions of all peers and pass them back as [`Input::Versions`].
+    FetchVersions,
+    /// Fetch the status from each peer's URLs, and pass them back as [`Input::Statuses`] even if
+    /// none responds.
+    FetchStatuses,
+    /// Send a request to the leader, because only the leader can serve it.
+    Forward(ForwardAttempt),
+    /// Run the job on the apply thread and pass the result back as [`Input::ApplyDone`].
+    Apply(Box<ApplyJob>),
+    /// Simple auth tokens were assigned or invalidated.
+    Tokens(TokenChange),
+    /// Members were added, removed or updated. The latest published [`Applied`] has the new list.
+    MembersChanged,
+    /// This member was removed from the cluster. Stop it after one or two heartbeats, so that its
+    /// peers learn of the removal.
+    Removed,
+    /// A message to log for the operator.
+    Note(String),
+    /// A log line from raft.
+    RaftLog(raft::LogLine),
+}
+
+impl<T: Responder> Member<T> {
+    /// Takes one input at time `now_ms` of the runtime's monotonic clock. The next [`Member::step`]
+    /// returns its effects.
+    ///
+    /// # Errors
+    /// See [`Member::step`].
+    pub fn handle(&mut self, now_ms: u64, input: Input<T>) -> Result<(), Fatal> {
+        self.now_ms = self.now_ms.max(now_ms);
+        let apply_gap_before = self.apply_gap();
+
+        match input {
+            Input::Call(call) => {
+                let bytes = usize::try_from(call.cost).unwrap_or(0);
+                let flow = call.responder.flow();
+                if let Some(call) = self.backpressure.admit(self.now_ms, flow, bytes, call) {
+                    self.admit_call(call);
+                }
+            }
+            Input::Raft(peer) if self.backpressure.accepts(&peer.message) => self.receive(*peer),
+            Input::Raft(_) => {}
+            Input::Unreachable(peer) => self.raft.report_unreachable(peer),
+            Input::SnapshotStatus { to, arrived } => self.report_snapshot(to, arrived),
+            Input::ActivePeers(since_ms) => self.set_active(since_ms),
+            Input::WalSynced(done) => self.on_wal_synced(*done),
+            Input::ApplyDone(done) => self.on_applied(*done),
+            Input::FlushDone(done) => self.on_flush_done(now_ms, *done)?,
+            Input::Forwarded { id, result } => {
+                let reply = self.forwarder.complete(self.now_ms, id, result, &self.applied);
+                if let Some(reply) = reply {
+                    self.out.push(reply);
+                }
+            }
+            Input::Versions(versions) => self.peer_versions(&versions),
+            Input::Statuses(statuses) => self.on_statuses(statuses)?,
+            Input::DatabaseRequest { responder, request } => {
+                self.serve_database(responder, &request)
+            }
+            Input::Recovery { responder, order } => self.serve_recovery(responder, order),
+            Input::Corrupt(member_id) => self.raise_corrupt(member_id),
+            Input::CapturePrev(on) => self.apply.set_capture_prev(on),
+            Input::Shutdown => self.begin_shutdown(),
+        }
+
+        // Update backpressure now rather than in the next step, because one peer message or WAL
+        // sync can commit many entries at once.
+        if self.apply_gap() != apply_gap_before {
+            self.backpressure.update_apply_backlog(self.apply_gap());
+        }
+        Ok(())
+    }
+
+    /// Runs the timers that are due at `now_ms`, and processes queued work until the rest waits for
+    /// the WAL, a job or a peer.
+    ///
+    /// # Errors
+    /// The disk failed or the state is corrupt. The caller must drop the member without sending
+    /// further responses.
+    pub fn step(&mut self, now_ms: u64) -> Result<Effects<T>, Fatal> {
+        self.now_ms = self.now_ms.max(now_ms);
+        self.advance_phase();
+
+        while let Some(call) = self.backpressure.pop_ready(self.now_ms) {
+            self.admit_call(call);
+        }
+
+        if self.phase != Phase::Stopping {
+            self.run_stages()?;
+        } else if !self.apply.is_running() {
+            self.finish_partial_apply()?;
+        }
+
+        // Recompute how many writes may proceed before the next step.
+        let stats = self.stats();
+        self.backpressure.update_flush_backlog(
+            stats.overlay_bytes,
+            stats.frozen_bytes,
+            self.is_defragmenting(),
+        );
+        self.backpressure.update_apply_backlog(self.apply_gap());
+        if self.has_peers() || self.out.wal_tasks.is_empty() {
+            self.backpressure.begin_batch(self.has_peers());
+        }
+
+        Ok(self.take_effects())
+    }
+
+    fn run_stages(&mut self) -> Result<(), Fatal> {
+        // Drop canceled requests first, so that this step does not propose them.
+        let releases_held = self.proposals.held_bytes() > 0 && !self.is_between_leaders();
+        if releases_held || self.next_tick_ms <= self.now_ms {
+            self.drop_canceled(T::is_canceled);
+
+            let error = if self.leader() == MemberId::NONE {
+                api::Error::NoLeader
+            } else {
+                api::Error::Timeout
+            };
+            for responder in self.forwarder.expire(self.now_ms) {
+                self.reply(responder, Err(error.clone()));
+            }
+        }
+
+        self.tick(self.now_ms);
+        if self.has_peers() {
+            self.advance_raft()?;
+            self.advance_waiters()?;
+            if let Some(job) = self.start_apply() {
+                self.out.push(Output::Apply(Box::new(job)));
+            }
+        } else {
+            // Without peers, a slow apply cannot delay heartbeats. Apply on this thread, because
+            // using the apply thread would only add latency.
+            self.advance()?;
+        }
+
+        self.forwarder.poll(self.now_ms, self.raft.leader(), &mut self.out.outputs);
+        Ok(())
+    }
+
+    /// Returns the effects that have accumulated outside a step, such as those of startup.
+    pub fn take_effects(&mut self) -> Effects<T> {
+        self.log_elections();
+        let outputs = std::mem::take(&mut self.out.outputs);
+        Effects { messages: self.take_messages(), wal_tasks: self.take_wal_tasks(), outputs }
+    }
+}

@@ -1,0 +1,273 @@
+//! Keeps a member apart from peers that have its IDs but another history, and keeps its
+//! [`Provenance`] up to date.
+//!
+//! Raft assumes that two entries with the same term and index are the same entry. That fails
+//! between a restored and a bootstrapped member, or after disks were rolled back. Each raft message
+//! therefore carries the sender's lineage, and each append also a hash of the term that it builds
+//! on. Messages from a *foreign* peer are dropped, so it can neither replicate to this member nor
+//! get its vote. Go etcd's messages carry neither value, and are checked only against the log.
+
+use crate::telemetry::events::hex;
+use crate::{Fatal, Layout, Member, Provenance, WalTask, repair};
+use api::raft::{Entry, Message, MessageType};
+use api::{Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
+use disk::SharedDisk;
+use std::collections::BTreeMap;
+use store::Store;
+use wal::{Replay, WalSnapshot};
+
+/// How long a peer counts as foreign after the last evidence, in milliseconds. It spans two status
+/// exchanges.
+const FOREIGN_MS: u64 = 5000;
+/// Maximum number of foreign peers that are tracked, because anyone can claim any ID.
+const FOREIGN_PEERS_MAX: usize = 64;
+
+/// How a foreign peer's history differs from this member's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Difference {
+    /// It has this other lineage.
+    Lineage(Lineage),
+    /// It has the same lineage, but has committed other entries.
+    Fork,
+}
+
+/// The member's provenance, and the peers that are known to have another history.
+#[derive(Debug)]
+pub struct ProvenanceState {
+    pub(crate) provenance: Provenance,
+    /// Whether `provenance` has new term starts. They wait for the next tick, so that saving them
+    /// does not delay the first write after an election.
+    is_unsaved: bool,
+    /// Each foreign peer, with the time until which it counts as one.
+    foreign: BTreeMap<MemberId, (Difference, u64)>,
+}
+
+impl ProvenanceState {
+    pub fn new(provenance: Provenance) -> ProvenanceState {
+        ProvenanceState { provenance, is_unsaved: false, foreign: BTreeMap::new() }
+    }
+
+    /// Returns the number of peers that have recently shown another history.
+    pub fn foreign_peers(&self) -> usize {
+        self.foreign.len()
+    }
+
+    /// Adds the lineage and the term hash to an outgoing message.
+    pub fn stamp(&self, message: &mut Message) {
+        message.lineage = self.provenance.lineage;
+        if message.kind == MessageType::MsgApp {
+            message.log_term_hash = self.provenance.term_hash(message.log_term);
+        }
+    }
+}
+
+/// Returns the provenance that a member starts with, and whether it differs from the stored one.
+///
+/// Go etcd or a restore may have changed the other files since the provenance was written, so it is
+/// trusted only as far as it fits them.
+pub(crate) fn load(
+    disk: &SharedDisk,
+    layout: &Layout,
+    identity: Identity,
+    (snapshot, replay): (&WalSnapshot, &Replay),
+    store: &Store,
+) -> Result<(Provenance, bool), Fatal> {
+    let stored = Provenance::load(disk, layout)?.filter(|stored| stored.identity == identity);
+
+    // Both Go's etcdutl and ours leave a raft snapshot in term 1, and no entry after it.
+    let is_newly_restored = snapshot.term == Term(1) && replay.entries.is_empty();
+    let origin = is_newly_restored.then(|| store.origin());
+    let mut provenance = match (stored.clone(), origin) {
+        (Some(stored), origin) if origin.is_none_or(|origin| origin == stored.lineage) => stored,
+        // A restored member looks the same after a repair of its WAL has lost all later entries.
+        (Some(stored), Some(origin))
+            if stored.vote_floor.term > Term(1) && !origin.conflicts_with(stored.lineage) =>
+        {
+            stored
+        }
+        (_, Some(origin)) => Provenance::new(identity, origin),
+        (_, None) => Provenance::unknown(identity, store.consistent_index()),
+    };
+
+    if stored.is_none() && !is_newly_restored {
+        let latest = repair::kept_files(disk, layout)?.pop();
+        if let Some((member, floor)) = latest.and_then(|kept| kept.vote_floor)
+            && member == identity
+        {
+            provenance.vote_floor = floor;
+        }
+    }
+
+    // An operator may have copied a peer's database here, or Go etcd may have received one.
+    let index = store.consistent_index();
+    let mut may_be_copy = store.has_foreign_writer(identity.member_id)
+        && !is_newly_restored
+        && ![LogIndex(0), provenance.copied_at].contains(&index);
+    if failpoint::mutant!("copiedFileCountsAsWitness") {
+        may_be_copy = false;
+    }
+    if may_be_copy {
+        provenance.mark_as_copy(index);
+    }
+
+    // The request that completes the lineage can no longer be replayed.
+    if !provenance.lineage.is_complete() && snapshot.term > Term(1) {
+        provenance.lineage = Lineage::UNKNOWN;
+    }
+    provenance.truncate_history(replay.last_position(snapshot).index);
+
+    let has_changed = stored.as_ref() != Some(&provenance);
+    Ok((provenance, has_changed))
+}
+
+impl<T> Member<T> {
+    /// Returns what this member knows about the origin of its data.
+    pub fn provenance(&self) -> &Provenance {
+        &self.history.provenance
+    }
+
+    /// Makes the provenance durable before any later WAL task.
+    pub(crate) fn save_provenance(&mut self) {
+        self.history.is_unsaved = false;
+        self.out.wal_tasks.push(WalTask::Provenance(Box::new(self.history.provenance.clone())));
+    }
+
+    /// Saves new term starts. A restart can derive them again only until a raft snapshot or a
+    /// repair of the WAL drops their entries.
+    pub(crate) fn save_term_starts(&mut self) {
+        if self.history.is_unsaved {
+            self.save_provenance();
+        }
+    }
+
+    /// Updates the provenance from committed `entries` that are about to be applied.
+    pub(crate) fn record_committed(&mut self, entries: &[Entry]) {
+        let Some(first) = entries.first() else { return };
+        let previous_term = self.raft.term(first.index - 1).unwrap_or(first.term);
+
+        let provenance = &mut self.history.provenance;
+        let lineage_before = provenance.lineage;
+        let has_changed = provenance.record_committed(previous_term, entries);
+        self.history.is_unsaved |= has_changed;
+
+        if provenance.lineage != lineage_before {
+            self.save_provenance();
+        }
+    }
+
+    /// Updates the provenance from the applied member list.
+    pub(crate) fn record_members(&mut self) {
+        let members = self.applied.members().into_iter();
+        let members: BTreeMap<_, _> = members.map(|m| (MemberId(m.id), m.peer_ur_ls)).collect();
+
+        if members != self.history.provenance.members {
+            self.history.provenance.set_members(members);
+            self.save_provenance();
+        }
+    }
+
+    /// Gives a member whose lineage is unknown the `lineage` of its cluster.
+    pub(crate) fn adopt_lineage(&mut self, lineage: Lineage) {
+        tracing::info!(%lineage, "learned the lineage of the cluster");
+        self.history.provenance.lineage = lineage;
+        self.save_provenance();
+    }
+
+    /// Returns whether `message` may belong to this member's history. If not, it must be dropped.
+    pub(crate) fn admit_history(&mut self, message: &Message) -> bool {
+        let lineage = self.history.provenance.lineage;
+        let mut conflicts = message.lineage.conflicts_with(lineage);
+        if failpoint::mutant!("lineageIgnored") {
+            conflicts = false;
+        }
+        if conflicts {
+            self.note_foreign(message.from, Difference::Lineage(message.lineage));
+            return false;
+        }
+
+        // Only appends reveal a fork, but the peer's heartbeats and votes are just as wrong.
+        let mut is_fork = self.reveals_fork(message);
+        if failpoint::mutant!("forkIgnored") {
+            is_fork = false;
+        }
+        if is_fork {
+            self.note_foreign(message.from, Difference::Fork);
+        }
+        if let Some((Difference::Fork, _)) = self.history.foreign.get(&message.from) {
+            return false;
+        }
+
+        // A member with an empty log has no history yet, so it takes its leader's lineage.
+        let is_from_leader = matches!(
+            message.kind,
+            MessageType::MsgApp | MessageType::MsgHeartbeat | MessageType::MsgSnap
+        );
+        let is_empty = lineage == Lineage::UNKNOWN && self.raft.last_index() == LogIndex(0);
+        if is_empty && is_from_leader && message.lineage != Lineage::UNKNOWN {
+            self.adopt_lineage(message.lineage);
+        }
+
+        true
+    }
+
+    /// Returns whether `message` is an append that contradicts what this member has committed.
+    fn reveals_fork(&self, message: &Message) -> bool {
+        if message.kind != MessageType::MsgApp {
+            return false;
+        }
+        if self.provenance().contradicts_term_hash(message.log_term, message.log_term_hash) {
+            return true;
+        }
+
+        // A leader has all entries that were committed before or in its term.
+        let state = self.raft.basic_status().hard_state;
+        if message.index > state.commit || message.term < state.term {
+            return false;
+        }
+
+        let previous = LogPosition { term: message.log_term, index: message.index };
+        let positions = [previous].into_iter().chain(message.entries.iter().map(Entry::position));
+        positions
+            .take_while(|position| position.index <= state.commit)
+            .any(|position| self.raft.term(position.index).is_some_and(|own| own != position.term))
+    }
+
+    /// Returns the position of the last applied entry.
+    pub(crate) fn applied_position(&self) -> LogPosition {
+        LogPosition { term: self.applied.term(), index: self.applied.index() }
+    }
+
+    /// Records that `peer` has another history, and logs it unless that is already known.
+    pub(crate) fn note_foreign(&mut self, peer: MemberId, difference: Difference) {
+        let foreign = &mut self.history.foreign;
+        if foreign.len() >= FOREIGN_PEERS_MAX && !foreign.contains_key(&peer) {
+            return;
+        }
+
+        let previous = foreign.insert(peer, (difference, self.now_ms + FOREIGN_MS));
+        if previous.is_some() {
+            return;
+        }
+
+        let cause = match difference {
+            Difference::Lineage(lineage) => format!(
+                "its lineage is {lineage}, so it was bootstrapped, restored or recovered separately"
+            ),
+            Difference::Fork => "it has committed other entries, so one side has restarted from \
+                                 old copies of its disks"
+                .into(),
+        };
+        tracing::error!(
+            local_member_id = hex(self.member_id),
+            local_lineage = %self.provenance().lineage,
+            remote_peer_id = hex(peer),
+            cause,
+            "ignoring a peer that has a different history; both keep their data. Decide which \
+             history to keep, and replace the members that have the other one"
+        );
+    }
+
+    pub(crate) fn tick_foreign_peers(&mut self) {
+        self.history.foreign.retain(|_, (_, until_ms)| *until_ms > self.now_ms);
+    }
+}

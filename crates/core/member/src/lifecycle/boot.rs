@@ -1,0 +1,930 @@
+//! Member startup, from a new data directory or from one left by a crash, a clean stop or Go etcd.
+//!
+//! Startup requires: newest WAL snapshot record ≤ backend consistent index ≤ last WAL entry.
+//! Otherwise it fails with an error that gives the remedy. Conf changes at or below the consistent
+//! index are not applied to raft again, because the `members` bucket already reflects them.
+//!
+//! A start also checks the doubt behind a [quarantine](crate::repair::Quarantine) again, and ends
+//! the quarantine if the data proves to be intact.
+
+use super::phase::Phase;
+use crate::consensus::apply::ApplyQueue;
+use crate::consensus::install;
+use crate::event_loop::Effects;
+use crate::integrity::lineage::{self, ProvenanceState};
+use crate::membership::member_set;
+use crate::reads::read_index::ReadIndexQueue;
+use crate::recovery::force;
+use crate::repair::{self, Quarantine, QuarantineCause, Rebuild};
+use crate::requests::backpressure::Backpressure;
+use crate::requests::forward::Forwarder;
+use crate::requests::leases;
+use crate::storage::backend_writer::BackendWriter;
+use crate::storage::compaction;
+use crate::storage::disk_space::DiskSpace;
+use crate::storage::raft_snapshots::RaftSnapshots;
+use crate::telemetry::events::{self, BackendSize, hex, size_text};
+use crate::{
+    Action, Config, Fatal, IdGenerator, Layout, Member, Provenance, WalTask, WalWriter, v2,
+};
+use api::pb::etcdserverpb::Metadata;
+use api::raft::{
+    ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata,
+};
+use api::version::Version;
+use api::{ClusterId, Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
+use bytes::Bytes;
+use disk::SharedDisk;
+use prost::Message as _;
+use raft::{MemoryStorage, RawNode};
+use std::path::{Path, PathBuf};
+use store::Store;
+use wal::snap::Snapshotter;
+use wal::{Loss, Recovery, Replay, Wal, WalOptions, WalSnapshot};
+
+/// A member of a new cluster, as listed in `--initial-cluster`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InitialMember {
+    pub id: MemberId,
+    pub name: String,
+    pub peer_urls: Vec<String>,
+}
+
+/// The IDs and initial membership with which a new WAL is created.
+#[derive(Clone, Debug, Default)]
+pub struct InitialCluster {
+    pub cluster_id: ClusterId,
+    pub id: MemberId,
+    /// All initial members, including this one. Empty when joining an existing cluster, whose
+    /// leader replicates the membership.
+    pub members: Vec<InitialMember>,
+}
+
+/// What a member that starts with an empty log has learned from the cluster that it joins.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Joined {
+    pub lineage: Lineage,
+    /// The end of its peers' logs. An earlier process with the same ID may have acknowledged
+    /// entries up to there before it lost its disk.
+    pub vote_floor: LogPosition,
+}
+
+/// Configuration for starting a member.
+#[derive(Clone)]
+pub struct BootConfig {
+    pub disk: SharedDisk,
+    pub data_dir: PathBuf,
+    pub wal_dir: Option<PathBuf>,
+    pub wal: WalOptions,
+    pub store: store::Options,
+    pub member: Config,
+    /// The IDs and membership for a new WAL, or the error in the bootstrap flags. An existing WAL
+    /// stores its own IDs.
+    pub initial: Result<InitialCluster, String>,
+    /// Used for a new WAL if `initial` has no members.
+    pub joined: Joined,
+    /// Set for `--force-new-cluster`. Holds this member's peer URLs, which are used if the stored
+    /// membership does not include it.
+    pub force_new_cluster: Option<Vec<String>>,
+    /// Current time of the runtime's monotonic clock, in milliseconds.
+    pub now_ms: u64,
+    /// Wall-clock time in milliseconds since the Unix epoch.
+    pub wall_ms: u64,
+}
+
+impl BootConfig {
+    /// Returns the paths of the member's files.
+    pub fn layout(&self) -> Layout {
+        Layout::new(&self.data_dir, self.wal_dir.as_deref())
+    }
+
+    /// Opens the backend, which must exist.
+    fn open_store(&self) -> Result<Store, Fatal> {
+        let path = self.layout().db;
+        let exists =
+            self.disk.exists(&path).map_err(|e| Fatal::Io(format!("{}: {e}", path.display())))?;
+        if !exists {
+            let text = format!("database file ({}) of the backend is missing", path.display());
+            return Err(Fatal::Damaged(text));
+        }
+
+        Ok(Store::open(self.disk.clone(), &path, self.store.clone())?)
+    }
+
+    /// Opens the backend, and verifies all its pages even if it has an index checkpoint.
+    pub(crate) fn open_verified_store(&self) -> Result<Store, Fatal> {
+        let mut store = self.open_store()?;
+        let (applied, _) = store.publish();
+        applied.scrub(0..u64::MAX, &|_| ())?;
+        Ok(store)
+    }
+}
+
+struct Opened {
+    wal: Wal,
+    replay: Replay,
+    store: Store,
+    snapshot: WalSnapshot,
+    snapshotter: Snapshotter,
+    provenance: Provenance,
+    /// Whether `provenance` differs from its file.
+    is_provenance_new: bool,
+}
+
+impl<T> Member<T> {
+    /// Opens or creates the member. Returns it with its WAL writer and warnings to log.
+    ///
+    /// # Errors
+    /// The flags or data files are invalid, or the disk failed. The message gives the remedy.
+    pub fn boot(boot: BootConfig) -> Result<(Member<T>, WalWriter, Vec<String>), Fatal> {
+        let layout = boot.layout();
+        repair::resume(&boot.disk, &layout)?;
+
+        let wal_exists = wal::exists(&boot.disk, &layout.wal);
+        if let Ok(false) = wal_exists {
+            // Validate the bootstrap flags before creating any directory.
+            initial(&boot)?;
+        }
+        let warnings = layout.prepare(&boot.disk)?;
+        let existing = wal_exists?;
+
+        let mut quarantine = None;
+        let mut has_rebuilt_wal = false;
+        let opened = if existing {
+            quarantine = check_quarantine(&boot, &layout)?;
+            open_existing(&boot, &layout, quarantine.as_ref(), &mut has_rebuilt_wal)?
+        } else {
+            create_new(&boot, &layout)?
+        };
+        repair::discard_staging(&boot.disk, &layout)?;
+
+        let Identity { member_id, cluster_id: cluster } = identity(&opened.replay.metadata)?;
+        let local_member_id = hex(member_id);
+        let cluster_id = hex(cluster);
+        if existing {
+            events::recovered(&opened.store, member_id, cluster);
+            let commit_index = opened.replay.hard_state.commit;
+            tracing::info!(
+                cluster_id,
+                local_member_id,
+                commit_index = commit_index.0,
+                "restarting local member"
+            );
+        } else {
+            tracing::info!(local_member_id, cluster_id, "starting local member");
+        }
+
+        let (mut member, wal_writer) = assemble(boot, &layout, opened)?;
+        if let Some(quarantine) = quarantine {
+            member.end_quarantine(quarantine)?;
+        }
+        if has_rebuilt_wal {
+            member.record_action(Action::RepairWal);
+        }
+
+        member.load_recovery()?;
+        Ok((member, wal_writer, warnings))
+    }
+
+    /// Reads the record of the recovery that has started this cluster, if it was made here.
+    fn load_recovery(&mut self) -> Result<(), Fatal> {
+        let install::Files { disk, layout, .. } = &self.files;
+        let is_own = |kept: &repair::KeptFiles| {
+            kept.recovery.is_some_and(|point| point.cluster_id == self.cluster_id)
+        };
+        let Some(kept) = repair::kept_files(disk, layout)?.into_iter().rfind(is_own) else {
+            return Ok(());
+        };
+        self.recovered_from = kept.recovery.map(|point| point.last);
+
+        // The machines of the old cluster may join even if the peer port cannot tell them from
+        // clients.
+        if !self.has_peers()
+            && let Some(former) = Provenance::load(disk, &layout.kept(kept.number))?
+        {
+            self.membership.auto.vacated_urls.extend(former.members.into_values().flatten());
+        }
+        Ok(())
+    }
+
+    /// Removes the quarantine of a member that has replayed its WAL, unless it still differs from
+    /// the majority.
+    fn end_quarantine(&self, quarantine: Quarantine) -> Result<(), Fatal> {
+        let install::Files { disk, layout, .. } = &self.files;
+        let is_cleared = match &quarantine.cause {
+            QuarantineCause::Diverged(majority) => {
+                let own_digests = self.applied.digests();
+                let mut agrees = own_digests.get(&majority.index) == Some(&majority.digest);
+                if failpoint::mutant!("quarantineIgnored") {
+                    agrees = true;
+                }
+                agrees
+            }
+            QuarantineCause::Damaged => !failpoint::mutant!("readErrorIsPermanent"),
+            QuarantineCause::Stale(_) | QuarantineCause::Undone => true,
+        };
+
+        if !is_cleared {
+            return Err(quarantine.into_error(layout));
+        }
+
+        tracing::warn!(reason = quarantine.reason, "ended the quarantine of this member");
+        Quarantine::remove(disk, layout)
+    }
+}
+
+/// Reads the quarantine marker. Fails if no check of the files could end the quarantine.
+fn check_quarantine(boot: &BootConfig, layout: &Layout) -> Result<Option<Quarantine>, Fatal> {
+    let Some(quarantine) = Quarantine::load(&boot.disk, layout)? else { return Ok(None) };
+    let is_forced = boot.force_new_cluster.is_some();
+
+    let may_start = match quarantine.cause {
+        QuarantineCause::Damaged => true,
+        QuarantineCause::Diverged(_) => !is_forced,
+        // Without autopilot the member starts, as Go etcd does, but with a vote floor.
+        QuarantineCause::Stale(_) => boot.member.tuning.autopilot.is_none(),
+        QuarantineCause::Undone => is_forced,
+    };
+    if !may_start {
+        return Err(quarantine.into_error(layout));
+    }
+
+    // The digests must come from the records themselves.
+    if let QuarantineCause::Diverged(_) = &quarantine.cause
+        && let Some(checkpoint) = &boot.store.checkpoint
+    {
+        let _ = boot.disk.remove_file(&checkpoint.path);
+    }
+    Ok(Some(quarantine))
+}
+
+/// Opens the snapshot directory and deletes leftover files, except the database snapshot at index
+/// `db_snapshot`, which is still to be installed. The data directory must be locked, or the files
+/// could be in use by another member.
+fn snapshotter(
+    boot: &BootConfig,
+    layout: &Layout,
+    db_snapshot: Option<LogIndex>,
+) -> Result<Snapshotter, Fatal> {
+    let snapshotter = Snapshotter::new(boot.disk.clone(), &layout.snap);
+    snapshotter.remove_orphans(db_snapshot)?;
+    Ok(snapshotter)
+}
+
+fn initial(boot: &BootConfig) -> Result<&InitialCluster, Fatal> {
+    boot.initial.as_ref().map_err(|reason| Fatal::Config(reason.clone()))
+}
+
+fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
+    let initial = initial(boot)?;
+    if initial.id == MemberId::NONE {
+        return Err(Fatal::Corrupt(format!(
+            "{} contains WAL files but no usable WAL; remove them",
+            layout.wal.display()
+        )));
+    }
+
+    let store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
+    if store.consistent_index() > LogIndex(0) {
+        return Err(Fatal::Corrupt(format!(
+            "WAL directory {} is missing, but {} already has data (consistent index {}). Restore \
+             the WAL directory (see --wal-dir), or restore a snapshot into an empty --data-dir",
+            layout.wal.display(),
+            layout.db.display(),
+            store.consistent_index()
+        )));
+    }
+
+    let snapshotter = snapshotter(boot, layout, None)?;
+
+    // Write the provenance first, so that the next start knows whether an empty WAL was meant to
+    // bootstrap a cluster or to join one.
+    let identity = Identity { member_id: initial.id, cluster_id: initial.cluster_id };
+    let mut provenance = Provenance::new(identity, Lineage::EMPTY);
+    if initial.members.is_empty() {
+        provenance.lineage = boot.joined.lineage;
+        provenance.vote_floor = boot.joined.vote_floor;
+    }
+    provenance.save(&boot.disk, layout).map_err(|e| Fatal::writing(&layout.provenance(), &e))?;
+    Quarantine::remove(&boot.disk, layout)?;
+
+    let metadata = Metadata { node_id: Some(initial.id.0), cluster_id: Some(initial.cluster_id.0) };
+    let metadata = Bytes::from(metadata.encode_to_vec());
+    let mut wal = Wal::create(boot.disk.clone(), &layout.wal, metadata.clone(), boot.wal)?;
+    let mut replay = Replay { metadata, hard_state: HardState::default(), entries: Vec::new() };
+    bootstrap(&mut wal, &mut replay, initial)?;
+
+    let snapshot = WalSnapshot { index: LogIndex(0), term: Term(0), conf_state: None };
+    Ok(Opened { wal, replay, store, snapshot, snapshotter, provenance, is_provenance_new: false })
+}
+
+/// Writes one committed AddNode entry per initial member at term 1, as Go raft's `StartNode` does.
+/// Sorting by ID gives all members identical logs. A joining member starts with an empty log.
+fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &InitialCluster) -> Result<(), Fatal> {
+    if initial.members.is_empty() {
+        return Ok(());
+    }
+
+    let mut initial_members: Vec<&InitialMember> = initial.members.iter().collect();
+    initial_members.sort_by_key(|initial_member| initial_member.id);
+    replay.entries = (1..)
+        .zip(initial_members)
+        .map(|(index, initial_member)| bootstrap_entry(LogIndex(index), initial_member))
+        .collect();
+
+    let commit = LogIndex(replay.entries.len() as u64);
+    replay.hard_state = HardState { term: Term(1), vote: MemberId::NONE, commit };
+
+    wal.append(&replay.hard_state, &replay.entries)?;
+    wal.sync()?;
+    Ok(())
+}
+
+/// Repeats the bootstrap if a crash during the first start left a WAL without a hard state.
+///
+/// This is safe because nothing was acknowledged, and necessary because no leader can be elected
+/// without members. The flags must match the IDs in the WAL. A joining member waits for the leader
+/// instead.
+fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Result<(), Fatal> {
+    let Identity { member_id: node_id, cluster_id } = identity(&replay.metadata)?;
+    let initial = initial(boot)?;
+
+    // Autopilot rejoins under a new ID although the flags still describe an initial member.
+    let has_rejoined = boot.member.tuning.autopilot.is_some() && node_id != initial.id;
+    if initial.members.is_empty() || has_rejoined {
+        return Ok(());
+    }
+
+    if (node_id, cluster_id) != (initial.id, initial.cluster_id) {
+        return Err(Fatal::Config(format!(
+            "the WAL is empty and belongs to member {node_id:x} of cluster {cluster_id:x}, but \
+             the flags describe member {:x} of new cluster {:x}; remove the data directory, or \
+             start with the original flags",
+            initial.id, initial.cluster_id
+        )));
+    }
+
+    bootstrap(wal, replay, initial)
+}
+
+/// Decodes the member ID and cluster ID from the WAL metadata record.
+pub(crate) fn identity(metadata: &Bytes) -> Result<Identity, Fatal> {
+    let metadata = Metadata::decode(metadata.clone())
+        .map_err(|e| Fatal::Corrupt(format!("failed to decode the WAL metadata record: {e}")))?;
+    Ok(Identity {
+        member_id: MemberId(metadata.node_id()),
+        cluster_id: ClusterId(metadata.cluster_id()),
+    })
+}
+
+fn bootstrap_entry(index: LogIndex, initial_member: &InitialMember) -> Entry {
+    let context =
+        store::member_json(initial_member.id, &initial_member.peer_urls, &initial_member.name);
+    let change = ConfChange {
+        id: 0,
+        kind: ConfChangeKind::AddNode,
+        node_id: initial_member.id,
+        context: context.into(),
+    };
+    Entry { term: Term(1), index, kind: EntryKind::ConfChange, data: change.encode().into() }
+}
+
+/// Returns the raft snapshot from which the WAL is replayed.
+pub(crate) fn newest_snapshot(disk: &SharedDisk, layout: &Layout) -> Result<WalSnapshot, Fatal> {
+    let snapshots = wal::valid_snapshots(disk, &layout.wal)?;
+
+    // Use the highest index, not the last record: a local snapshot may have been recorded after a
+    // newer one from the leader.
+    let newest = match failpoint::mutant!("olderSnapshotRecorded") {
+        true => snapshots.last(),
+        false => snapshots.iter().max_by_key(|snapshot| snapshot.index),
+    };
+
+    let Some(snapshot) = newest.cloned() else {
+        return Err(Fatal::WalDamaged(format!(
+            "cannot replay the WAL in {} because it has no snapshot record; restore it from a \
+             backup",
+            layout.wal.display()
+        )));
+    };
+    Ok(snapshot)
+}
+
+/// Opens the files of a member that has a WAL. Sets `has_rebuilt_wal` if the WAL had to be rebuilt.
+fn open_existing(
+    boot: &BootConfig,
+    layout: &Layout,
+    quarantine: Option<&Quarantine>,
+    has_rebuilt_wal: &mut bool,
+) -> Result<Opened, Fatal> {
+    // Lock and read the backend and the WAL before modifying either, so that a failed start leaves
+    // the files intact for recovery.
+    let snapshot = newest_snapshot(&boot.disk, layout)?;
+    let mut store = match quarantine {
+        Some(_) => boot.open_verified_store()?,
+        None => boot.open_store()?,
+    };
+    let (opening, mut replay) = Recovery::open(boot.disk.clone(), &layout.wal, &snapshot)?;
+    let identity = identity(&replay.metadata)?;
+
+    if v2::is_possible(store.cluster_version()) {
+        let found = v2::find(&boot.disk, layout, (snapshot.term, snapshot.index), &replay.entries);
+        v2::check(found, layout, boot.member.tuning.drop_v2_data)?;
+    }
+
+    let install_pending = is_install_pending(boot, layout, &snapshot, &store)?;
+    let last = replay.entries.last().map_or(snapshot.index, |entry| entry.index);
+    if boot.force_new_cluster.is_some() && store.consistent_index() > last {
+        // Only log that the backend is ahead of the WAL, as Go etcd does. `check_indexes` below
+        // then fails the start with an error that gives the remedy.
+        tracing::error!(
+            adjusted_commit_index = store.consistent_index().0,
+            last_wal_entry_index = last.0,
+            "adjusted commit index is ahead of the last WAL entry"
+        );
+    }
+
+    if !install_pending {
+        check_indexes(layout, &snapshot, &store, &replay)?;
+        member_set::reconcile_members(&mut store, &snapshot, &replay)?;
+        // Skipping `check_torn` while an install is pending is safe: it applies only to a sole
+        // voter, which never receives a database snapshot from a leader.
+        check_torn(boot, &store, &opening, &replay)?;
+    }
+
+    if let Some(loss) = find_loss(boot, &store, &opening, &replay)? {
+        // Rebuild at most once, so that the recursion below ends.
+        if *has_rebuilt_wal {
+            return Err(Fatal::WalDamaged(describe_loss(&loss)));
+        }
+        *has_rebuilt_wal = true;
+
+        drop(opening);
+        rebuild_wal(boot, store, &loss)?;
+        return open_existing(boot, layout, quarantine, has_rebuilt_wal);
+    }
+
+    let db_snapshot = install_pending.then_some(snapshot.index);
+    let snapshotter = snapshotter(boot, layout, db_snapshot)?;
+    let mut wal = opening.finish(boot.wal)?;
+    if install_pending {
+        store = recover_snapshot_backend(boot, layout, &snapshot, &replay, store)?;
+        member_set::reconcile_members(&mut store, &snapshot, &replay)?;
+    }
+
+    let (mut provenance, mut is_provenance_new) =
+        lineage::load(&boot.disk, layout, identity, (&snapshot, &replay), &store)?;
+
+    let is_empty = replay.hard_state.is_empty()
+        && snapshot.index == LogIndex(0)
+        && store.consistent_index() == LogIndex(0);
+    // Go etcd leaves no provenance, so its empty WAL may have been meant to bootstrap a cluster.
+    if is_empty && (provenance.lineage == Lineage::EMPTY || is_provenance_new) {
+        retry_bootstrap(boot, &mut wal, &mut replay)?;
+    }
+
+    let stored = provenance.clone();
+    if let Some(Quarantine { cause: QuarantineCause::Stale(floor), .. }) = quarantine {
+        provenance.vote_floor = provenance.vote_floor.max(*floor);
+    }
+    if quarantine.is_some_and(|quarantine| quarantine.cause == QuarantineCause::Undone) {
+        provenance.is_forced = false;
+    }
+
+    apply_force_flag(boot, &store, &mut wal, &mut replay, &mut provenance)?;
+    is_provenance_new |= provenance != stored;
+
+    Ok(Opened { wal, replay, store, snapshot, snapshotter, provenance, is_provenance_new })
+}
+
+/// Starts a new history with this member as its only one, if `--force-new-cluster` asks for that.
+fn apply_force_flag(
+    boot: &BootConfig,
+    store: &Store,
+    wal: &mut Wal,
+    replay: &mut Replay,
+    provenance: &mut Provenance,
+) -> Result<(), Fatal> {
+    let Some(peer_urls) = &boot.force_new_cluster else {
+        provenance.is_forced = false;
+        return Ok(());
+    };
+
+    // A flag that was left in place would split off this member from the cluster that it has grown.
+    if provenance.is_forced && boot.member.tuning.autopilot.is_some() {
+        tracing::warn!(
+            "ignoring --force-new-cluster, which took effect at an earlier start; remove the flag. \
+             To force a new cluster again, start once without it"
+        );
+        return Ok(());
+    }
+
+    let Identity { member_id, cluster_id } = provenance.identity;
+    let local = force::LocalState {
+        member_id,
+        cluster_id,
+        peer_urls,
+        conf: store.conf_state(),
+        index: store.consistent_index(),
+        removed: store.is_removed(member_id),
+    };
+    let has_removed_peers = force::new_cluster(wal, replay, &local)?;
+
+    if has_removed_peers || !provenance.is_forced {
+        *provenance = Provenance::new(provenance.identity, Lineage::from_random(boot.member.seed));
+        provenance.is_forced = true;
+    }
+    Ok(())
+}
+
+/// Returns the place at which the WAL has lost synced records, if other members can replace them.
+///
+/// # Errors
+/// No other member has the records, and starting would erase later ones that are still readable.
+fn find_loss(
+    boot: &BootConfig,
+    store: &Store,
+    opening: &Recovery,
+    replay: &Replay,
+) -> Result<Option<Loss>, Fatal> {
+    if failpoint::mutant!("lostEntriesForgotten") {
+        return Ok(None);
+    }
+    if boot.wal.sync_tag.is_none() {
+        return Ok(None);
+    }
+    let Some(loss) = opening.find_loss()? else { return Ok(None) };
+
+    let local_id = identity(&replay.metadata)?.member_id;
+    if !is_sole_voter(boot, store, &replay.entries, local_id) {
+        return Ok(Some(loss));
+    }
+    if loss.has_later_records {
+        return Err(Fatal::Corrupt(format!(
+            "{}. Restore a backup of the data directory, or restore a snapshot",
+            describe_loss(&loss)
+        )));
+    }
+
+    // Refusing to start would not bring the records back, and a copy of a running member's
+    // directory looks the same.
+    tracing::error!(
+        error = describe_loss(&loss),
+        "starting without the last writes, which no other member has; check the disk"
+    );
+    Ok(None)
+}
+
+fn describe_loss(loss: &Loss) -> String {
+    format!(
+        "wal: {} is damaged at offset {}: a record is unreadable. This is not a torn write, because \
+         the record had been synced",
+        loss.path.display(),
+        loss.offset
+    )
+}
+
+/// Rebuilds a WAL whose `loss` Go etcd would take for a torn write. Go etcd starts in that case, so
+/// this needs no `--autopilot`.
+fn rebuild_wal(boot: &BootConfig, mut store: Store, loss: &Loss) -> Result<(), Fatal> {
+    match Rebuild::prepare(boot, &mut store)? {
+        Some(rebuild) => rebuild.replace_wal(boot, describe_loss(loss)),
+        None => Err(Fatal::WalDamaged(describe_loss(loss))),
+    }
+}
+
+/// Returns whether a crash interrupted the installation of a database snapshot from the leader.
+fn is_install_pending(
+    boot: &BootConfig,
+    layout: &Layout,
+    snapshot: &WalSnapshot,
+    store: &Store,
+) -> Result<bool, Fatal> {
+    let db_snapshot = layout.snap.join(install::db_snapshot_name(snapshot.index));
+    let exists = boot
+        .disk
+        .exists(&db_snapshot)
+        .map_err(|e| Fatal::Io(format!("{}: {e}", db_snapshot.display())))?;
+    Ok(exists && store.consistent_index() < snapshot.index)
+}
+
+/// Replaces the backend with the leader's database snapshot and opens it.
+///
+/// The caller must sync the WAL first. A snapshot record that is readable but unsynced could vanish
+/// in the next crash, leaving the backend ahead of the WAL.
+fn recover_snapshot_backend(
+    boot: &BootConfig,
+    layout: &Layout,
+    snapshot: &WalSnapshot,
+    replay: &Replay,
+    store: Store,
+) -> Result<Store, Fatal> {
+    tracing::info!(
+        "consistent-index" = store.consistent_index().0,
+        "snapshot-index" = snapshot.index.0,
+        "Recovering from snapshot backend"
+    );
+
+    drop(store);
+    install::replace_backend(&files(boot, layout), snapshot.index)?;
+
+    let store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
+    check_indexes(layout, snapshot, &store, replay)?;
+    Ok(store)
+}
+
+fn files(boot: &BootConfig, layout: &Layout) -> install::Files {
+    install::Files { disk: boot.disk.clone(), layout: layout.clone(), store: boot.store.clone() }
+}
+
+/// Checks that raft snapshot index ≤ consistent index ≤ last WAL index.
+pub(crate) fn check_indexes(
+    layout: &Layout,
+    snapshot: &WalSnapshot,
+    store: &Store,
+    replay: &Replay,
+) -> Result<(), Fatal> {
+    let index = store.consistent_index();
+    if index < snapshot.index {
+        return Err(Fatal::Damaged(format!(
+            "failed to find database snapshot file (snap: snapshot file doesn't exist): database \
+             file ({} index {index}) does not match with snapshot (index {}). Restore the \
+             database file that belongs to this WAL, or restore a backup",
+            layout.db.display(),
+            snapshot.index
+        )));
+    }
+
+    let last = replay.entries.last().map_or(snapshot.index, |entry| entry.index);
+    if index > last {
+        return Err(Fatal::WalDamaged(format!(
+            "database file ({} index {index}) is ahead of the WAL, which ends at index {last}: \
+             applied entries are missing from the WAL. Restore the matching WAL, or restore a \
+             snapshot",
+            layout.db.display()
+        )));
+    }
+    Ok(())
+}
+
+/// The first etcd version in which a sole voter syncs entries before it commits them.
+const SYNCED_BEFORE_COMMITTED: Version = Version { major: 3, minor: 6, patch: 0 };
+
+/// Fails if an unreadable WAL record is provably corruption and not a torn (never synced) write.
+///
+/// If a sole voter's later record commits the unreadable entries, they were synced and
+/// acknowledged, and truncating the WAL would lose them. For other members, including learners, the
+/// commit index proves nothing because it can be in the same unsynced batch as its entries. That
+/// also holds for etcd 3.5, whose raft counts the leader's entries before they are synced.
+fn check_torn(
+    boot: &BootConfig,
+    store: &Store,
+    opening: &Recovery,
+    replay: &Replay,
+) -> Result<(), Fatal> {
+    let cluster_version = store.cluster_version().and_then(Version::parse);
+    if cluster_version.is_some_and(|version| version < SYNCED_BEFORE_COMMITTED) {
+        return Ok(());
+    }
+
+    let last = replay.entries.last().map_or(LogIndex(0), |entry| entry.index);
+    let local_id = identity(&replay.metadata)?.member_id;
+    let is_sole_voter = is_sole_voter(boot, store, &replay.entries, local_id);
+
+    match opening.torn_record()? {
+        Some(tail) if is_sole_voter && tail.commit > last => Err(Fatal::Corrupt(format!(
+            "wal: {} is damaged at offset {}: a record is unreadable. This is not a torn write, \
+             because later records commit entries up to {} but the readable entries end at \
+             {last}. Restore a backup of the data directory, or restore a snapshot",
+            tail.path.display(),
+            tail.offset,
+            tail.commit
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Returns whether `local_id` is the only voter, before and after each of the WAL's `entries`.
+///
+/// The backend alone does not show that. It may lack recent conf changes, or have no members at all
+/// right after the first start.
+pub(crate) fn is_sole_voter(
+    boot: &BootConfig,
+    store: &Store,
+    entries: &[Entry],
+    local_id: MemberId,
+) -> bool {
+    let mut member_ids = store.conf_state().voters.clone();
+    for entry in entries {
+        if entry.kind != EntryKind::Normal && entry.index > store.consistent_index() {
+            let change = ConfChange::decode(entry.data.clone());
+            member_ids.push(change.map_or(MemberId::NONE, |change| change.node_id));
+        }
+    }
+
+    if member_ids.is_empty()
+        && let Ok(initial) = &boot.initial
+    {
+        member_ids.extend(initial.members.iter().map(|member| member.id));
+    }
+
+    !member_ids.is_empty() && member_ids.iter().all(|id| *id == local_id)
+}
+
+/// Defragments the backend at startup if that frees at least `threshold` bytes (etcd
+/// `maybeDefragBackend`). Logs a warning and continues if the disk is too full.
+fn defragment(store: &mut Store, path: &Path, threshold: u64) -> Result<(), Fatal> {
+    let size = store.size();
+    let in_use = store.size_in_use();
+    if size.abs_diff(in_use) < threshold {
+        tracing::info!(
+            current_db_size_bytes = size,
+            current_db_size = size_text(size),
+            current_db_size_in_use_bytes = in_use,
+            current_db_size_in_use = size_text(in_use),
+            bootstrap_defrag_threshold_bytes = threshold,
+            bootstrap_defrag_threshold = gocompat::format_bytes(threshold),
+            "Skipping defragmentation"
+        );
+        return Ok(());
+    }
+
+    let before = BackendSize::of(store);
+    events::defragmenting(path, before);
+
+    let mut work = store.defragment();
+    match work.run(&|_| ()) {
+        Ok(()) => {}
+        Err(store::Error::Refused(e)) => {
+            tracing::warn!(error = %e, "failed to defragment");
+            return Ok(());
+        }
+        Err(e) => return Err(e.into()),
+    }
+
+    store.finish_defragment(work)?;
+    events::defragmented(path, before, BackendSize::of(store), None);
+    Ok(())
+}
+
+fn assemble<T>(
+    boot: BootConfig,
+    layout: &Layout,
+    opened: Opened,
+) -> Result<(Member<T>, WalWriter), Fatal> {
+    let Opened { wal, replay, mut store, snapshot, snapshotter, provenance, is_provenance_new } =
+        opened;
+    let Identity { member_id, cluster_id } = identity(&replay.metadata)?;
+
+    if let Some(threshold) = boot.member.tuning.defrag_threshold_bytes {
+        defragment(&mut store, &layout.db, threshold)?;
+    }
+
+    store.set_identity(Identity { cluster_id, member_id });
+    let (applied, _) = store.publish();
+    tracing::info!(current_rev = applied.revision().0, "kvstore restored");
+
+    for alarm in applied.alarms() {
+        tracing::warn!(
+            alarm = alarm.alarm().as_str_name(),
+            from = hex(MemberId(alarm.member_id)),
+            "alarm is still active"
+        );
+    }
+
+    let metadata = SnapshotMetadata {
+        conf_state: applied.conf_state().clone(),
+        index: snapshot.index,
+        term: snapshot.term,
+    };
+    let mut storage = MemoryStorage::new();
+    storage.restore(Snapshot { data: Bytes::new(), metadata }, replay.hard_state);
+    storage.append(&replay.entries);
+
+    let files = files(&boot, layout);
+    let config = boot.member;
+
+    // The WAL's commit index can be stale because it is not synced on its own. Everything in the
+    // backend is known to be committed.
+    let mut committed = applied.index().max(implied_commit_index(&replay));
+    if failpoint::mutant!("commitNotRaised") {
+        committed = LogIndex(0);
+    }
+
+    let raft_config = raft::Config {
+        id: member_id,
+        election_tick: config.election_ticks as usize,
+        heartbeat_tick: 1,
+        applied: snapshot.index,
+        committed,
+        max_size_per_msg: 1 << 20,
+        seed: config.seed,
+        pre_vote: config.pre_vote,
+        fence_proposals: !failpoint::mutant!("proposalNotFenced"),
+        log_level: Some(raft::LogLevel::Info),
+        ..raft::Config::default()
+    };
+
+    let mut raft = RawNode::new(raft_config, storage)
+        .map_err(|e| Fatal::Config(format!("failed to start raft: {e}")))?;
+    raft.raise_vote_floor(provenance.vote_floor);
+
+    let mut wal_writer =
+        WalWriter::new(wal, replay.hard_state, config.max_wals, boot.disk, layout.clone());
+    let mut member = Member {
+        member_id,
+        cluster_id,
+        files,
+        phase: Phase::Booted,
+        now_ms: boot.now_ms,
+        next_tick_ms: boot.now_ms + config.tick_ms,
+        wall_offset_ms: boot.wall_ms.saturating_sub(boot.now_ms),
+        raft,
+        leader_term: None,
+        lost_commit: None,
+        history: ProvenanceState::new(provenance),
+        leadership: Default::default(),
+        membership: Default::default(),
+        versions: Default::default(),
+        ids: IdGenerator::new(member_id, boot.wall_ms),
+        backpressure: Backpressure::new(&config.tuning, config.max_unwritten_bytes),
+        proposals: Default::default(),
+        reads: ReadIndexQueue::new(),
+        forwarder: Forwarder::new(),
+        leases: leases::Leases::new(&applied, config.lease_checkpoint_ms),
+        apply: ApplyQueue::new(store),
+        applied,
+        writer: BackendWriter::new(boot.now_ms),
+        raft_snapshots: RaftSnapshots::new(snapshotter, snapshot.index, boot.now_ms),
+        compaction: compaction::CompactionState::new(&config, boot.now_ms),
+        space: DiskSpace::new(boot.wal.segment_bytes),
+        quota: Default::default(),
+        upkeep: crate::storage::upkeep::Upkeep::new(&config, boot.now_ms),
+        comparison: Default::default(),
+        recovery_order: None,
+        recovered_from: None,
+        disk_monitor: Default::default(),
+        snapshot_check: Default::default(),
+        deferred_syncs: Default::default(),
+        outgoing_snapshots: Default::default(),
+        counters: Default::default(),
+        events: Default::default(),
+        out: Effects {
+            messages: Vec::new(),
+            wal_tasks: vec![WalTask::CheckSpace],
+            outputs: Vec::new(),
+        },
+        config,
+    };
+
+    if let Some(cluster) = member.applied.cluster_version().and_then(Version::parse) {
+        member.snapshot_v2_entries(cluster);
+    }
+    if is_provenance_new {
+        member.save_provenance();
+    }
+    member.record_members();
+    member.recover(&mut wal_writer)?;
+    Ok((member, wal_writer))
+}
+
+/// Returns an index that must be committed even if the stored commit index is stale: that of the
+/// second-to-last conf change in the WAL, or 0.
+///
+/// A leader proposes a conf change only after applying the previous one, so all but the last are
+/// committed. A member that campaigned without applying them could win with a quorum that is two
+/// changes out of date.
+fn implied_commit_index(replay: &Replay) -> LogIndex {
+    let mut changes = replay.entries.iter().rev().filter(|entry| entry.kind != EntryKind::Normal);
+    changes.nth(1).map_or(LogIndex(0), |entry| entry.index)
+}
+
+impl<T> Member<T> {
+    /// Replays committed entries. A sole voter then campaigns without waiting for an election
+    /// timeout.
+    fn recover(&mut self, wal_writer: &mut WalWriter) -> Result<(), Fatal> {
+        self.replay(wal_writer)?;
+
+        if self.applied.conf_state().voters != [self.member_id] {
+            return Ok(());
+        }
+
+        // No peer can have a lineage that this one would conflict with.
+        if self.provenance().lineage == Lineage::UNKNOWN && !self.has_peers() {
+            self.adopt_lineage(Lineage::from_random(self.config.seed));
+        }
+
+        self.raft.campaign();
+        self.replay(wal_writer)?;
+        Ok(())
+    }
+
+    /// Applies all committed entries. It does not need to yield, because no clients are served yet.
+    fn replay(&mut self, wal_writer: &mut WalWriter) -> Result<(), Fatal> {
+        self.advance_with(wal_writer)?;
+        while self.raft.has_ready() || self.apply.has_work() {
+            self.advance_with(wal_writer)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,356 @@
+//! Membership changes that a running member proposes without an operator.
+//!
+//! * With `--autopilot`, the leader promotes learners that keep up, removes members whose machine
+//!   reports that it has lost its data, and optionally removes members that do not respond.
+//! * A learner that joined by itself (see [`crate::join`]) proposes its own promotion, because the
+//!   leader may run Go etcd or have no autopilot.
+//!
+//! Only the leader removes members, because only it knows which ones are alive. Promotions and
+//! removals pass the same checks as an operator's.
+//!
+//! The leader evaluates its peers once per *round*, which lasts an election timeout. It counts
+//! ticks instead of reading the clock, so that its own pause does not make its peers look dead.
+
+use super::changes::conf_change;
+use crate::config::request_timeout_ms;
+use crate::join::has_started;
+use crate::status::PeerStatus;
+use crate::telemetry::events::{duration_text, hex};
+use crate::{Action, Autopilot, Member, Output};
+use api::raft::{ConfChange, ConfChangeKind, EntryKind, Message};
+use api::{LogIndex, MemberId, Term};
+use std::collections::{BTreeMap, BTreeSet};
+use store::ChangeContext;
+
+/// How long a learner must keep up with the leader before autopilot promotes it. A learner that
+/// crashes soon after each start must not become part of the quorum.
+const STABLE_MS: u64 = 10_000;
+/// Number of rounds in which a member must not have sent any message before the leader believes an
+/// empty machine at its peer URL. Both can be at one URL while a name resolves to two addresses.
+const WIPED_SILENT_ROUNDS: u64 = 2;
+
+/// The state of the automatic membership changes.
+#[derive(Debug, Default)]
+pub struct AutoMembership {
+    monitor: PeerMonitor,
+    own_promotion: Option<OwnPromotion>,
+    /// The latest automatic conf change, until it is applied.
+    proposed: Option<Proposed>,
+    /// The peer URLs of the wiped members that a leader has removed, and of those that a recovery
+    /// has left out, until they have rejoined.
+    pub(crate) vacated_urls: BTreeSet<String>,
+}
+
+#[derive(Debug)]
+struct Proposed {
+    change: ConfChange,
+    action: Action,
+    reason: String,
+}
+
+/// What a leader has observed of its peers in its current term.
+#[derive(Debug, Default)]
+struct PeerMonitor {
+    term: Option<Term>,
+    ticks: u64,
+    /// The commit index at the start of the round. A peer that reaches it by the end is caught up.
+    commit: LogIndex,
+    peers: BTreeMap<MemberId, PeerHealth>,
+}
+
+#[derive(Debug, Default)]
+struct PeerHealth {
+    /// Whether the peer has sent a message in this round.
+    responded: bool,
+    silent_ms: u64,
+    caught_up_ms: u64,
+}
+
+/// A learner's progress toward its own promotion. It measures its lag with a *probe*: it publishes
+/// its attributes again, and times how long that entry takes to be applied locally.
+#[derive(Debug, Default)]
+struct OwnPromotion {
+    probe_sent_ms: Option<u64>,
+    next_probe_ms: u64,
+}
+
+impl AutoMembership {
+    /// Records that a raft message arrived from `peer`.
+    pub(crate) fn on_message(&mut self, peer: MemberId) {
+        if let Some(health) = self.monitor.peers.get_mut(&peer) {
+            health.responded = true;
+        }
+    }
+
+    /// Returns whether [`Output::Serving`] must wait until this member is a voter.
+    pub(crate) fn awaits_promotion(&self) -> bool {
+        self.own_promotion.is_some()
+    }
+}
+
+impl<T> Member<T> {
+    /// Makes a learner propose its own promotion once it has caught up, and report that it is
+    /// serving only after that. Call it before the first step. It does nothing on a voter.
+    pub fn promote_when_caught_up(&mut self) {
+        if !self.applied.conf_state().voters.contains(&self.member_id) {
+            self.membership.auto.own_promotion = Some(OwnPromotion::default());
+        }
+    }
+
+    pub(crate) fn tick_auto_membership(&mut self) {
+        self.tick_own_promotion();
+        let Some(autopilot) = self.config.tuning.autopilot else { return };
+
+        let monitor = &mut self.membership.auto.monitor;
+        if monitor.term != self.leader_term {
+            *monitor = PeerMonitor { term: self.leader_term, ..PeerMonitor::default() };
+        }
+        monitor.ticks += 1;
+
+        if self.leader_term.is_none() || !monitor.ticks.is_multiple_of(self.config.election_ticks) {
+            return;
+        }
+        self.end_round();
+
+        // Raft drops a conf change while an earlier one is unapplied, so an accepted one was
+        // decided on the latest configuration.
+        if !self.accepts_conf_changes() {
+            return;
+        }
+        let removal = self.find_wiped().or_else(|| self.find_dead(autopilot));
+        if let Some(proposed) = removal.or_else(|| self.find_stable_learner()) {
+            self.propose_automatic(proposed);
+        }
+    }
+
+    fn round_ms(&self) -> u64 {
+        self.config.election_timeout_ms()
+    }
+
+    fn end_round(&mut self) {
+        let round_ms = self.round_ms();
+        let monitor = &mut self.membership.auto.monitor;
+        let before = std::mem::take(&mut monitor.peers);
+
+        for (id, progress) in self.raft.progress().filter(|(id, _)| *id != self.member_id) {
+            let mut health = PeerHealth::default();
+            match before.get(&id) {
+                Some(old) if !old.responded => health.silent_ms = old.silent_ms + round_ms,
+                Some(old) if progress.match_index >= monitor.commit => {
+                    health.caught_up_ms = old.caught_up_ms + round_ms;
+                }
+                _ => {}
+            }
+            monitor.peers.insert(id, health);
+        }
+
+        monitor.commit = self.raft.basic_status().hard_state.commit;
+    }
+
+    fn find_stable_learner(&self) -> Option<Proposed> {
+        let stable_ms = if failpoint::mutant!("unstableLearnerPromoted") { 0 } else { STABLE_MS };
+        let peers = &self.membership.auto.monitor.peers;
+        let learners = self.applied.members().into_iter().filter(|m| m.is_learner);
+        let mut ids = learners.filter(has_started).map(|m| MemberId(m.id));
+        let is_stable = |id| peers.get(&id).is_some_and(|peer| peer.caught_up_ms >= stable_ms);
+
+        let id = ids.find(|id| is_stable(*id) && self.may_promote(*id))?;
+        let reason = format!("it has been caught up for {}", duration_text(stable_ms));
+        Some(promotion(id, reason))
+    }
+
+    /// Returns whether learner `id` may become a voter without an operator.
+    fn may_promote(&self, id: MemberId) -> bool {
+        if failpoint::mutant!("joinerPromotedAtOnce") {
+            return true;
+        }
+        self.check_promote(id).is_ok()
+    }
+
+    /// Returns the members that have been silent for `silent_ms`, and that an operator could
+    /// remove.
+    fn removable(&self, silent_ms: u64) -> Vec<(MemberId, &PeerHealth)> {
+        let peers = &self.membership.auto.monitor.peers;
+        let voters = &self.applied.conf_state().voters;
+
+        // If the healthy voters are no majority, this leader may be the member that is cut off.
+        let healthy =
+            peers.iter().filter(|(id, peer)| voters.contains(id) && peer.caught_up_ms > 0);
+        if healthy.count() < voters.len() / 2 {
+            return Vec::new();
+        }
+
+        // Removing a party would end a dispute without any evidence.
+        let disputed = &self.provenance().disputed;
+        let silent = peers.iter().filter(|(_, peer)| peer.silent_ms >= silent_ms);
+        silent
+            .map(|(id, peer)| (*id, peer))
+            .filter(|(id, _)| !disputed.contains_key(id) && self.check_remove(*id).is_ok())
+            .collect()
+    }
+
+    /// Finds a silent member at whose peer URL this leader has found a machine without data.
+    fn find_wiped(&self) -> Option<Proposed> {
+        let candidates = self.removable(WIPED_SILENT_ROUNDS * self.round_ms());
+        let is_candidate = |id: u64| candidates.iter().any(|(candidate, _)| candidate.0 == id);
+        let is_wiped = |id, peer_urls: &[String]| match self.comparison.response(MemberId(id)) {
+            Some(PeerStatus::Joining { replaces }) => {
+                replaces.iter().any(|url| peer_urls.contains(url))
+            }
+            _ => false,
+        };
+
+        let mut started = self.applied.members().into_iter().filter(has_started);
+        let member = started.find(|m| is_candidate(m.id) && is_wiped(m.id, &m.peer_ur_ls))?;
+
+        // The context, which Go etcd ignores, tells all members that this URL may rejoin.
+        let id = MemberId(member.id);
+        let context = store::member_json(id, &member.peer_ur_ls, &member.name);
+        Some(Proposed {
+            change: conf_change(ConfChangeKind::RemoveNode, id, context),
+            action: Action::RemoveWiped,
+            reason: "the machine at its peer URL has no data".into(),
+        })
+    }
+
+    fn find_dead(&self, autopilot: Autopilot) -> Option<Proposed> {
+        let voters = &self.applied.conf_state().voters;
+        let mut may_shrink = voters.len() > autopilot.min_voters;
+        if failpoint::mutant!("minVotersIgnored") {
+            may_shrink = true;
+        }
+
+        // A member that is being repaired, or that has another history, is silent but has data.
+        let has_data = |id: MemberId| match self.comparison.response(id) {
+            Some(PeerStatus::Running(status)) => status.id() == id,
+            Some(PeerStatus::Repairing { .. }) => true,
+            Some(PeerStatus::Joining { .. }) | None => false,
+        };
+
+        let candidates = self.removable(autopilot.remove_dead_after_ms?);
+        let (id, peer) = candidates
+            .into_iter()
+            .filter(|(id, _)| !has_data(*id) && (may_shrink || !voters.contains(id)))
+            .max_by_key(|(_, peer)| peer.silent_ms)?;
+
+        Some(Proposed {
+            change: conf_change(ConfChangeKind::RemoveNode, id, String::new()),
+            action: Action::RemoveDead,
+            reason: format!("it has not responded for {}", duration_text(peer.silent_ms)),
+        })
+    }
+
+    fn tick_own_promotion(&mut self) {
+        let Some(own) = &mut self.membership.auto.own_promotion else { return };
+        if !self.versions.published {
+            if failpoint::mutant!("joinerPromotedAtOnce") {
+                self.propose_automatic(promotion(self.member_id, String::new()));
+            }
+            return;
+        }
+
+        if self.applied.conf_state().voters.contains(&self.member_id) {
+            self.membership.auto.own_promotion = None;
+            self.out.push(Output::Serving);
+        } else if self.now_ms >= own.next_probe_ms {
+            // Let a probe time out before sending the next, so that they cannot be confused.
+            own.next_probe_ms = self.now_ms + request_timeout_ms(&self.config);
+            own.probe_sent_ms = Some(self.now_ms);
+            self.publish_attributes();
+        }
+    }
+
+    /// Proposes this learner's promotion if it applied its probe within an election timeout.
+    pub(crate) fn on_probe_applied(&mut self) {
+        let round_ms = self.round_ms();
+        let Some(own) = &mut self.membership.auto.own_promotion else { return };
+        let Some(sent_ms) = own.probe_sent_ms.take() else { return };
+
+        own.next_probe_ms = self.now_ms + round_ms;
+        let lag_ms = self.now_ms - sent_ms;
+
+        if lag_ms > round_ms {
+            let lag = duration_text(lag_ms);
+            tracing::info!(lag, "postponing promotion until the lag is below the election timeout");
+        } else if self.is_learner() {
+            self.propose_automatic(promotion(self.member_id, "it joined and caught up".into()));
+        }
+    }
+
+    /// Returns the only peer URLs with which a machine may add itself, or `None` if any may.
+    pub(crate) fn joinable_urls(&self) -> Option<&BTreeSet<String>> {
+        let is_exposed =
+            self.applied.auth().is_enabled() && !self.config.tuning.is_peer_port_restricted;
+        is_exposed.then_some(&self.membership.auto.vacated_urls)
+    }
+
+    /// Returns whether a peer may propose the automatic conf changes in `proposal`, if it has any.
+    /// Conf changes that clients have requested have an ID, and were checked by their proposer.
+    pub(crate) fn admit_automatic_changes(&self, proposal: &Message) -> bool {
+        let entries = proposal.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
+        let changes = entries.filter_map(|entry| ConfChange::decode(entry.data.clone()).ok());
+        // `leader_term` lags behind an election that an earlier message of this batch has won.
+        let is_leader = self.raft.leader() == self.member_id;
+
+        changes.filter(|change| change.id == 0).all(|change| {
+            let context = change_context(&change);
+            match change.kind {
+                // A follower forwards the proposal, because only the leader may know of the URL.
+                ConfChangeKind::AddLearnerNode if !is_leader => true,
+                ConfChangeKind::AddLearnerNode => self.joinable_urls().is_none_or(|joinable| {
+                    let urls = context.member.peer_urls.unwrap_or_default();
+                    !urls.is_empty() && urls.iter().all(|url| joinable.contains(url))
+                }),
+                // A follower forwards the promotion, and the leader decides.
+                ConfChangeKind::AddNode if context.is_promote => {
+                    !is_leader || self.may_promote(change.node_id)
+                }
+                _ => failpoint::mutant!("joinerRemovesMember"),
+            }
+        })
+    }
+
+    fn propose_automatic(&mut self, proposed: Proposed) {
+        // A dropped change is proposed again in a later round, if its reason still holds.
+        if self.raft.propose_conf_change(&proposed.change).is_ok() {
+            self.membership.auto.proposed = Some(proposed);
+        }
+    }
+
+    /// Logs and counts `applied` if this member proposed it automatically. Changes that clients
+    /// requested never match, because they have a request ID.
+    pub(crate) fn complete_automatic(&mut self, applied: &ConfChange) {
+        // A rejected change has no member ID.
+        if applied.node_id != MemberId::NONE {
+            let vacated_urls = &mut self.membership.auto.vacated_urls;
+            let urls = change_context(applied).member.peer_urls.unwrap_or_default();
+            for url in urls {
+                match applied.kind {
+                    ConfChangeKind::RemoveNode => vacated_urls.insert(url),
+                    _ => vacated_urls.remove(&url),
+                };
+            }
+        }
+
+        let proposed =
+            self.membership.auto.proposed.take_if(|proposed| proposed.change == *applied);
+        let Some(Proposed { change, action, reason }) = proposed else { return };
+
+        let member_id = hex(change.node_id);
+        match action {
+            Action::Promote => tracing::info!(member_id, reason, "automatically promoted learner"),
+            _ => tracing::warn!(member_id, reason, "automatically removed member"),
+        }
+        self.record_action(action);
+    }
+}
+
+/// Returns the member that a conf change describes, or an empty one if it describes none.
+fn change_context(change: &ConfChange) -> ChangeContext {
+    serde_json::from_slice(&change.context).unwrap_or_default()
+}
+
+fn promotion(id: MemberId, reason: String) -> Proposed {
+    let change = conf_change(ConfChangeKind::AddNode, id, store::promotion_json(id));
+    Proposed { change, action: Action::Promote, reason }
+}

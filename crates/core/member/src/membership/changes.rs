@@ -1,0 +1,545 @@
+//! Membership changes (add, remove, update and promote) and leadership transfer requests.
+//!
+//! The checks here run before a change is proposed and protect the quorum
+//! (`--strict-reconfig-check`). Every member validates the change itself, deterministically, when
+//! it is applied.
+
+use super::automatic::AutoMembership;
+use crate::config::request_timeout_ms;
+use crate::requests::proposals::Held;
+use crate::telemetry::events::hex;
+use crate::{Member, Principal, Request, Response};
+use api::identity::member_id;
+use api::pb::etcdserverpb as pb;
+use api::raft::{ConfChange, ConfChangeKind};
+use api::{LogIndex, MemberId};
+use raft::Role;
+use std::collections::BTreeMap;
+
+/// How long a peer must have been connected to count as healthy (etcd `HealthInterval`).
+const HEALTHY_MS: u64 = 5000;
+/// Percentage of the leader's log that a learner must have before it can be promoted (etcd
+/// `readyPercentThreshold`).
+pub(crate) const READY_PERCENT: u64 = 90;
+/// Timeout for membership changes. Go etcd has no server-side timeout for them, so a client would
+/// wait forever for a change that raft dropped.
+const CHANGE_TIMEOUT_MS: u64 = 60_000;
+
+/// The error for a leadership transfer that did not finish (etcd `ErrTimeoutLeaderTransfer`).
+pub(crate) const TRANSFER_TIMED_OUT: &str =
+    "etcdserver: request timed out, leader transfer took too long";
+
+/// A client request that waits for its membership change to be applied.
+#[derive(Debug)]
+pub struct PendingChange<T> {
+    responder: T,
+    kind: ChangeKind,
+    /// Kind of the conf change and ID of the member that it concerns.
+    subject: (ConfChangeKind, MemberId),
+    deadline_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum ChangeKind {
+    Add(MemberId),
+    Remove,
+    Update,
+    Promote,
+}
+
+/// Peer connectivity, and the pending membership and leadership transfer requests.
+#[derive(Debug)]
+pub struct Membership<T> {
+    waiting: BTreeMap<u64, PendingChange<T>>,
+    /// Time at which each connected peer became active, in milliseconds of the runtime's clock.
+    active_since: BTreeMap<MemberId, u64>,
+    /// MoveLeader requests that wait for their target to become the leader.
+    transfers: Vec<PendingTransfer<T>>,
+    /// MemberPromote requests whose learner was still behind the leader's log. They are retried on
+    /// each tick until their deadline.
+    promotions: Vec<PendingPromotion<T>>,
+    /// Number of failed learner promotions by reason. The set of reasons is small.
+    pub(crate) promote_failures: BTreeMap<String, u64>,
+    pub(crate) auto: AutoMembership,
+}
+
+#[derive(Debug)]
+struct PendingTransfer<T> {
+    responder: T,
+    target: MemberId,
+    deadline_ms: u64,
+}
+
+/// A MemberPromote request whose learner has started but was behind when the request arrived.
+#[derive(Debug)]
+struct PendingPromotion<T> {
+    responder: T,
+    principal: Principal,
+    id: MemberId,
+    deadline_ms: u64,
+}
+
+impl<T> Default for Membership<T> {
+    fn default() -> Self {
+        Membership {
+            waiting: BTreeMap::new(),
+            active_since: BTreeMap::new(),
+            transfers: Vec::new(),
+            promotions: Vec::new(),
+            promote_failures: BTreeMap::new(),
+            auto: AutoMembership::default(),
+        }
+    }
+}
+
+impl<T> Membership<T> {
+    /// Returns the time at which each connected peer became active.
+    pub(crate) fn active_since(&self) -> &BTreeMap<MemberId, u64> {
+        &self.active_since
+    }
+
+    /// Returns whether a client waits for conf change `id`, and its deadline has passed.
+    pub(crate) fn is_overdue(&self, id: u64, now_ms: u64) -> bool {
+        self.waiting.get(&id).is_some_and(|pending| pending.deadline_ms <= now_ms)
+    }
+
+    /// Returns the responder of the client that waits for conf change `id`.
+    pub(crate) fn responder(&self, id: u64) -> Option<&T> {
+        self.waiting.get(&id).map(|pending| &pending.responder)
+    }
+
+    /// Counts a failed promotion. The metric label is Go etcd's internal error text, which differs
+    /// from what clients see.
+    fn count_promote_failure(&mut self, error: &api::Error) {
+        let text = match error {
+            api::Error::MemberNotFound => "membership: ID not found",
+            api::Error::MemberNotLearner => "membership: can only promote a learner member",
+            other => other.message(),
+        };
+        *self.promote_failures.entry(text.to_owned()).or_default() += 1;
+    }
+
+    pub fn drain(&mut self) -> Vec<T> {
+        let waiting = std::mem::take(&mut self.waiting);
+        let promotions = std::mem::take(&mut self.promotions);
+        let transfers = std::mem::take(&mut self.transfers);
+
+        waiting
+            .into_values()
+            .map(|pending| pending.responder)
+            .chain(promotions.into_iter().map(|promotion| promotion.responder))
+            .chain(transfers.into_iter().map(|transfer| transfer.responder))
+            .collect()
+    }
+}
+
+/// Returns the size of a majority of `voters`.
+fn quorum(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
+type Rejected<T> = (T, api::Error);
+
+impl<T> Member<T> {
+    /// Sets the time at which each connected peer became active, in milliseconds of the runtime's
+    /// clock. Disconnected peers are omitted. The runtime calls this on every tick.
+    pub fn set_active(&mut self, since_ms: BTreeMap<MemberId, u64>) {
+        self.membership.active_since = since_ms;
+    }
+
+    /// Admits a membership change request. Its URLs must already be validated and sorted.
+    pub(crate) fn change_membership(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        request: Request,
+    ) -> Result<(), Rejected<T>> {
+        let outcome = match &request {
+            Request::MemberAdd(r) => self.plan_add(r),
+            Request::MemberRemove(r) => self.plan_remove(MemberId(r.id)),
+            Request::MemberUpdate(r) => self.plan_update(r),
+            Request::MemberPromote(r) => {
+                let deadline_ms = self.now_ms + self.config.election_timeout_ms();
+                return self.promote(PendingPromotion {
+                    responder,
+                    principal: principal.clone(),
+                    id: MemberId(r.id),
+                    deadline_ms,
+                });
+            }
+            other => {
+                let text = format!("internal error: not a membership change: {other:?}");
+                return Err((responder, api::Error::Other(text.into())));
+            }
+        };
+
+        match outcome {
+            Ok((kind, change)) => self.propose_change(responder, kind, change),
+            Err(e) => {
+                self.log_rejected_change(&request, &e);
+                Err((responder, e))
+            }
+        }
+    }
+
+    /// Proposes a learner's promotion, forwards the request to the leader, or queues it for a retry
+    /// if the learner is behind.
+    ///
+    /// A learner reports that it is ready once it has applied the log, which can be before its
+    /// acknowledgment reaches the leader. In a short log, one unacknowledged entry can put it below
+    /// [`READY_PERCENT`]. A learner that has started therefore gets an election timeout to catch up
+    /// before the request is refused.
+    fn promote(&mut self, promotion: PendingPromotion<T>) -> Result<(), Rejected<T>> {
+        let id = promotion.id;
+        if self.raft.basic_status().role != Role::Leader {
+            let request = Request::MemberPromote(pb::MemberPromoteRequest { id: id.0 });
+            self.forward(promotion.responder, promotion.principal, request);
+            return Ok(());
+        }
+
+        let has_acknowledged = self
+            .raft
+            .progress()
+            .any(|(peer, progress)| peer == id && progress.match_index > LogIndex(0));
+        let has_started = has_acknowledged
+            || self.applied.members().iter().any(|m| MemberId(m.id) == id && !m.name.is_empty());
+
+        match self.plan_promote(id) {
+            Ok((kind, change)) => self.propose_change(promotion.responder, kind, change),
+            Err(api::Error::LearnerNotReady)
+                if has_started && self.now_ms < promotion.deadline_ms =>
+            {
+                self.membership.promotions.push(promotion);
+                Ok(())
+            }
+            Err(error) => {
+                let request = Request::MemberPromote(pb::MemberPromoteRequest { id: id.0 });
+                self.log_rejected_change(&request, &error);
+                self.membership.count_promote_failure(&error);
+                Err((promotion.responder, error))
+            }
+        }
+    }
+
+    fn propose_change(
+        &mut self,
+        responder: T,
+        kind: ChangeKind,
+        mut change: ConfChange,
+    ) -> Result<(), Rejected<T>> {
+        change.id = self.ids.next_id();
+        let pending = PendingChange {
+            responder,
+            kind,
+            subject: (change.kind, change.node_id),
+            deadline_ms: self.now_ms + CHANGE_TIMEOUT_MS,
+        };
+        self.membership.waiting.insert(change.id, pending);
+
+        self.submit_change(change);
+        Ok(())
+    }
+
+    /// Returns whether the leader accepts conf changes. A new leader silently drops them until it
+    /// has applied all entries from earlier terms, which is certain once an entry of its own term
+    /// is applied.
+    pub(crate) fn accepts_conf_changes(&self) -> bool {
+        let status = self.raft.basic_status();
+        !self.is_between_leaders() && self.raft.term(status.applied) == Some(status.hard_state.term)
+    }
+
+    /// Proposes a conf change if its client is still waiting. During a leader change, holds it for
+    /// the new leader.
+    pub(crate) fn submit_change(&mut self, change: ConfChange) {
+        if !self.membership.waiting.contains_key(&change.id) {
+            return;
+        }
+
+        let accepted = match self.accepts_conf_changes() {
+            true => self.raft.propose_conf_change(&change).is_ok(),
+            // Queue the conf change for the next leader. `hold` refuses a second one, because raft
+            // accepts only one at a time, and the quorum checks did not consider their combined
+            // effect.
+            false => self.proposals.hold(Held::Change(Box::new(change.clone()))),
+        };
+        if !accepted {
+            self.reject_change(change.id, api::Error::Other("raft proposal dropped".into()));
+        }
+    }
+
+    /// Fails a membership request whose conf change was never appended to a raft log.
+    pub(crate) fn reject_change(&mut self, id: u64, error: api::Error) {
+        if let Some(pending) = self.membership.waiting.remove(&id) {
+            self.reply(pending.responder, Err(error));
+        }
+    }
+
+    fn plan_add(
+        &mut self,
+        r: &pb::MemberAddRequest,
+    ) -> Result<(ChangeKind, ConfChange), api::Error> {
+        self.check_add(r.is_learner)?;
+
+        let id = member_id(&r.peer_ur_ls, "", Some(self.wall_ms() / 1000));
+        let kind =
+            if r.is_learner { ConfChangeKind::AddLearnerNode } else { ConfChangeKind::AddNode };
+        let context = store::Member { id, is_learner: r.is_learner, ..with_urls(&r.peer_ur_ls) };
+        Ok((ChangeKind::Add(id), conf_change(kind, id, context.json())))
+    }
+
+    fn plan_remove(&self, id: MemberId) -> Result<(ChangeKind, ConfChange), api::Error> {
+        self.check_remove(id)?;
+
+        // Never remove the last voter, even without `--strict-reconfig-check`, because the cluster
+        // could not continue.
+        let is_last_voter = self.voters().iter().map(|m| MemberId(m.id)).eq([id]);
+        if is_last_voter {
+            return Err(api::Error::MemberNotEnoughStarted);
+        }
+
+        Ok((ChangeKind::Remove, conf_change(ConfChangeKind::RemoveNode, id, String::new())))
+    }
+
+    fn plan_update(
+        &self,
+        r: &pb::MemberUpdateRequest,
+    ) -> Result<(ChangeKind, ConfChange), api::Error> {
+        let id = MemberId(r.id);
+        let context = store::Member { id, ..with_urls(&r.peer_ur_ls) };
+        Ok((ChangeKind::Update, conf_change(ConfChangeKind::UpdateNode, id, context.json())))
+    }
+
+    fn plan_promote(&self, id: MemberId) -> Result<(ChangeKind, ConfChange), api::Error> {
+        self.check_promote(id)?;
+        Ok((
+            ChangeKind::Promote,
+            conf_change(ConfChangeKind::AddNode, id, store::promotion_json(id)),
+        ))
+    }
+
+    pub(crate) fn check_promote(&self, id: MemberId) -> Result<(), api::Error> {
+        self.check_learner_ready(id)?;
+
+        let voters = self.voters();
+        let started = voters.iter().filter(|m| !m.name.is_empty()).count();
+        // Count the learner as a started voter in the new configuration.
+        if self.config.strict_reconfig_check && started + 1 < quorum(voters.len() + 1) {
+            return Err(api::Error::MemberNotEnoughStarted);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn voters(&self) -> Vec<pb::Member> {
+        self.applied.members().into_iter().filter(|m| !m.is_learner).collect()
+    }
+
+    /// Counts the voters that have been connected for at least `HEALTHY_MS`, including this member.
+    pub(crate) fn count_healthy(&self, voters: &[pb::Member]) -> usize {
+        self.count_connected(voters, self.now_ms.saturating_sub(HEALTHY_MS))
+    }
+
+    /// Counts the members that have been connected since `since_ms`, including this member.
+    pub(crate) fn count_connected(&self, members: &[pb::Member], since_ms: u64) -> usize {
+        let is_reachable = |id| id == self.member_id || self.is_connected(id, since_ms);
+        members.iter().filter(|member| is_reachable(MemberId(member.id))).count()
+    }
+
+    /// Returns whether `peer` has been connected continuously since `since_ms`.
+    pub(crate) fn is_connected(&self, peer: MemberId, since_ms: u64) -> bool {
+        self.membership.active_since.get(&peer).is_some_and(|active_ms| *active_ms <= since_ms)
+    }
+
+    fn check_add(&self, learner: bool) -> Result<(), api::Error> {
+        if !self.config.strict_reconfig_check {
+            return Ok(());
+        }
+
+        let voters = self.voters();
+        let started = voters.iter().filter(|m| !m.name.is_empty()).count();
+        let new_quorum = quorum(voters.len() + 1);
+
+        // Exempt a single-voter cluster, such as a restored one, from the quorum check below.
+        // Otherwise it could never add a second voter.
+        let is_single_voter = started == 1 && voters.len() == 1;
+        if !learner && !is_single_voter && started < new_quorum {
+            return Err(api::Error::MemberNotEnoughStarted);
+        }
+
+        if voters.len() > 1 && self.count_healthy(&voters) < new_quorum {
+            return Err(api::Error::Unhealthy);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_remove(&self, id: MemberId) -> Result<(), api::Error> {
+        let voters = self.voters();
+        let is_voter = |id| voters.iter().any(|m| MemberId(m.id) == id);
+        if !self.config.strict_reconfig_check || !is_voter(id) {
+            return Ok(());
+        }
+
+        let remaining: Vec<_> = voters.iter().filter(|m| MemberId(m.id) != id).collect();
+        let new_quorum = quorum(remaining.len());
+        let started = remaining.iter().filter(|m| !m.name.is_empty()).count();
+        if started < new_quorum {
+            return Err(api::Error::MemberNotEnoughStarted);
+        }
+
+        // Removing a member that is down cannot break the active quorum.
+        if id != self.member_id && !self.membership.active_since.contains_key(&id) {
+            return Ok(());
+        }
+
+        let healthy_after_removal = self.count_healthy(&voters).saturating_sub(1);
+        if healthy_after_removal < new_quorum {
+            return Err(api::Error::Unhealthy);
+        }
+        Ok(())
+    }
+
+    /// Checks that the learner has caught up enough to be promoted. Only the leader has this
+    /// information.
+    fn check_learner_ready(&self, id: MemberId) -> Result<(), api::Error> {
+        let matched = |peer: MemberId| {
+            self.raft
+                .progress()
+                .find(|(id, _)| *id == peer)
+                .map(|(_, progress)| progress.match_index)
+        };
+        let Some(learner) = matched(id) else { return Err(api::Error::MemberNotFound) };
+        let leader = matched(self.member_id).unwrap_or(LogIndex(0));
+
+        if u128::from(learner.0) * 100 < u128::from(leader.0) * u128::from(READY_PERCENT) {
+            return Err(api::Error::LearnerNotReady);
+        }
+        Ok(())
+    }
+
+    /// Responds to the client whose conf change was applied, or was rejected at apply time.
+    pub(crate) fn complete_conf_change(&mut self, id: u64, outcome: Result<(), api::Error>) {
+        let Some(PendingChange { responder, kind, subject, .. }) =
+            self.membership.waiting.remove(&id)
+        else {
+            return;
+        };
+
+        if outcome.is_ok() {
+            let (change_kind, node_id) = subject;
+            tracing::info!(
+                local_member_id = hex(self.member_id),
+                raft_conf_change = format!("ConfChange{change_kind:?}"),
+                raft_conf_change_node_id = hex(node_id),
+                "applied a configuration change through raft"
+            );
+        }
+
+        if matches!(kind, ChangeKind::Promote) && self.leader_term.is_some() {
+            match &outcome {
+                Ok(()) => self.counters.promoted += 1,
+                Err(error) => self.membership.count_promote_failure(error),
+            }
+        }
+
+        let result = outcome.map(|()| self.change_response(kind));
+        self.reply(responder, result);
+    }
+
+    fn change_response(&self, kind: ChangeKind) -> Response {
+        // As in Go etcd, membership responses have no revision in the header.
+        let header = Some(pb::ResponseHeader { revision: 0, ..self.applied.header() });
+        let members = self.applied.members();
+
+        match kind {
+            ChangeKind::Add(id) => {
+                let member = members.iter().find(|m| MemberId(m.id) == id).cloned();
+                Response::MemberAdd(pb::MemberAddResponse { header, member, members })
+            }
+            ChangeKind::Remove => {
+                Response::MemberRemove(pb::MemberRemoveResponse { header, members })
+            }
+            ChangeKind::Update => {
+                Response::MemberUpdate(pb::MemberUpdateResponse { header, members })
+            }
+            ChangeKind::Promote => {
+                Response::MemberPromote(pb::MemberPromoteResponse { header, members })
+            }
+        }
+    }
+
+    pub(crate) fn tick_membership(&mut self) {
+        self.tick_auto_membership();
+
+        // `promote` queues a promotion again if its learner is still behind and has time left.
+        for promotion in std::mem::take(&mut self.membership.promotions) {
+            if let Err((responder, error)) = self.promote(promotion) {
+                self.reply(responder, Err(error));
+            }
+        }
+
+        let now_ms = self.now_ms;
+        let waiting = &mut self.membership.waiting;
+        let expired: Vec<_> =
+            waiting.extract_if(.., |_, pending| pending.deadline_ms <= now_ms).collect();
+        for (_, pending) in expired {
+            if matches!(pending.kind, ChangeKind::Promote) {
+                self.membership.count_promote_failure(&api::Error::Timeout);
+            }
+            self.reply(pending.responder, Err(api::Error::Timeout));
+        }
+    }
+
+    /// Starts a leadership transfer to the voter `target`. The response is sent once it is the
+    /// leader.
+    pub(crate) fn move_leader(
+        &mut self,
+        responder: T,
+        target: MemberId,
+    ) -> Result<(), Rejected<T>> {
+        if self.raft.leader() != self.member_id {
+            return Err((responder, api::Error::NotLeader));
+        }
+        if !self.voters().iter().any(|m| MemberId(m.id) == target) {
+            return Err((responder, api::Error::BadLeaderTransferee));
+        }
+
+        self.log_transfer_started(target);
+        if target != self.member_id {
+            self.raft.transfer_leader(target);
+        }
+
+        let deadline_ms = self.now_ms + request_timeout_ms(&self.config);
+        self.membership.transfers.push(PendingTransfer { responder, target, deadline_ms });
+        self.complete_transfers();
+        Ok(())
+    }
+
+    /// Responds to the MoveLeader requests that have succeeded or timed out.
+    pub(crate) fn complete_transfers(&mut self) {
+        let leader = self.raft.leader();
+        let now_ms = self.now_ms;
+        let is_done = |transfer: &mut PendingTransfer<T>| {
+            transfer.target == leader || transfer.deadline_ms <= now_ms
+        };
+        let done: Vec<_> = self.membership.transfers.extract_if(.., is_done).collect();
+
+        for PendingTransfer { responder, target, deadline_ms } in done {
+            let started_ms = deadline_ms - request_timeout_ms(&self.config);
+            self.log_transfer_ended(target, started_ms);
+
+            let result = match target == leader {
+                true => Ok(Response::MoveLeader(pb::MoveLeaderResponse::default())),
+                false => Err(api::Error::Other(TRANSFER_TIMED_OUT.into())),
+            };
+            self.reply(responder, result);
+        }
+    }
+}
+
+/// Returns a conf change without a request ID.
+pub(crate) fn conf_change(kind: ConfChangeKind, node_id: MemberId, context: String) -> ConfChange {
+    ConfChange { id: 0, kind, node_id, context: context.into() }
+}
+
+fn with_urls(peer_urls: &[String]) -> store::Member {
+    store::Member { peer_urls: Some(peer_urls.to_vec()), ..store::Member::default() }
+}

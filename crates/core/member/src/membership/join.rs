@@ -1,0 +1,650 @@
+//! Decides how a machine without a WAL becomes a member (`--join`, `--autopilot` and
+//! `--restore-url`).
+//!
+//! The runtime queries the peers, passes their responses to [`Joiner::next_step`], carries out the
+//! step, and repeats. Each step follows from the responses alone, and raft's state machine rejects
+//! the second copy of each proposal. Proposals may therefore be lost, delayed or repeated, and the
+//! process may crash at any point. Invariants:
+//!
+//! * A cluster is bootstrapped only if every known peer has responded. A peer that does not respond
+//!   may hold the cluster's data.
+//! * A machine never bootstraps next to a member that has data. It starts with an empty log
+//!   instead, with which it can vote but not lead.
+//! * The ID of a member that has started is never reused, because its votes and acknowledged
+//!   entries were lost with its WAL.
+//! * A machine removes no member, because it cannot know whether it is only a copy of that member's
+//!   machine. It reports that it is empty, and the leader decides.
+
+use crate::membership::changes::conf_change;
+use crate::status::{MemberStatus, PeerStatus};
+use crate::{Fatal, InitialCluster, Joined, Layout, Provenance, repair};
+use api::pb::etcdserverpb as pb;
+use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
+use api::{ClusterId, Lineage, MemberId};
+use disk::SharedDisk;
+use std::collections::BTreeMap;
+
+/// The cluster as one running member reports it.
+#[derive(Clone, Debug)]
+pub struct ClusterView {
+    pub cluster_id: ClusterId,
+    pub members: Vec<pb::Member>,
+    /// Whether the member completed a linearizable read before it listed the members. If so, the
+    /// list is current and the cluster has a quorum.
+    pub has_quorum: bool,
+    /// The member's status, or `None` if it runs Go etcd.
+    pub status: Option<Box<MemberStatus>>,
+}
+
+impl ClusterView {
+    fn lineage(&self) -> Lineage {
+        self.status.as_ref().map_or(Lineage::UNKNOWN, |status| status.lineage())
+    }
+
+    /// Returns whether the two members may belong to one cluster with one history.
+    fn is_related_to(&self, other: &ClusterView) -> bool {
+        self.cluster_id == other.cluster_id && !self.lineage().conflicts_with(other.lineage())
+    }
+}
+
+/// The response from one peer URL.
+#[derive(Clone, Debug)]
+pub enum PeerState {
+    /// The request failed with this error.
+    Unreachable(String),
+    /// The peer has no WAL and is itself looking for its cluster.
+    Empty,
+    Running(ClusterView),
+}
+
+/// The response from each peer URL that was queried.
+pub type PeerStates = BTreeMap<String, PeerState>;
+
+/// A machine that has no WAL.
+#[derive(Clone, Debug)]
+pub struct Joiner {
+    /// A random ID, which is used if the machine has to add itself to the cluster.
+    pub new_id: MemberId,
+    /// The member's name, or `None` if it has the default name, which members may share.
+    pub name: Option<String>,
+    pub peer_urls: Vec<String>,
+    /// The cluster to bootstrap if none exists, or `None` to only join one.
+    pub initial: Option<InitialCluster>,
+    /// Whether a new cluster is restored from a backup.
+    pub restores: bool,
+    /// The peer URLs of each member of a cluster that this machine is known to have belonged to.
+    pub former_members: Vec<Vec<String>>,
+    /// Whether the leader may remove a started member with this machine's peer URL.
+    pub may_replace: bool,
+    pub max_learners: usize,
+}
+
+/// The next thing that a [`Joiner`] must do.
+#[derive(Debug)]
+pub enum Step<'a> {
+    /// Create the WAL of this new cluster.
+    Bootstrap(&'a InitialCluster),
+    /// Restore the backup as the first of these members. The others then get it as a database
+    /// snapshot, so all agree on the restore point. First pass the backup's members to
+    /// [`Joiner::learn_former_members`].
+    Restore(&'a InitialCluster),
+    /// Create an empty WAL with this member ID. The leader replicates the log.
+    Start(MemberId, &'a ClusterView, Joined),
+    /// Send [`Joiner::proposal`] for this change to a member that has a quorum.
+    Propose(ConfChange, &'a ClusterView),
+    /// Query the peers again later.
+    Wait(Obstacle),
+}
+
+/// The reason why a [`Joiner`] cannot proceed. Its text includes the remedy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    Unreachable { url: String, error: String },
+    NoCluster,
+    Restoring { name: String },
+    NoQuorum,
+    SeveralClusters,
+    TooManyLearners,
+    NameTaken(MemberId),
+    UrlTaken(MemberId),
+    UrlNotLocal(MemberId),
+    AwaitingRemoval(MemberId),
+    LeaderCannotReplace(MemberId),
+    Disputed(MemberId),
+    NotAuthorized,
+}
+
+impl std::fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Obstacle::Unreachable { url, error } => write!(
+                f,
+                "{url} may hold the cluster's data but is not available ({error}); start that \
+                 member, and check that this is its peer URL"
+            ),
+            Obstacle::NoCluster => f.write_str(
+                "no peer belongs to a cluster yet; bootstrap one with --initial-cluster-state=new",
+            ),
+            Obstacle::Restoring { name } => {
+                write!(f, "member {name} is restoring the backup; see its log for progress")
+            }
+            Obstacle::NoQuorum => f.write_str(
+                "the cluster has no quorum; start its members, or run etcdctl cluster recover if \
+                 they are permanently lost",
+            ),
+            Obstacle::SeveralClusters => f.write_str(
+                "the peers belong to different clusters, or have different histories; list or run \
+                 the peers of only one",
+            ),
+            Obstacle::TooManyLearners => f.write_str(
+                "the cluster already has --max-learners learners; wait for a promotion, or remove \
+                 a learner that is down",
+            ),
+            Obstacle::NameTaken(id) => write!(
+                f,
+                "member {id:x} has this name but other peer URLs; choose another --name, or run \
+                 etcdctl member replace {id:x} --peer-urls=URLS"
+            ),
+            Obstacle::UrlTaken(id) => write!(
+                f,
+                "member {id:x} has run at this peer URL, but its WAL is missing; check --data-dir \
+                 and --wal-dir. If the data is lost, clear the data directory, and use \
+                 --autopilot or run etcdctl member replace {id:x} --peer-urls=URLS"
+            ),
+            Obstacle::UrlNotLocal(id) => write!(
+                f,
+                "this peer URL belongs to member {id:x} and does not lead to this process; check \
+                 --initial-advertise-peer-urls"
+            ),
+            Obstacle::AwaitingRemoval(id) => write!(
+                f,
+                "member {id:x} has run at this peer URL, but its data is missing; the leader \
+                 replaces it once that member is silent and the URL leads to this process. If the \
+                 member still runs, this machine is a copy: give it its own name and peer URL"
+            ),
+            Obstacle::LeaderCannotReplace(id) => write!(
+                f,
+                "member {id:x} has run at this peer URL, but its data is missing, and the leader \
+                 runs Go etcd or has no --autopilot; check --data-dir. If the data is lost, run \
+                 etcdctl member replace {id:x} --peer-urls=URLS"
+            ),
+            Obstacle::Disputed(id) => write!(
+                f,
+                "member {id:x} has run at this peer URL, but its data is missing. It is not replaced \
+                 automatically, because its data differed from another member's and may be the \
+                 correct one; check --data-dir. To give that data up, run etcdctl member remove {id:x}"
+            ),
+            Obstacle::NotAuthorized => f.write_str(
+                "authentication is enabled, and the cluster's peer port cannot tell members from \
+                 clients; add this member with etcdctl member add --learner, or give the peers \
+                 their own CA",
+            ),
+        }
+    }
+}
+
+/// Returns whether a member has published its attributes, which it does at its first start.
+pub fn has_started(member: &pb::Member) -> bool {
+    !member.client_ur_ls.is_empty()
+}
+
+fn views(peers: &PeerStates) -> impl Iterator<Item = &ClusterView> {
+    peers.values().filter_map(|state| match state {
+        PeerState::Running(view) => Some(view),
+        _ => None,
+    })
+}
+
+/// Returns the peer URLs of the members that the machine with `layout` knew before its latest
+/// repair.
+///
+/// # Errors
+/// The disk failed.
+pub fn former_members(disk: &SharedDisk, layout: &Layout) -> Result<Vec<Vec<String>>, Fatal> {
+    let Some(latest) = repair::kept_files(disk, layout)?.pop() else { return Ok(Vec::new()) };
+    let provenance = Provenance::load(disk, &layout.kept(latest.number))?.unwrap_or_default();
+    Ok(provenance.members.into_values().collect())
+}
+
+/// Decides for a member of the new cluster `initial` that has no `--autopilot`. Returns how it must
+/// join with an empty log if one of its running `peers` has restored data, or `None` to bootstrap.
+pub fn join_restored_peers(initial: &InitialCluster, peers: &[MemberStatus]) -> Option<Joined> {
+    let members =
+        peers.iter().filter(|peer| peer.provenance.identity.cluster_id == initial.cluster_id);
+    let restored = members.filter(|peer| has_initial_data(peer.lineage()));
+
+    let newest = restored.max_by_key(|peer| peer.last)?;
+    Some(Joined { lineage: newest.lineage(), vote_floor: newest.applied })
+}
+
+/// Returns whether a history is known to have started with data that is not in its log.
+fn has_initial_data(lineage: Lineage) -> bool {
+    if failpoint::mutant!("bootstrapBesideData") {
+        return false;
+    }
+    lineage.conflicts_with(Lineage::EMPTY)
+}
+
+impl Joiner {
+    /// Returns the status that the peer port must report until the machine has joined.
+    pub fn status(&self) -> PeerStatus {
+        let replaces = if self.may_replace { self.peer_urls.clone() } else { Vec::new() };
+        PeerStatus::Joining { replaces }
+    }
+
+    /// Takes the newest `members` that the backup lists, before it is restored. Returns whether the
+    /// restore must wait, because this machine was one of them and `peers` does not cover the
+    /// others. They may be down, with newer data than the backup.
+    pub fn learn_former_members(&mut self, members: &[pb::Member], peers: &PeerStates) -> bool {
+        let has_own_url = |m: &pb::Member| m.peer_ur_ls.iter().any(|u| self.peer_urls.contains(u));
+        let has_own_name = |m: &pb::Member| Some(&m.name) == self.name.as_ref();
+        let was_queried = |m: &pb::Member| m.peer_ur_ls.iter().all(|url| peers.contains_key(url));
+        let initial = self.initial.iter().flat_map(|initial| &initial.members);
+        let initial_names = Vec::from_iter(initial.map(|member| &member.name));
+
+        // A machine at a new URL may be restoring at another site. The members that its flags name
+        // again have moved too, and `next_step` has already waited for them at their new URLs.
+        let has_moved = !members.iter().any(has_own_url);
+        let is_replaced = |m: &pb::Member| has_moved && initial_names.contains(&&m.name);
+
+        let mut others = members.to_vec();
+        others.retain(|m| !(has_own_url(m) || has_own_name(m) || is_replaced(m)));
+
+        let was_member = members.iter().any(|m| has_own_url(m) || has_own_name(m));
+        let mut must_wait = was_member && !others.iter().all(was_queried);
+        if failpoint::mutant!("restoreWithoutFormerPeers") {
+            must_wait = false;
+        }
+
+        if must_wait {
+            self.former_members.extend(others.into_iter().map(|member| member.peer_ur_ls));
+        }
+        must_wait
+    }
+
+    /// Returns the next step. `peers` must cover the configured peer URLs, those of
+    /// `former_members`, and those of all members that the responses list.
+    pub fn next_step<'a>(&'a self, peers: &'a PeerStates) -> Step<'a> {
+        let current = || views(peers).filter(|view| view.has_quorum);
+        let is_leader =
+            |view: &ClusterView| view.status.as_ref().is_some_and(|s| s.leader == s.id());
+
+        let Some(view) = current().max_by_key(|view| (view.lineage(), is_leader(view))) else {
+            return self.step_without_quorum(peers);
+        };
+        if !current().all(|other| other.is_related_to(view)) {
+            return Step::Wait(Obstacle::SeveralClusters);
+        }
+
+        let Some(own) = self.find_in(view) else { return self.add_learner(view) };
+        let id = MemberId(own.id);
+        let mut is_unstarted = !has_started(own);
+        if failpoint::mutant!("rejoinKeepsId") {
+            is_unstarted = true;
+        }
+        if is_unstarted {
+            return self.start(id, view, peers);
+        }
+
+        // A member has already run at this machine's peer URL, so its ID cannot be reused.
+        let mut at_own_urls = own.peer_ur_ls.iter().filter_map(|url| peers.get(url));
+        let mut statuses = current().filter_map(|view| view.status.as_ref());
+        let has_autopilot = |view: &ClusterView| view.status.as_ref().is_some_and(|s| s.autopilot);
+        let can_leader_replace = match current().find(|view| is_leader(view)) {
+            Some(leader) => has_autopilot(leader),
+            None => current().all(has_autopilot),
+        };
+
+        if at_own_urls.any(|state| matches!(state, PeerState::Running(_))) {
+            Step::Wait(Obstacle::UrlNotLocal(id))
+        } else if !self.may_replace {
+            Step::Wait(Obstacle::UrlTaken(id))
+        } else if failpoint::mutant!("joinerRemovesMember") {
+            Step::Propose(conf_change(ConfChangeKind::RemoveNode, id, String::new()), view)
+        } else if statuses.any(|status| status.provenance.disputed.contains_key(&id)) {
+            Step::Wait(Obstacle::Disputed(id))
+        } else if can_leader_replace {
+            Step::Wait(Obstacle::AwaitingRemoval(id))
+        } else {
+            Step::Wait(Obstacle::LeaderCannotReplace(id))
+        }
+    }
+
+    /// Returns the raft message that proposes `change` through member `to`.
+    pub fn proposal(&self, change: &ConfChange, to: MemberId) -> Message {
+        let entry =
+            Entry { kind: EntryKind::ConfChange, data: change.encode().into(), ..Entry::default() };
+        let entries = vec![entry];
+        Message { kind: MessageType::MsgProp, from: self.new_id, to, entries, ..Message::default() }
+    }
+
+    /// Decides from member lists that may be stale, so all peers must agree that this machine has
+    /// never been a running member.
+    fn step_without_quorum<'a>(&'a self, peers: &'a PeerStates) -> Step<'a> {
+        let unstarted_id = |view: &ClusterView| {
+            let own = self.find_in(view).filter(|own| !has_started(own))?;
+            Some((view.cluster_id, MemberId(own.id)))
+        };
+
+        // A member that still waits for its first log entries lists no members. After a restore
+        // from a backup, all but one start that way, and they need each other's votes.
+        let first_view = views(peers).find(|view| !view.members.is_empty());
+        let own_ids = first_view.and_then(unstarted_id);
+        let agrees = |view: &ClusterView| {
+            let is_same_cluster =
+                own_ids.is_some_and(|(cluster_id, _)| view.cluster_id == cluster_id);
+            is_same_cluster && (view.members.is_empty() || unstarted_id(view) == own_ids)
+        };
+
+        let lineage = views(peers).map(ClusterView::lineage).max().unwrap_or_default();
+        if views(peers).any(|view| view.lineage().conflicts_with(lineage)) {
+            return Step::Wait(Obstacle::SeveralClusters);
+        }
+
+        if !views(peers).all(agrees) {
+            return Step::Wait(Obstacle::NoQuorum);
+        }
+
+        let mut unreachable = self.find_unreachable(peers);
+        if failpoint::mutant!("bootstrapWithoutAllPeers") {
+            unreachable = None;
+        }
+        if let Some(obstacle) = unreachable {
+            return Step::Wait(obstacle);
+        }
+
+        if let Some(view) = first_view
+            && let Some((_, id)) = own_ids
+        {
+            return self.start(id, view, peers);
+        }
+
+        // No peer belongs to a cluster.
+        let Some(initial) = &self.initial else { return Step::Wait(Obstacle::NoCluster) };
+        let restorer = if self.restores { initial.members.first() } else { None };
+        match restorer {
+            None => Step::Bootstrap(initial),
+            Some(restorer) if restorer.id == initial.id => Step::Restore(initial),
+            Some(restorer) => Step::Wait(Obstacle::Restoring { name: restorer.name.clone() }),
+        }
+    }
+
+    /// Finds a peer that responded at none of its URLs.
+    fn find_unreachable(&self, peers: &PeerStates) -> Option<Obstacle> {
+        let responded =
+            |url: &String| matches!(peers.get(url), Some(PeerState::Empty | PeerState::Running(_)));
+        let is_own = |urls: &[String]| urls.iter().any(|url| self.peer_urls.contains(url));
+
+        let initial = self.initial.iter().flat_map(|c| &c.members).map(|m| &m.peer_urls);
+        let listed = views(peers).flat_map(|view| &view.members).map(|m| &m.peer_ur_ls);
+        let members = initial.chain(listed).chain(&self.former_members);
+        let available = members.filter(|urls| urls.iter().any(responded) || is_own(urls));
+        let available: Vec<&String> = available.flatten().chain(&self.peer_urls).collect();
+
+        peers.iter().find_map(|(url, state)| match state {
+            PeerState::Unreachable(error) if !available.contains(&url) => {
+                Some(Obstacle::Unreachable { url: url.clone(), error: error.clone() })
+            }
+            _ => None,
+        })
+    }
+
+    fn find_in<'a>(&self, view: &'a ClusterView) -> Option<&'a pb::Member> {
+        view.members.iter().find(|m| m.peer_ur_ls.iter().any(|url| self.peer_urls.contains(url)))
+    }
+
+    /// Returns how to start as the member `id`, which has never run, of the cluster `view`.
+    fn start<'a>(&'a self, id: MemberId, view: &'a ClusterView, peers: &PeerStates) -> Step<'a> {
+        let related = || views(peers).filter(|other| other.is_related_to(view));
+        let lineage = related().map(ClusterView::lineage).max().unwrap_or_default();
+
+        // The initial members of a cluster without any request all write the same first entries.
+        let mut is_new = related().all(|view| view.lineage() == Lineage::EMPTY)
+            || (self.restores && !has_initial_data(lineage));
+        if failpoint::mutant!("bootstrapBesideData") {
+            is_new = true;
+        }
+
+        if let Some(initial) = &self.initial
+            && (initial.cluster_id, initial.id) == (view.cluster_id, id)
+            && is_new
+        {
+            return Step::Bootstrap(initial);
+        }
+
+        // Without a quorum, it is unknown which of the peers' entries are committed.
+        let statuses = related().filter_map(|view| view.status.as_ref());
+        let ends =
+            statuses.map(|status| if view.has_quorum { status.applied } else { status.last });
+        let vote_floor = ends.max().unwrap_or_default();
+        Step::Start(id, view, Joined { lineage, vote_floor })
+    }
+
+    fn add_learner<'a>(&self, view: &'a ClusterView) -> Step<'a> {
+        if let Some(other) = view.members.iter().find(|m| Some(&m.name) == self.name.as_ref()) {
+            return Step::Wait(Obstacle::NameTaken(MemberId(other.id)));
+        }
+        if view.members.iter().filter(|m| m.is_learner).count() >= self.max_learners {
+            return Step::Wait(Obstacle::TooManyLearners);
+        }
+
+        let joinable = view.status.as_ref().and_then(|status| status.joinable_urls.as_ref());
+        if joinable.is_some_and(|urls| !self.peer_urls.iter().all(|url| urls.contains(url))) {
+            return Step::Wait(Obstacle::NotAuthorized);
+        }
+
+        let id = self.new_id;
+        let peer_urls = Some(self.peer_urls.clone());
+        let learner = store::Member { id, peer_urls, is_learner: true, ..Default::default() };
+        Step::Propose(conf_change(ConfChangeKind::AddLearnerNode, id, learner.json()), view)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PeerState::Empty;
+    use super::*;
+
+    /// Returns the response of a member of cluster 7 that lists members 1 to 3. Each has its ID as
+    /// its name and peer URL.
+    fn running(has_quorum: bool, started: bool) -> PeerState {
+        let member = |id: u64| pb::Member {
+            id,
+            name: id.to_string(),
+            peer_ur_ls: vec![id.to_string()],
+            client_ur_ls: if started { vec!["client".into()] } else { vec![] },
+            is_learner: false,
+        };
+        let members = (1..=3).map(member).collect();
+        let status = MemberStatus {
+            provenance: Provenance::new(Default::default(), Lineage::EMPTY),
+            autopilot: true,
+            ..MemberStatus::default()
+        };
+
+        let status = Some(Box::new(status));
+        PeerState::Running(ClusterView { cluster_id: ClusterId(7), members, has_quorum, status })
+    }
+
+    /// Returns the `running` member with a changed status. `None` stands for Go etcd.
+    fn with_status(mut running: PeerState, change: Option<fn(&mut MemberStatus)>) -> PeerState {
+        if let PeerState::Running(view) = &mut running {
+            match change {
+                Some(change) => change(view.status.as_mut().unwrap()),
+                None => view.status = None,
+            }
+        }
+        running
+    }
+
+    fn restored(status: &mut MemberStatus) {
+        status.provenance.lineage = Lineage::from_origin(5);
+    }
+
+    fn down() -> PeerState {
+        PeerState::Unreachable("refused".into())
+    }
+
+    /// Returns a joiner with the flags of initial member 1.
+    fn joiner() -> Joiner {
+        let initial = InitialCluster { cluster_id: ClusterId(7), id: MemberId(1), members: vec![] };
+        Joiner {
+            new_id: MemberId(9),
+            name: Some("1".into()),
+            peer_urls: vec!["1".into()],
+            initial: Some(initial),
+            restores: false,
+            former_members: Vec::new(),
+            may_replace: true,
+            max_learners: 1,
+        }
+    }
+
+    #[track_caller]
+    fn check(joiner: &Joiner, states: [PeerState; 3], expected: &str) {
+        let peers = (1..).map(|id: u64| id.to_string()).zip(states).collect();
+        let step = match joiner.next_step(&peers) {
+            Step::Bootstrap(_) => "Bootstrap".into(),
+            Step::Restore(_) => "Restore".into(),
+            Step::Start(id, ..) => format!("Start {id}"),
+            Step::Propose(change, _) => format!("{:?} {}", change.kind, change.node_id),
+            Step::Wait(obstacle) => format!("{obstacle:?}"),
+        };
+        assert!(step.starts_with(expected), "{step}");
+    }
+
+    #[test]
+    fn bootstrap_needs_a_quorum_or_all_peers() {
+        check(&joiner(), [down(), Empty, Empty], "Bootstrap");
+        check(&joiner(), [Empty, running(false, false), Empty], "Bootstrap");
+        check(&joiner(), [Empty, running(true, false), down()], "Bootstrap");
+        check(&joiner(), [Empty, Empty, down()], "Unreachable");
+        check(&joiner(), [Empty, running(false, false), down()], "Unreachable");
+        check(&joiner(), [Empty, running(false, false), running(false, true)], "NoQuorum");
+        check(&Joiner { initial: None, ..joiner() }, [Empty, Empty, Empty], "NoCluster");
+    }
+
+    #[test]
+    fn only_the_first_member_restores_and_only_if_all_are_empty() {
+        let with_first = |id| {
+            let mut joiner = Joiner { restores: true, ..joiner() };
+            let initial = joiner.initial.as_mut().unwrap();
+            initial.cluster_id = ClusterId(6);
+            initial.members.push(crate::InitialMember {
+                id: MemberId(id),
+                name: "m".into(),
+                peer_urls: vec![],
+            });
+            joiner
+        };
+        let waiting = |id| {
+            PeerState::Running(ClusterView {
+                cluster_id: ClusterId(id),
+                members: vec![],
+                has_quorum: false,
+                status: None,
+            })
+        };
+
+        check(&with_first(1), [Empty, Empty, Empty], "Restore");
+        check(&with_first(1), [Empty, Empty, down()], "Unreachable");
+        check(&with_first(1), [Empty, Empty, running(false, true)], "NoQuorum");
+        check(&with_first(1), [Empty, Empty, waiting(7)], "NoQuorum");
+        check(&with_first(2), [Empty, Empty, Empty], "Restoring");
+        check(&with_first(2), [Empty, running(false, false), waiting(7)], "Start 1");
+        check(&with_first(2), [Empty, running(false, false), waiting(8)], "NoQuorum");
+    }
+
+    #[test]
+    fn empty_machine_does_not_bootstrap_next_to_data() {
+        let restored = || with_status(running(false, false), Some(restored));
+        let go = with_status(running(false, false), None);
+
+        check(&joiner(), [Empty, restored(), Empty], "Start 1");
+        check(&joiner(), [Empty, go, Empty], "Start 1");
+        check(&joiner(), [Empty, restored(), running(false, false)], "SeveralClusters");
+    }
+
+    /// Returns members with these names, which are also their peer URLs.
+    fn listed(names: &[&str]) -> Vec<pb::Member> {
+        let member = |name: &&str| pb::Member {
+            name: name.to_string(),
+            peer_ur_ls: vec![name.to_string()],
+            ..pb::Member::default()
+        };
+        names.iter().map(member).collect()
+    }
+
+    #[test]
+    fn restore_waits_for_the_members_that_the_backup_lists() {
+        let alone = PeerStates::from([("1".into(), Empty)]);
+        let mut joiner = joiner();
+
+        assert!(!joiner.learn_former_members(&listed(&["1"]), &alone));
+        assert!(!joiner.learn_former_members(&listed(&["2", "3"]), &alone), "another cluster");
+        assert!(joiner.learn_former_members(&listed(&["1", "2", "3"]), &alone));
+        assert_eq!(joiner.former_members, [["2"], ["3"]]);
+    }
+
+    #[test]
+    fn former_member_at_a_new_url_waits_unless_its_peers_have_moved_too() {
+        let old = listed(&["1", "2"]);
+        let mut moved = Joiner { peer_urls: vec!["new".into()], ..joiner() };
+        assert!(moved.clone().learn_former_members(&old, &PeerStates::new()));
+
+        let peer = crate::InitialMember { id: MemberId(2), name: "2".into(), peer_urls: vec![] };
+        moved.initial.as_mut().unwrap().members.push(peer);
+        assert!(!moved.learn_former_members(&old, &PeerStates::new()));
+    }
+
+    #[test]
+    fn machine_adds_itself_only_with_a_url_that_the_cluster_allows() {
+        let only_4 = |status: &mut MemberStatus| status.joinable_urls = Some(["4".into()].into());
+        let peers = || [down(), down(), with_status(running(true, true), Some(only_4))];
+        let at = |url: &str| Joiner { name: None, peer_urls: vec![url.into()], ..joiner() };
+
+        check(&at("4"), peers(), "AddLearnerNode 9");
+        check(&at("5"), peers(), "NotAuthorized");
+    }
+
+    #[test]
+    fn machine_leaves_the_removal_of_its_member_to_the_leader() {
+        let up = || running(true, true);
+        let go = || with_status(up(), None);
+
+        check(&joiner(), [Empty, up(), up()], "AwaitingRemoval");
+        check(&joiner(), [down(), up(), up()], "AwaitingRemoval");
+        check(&joiner(), [Empty, go(), go()], "LeaderCannotReplace");
+
+        let disputes_1 = |status: &mut MemberStatus| {
+            status.provenance.disputed.insert(MemberId(1), api::LogIndex(5));
+        };
+        check(&joiner(), [Empty, up(), with_status(up(), Some(disputes_1))], "Disputed");
+
+        check(&joiner(), [up(), up(), up()], "UrlNotLocal");
+        check(&joiner(), [Empty, Empty, running(false, true)], "NoQuorum");
+        check(&Joiner { may_replace: false, ..joiner() }, [Empty, up(), up()], "UrlTaken");
+    }
+
+    #[test]
+    fn new_machine_is_added_once_as_a_learner() {
+        let peers = || [down(), running(true, true), running(true, true)];
+        let moved = Joiner { peer_urls: vec!["4".into()], ..joiner() };
+        check(&moved, peers(), "NameTaken");
+
+        let new = Joiner { name: None, ..moved };
+        check(&new, peers(), "AddLearnerNode 9");
+        check(&Joiner { max_learners: 0, ..new.clone() }, peers(), "TooManyLearners");
+
+        let other = ClusterView {
+            cluster_id: ClusterId(8),
+            members: vec![],
+            has_quorum: true,
+            status: None,
+        };
+        check(&new, [down(), running(true, true), PeerState::Running(other)], "SeveralClusters");
+
+        let added = Joiner { initial: None, ..joiner() };
+        check(&added, [Empty, running(true, false), down()], "Start 1");
+    }
+}

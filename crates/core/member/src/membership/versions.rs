@@ -1,0 +1,406 @@
+//! Publishes the member's attributes, and manages the cluster version, the storage version and
+//! downgrades.
+
+use crate::config::request_timeout_ms;
+use crate::consensus::apply::Publication;
+use crate::requests::proposals::Internal;
+use crate::telemetry::events::minor_text;
+use crate::{Member, Output, Principal, Request, Response};
+use api::MemberId;
+use api::pb::etcdserverpb::downgrade_request::DowngradeAction;
+use api::pb::{etcdserverpb as pb, membershippb};
+use api::version::{self, Version};
+use std::collections::BTreeMap;
+
+/// Interval at which the leader reevaluates the cluster version (etcd `monitorVersionInterval`).
+const VERSION_INTERVAL_MS: u64 = 4000;
+/// The first version that writes no v2-format raft entries. Go etcd 3.7 cannot read such entries.
+const FIRST_WITHOUT_V2: Version = Version { major: 3, minor: 6, patch: 0 };
+
+/// State and timers for publishing the member's attributes and monitoring versions.
+#[derive(Debug, Default)]
+pub struct Versions {
+    pub(crate) published: bool,
+    next_publish_ms: u64,
+    next_version_check_ms: u64,
+    /// Time of the next check for a finished downgrade.
+    next_downgrade_check_ms: u64,
+    /// Whether the next set of peer versions should be checked for a finished downgrade.
+    downgrade_check_pending: bool,
+    /// Earliest time to log again that the storage version cannot be downgraded.
+    next_warning_ms: u64,
+    /// Whether to check the storage version the next time that the store is idle.
+    storage_check_due: bool,
+    /// Index of the last v2-format entry written by an etcd 3.5 member. Entries up to it are
+    /// dropped from the raft log so that peers do not receive them.
+    pub(crate) last_v2_index: api::LogIndex,
+}
+
+impl<T> Member<T> {
+    pub(crate) fn tick_versions(&mut self) {
+        if self.raft.leader() == MemberId::NONE {
+            return;
+        }
+
+        if !self.versions.published && self.now_ms >= self.versions.next_publish_ms {
+            self.versions.next_publish_ms = self.now_ms + request_timeout_ms(&self.config);
+            self.publish_attributes();
+        }
+
+        if self.leader_term.is_some() && self.now_ms >= self.versions.next_version_check_ms {
+            self.versions.next_version_check_ms = self.now_ms + VERSION_INTERVAL_MS;
+            if self.has_peers() {
+                self.out.push(Output::FetchVersions);
+            } else {
+                self.decide_cluster_version(Some(own_version()));
+            }
+        }
+
+        self.monitor_downgrade();
+        self.versions.storage_check_due = true;
+    }
+
+    /// Periodically fetches peer versions to detect a finished downgrade (etcd `monitorDowngrade`).
+    /// A single-member cluster skips this, because its downgrade finishes only when the older
+    /// binary takes over.
+    fn monitor_downgrade(&mut self) {
+        let interval_ms = self.config.tuning.downgrade_check_ms;
+        let is_enabled = interval_ms > 0
+            && self.leader_term.is_some()
+            && self.has_peers()
+            && self.downgrade_target().is_some();
+
+        if is_enabled && self.now_ms >= self.versions.next_downgrade_check_ms {
+            self.versions.next_downgrade_check_ms = self.now_ms + interval_ms;
+            self.versions.downgrade_check_pending = true;
+            self.out.push(Output::FetchVersions);
+        }
+    }
+
+    pub(crate) fn publish_attributes(&mut self) {
+        failpoint::point!("beforePublishing");
+
+        let attributes = membershippb::Attributes {
+            name: self.config.name.clone(),
+            client_urls: self.config.client_urls.clone(),
+        };
+        let request = membershippb::ClusterMemberAttrSetRequest {
+            member_id: self.member_id.0,
+            member_attributes: Some(attributes),
+        };
+        self.propose_internal(Internal::Publish, |q| q.cluster_member_attr_set = Some(request));
+    }
+
+    pub(crate) fn on_attributes_published(&mut self) {
+        if !self.versions.published {
+            self.versions.published = true;
+            self.log_published();
+            if !self.membership.auto.awaits_promotion() {
+                self.out.push(Output::Serving);
+            }
+        }
+
+        self.on_probe_applied();
+    }
+
+    /// Handles the peers' server versions requested by [`Output::FetchVersions`]. A peer that did
+    /// not respond maps to `None`.
+    pub fn peer_versions(&mut self, versions: &BTreeMap<MemberId, Option<String>>) {
+        let members = self.applied.members().into_iter().map(|member| MemberId(member.id));
+        let peers = members.filter(|id| *id != self.member_id);
+        let version_of = |id: MemberId| {
+            versions.get(&id)?.as_deref().and_then(Version::parse).map(without_patch)
+        };
+
+        // One unknown version makes the whole list `None`.
+        let mut all_versions: Option<Vec<Version>> = peers.map(version_of).collect();
+        if let Some(all_versions) = &mut all_versions {
+            all_versions.push(own_version());
+        }
+
+        if self.leader_term.is_none() {
+            return;
+        }
+
+        let lowest = all_versions.iter().flatten().copied().min();
+        self.decide_cluster_version(lowest);
+
+        if self.versions.downgrade_check_pending {
+            self.versions.downgrade_check_pending = false;
+            self.end_downgrade(&all_versions.unwrap_or_default());
+        }
+    }
+
+    /// Ends the downgrade if every member runs the target version (etcd `CancelDowngradeIfNeeded`).
+    fn end_downgrade(&mut self, versions: &[Version]) {
+        let Some(target) = self.downgrade_target() else { return };
+        let is_finished = !versions.is_empty() && versions.iter().all(|version| *version == target);
+        if !is_finished {
+            return;
+        }
+
+        tracing::info!(cluster_version = %target, "the cluster has been downgraded");
+        let request = membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
+        self.propose_internal(Internal::ClusterVersion, |q| q.downgrade_info_set = Some(request));
+    }
+
+    /// Returns the target version if a downgrade is in progress.
+    fn downgrade_target(&self) -> Option<Version> {
+        let downgrade = self.applied.downgrade();
+        if !downgrade.enabled {
+            return None;
+        }
+
+        Version::parse(&downgrade.target_version).map(without_patch)
+    }
+
+    /// Proposes a new cluster version if needed (etcd `decideClusterVersion`). `lowest` is the
+    /// lowest member version, or `None` if any is unknown.
+    ///
+    /// A new cluster starts at `lowest`, or else at the minimum supported version. After that, the
+    /// version changes only when all member versions are known, and decreases only during a
+    /// downgrade.
+    fn decide_cluster_version(&mut self, lowest: Option<Version>) {
+        let current = self.applied.cluster_version().and_then(Version::parse);
+        let target = match (current, lowest, self.downgrade_target()) {
+            (None, lowest, _) => lowest.or_else(|| Version::parse(version::MIN_CLUSTER)),
+            (Some(current), Some(lowest), Some(downgrade_target)) => {
+                let is_valid = is_valid_downgrade(downgrade_target, current)
+                    && is_valid_downgrade(downgrade_target, lowest);
+                is_valid.then_some(downgrade_target)
+            }
+            (Some(current), Some(lowest), None) => (lowest > current).then_some(lowest),
+            (Some(_), None, _) => None,
+        };
+        let Some(target) = target else { return };
+
+        match current.map(minor_text) {
+            Some(from) => tracing::info!(
+                from,
+                to = minor_text(target),
+                "updating cluster version using v3 API"
+            ),
+            None => tracing::info!(
+                cluster_version = minor_text(target),
+                "setting up initial cluster version using v3 API"
+            ),
+        }
+
+        let request = membershippb::ClusterVersionSetRequest { ver: target.to_string() };
+        self.propose_internal(Internal::ClusterVersion, |q| q.cluster_version_set = Some(request));
+    }
+
+    /// Updates the storage version to match the cluster version, and publishes the change. It is
+    /// never lowered to a version that cannot read the WAL entries after the last raft snapshot.
+    pub(crate) fn monitor_storage_version(&mut self) {
+        if !self.versions.storage_check_due || !self.apply.is_idle() {
+            return;
+        }
+        self.versions.storage_check_due = false;
+
+        // Leave the storage version alone while the cluster version is unset or `MIN_CLUSTER`, the
+        // placeholder used until all members' versions are known. The next tick checks again.
+        let Some(cluster) = self.applied.cluster_version().and_then(Version::parse) else { return };
+        if Version::parse(version::MIN_CLUSTER) == Some(cluster) {
+            return;
+        }
+
+        let target = storage_version(cluster);
+        let current = self.applied.storage_version();
+        if current == target.as_deref() {
+            return;
+        }
+
+        let is_downgrade =
+            current.and_then(Version::parse).is_some_and(|current| cluster < current);
+        let needed = if is_downgrade { self.min_wal_version() } else { cluster };
+        if needed > cluster {
+            return self.log_downgrade_blocked(cluster, needed);
+        }
+
+        let Some(store) = self.apply.idle_store_mut() else { return };
+        store.set_storage_version(target.as_deref());
+        let publication = Publication::of(store);
+
+        self.log_storage_version(cluster.min(own_version()));
+        self.publish(publication);
+    }
+
+    fn log_downgrade_blocked(&mut self, cluster: Version, needed: Version) {
+        if self.now_ms >= self.versions.next_warning_ms {
+            self.versions.next_warning_ms = self.now_ms + VERSION_INTERVAL_MS;
+            let error = format!(
+                "cannot downgrade storage, WAL contains newer entries (version {needed}); \
+                 retrying after the next snapshot"
+            );
+            tracing::error!(cluster_version = %cluster, error, "failed to update storage version");
+        }
+    }
+
+    /// Returns the oldest etcd version that can replay the entries after the newest raft snapshot.
+    /// If some are no longer in memory, conservatively returns the current version until the next
+    /// snapshot covers them.
+    fn min_wal_version(&self) -> Version {
+        let storage = self.raft.storage();
+        let from = self.raft_snapshots.index() + 1;
+        if storage.first_index() > from {
+            return own_version();
+        }
+
+        let entries = storage.entries(from, storage.last_index() + 1, u64::MAX);
+        let oldest = Version { major: 3, minor: 5, patch: 0 };
+        entries
+            .iter()
+            .map(|entry| store::min_etcd_version(entry).unwrap_or_else(own_version))
+            .fold(oldest, Version::max)
+    }
+
+    pub(crate) fn cluster_version_changed(&mut self, from: Option<&str>, to: &str) {
+        let Some(to) = Version::parse(to) else { return };
+        let from = from.and_then(Version::parse);
+
+        self.log_cluster_version(from, to);
+        self.versions.storage_check_due = true;
+
+        let Some(from) = from else { return };
+        if to < from {
+            // The older binary starts from the newest `.snap` file, so that file must contain the
+            // downgraded version.
+            self.raft_snapshots.force();
+            tracing::info!(prev_cluster_version = %from, new_cluster_version = %to, "Cluster version downgrade detected, forcing snapshot");
+        }
+
+        self.snapshot_v2_entries(to);
+    }
+
+    /// Forces a raft snapshot that covers any v2-format entries, once the cluster version is 3.6 or
+    /// later. They are then neither replayed nor sent to peers. Members running 3.5 write such
+    /// entries, and Go etcd 3.7 panics on them.
+    pub(crate) fn snapshot_v2_entries(&mut self, cluster: Version) {
+        if cluster < FIRST_WITHOUT_V2 {
+            return;
+        }
+
+        let storage = self.raft.storage();
+        let entries = storage.entries(storage.first_index(), storage.last_index() + 1, u64::MAX);
+        if let Some(last) = entries.iter().rfind(|entry| store::is_v2(entry)) {
+            self.raft_snapshots.force();
+            self.versions.last_v2_index = last.index;
+            self.out.push(Output::Note(format!(
+                "raft log has v2 entries from etcd 3.5 up to index {}; forcing a snapshot",
+                last.index
+            )));
+        }
+    }
+
+    pub(crate) fn downgrade(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        request: pb::DowngradeRequest,
+    ) -> Result<(), (T, api::Error)> {
+        match DowngradeAction::try_from(request.action) {
+            Err(_) => Err((responder, api::Error::Other("etcdserver: unknown method".into()))),
+            Ok(DowngradeAction::Cancel) => {
+                self.set_downgrade(responder, principal, false, String::new())
+            }
+            Ok(_) if failpoint::mutant!("downgradeValidatedEarly") => {
+                self.process_downgrade(responder, principal, &request);
+                Ok(())
+            }
+            // Use a linearizable read, so that a downgrade enabled through another member is
+            // visible (etcd `LinearizableReadNotify`).
+            Ok(DowngradeAction::Validate | DowngradeAction::Enable) => {
+                self.read(responder, principal, Request::Downgrade(request))
+            }
+        }
+    }
+
+    /// Validates or enables a downgrade. The caller must have completed a linearizable read.
+    pub(crate) fn process_downgrade(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        request: &pb::DowngradeRequest,
+    ) {
+        let outcome = match self.check_downgrade(&request.version) {
+            Err(e) => {
+                if request.action() == DowngradeAction::Enable {
+                    tracing::warn!(error = %e, "reject downgrade request");
+                }
+                Err((responder, e))
+            }
+            Ok(target) if request.action() == DowngradeAction::Enable => {
+                self.set_downgrade(responder, principal, true, target.to_string())
+            }
+            Ok(_) => {
+                let response = self.downgrade_response();
+                self.reply(responder, Ok(Response::Downgrade(response)));
+                Ok(())
+            }
+        };
+
+        if let Err((responder, e)) = outcome {
+            self.reply(responder, Err(e));
+        }
+    }
+
+    fn set_downgrade(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        enabled: bool,
+        ver: String,
+    ) -> Result<(), (T, api::Error)> {
+        let request = membershippb::DowngradeInfoSetRequest { enabled, ver };
+        self.propose(responder, principal, |q| q.downgrade_info_set = Some(request))
+    }
+
+    pub(crate) fn downgrade_response(&self) -> pb::DowngradeResponse {
+        let current = self.applied.cluster_version().and_then(Version::parse);
+        let version = current.map(|v| format!("{}.{}", v.major, v.minor)).unwrap_or_default();
+        pb::DowngradeResponse { header: Some(self.applied.header()), version }
+    }
+
+    fn check_downgrade(&self, text: &str) -> Result<Version, api::Error> {
+        let target = Version::parse(text).ok_or(api::Error::WrongDowngradeVersionFormat)?;
+        let target = without_patch(target);
+
+        let current = self.applied.cluster_version().and_then(Version::parse);
+        let current = current.ok_or(api::Error::ClusterVersionUnavailable)?;
+
+        let allowed = Version { minor: current.minor.saturating_sub(1), ..current };
+        if current.minor == 0 || target != allowed {
+            return Err(api::Error::InvalidDowngradeTargetVersion);
+        }
+
+        if self.applied.downgrade().enabled {
+            return Err(api::Error::DowngradeInProcess);
+        }
+
+        Ok(target)
+    }
+}
+
+fn own_version() -> Version {
+    Version::parse(version::CLUSTER).expect("the cluster version constant is valid")
+}
+
+/// Returns whether the downgrade target is exactly one minor version below `from`.
+fn is_valid_downgrade(downgrade_target: Version, from: Version) -> bool {
+    downgrade_target.major == from.major
+        && from.minor.checked_sub(1) == Some(downgrade_target.minor)
+}
+
+/// Clears the patch level, which cluster versions ignore.
+fn without_patch(version: Version) -> Version {
+    Version { patch: 0, ..version }
+}
+
+/// Returns the storage version for a cluster version, or `None` for 3.5 and older, which do not
+/// store one.
+fn storage_version(cluster: Version) -> Option<String> {
+    let own = Version::parse(version::STORAGE).expect("the storage version constant is valid");
+    let minimum = Version { major: 3, minor: 6, patch: 0 };
+    (cluster >= minimum).then(|| cluster.min(own).to_string())
+}

@@ -1,0 +1,281 @@
+//! Decides how a cluster that has lost its quorum is recovered (`etcdctl cluster recover`).
+//!
+//! No member can know that its peers are gone for good, so only an operator starts a recovery. The
+//! member checks everything that it can see, once when it is asked and again with the next statuses
+//! of its peers. It then stops with an [`Order`], which its next start carries out.
+
+use crate::repair::{Order, OrderKind, successor_id};
+use crate::status::{MemberStatus, PeerStatus};
+use crate::{Fatal, Member, Response};
+use api::pb::etcdserverpb::Member as MemberInfo;
+use api::pb::oxetcdpb::{Assessment, MemberReport};
+use api::{Identity, LogPosition, MemberId};
+use std::cmp::Reverse;
+
+/// What runs at a member's peer URL.
+enum PeerCondition<'a> {
+    /// The member, with this history.
+    Survivor(&'a MemberStatus),
+    /// The member, after it has been recovered as a new cluster.
+    Successor(&'a MemberStatus),
+    /// Nothing that has data to offer. The text describes it.
+    Absent(&'static str),
+    /// Something whose data cannot be ranked. The text describes it, and gives the remedy.
+    Incomparable(&'static str),
+}
+
+/// Returns the survivor with the most complete log. All survivors choose the same one.
+fn choose<'a>(survivors: &[&'a MemberStatus]) -> Option<&'a MemberStatus> {
+    survivors.iter().copied().max_by_key(|survivor| (survivor.last, Reverse(survivor.id())))
+}
+
+/// Returns two survivors that dispute each other's data.
+fn find_dispute(survivors: &[&MemberStatus]) -> Option<(MemberId, MemberId)> {
+    survivors.iter().find_map(|survivor| {
+        let disputed = &survivor.provenance.disputed;
+        let opponent = survivors.iter().find(|other| disputed.contains_key(&other.id()))?;
+        Some((survivor.id(), opponent.id()))
+    })
+}
+
+/// Returns why `survivor` must not rejoin a cluster that was recovered with the entries up to
+/// `recovered_from`, if it has later ones.
+fn describe_newer_entries(survivor: &MemberStatus, recovered_from: LogPosition) -> Option<String> {
+    if survivor.last <= recovered_from {
+        return None;
+    }
+
+    Some(format!(
+        "the log of member {:x} ends at {}, but the cluster was recovered at {recovered_from}, so it \
+         may have acknowledged writes that the new cluster lacks. Copy what you need from it, with \
+         etcdctl get --consistency=s. Then stop it, and move its data directory away",
+        survivor.id(),
+        survivor.last
+    ))
+}
+
+impl<T> Member<T> {
+    /// Reports which members survive, and whether the cluster can be recovered from them.
+    pub fn assess_recovery(&self) -> Assessment {
+        let own = self.peer_status();
+        let mut assessment = Assessment {
+            header: Some(self.applied.header()),
+            can_rejoin: self.config.tuning.joins_by_itself,
+            is_pending: self.recovery_order.is_some(),
+            ..Assessment::default()
+        };
+
+        let mut survivors = Vec::new();
+        let mut incomparable = None;
+        let mut recovered_from = None;
+        for member in self.applied.members() {
+            let mut report = MemberReport::default();
+            match self.classify_peer(&own, &member) {
+                PeerCondition::Survivor(status) => {
+                    report.last_term = status.last.term.0;
+                    report.last_index = status.last.index.0;
+                    survivors.push(status);
+                }
+                PeerCondition::Successor(status) => {
+                    report.problem = "has been recovered".into();
+                    assessment.successor = status.provenance.identity.cluster_id.0;
+                    recovered_from = status.recovered_from;
+                }
+                PeerCondition::Absent(problem) => report.problem = problem.into(),
+                PeerCondition::Incomparable(problem) => {
+                    report.problem = "cannot be compared".into();
+                    incomparable = Some(format!("member {:x} {problem}", member.id));
+                }
+            }
+            assessment.members.push(MemberReport { member: Some(member), ..report });
+        }
+
+        if let Some(chosen) = choose(&survivors) {
+            let floors = survivors.iter().map(|survivor| survivor.provenance.vote_floor);
+            let floors = floors.chain([self.comparison.known_commit]);
+            let lost = floors.filter(|floor| *floor > chosen.last).max();
+            assessment.chosen = chosen.id().0;
+            assessment.lost_index = lost.map_or(0, |floor| floor.index.0);
+        }
+
+        let leaders = survivors.iter().map(|survivor| survivor.leader);
+        assessment.leader = leaders.fold(own.leader, MemberId::max).0;
+
+        let obstacle = self.find_recovery_obstacle(&assessment, &survivors, incomparable);
+        let obstacle = obstacle.or_else(|| describe_newer_entries(&own, recovered_from?));
+        assessment.obstacle = obstacle.unwrap_or_default();
+        assessment
+    }
+
+    fn classify_peer<'a>(
+        &'a self,
+        own: &'a MemberStatus,
+        member: &MemberInfo,
+    ) -> PeerCondition<'a> {
+        let id = MemberId(member.id);
+        if id == self.member_id {
+            return PeerCondition::Survivor(own);
+        }
+
+        let peer = match self.comparison.response(id) {
+            Some(PeerStatus::Running(peer)) => peer,
+            Some(PeerStatus::Joining { .. }) => return PeerCondition::Absent("has no data"),
+            Some(PeerStatus::Repairing { .. }) => {
+                return PeerCondition::Incomparable(
+                    "is being repaired, and may have the newest entries; wait for the repair, or \
+                     stop that member",
+                );
+            }
+            None if self.is_connected(id, self.now_ms) => {
+                return PeerCondition::Incomparable(
+                    "is connected but reports no status; if it runs Go etcd, stop the survivors \
+                     and run etcdutl recover",
+                );
+            }
+            None => return PeerCondition::Absent("does not respond"),
+        };
+
+        let expected = Identity { member_id: id, ..self.identity() };
+        let successor = Identity { cluster_id: successor_id(expected), ..expected };
+        let has_other_history = peer.lineage().conflicts_with(own.lineage())
+            || own.provenance.has_forked_from(own.applied, &peer.provenance, peer.applied);
+
+        if peer.provenance.identity == successor {
+            PeerCondition::Successor(peer)
+        } else if peer.provenance.identity != expected {
+            PeerCondition::Absent("has been replaced at its peer URL")
+        } else if has_other_history {
+            PeerCondition::Incomparable(
+                "has a different history; stop the members whose history you do not want to keep",
+            )
+        } else {
+            PeerCondition::Survivor(peer)
+        }
+    }
+
+    fn find_recovery_obstacle(
+        &self,
+        assessment: &Assessment,
+        survivors: &[&MemberStatus],
+        incomparable: Option<String>,
+    ) -> Option<String> {
+        if assessment.leader != 0 {
+            return Some(format!("member {:x} leads the cluster", assessment.leader));
+        }
+        if !self.is_leaderless() || !self.comparison.has_fetched() {
+            return Some("an election may still be in progress; try again in a few seconds".into());
+        }
+        if assessment.successor != 0 {
+            return None;
+        }
+        if incomparable.is_some() {
+            return incomparable;
+        }
+
+        if let Some((survivor, opponent)) = find_dispute(survivors) {
+            return Some(format!(
+                "members {survivor:x} and {opponent:x} have different data; compare them, and stop \
+                 the one that is wrong"
+            ));
+        }
+
+        let voters = &self.applied.conf_state().voters;
+        let can_elect = |survivor: &&&MemberStatus| {
+            voters.contains(&survivor.id()) && survivor.last >= survivor.provenance.vote_floor
+        };
+        let has_quorum = survivors.iter().filter(can_elect).count() > voters.len() / 2;
+        if has_quorum && assessment.lost_index == 0 {
+            return Some(
+                "a quorum of the members is running; see their logs for why they elect no leader"
+                    .into(),
+            );
+        }
+
+        None
+    }
+
+    /// Responds with the assessment, after it has accepted the operator's `order` if there is one.
+    pub(crate) fn serve_recovery(&mut self, responder: T, order: Option<Order>) {
+        if let Some(order) = order {
+            if let Err(reason) = self.check_order(order) {
+                let error = api::Error::Other(format!("cannot recover: {reason}").into());
+                return self.reply(responder, Err(error));
+            }
+            self.recovery_order = Some(order);
+        }
+
+        let assessment = Box::new(self.assess_recovery());
+        self.reply(responder, Ok(Response::Recovery(assessment)));
+    }
+
+    /// Stops the member to carry out an accepted order, unless the latest statuses contradict it.
+    pub(crate) fn act_on_recovery_order(&mut self) -> Result<(), Fatal> {
+        let Some(order) = self.recovery_order.take() else { return Ok(()) };
+
+        match self.check_order(order) {
+            Ok(()) => Err(Fatal::Recovering(order, self.raft.last_position())),
+            Err(reason) => {
+                tracing::warn!(reason, "canceled the recovery of the cluster");
+                Ok(())
+            }
+        }
+    }
+
+    fn check_order(&self, order: Order) -> Result<(), String> {
+        let assessment = self.assess_recovery();
+        if order.member != self.identity() {
+            return Err("the request is meant for another member or cluster".into());
+        }
+        if !assessment.obstacle.is_empty() {
+            return Err(assessment.obstacle);
+        }
+
+        let is_recovered = assessment.successor != 0;
+        match order.kind {
+            OrderKind::NewCluster if is_recovered => {
+                Err(format!("a peer has already been recovered as {:x}", assessment.successor))
+            }
+            OrderKind::NewCluster if assessment.chosen != self.member_id.0 => {
+                Err(format!("member {:x} is the most complete survivor", assessment.chosen))
+            }
+            OrderKind::Rejoin if !is_recovered => Err("no peer has been recovered".into()),
+            OrderKind::Rejoin if !assessment.can_rejoin => {
+                Err("this member has neither --autopilot nor --join".into())
+            }
+            OrderKind::NewCluster | OrderKind::Rejoin => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::{LogIndex, Term};
+
+    fn survivor(id: u64, term: u64, index: u64) -> MemberStatus {
+        let last = LogPosition { term: Term(term), index: LogIndex(index) };
+        let mut status = MemberStatus { last, ..MemberStatus::default() };
+        status.provenance.identity.member_id = MemberId(id);
+        status
+    }
+
+    #[test]
+    fn later_term_beats_longer_log_and_ties_are_stable() {
+        let deposed_leader = survivor(1, 2, 90);
+        let second = survivor(2, 3, 50);
+        let third = survivor(3, 3, 50);
+
+        for order in [[&deposed_leader, &second, &third], [&third, &second, &deposed_leader]] {
+            assert_eq!(choose(&order), Some(&second));
+        }
+    }
+
+    #[test]
+    fn dispute_counts_only_between_survivors() {
+        let mut first = survivor(1, 2, 9);
+        first.provenance.disputed.insert(MemberId(2), LogIndex(5));
+
+        assert_eq!(find_dispute(&[&first, &survivor(3, 2, 9)]), None);
+        assert_eq!(find_dispute(&[&survivor(2, 2, 9), &first]), Some((MemberId(1), MemberId(2))));
+    }
+}

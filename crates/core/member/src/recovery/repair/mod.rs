@@ -1,0 +1,431 @@
+//! Repairs a member that cannot start with its files (`--autopilot`).
+//!
+//! ```text
+//! Fatal ─► quarantine ─► restart ─► Member::boot ─ok─► running
+//!                                     ▲     │ error
+//!                                     └── Repair::next_step
+//! ```
+//!
+//! A repair runs before the member starts, so it is the same wherever the damage was found. Each
+//! round begins with another attempt to start, so no finding is final, and a crash at any
+//! point only repeats work.
+//!
+//! | What is wrong | Repair | Needs |
+//! |---|---|---|
+//! | The WAL | Rebuild it on the member's own backend. | another voter, if entries are lost |
+//! | The backend | Copy a peer's, and rebuild the WAL on that. | one undisputed peer |
+//! | It is unknown what is lost. | Set all files aside, and join under a new ID. | a quorum |
+//!
+//! A peer counts only if it is known to have the same history. The replaced files are always kept.
+
+mod order;
+mod quarantine;
+mod rebuild;
+mod swap;
+
+pub use order::{AcceptedOrder, Order, OrderKind, revision_after_recovery, successor_id};
+pub use quarantine::{Divergence, Quarantine, QuarantineCause, quarantine};
+pub(crate) use rebuild::Rebuild;
+pub(crate) use swap::keep_backend;
+pub use swap::{
+    KeptFiles, RecoveryPoint, Resumed, begin, commit_recovery, discard_staging, kept_files, resume,
+    undo,
+};
+
+use crate::incoming::{IncomingSnapshot, SnapshotReceiver, SyncedSnapshot};
+use crate::lifecycle::boot::is_sole_voter;
+use crate::status::{self, DatabaseRequest, MemberStatus, PeerStatus};
+use crate::{BootConfig, Fatal, Provenance};
+use api::{LogIndex, LogPosition, MemberId, Term};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use store::Store;
+use swap::Scope;
+
+/// Number of election timeouts for which reads must keep failing before they count as damage.
+const UNREADABLE_ELECTIONS: u64 = 10;
+/// Number of election timeouts after which a repair that cannot proceed gives up, so that the
+/// process exits with its advice.
+const GIVE_UP_ELECTIONS: u64 = 60;
+
+/// The running member at each peer URL that has one.
+pub type Peers = BTreeMap<String, MemberStatus>;
+
+/// The next thing that a member under repair must do.
+#[derive(Debug)]
+pub enum RepairStep<'a> {
+    /// The WAL has been rebuilt. Start again.
+    Restart,
+    /// The files have been set aside. Join the cluster as a machine without data.
+    Rejoin,
+    /// Send this request to these peer URLs in turn. Pass the first database to [`Repair::finish`].
+    Download(DatabaseRequest, Vec<(&'a str, &'a MemberStatus)>),
+    /// Try to start again later. The text says why the repair cannot proceed.
+    Wait(String),
+}
+
+/// A repair in progress.
+pub struct Repair {
+    boot: BootConfig,
+    secret: [u8; 16],
+    can_rejoin: bool,
+    started_ms: u64,
+}
+
+impl Repair {
+    /// Returns whether a repair may help a member whose start has failed with `error`.
+    pub fn applies_to(error: &Fatal) -> bool {
+        match error {
+            Fatal::Damaged(_)
+            | Fatal::Unreadable(_)
+            | Fatal::Diverged(..)
+            | Fatal::Stale(..)
+            | Fatal::WalDamaged(_) => true,
+            Fatal::Wal(e) => e.is_damage() || e.is_unreadable(),
+            _ => false,
+        }
+    }
+
+    /// Begins a repair at `now_ms`. `secret` must be random. `can_rejoin` says whether the flags
+    /// let the member join by itself once it has no data.
+    pub fn new(boot: BootConfig, now_ms: u64, secret: [u8; 16], can_rejoin: bool) -> Repair {
+        Repair { boot, secret, can_rejoin, started_ms: now_ms }
+    }
+
+    /// Returns the status that the peer port must report during the repair.
+    pub fn status(&self) -> PeerStatus {
+        status::repairing(&self.secret)
+    }
+
+    /// Returns the peer URLs to query: those that this member remembers, and those that the `peers`
+    /// of the previous round list.
+    pub fn peer_urls(&self, peers: &Peers) -> BTreeSet<String> {
+        let Ok(Some(own)) = self.provenance() else { return BTreeSet::new() };
+        let listed = peers.values().map(|peer| &peer.provenance);
+        let listed = listed.filter(|peer| peer.lineage == own.lineage);
+
+        let members = listed.chain([&own]).flat_map(|provenance| &provenance.members);
+        let others = members.filter(|(id, _)| **id != own.identity.member_id);
+        others.flat_map(|(_, urls)| urls.clone()).collect()
+    }
+
+    /// Decides what to do about the `error` of the latest attempt to start, and makes the changes
+    /// that need no download.
+    ///
+    /// # Errors
+    /// The disk failed, or the files cannot be repaired.
+    pub fn next_step<'a>(
+        &self,
+        now_ms: u64,
+        error: &Fatal,
+        peers: &'a Peers,
+    ) -> Result<RepairStep<'a>, Fatal> {
+        if error.is_unreadable() && !self.has_lasted(now_ms, UNREADABLE_ELECTIONS) {
+            return Ok(RepairStep::Wait("the read errors may pass".into()));
+        }
+
+        let step = match error {
+            Fatal::Stale(..) => self.rejoin(error, peers),
+            Fatal::Wal(_) | Fatal::WalDamaged(_) => self.repair_wal(now_ms, error, peers),
+            _ => self.repair_backend(error, peers),
+        };
+        match step {
+            Err(e) if e.is_unreadable() => Ok(RepairStep::Wait(e.to_string())),
+            step => step,
+        }
+    }
+
+    /// Creates the temporary file for a peer's database.
+    ///
+    /// # Errors
+    /// The file cannot be created.
+    pub fn download(&self) -> Result<IncomingSnapshot, Fatal> {
+        let staging = swap::begin(&self.boot.disk, &self.boot.layout())?;
+        let receiver =
+            SnapshotReceiver::new(self.boot.disk.clone(), staging.snap.clone(), u64::MAX);
+        receiver.begin(LogIndex(0)).map_err(|e| Fatal::writing(&staging.snap, &e))
+    }
+
+    /// Makes `database`, which came from `source`, the member's backend. `error` is what the repair
+    /// is for.
+    ///
+    /// # Errors
+    /// The database is invalid, or the disk failed.
+    pub fn finish(
+        &self,
+        database: SyncedSnapshot,
+        source: &MemberStatus,
+        error: &Fatal,
+    ) -> Result<(), Fatal> {
+        let disk = &self.boot.disk;
+        let staging = self.boot.layout().staging();
+        disk.rename(database.path(), &staging.db)
+            .and_then(|()| disk.sync_dir(&staging.snap))
+            .map_err(|e| Fatal::writing(&staging.db, &e))?;
+
+        let options =
+            store::Options { checkpoint: None, checksums: None, ..self.boot.store.clone() };
+        let mut store = Store::open(disk.clone(), &staging.db, options)?;
+        let rebuild = Rebuild::prepare(&self.boot, &mut store)?;
+        drop(store);
+
+        match rebuild {
+            Some(rebuild) => rebuild.replace_all(&self.boot, &source.provenance, error.cause()),
+            None => Err(Fatal::WalDamaged("the WAL was damaged during the repair".into())),
+        }
+    }
+
+    /// Returns whether the repair has waited for long enough, and should [give up](Self::give_up).
+    pub fn is_overdue(&self, now_ms: u64) -> bool {
+        self.has_lasted(now_ms, GIVE_UP_ELECTIONS)
+    }
+
+    /// Ends a repair of `error` that `obstacle` has kept from proceeding. Returns the error to exit
+    /// with.
+    pub fn give_up(&self, error: &Fatal, obstacle: &str) -> Fatal {
+        // The next start may serve the pages that are intact, as it would without autopilot.
+        let layout = self.boot.layout();
+        let marker = Quarantine::load(&self.boot.disk, &layout).ok().flatten();
+        if marker.is_some_and(|marker| marker.cause == QuarantineCause::Damaged) {
+            let _ = Quarantine::remove(&self.boot.disk, &layout);
+        }
+
+        Fatal::Corrupt(format!(
+            "cannot repair this member ({obstacle}). No file was deleted. Start the other \
+             members and then this one. If the majority is lost, run etcdctl cluster recover, or \
+             restore a backup if no member is intact. The repair is needed because: {}",
+            error.cause()
+        ))
+    }
+
+    fn has_lasted(&self, now_ms: u64, elections: u64) -> bool {
+        let election_ms = self.boot.member.tick_ms * self.boot.member.election_ticks;
+        now_ms >= self.started_ms + elections * election_ms
+    }
+
+    fn provenance(&self) -> Result<Option<Provenance>, Fatal> {
+        Provenance::load(&self.boot.disk, &self.boot.layout())
+    }
+
+    fn repair_wal<'a>(
+        &self,
+        now_ms: u64,
+        error: &Fatal,
+        peers: &'a Peers,
+    ) -> Result<RepairStep<'a>, Fatal> {
+        let mut store = match self.boot.open_verified_store() {
+            Ok(store) => store,
+            Err(e) if Repair::applies_to(&e) => return self.next_step(now_ms, &e, peers),
+            Err(e) => return Err(e),
+        };
+
+        let rebuild = Rebuild::prepare(&self.boot, &mut store)?;
+        let Some(rebuild) = rebuild.filter(|rebuild| !rebuild.is_backend_ahead()) else {
+            return self.rejoin(error, peers);
+        };
+
+        if rebuild.loses_entries() {
+            let local_id = rebuild.identity().member_id;
+            if is_sole_voter(&self.boot, &store, rebuild.entries(), local_id) {
+                return Err(Fatal::Corrupt(format!(
+                    "{}. The WAL cannot be rebuilt, because no other member has the lost entries",
+                    error.cause()
+                )));
+            }
+            // If the reads fail on all members, the entries exist only in the unreadable files.
+            if error.is_unreadable()
+                && let Err(obstacle) = self.check_quorum(peers)?
+            {
+                return Ok(RepairStep::Wait(obstacle));
+            }
+        }
+
+        rebuild.replace_wal(&self.boot, error.cause())?;
+        Ok(RepairStep::Restart)
+    }
+
+    fn repair_backend<'a>(&self, error: &Fatal, peers: &'a Peers) -> Result<RepairStep<'a>, Fatal> {
+        let Some(own) = self.provenance()?.filter(|own| own.lineage.is_complete()) else {
+            return Ok(RepairStep::Wait(UNKNOWN_LINEAGE.into()));
+        };
+        let Some(log) = self.read_log_bounds()? else { return self.rejoin(error, peers) };
+
+        let no_witnesses = BTreeSet::new();
+        let witnesses = match error {
+            Fatal::Diverged(_, divergence) => &divergence.witnesses,
+            _ => &no_witnesses,
+        };
+
+        let mut sources = Vec::new();
+        let mut obstacles = Vec::new();
+        for (url, peer) in peers {
+            let obstacle = match check_source(&own, log.committed, peer, witnesses) {
+                Err(obstacle) => obstacle,
+                Ok(()) if self.is_too_far_behind(peer, log.last)? => {
+                    "it lacks entries that this member has"
+                }
+                Ok(()) => {
+                    sources.push((url.as_str(), peer));
+                    continue;
+                }
+            };
+            obstacles.push(format!("{url}: {obstacle}"));
+        }
+
+        if sources.is_empty() {
+            obstacles.insert(0, "no running oxetcd peer can provide its database".into());
+            return Ok(RepairStep::Wait(obstacles.join("; ")));
+        }
+
+        sources.sort_by_key(|(_, peer)| Reverse(peer.applied));
+        let request =
+            DatabaseRequest { requester: own.identity, lineage: own.lineage, secret: self.secret };
+        Ok(RepairStep::Download(request, sources))
+    }
+
+    /// Returns whether a copy from `peer` would lose entries up to `last` that the peer lacks.
+    fn is_too_far_behind(&self, peer: &MemberStatus, last: LogPosition) -> Result<bool, Fatal> {
+        if peer.last >= last {
+            return Ok(false);
+        }
+
+        let salvage = wal::salvage(&self.boot.disk, &self.boot.layout().wal, peer.applied)?;
+        Ok(salvage.entries.last().is_none_or(|entry| entry.position() < last))
+    }
+
+    /// Reads how far the member's log went. Returns `None` if damage hides that.
+    fn read_log_bounds(&self) -> Result<Option<LogBounds>, Fatal> {
+        // No entry follows this base, so none is kept in memory.
+        let base = LogPosition { term: Term(0), index: LogIndex::MAX };
+        let salvage = wal::salvage(&self.boot.disk, &self.boot.layout().wal, base)?;
+
+        let bounds = |last| LogBounds { committed: salvage.former_commit, last };
+        Ok(salvage.former_last.map(bounds))
+    }
+
+    fn rejoin<'a>(&self, error: &Fatal, peers: &Peers) -> Result<RepairStep<'a>, Fatal> {
+        if !self.can_rejoin {
+            return Err(Fatal::Corrupt(format!(
+                "{}. A member that uses a discovery service cannot rejoin by itself; move its data \
+                 directory away, and replace it",
+                error.cause()
+            )));
+        }
+
+        if let Err(obstacle) = self.check_quorum(peers)? {
+            return Ok(RepairStep::Wait(obstacle));
+        }
+
+        let disk = &self.boot.disk;
+        let layout = self.boot.layout();
+        swap::begin(disk, &layout)?;
+        let kept = swap::commit(disk, &layout, error.cause(), Scope::All)?;
+
+        tracing::warn!(
+            reason = error.cause(),
+            damaged_files = %kept.display(),
+            "set this member's files aside; rejoining the cluster under a new ID"
+        );
+        Ok(RepairStep::Rejoin)
+    }
+
+    /// Checks that the cluster has a leader and a quorum without this member, and therefore has
+    /// every committed entry. The inner error is the obstacle.
+    fn check_quorum(&self, peers: &Peers) -> Result<Result<(), String>, Fatal> {
+        let Some(own) = self.provenance()?.filter(|own| own.lineage.is_complete()) else {
+            return Ok(Err(UNKNOWN_LINEAGE.into()));
+        };
+        let committed = self.read_log_bounds()?.map(|log| log.committed).unwrap_or_default();
+
+        let mut healthy = BTreeMap::new();
+        for peer in peers.values() {
+            let has_leader = ![MemberId::NONE, own.identity.member_id].contains(&peer.leader);
+            if !has_leader || check_history(&own, committed, peer).is_err() {
+                continue;
+            }
+
+            if disputes_others(&own, peer) || !own.may_copy_from(&peer.provenance) {
+                return Ok(Err(DISPUTED.into()));
+            }
+            healthy.insert(peer.id(), peer);
+        }
+
+        let newest = healthy.values().max_by_key(|peer| peer.applied);
+        let voters = newest.map(|peer| peer.voters.clone()).unwrap_or_default();
+        let healthy_voters = voters.iter().filter(|id| healthy.contains_key(id)).count();
+
+        if healthy_voters > voters.len() / 2 {
+            Ok(Ok(()))
+        } else {
+            Ok(Err("no quorum of oxetcd peers with the same history is running".into()))
+        }
+    }
+}
+
+const UNKNOWN_LINEAGE: &str = "its lineage is unknown, so no peer can be shown to have the same history; if the other \
+     members are healthy, move its data directory and its --wal-dir away";
+const DISPUTED: &str = "members have different data, and no majority shows which is correct";
+
+/// How far a member's log went.
+struct LogBounds {
+    /// A position that it had committed, or 0 if none is known.
+    committed: LogPosition,
+    last: LogPosition,
+}
+
+/// Checks that `peer` has the same history as the member `own`, which has `committed` that
+/// position, and still counts it as a member.
+fn check_history(
+    own: &Provenance,
+    committed: LogPosition,
+    peer: &MemberStatus,
+) -> Result<(), &'static str> {
+    let theirs = &peer.provenance;
+    let mut has_same_lineage = theirs.lineage == own.lineage;
+    if failpoint::mutant!("lineageIgnored") {
+        has_same_lineage = true;
+    }
+
+    if theirs.identity.cluster_id != own.identity.cluster_id {
+        Err("it belongs to another cluster")
+    } else if theirs.identity == own.identity {
+        Err("it runs with this member's ID")
+    } else if !has_same_lineage || own.has_forked_from(committed, theirs, peer.applied) {
+        Err("it is not known to have this member's history")
+    } else if !theirs.members.contains_key(&own.identity.member_id) {
+        Err("it does not list this member")
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns whether `peer` has a dispute with another member than `own`.
+fn disputes_others(own: &Provenance, peer: &MemberStatus) -> bool {
+    peer.provenance.disputed.keys().any(|id| *id != own.identity.member_id)
+}
+
+/// Checks that the member `own` may copy the backend of `peer`. `witnesses` are the voters that
+/// have proved its own data wrong, if any.
+fn check_source(
+    own: &Provenance,
+    committed: LogPosition,
+    peer: &MemberStatus,
+    witnesses: &BTreeSet<MemberId>,
+) -> Result<(), &'static str> {
+    check_history(own, committed, peer)?;
+    if !peer.autopilot {
+        return Err("it runs without --autopilot");
+    }
+
+    // Another peer may have the same wrong data, so it serves only once the witnesses have left.
+    let theirs = &peer.provenance;
+    let is_witness = witnesses.contains(&peer.id());
+    if !is_witness && witnesses.iter().any(|id| theirs.members.contains_key(id)) {
+        return Err("it is not one of the members that are known to have the correct data");
+    }
+
+    if disputes_others(own, peer) || !(is_witness || own.may_copy_from(theirs)) {
+        return Err(DISPUTED);
+    }
+    Ok(())
+}

@@ -1,0 +1,169 @@
+//! Writes a new WAL that starts at a backend's last entry, from what is readable in the old one.
+//!
+//! Every repair that keeps the member's ID ends this way, whether the backend is the member's own
+//! or a peer's. The member keeps its term and its vote if nothing is lost. Otherwise it moves to
+//! the next term and gets a vote floor, and the leader replicates them again.
+
+use super::swap::{self, Scope};
+use crate::lifecycle::boot::identity;
+use crate::storage::raft_snapshots::raft_snapshot;
+use crate::{BootConfig, Fatal, Layout, Provenance};
+use api::pb::etcdserverpb::Metadata;
+use api::raft::{Entry, HardState, Snapshot};
+use api::{Identity, LogIndex, LogPosition};
+use prost::Message as _;
+use store::Store;
+use wal::snap::Snapshotter;
+use wal::{Salvage, Wal, WalSnapshot};
+
+/// A backend, and the part of the member's old WAL that continues it.
+pub(crate) struct Rebuild {
+    /// The raft snapshot at the backend's last entry.
+    base: Snapshot,
+    salvage: Salvage,
+    /// Where the old log ended.
+    former_last: LogPosition,
+    provenance: Provenance,
+}
+
+impl Rebuild {
+    /// Reads the member's WAL on top of `store`. Returns `None` if the damage hides whose WAL it is
+    /// or where it ended. The member then cannot know what it has acknowledged.
+    ///
+    /// # Errors
+    /// The WAL is locked or belongs to several members, or the disk failed.
+    pub fn prepare(boot: &BootConfig, store: &mut Store) -> Result<Option<Rebuild>, Fatal> {
+        let layout = boot.layout();
+        let base = raft_snapshot(&store.publish().0);
+        let salvage = wal::salvage(&boot.disk, &layout.wal, position(&base))?;
+        let Some(former_last) = salvage.former_last else { return Ok(None) };
+
+        let stored = Provenance::load(&boot.disk, &layout)?;
+        let in_wal = salvage.metadata.as_ref().map(identity).transpose()?;
+        let provenance = match (stored, in_wal) {
+            (Some(stored), in_wal) if in_wal.is_none_or(|id| id == stored.identity) => stored,
+            (_, Some(identity)) => Provenance::unknown(identity, base.metadata.index),
+            (_, None) => return Ok(None),
+        };
+
+        Ok(Some(Rebuild { base, salvage, former_last, provenance }))
+    }
+
+    /// Returns the member's IDs.
+    pub fn identity(&self) -> Identity {
+        self.provenance.identity
+    }
+
+    /// Returns the entries of the new WAL.
+    pub fn entries(&self) -> &[Entry] {
+        &self.salvage.entries
+    }
+
+    /// Returns whether the new log would end before the old one.
+    pub fn loses_entries(&self) -> bool {
+        self.last() < self.former_last
+    }
+
+    /// Returns whether the backend has applied entries that the old WAL never had.
+    pub fn is_backend_ahead(&self) -> bool {
+        self.base.metadata.index > self.former_last.index
+    }
+
+    fn last(&self) -> LogPosition {
+        self.entries().last().map_or(position(&self.base), Entry::position)
+    }
+
+    /// Replaces the WAL, and keeps the member's own backend.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn replace_wal(self, boot: &BootConfig, reason: String) -> Result<(), Fatal> {
+        let staging = swap::begin(&boot.disk, &boot.layout())?;
+        self.commit(boot, &staging, reason, Scope::Wal)
+    }
+
+    /// Replaces all files. The staging directory must have the backend, a copy of that of `source`.
+    pub(super) fn replace_all(
+        mut self,
+        boot: &BootConfig,
+        source: &Provenance,
+        reason: String,
+    ) -> Result<(), Fatal> {
+        self.provenance.record_copy(source, self.base.metadata.index);
+        self.commit(boot, &boot.layout().staging(), reason, Scope::All)
+    }
+
+    fn commit(
+        mut self,
+        boot: &BootConfig,
+        staging: &Layout,
+        reason: String,
+        scope: Scope,
+    ) -> Result<(), Fatal> {
+        if self.loses_entries() {
+            self.provenance.vote_floor = self.provenance.vote_floor.max(self.former_last);
+
+            let consequence = match boot.force_new_cluster {
+                Some(_) => "the new cluster lacks them, even if they were acknowledged",
+                None => {
+                    "until the leader has sent them again, this member votes only for members that \
+                     have them"
+                }
+            };
+            tracing::error!(
+                readable_until = %self.last(),
+                written_until = %self.former_last,
+                "the WAL has lost entries; {consequence}"
+            );
+        }
+
+        self.write_wal(boot, staging)?;
+        let saved = self.provenance.save(&boot.disk, staging);
+        saved.map_err(|e| Fatal::writing(&staging.provenance(), &e))?;
+
+        let kept = swap::commit(&boot.disk, &boot.layout(), reason.clone(), scope)?;
+        let message = match scope {
+            Scope::Wal => "rebuilt the WAL",
+            Scope::All => "replaced the database with a peer's",
+        };
+        tracing::warn!(
+            reason,
+            index = self.base.metadata.index.0,
+            damaged_files = %kept.display(),
+            "{message}"
+        );
+        Ok(())
+    }
+
+    fn write_wal(&self, boot: &BootConfig, staging: &Layout) -> Result<(), Fatal> {
+        let Identity { member_id, cluster_id } = self.identity();
+        let metadata = Metadata { node_id: Some(member_id.0), cluster_id: Some(cluster_id.0) };
+        let metadata = metadata.encode_to_vec().into();
+        let mut wal = Wal::create(boot.disk.clone(), &staging.wal, metadata, boot.wal)?;
+
+        let LogPosition { term, index } = position(&self.base);
+        if index > LogIndex(0) {
+            Snapshotter::new(boot.disk.clone(), &staging.snap).save(&self.base)?;
+            let conf_state = Some(self.base.metadata.conf_state.clone());
+            wal.save_snapshot(&WalSnapshot { index, term, conf_state })?;
+        }
+
+        // A member that may have forgotten something moves to a new term. That makes its leader
+        // step down, and so stop relying on its acknowledgments. It votes for itself, because a
+        // lost record may have held its vote in that term.
+        let mut state = self.salvage.hard_state;
+        if self.loses_entries() || !self.salvage.is_hard_state_current {
+            state = HardState { term: state.term + 1, vote: member_id, ..state };
+        }
+        if failpoint::mutant!("resyncForgetsVote") {
+            state.vote = api::MemberId::NONE;
+        }
+
+        wal.append(&state, self.entries())?;
+        Ok(wal.close()?)
+    }
+}
+
+fn position(snapshot: &Snapshot) -> LogPosition {
+    LogPosition { term: snapshot.metadata.term, index: snapshot.metadata.index }
+}

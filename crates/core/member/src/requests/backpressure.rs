@@ -1,0 +1,388 @@
+//! Backpressure: briefly delays writes when backend flushes or apply cannot keep up.
+//!
+//! The WAL accepts data several times faster than the backend, so sustained large writes would fill
+//! memory until clients are rejected. Instead, while a flush runs, new writes are limited to half
+//! its size. Each flush is then smaller than the last, and the write rate converges to the
+//! backend's throughput. In a cluster, proposals that are not yet applied come on top of that
+//! limit. Reads, deletes, keepalives and other requests that add no data are not delayed.
+//!
+//! Thousands of writes may be queued when a flush ends. Committing them all at once would exceed
+//! etcd's limit on unapplied entries and fail the next requests, so they are released at the rate
+//! of apply. Likewise, when a cluster commits many entries at once, writes wait here instead of
+//! being rejected. Delayed writes wait in a queue per client, and the clients are served in
+//! rotation. A member without peers syncs and applies on its consensus thread, so it also limits
+//! the size of a batch. A flood of writes then waits here, where reads and keepalives can pass it.
+//!
+//! The leader does not know how fast its followers' backends are. A follower that reaches its
+//! memory limit for unflushed changes drops appends, which raft allows. The cluster continues
+//! without it, or at its speed if the quorum needs it. A Go etcd follower blocks its raft loop
+//! instead (`raft.go`, `applyc`).
+
+use crate::fair::{FairQueue, Flow};
+use crate::{APPLY_GAP_MAX, Tuning};
+use api::raft::{Message, MessageType};
+use std::collections::BTreeMap;
+
+/// Bytes of writes that are always admitted during a backend flush: roughly 10,000 typical
+/// Kubernetes puts.
+pub const MIN_BYTE_BUDGET: usize = 32 << 20;
+/// Number of committed but unapplied entries at which writes are delayed. It is below
+/// `APPLY_GAP_MAX`, where proposals are rejected, to leave headroom for requests that are never
+/// delayed.
+pub const UNAPPLIED_MAX: u64 = APPLY_GAP_MAX - APPLY_GAP_MAX / 5;
+/// Maximum total size of delayed writes, in bytes. Further writes bypass the queue, and the
+/// member's memory limit admits or rejects them.
+const WAITING_MAX: usize = 128 << 20;
+/// Maximum time that a write is delayed by a slow backend flush. An apply backlog can extend the
+/// total delay to twice this value. The write then proceeds, so that the member's hard limits can
+/// reject it and the client learns of the stall.
+const MAX_DELAY_MS: u64 = 1_000;
+
+/// Number of small writes that take about a millisecond of CPU time. A batch that takes as long as
+/// its WAL sync bounds the wait of other requests, and still shares the cost of the sync.
+pub const BATCH_ENTRIES: u64 = 128;
+/// Number of one client's delayed writes that proceed together, so that their responses share a
+/// packet.
+const CLIENT_QUANTUM: usize = 16;
+
+/// The queue of delayed writes, and the budgets that decide when they proceed.
+#[derive(Debug)]
+pub struct Backpressure<C> {
+    /// Each write with its arrival time and size.
+    waiting: FairQueue<(u64, usize, C)>,
+    /// Number of waiting writes by arrival time.
+    arrivals: BTreeMap<u64, usize>,
+    /// Number of writes that may still join the current batch.
+    batch_budget: u64,
+    /// Duration of the last WAL sync of entries, in milliseconds.
+    sync_ms: u64,
+    batch_entries: u64,
+    waiting_bytes: usize,
+    /// Bytes of writes that may proceed now.
+    byte_budget: usize,
+    /// Number of writes that may proceed now.
+    entry_budget: u64,
+    /// Whether unflushed changes exceed the memory limit, so that appends from the leader must be
+    /// dropped.
+    full: bool,
+    stall_bytes: usize,
+    stall_entries: u64,
+    max_unflushed_bytes: usize,
+}
+
+impl<C> Backpressure<C> {
+    pub fn new(tuning: &Tuning, max_unflushed_bytes: usize) -> Backpressure<C> {
+        let Tuning { stall_bytes, stall_entries, batch_entries, .. } = *tuning;
+        Backpressure {
+            waiting: FairQueue::new(CLIENT_QUANTUM),
+            arrivals: BTreeMap::new(),
+            batch_budget: u64::MAX,
+            sync_ms: 0,
+            batch_entries,
+            waiting_bytes: 0,
+            byte_budget: stall_bytes,
+            entry_budget: stall_entries,
+            full: false,
+            stall_bytes,
+            stall_entries,
+            max_unflushed_bytes,
+        }
+    }
+
+    /// Recomputes how many bytes of writes may proceed. `frozen` is the size of the changes that
+    /// the running backend flush is writing, and `new` is the size of the changes since it began.
+    /// During a defragmentation, whose duration does not depend on writes, only the memory limit
+    /// applies.
+    pub fn update_flush_backlog(&mut self, new: usize, frozen: usize, defragmenting: bool) {
+        self.byte_budget = match frozen == 0 || defragmenting {
+            true => usize::MAX,
+            false => (frozen / 2).max(self.stall_bytes).saturating_sub(new),
+        };
+
+        // Drop the leader's appends only at the memory limit, not as soon as writes are delayed,
+        // because a follower that falls behind the leader's in-memory log needs a full database
+        // snapshot.
+        self.full = new + frozen > self.max_unflushed_bytes;
+    }
+
+    /// Recomputes how many writes may proceed from the number of committed but unapplied entries.
+    /// Each write admitted before the next update counts as one more unapplied entry.
+    pub fn update_apply_backlog(&mut self, unapplied: u64) {
+        self.entry_budget = self.stall_entries.saturating_sub(unapplied);
+    }
+
+    /// Records how long the WAL took to sync a batch.
+    pub fn on_synced(&mut self, duration_ms: u64) {
+        self.sync_ms = duration_ms;
+    }
+
+    /// Starts a new batch of writes. Its size is limited unless the member `has_peers`.
+    pub fn begin_batch(&mut self, has_peers: bool) {
+        self.batch_budget = if has_peers {
+            u64::MAX
+        } else {
+            self.batch_entries.saturating_mul(self.sync_ms.max(1))
+        };
+    }
+
+    /// Returns whether to accept a peer's message. A `MsgApp` with entries is dropped while
+    /// unflushed changes exceed the memory limit; the leader resends them.
+    pub fn accepts(&self, message: &Message) -> bool {
+        let has_entries = message.kind == MessageType::MsgApp && !message.entries.is_empty();
+        !(self.full && has_entries)
+    }
+
+    /// Returns `call` if it may proceed now, and otherwise queues it.
+    pub fn admit(&mut self, now_ms: u64, flow: Flow, bytes: usize, call: C) -> Option<C> {
+        let is_exhausted =
+            self.byte_budget == 0 || self.entry_budget == 0 || self.batch_budget == 0;
+        // A new write must not overtake the queued ones.
+        let must_wait = bytes > 0 && (is_exhausted || !self.waiting.is_empty());
+        if must_wait && self.waiting_bytes + bytes <= WAITING_MAX {
+            self.waiting_bytes += bytes;
+            self.waiting.push(flow, (now_ms, bytes, call));
+            *self.arrivals.entry(now_ms).or_default() += 1;
+            return None;
+        }
+
+        self.charge(bytes);
+        Some(call)
+    }
+
+    fn charge(&mut self, bytes: usize) {
+        let writes = u64::from(bytes > 0);
+        self.byte_budget = self.byte_budget.saturating_sub(bytes);
+        self.batch_budget = self.batch_budget.saturating_sub(writes);
+        self.entry_budget = self.entry_budget.saturating_sub(writes);
+    }
+
+    /// Returns whether a delayed write may proceed. All may once the oldest has waited too long.
+    pub fn has_ready(&self, now_ms: u64) -> bool {
+        if failpoint::mutant!("stalledWritesNotReleased") {
+            return false;
+        }
+        if self.batch_budget == 0 {
+            return false;
+        }
+        let Some(oldest_ms) = self.arrivals.keys().next() else { return false };
+
+        let has_waited = |periods| now_ms >= oldest_ms + periods * MAX_DELAY_MS;
+        (self.byte_budget > 0 || has_waited(1)) && (self.entry_budget > 0 || has_waited(2))
+    }
+
+    /// Removes and returns the next delayed write if it may proceed.
+    pub fn pop_ready(&mut self, now_ms: u64) -> Option<C> {
+        if self.has_ready(now_ms) { self.pop() } else { None }
+    }
+
+    fn pop(&mut self) -> Option<C> {
+        let (arrived_ms, bytes, call) = self.waiting.pop()?;
+        self.waiting_bytes -= bytes;
+        match self.arrivals.get_mut(&arrived_ms) {
+            Some(count @ 2..) => *count -= 1,
+            _ => {
+                self.arrivals.remove(&arrived_ms);
+            }
+        }
+
+        self.charge(bytes);
+        Some(call)
+    }
+
+    /// Removes and returns all delayed writes, for shutdown.
+    pub fn drain(&mut self) -> impl Iterator<Item = C> {
+        std::iter::from_fn(|| self.pop())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::raft::Entry;
+
+    const MAX_UNWRITTEN_BYTES: usize = 512 << 20;
+
+    const FULL: usize = 100 << 20;
+
+    #[test]
+    fn admits_half_the_size_of_running_flush() {
+        let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
+        backpressure.update_flush_backlog(FULL / 2 - 10, FULL, false);
+
+        assert_eq!(backpressure.admit(0, Flow::default(), 8, 'a'), Some('a'));
+        assert_eq!(
+            backpressure.admit(0, Flow::default(), 8, 'b'),
+            Some('b'),
+            "a write that partly fits the budget should be admitted"
+        );
+        assert_eq!(backpressure.admit(0, Flow::default(), 8, 'c'), None);
+        assert_eq!(
+            backpressure.admit(0, Flow::default(), 0, 'd'),
+            Some('d'),
+            "requests that add no data must not wait"
+        );
+
+        assert_eq!(backpressure.pop_ready(1), None);
+
+        backpressure.update_flush_backlog(0, FULL, false);
+        assert_eq!(
+            backpressure.admit(1, Flow::default(), 8, 'e'),
+            None,
+            "new writes must not overtake queued ones"
+        );
+
+        assert_eq!(
+            (backpressure.pop_ready(1), backpressure.pop_ready(1), backpressure.pop_ready(1)),
+            (Some('c'), Some('e'), None)
+        );
+    }
+
+    #[test]
+    fn no_delay_without_flush_or_during_defragmentation() {
+        let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
+        for (frozen, defragmenting) in [(0, false), (FULL, true)] {
+            backpressure.update_flush_backlog(2 * FULL, frozen, defragmenting);
+            assert_eq!(backpressure.admit(0, Flow::default(), 8, 'a'), Some('a'));
+        }
+
+        backpressure.update_flush_backlog(MIN_BYTE_BUDGET - 1, 1, false);
+        assert_eq!(
+            backpressure.admit(0, Flow::default(), 8, 'a'),
+            Some('a'),
+            "a small flush should still allow the minimum budget"
+        );
+        assert_eq!(backpressure.admit(0, Flow::default(), 8, 'b'), None);
+    }
+
+    #[test]
+    fn follower_over_memory_limit_drops_appends() {
+        let append = |entries| Message { kind: MessageType::MsgApp, entries, ..Message::default() };
+        let entries = append(vec![Entry::default()]);
+        let bare = append(Vec::new());
+        let heartbeat = Message { kind: MessageType::MsgHeartbeat, ..Message::default() };
+        let mut backpressure = Backpressure::<()>::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
+
+        for (new, accepted) in
+            [(0, true), (MAX_UNWRITTEN_BYTES - FULL, true), (MAX_UNWRITTEN_BYTES - FULL + 1, false)]
+        {
+            backpressure.update_flush_backlog(new, FULL, false);
+            assert_eq!(backpressure.accepts(&entries), accepted, "{new}");
+            assert!(
+                backpressure.accepts(&bare) && backpressure.accepts(&heartbeat),
+                "messages without entries must be accepted"
+            );
+        }
+    }
+
+    /// Models a WAL that is four times as fast as the backend, and clients that keep 4 MiB of
+    /// writes in flight.
+    #[test]
+    fn flush_backlog_stays_bounded() {
+        const STEP: usize = 1 << 20;
+        let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
+
+        // Start with a large backlog, as after a defragmentation.
+        let mut new = 400 * STEP;
+        let mut queued = 0;
+        let mut peak = 0;
+
+        for round in 0..1000 {
+            let frozen = std::mem::take(&mut new);
+            backpressure.update_apply_backlog(0);
+            for _ in 0..frozen / STEP {
+                backpressure.update_flush_backlog(new, frozen, false);
+                while backpressure.pop_ready(0).is_some() {
+                    new += STEP;
+                    queued -= 1;
+                }
+                for _ in 0..4 - queued {
+                    match backpressure.admit(0, Flow::default(), STEP, ()) {
+                        Some(()) => new += STEP,
+                        None => queued += 1,
+                    }
+                }
+            }
+
+            backpressure.update_flush_backlog(new, 0, false);
+            while backpressure.pop_ready(0).is_some() {
+                new += STEP;
+                queued -= 1;
+            }
+
+            if round > 10 {
+                peak = peak.max(frozen + new);
+            }
+        }
+
+        assert!(peak <= 3 * MIN_BYTE_BUDGET, "{} MiB", peak >> 20);
+    }
+
+    #[test]
+    fn queued_writes_are_released_at_apply_rate() {
+        let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
+        backpressure.update_flush_backlog(FULL, FULL, false);
+        for call in 0..3 * UNAPPLIED_MAX {
+            assert_eq!(backpressure.admit(0, Flow::default(), 8, call), None);
+        }
+        assert!(!backpressure.has_ready(1));
+
+        backpressure.update_flush_backlog(0, 0, false);
+
+        let mut released = Vec::new();
+        for (unapplied, expected) in
+            [(0, UNAPPLIED_MAX), (2 * APPLY_GAP_MAX, 0), (UNAPPLIED_MAX - 10, 10)]
+        {
+            backpressure.update_apply_backlog(unapplied);
+            assert_eq!(backpressure.has_ready(1), expected > 0);
+            assert_eq!(
+                backpressure.admit(0, Flow::default(), 0, u64::MAX),
+                Some(u64::MAX),
+                "a read must not wait or consume budget"
+            );
+
+            let before = released.len();
+            released.extend(std::iter::from_fn(|| backpressure.pop_ready(1)));
+            assert_eq!(
+                (released.len() - before) as u64,
+                expected,
+                "with {unapplied} unapplied entries"
+            );
+        }
+
+        assert!(released.is_sorted());
+
+        assert!(
+            !backpressure.has_ready(MAX_DELAY_MS),
+            "the apply limit should still hold after the backend delay expires"
+        );
+        assert!(backpressure.has_ready(2 * MAX_DELAY_MS));
+    }
+
+    #[test]
+    fn delayed_writes_are_bounded() {
+        let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
+        backpressure.update_flush_backlog(FULL, FULL, false);
+
+        assert_eq!(backpressure.admit(0, Flow::default(), WAITING_MAX, 'a'), None);
+        assert_eq!(backpressure.admit(0, Flow::default(), 1, 'b'), Some('b'));
+
+        assert_eq!(backpressure.pop_ready(MAX_DELAY_MS), Some('a'));
+        assert_eq!(backpressure.admit(0, Flow::default(), 1, 'c'), None);
+    }
+
+    #[test]
+    fn write_waits_at_most_one_second_for_backend() {
+        let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
+        backpressure.update_flush_backlog(FULL, FULL, false);
+        assert_eq!(backpressure.admit(5, Flow::default(), 8, 'a'), None);
+        assert_eq!(backpressure.admit(6, Flow::default(), 8, 'b'), None);
+
+        assert_eq!(backpressure.pop_ready(4 + MAX_DELAY_MS), None);
+        assert_eq!(
+            (backpressure.pop_ready(5 + MAX_DELAY_MS), backpressure.pop_ready(5 + MAX_DELAY_MS)),
+            (Some('a'), None)
+        );
+
+        assert_eq!(backpressure.drain().collect::<Vec<_>>(), ['b']);
+    }
+}

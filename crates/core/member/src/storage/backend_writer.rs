@@ -1,0 +1,249 @@
+//! Tracks the one job that may write to the backend, and the requests that wait for a flush.
+//!
+//! ```text
+//!         ┌─► AwaitingSync ─┐  (only a job that writes a `.snap` file)
+//! Idle ───┴─────────────────┴─► Running ─► Finished ─► Idle
+//! ```
+
+use super::flush_job::{Done, FlushDone, FlushJob};
+use crate::{Config, Effects, Output, WalTask};
+use api::LogIndex;
+use std::mem;
+use store::Store;
+
+/// Unflushed changes that are mostly deletions trigger a flush at this multiple of
+/// [`Config::flush_bytes`].
+const DELETION_FLUSH_FACTOR: usize = 4;
+
+/// Delay before retrying a write that failed because the disk is full, in milliseconds.
+pub const DISK_FULL_RETRY_MS: u64 = 1000;
+
+/// The progress of the current job.
+#[derive(Debug)]
+enum JobState {
+    Idle,
+    /// The job is held back until the WAL has synced the commit index that its `.snap` file
+    /// requires.
+    AwaitingSync(Box<FlushJob>),
+    Running,
+    /// The result is kept until no entry is being applied, so that the store can be updated.
+    Finished(Done),
+}
+
+/// The responders of client requests that a flush serves.
+#[derive(Debug)]
+pub struct FlushWaiters<T> {
+    pub db_snapshots: Vec<T>,
+    pub defragments: Vec<T>,
+}
+
+impl<T> Default for FlushWaiters<T> {
+    fn default() -> Self {
+        FlushWaiters { db_snapshots: Vec::new(), defragments: Vec::new() }
+    }
+}
+
+impl<T> FlushWaiters<T> {
+    fn is_empty(&self) -> bool {
+        self.db_snapshots.is_empty() && self.defragments.is_empty()
+    }
+
+    pub fn into_responders(self) -> impl Iterator<Item = T> {
+        self.db_snapshots.into_iter().chain(self.defragments)
+    }
+}
+
+/// Runs one job at a time, and decides when the unflushed changes need one.
+#[derive(Debug)]
+pub struct BackendWriter<T> {
+    job: JobState,
+    /// Requests that wait for the next flush.
+    queued: FlushWaiters<T>,
+    /// Requests that the running flush serves.
+    serving: FlushWaiters<T>,
+    /// Index of the last entry covered by a finished or running flush.
+    frozen_index: LogIndex,
+    last_flush_ms: u64,
+    /// Time at which the token bucket that limits `Tuning::idle_flushes` will be full again, in
+    /// milliseconds. Each idle flush moves it one flush interval later.
+    idle_refilled_ms: u64,
+    /// Earliest time to retry, if the last flush failed because the disk is full.
+    retry_at_ms: Option<u64>,
+}
+
+impl<T> BackendWriter<T> {
+    pub fn new(now_ms: u64) -> Self {
+        BackendWriter {
+            job: JobState::Idle,
+            queued: FlushWaiters::default(),
+            serving: FlushWaiters::default(),
+            frozen_index: LogIndex(0),
+            last_flush_ms: now_ms,
+            idle_refilled_ms: now_ms,
+            retry_at_ms: None,
+        }
+    }
+
+    // ---- Jobs ----
+
+    /// Returns whether a job has started whose result has not been taken.
+    pub fn is_busy(&self) -> bool {
+        !matches!(self.job, JobState::Idle)
+    }
+
+    /// Passes `job` to the runtime. One that writes a `.snap` file first waits for a full WAL sync.
+    ///
+    /// # Panics
+    /// The writer is busy.
+    pub fn start(&mut self, job: FlushJob, out: &mut Effects<T>) {
+        assert!(!self.is_busy(), "jobs run one at a time");
+        let job = Box::new(job);
+
+        if job.saves_raft_snapshot() {
+            self.job = JobState::AwaitingSync(job);
+            out.wal_tasks.push(WalTask::SyncAll);
+        } else {
+            self.job = JobState::Running;
+            out.push(Output::Flush(job));
+        }
+    }
+
+    /// Releases the job that has waited for a full WAL sync, if there is one.
+    pub fn on_wal_fully_synced(&mut self, out: &mut Effects<T>) {
+        self.job = match mem::replace(&mut self.job, JobState::Running) {
+            JobState::AwaitingSync(job) => {
+                out.push(Output::Flush(job));
+                JobState::Running
+            }
+            other => other,
+        };
+    }
+
+    /// Keeps the result of the running job for [`BackendWriter::take_result`].
+    ///
+    /// # Panics
+    /// No job is running.
+    pub fn on_job_done(&mut self, done: FlushDone) {
+        assert!(matches!(self.job, JobState::Running), "only a running job can finish");
+        self.job = JobState::Finished(done.0);
+    }
+
+    /// Returns the result of a finished job, after which the next one may start.
+    pub fn take_result(&mut self) -> Option<Done> {
+        match mem::replace(&mut self.job, JobState::Idle) {
+            JobState::Finished(done) => Some(done),
+            other => {
+                self.job = other;
+                None
+            }
+        }
+    }
+
+    // ---- Client requests ----
+
+    /// Queues a request for a database snapshot, which the next flush serves.
+    pub fn request_db_snapshot(&mut self, responder: T) {
+        self.queued.db_snapshots.push(responder);
+    }
+
+    /// Queues a Defragment request, which the next flush serves.
+    pub fn request_defragment(&mut self, responder: T) {
+        self.queued.defragments.push(responder);
+    }
+
+    /// Returns whether the next flush must defragment the backend.
+    pub fn is_defragment_queued(&self) -> bool {
+        !self.queued.defragments.is_empty()
+    }
+
+    /// Returns whether a defragmentation is queued or running.
+    pub fn is_defragmenting(&self) -> bool {
+        self.is_defragment_queued() || !self.serving.defragments.is_empty()
+    }
+
+    /// Removes the requests that wait for the next flush.
+    pub fn take_queued(&mut self) -> FlushWaiters<T> {
+        mem::take(&mut self.queued)
+    }
+
+    /// Removes the requests that the last flush has served.
+    pub fn take_served(&mut self) -> FlushWaiters<T> {
+        mem::take(&mut self.serving)
+    }
+
+    /// Removes all requests.
+    pub fn drain(&mut self) -> impl Iterator<Item = T> + use<T> {
+        let queued = self.take_queued().into_responders();
+        queued.chain(self.take_served().into_responders())
+    }
+
+    // ---- Scheduling ----
+
+    /// Returns whether a request waits for a flush, or the changes in `store` are too large or too
+    /// old to stay in memory.
+    pub fn is_flush_due(&self, now_ms: u64, config: &Config, store: &Store) -> bool {
+        let max_overlay_bytes = config.flush_bytes.saturating_mul(DELETION_FLUSH_FACTOR);
+        let is_full =
+            store.new_bytes() >= config.flush_bytes || store.overlay_bytes() >= max_overlay_bytes;
+        if is_full || !self.queued.is_empty() {
+            return true;
+        }
+
+        let is_overdue = now_ms >= self.last_flush_ms + config.flush_interval_ms;
+        let entries = store.consistent_index().ahead_of(self.frozen_index);
+        let has_too_many_entries = config.tuning.flush_entries.is_some_and(|max| entries >= max);
+
+        store.is_dirty() && (is_overdue || has_too_many_entries)
+    }
+
+    /// Consumes one unit of the `Tuning::idle_flushes` allowance. Returns `false` if none is left.
+    pub fn take_idle_flush(&mut self, now_ms: u64, config: &Config) -> bool {
+        let interval_ms = config.flush_interval_ms;
+        let refilled_ms = self.idle_refilled_ms.max(now_ms).saturating_add(interval_ms);
+        let burst_ms = interval_ms.saturating_mul(config.tuning.idle_flushes);
+        if refilled_ms - now_ms > burst_ms {
+            return false;
+        }
+
+        self.idle_refilled_ms = refilled_ms;
+        true
+    }
+
+    /// Returns the index of the last entry that a finished or running flush covers.
+    pub fn frozen_index(&self) -> LogIndex {
+        self.frozen_index
+    }
+
+    /// Returns whether the last flush has failed because the disk is full.
+    pub fn is_disk_full(&self) -> bool {
+        self.retry_at_ms.is_some()
+    }
+
+    /// Returns the earliest time at which a flush may start, which is 0 unless the disk is full.
+    pub fn paused_until_ms(&self) -> u64 {
+        self.retry_at_ms.unwrap_or(0)
+    }
+
+    /// Records that a flush covers the entries up to `index`, and serves the queued requests.
+    pub fn on_frozen(&mut self, index: LogIndex) {
+        assert!(index >= self.frozen_index, "flush {index} follows {}", self.frozen_index);
+        assert!(self.serving.is_empty(), "the previous flush has served its requests");
+
+        self.frozen_index = index;
+        self.serving = mem::take(&mut self.queued);
+    }
+
+    /// Records that the backend has been written, or replaced with the leader's.
+    pub fn on_written(&mut self, now_ms: u64) {
+        self.retry_at_ms = None;
+        self.last_flush_ms = now_ms;
+    }
+
+    /// Pauses flushes after one did not fit on the disk, and queues its requests again.
+    pub fn on_disk_full(&mut self, now_ms: u64) {
+        self.retry_at_ms = Some(now_ms + DISK_FULL_RETRY_MS);
+
+        self.queued.db_snapshots.append(&mut self.serving.db_snapshots);
+        self.queued.defragments.append(&mut self.serving.defragments);
+    }
+}

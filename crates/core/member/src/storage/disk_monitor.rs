@@ -1,0 +1,111 @@
+//! Reacts to a stalled or full disk. A leader transfers its leadership, because other members may
+//! still be able to write.
+
+use crate::{Member, Output};
+use api::{LogIndex, MemberId};
+
+/// Number of election timeouts between leadership transfers caused by a full disk. It keeps
+/// leadership from rotating on every tick when all disks are full.
+const DISK_FULL_BACKOFF_TIMEOUTS: u64 = 10;
+
+/// Detects a stalled WAL, and limits how often the member reacts to a full disk.
+#[derive(Debug, Default)]
+pub struct DiskMonitor {
+    /// Index of the last locally durable entry, as of `since_ms`. The WAL counts as stalled while
+    /// this index does not advance and is below `awaited`, the last log index at that time.
+    durable: LogIndex,
+    awaited: LogIndex,
+    since_ms: u64,
+    /// Earliest time at which a leader with a full disk may try another leadership transfer.
+    next_transfer_ms: u64,
+    /// Whether a `.snap` file has been forced in order to release WAL segments.
+    has_forced_snapshot: bool,
+    /// Target of the last leadership transfer attempt.
+    target: MemberId,
+}
+
+impl DiskMonitor {
+    /// Records that the WAL is durable up to `durable`, and that the log ends at `last`. Returns
+    /// for how long the WAL has been stalled, in milliseconds.
+    fn observe_wal(&mut self, now_ms: u64, durable: LogIndex, last: LogIndex) -> u64 {
+        // Restart the timer if the WAL advanced, or if nothing was pending at the previous tick.
+        // Entries appended since then do not count as stalled, because the clock jumps after a
+        // process pause.
+        if durable >= self.awaited || durable != self.durable {
+            self.durable = durable;
+            self.awaited = last;
+            self.since_ms = now_ms;
+        }
+
+        now_ms - self.since_ms
+    }
+}
+
+impl<T> Member<T> {
+    /// Measures the disk, and reacts if it is nearly full or has stalled.
+    pub(crate) fn tick_disk_monitor(&mut self) {
+        let is_full = self.space.take_shortage();
+        self.measure_disk_space();
+        self.release_wal_if_low();
+
+        let timeout_ms = self.config.election_timeout_ms();
+        let durable = self.raft.storage().last_index();
+        let stalled_ms =
+            self.disk_monitor.observe_wal(self.now_ms, durable, self.raft.last_index());
+
+        if self.leader_term.is_none() {
+            self.disk_monitor.target = MemberId::NONE;
+            return;
+        }
+
+        if is_full && self.now_ms >= self.disk_monitor.next_transfer_ms {
+            let backoff_ms = DISK_FULL_BACKOFF_TIMEOUTS * timeout_ms;
+            self.disk_monitor.next_transfer_ms = self.now_ms + backoff_ms;
+            self.transfer_leadership("the disk is full");
+        }
+
+        // Followers can still commit, but this leader cannot apply entries or respond to clients.
+        if stalled_ms >= timeout_ms {
+            // If the transfer fails, retry after another election timeout.
+            self.disk_monitor.since_ms = self.now_ms;
+            self.transfer_leadership("no WAL write has completed for an election timeout");
+        }
+    }
+
+    /// If the disk is running out of space, forces a `.snap` file while the required flush still
+    /// fits, so that old WAL segments can be deleted.
+    fn release_wal_if_low(&mut self) {
+        let is_low = self.space.is_low();
+        let has_wal_grown = self.raft_snapshots.appended_bytes() > self.space.segment_bytes / 4;
+        if !is_low || has_wal_grown {
+            self.disk_monitor.has_forced_snapshot = false;
+        }
+
+        let has_applied_since_snapshot = self.applied.index() > self.raft_snapshots.index();
+        if is_low && !self.disk_monitor.has_forced_snapshot && has_applied_since_snapshot {
+            self.disk_monitor.has_forced_snapshot = true;
+            self.raft_snapshots.force();
+        }
+    }
+
+    fn transfer_leadership(&mut self, reason: &str) {
+        let voters = self
+            .raft
+            .progress()
+            .filter(|(id, progress)| *id != self.member_id && !progress.is_learner);
+        let reachable = voters.filter(|(id, _)| self.is_connected(*id, self.now_ms));
+
+        // Prefer a different target after a failed attempt. A follower that is installing a
+        // snapshot looks up to date but cannot lead yet.
+        let previous_target = self.disk_monitor.target;
+        let best =
+            reachable.max_by_key(|(id, progress)| (*id != previous_target, progress.match_index));
+        let Some((target, _)) = best else { return };
+
+        self.disk_monitor.target = target;
+        self.out.push(Output::Note(format!(
+            "{reason}; transferring leadership to {target:x}; check this member's disk"
+        )));
+        self.raft.transfer_leader(target);
+    }
+}

@@ -1,0 +1,186 @@
+//! Tracks free disk space, so that the member rejects writes before the disk fills up. A WAL append
+//! that failed for lack of space would be fatal.
+
+use crate::storage::wal_writer::LOW_SPACE_SEGMENTS;
+use crate::{Member, WalSynced};
+
+/// The space that the WAL and the backend have left.
+#[derive(Debug)]
+pub struct DiskSpace {
+    /// Whether the WAL has space for requests that add data.
+    wal_has_space: bool,
+    /// Whether the next WAL segment could be preallocated.
+    wal_has_next_segment: bool,
+    /// Bytes guaranteed to fit in the WAL, as of the last sync.
+    wal_free_bytes: u64,
+    /// Value of `wal_free_bytes` when an append last did not fit, or 0. Puts are rejected until
+    /// more than this is free.
+    wal_free_at_reject: u64,
+    /// Whether the leader's latest entries were dropped because the WAL is full. A local proposal
+    /// could then not be applied here, so its client would get no response.
+    wal_dropped_entries: bool,
+    /// Bytes of entries queued for the WAL writer and not yet synced.
+    wal_inflight_bytes: u64,
+    /// Bytes of accepted entries that raft has not yet returned in a `Ready`.
+    wal_reserved_bytes: u64,
+    /// Whether the backend can take more data and still keep its reserve.
+    backend_has_space: bool,
+    /// Whether a write has not fit since the last call of `take_shortage`.
+    was_short: bool,
+    /// Size in bytes to which the backend file can grow, as of the last tick or flush.
+    backend_capacity: u64,
+    /// Free space on the backend's disk in bytes, as of the last tick or flush.
+    available: u64,
+    /// Size of a WAL segment in bytes.
+    pub segment_bytes: u64,
+}
+
+impl DiskSpace {
+    /// Assumes unlimited space until the first WAL sync reports the real amount.
+    pub fn new(segment_bytes: u64) -> DiskSpace {
+        DiskSpace {
+            wal_has_space: true,
+            wal_has_next_segment: true,
+            wal_free_bytes: u64::MAX,
+            wal_free_at_reject: 0,
+            wal_dropped_entries: false,
+            wal_inflight_bytes: 0,
+            wal_reserved_bytes: 0,
+            backend_has_space: true,
+            was_short: false,
+            backend_capacity: u64::MAX,
+            available: u64::MAX,
+            segment_bytes,
+        }
+    }
+
+    /// Returns whether both the WAL and the backend have space for new data.
+    pub fn has_space(&self) -> bool {
+        self.wal_has_space && self.backend_has_space
+    }
+
+    /// Returns whether space is lacking now, or a write has not fit since the previous call. A disk
+    /// can reject large writes and still pass a later measurement.
+    pub fn take_shortage(&mut self) -> bool {
+        let was_short = std::mem::take(&mut self.was_short);
+        was_short || !self.has_space()
+    }
+
+    pub fn is_wal_full(&self) -> bool {
+        !self.wal_has_space
+    }
+
+    /// Returns whether the disk of the WAL or of the backend is full or nearly full.
+    pub fn is_low(&self) -> bool {
+        !self.has_space()
+            || !self.wal_has_next_segment
+            || self.available < LOW_SPACE_SEGMENTS * self.segment_bytes
+    }
+
+    /// Returns whether the leader's latest entries were dropped because the WAL is full.
+    pub fn has_dropped_entries(&self) -> bool {
+        self.wal_dropped_entries
+    }
+
+    /// Reserves `bytes` in the WAL and returns whether they fit. An append that needs a new segment
+    /// on a full disk would be fatal.
+    ///
+    /// After a failure, puts are rejected until the free space grows. The remaining space is kept
+    /// for requests such as deletes and compactions.
+    pub fn reserve_wal_space(&mut self, bytes: u64) -> bool {
+        let needed = self.wal_inflight_bytes + self.wal_reserved_bytes + bytes;
+        if needed > self.wal_free_bytes {
+            self.wal_has_space = false;
+            self.wal_free_at_reject = self.wal_free_bytes.max(self.wal_free_at_reject);
+            return false;
+        }
+
+        self.wal_reserved_bytes += bytes;
+        true
+    }
+
+    /// Records whether the entries of an append from the leader fit in the WAL. After entries were
+    /// dropped, only an append that fits and is `contiguous` with the local log clears
+    /// `wal_dropped_entries`, because any other leaves a gap.
+    pub fn on_leader_append(&mut self, fits: bool, contiguous: bool) {
+        let leaves_gap = self.wal_dropped_entries && !contiguous;
+        self.wal_dropped_entries = !fits || leaves_gap;
+    }
+
+    /// Records that a database snapshot replaced the backend and any dropped entries. The next
+    /// tick checks the free space again.
+    pub fn on_snapshot_installed(&mut self) {
+        self.wal_dropped_entries = false;
+        self.backend_has_space = true;
+    }
+
+    /// Records that raft passed `bytes` of entries to the WAL writer. They now count as in flight,
+    /// so the space reserved by `reserve_wal_space` is released.
+    pub fn on_ready_drained(&mut self, bytes: u64) {
+        self.wal_inflight_bytes += bytes;
+        self.wal_reserved_bytes = 0;
+    }
+
+    /// Updates the WAL's free space from the measurements that the WAL writer reports after a sync.
+    pub fn on_wal_synced(&mut self, done: &WalSynced) {
+        self.wal_free_bytes = done.free_bytes;
+        self.wal_has_next_segment = done.has_next_segment;
+
+        if done.free_bytes > self.wal_free_at_reject {
+            self.wal_free_at_reject = 0;
+            self.wal_dropped_entries = false;
+        }
+
+        self.wal_has_space =
+            done.has_space && self.wal_free_at_reject == 0 && self.wal_free_bytes > 0;
+        self.wal_inflight_bytes = self.wal_inflight_bytes.saturating_sub(done.appended_bytes);
+    }
+}
+
+impl<T> Member<T> {
+    /// Measures the free disk space, and updates whether the backend can take more data.
+    pub(crate) fn measure_disk_space(&mut self) {
+        // Read the length first, so that a concurrent flush cannot make its growth count twice.
+        let len = self.applied.file_len();
+        let available = self.files.disk.available(&self.files.layout.snap).unwrap_or(u64::MAX);
+
+        // The WAL may take a segment at any time. Rely on that space only for a few flushes, which
+        // the reserve can absorb.
+        let at_risk = available.min((self.config.flush_bytes as u64).saturating_mul(8));
+        let usable = available.saturating_sub(self.space.segment_bytes).max(at_risk);
+
+        self.space.available = available;
+        self.space.backend_capacity = len.saturating_add(usable);
+        self.space.backend_has_space = !self.writer.is_disk_full() && self.backend_fits(0);
+    }
+
+    /// Returns whether the disk has space for a request that adds `bytes` of data.
+    pub(crate) fn has_space_for(&mut self, bytes: u64) -> bool {
+        // Measure again before rejecting, because space may have been freed since the last tick.
+        if self.space.backend_has_space && !self.backend_fits(bytes) {
+            self.measure_disk_space();
+            self.space.backend_has_space &= self.backend_fits(bytes);
+        }
+
+        self.space.was_short |= !self.space.has_space();
+        self.space.has_space()
+    }
+
+    /// Returns whether all accepted writes and `bytes` more leave the backend's reserve unused.
+    pub(crate) fn backend_fits(&self, bytes: u64) -> bool {
+        let status = self.apply.status();
+        // Data that is not in pages yet counts twice, because pages can be half empty.
+        // `size_in_use` already includes unflushed data once.
+        let unapplied = self.uncommitted_bytes() as u64 + bytes;
+        let needed = status.size_in_use as u64 + status.new_bytes as u64 + 2 * unapplied;
+        needed + status.reserve_bytes <= self.space.backend_capacity
+    }
+
+    /// Returns whether a flush may fit on the disk if it uses the reserve. A flush that cannot fit
+    /// is not started, and its changes remain in the WAL and in memory.
+    pub(crate) fn has_space_for_flush(&mut self) -> bool {
+        self.measure_disk_space();
+        let capacity = self.applied.file_len().saturating_add(self.space.available);
+        self.apply.status().size_in_use as u64 <= capacity
+    }
+}

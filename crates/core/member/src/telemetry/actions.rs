@@ -1,0 +1,68 @@
+//! The actions that a member takes without an operator, and how often it took each.
+
+use crate::Member;
+
+/// An action that a member takes without an operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Returned free space in the backend file to the file system.
+    Reclaim,
+    /// Deactivated an alarm whose cause is gone.
+    ClearAlarm,
+    /// Compacted early because the database neared its quota.
+    Compact,
+    /// Replaced its backend with a peer's.
+    Resync,
+    /// Rebuilt its WAL, or took a damaged segment out of use.
+    RepairWal,
+    /// Promoted a learner.
+    Promote,
+    /// Joined the cluster under a new ID after it lost its data.
+    Rejoin,
+    /// Removed a dead member.
+    RemoveDead,
+    /// Removed a member that has lost its data, so that its machine can rejoin.
+    RemoveWiped,
+}
+
+impl Action {
+    /// All actions, with their values of the `action` metric label.
+    const LABELS: &[(Action, &str)] = &[
+        (Action::Reclaim, "reclaim"),
+        (Action::ClearAlarm, "clear_alarm"),
+        (Action::Compact, "compact"),
+        (Action::Resync, "resync"),
+        (Action::RepairWal, "repair_wal"),
+        (Action::Promote, "promote"),
+        (Action::Rejoin, "rejoin"),
+        (Action::RemoveDead, "remove_dead"),
+        (Action::RemoveWiped, "remove_wiped"),
+    ];
+}
+
+/// Number of times that a member took each [`Action`] since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ActionCounts([u64; Action::LABELS.len()]);
+
+impl ActionCounts {
+    /// Returns how often `action` was taken.
+    pub fn get(&self, action: Action) -> u64 {
+        self.0[action as usize]
+    }
+
+    pub(crate) fn record(&mut self, action: Action) {
+        self.0[action as usize] += 1;
+    }
+
+    /// Returns the metric label and the count of every action.
+    pub fn by_label(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        Action::LABELS.iter().map(|(action, label)| (*label, self.get(*action)))
+    }
+}
+
+impl<T> Member<T> {
+    /// Counts an automatic action for the metrics. The caller logs the reason.
+    pub fn record_action(&mut self, action: Action) {
+        self.counters.actions.record(action);
+    }
+}

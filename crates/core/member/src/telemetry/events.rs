@@ -1,0 +1,465 @@
+//! Log lines for the events that operators search for and alert on.
+//!
+//! Messages, levels and field names are those of Go etcd, because log pipelines and etcd's own
+//! tests match on them. The logger turns the underscores of field names into hyphens. Nothing that
+//! the member decides depends on this module.
+
+use crate::config::request_timeout_ms;
+use crate::{Member, Output, Policy};
+use api::pb::etcdserverpb::AlarmType;
+use api::raft::SnapshotMetadata;
+use api::version::Version;
+use api::{ClusterId, LogIndex, MemberId, Revision};
+use std::path::Path;
+use std::time::Duration;
+use store::Store;
+use tracing::{error, info, warn};
+
+/// Start times and previous states that later log lines refer to. Times are milliseconds of the
+/// runtime's clock.
+#[derive(Debug, Default)]
+pub struct EventLog {
+    auto_compaction_ms: u64,
+    /// Start time and initial size of the running defragmentation.
+    defragment: Option<(u64, BackendSize)>,
+    /// When to warn next that this member's attributes are still unpublished.
+    publish_warning_ms: Option<u64>,
+    disk_full: bool,
+    /// The earliest time at which an invalid entry from a peer is logged again.
+    pub next_invalid_entry_warning_ms: u64,
+}
+
+impl EventLog {
+    /// Logs the start of a defragmentation of the backend at `path`.
+    pub(crate) fn log_defragment_started(&mut self, now_ms: u64, path: &Path, size: BackendSize) {
+        self.defragment = Some((now_ms, size));
+        defragmenting(path, size);
+    }
+}
+
+/// Size of the backend file and of its pages in use, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BackendSize {
+    total: i64,
+    in_use: i64,
+}
+
+impl BackendSize {
+    pub fn of(store: &Store) -> BackendSize {
+        BackendSize { total: store.size(), in_use: store.size_in_use() }
+    }
+}
+
+/// Formats a member or cluster ID as etcd does.
+pub(crate) fn hex(id: impl std::fmt::LowerHex) -> String {
+    format!("{id:x}")
+}
+
+/// Formats a byte count in human-readable form, such as `2.1 GB`.
+pub(crate) fn size_text(bytes: i64) -> String {
+    gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0))
+}
+
+/// Formats milliseconds as a Go duration, such as `1.5s`.
+pub(crate) fn duration_text(ms: u64) -> String {
+    gocompat::format_duration(Duration::from_millis(ms))
+}
+
+/// Formats a version without its patch level, such as `3.7`.
+pub(crate) fn minor_text(version: Version) -> String {
+    format!("{}.{}", version.major, version.minor)
+}
+
+pub(crate) fn defragmenting(path: &Path, size: BackendSize) {
+    info!(
+        path = %path.display(),
+        current_db_size_bytes = size.total,
+        current_db_size = size_text(size.total),
+        current_db_size_in_use_bytes = size.in_use,
+        current_db_size_in_use = size_text(size.in_use),
+        "defragmenting"
+    );
+}
+
+/// Logs a finished defragmentation. `took_ms` is `None` during startup, when the member has no
+/// clock yet.
+pub(crate) fn defragmented(
+    path: &Path,
+    before: BackendSize,
+    size: BackendSize,
+    took_ms: Option<u64>,
+) {
+    info!(
+        path = %path.display(),
+        current_db_size_bytes_diff = size.total - before.total,
+        current_db_size_bytes = size.total,
+        current_db_size = size_text(size.total),
+        current_db_size_in_use_bytes_diff = size.in_use - before.in_use,
+        current_db_size_in_use_bytes = size.in_use,
+        current_db_size_in_use = size_text(size.in_use),
+        took = took_ms.map(duration_text),
+        "finished defragmenting directory"
+    );
+}
+
+/// Logs the state that an existing member found in its backend.
+pub(crate) fn recovered(store: &Store, member_id: MemberId, cluster_id: ClusterId) {
+    let size = BackendSize::of(store);
+    info!(index = store.consistent_index().0, "restore consistentIndex");
+    info!(
+        backend_size_bytes = size.total,
+        backend_size = size_text(size.total),
+        backend_size_in_use_bytes = size.in_use,
+        backend_size_in_use = size_text(size.in_use),
+        "recovered v3 backend"
+    );
+
+    for member in store.members() {
+        info!(
+            cluster_id = hex(cluster_id),
+            local_member_id = hex(member_id),
+            recovered_remote_peer_id = hex(MemberId(member.id)),
+            recovered_remote_peer_urls = ?member.peer_ur_ls,
+            recovered_remote_peer_is_learner = member.is_learner,
+            "recovered/added member from store"
+        );
+    }
+
+    if let Some(version) = store.cluster_version().and_then(Version::parse) {
+        info!(cluster_version = minor_text(version), "enabled capabilities for version");
+        info!(cluster_version = minor_text(version), "set cluster version from store");
+    }
+
+    let revision = store.compact_revision();
+    if store.compaction_phase().is_some() {
+        info!(scheduled_compact_revision = revision.0, "resume scheduled compaction");
+    } else if revision >= Revision(0) {
+        info!(
+            meta_bucket_name_key = "finishedCompactRev",
+            restored_compact_revision = revision.0,
+            "restored last compact revision"
+        );
+    }
+}
+
+impl<T> Member<T> {
+    /// Logs conditions that are detected by polling. Called once per tick.
+    pub(crate) fn tick_events(&mut self) {
+        let timeout_ms = request_timeout_ms(&self.config);
+        let due_ms = *self.events.publish_warning_ms.get_or_insert(self.now_ms + timeout_ms);
+
+        if !self.versions.published && self.now_ms >= due_ms {
+            self.events.publish_warning_ms = Some(self.now_ms + timeout_ms);
+            let error = if self.raft.leader() == MemberId::NONE {
+                api::Error::NoLeader
+            } else {
+                api::Error::Timeout
+            };
+            warn!(
+                local_member_id = hex(self.member_id),
+                local_member_attributes = self.attributes_text(),
+                publish_timeout = duration_text(timeout_ms),
+                %error,
+                "failed to publish local member to cluster through raft"
+            );
+        }
+
+        let is_disk_full = !self.space.has_space();
+        if is_disk_full != self.events.disk_full {
+            self.events.disk_full = is_disk_full;
+
+            let wal_dir = self.files.layout.wal.display();
+            let path = self.files.layout.db.display();
+            if is_disk_full {
+                warn!(
+                    %wal_dir,
+                    %path,
+                    "disk is full; rejecting writes that add data until space is freed"
+                );
+            } else {
+                info!(%wal_dir, %path, "disk has free space again; accepting writes");
+            }
+        }
+    }
+
+    /// Passes the raft library's log lines to the runtime as `Output::RaftLog`.
+    pub(crate) fn log_raft(&mut self) {
+        for line in self.raft.take_logs() {
+            // Drop raft's "entry at ...; ignoring" lines. They are routine here, because
+            // asynchronous storage writes acknowledge some entries twice. Go etcd writes
+            // synchronously and never logs them.
+            let is_routine =
+                line.text.starts_with("entry at ") && line.text.ends_with("; ignoring");
+            if !is_routine {
+                self.out.push(Output::RaftLog(line));
+            }
+        }
+    }
+
+    /// Logs why a member that is shutting down does not transfer leadership.
+    pub(crate) fn log_transfer_skipped(&self) {
+        let leader = self.leader();
+        let local_member_id = hex(self.member_id);
+        let current_leader_member_id = hex(leader);
+
+        if leader != self.member_id {
+            info!(
+                local_member_id,
+                current_leader_member_id, "skipped leadership transfer; local server is not leader"
+            );
+        } else if self.applied.conf_state().voters.len() <= 1 {
+            info!(
+                local_member_id,
+                current_leader_member_id,
+                "skipped leadership transfer for single voting member cluster"
+            );
+        } else {
+            warn!(local_member_id, error = %api::Error::Unhealthy, "leadership transfer failed");
+        }
+    }
+
+    pub(crate) fn log_transfer_started(&self, target: MemberId) {
+        info!(
+            local_member_id = hex(self.member_id),
+            current_leader_member_id = hex(self.member_id),
+            transferee_member_id = hex(target),
+            "leadership transfer starting"
+        );
+    }
+
+    /// Logs whether `target` has become the leader.
+    pub(crate) fn log_transfer_ended(&self, target: MemberId, started_ms: u64) {
+        let local_member_id = hex(self.member_id);
+        if self.raft.leader() == target {
+            info!(
+                local_member_id,
+                old_leader_member_id = local_member_id,
+                new_leader_member_id = hex(target),
+                took = duration_text(self.now_ms - started_ms),
+                "leadership transfer finished"
+            );
+        } else {
+            warn!(
+                local_member_id,
+                error = crate::membership::changes::TRANSFER_TIMED_OUT,
+                "leadership transfer failed"
+            );
+        }
+    }
+
+    fn attributes_text(&self) -> String {
+        format!("{{Name:{} ClientURLs:[{}]}}", self.config.name, self.config.client_urls.join(" "))
+    }
+
+    pub(crate) fn log_published(&self) {
+        info!(
+            local_member_id = hex(self.member_id),
+            local_member_attributes = self.attributes_text(),
+            cluster_id = hex(self.cluster_id),
+            publish_timeout = duration_text(request_timeout_ms(&self.config)),
+            "published local member to cluster through raft"
+        );
+    }
+
+    /// Logs that a request exceeded the quota, unless NOSPACE is already active: clients keep
+    /// retrying under the alarm.
+    pub(crate) fn log_quota_exceeded(&self) {
+        let has_alarm =
+            self.applied.alarms().iter().any(|alarm| alarm.alarm() == AlarmType::Nospace);
+        if has_alarm {
+            return;
+        }
+
+        warn!(
+            quota_size_bytes = self.config.quota_bytes,
+            quota_size = size_text(self.config.quota_bytes),
+            current_db_size_bytes = self.apply.status().size,
+            current_db_size_in_use_bytes = self.apply.status().size_in_use,
+            error = "etcdserver: no space",
+            "message exceeded backend quota; raising alarm"
+        );
+    }
+
+    pub(crate) fn log_defragment_finished(&mut self) {
+        let Some((started_ms, before)) = self.events.defragment.take() else { return };
+
+        let status = self.apply.status();
+        let after = BackendSize { total: status.size, in_use: status.size_in_use };
+        let took_ms = self.now_ms - started_ms;
+        defragmented(&self.files.layout.db, before, after, Some(took_ms));
+    }
+
+    pub(crate) fn log_snapshot_triggered(&self) {
+        info!(
+            local_member_id = hex(self.member_id),
+            local_member_applied_index = self.applied.index().0,
+            local_member_snapshot_index = self.raft_snapshots.index().0,
+            local_member_snapshot_count = self.config.snapshot_count,
+            snapshot_forced = self.raft_snapshots.is_forced(),
+            "triggering snapshot"
+        );
+    }
+
+    /// Logs a step in installing the leader's database snapshot. Call before the snapshot replaces
+    /// the applied state.
+    pub(crate) fn log_incoming_snapshot(&self, snapshot: &SnapshotMetadata, message: &str) {
+        info!(
+            current_snapshot_index = self.raft_snapshots.index().0,
+            current_applied_index = self.applied.index().0,
+            incoming_leader_snapshot_index = snapshot.index.0,
+            incoming_leader_snapshot_term = snapshot.term.0,
+            "{message}"
+        );
+    }
+
+    pub(crate) fn log_auto_compaction_started(&mut self, revision: Revision) {
+        self.events.auto_compaction_ms = self.now_ms;
+        let (mode, compact_period, revision_compaction_retention) = self.auto_compaction_fields();
+        info!(
+            revision = revision.0,
+            compact_period, revision_compaction_retention, "starting auto {mode} compaction"
+        );
+    }
+
+    pub(crate) fn log_auto_compaction_ended(
+        &self,
+        revision: Revision,
+        failure: Option<&api::Error>,
+    ) {
+        let (mode, compact_period, revision_compaction_retention) = self.auto_compaction_fields();
+        let took = duration_text(self.now_ms - self.events.auto_compaction_ms);
+
+        match failure {
+            None => {
+                info!(
+                    revision = revision.0,
+                    compact_period,
+                    revision_compaction_retention,
+                    took,
+                    "completed auto {mode} compaction"
+                )
+            }
+            Some(error) => {
+                warn!(
+                    revision = revision.0,
+                    compact_period,
+                    revision_compaction_retention,
+                    %error,
+                    "failed auto {mode} compaction"
+                );
+            }
+        }
+    }
+
+    /// Returns the name of the auto-compaction mode, and its period or revision retention.
+    fn auto_compaction_fields(&self) -> (&'static str, Option<String>, Option<i64>) {
+        match self.config.auto_compaction {
+            Some(Policy::Revision { retention }) => ("revision", None, Some(retention)),
+            Some(Policy::Periodic { period_ms }) => {
+                ("periodic", Some(duration_text(period_ms)), None)
+            }
+            None => ("periodic", None, None),
+        }
+    }
+
+    pub(crate) fn log_cluster_version(&self, from: Option<Version>, to: Version) {
+        let cluster_id = hex(self.cluster_id);
+        let local_member_id = hex(self.member_id);
+        let cluster_version = minor_text(to);
+
+        match from.map(minor_text) {
+            Some(from) => info!(
+                cluster_id,
+                local_member_id,
+                from,
+                to = cluster_version,
+                "updated cluster version"
+            ),
+            None => {
+                info!(cluster_id, local_member_id, cluster_version, "set initial cluster version")
+            }
+        }
+
+        info!(cluster_version, "enabled capabilities for version");
+    }
+
+    pub(crate) fn log_storage_version(&self, version: Version) {
+        info!(new_storage_version = %version, "updated storage version");
+
+        let downgrade = self.applied.downgrade();
+        if downgrade.enabled {
+            info!(
+                target_version = downgrade.target_version,
+                server_version = api::version::SERVER,
+                "The server is ready to downgrade"
+            );
+        }
+    }
+
+    /// Logs why `--strict-reconfig-check` refused a membership request.
+    pub(crate) fn log_rejected_change(&self, request: &crate::Request, error: &api::Error) {
+        use crate::Request::{MemberAdd, MemberPromote, MemberRemove};
+        use api::Error::{LearnerNotReady, MemberNotEnoughStarted, Unhealthy};
+
+        let local_member_id = hex(self.member_id);
+        let added = |r: &api::pb::etcdserverpb::MemberAddRequest| {
+            format!("{{PeerURLs:[{}] IsLearner:{}}}", r.peer_ur_ls.join(" "), r.is_learner)
+        };
+
+        match (request, error) {
+            (MemberAdd(r), MemberNotEnoughStarted) => warn!(
+                local_member_id,
+                requested_member_add = added(r),
+                %error,
+                "rejecting member add request; not enough healthy members"
+            ),
+            (MemberAdd(r), Unhealthy) => warn!(
+                local_member_id,
+                requested_member_add = added(r),
+                %error,
+                "rejecting member add request; local member has not been connected to majority peers, reconfigure \
+                 breaks active quorum"
+            ),
+            (MemberRemove(r), MemberNotEnoughStarted) => warn!(
+                local_member_id,
+                requested_member_remove_id = hex(MemberId(r.id)),
+                %error,
+                "rejecting member remove request; not enough healthy members"
+            ),
+            (MemberRemove(r), Unhealthy) => warn!(
+                local_member_id,
+                requested_member_remove = hex(MemberId(r.id)),
+                active_peers = self.count_healthy(&self.voters()),
+                %error,
+                "rejecting member remove request; local member has not been connected to all peers, reconfigure breaks \
+                 active quorum"
+            ),
+            // The log field is named `requested_member_remove_id` even for a promotion, to match Go
+            // etcd.
+            (MemberPromote(r), MemberNotEnoughStarted) => warn!(
+                local_member_id,
+                requested_member_remove_id = hex(MemberId(r.id)),
+                %error,
+                "rejecting member promote request; not enough healthy members"
+            ),
+            (MemberPromote(r), LearnerNotReady) => {
+                let matched = |id| {
+                    self.raft
+                        .progress()
+                        .find(|(peer, _)| *peer == id)
+                        .map_or(LogIndex(0), |(_, progress)| progress.match_index)
+                };
+                let learner_index = matched(MemberId(r.id));
+                let leader_index = matched(self.member_id).max(LogIndex(1));
+
+                error!(
+                    learner_ready_percent = learner_index.0 as f64 / leader_index.0 as f64,
+                    ready_percent_threshold =
+                        crate::membership::changes::READY_PERCENT as f64 / 100.0,
+                    "rejecting promote learner: learner is not ready"
+                );
+            }
+            _ => {}
+        }
+    }
+}
