@@ -1,14 +1,14 @@
 //! Tests of member startup on data directories left by a crash or modified by an operator.
 
+use crate::driver::Driver;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, MessageType};
 use api::{ClusterId, Identity, LogIndex, MemberId, Revision, Term};
 use disk::{Crash, OpenOptions, SimDisk, SimOptions};
-use member::PeerMessage;
 use member::{
     BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
 };
-use member::{Member, Output, Request, WalWriter};
+use member::{Input, Request};
 use prost::Message as _;
 use std::path::Path;
 use wal::WalSnapshot;
@@ -42,17 +42,12 @@ fn config() -> Config {
     }
 }
 
-fn boot(disk: &SimDisk, initial: InitialCluster, force: bool) -> (Member<u32>, WalWriter) {
+fn boot(disk: &SimDisk, initial: InitialCluster, force: bool) -> Driver {
     try_boot(disk, initial, force).unwrap()
 }
 
-fn try_boot(
-    disk: &SimDisk,
-    initial: InitialCluster,
-    force: bool,
-) -> Result<(Member<u32>, WalWriter), member::Fatal> {
-    let (member, wal_writer, _) = Member::boot(boot_config(disk, initial, force))?;
-    Ok((member, wal_writer))
+fn try_boot(disk: &SimDisk, initial: InitialCluster, force: bool) -> Result<Driver, member::Fatal> {
+    Driver::boot(boot_config(disk, initial, force))
 }
 
 fn boot_config(disk: &SimDisk, initial: InitialCluster, force: bool) -> BootConfig {
@@ -112,7 +107,7 @@ fn append_after_bootstrap(count: u64, entries: Vec<Entry>) -> Message {
 #[test]
 fn joining_member_with_empty_wal_restarts_without_bootstrap_flags() {
     let disk = disk();
-    let (member, _wal_writer) = boot(
+    let Driver { member, .. } = boot(
         &disk,
         InitialCluster { cluster_id: ClusterId(7), id: MemberId(5), members: Vec::new() },
         false,
@@ -121,7 +116,7 @@ fn joining_member_with_empty_wal_restarts_without_bootstrap_flags() {
 
     drop(member);
     crash(&disk);
-    let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
+    let Driver { member, .. } = boot(&disk, InitialCluster::default(), false);
     assert_eq!((member.identity(), member.leader()), (identity(5), MemberId::NONE));
 }
 
@@ -134,7 +129,7 @@ fn rejoined_member_with_empty_wal_restarts_with_its_original_flags() {
 
     let mut config = boot_config(&disk, initial_cluster(&[1, 2, 3]), false);
     config.member.tuning.autopilot = Some(member::Autopilot::default());
-    let (member, ..) = Member::<u32>::boot(config).unwrap();
+    let Driver { member, .. } = Driver::boot(config).unwrap();
     assert_eq!((member.identity(), member.raft().last_index()), (identity(5), LogIndex(0)));
 }
 
@@ -146,7 +141,7 @@ fn force_new_cluster_keeps_ids_and_survives_crashes() {
 
     for force in [true, true, false] {
         crash(&disk);
-        let (member, _wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), force);
+        let Driver { member, .. } = boot(&disk, initial_cluster(&[1, 2, 3]), force);
         let members: Vec<u64> = member.applied().members().iter().map(|m| m.id).collect();
         assert_eq!(
             (member.identity(), member.leader(), members),
@@ -164,7 +159,7 @@ fn force_new_cluster_keeps_ids_and_survives_crashes() {
 #[test]
 fn force_new_cluster_keeps_uncommitted_entries() {
     let disk = disk();
-    let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2]), false);
+    let mut driver = boot(&disk, initial_cluster(&[1, 2]), false);
 
     let context = store::member_json(MemberId(9), &["http://10.0.0.9:1".into()], "m9");
     let change = ConfChange {
@@ -180,13 +175,13 @@ fn force_new_cluster_keeps_uncommitted_entries() {
         data: change.encode().into(),
     };
 
-    member.receive(PeerMessage::new(append_after_bootstrap(2, vec![entry])));
-    member.advance_with(&mut wal_writer).unwrap();
+    driver.handle(Input::raft(append_after_bootstrap(2, vec![entry])));
+    driver.run();
 
-    drop((member, wal_writer));
+    drop(driver);
     crash(&disk);
 
-    let (member, _wal_writer) = boot(&disk, initial_cluster(&[1, 2]), true);
+    let Driver { member, .. } = boot(&disk, initial_cluster(&[1, 2]), true);
     let members: Vec<u64> = member.applied().members().iter().map(|m| m.id).collect();
     assert_eq!((member.leader(), members), (MemberId(1), vec![1]));
     assert!(
@@ -213,7 +208,7 @@ fn zero_wal_sector(disk: &SimDisk) {
 /// corruption from 3.6 on.
 #[test]
 fn torn_write_of_single_3_5_member_is_truncated() {
-    let (member, _wal_writer) =
+    let Driver { member, .. } =
         try_boot(&disk_with_torn_committed_write("3.5.0"), InitialCluster::default(), false)
             .unwrap();
     assert_eq!((member.leader(), member.applied().revision()), (MemberId(1), Revision(1)));
@@ -227,8 +222,7 @@ fn torn_write_of_single_3_5_member_is_truncated() {
 
 fn disk_with_torn_committed_write(cluster_version: &'static str) -> SimDisk {
     let disk = disk();
-    let (member, wal_writer) = boot(&disk, initial_cluster(&[1]), false);
-    member.stop(wal_writer, &mut Vec::new()).unwrap();
+    boot(&disk, initial_cluster(&[1]), false).stop();
 
     let db =
         bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default())
@@ -264,7 +258,7 @@ fn disk_with_torn_committed_write(cluster_version: &'static str) -> SimDisk {
 #[test]
 fn learner_torn_write_is_truncated_despite_commit_index() {
     let disk = disk();
-    let (mut member, mut wal_writer) = boot(
+    let mut driver = boot(
         &disk,
         InitialCluster { cluster_id: ClusterId(7), id: MemberId(5), members: Vec::new() },
         false,
@@ -298,7 +292,7 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
 
     let mut append = |index: LogIndex, entries: Vec<Entry>, now_ms| {
         let commit = index + entries.len() as u64;
-        member.receive(PeerMessage::new(Message {
+        driver.handle(Input::raft(Message {
             kind: MessageType::MsgApp,
             from: MemberId(1),
             to: MemberId(5),
@@ -310,16 +304,9 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
             ..Message::default()
         }));
 
-        member.tick(now_ms);
-        member.advance_with(&mut wal_writer).unwrap();
-
-        let mut outputs = Vec::new();
-        member.take_outputs(&mut outputs);
-        for output in outputs {
-            if let Output::Flush(job) = output {
-                member.on_flush_done(now_ms, job.run(&|_| ()).unwrap()).unwrap();
-            }
-        }
+        driver.now_ms = now_ms;
+        driver.run();
+        driver.finish_jobs();
     };
 
     // Flush the membership to the backend. The later puts are only in the WAL.
@@ -331,11 +318,11 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
     append(LogIndex(2), Vec::new(), 6000);
     append(LogIndex(2), vec![put(LogIndex(3)), put(LogIndex(4))], 6100);
 
-    drop((member, wal_writer));
+    drop(driver);
     crash(&disk);
     zero_wal_sector(&disk);
 
-    let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
+    let Driver { member, .. } = boot(&disk, InitialCluster::default(), false);
     assert_eq!((member.identity(), member.applied().revision()), (identity(5), Revision(1)));
 }
 
@@ -345,44 +332,32 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
 #[test]
 fn startup_replays_long_wal_before_log_compaction() {
     let disk = disk();
-    let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1]), false);
-    let mut now_ms = 0;
+    let mut driver = boot(&disk, initial_cluster(&[1]), false);
 
-    let mut tick = |member: &mut Member<u32>, wal_writer: &mut WalWriter| {
-        now_ms += 100;
-        member.tick(now_ms);
-        member.advance_with(wal_writer).unwrap();
-        now_ms
-    };
-
-    let mut outputs = Vec::new();
     let put = pb::PutRequest { key: "k".into(), value: vec![7; 500].into(), ..Default::default() };
-    for round in 0..400 {
-        let now_ms = tick(&mut member, &mut wal_writer);
-        for n in 0..100 {
-            member.call(now_ms, round * 100 + n, Request::Put(put.clone()));
+    for _ in 0..400 {
+        driver.advance(100);
+        for _ in 0..100 {
+            driver.enqueue("put", Request::Put(put.clone()));
         }
-        member.advance_with(&mut wal_writer).unwrap();
-        member.take_outputs(&mut outputs);
+        driver.run();
 
         // Run the backend flushes. They write no `.snap` file, so the restart must replay the whole
         // WAL, which takes more than one step.
-        for output in outputs.drain(..) {
-            if let Output::Flush(job) = output {
-                member.on_flush_done(now_ms, job.run(&|_| ()).unwrap()).unwrap();
-            }
-        }
+        driver.finish_jobs();
     }
 
-    let revision = member.applied().revision();
-    member.stop(wal_writer, &mut outputs).unwrap();
-    drop(outputs);
+    let revision = driver.member.applied().revision();
+    driver.stop();
 
-    let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1]), false);
+    let mut driver = boot(&disk, initial_cluster(&[1]), false);
     for _ in 0..100 {
-        tick(&mut member, &mut wal_writer);
+        driver.advance(100);
     }
-    assert_eq!((member.leader(), member.applied().revision()), (MemberId(1), revision));
+    assert_eq!(
+        (driver.member.leader(), driver.member.applied().revision()),
+        (MemberId(1), revision)
+    );
 }
 
 /// Go etcd 3.5.1 to 3.5.19 did not persist promotions in the `members` bucket (etcd #19557), and
@@ -391,8 +366,7 @@ fn startup_replays_long_wal_before_log_compaction() {
 #[test]
 fn wal_membership_overrides_stale_members_bucket() {
     let disk = disk();
-    let (member, wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
-    member.stop(wal_writer, &mut Vec::new()).unwrap();
+    boot(&disk, initial_cluster(&[1, 2, 3]), false).stop();
 
     let db =
         bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default())
@@ -406,19 +380,19 @@ fn wal_membership_overrides_stale_members_bucket() {
     tx.commit().unwrap();
     drop(db);
 
-    let (mut member, mut wal_writer) = boot(&disk, InitialCluster::default(), false);
+    let mut driver = boot(&disk, InitialCluster::default(), false);
     for _ in 0..2 {
-        let applied = member.applied();
+        let applied = driver.member.applied();
         let conf = applied.conf_state();
         assert_eq!(
-            (conf.voters.as_slice(), conf.learners.as_slice(), member.leader()),
+            (conf.voters.as_slice(), conf.learners.as_slice(), driver.member.leader()),
             (&[1, 2, 3].map(MemberId)[..], &[][..], MemberId::NONE)
         );
         assert!(applied.is_removed(MemberId(9)));
 
         // Restart, so that the second iteration checks that the corrected membership persists.
-        member.stop(wal_writer, &mut Vec::new()).unwrap();
-        (member, wal_writer) = boot(&disk, InitialCluster::default(), false);
+        driver.stop();
+        driver = boot(&disk, InitialCluster::default(), false);
     }
 }
 
@@ -428,7 +402,7 @@ fn wal_membership_overrides_stale_members_bucket() {
 #[test]
 fn later_conf_change_implies_earlier_one_is_committed() {
     let disk = disk();
-    let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
+    let mut driver = boot(&disk, initial_cluster(&[1, 2, 3]), false);
 
     let change = |id: u64| {
         let context = store::member_json(MemberId(id), &[format!("http://10.0.0.{id}:1")], "");
@@ -447,29 +421,29 @@ fn later_conf_change_implies_earlier_one_is_committed() {
         data: change(id).into(),
     };
 
-    member.receive(PeerMessage::new(append_after_bootstrap(
+    driver.handle(Input::raft(append_after_bootstrap(
         3,
         [(LogIndex(4), 4), (LogIndex(5), 5)].map(entry).to_vec(),
     )));
-    member.advance_with(&mut wal_writer).unwrap();
+    driver.run();
 
-    drop((member, wal_writer));
+    drop(driver);
     crash(&disk);
 
-    let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
+    let Driver { member, .. } = boot(&disk, InitialCluster::default(), false);
     assert_eq!(member.applied().conf_state().voters, [1, 2, 3, 4].map(MemberId));
 }
 
 #[test]
 fn peer_cannot_mark_entries_as_durable() {
     let disk = disk();
-    let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
+    let mut driver = boot(&disk, initial_cluster(&[1, 2, 3]), false);
 
-    member.receive(PeerMessage::new(append_after_bootstrap(
+    driver.handle(Input::raft(append_after_bootstrap(
         3,
         vec![Entry { term: Term(2), index: LogIndex(4), ..Entry::default() }],
     )));
-    member.receive(PeerMessage::new(Message {
+    driver.handle(Input::raft(Message {
         kind: MessageType::MsgStorageAppendResp,
         from: raft::LOCAL_APPEND_THREAD,
         to: MemberId(1),
@@ -478,11 +452,14 @@ fn peer_cannot_mark_entries_as_durable() {
         log_term: Term(2),
         ..Message::default()
     }));
-    member.advance_with(&mut wal_writer).unwrap();
+    driver.run();
 
-    drop((member, wal_writer));
+    drop(driver);
     crash(&disk);
-    assert_eq!(boot(&disk, InitialCluster::default(), false).0.raft().last_index(), LogIndex(4));
+    assert_eq!(
+        boot(&disk, InitialCluster::default(), false).member.raft().last_index(),
+        LogIndex(4)
+    );
 }
 
 fn identity(member_id: u64) -> Identity {

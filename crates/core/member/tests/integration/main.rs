@@ -2,6 +2,7 @@
 
 mod boot;
 mod cluster;
+mod driver;
 mod physical_compactions;
 mod repair_plans;
 mod tuning;

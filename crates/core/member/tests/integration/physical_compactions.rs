@@ -1,24 +1,14 @@
 //! Tests that a physical Compact request completes only after its deletions are flushed to the
 //! backend.
 
+use crate::driver::Driver;
 use api::pb::etcdserverpb as pb;
 use api::{ClusterId, MemberId};
 use disk::{SharedDisk, SimDisk, SimOptions};
 use member::{
-    BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
-    Tuning,
+    BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
 };
-use member::{Member, Output, Request, Response, WalWriter};
-
-type RequestName = &'static str;
-
-struct Harness {
-    member: Member<RequestName>,
-    wal: WalWriter,
-    now_ms: u64,
-    jobs: Vec<FlushJob>,
-    responses: Vec<(RequestName, Result<Response, api::Error>)>,
-}
+use member::{Request, Response};
 
 const BATCH: usize = 10;
 const PAUSE_MS: u64 = 20_000;
@@ -75,62 +65,27 @@ fn boot(disk: SharedDisk) -> BootConfig {
     }
 }
 
-impl Harness {
-    fn new() -> Harness {
-        let disk = SimDisk::new(SimOptions { seed: 0, capacity: u64::MAX }).shared();
-        let (member, wal, _) = Member::boot(boot(disk)).unwrap();
-        let mut harness =
-            Harness { member, wal, now_ms: 0, jobs: Vec::new(), responses: Vec::new() };
+fn leader() -> Driver {
+    let disk = SimDisk::new(SimOptions { seed: 0, capacity: u64::MAX }).shared();
+    let mut driver = Driver::boot(boot(disk)).unwrap();
 
-        while harness.member.leader() == MemberId::NONE {
-            harness.advance(100);
-        }
-        harness.advance(100);
-        harness
+    while driver.member.leader() == MemberId::NONE {
+        driver.advance(100);
     }
-
-    fn advance(&mut self, ms: u64) {
-        self.now_ms += ms;
-        self.member.tick(self.now_ms);
-        self.step();
-    }
-
-    fn step(&mut self) {
-        self.member.advance_with(&mut self.wal).unwrap();
-
-        let mut outputs = Vec::new();
-        self.member.take_outputs(&mut outputs);
-        for output in outputs {
-            match output {
-                Output::Reply { responder: name, result } => self.responses.push((name, result)),
-                Output::Flush(job) => self.jobs.push(*job),
-                _ => {}
-            }
-        }
-    }
-
-    fn submit(&mut self, name: RequestName, request: Request) {
-        self.member.call(self.now_ms, name, request);
-        self.step();
-    }
-
-    fn finish_job(&mut self) {
-        let done = self.jobs.remove(0).run(&|_| ()).unwrap();
-        self.member.on_flush_done(self.now_ms, done).unwrap();
-        self.step();
-    }
+    driver.advance(100);
+    driver
 }
 
-fn with_history() -> Harness {
-    let mut harness = Harness::new();
+fn with_history() -> Driver {
+    let mut driver = leader();
     for _ in 0..2 * BATCH {
-        harness
+        driver
             .submit("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
     }
 
-    assert!(harness.jobs.is_empty());
-    harness.responses.clear();
-    harness
+    assert!(driver.jobs.is_empty());
+    driver.responses.clear();
+    driver
 }
 
 fn compaction(revision: i64) -> Request {
@@ -139,73 +94,74 @@ fn compaction(revision: i64) -> Request {
 
 #[test]
 fn physical_compaction_waits_for_flush_of_last_deletion() {
-    let mut harness = with_history();
-    harness.submit("compaction", compaction(12));
-    harness.advance(1);
-    harness.finish_job();
+    let mut driver = with_history();
+    driver.submit("compaction", compaction(12));
+    driver.finish_job();
 
     // A periodic flush starts during the compaction's pause and is still running when the pause
     // ends.
-    harness.submit("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
-    harness.responses.clear();
-    harness.advance(PAUSE_MS - 1);
-    harness.advance(1);
+    driver.submit("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
+    driver.responses.clear();
+    driver.advance(PAUSE_MS - 1);
+    driver.advance(1);
     assert!(
-        harness.member.next_tick_ms() > harness.now_ms,
+        driver.member.next_tick_ms() > driver.now_ms,
         "no work should be due until the flush finishes"
     );
 
-    harness.finish_job();
-    assert!(
-        harness.responses.is_empty(),
-        "the compaction must not complete while a record remains"
-    );
-    assert_eq!(harness.jobs.len(), 1);
+    driver.finish_job();
+    assert!(driver.responses.is_empty(), "the compaction must not complete while a record remains");
+    assert_eq!(driver.jobs.len(), 1);
 
-    harness.finish_job();
-    assert!(matches!(harness.responses[..], [("compaction", Ok(Response::Compact(_)))]));
+    driver.finish_job();
+    assert!(matches!(driver.responses[..], [("compaction", Ok(Response::Compact(_)))]));
 }
 
 #[test]
 fn physical_compaction_completes_while_later_one_runs() {
-    let mut harness = with_history();
-    harness.submit("first", compaction(5));
-    harness.submit("second", compaction(8));
-    harness.submit("too late", compaction(3));
+    let mut driver = with_history();
+    driver.enqueue("first", compaction(5));
+    driver.enqueue("second", compaction(8));
+    driver.submit("too late", compaction(3));
 
     for expected in [&["first"][..], &["second", "too late"]] {
-        harness.advance(1);
-        harness.finish_job();
-        let completed: Vec<_> = harness.responses.drain(..).map(|(name, _)| name).collect();
+        driver.advance(1);
+        driver.finish_job();
+        let completed: Vec<_> = driver.responses.drain(..).map(|(name, _)| name).collect();
         assert_eq!(completed, expected);
     }
 }
 
 #[test]
 fn index_compaction_is_rate_limited_only_under_writes() {
-    let mut harness = Harness::new();
+    let mut driver = leader();
     let put =
         |n: usize| Request::Put(pb::PutRequest { key: n.to_string().into(), ..Default::default() });
 
     for n in 0..5 * BATCH {
-        harness.submit("put", put(n));
+        driver.submit("put", put(n));
     }
-    harness.submit("compaction", compaction(2));
-    harness.advance(0);
-    assert!(harness.member.compacts_at(harness.now_ms));
 
-    harness.member.call(harness.now_ms, "put", put(0));
+    // Every step compacts one batch of the index, so stop right after the first.
+    driver.enqueue("compaction", compaction(2));
+    while !driver.member.is_compacting() {
+        driver.step();
+    }
+    driver.step();
+    assert!(driver.member.compacts_at(driver.now_ms));
+
+    driver.enqueue("put", put(0));
     for _ in ["put pending", "put applied"] {
         assert!(
-            !harness.member.compacts_at(harness.now_ms)
-                && harness.member.compacts_at(harness.now_ms + 1)
+            !driver.member.compacts_at(driver.now_ms)
+                && driver.member.compacts_at(driver.now_ms + 1)
         );
-        harness.advance(0);
+        driver.advance(0);
     }
 
-    harness.advance(1);
+    driver.advance(1);
     for _ in 0..3 {
-        harness.advance(0);
+        driver.advance(0);
     }
-    assert_eq!(harness.jobs.len(), 1, "a flush should start after five index steps");
+    assert_eq!(driver.jobs.len(), 1, "a flush should start after five index steps");
 }

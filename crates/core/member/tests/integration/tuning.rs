@@ -1,15 +1,14 @@
 //! Tests the effect of each setting in `member::Tuning`.
 
+use crate::driver::{Caller, Driver};
 use api::pb::etcdserverpb as pb;
 use api::{ClusterId, LogIndex, MemberId};
 use disk::{SharedDisk, SimDisk, SimOptions};
-use member::fair::{Class, Flow};
+use member::{APPLY_GAP_MAX, Request, Response};
 use member::{
     BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
     Tuning,
 };
-use member::{Call, Input, Principal};
-use member::{Member, Output, Request, Response, WalWriter};
 use store::lessor::CHECKPOINT_MS;
 
 const TICK_MS: u64 = 100;
@@ -21,16 +20,6 @@ const BACKLOG: usize = 9000;
 /// MB of committed entries that raft delivers at a time.
 const BACKLOG_BYTES: usize = 700;
 const LEASE: i64 = 77;
-
-type CallResult = Result<Response, api::Error>;
-
-struct Harness {
-    member: Member<&'static str>,
-    wal: WalWriter,
-    now_ms: u64,
-    responses: Vec<(&'static str, CallResult)>,
-    jobs: Vec<FlushJob>,
-}
 
 fn disk() -> SharedDisk {
     SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }).shared()
@@ -97,87 +86,15 @@ fn put(bytes: usize) -> Request {
     })
 }
 
-impl Harness {
-    fn new(tuning: Tuning) -> Harness {
-        Harness::with_disk(disk(), tuning)
+/// Boots a member and lets 100 ticks pass, so that its startup work is done.
+fn leader(config: BootConfig) -> Driver {
+    let mut driver = Driver::boot(config).unwrap();
+
+    for _ in 0..100 {
+        driver.advance(TICK_MS);
     }
-
-    fn with_disk(disk: SharedDisk, tuning: Tuning) -> Harness {
-        Harness::with_config(boot(disk, tuning))
-    }
-
-    fn with_config(boot: BootConfig) -> Harness {
-        let (member, wal, _) = Member::boot(boot).unwrap();
-        let mut harness =
-            Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() };
-
-        for _ in 0..100 {
-            harness.tick();
-        }
-        assert_eq!(harness.member.leader(), MemberId(1));
-        harness
-    }
-
-    fn tick(&mut self) {
-        self.now_ms += TICK_MS;
-        self.member.tick(self.now_ms);
-        self.step();
-    }
-
-    fn step(&mut self) {
-        self.member.advance_with(&mut self.wal).unwrap();
-        self.collect_outputs();
-    }
-
-    fn collect_outputs(&mut self) {
-        let mut outputs = Vec::new();
-        self.member.take_outputs(&mut outputs);
-        for output in outputs {
-            match output {
-                Output::Reply { responder, result } => self.responses.push((responder, result)),
-                Output::Flush(job) => self.jobs.push(*job),
-                _ => {}
-            }
-        }
-    }
-
-    fn submit(&mut self, responder: &'static str, request: Request) {
-        self.member.call(self.now_ms, responder, request);
-        self.step();
-    }
-
-    fn take_response(&mut self, responder: &str) -> Option<CallResult> {
-        let position = self.responses.iter().position(|(name, _)| *name == responder)?;
-        let (_, result) = self.responses.remove(position);
-        Some(result)
-    }
-
-    /// Builds an apply backlog by committing many entries and running only one step.
-    fn fall_behind(&mut self) {
-        for _ in 0..BACKLOG {
-            self.member.call(self.now_ms, "put", put(BACKLOG_BYTES));
-        }
-
-        self.member.advance().unwrap();
-        for task in self.member.take_wal_tasks() {
-            self.wal.execute(task).unwrap();
-        }
-
-        let synced = self.wal.sync().unwrap();
-        self.member.on_wal_synced(synced);
-
-        self.member.advance().unwrap();
-        self.collect_outputs();
-        self.responses.clear();
-    }
-
-    fn finish_jobs(&mut self) {
-        while !self.jobs.is_empty() {
-            let done = self.jobs.remove(0).run(&|_| ()).unwrap();
-            self.member.on_flush_done(self.now_ms, done).unwrap();
-            self.step();
-        }
-    }
+    assert_eq!(driver.member.leader(), MemberId(1));
+    driver
 }
 
 /// As in Go etcd, a client that gets a no-space error and then lists the alarms must see NOSPACE.
@@ -187,114 +104,114 @@ fn nospace_alarm_is_active_before_error_is_returned() {
     let mut config = boot(disk(), Tuning::default());
     config.member.quota_bytes = QUOTA;
     config.store.quota_bytes = QUOTA;
-    let mut harness = Harness::with_config(config);
+    let mut driver = leader(config);
 
     for _ in 0..100 {
-        harness.member.call(harness.now_ms, "put", put(20_000));
-        while harness.responses.is_empty() {
-            harness.member.advance_with(&mut harness.wal).unwrap();
-            harness.collect_outputs();
+        driver.enqueue("put", put(20_000));
+        while driver.responses.is_empty() {
+            driver.step();
         }
 
-        match harness.take_response("put") {
+        match driver.take_response("put") {
             Some(Ok(_)) => {}
             Some(Err(e)) => {
                 assert_eq!(e, api::Error::NoSpace);
-                harness.member.call(
-                    harness.now_ms,
-                    "status",
-                    Request::Status(pb::StatusRequest {}),
-                );
-                harness.collect_outputs();
-                let Some(Ok(Response::Status(status))) = harness.take_response("status") else {
+                driver.submit("status", Request::Status(pb::StatusRequest {}));
+                let Some(Ok(Response::Status(status))) = driver.take_response("status") else {
                     panic!("no status")
                 };
                 assert!(status.errors.iter().any(|e| e.contains("NOSPACE")), "{:?}", status.errors);
                 return;
             }
-            None => panic!("{:?}", harness.responses),
+            None => panic!("{:?}", driver.responses),
         }
     }
     panic!("the quota was never exceeded");
 }
 
 /// Returns a member with one lease and an apply backlog large enough that puts are rejected.
-fn overloaded(tuning: Tuning) -> Harness {
-    let mut harness = Harness::new(tuning);
-    harness.submit("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
-    assert!(matches!(harness.take_response("grant"), Some(Ok(_))));
+fn overloaded(tuning: Tuning) -> Driver {
+    // Disable backpressure, because it would delay the puts before the backlog reaches the limit.
+    let tuning = Tuning { batch_entries: u64::MAX, stall_entries: u64::MAX, ..tuning };
+    let mut driver = leader(boot(disk(), tuning));
+    driver.submit("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
+    assert!(matches!(driver.take_response("grant"), Some(Ok(_))));
 
-    harness.fall_behind();
-    harness.member.call(harness.now_ms, "late put", put(1));
-    harness.collect_outputs();
+    // The first step commits all puts, and the second applies only some of them.
+    for _ in 0..BACKLOG {
+        driver.enqueue("put", put(BACKLOG_BYTES));
+    }
+    driver.step();
+    driver.enqueue("late put", put(1));
+    driver.step();
+
     assert_eq!(
-        harness.take_response("late put"),
+        driver.take_response("late put"),
         Some(Err(api::Error::RequestTooManyRequests)),
         "the apply backlog should reject puts"
     );
-    harness
+    assert!(driver.member.apply_gap() > APPLY_GAP_MAX, "the member should still be overloaded");
+
+    driver.responses.clear();
+    driver
 }
 
 #[test]
 fn revocations_and_compactions_are_admitted_under_backlog() {
-    let mut harness = overloaded(Tuning::default());
+    let mut driver = overloaded(Tuning::default());
     for request in [
         Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE }),
         Request::Compact(pb::CompactionRequest { revision: 1, physical: false }),
         Request::Alarm(pb::AlarmRequest::default()),
     ] {
-        harness.member.call(harness.now_ms, "reserved", request);
-        harness.collect_outputs();
-        assert_eq!(harness.take_response("reserved"), None, "the request must not be rejected");
+        driver.enqueue("reserved", request);
     }
+
+    driver.step();
+    assert_eq!(driver.take_response("reserved"), None, "the requests must not be rejected");
 }
 
 #[test]
 fn fast_keep_alive_gate_skips_apply_wait_for_known_leases() {
     for fast_lease_keep_alive in [false, true] {
-        let mut harness = overloaded(Tuning { fast_lease_keep_alive, ..Tuning::default() });
+        let mut driver = overloaded(Tuning { fast_lease_keep_alive, ..Tuning::default() });
         for (responder, id) in [("known", LEASE), ("unknown", LEASE + 1)] {
-            harness.member.call(
-                harness.now_ms,
-                responder,
-                Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }),
-            );
+            driver.enqueue(responder, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }));
         }
 
         // Run only one step, so that the keepalives' read index is not applied yet.
-        harness.member.advance().unwrap();
-        harness.collect_outputs();
+        driver.step();
         assert_eq!(
-            harness.take_response("unknown"),
+            driver.take_response("unknown"),
             None,
             "an unknown lease must wait, because its grant may be unapplied"
         );
-        assert_eq!(harness.take_response("known").is_some(), fast_lease_keep_alive);
+        assert_eq!(driver.take_response("known").is_some(), fast_lease_keep_alive);
 
-        harness.step();
-        while harness.member.next_tick_ms() <= harness.now_ms {
-            harness.step();
+        driver.run();
+        while driver.member.next_tick_ms() <= driver.now_ms {
+            driver.run();
         }
         let ttl = |response| match response {
             Some(Ok(Response::LeaseKeepAlive(r))) => Some(r.ttl),
             _ => None,
         };
-        assert_eq!(ttl(harness.take_response("unknown")), Some(0));
-        assert_eq!(ttl(harness.take_response("known")), (!fast_lease_keep_alive).then_some(1000));
+        assert_eq!(ttl(driver.take_response("unknown")), Some(0));
+        assert_eq!(ttl(driver.take_response("known")), (!fast_lease_keep_alive).then_some(1000));
     }
 }
 
 #[test]
 fn flush_starts_after_configured_entry_count() {
     for (flush_entries, flushes) in [(None, 0), (Some(5), 4)] {
-        let mut harness = Harness::new(Tuning { flush_entries, ..Tuning::default() });
-        harness.finish_jobs();
+        let mut driver = leader(boot(disk(), Tuning { flush_entries, ..Tuning::default() }));
+        driver.finish_jobs();
 
         let mut seen = 0;
         for _ in 0..20 {
-            harness.submit("put", put(1));
-            seen += harness.jobs.len();
-            harness.finish_jobs();
+            driver.submit("put", put(1));
+            seen += driver.jobs.len();
+            driver.finish_jobs();
         }
         assert_eq!(seen, flushes);
     }
@@ -305,20 +222,20 @@ fn idle_member_flushes_immediately_within_allowance() {
     const INTERVAL_MS: u64 = 5000;
     let mut config = boot(disk(), Tuning { idle_flushes: 3, ..Tuning::default() });
     config.member.flush_interval_ms = INTERVAL_MS;
-    let mut harness = Harness::with_config(config);
+    let mut driver = leader(config);
 
     for _ in 0..2 {
         for _ in 0..10 * INTERVAL_MS / TICK_MS {
-            harness.tick();
-            harness.finish_jobs();
+            driver.advance(TICK_MS);
+            driver.finish_jobs();
         }
 
         // Time does not advance during these puts, so at most four start a flush: three because of
         // `idle_flushes`, and one because the flush interval has already elapsed.
         let flushed = (0..20).map(|_| {
-            harness.submit("put", put(1));
-            let flushed = harness.jobs.iter().any(FlushJob::is_commit);
-            harness.finish_jobs();
+            driver.submit("put", put(1));
+            let flushed = driver.jobs.iter().any(FlushJob::is_commit);
+            driver.finish_jobs();
             flushed
         });
         let flushed: Vec<bool> = flushed.collect();
@@ -332,11 +249,11 @@ fn snapshot_count_alone_triggers_snapshots() {
     let disk = disk();
     let mut config = boot(disk.clone(), Tuning::default());
     config.member.snapshot_count = 10;
-    let mut harness = Harness::with_config(config);
+    let mut driver = leader(config);
 
-    while harness.member.applied().index() < LogIndex(35) {
-        harness.finish_jobs();
-        harness.submit("put", put(1));
+    while driver.member.applied().index() < LogIndex(35) {
+        driver.finish_jobs();
+        driver.submit("put", put(1));
     }
 
     let names = disk.read_dir("/data/member/snap".as_ref()).unwrap();
@@ -351,12 +268,12 @@ fn snapshot_count_alone_triggers_snapshots() {
 #[test]
 fn large_entries_trigger_snapshots_before_the_snapshot_count() {
     let disk = disk();
-    let mut harness =
-        Harness::with_disk(disk.clone(), Tuning { snapshot_bytes: 25_000, ..Tuning::default() });
+    let mut driver =
+        leader(boot(disk.clone(), Tuning { snapshot_bytes: 25_000, ..Tuning::default() }));
 
     for _ in 0..10 {
-        harness.submit("put", put(10_000));
-        harness.finish_jobs();
+        driver.submit("put", put(10_000));
+        driver.finish_jobs();
     }
 
     let files = disk.read_dir("/data/member/snap".as_ref()).unwrap();
@@ -372,8 +289,7 @@ fn purge_honors_max_snapshots_and_max_wals() {
     config.member.snapshot_count = 10;
     config.member.max_snapshots = 3;
     config.member.max_wals = 4;
-    let (member, wal, _) = Member::boot(config).unwrap();
-    let mut harness = Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() };
+    let mut driver = Driver::boot(config).unwrap();
 
     let count = |dir: &str, suffix: &str| {
         let names = disk.read_dir(dir.as_ref()).unwrap().into_iter();
@@ -382,20 +298,20 @@ fn purge_honors_max_snapshots_and_max_wals() {
 
     for round in 0..20 {
         for _ in 0..20 {
-            harness.submit("put", put(1000));
+            driver.submit("put", put(1000));
         }
-        harness.submit("snapshot", Request::Snapshot(pb::SnapshotRequest {}));
-        harness.finish_jobs();
-        harness.tick();
-        assert!(harness.member.leader() == MemberId(1) || round < 12);
+        driver.submit("snapshot", Request::Snapshot(pb::SnapshotRequest {}));
+        driver.finish_jobs();
+        driver.advance(TICK_MS);
+        assert!(driver.member.leader() == MemberId(1) || round < 12);
     }
 
     let before = (count("/data/member/snap", ".snap"), count("/data/member/wal", ".wal"));
     assert!(before.0 > 3 && before.1 > 4, "{before:?}");
 
     for _ in 0..301 {
-        harness.tick();
-        harness.finish_jobs();
+        driver.advance(TICK_MS);
+        driver.finish_jobs();
     }
     assert_eq!((count("/data/member/snap", ".snap"), count("/data/member/wal", ".wal")), (3, 4));
 }
@@ -403,43 +319,43 @@ fn purge_honors_max_snapshots_and_max_wals() {
 /// Returns a disk whose backend has 3 MB of free pages.
 fn bloated() -> SharedDisk {
     let disk = disk();
-    let mut harness = Harness::with_disk(disk.clone(), Tuning::default());
+    let mut driver = leader(boot(disk.clone(), Tuning::default()));
 
     for _ in 0..30 {
-        harness.submit("put", put(100_000));
+        driver.submit("put", put(100_000));
     }
 
-    harness.submit("defragment", Request::Defragment(pb::DefragmentRequest {}));
-    harness.finish_jobs();
+    driver.submit("defragment", Request::Defragment(pb::DefragmentRequest {}));
+    driver.finish_jobs();
 
-    let revision = harness.member.applied().revision();
-    harness.submit(
+    let revision = driver.member.applied().revision();
+    driver.submit(
         "compact",
         Request::Compact(pb::CompactionRequest { revision: revision.0, physical: true }),
     );
     for _ in 0..10 {
-        harness.tick();
-        harness.finish_jobs();
+        driver.advance(TICK_MS);
+        driver.finish_jobs();
     }
 
     assert!(
-        matches!(harness.take_response("compact"), Some(Ok(_))),
+        matches!(driver.take_response("compact"), Some(Ok(_))),
         "the physical compaction should have finished"
     );
 
-    harness.member.stop(harness.wal, &mut Vec::new()).unwrap();
+    driver.stop();
     disk
 }
 
 #[test]
 fn startup_defragments_only_above_threshold() {
     let size_after = |threshold| {
-        let mut harness = Harness::with_disk(
+        let mut driver = leader(boot(
             bloated(),
             Tuning { defrag_threshold_bytes: threshold, ..Tuning::default() },
-        );
-        harness.submit("status", Request::Status(pb::StatusRequest {}));
-        match harness.take_response("status") {
+        ));
+        driver.submit("status", Request::Status(pb::StatusRequest {}));
+        match driver.take_response("status") {
             Some(Ok(Response::Status(status))) => status.db_size,
             other => panic!("{other:?}"),
         }
@@ -463,32 +379,30 @@ fn lease_checkpoint_gate_preserves_remaining_ttl_across_restart() {
         let boot = || {
             let mut config = boot(disk.clone(), Tuning::default());
             config.member.lease_checkpoint_ms = lease_checkpoint_ms;
-            let (member, wal, _) = Member::boot(config).unwrap();
-            Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() }
+            Driver::boot(config).unwrap()
         };
 
-        let mut harness = boot();
+        let mut driver = boot();
         for _ in 0..100 {
-            harness.tick();
+            driver.advance(TICK_MS);
         }
-        harness
-            .submit("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
+        driver.submit("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
         for _ in 0..3100 {
-            harness.tick();
-            harness.finish_jobs();
+            driver.advance(TICK_MS);
+            driver.finish_jobs();
         }
 
-        harness.member.stop(harness.wal, &mut Vec::new()).unwrap();
-        let mut harness = boot();
+        driver.stop();
+        let mut driver = boot();
         for _ in 0..100 {
-            harness.tick();
+            driver.advance(TICK_MS);
         }
 
-        harness.submit(
+        driver.submit(
             "ttl",
             Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: LEASE, keys: false }),
         );
-        match harness.take_response("ttl") {
+        match driver.take_response("ttl") {
             Some(Ok(Response::LeaseTimeToLive(r))) => {
                 assert!(expected_ttl.contains(&r.ttl), "{lease_checkpoint_ms:?}: {}", r.ttl)
             }
@@ -501,115 +415,86 @@ fn lease_checkpoint_gate_preserves_remaining_ttl_across_restart() {
 /// keys takes seconds, and a leader that blocked for that long would lose leadership.
 #[test]
 fn large_delete_yields_between_steps_and_stays_atomic() {
-    let mut harness = Harness::new(Tuning { deletes_per_step: 2, ..Tuning::default() });
+    let mut driver = leader(boot(disk(), Tuning { deletes_per_step: 2, ..Tuning::default() }));
 
     for n in 10..80 {
         let key = format!("k{n}").into();
-        harness.submit(
+        driver.submit(
             "put",
             Request::Put(pb::PutRequest { key, value: "v".into(), lease: 0, ..Default::default() }),
         );
     }
-    harness.responses.clear();
-    let before = harness.member.applied().revision();
+    driver.responses.clear();
+    let before = driver.member.applied().revision();
 
     let delete = pb::DeleteRangeRequest { key: "k0".into(), range_end: "k9".into(), prev_kv: true };
-    harness.submit("put before it", put(1));
-    harness.submit("delete", Request::DeleteRange(delete));
-    harness.submit("put behind it", put(2));
+    driver.submit("put before it", put(1));
+    driver.submit("delete", Request::DeleteRange(delete));
+    driver.submit("put behind it", put(2));
 
     let mut steps = 0;
-    while harness.member.is_mid_apply() {
+    while driver.member.is_mid_apply() {
         assert_eq!(
-            (harness.take_response("delete"), harness.take_response("put behind it")),
+            (driver.take_response("delete"), driver.take_response("put behind it")),
             (None, None)
         );
-        assert_eq!(harness.member.applied().revision(), before + 1);
+        assert_eq!(driver.member.applied().revision(), before + 1);
         assert!(
-            harness.member.next_tick_ms() <= harness.now_ms,
+            driver.member.next_tick_ms() <= driver.now_ms,
             "the next step should be due immediately"
         );
         steps += 1;
-        harness.step();
+        driver.run();
     }
     assert!(steps > 1, "{steps}");
 
-    let Some(Ok(Response::DeleteRange(deleted))) = harness.take_response("delete") else {
-        panic!("{:?}", harness.responses)
+    let Some(Ok(Response::DeleteRange(deleted))) = driver.take_response("delete") else {
+        panic!("{:?}", driver.responses)
     };
     assert_eq!(
         (deleted.deleted, deleted.prev_kvs.len(), deleted.header.unwrap().revision),
         (70, 70, (before + 2).0)
     );
 
-    harness.step();
-    assert!(matches!(harness.take_response("put behind it"), Some(Ok(_))));
+    driver.run();
+    assert!(matches!(driver.take_response("put behind it"), Some(Ok(_))));
 }
 
 #[test]
 fn keep_alive_waits_for_unapplied_revocation_of_its_lease() {
-    let mut harness = overloaded(Tuning::default());
+    let mut driver = overloaded(Tuning::default());
 
     let revoke = Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE });
-    harness.member.call(harness.now_ms, "revoke", revoke);
+    driver.enqueue("revoke", revoke);
     let renew = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: LEASE });
-    harness.member.call(harness.now_ms, "renew", renew);
+    driver.enqueue("renew", renew);
 
-    harness.member.advance().unwrap();
-    harness.collect_outputs();
-    assert_eq!(harness.take_response("renew"), None);
-}
-
-/// A responder that names its client.
-struct Client(u32);
-
-impl member::Responder for Client {
-    fn is_canceled(&self) -> bool {
-        false
-    }
-
-    fn is_forwarded(&self) -> bool {
-        false
-    }
-
-    fn flow(&self) -> Flow {
-        Flow { client: self.0, class: Class::Write }
-    }
+    driver.step();
+    assert_eq!(driver.take_response("renew"), None);
 }
 
 #[test]
 fn bystander_overtakes_a_flood_of_writes() {
     const FLOOD: usize = 3000;
-    let (mut member, mut wal, _) = Member::boot(boot(disk(), Tuning::default())).unwrap();
-
-    let get = Request::Range(pb::RangeRequest { key: "k".into(), ..Default::default() });
-    let mut calls = std::iter::repeat_n((1, put(1)), FLOOD).chain([(2, put(1)), (2, get)]);
-
-    let mut served = Vec::new();
-    for step in 0..100 {
-        while step == 5
-            && let Some((client, request)) = calls.next()
-        {
-            member
-                .handle(0, Input::Call(Call::new(Client(client), Principal::Member, request, 1)))
-                .unwrap();
-        }
-
-        let effects = member.step(0).unwrap();
-        for output in effects.outputs {
-            if let Output::Reply { responder, result: Ok(_) } | Output::Read { responder, .. } =
-                output
-            {
-                served.push(responder.0);
-            }
-        }
-
-        for task in effects.wal_tasks {
-            wal.execute(task).unwrap();
-        }
-        member.on_wal_synced(wal.sync().unwrap());
+    let mut driver = Driver::boot(boot(disk(), Tuning::default())).unwrap();
+    for _ in 0..5 {
+        driver.step();
     }
 
+    for _ in 0..FLOOD {
+        driver.enqueue_from(Caller { name: "flood", client: 1 }, put(1));
+    }
+    let get = Request::Range(pb::RangeRequest { key: "k".into(), ..Default::default() });
+    for request in [put(1), get] {
+        driver.enqueue_from(Caller { name: "bystander", client: 2 }, request);
+    }
+
+    for _ in 0..95 {
+        driver.step();
+    }
+
+    let successes = driver.responses.iter().filter(|(_, result)| result.is_ok());
+    let served: Vec<_> = successes.map(|(name, _)| *name).collect();
     assert_eq!(served.len(), FLOOD + 2);
-    assert!(served.iter().rposition(|client| *client == 2) < Some(FLOOD / 10));
+    assert!(served.iter().rposition(|name| *name == "bystander") < Some(FLOOD / 10));
 }

@@ -1,5 +1,6 @@
 //! Tests that each `ETCD_VERIFY` check runs when it is enabled, and only then.
 
+use crate::driver::Driver;
 use api::pb::etcdserverpb as pb;
 use api::{ClusterId, MemberId};
 use disk::{Crash, SimDisk, SimOptions};
@@ -7,12 +8,12 @@ use member::{
     BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
     Verify,
 };
-use member::{Layout, Member, Request, WalWriter};
+use member::{Layout, Request};
 use std::path::Path;
 
 const ALL: Verify = Verify { files: true, state: true };
 
-fn boot(disk: &SimDisk) -> (Member<u32>, WalWriter) {
+fn boot(disk: &SimDisk) -> Driver {
     let initial_member = InitialMember {
         id: MemberId(1),
         name: "m1".into(),
@@ -62,24 +63,22 @@ fn boot(disk: &SimDisk) -> (Member<u32>, WalWriter) {
         wall_ms: 1_700_000_000_000,
     };
 
-    let (member, wal, _) = Member::boot(boot).unwrap();
-    (member, wal)
+    Driver::boot(boot).unwrap()
 }
 
 /// Returns the disk of a cleanly stopped member, with some puts flushed to the backend.
 fn stopped(verify: Verify) -> SimDisk {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
-    let (mut member, mut wal) = boot(&disk);
-    member.verify(verify).unwrap();
+    let mut driver = boot(&disk);
+    driver.member.verify(verify).unwrap();
 
     for n in 0..20 {
         let put =
             pb::PutRequest { key: "k".into(), value: vec![n; 100].into(), ..Default::default() };
-        member.call(0, u32::from(n), Request::Put(put));
-        member.advance_with(&mut wal).unwrap();
+        driver.submit("put", Request::Put(put));
     }
 
-    member.stop_and_verify(wal, verify, &mut Vec::new()).unwrap();
+    driver.member.stop_and_verify(driver.wal, verify, &mut Vec::new()).unwrap();
     disk.crash_now();
     disk.reboot(Crash::Lose);
     disk
@@ -142,9 +141,9 @@ fn violation_is_reported_only_when_check_is_enabled() {
         let error = offline(ALL).unwrap_err().to_string();
         assert!(error.contains(name) && error.contains("ETCD_VERIFY"), "{error}");
 
-        let (member, _wal) = boot(&disk);
-        member.verify(Verify::default()).unwrap();
-        let error = member.verify(ALL).unwrap_err().to_string();
+        let driver = boot(&disk);
+        driver.member.verify(Verify::default()).unwrap();
+        let error = driver.member.verify(ALL).unwrap_err().to_string();
         assert!(error.contains(name), "{error}");
     }
 }

@@ -5,8 +5,7 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use api::{MemberId, Revision};
 use disk::Fault;
-use member::PeerMessage;
-use member::{Request, Response};
+use member::{Input, Request, Response};
 use std::collections::BTreeSet;
 
 #[test]
@@ -352,11 +351,11 @@ fn process_pause_is_not_mistaken_for_disk_stall() {
     cluster.connect_all();
     cluster.advance(10 * TICK_MS);
 
+    // Deliver no messages, because a transfer that completes would clear the transferee.
     cluster.now_ms += TICK_MS * ELECTION_TICKS;
     cluster.stalled.insert(leader);
-    cluster.submit(leader, Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
-    let now_ms = cluster.now_ms;
-    cluster.node(leader).member.tick(now_ms);
+    cluster.enqueue(leader, Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
+    cluster.step(leader);
 
     assert_eq!(cluster.node(leader).member.raft().basic_status().transferee, MemberId::NONE);
 }
@@ -401,10 +400,7 @@ fn restart_raises_commit_index_to_consistent_index() {
     }
 
     cluster.advance(6000);
-    let now_ms = cluster.now_ms;
-    let job = cluster.node(follower).jobs.pop_front().expect("a flush is due");
-    let done = job.run(&|_| ()).unwrap();
-    cluster.node(follower).member.on_flush_done(now_ms, done).unwrap();
+    assert!(cluster.run_flush_job(follower), "a flush is due");
 
     cluster.isolated.insert(follower);
     cluster.restart(follower);
@@ -429,6 +425,7 @@ fn member_that_lost_acknowledged_entries_stops() {
     cluster.put(leader, "k");
     let follower = if leader == 1 { 2 } else { 1 };
 
+    let now_ms = cluster.now_ms;
     let member = &mut cluster.node(follower).member;
     let term = member.raft().basic_status().hard_state.term;
     let last = member.raft().last_index();
@@ -441,11 +438,11 @@ fn member_that_lost_acknowledged_entries_stops() {
         ..Message::default()
     };
 
-    member.receive(PeerMessage::new(heartbeat(last)));
-    member.advance().unwrap();
+    member.handle(now_ms, Input::raft(heartbeat(last))).unwrap();
+    member.step(now_ms).unwrap();
 
-    member.receive(PeerMessage::new(heartbeat(last + 1)));
-    let text = member.advance().unwrap_err().to_string();
+    member.handle(now_ms, Input::raft(heartbeat(last + 1))).unwrap();
+    let text = member.step(now_ms).unwrap_err().to_string();
     assert!(
         text.starts_with(&format!("tocommit({}) is out of range [lastIndex({last})]", last + 1)),
         "{text}"
@@ -496,13 +493,7 @@ fn compaction_drops_unflushed_records_on_full_disk() {
 /// Runs a member's flush jobs without advancing the time. Returns their number, at most 100.
 fn run_jobs(cluster: &mut Cluster, id: u64) -> usize {
     let mut count = 0;
-    while count < 100 {
-        let now_ms = cluster.now_ms;
-        let node = cluster.node(id);
-        let Some(job) = node.jobs.pop_front() else { break };
-
-        let done = job.run(&|_| ()).unwrap();
-        node.member.on_flush_done(now_ms, done).unwrap();
+    while count < 100 && cluster.run_flush_job(id) {
         cluster.stabilize();
         count += 1;
     }

@@ -26,13 +26,12 @@ fn delayed_copy_of_a_retried_proposal_is_ignored() {
     let old = cluster.leader();
     let follower = old % 3 + 1;
 
-    let now_ms = cluster.now_ms;
-    cluster.node(follower).member.call(now_ms, 1, put("k"));
+    let request_id = cluster.enqueue(follower, put("k"));
     let delayed = cluster.step(follower).pop().filter(|m| m.kind == MessageType::MsgProp).unwrap();
 
     cluster.isolated.insert(old);
     cluster.leader();
-    assert!(cluster.responses[&1].is_ok());
+    assert!(cluster.responses[&request_id].is_ok());
 
     cluster.isolated.clear();
     cluster.advance(500);

@@ -4,30 +4,76 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use api::{ClusterId, MemberId, Revision};
 use disk::{SimDisk, SimOptions};
-use member::PeerMessage;
+use member::fair::Flow;
+use member::{ApplyJob, Call, ForwardAttempt, Input, Member, Output, Principal, Request, Response};
 use member::{
     BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
     Tuning,
 };
-use member::{Member, Output, Principal, Request, Response, WalTask, WalWriter};
+use member::{WalTask, WalWriter};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+
 pub type RequestId = u64;
 pub type Outcome = Result<Response, api::Error>;
 pub const TICK_MS: u64 = 100;
 pub const ELECTION_TICKS: u64 = 10;
+const MAX_TXN_OPS: usize = 128;
 
 /// Simulated disk capacity. It is small enough that the WAL writer checks the free space after
 /// every sync.
 pub const DISK_BYTES: u64 = 1 << 30;
 
+/// The responder of one request.
+#[derive(Debug)]
+pub struct Caller {
+    request_id: RequestId,
+    /// See [`Cluster::cancel`].
+    canceled: Rc<RefCell<BTreeSet<RequestId>>>,
+}
+
+impl member::Responder for Caller {
+    fn is_canceled(&self) -> bool {
+        self.canceled.borrow().contains(&self.request_id)
+    }
+
+    fn is_forwarded(&self) -> bool {
+        false
+    }
+
+    fn flow(&self) -> Flow {
+        Flow::default()
+    }
+}
+
 pub struct Node {
     pub disk: SimDisk,
-    pub member: Member<RequestId>,
+    pub member: Member<Caller>,
     pub wal: WalWriter,
     pub jobs: VecDeque<FlushJob>,
     /// WAL tasks that were queued while the member's disk was stalled.
     pub wal_backlog: Vec<WalTask>,
+    /// The apply job that the member has started, until it runs.
+    pub apply_job: Option<Box<ApplyJob>>,
+    /// Attempts to forward a request to the leader that have not been served.
+    pub forwards: Vec<ForwardAttempt>,
     pub removed: bool,
+}
+
+impl Node {
+    pub fn new(disk: SimDisk, member: Member<Caller>, wal: WalWriter) -> Node {
+        Node {
+            disk,
+            member,
+            wal,
+            jobs: VecDeque::new(),
+            wal_backlog: Vec::new(),
+            apply_job: None,
+            forwards: Vec::new(),
+            removed: false,
+        }
+    }
 }
 
 /// A test cluster and the responses that its clients received.
@@ -37,6 +83,8 @@ pub struct Cluster {
     pub isolated: BTreeSet<u64>,
     /// Members whose WAL writes are stalled.
     pub stalled: BTreeSet<u64>,
+    /// Members whose apply jobs do not run.
+    pub slow_apply: BTreeSet<u64>,
     pub now_ms: u64,
     /// Delay applied to ReadIndex responses.
     pub read_index_delay_ms: u64,
@@ -47,8 +95,8 @@ pub struct Cluster {
     pub next_request_id: RequestId,
     pub responses: BTreeMap<RequestId, Outcome>,
     pub reads: BTreeMap<RequestId, i64>,
-    /// Requests that a member wanted forwarded to the leader.
-    pub forwarded: BTreeSet<RequestId>,
+    /// Requests whose clients have stopped waiting.
+    canceled: Rc<RefCell<BTreeSet<RequestId>>>,
     /// The message types that have been sent between connected members.
     pub sent_types: BTreeSet<i32>,
     /// Database snapshots that have been sent but not yet delivered.
@@ -84,7 +132,7 @@ pub fn config(id: u64, catchup_entries: u64, tuning: Tuning) -> Config {
         max_snapshots: 2,
         max_wals: 2,
         max_request_bytes: 1 << 20,
-        max_txn_ops: 128,
+        max_txn_ops: MAX_TXN_OPS,
         quota_bytes: 0,
         auto_compaction: None,
         compaction_batch: 100,
@@ -104,7 +152,7 @@ pub fn boot(
     initial_members: &[u64],
     now_ms: u64,
     catchup_entries: u64,
-) -> Result<(Member<RequestId>, WalWriter), member::Fatal> {
+) -> Result<(Member<Caller>, WalWriter), member::Fatal> {
     boot_with(disk, initial_members, now_ms, config(id, catchup_entries, Tuning::default()))
 }
 
@@ -113,7 +161,7 @@ pub fn boot_with(
     initial_members: &[u64],
     now_ms: u64,
     member: Config,
-) -> Result<(Member<RequestId>, WalWriter), member::Fatal> {
+) -> Result<(Member<Caller>, WalWriter), member::Fatal> {
     let id = member.seed;
     let initial_members: Vec<_> = initial_members
         .iter()
@@ -160,6 +208,7 @@ impl Cluster {
             nodes: BTreeMap::new(),
             isolated: BTreeSet::new(),
             stalled: BTreeSet::new(),
+            slow_apply: BTreeSet::new(),
             now_ms: 0,
             read_index_delay_ms: 0,
             delayed: Vec::new(),
@@ -167,7 +216,7 @@ impl Cluster {
             next_request_id: 0,
             responses: BTreeMap::new(),
             reads: BTreeMap::new(),
-            forwarded: BTreeSet::new(),
+            canceled: Rc::default(),
             sent_types: BTreeSet::new(),
             inflight_snapshots: Vec::new(),
             snapshots: 0,
@@ -194,21 +243,17 @@ impl Cluster {
         };
 
         let (member, wal) = boot_with(&disk, initial_members, self.now_ms, config).unwrap();
-        self.nodes.insert(
-            id,
-            Node {
-                disk,
-                member,
-                wal,
-                jobs: VecDeque::new(),
-                wal_backlog: Vec::new(),
-                removed: false,
-            },
-        );
+        self.nodes.insert(id, Node::new(disk, member, wal));
     }
 
     pub fn node(&mut self, id: u64) -> &mut Node {
         self.nodes.get_mut(&id).unwrap()
+    }
+
+    /// Passes an input to a member without stepping it.
+    pub fn handle(&mut self, id: u64, input: Input<Caller>) {
+        let now_ms = self.now_ms;
+        self.node(id).member.handle(now_ms, input).unwrap();
     }
 
     /// Steps all members and delivers their messages until none remain.
@@ -230,50 +275,89 @@ impl Cluster {
         panic!("the cluster did not stabilize");
     }
 
+    /// Steps a member until no WAL sync or apply job can complete. Returns its messages without
+    /// delivering them.
     pub fn step(&mut self, id: u64) -> Vec<Message> {
-        let stalled = self.stalled.contains(&id);
-        let Node { member, wal, jobs, wal_backlog, removed, .. } = self.nodes.get_mut(&id).unwrap();
-
+        let now_ms = self.now_ms;
         let mut messages = Vec::new();
-        // Collect messages before the WAL sync, because a leader sends them in parallel with it.
+
         loop {
-            member.advance().unwrap();
-            messages.extend(member.take_messages());
-            wal_backlog.extend(member.take_wal_tasks());
-            if wal_backlog.is_empty() || stalled {
-                break;
+            let node = self.node(id);
+            let effects = node.member.step(now_ms).unwrap();
+            messages.extend(effects.messages);
+            node.wal_backlog.extend(effects.wal_tasks);
+            for output in effects.outputs {
+                self.record(id, output);
             }
 
-            for task in wal_backlog.drain(..) {
-                wal.execute(task).unwrap();
+            let has_synced = self.sync_wal(id);
+            let has_applied = self.run_apply_job(id);
+            if !has_synced && !has_applied {
+                return messages;
             }
-            member.on_wal_synced(wal.sync().unwrap());
+        }
+    }
+
+    fn record(&mut self, id: u64, output: Output<Caller>) {
+        let node = self.nodes.get_mut(&id).unwrap();
+
+        match output {
+            Output::Reply { responder, result } => {
+                self.responses.insert(responder.request_id, result);
+            }
+            Output::Read { responder, .. } => {
+                self.reads.insert(responder.request_id, node.member.applied().revision().0);
+            }
+            Output::Apply(job) => node.apply_job = Some(job),
+            Output::Flush(job) => node.jobs.push_back(*job),
+            Output::Forward(attempt) => node.forwards.push(attempt),
+            Output::Removed => node.removed = true,
+            Output::Tokens(member::TokenChange::AllInvalidated) => {
+                self.tokens_dropped.insert(id);
+            }
+            Output::FetchVersions => self.version_fetches += 1,
+            Output::SendSnapshot { message, applied } => {
+                self.inflight_snapshots.push((message, applied))
+            }
+            _ => {}
+        }
+    }
+
+    /// Executes and syncs a member's WAL tasks, unless its disk is stalled. Returns whether it did.
+    fn sync_wal(&mut self, id: u64) -> bool {
+        if self.stalled.contains(&id) || self.node(id).wal_backlog.is_empty() {
+            return false;
         }
 
-        let mut outputs = Vec::new();
-        member.take_outputs(&mut outputs);
-        self.forwarded.extend(member.new_forwards());
-        for output in outputs {
-            match output {
-                Output::Reply { responder: request_id, result } => {
-                    self.responses.insert(request_id, result);
-                }
-                Output::Read { responder: request_id, .. } => {
-                    self.reads.insert(request_id, member.applied().revision().0);
-                }
-                Output::Flush(job) => jobs.push_back(*job),
-                Output::Removed => *removed = true,
-                Output::Tokens(member::TokenChange::AllInvalidated) => {
-                    self.tokens_dropped.insert(member.identity().member_id.0);
-                }
-                Output::FetchVersions => self.version_fetches += 1,
-                Output::SendSnapshot { message, applied } => {
-                    self.inflight_snapshots.push((message, applied))
-                }
-                _ => {}
-            }
+        let Node { wal, wal_backlog, .. } = self.node(id);
+        for task in wal_backlog.drain(..) {
+            wal.execute(task).unwrap();
         }
-        messages
+        let synced = wal.sync().unwrap();
+
+        self.handle(id, Input::WalSynced(Box::new(synced)));
+        true
+    }
+
+    /// Runs a member's apply job, unless the member is in `slow_apply`. Returns whether it did.
+    fn run_apply_job(&mut self, id: u64) -> bool {
+        if self.slow_apply.contains(&id) {
+            return false;
+        }
+        let Some(job) = self.node(id).apply_job.take() else { return false };
+
+        let done = job.run().unwrap();
+        self.handle(id, Input::ApplyDone(Box::new(done)));
+        true
+    }
+
+    /// Runs a member's oldest flush job without stepping the member. Returns whether it had one.
+    pub fn run_flush_job(&mut self, id: u64) -> bool {
+        let Some(job) = self.node(id).jobs.pop_front() else { return false };
+
+        let done = job.run(&|_| ()).unwrap();
+        self.handle(id, Input::FlushDone(Box::new(done)));
+        true
     }
 
     pub fn send(&mut self, message: Message) {
@@ -292,7 +376,7 @@ impl Cluster {
         // Round-trip the message through the wire encoding.
         let message = Message::decode(message.encode().into()).unwrap();
         if let Some(node) = self.nodes.get_mut(&message.to.0) {
-            node.member.receive(PeerMessage::new(message));
+            node.member.handle(self.now_ms, Input::raft(message)).unwrap();
         }
     }
 
@@ -300,9 +384,6 @@ impl Cluster {
         for _ in 0..ms / TICK_MS {
             self.now_ms += TICK_MS;
             let now = self.now_ms;
-            for node in self.nodes.values_mut() {
-                node.member.tick(now);
-            }
 
             let arrived: Vec<_> = self.delayed.extract_if(.., |(at_ms, _)| *at_ms <= now).collect();
             for (_, message) in arrived {
@@ -326,18 +407,33 @@ impl Cluster {
         panic!("no leader was elected");
     }
 
+    /// Passes a request to a member without stepping it.
+    pub fn enqueue(&mut self, id: u64, request: Request) -> RequestId {
+        self.enqueue_as(id, &Principal::Member, request)
+    }
+
+    fn enqueue_as(&mut self, id: u64, principal: &Principal, request: Request) -> RequestId {
+        self.next_request_id += 1;
+        let request_id = self.next_request_id;
+
+        let caller = Caller { request_id, canceled: self.canceled.clone() };
+        self.handle(id, Input::Call(Call::new(caller, principal.clone(), request, MAX_TXN_OPS)));
+        request_id
+    }
+
     pub fn submit(&mut self, id: u64, request: Request) -> RequestId {
         self.submit_as(id, &Principal::Member, request)
     }
 
     pub fn submit_as(&mut self, id: u64, principal: &Principal, request: Request) -> RequestId {
-        self.next_request_id += 1;
-        let request_id = self.next_request_id;
-        let now = self.now_ms;
-
-        self.node(id).member.call_as(now, request_id, principal, request);
+        let request_id = self.enqueue_as(id, principal, request);
         self.stabilize();
         request_id
+    }
+
+    /// Makes the clients of these requests stop waiting.
+    pub fn cancel(&mut self, request_ids: &[RequestId]) {
+        self.canceled.borrow_mut().extend(request_ids);
     }
 
     pub fn call(&mut self, id: u64, request: Request) -> Outcome {
@@ -347,13 +443,22 @@ impl Cluster {
             .unwrap_or_else(|| panic!("no response to request {request_id}"))
     }
 
+    /// Serves the latest request that member `id` has forwarded: calls the leader as root, and
+    /// passes the response back. Returns the leader's response.
+    pub fn serve_forward(&mut self, id: u64) -> Outcome {
+        let attempt = self.node(id).forwards.pop().expect("the member should forward a request");
+        let result = self.call(attempt.leader.0, attempt.request);
+
+        self.handle(id, Input::Forwarded { id: attempt.id, result: Some(result.clone()) });
+        self.stabilize();
+        result
+    }
+
     /// Completes all queued flush jobs and delivers the in-flight database snapshots.
     pub fn run_jobs(&mut self) {
-        let now_ms = self.now_ms;
-        for node in self.nodes.values_mut() {
-            while let Some(job) = node.jobs.pop_front() {
-                node.member.on_flush_done(now_ms, job.run(&|_| ()).unwrap()).unwrap();
-            }
+        let ids: Vec<u64> = self.nodes.keys().copied().collect();
+        for id in ids {
+            while self.run_flush_job(id) {}
         }
         self.stabilize();
 
@@ -362,7 +467,7 @@ impl Cluster {
             let Message { from, to, .. } = message;
             save_db_snapshot(&self.node(to.0).disk, &message, &applied);
             self.send(message);
-            self.node(from.0).member.report_snapshot(to, true);
+            self.handle(from.0, Input::SnapshotStatus { to, arrived: true });
         }
 
         self.stabilize();
@@ -383,25 +488,17 @@ impl Cluster {
         disk.reboot(disk::Crash::Lose);
 
         let (member, wal) = boot(&disk, id, &[], now_ms, self.catchup_entries).unwrap();
-        self.nodes.insert(
-            id,
-            Node {
-                disk,
-                member,
-                wal,
-                jobs: VecDeque::new(),
-                wal_backlog: Vec::new(),
-                removed: false,
-            },
-        );
+        self.nodes.insert(id, Node::new(disk, member, wal));
 
         self.stabilize();
     }
 
     pub fn connect_all(&mut self) {
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
-        for node in self.nodes.values_mut() {
-            node.member.set_active(ids.iter().map(|id| (MemberId(*id), 0)).collect());
+        let since_ms: BTreeMap<_, _> = ids.iter().map(|id| (MemberId(*id), 0)).collect();
+
+        for id in ids {
+            self.handle(id, Input::ActivePeers(since_ms.clone()));
         }
     }
 

@@ -4,7 +4,7 @@ use super::harness::*;
 use api::pb::etcdserverpb as pb;
 use api::{LeaseId, MemberId};
 use member::access::{self, Client, User};
-use member::{Input, Output, Principal, Request, Response};
+use member::{Principal, Request, Response};
 use std::sync::Arc;
 
 /// When a paused leader resumes, its leases appear expired just as it learns of its successor. It
@@ -29,13 +29,11 @@ fn paused_leader_does_not_forward_lease_revocations() {
     }
 
     cluster.nodes.insert(old, paused);
-    let now_ms = cluster.now_ms;
-    // Deliver the new leader's heartbeat before the old leader's clock advances.
-    cluster.node(new).member.tick(now_ms + TICK_MS);
+    cluster.now_ms += TICK_MS;
+    // Deliver the new leader's heartbeat before the old leader runs its timers.
     for message in cluster.step(new) {
         cluster.send(message);
     }
-    cluster.node(old).member.tick(now_ms + TICK_MS);
     cluster.stabilize();
     cluster.advance(1000);
 
@@ -85,7 +83,10 @@ fn keep_alive_waiting_for_revocation_is_forwarded_to_new_leader() {
         cluster.node(new).member.applied().lease(LeaseId(7)).is_some(),
         "the new leader should have restarted the lease's TTL"
     );
-    assert!(cluster.forwarded.contains(&pending));
+
+    let renewed = cluster.serve_forward(old);
+    assert!(matches!(&renewed, Ok(Response::LeaseKeepAlive(r)) if r.ttl == 5), "{renewed:?}");
+    assert_eq!(cluster.responses.remove(&pending), Some(renewed));
 }
 
 /// More leases expire than can be revoked concurrently. A client revokes one that is still queued
@@ -132,11 +133,10 @@ fn dropped_conf_change_does_not_extend_leases() {
     cluster.advance(3000);
 
     let index = cluster.node(leader).member.applied().index();
-    let now = cluster.now_ms;
     for port in [1, 2] {
         let peer_ur_ls = vec![format!("http://10.0.0.9:{port}")];
         let update = Request::MemberUpdate(pb::MemberUpdateRequest { id: leader, peer_ur_ls });
-        cluster.node(leader).member.call_as(now, port, &Principal::Member, update);
+        cluster.enqueue(leader, update);
     }
     cluster.stabilize();
 
@@ -244,16 +244,13 @@ fn forwarded_time_to_live_does_not_leak_unreadable_keys() {
     let ttl_request = Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: 7, keys: true });
     let query = |cluster: &mut Cluster| {
         let request_id = cluster.submit_as(follower, &alice(), ttl_request.clone());
-        assert!(
-            cluster.forwarded.contains(&request_id),
-            "{:?}",
-            cluster.responses.get(&request_id)
-        );
+        assert_eq!(cluster.responses.get(&request_id), None);
 
         let before = cluster.node(follower).member.applied().auth().revision();
-        let response = cluster.call(leader, ttl_request.clone()).unwrap();
+        let response = cluster.serve_forward(follower).unwrap();
+        let for_alice = cluster.responses.remove(&request_id).unwrap().map(drop);
+
         let now = cluster.node(follower).member.applied().clone();
-        let for_alice = access::check_forwarded(&alice(), &ttl_request, &response, before, &now);
         assert_eq!(
             access::check_forwarded(&Principal::Member, &ttl_request, &response, before, &now),
             Ok(()),
@@ -301,34 +298,23 @@ fn expiry_does_not_revoke_lease_regranted_in_unapplied_entries() {
     );
 }
 
-/// Returns a cluster with lease 7, its leader, and the leader's apply job, which has not run.
-fn with_slow_apply(fast_lease_keep_alive: bool) -> (Cluster, u64, Box<member::ApplyJob>) {
+/// Returns a cluster with lease 7, and its leader, whose apply job has started but does not finish.
+fn with_slow_apply(fast_lease_keep_alive: bool) -> (Cluster, u64) {
     let tuning = member::Tuning { fast_lease_keep_alive, ..Default::default() };
     let mut cluster = Cluster::with_tuning(tuning, 1000, &[1, 2, 3]);
     let leader = cluster.leader();
     let grant = Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 3, id: 7 });
     assert!(cluster.call(leader, grant).is_ok());
 
-    // Commit a put on the followers, then let the leader start its apply job and hold that back.
-    cluster.stalled.insert(leader);
+    cluster.slow_apply.insert(leader);
     cluster.submit(leader, put("slow"));
-    cluster.stabilize();
-    cluster.stalled.clear();
-
-    let now_ms = cluster.now_ms;
-    let node = cluster.node(leader);
-    for task in node.wal_backlog.drain(..) {
-        node.wal.execute(task).unwrap();
-    }
-    node.member.on_wal_synced(node.wal.sync().unwrap());
-    let mut effects = node.member.step(now_ms).unwrap();
-    let Some(Output::Apply(job)) = effects.outputs.pop() else { panic!("no apply job started") };
-    (cluster, leader, job)
+    assert!(cluster.node(leader).apply_job.is_some(), "no apply job started");
+    (cluster, leader)
 }
 
 #[test]
 fn keepalive_does_not_wait_for_a_slow_write() {
-    let (mut cluster, leader, _job) = with_slow_apply(true);
+    let (mut cluster, leader) = with_slow_apply(true);
     let renewed =
         cluster.call(leader, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 }));
     assert!(matches!(renewed, Ok(Response::LeaseKeepAlive(r)) if r.ttl == 3));
@@ -336,16 +322,14 @@ fn keepalive_does_not_wait_for_a_slow_write() {
 
 #[test]
 fn slow_apply_costs_neither_leadership_nor_a_lease_with_a_waiting_keepalive() {
-    let (mut cluster, leader, job) = with_slow_apply(false);
+    let (mut cluster, leader) = with_slow_apply(false);
     let renewal =
         cluster.submit(leader, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 }));
     cluster.advance(5000);
     assert!(!cluster.responses.contains_key(&renewal));
     assert!(cluster.nodes.values().all(|node| node.member.leader() == MemberId(leader)));
 
-    let now_ms = cluster.now_ms;
-    let done = Box::new(job.run().unwrap());
-    cluster.node(leader).member.handle(now_ms, Input::ApplyDone(done)).unwrap();
+    cluster.slow_apply.clear();
     cluster.stabilize();
     assert!(matches!(&cluster.responses[&renewal], Ok(Response::LeaseKeepAlive(r)) if r.ttl == 3));
     assert!(cluster.node(leader).member.applied().lease(LeaseId(7)).is_some());

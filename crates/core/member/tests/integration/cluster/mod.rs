@@ -15,9 +15,9 @@ use api::{MemberId, Revision};
 use disk::{SimDisk, SimOptions};
 use harness::*;
 use member::Tuning;
-use member::{Request, Response};
+use member::{Input, Request, Response};
 use prost::Message as _;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[test]
 fn initial_members_elect_leader_and_converge() {
@@ -170,7 +170,7 @@ fn requests_wait_for_a_leader_unless_they_are_canceled() {
     let canceled =
         [put("canceled"), range("k", false), update].map(|request| cluster.submit(leader, request));
 
-    cluster.node(leader).member.drop_canceled(|request_id| canceled.contains(request_id));
+    cluster.cancel(&canceled);
     cluster.advance(TICK_MS);
     assert!(canceled.iter().all(|request_id| cluster.responses[request_id].is_err()));
     assert!(
@@ -235,10 +235,7 @@ fn members_are_added_promoted_and_removed() {
     let disk = SimDisk::new(SimOptions { seed: 4, capacity: DISK_BYTES });
     let (member, wal) =
         boot(&disk, learner.id, &[], cluster.now_ms, cluster.catchup_entries).unwrap();
-    cluster.nodes.insert(
-        learner.id,
-        Node { disk, member, wal, jobs: VecDeque::new(), wal_backlog: Vec::new(), removed: false },
-    );
+    cluster.nodes.insert(learner.id, Node::new(disk, member, wal));
     cluster.advance(1000);
     assert_eq!(cluster.hashes().len(), 1);
 
@@ -299,19 +296,18 @@ fn proposals_during_transfer_reach_new_leader() {
         _ => [1, 2],
     };
 
-    let now = cluster.now_ms;
     let to_next = Request::MoveLeader(pb::MoveLeaderRequest { target_id: next });
     // Submit everything before any message is delivered, so that two proposals are sent to the
     // outgoing leader.
-    cluster.node(leader).member.call(now, 101, to_next);
-    for (request_id, id) in [(102, leader), (103, next), (104, third)] {
-        cluster.node(id).member.call(now, request_id, put(&format!("through{id}")));
+    let mut requests = vec![cluster.enqueue(leader, to_next)];
+    for id in [leader, next, third] {
+        requests.push(cluster.enqueue(id, put(&format!("through{id}"))));
     }
     cluster.stabilize();
     cluster.advance(300);
 
     assert!(
-        (101..=104).all(|request_id| matches!(cluster.responses.get(&request_id), Some(Ok(_)))),
+        requests.iter().all(|request_id| matches!(cluster.responses.get(request_id), Some(Ok(_)))),
         "{:?}",
         cluster.responses
     );
@@ -352,7 +348,7 @@ fn downgrade_check_runs_at_configured_interval() {
             Cluster::with_tuning(Tuning { downgrade_check_ms, ..Tuning::default() }, 1000, &[1, 2]);
         let leader = cluster.leader();
         let versions = BTreeMap::from([(MemberId(3 - leader), Some("3.7.5".to_owned()))]);
-        cluster.node(leader).member.peer_versions(&versions);
+        cluster.handle(leader, Input::Versions(versions));
         cluster.stabilize();
 
         let enable = pb::DowngradeRequest {
@@ -386,10 +382,8 @@ fn storage_downgrade_waits_until_snapshot_covers_newer_entries() {
         let leader = cluster.leader();
 
         let stored = |cluster: &mut Cluster| {
-            cluster
-                .node(leader)
-                .member
-                .peer_versions(&BTreeMap::from([(MemberId(3 - leader), Some("3.7.5".to_owned()))]));
+            let versions = BTreeMap::from([(MemberId(3 - leader), Some("3.7.5".to_owned()))]);
+            cluster.handle(leader, Input::Versions(versions));
             cluster.stabilize();
             cluster.node(leader).member.applied().storage_version().map(str::to_owned)
         };
@@ -438,7 +432,7 @@ fn lagging_member_does_not_validate_downgrade_from_stale_state() {
         .into_iter()
         .filter(|id| *id != leader)
         .map(|id| (MemberId(id), Some("3.7.5".to_owned())));
-    cluster.node(leader).member.peer_versions(&versions.collect());
+    cluster.handle(leader, Input::Versions(versions.collect()));
     cluster.advance(200);
 
     let downgrade = |action: pb::downgrade_request::DowngradeAction| {
@@ -484,11 +478,11 @@ fn failed_leader_can_be_removed_during_election() {
     cluster.isolated = BTreeSet::from([leader]);
 
     // Tick the followers until the election starts, without delivering messages.
+    let mut undelivered = Vec::new();
     for _ in 0..4 * ELECTION_TICKS {
         cluster.now_ms += TICK_MS;
-        let now_ms = cluster.now_ms;
         for id in &others {
-            cluster.node(*id).member.tick(now_ms);
+            undelivered.extend(cluster.step(*id));
         }
         if cluster.node(others[0]).member.leader() == MemberId::NONE {
             break;
@@ -500,8 +494,13 @@ fn failed_leader_can_be_removed_during_election() {
     );
 
     let request_id =
-        cluster.submit(others[0], Request::MemberRemove(pb::MemberRemoveRequest { id: leader }));
+        cluster.enqueue(others[0], Request::MemberRemove(pb::MemberRemoveRequest { id: leader }));
+    for message in undelivered {
+        cluster.send(message);
+    }
+    cluster.stabilize();
     cluster.advance(500);
+
     let response = cluster.responses.remove(&request_id);
     assert!(
         matches!(&response, Some(Ok(Response::MemberRemove(r))) if r.members.len() == 2),
@@ -642,13 +641,15 @@ fn only_caught_up_single_member_skips_read_index() {
     one.leader();
     one.put(1, "a");
     assert!(one.node(1).member.can_skip_read_index());
-    let now_ms = one.now_ms;
-    one.node(1).member.call(now_ms, 0, put("b"));
-    one.node(1).member.advance().unwrap();
+
+    one.stalled.insert(1);
+    one.submit(1, put("b"));
     assert!(
         !one.node(1).member.can_skip_read_index(),
         "an entry is still waiting for the WAL sync"
     );
+
+    one.stalled.clear();
     one.stabilize();
     assert!(one.node(1).member.can_skip_read_index());
 }

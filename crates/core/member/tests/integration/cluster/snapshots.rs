@@ -160,10 +160,7 @@ fn removing_snapshot_recipient_resumes_log_compaction() {
     let mut cluster = Cluster::with_catchup_entries(100, &[1, 2, 3]);
     let leader = make_member_3_lag(&mut cluster);
 
-    while let Some(job) = cluster.node(leader).jobs.pop_front() {
-        let now_ms = cluster.now_ms;
-        cluster.node(leader).member.on_flush_done(now_ms, job.run(&|_| ()).unwrap()).unwrap();
-    }
+    while cluster.run_flush_job(leader) {}
     cluster.stabilize();
     assert_eq!(cluster.inflight_snapshots.len(), 1, "the snapshot should be in flight");
 
@@ -352,11 +349,7 @@ fn db_snapshot_ignored_by_raft_is_deleted() {
         .find_map(|_| {
             cluster.isolated.clear();
             cluster.advance(TICK_MS);
-            if let Some(job) = cluster.node(leader).jobs.pop_front() {
-                let now_ms = cluster.now_ms;
-                let done = job.run(&|_| ()).unwrap();
-                cluster.node(leader).member.on_flush_done(now_ms, done).unwrap();
-            }
+            cluster.run_flush_job(leader);
             cluster.stabilize();
             cluster.inflight_snapshots.pop()
         })
