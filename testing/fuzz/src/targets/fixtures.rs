@@ -45,6 +45,9 @@ pub fn store() -> Store {
     Store::open(disk, Path::new(DB), store_options()).expect("failed to create a store")
 }
 
+/// Maximum number of operations in a transaction that a booted member accepts.
+pub const MAX_TXN_OPS: usize = 16;
+
 fn config() -> Config {
     Config {
         name: "m1".into(),
@@ -60,7 +63,7 @@ fn config() -> Config {
         max_snapshots: 2,
         max_wals: 2,
         max_request_bytes: 64 << 10,
-        max_txn_ops: 16,
+        max_txn_ops: MAX_TXN_OPS,
         quota_bytes: 0,
         auto_compaction: None,
         compaction_batch: 100,
@@ -82,7 +85,7 @@ pub fn boot(
     disk: &SharedDisk,
     cluster_size: u64,
     force: bool,
-) -> Result<(Member<u32>, WalWriter), Fatal> {
+) -> Result<(Member<u64>, WalWriter), Fatal> {
     let initial_member = |id: u64| InitialMember {
         id: MemberId(id),
         name: format!("m{id}"),

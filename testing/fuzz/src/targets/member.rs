@@ -1,7 +1,7 @@
 //! Fuzzes a complete member with client requests, raft messages and data directory contents.
 
 use super::apply::{populated_db, requests, sample_put};
-use super::fixtures::{boot, disk, read, write};
+use super::fixtures::{MAX_TXN_OPS, boot, disk, read, write};
 use super::peers::{append, snapshot};
 use super::ports::{decode, methods};
 use super::{EMPTY, checked_ok};
@@ -12,22 +12,70 @@ use api::{ClusterId, LogIndex, MemberId, Revision, Term};
 use bytes::Bytes;
 use disk::SharedDisk;
 use grpc::decoders::Decoded;
-use member::PeerMessage;
-use member::{Member, Output, Request, WalWriter};
+use member::{Fatal, Member, Output, Principal, Request, WalWriter};
 use prost::Message as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use store::watch::{Effect, Hub, Input, StreamId};
 
-type RunningMember = (Member<u32>, WalWriter);
+type RunningMember = (Member<u64>, WalWriter);
 
-/// Advances the member to time `now_ms`, and synchronously runs the WAL writes, reads and backend
-/// flushes that it requests. Returns the number of client requests that completed.
-fn drive((member, log): &mut RunningMember, now_ms: u64) -> Result<usize, String> {
-    member.tick(now_ms);
-    member.advance_with(log).map_err(|e| e.to_string())?;
+/// Passes a client request to the member without stepping it.
+fn submit((member, _): &mut RunningMember, now_ms: u64, responder: u64, request: Request) {
+    let call = member::Call::new(responder, Principal::Member, request, MAX_TXN_OPS);
+    member
+        .handle(now_ms, member::Input::Call(call))
+        .expect("a client request must not stop the member");
+}
+
+/// Passes a raft message to the member without stepping it.
+fn receive((member, _): &mut RunningMember, now_ms: u64, message: Message) {
+    member
+        .handle(now_ms, member::Input::raft(message))
+        .expect("receiving a message must not stop the member");
+}
+
+/// Steps the member until it waits for neither the WAL nor an apply job. Returns its other outputs,
+/// and drops its messages to peers.
+fn step_until_idle(
+    (member, log): &mut RunningMember,
+    now_ms: u64,
+) -> Result<Vec<Output<u64>>, Fatal> {
     let mut outputs = Vec::new();
-    member.take_outputs(&mut outputs);
+
+    loop {
+        let effects = member.step(now_ms)?;
+        let mut inputs = Vec::new();
+
+        for output in effects.outputs {
+            match output {
+                Output::Apply(job) => inputs.push(member::Input::ApplyDone(Box::new(job.run()?))),
+                other => outputs.push(other),
+            }
+        }
+
+        if !effects.wal_tasks.is_empty() {
+            for task in effects.wal_tasks {
+                log.execute(task)?;
+            }
+            inputs.push(member::Input::WalSynced(Box::new(log.sync()?)));
+        }
+
+        if inputs.is_empty() {
+            return Ok(outputs);
+        }
+        for input in inputs {
+            member.handle(now_ms, input)?;
+        }
+    }
+}
+
+/// Advances the member to time `now_ms`, and synchronously runs the WAL writes, apply jobs, reads
+/// and backend flushes that it requests. Returns the number of client requests that completed.
+fn drive(node: &mut RunningMember, now_ms: u64) -> Result<usize, String> {
+    let outputs = step_until_idle(node, now_ms).map_err(|e| e.to_string())?;
+    let (member, _) = node;
+
     let mut completed = 0;
     for output in outputs {
         match output {
@@ -50,12 +98,13 @@ fn drive((member, log): &mut RunningMember, now_ms: u64) -> Result<usize, String
             }
             Output::Flush(job) => {
                 let done = job.run(&|_| ()).map_err(|e| e.to_string())?;
-                member.on_flush_done(now_ms, done).map_err(|e| e.to_string())?;
+                let input = member::Input::FlushDone(Box::new(done));
+                member.handle(now_ms, input).map_err(|e| e.to_string())?;
             }
             _ => {}
         }
     }
-    drop(member.take_messages());
+
     Ok(completed)
 }
 
@@ -148,8 +197,8 @@ fn boot_leader() -> RunningMember {
         drive(&mut node, now_ms).expect("failed to step the member");
         assert!(now_ms < 60_000, "a single member should elect itself");
     }
-    node.0.call(now_ms, 1, Request::Put(put));
-    node.0.call(now_ms, 2, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 5 }));
+    submit(&mut node, now_ms, 1, Request::Put(put));
+    submit(&mut node, now_ms, 2, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 5 }));
     drive(&mut node, now_ms).expect("failed to step the member");
     node
 }
@@ -166,13 +215,13 @@ fn calls(input: &[u8]) -> bool {
     let mut node = boot_leader();
     let mut now_ms = 10_000;
     for responder in 10..12 {
-        node.0.call(now_ms, responder, (*request).clone());
+        submit(&mut node, now_ms, responder, (*request).clone());
         drive(&mut node, now_ms).expect("a client request must not stop the member");
         now_ms += 1000;
         drive(&mut node, now_ms).expect("a client request must not stop the member");
     }
     let put = pb::PutRequest { key: bytes("after"), ..Default::default() };
-    node.0.call(now_ms, 20, Request::Put(put));
+    submit(&mut node, now_ms, 20, Request::Put(put));
     drive(&mut node, now_ms).expect("a client request must not stop the member");
     true
 }
@@ -364,7 +413,7 @@ fn steps(input: &[u8]) -> bool {
     for message in sequence.messages {
         let Ok(message) = Message::decode(message) else { continue };
         accepted = true;
-        node.0.receive(PeerMessage::new(message));
+        receive(&mut node, now_ms, message);
         if checked_ok(drive(&mut node, now_ms)).is_none() {
             return false;
         }
@@ -401,7 +450,7 @@ fn directory() -> &'static Directory {
         let leader_append = append(3, vec![put_at(4), put_at(5)]);
         let leader_append = Message { log_term: Term(1), commit: LogIndex(5), ..leader_append };
         for now_ms in [100, 200] {
-            node.0.receive(PeerMessage::new(leader_append.clone()));
+            receive(&mut node, now_ms, leader_append.clone());
             drive(&mut node, now_ms).expect("failed to step the member");
         }
         let (member, log) = node;
