@@ -12,7 +12,7 @@ use crate::verify::{self, Observation};
 use api::{ClusterId, MemberId, Revision};
 use disk::{Crash, Fault};
 use member::{
-    BootConfig, Config, InitialCluster, InitialMember, Member, Output, RELEASE_DELAY_MS,
+    BootConfig, Config, Effects, InitialCluster, InitialMember, Member, Output, RELEASE_DELAY_MS,
     RELEASE_ENTRIES, Tuning,
 };
 use store::History as _;
@@ -128,8 +128,12 @@ impl World {
     fn on_started(&mut self) -> Result<(), String> {
         let member = self.member.as_mut().ok_or("the member is not running")?;
         let applied = member.applied().clone();
-        let mut outputs = Vec::new();
-        member.take_outputs(&mut outputs);
+
+        // Startup executes its own WAL tasks, and a single member has no peers.
+        let Effects { messages, wal_tasks, outputs } = member.take_effects();
+        if !messages.is_empty() || !wal_tasks.is_empty() {
+            return Err(format!("startup left messages {messages:?} or WAL tasks {wal_tasks:?}"));
+        }
 
         // Read the recovered revisions that the model lacks, except for compacted ones.
         let first_uncompacted = applied.compact_revision() + 1;
