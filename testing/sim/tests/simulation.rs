@@ -43,7 +43,8 @@ fn clusters_survive_operator_mistakes() {
 
 #[test]
 fn restores_are_right_or_refuse() {
-    for seed in 0..8 {
+    // The last three end a timeline, or claim one, in a term without a request.
+    for seed in (0..8).chain([285, 444, 630]) {
         if let Err(error) = sim::backup::run(seed, false) {
             panic!("seed {seed} failed: {error}\nreplay: sim --backups --seeds {seed} --verbose");
         }

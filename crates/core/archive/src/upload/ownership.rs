@@ -326,18 +326,21 @@ impl History<'_> {
             return Relation::Foreign;
         }
 
-        let claim = self.inventory().claim(timeline);
-        let mut relation = claim.map_or(Relation::Unknown, |claim| {
-            self.relation_of_point(claim.point, claim.term_hash)
-        });
+        self.relations_since_claim(timeline).max().unwrap_or(Relation::Unknown)
+    }
 
-        // Objects from before the claim may be from the past that a copy shares with its original.
+    /// Returns the relations of the claim of `timeline`, and of its objects from then on. Earlier
+    /// objects may be from the past that a copy shares with its original.
+    fn relations_since_claim(&self, timeline: Timeline) -> impl Iterator<Item = Relation> {
+        let claim = self.inventory().claim(timeline);
         let start = claim.map_or(0, |claim| claim.point.position);
+
         let objects = self.inventory().catalogs.get(&timeline).into_iter().flat_map(|c| &c.objects);
-        for object in objects.filter(|object| object.end.position >= start) {
-            relation = relation.max(self.relation_of_point(object.end, object.term_hash));
-        }
-        relation
+        let later_objects = objects.filter(move |object| object.end.position >= start);
+
+        let of_claim = claim.map(|claim| self.relation_of_point(claim.point, claim.term_hash));
+        let of_objects = later_objects.map(|o| self.relation_of_point(o.end, o.term_hash));
+        of_claim.into_iter().chain(of_objects)
     }
 
     /// Returns the newest point of `timeline`, and the hash of its term.
@@ -372,10 +375,11 @@ impl History<'_> {
 
     /// Returns whether the objection of `objector` shows that this cluster is not the URL's owner.
     fn must_yield_to(&self, objector: Timeline) -> bool {
-        // A cluster that has the objector's claim in its history is a copy of the objector.
-        let claim = self.inventory().claim(objector);
+        // A cluster that has the objector's claim in its history is a copy of the objector. A claim
+        // in a term without a request cannot be recognized, but the objects after it can.
         let is_copy = self.has_own_id(objector)
-            && claim.is_some_and(|c| self.relation_of_point(c.point, c.term_hash).is_own());
+            && self.inventory().claim(objector).is_some()
+            && self.relations_since_claim(objector).any(Relation::is_own);
 
         // If this cluster was backed up here before, the objector may be the copy, which started
         // while this one was down.
