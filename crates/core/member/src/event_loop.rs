@@ -157,7 +157,10 @@ impl<T: Responder> Member<T> {
             Input::ActivePeers(since_ms) => self.set_active(since_ms),
             Input::WalSynced(done) => self.on_wal_synced(*done),
             Input::ApplyDone(done) => self.on_applied(*done),
-            Input::FlushDone(done) => self.on_flush_done(now_ms, *done)?,
+            Input::FlushDone(done) => {
+                self.writer.on_job_done(*done);
+                self.complete_job()?;
+            }
             Input::Forwarded { id, result } => {
                 let reply = self.forwarder.complete(self.now_ms, id, result, &self.applied);
                 if let Some(reply) = reply {

@@ -108,7 +108,7 @@ impl<T> Member<T> {
 
     /// Returns whether work remains for another step: expired leases, a raft `Ready`, committed
     /// entries or delayed writes.
-    pub fn has_backlog(&self) -> bool {
+    pub(crate) fn has_backlog(&self) -> bool {
         let can_revoke_leases = self.leader_term.is_some() && self.leases.can_revoke();
         can_revoke_leases
             || self.raft.has_ready()
@@ -117,7 +117,7 @@ impl<T> Member<T> {
     }
 
     /// Advances the clock to `now_ms` and runs the timers that are due.
-    pub fn tick(&mut self, now_ms: u64) {
+    pub(crate) fn tick(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
 
         let mut ticks = 0;
@@ -214,13 +214,8 @@ impl<T> Member<T> {
     }
 
     /// Returns the number of pending proposals and queued linearizable reads.
-    pub fn waiting(&self) -> usize {
+    pub(crate) fn waiting(&self) -> usize {
         self.proposals.len() + self.reads.waiting()
-    }
-
-    /// Returns the responders of the requests that the next step starts to forward to the leader.
-    pub fn new_forwards(&self) -> impl Iterator<Item = &T> {
-        self.forwarder.new_responders()
     }
 
     /// Queues a request that only the leader can serve.
@@ -232,12 +227,6 @@ impl<T> Member<T> {
             auth_revision: self.applied.auth().revision(),
             deadline_ms: self.now_ms + request_timeout_ms(&self.config),
         });
-    }
-
-    /// Moves the outputs produced since the last call to `into`, in order.
-    pub fn take_outputs(&mut self, into: &mut Vec<Output<T>>) {
-        self.log_elections();
-        into.append(&mut self.out.outputs);
     }
 
     pub(crate) fn reply(&mut self, responder: T, result: Outcome) {

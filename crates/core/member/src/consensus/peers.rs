@@ -1,6 +1,6 @@
 //! Raft message exchange with peers, and leader tracking.
 //!
-//! Everything that [`Member::take_messages`] returns may be sent immediately, including a leader's
+//! Everything in [`crate::Effects::messages`] may be sent immediately, including a leader's
 //! appends that are not yet synced locally. Messages that require durability (votes and
 //! acknowledgments) appear there only after the WAL writer has synced.
 
@@ -58,7 +58,7 @@ fn adds_no_data(entry: &Entry) -> bool {
 impl<T> Member<T> {
     /// Takes the raft messages to send to peers, in order. The transport omits acknowledgments that
     /// a later one supersedes.
-    pub fn take_messages(&mut self) -> Vec<Message> {
+    pub(crate) fn take_messages(&mut self) -> Vec<Message> {
         if !self.out.messages.is_empty() && self.leader_term.is_none() {
             failpoint::point!("raftBeforeFollowerSend");
         }
@@ -91,7 +91,7 @@ impl<T> Member<T> {
     ///
     /// A database snapshot is saved before its `MsgSnap` arrives here. If raft ignores the message,
     /// for example because of a stale term, the file is deleted to leave space for the next one.
-    pub fn receive(&mut self, PeerMessage { message, invalid }: PeerMessage) {
+    pub(crate) fn receive(&mut self, PeerMessage { message, invalid }: PeerMessage) {
         // Drop a message that contains an invalid entry, which is always safe in raft. A proposal
         // is then lost. An append is sent again, which repairs corruption in transit; if the
         // leader's own copy is invalid, this member does not help to commit it.
@@ -218,7 +218,7 @@ impl<T> Member<T> {
     }
 
     /// Reports whether the database snapshot sent to `peer` was delivered.
-    pub fn report_snapshot(&mut self, peer: MemberId, arrived: bool) {
+    pub(crate) fn report_snapshot(&mut self, peer: MemberId, arrived: bool) {
         self.snapshot_sent(peer, arrived);
         self.raft.report_snapshot(peer, arrived);
     }
@@ -226,7 +226,7 @@ impl<T> Member<T> {
     /// Fast-forwards all but two ticks of the election timeout (etcd `advanceTicks`), to shorten
     /// the first election after startup once peers are connected. Does nothing if a leader is
     /// known.
-    pub fn advance_election_ticks(&mut self) {
+    pub(crate) fn advance_election_ticks(&mut self) {
         if self.raft.leader() != MemberId::NONE {
             return;
         }

@@ -21,7 +21,7 @@ impl<T> Member<T> {
     ///
     /// # Errors
     /// See [`Member::step`].
-    pub fn advance_with(&mut self, wal: &mut WalWriter) -> Result<(), Fatal> {
+    pub(crate) fn advance_with(&mut self, wal: &mut WalWriter) -> Result<(), Fatal> {
         loop {
             self.advance()?;
             let tasks = self.take_wal_tasks();
@@ -59,7 +59,7 @@ impl<T> Member<T> {
     ///
     /// # Errors
     /// See [`Member::step`].
-    pub fn advance(&mut self) -> Result<(), Fatal> {
+    pub(crate) fn advance(&mut self) -> Result<(), Fatal> {
         self.advance_raft()?;
 
         if let Some(job) = self.start_apply() {
@@ -157,7 +157,7 @@ impl<T> Member<T> {
 
     /// Takes the queued WAL tasks. The caller must execute all of them in order and then sync the
     /// WAL.
-    pub fn take_wal_tasks(&mut self) -> Vec<WalTask> {
+    pub(crate) fn take_wal_tasks(&mut self) -> Vec<WalTask> {
         std::mem::take(&mut self.out.wal_tasks)
     }
 

@@ -70,7 +70,7 @@ impl DeferredSyncs {
 
 impl<T> Member<T> {
     /// Handles the result of a WAL sync.
-    pub fn on_wal_synced(&mut self, mut done: WalSynced) {
+    pub(crate) fn on_wal_synced(&mut self, mut done: WalSynced) {
         if failpoint::mutant!("installWaitsForFlush") {
             let is_installing =
                 done.received_snapshot.is_some() || self.deferred_syncs.pending().is_some();

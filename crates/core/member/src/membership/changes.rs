@@ -143,7 +143,7 @@ type Rejected<T> = (T, api::Error);
 impl<T> Member<T> {
     /// Sets the time at which each connected peer became active, in milliseconds of the runtime's
     /// clock. Disconnected peers are omitted. The runtime calls this on every tick.
-    pub fn set_active(&mut self, since_ms: BTreeMap<MemberId, u64>) {
+    pub(crate) fn set_active(&mut self, since_ms: BTreeMap<MemberId, u64>) {
         self.membership.active_since = since_ms;
     }
 

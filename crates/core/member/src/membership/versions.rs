@@ -105,7 +105,7 @@ impl<T> Member<T> {
 
     /// Handles the peers' server versions requested by [`Output::FetchVersions`]. A peer that did
     /// not respond maps to `None`.
-    pub fn peer_versions(&mut self, versions: &BTreeMap<MemberId, Option<String>>) {
+    pub(crate) fn peer_versions(&mut self, versions: &BTreeMap<MemberId, Option<String>>) {
         let members = self.applied.members().into_iter().map(|member| MemberId(member.id));
         let peers = members.filter(|id| *id != self.member_id);
         let version_of = |id: MemberId| {

@@ -22,21 +22,6 @@ pub const APPLY_GAP_MAX: u64 = 5000;
 const APPLY_GAP_PRIORITY_MAX: u64 = 10_000;
 
 impl<T> Member<T> {
-    /// Submits a request with the member's own root permissions. The response is delivered as an
-    /// [`Output`] that carries `responder`.
-    pub fn call(&mut self, now_ms: u64, responder: T, request: Request) {
-        self.call_as(now_ms, responder, &Principal::Member, request);
-    }
-
-    /// Submits a request on behalf of `principal`. The response is delivered as an [`Output`] that
-    /// carries `responder`. A Snapshot request yields [`Output::Snapshot`] once the backend is
-    /// flushed.
-    pub fn call_as(&mut self, now_ms: u64, responder: T, principal: &Principal, request: Request) {
-        self.now_ms = self.now_ms.max(now_ms);
-        let call = Call::new(responder, principal.clone(), request, self.config.max_txn_ops);
-        self.admit_call(call);
-    }
-
     /// Admits a call that backpressure has let through, or responds with an error.
     pub(crate) fn admit_call(&mut self, call: Call<T>) {
         let Call { responder, principal, body, cost } = call;
@@ -276,7 +261,7 @@ impl<T> Member<T> {
     }
 
     /// Proposes the CORRUPT alarm for a member. Pass 0 if the corrupt member cannot be identified.
-    pub fn raise_corrupt(&mut self, member_id: MemberId) {
+    pub(crate) fn raise_corrupt(&mut self, member_id: MemberId) {
         let alarm = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Activate as i32,
             member_id: member_id.0,

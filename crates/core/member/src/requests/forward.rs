@@ -71,11 +71,6 @@ impl<T> Forwarder<T> {
         self.new.push(forward);
     }
 
-    /// Returns the responders of the requests that have arrived since the last poll.
-    pub fn new_responders(&self) -> impl Iterator<Item = &T> {
-        self.new.iter().map(|forward| &forward.responder)
-    }
-
     /// Returns the time of the next retry, or `u64::MAX` if there is none.
     pub fn next_retry_ms(&self) -> u64 {
         self.backoff.front().map_or(u64::MAX, |(at_ms, _)| *at_ms)

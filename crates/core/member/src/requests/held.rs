@@ -74,7 +74,7 @@ impl<T> Member<T> {
     ///
     /// As in Go etcd, a write or membership change that its client gave up on during an outage is
     /// then not proposed when the outage ends.
-    pub fn drop_canceled(&mut self, is_canceled: impl Fn(&T) -> bool) {
+    pub(crate) fn drop_canceled(&mut self, is_canceled: impl Fn(&T) -> bool) {
         for waiter in self.proposals.cancel_held(&is_canceled) {
             self.fail_proposal(waiter, api::Error::Timeout);
         }

@@ -7,7 +7,7 @@
 //! Client snapshots, defragmentation and compaction deletes all wait for a flush. Jobs start and
 //! complete only between two apply jobs, when the store is idle.
 
-use super::flush_job::{Commit, CommitOutcome, Done, Flush, FlushDone, FlushJob, FlushOutcome};
+use super::flush_job::{Commit, CommitOutcome, Done, Flush, FlushJob, FlushOutcome};
 use super::flush_job::{FollowUp, RaftSnapshotOutcome, Work};
 use super::raft_snapshots::raft_snapshot;
 use super::upkeep::UpkeepResult;
@@ -125,13 +125,6 @@ impl<T> Member<T> {
             let job = FlushJob { work: Work::Upkeep(Box::new(step)), purge };
             self.writer.start(job, &mut self.out);
         }
-    }
-
-    /// Handles the result of a finished flush job.
-    pub fn on_flush_done(&mut self, now_ms: u64, done: FlushDone) -> Result<(), Fatal> {
-        self.now_ms = self.now_ms.max(now_ms);
-        self.writer.on_job_done(done);
-        self.complete_job()
     }
 
     /// Updates the store with the result of a finished job, and publishes it. Does nothing while an
