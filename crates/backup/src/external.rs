@@ -2,10 +2,15 @@
 //!
 //! This module sends the requests: one watch on all keys, and a poll for leases and users. The
 //! [`ChangeTracker`] turns their responses into deltas.
+//!
+//! A request can reach a cluster that was rolled back before the watch has noticed that its own
+//! connection is dead. The result of a poll or a download therefore counts only after the watch's
+//! server has responded to a later *ping*.
 
 use crate::Repository;
 use crate::upload::{Clock, Host, Origin, Service, Settings};
 use api::pb::etcdserverpb as pb;
+use api::pb::etcdserverpb::watch_request::RequestUnion;
 use api::{ClusterId, Revision};
 use archive::external::{
     self, AuthVersion, ChangeTracker, Discontinuity, MAX_POLL_INTERVAL_MS, Poll,
@@ -26,8 +31,11 @@ use std::time::Duration;
 use store::capture::Point;
 use tempfile::NamedTempFile;
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+const WATCH: client::Method =
+    client::Method { path: "/etcdserverpb.Watch/Watch", repeatable: true };
 
 /// Timeout of a request, and for the first events of a watch in the past.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -140,6 +148,7 @@ impl Cluster {
             reason = session.follow(&service) => End::Discontinuity(reason),
         };
 
+        session.pings.send_modify(|pings| pings.is_closed = true);
         let _ = tokio::task::spawn_blocking(|| service.close()).await;
         Ok(end)
     }
@@ -165,6 +174,7 @@ impl Cluster {
             polled: Mutex::new(Instant::now()),
             next_listing: tokio::sync::Mutex::new(Instant::now()),
             silenced: Notify::new(),
+            pings: watch::Sender::default(),
         })
     }
 
@@ -187,7 +197,7 @@ impl Cluster {
 
     /// Returns the first events from the revision of `point` on, unless they are compacted.
     async fn first_events(&self, point: Point) -> Option<Vec<api::pb::mvccpb::Event>> {
-        let mut watch = self.watch(point.revision);
+        let mut watch = self.client.with_leader_required().watch_with(watch_all(point.revision));
         loop {
             let response = watch.next().await.ok()??;
             if !response.events.is_empty() {
@@ -225,18 +235,44 @@ impl Cluster {
         };
         stream::iter(ids).map(look_up).buffer_unordered(LOOKUP_CONCURRENCY).try_collect().await
     }
+}
 
-    /// Watches all keys. It does not ask for fragments, because the time that Go etcd takes to
-    /// split a response grows with the square of its events.
-    fn watch(&self, start: Revision) -> client::Watch {
-        // Without a leader, a partitioned member would keep the watch open and send nothing.
-        self.client.with_leader_required().watch_with(pb::WatchCreateRequest {
-            key: "\0".into(),
-            range_end: "\0".into(),
-            start_revision: start.0,
-            ..Default::default()
-        })
+/// Returns the request that watches all keys from `start` on. It does not ask for fragments,
+/// because the time that Go etcd takes to split a response grows with the square of its events.
+fn watch_all(start: Revision) -> pb::WatchCreateRequest {
+    pb::WatchCreateRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        start_revision: start.0,
+        ..Default::default()
     }
+}
+
+/// Returns a request that every etcd rejects at once, because its range is empty. Current versions
+/// reject its revision first, before they check an auth token that may have expired.
+///
+/// A progress request is no substitute, because Go etcd ignores it while the watch starts in the
+/// future.
+fn ping_request() -> pb::WatchCreateRequest {
+    pb::WatchCreateRequest {
+        key: "b".into(),
+        range_end: "a".into(),
+        start_revision: -1,
+        ..Default::default()
+    }
+}
+
+fn create(request: pb::WatchCreateRequest) -> pb::WatchRequest {
+    pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) }
+}
+
+/// The pings of one watch stream.
+#[derive(Clone, Copy, Debug, Default)]
+struct Pings {
+    requested: u64,
+    answered: u64,
+    /// Whether the stream has ended, so that no further ping is answered.
+    is_closed: bool,
 }
 
 /// The reading of one unbroken history.
@@ -253,6 +289,7 @@ struct Session {
     /// overlap.
     next_listing: tokio::sync::Mutex<Instant>,
     silenced: Notify,
+    pings: watch::Sender<Pings>,
 }
 
 impl Session {
@@ -268,13 +305,37 @@ impl Session {
         }
     }
 
+    /// Opens a watch stream, which also sends the pings that are requested.
+    ///
+    /// It is not a [`client::Watch`], which would reconnect, perhaps to another history.
+    async fn open_watch(&self) -> Result<client::Stream<pb::WatchResponse>, client::Error> {
+        let start = Revision(self.tracker().received().0 + 1);
+
+        let next_ping = async |(mut pings, sent): (watch::Receiver<Pings>, u64)| {
+            pings.wait_for(|pings| pings.requested > sent).await.ok()?;
+            Some((create(ping_request()), (pings, sent + 1)))
+        };
+        let pings = stream::unfold((self.pings.subscribe(), 0), next_ping);
+        let requests = stream::iter([create(watch_all(start))]).chain(pings);
+
+        // Without a leader, a partitioned member would keep the watch open and send nothing.
+        self.cluster.client.with_leader_required().stream(WATCH, requests).await
+    }
+
     /// Passes the events of one watch to the tracker. Returns why the watch has ended.
     async fn receive_events(&self) -> Discontinuity {
-        let start = Revision(self.tracker().received().0 + 1);
-        let mut watch = self.cluster.watch(start);
+        let interrupted = Discontinuity("the watch was interrupted");
+        let Ok(mut responses) = self.open_watch().await else { return interrupted };
         let mut is_created = false;
 
-        while let Ok(Some(response)) = watch.next().await {
+        while let Ok(Some(response)) = responses.next().await {
+            // Only the first creation is that of the real watch.
+            if response.created && is_created {
+                self.pings.send_modify(|pings| pings.answered += 1);
+                continue;
+            }
+            is_created |= response.created;
+
             if response.compact_revision > 0 {
                 return Discontinuity("changes were compacted before they were read");
             }
@@ -284,20 +345,37 @@ impl Session {
                 break;
             }
 
-            // The client has reconnected by itself, perhaps to another history.
-            if response.created && is_created {
-                break;
-            }
-            is_created |= response.created;
-
             if let Err(reason) = self.tracker().on_events(self.clock.now(), &response.events) {
                 return reason;
             }
-            while self.tracker().pending_bytes() as u64 > self.cluster.settings.buffer_bytes {
+            while self.must_pause_watch() {
                 sleep(CHECK_INTERVAL).await;
             }
         }
-        Discontinuity("the watch was interrupted")
+        interrupted
+    }
+
+    /// Returns whether too many events wait for a poll. That poll may in turn wait for its ping.
+    fn must_pause_watch(&self) -> bool {
+        let Pings { requested, answered, .. } = *self.pings.borrow();
+        let is_full = self.tracker().pending_bytes() as u64 > self.cluster.settings.buffer_bytes;
+        is_full && answered >= requested
+    }
+
+    /// Waits until the watch's server has responded to a request that is sent now.
+    async fn ping(&self) -> Result<(), Discontinuity> {
+        let mut number = 0;
+        self.pings.send_modify(|pings| {
+            pings.requested += 1;
+            number = pings.requested;
+        });
+
+        let mut pings = self.pings.subscribe();
+        let settled = pings.wait_for(|pings| pings.answered >= number || pings.is_closed);
+        match timeout(STALL_TIMEOUT, settled).await {
+            Ok(Ok(pings)) if pings.answered >= number => Ok(()),
+            _ => Err(Discontinuity("the watch does not respond")),
+        }
     }
 
     /// Polls at the upload interval. Returns why it has given up.
@@ -362,6 +440,7 @@ impl Session {
         let leases = self.tracker().leases_to_look_up(received);
         let ttls = self.cluster.ttls(leases).await?;
         let auth = self.cluster.auth_version().await?;
+        self.ping().await.map_err(PollError::Discontinuity)?;
 
         let mut tracker = self.tracker();
         let deltas = tracker.on_poll(Poll { started, revision, received, ttls, auth });
@@ -377,6 +456,8 @@ impl Session {
         let stream = client.snapshot().await.map_err(cluster_error)?;
         let saved = client::snapshot::receive(stream, &mut file, |_, _| ()).await;
         let saved = saved.map_err(|e| Error::Cluster(format!("cannot save a snapshot: {e}")))?;
+
+        self.ping().await.map_err(|Discontinuity(reason)| Error::Cluster(reason.to_owned()))?;
         Ok((file, saved.size - SNAPSHOT_CHECKSUM_BYTES))
     }
 }

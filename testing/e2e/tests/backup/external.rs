@@ -98,6 +98,32 @@ async fn replaced_cluster_becomes_a_rival() {
     assert!(uploader.stop().success());
 }
 
+/// The first poll after the pause finds the expected revision, before the watch has failed.
+#[test]
+fn replaced_cluster_does_not_extend_the_old_timeline() {
+    let fixture = Fixture::local();
+    let mut launch = fixture.plain("data");
+    let server = launch.start();
+    let uploader = fixture.upload(&server, &[]);
+    fixture.sync(&server);
+    fixture.on(&server, "put k old");
+    fixture.sync(&server);
+    let old = fixture.timelines()[0]["timeline"].as_str().unwrap().to_owned();
+
+    uploader.pause();
+    server.kill();
+    std::fs::remove_dir_all(&launch.data_dir).unwrap();
+    let server = launch.try_start().unwrap();
+    fixture.on(&server, "put k new");
+    let replaced = now();
+
+    uploader.signal(Signal::CONT);
+    expect_log(&uploader, "starting a new timeline");
+
+    let restore = format!("backup verify $URL --timeline {old} --to {replaced}");
+    fixture.assert_fails(&restore, &["does not cover"]);
+}
+
 impl Fixture {
     /// Starts `etcdctl backup upload` for `server`.
     pub(super) fn upload(&self, server: &Server, flags: &[&str]) -> Server {
