@@ -461,8 +461,16 @@ impl Soak {
         self.clients.request("resume");
         self.boot(a);
 
-        let recover = ["cluster", "recover", "--yes"];
-        self.wait_until("the recovery", |soak| soak.etcdctl(survivor, &recover).status.success());
+        // If the response to the order is lost, the next run finds the recovered cluster.
+        let mut may_be_ordered = false;
+        self.wait_until("the recovery", |soak| {
+            let output = soak.etcdctl(survivor, &["cluster", "recover", "--yes"]);
+            let messages = text(&output.stderr);
+            assert!(!messages.contains("has not been recovered"), "{messages}\n{}", soak.logs());
+
+            may_be_ordered |= messages.contains("may or may not have accepted");
+            output.status.success() || may_be_ordered && messages.contains("nothing to recover")
+        });
         self.boot(b);
         Ok(())
     }
