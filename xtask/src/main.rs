@@ -9,7 +9,7 @@
 //! `docs/etcd.conf.yml.sample` and the man pages from the flag and command tables. `docs --check`
 //! fails if one of them is stale.
 //!
-//! `cargo xtask tidy` checks terminology, comment width, Markdown links and cited paths.
+//! `cargo xtask tidy` checks terminology, comment width, dense code, links and cited paths.
 //!
 //! `cargo xtask book` builds the documentation site in `target/book/html`. It needs mdBook.
 //!
@@ -17,6 +17,7 @@
 //! images. `train FILE` records the profile for their profile-guided optimization (PGO).
 
 mod book;
+mod idioms;
 mod release;
 mod tidy;
 

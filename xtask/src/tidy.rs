@@ -1,7 +1,7 @@
-//! Style checks that rustfmt and clippy do not cover: terminology, comment width, Markdown links
-//! and references to files in this repository.
+//! Style checks that rustfmt and clippy do not cover: terminology, comment width, dense code,
+//! Markdown links and references to files in this repository.
 
-use crate::Result;
+use crate::{Result, idioms};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
@@ -53,6 +53,9 @@ const EXEMPT: [&str; 8] = [
     "xtask/src/tidy.rs",
 ];
 
+/// The directories whose Rust code must be written in paragraphs.
+const PARAGRAPH_DIRS: [&str; 2] = ["crates/", "testing/sim/"];
+
 /// Checks every file that git does not ignore, and prints the problems to standard error.
 pub fn check() -> Result<()> {
     let problems = Tree::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))?.problems();
@@ -96,6 +99,12 @@ impl Tree {
             for (number, (line, fenced)) in (1..).zip(lines_with_fences(text)) {
                 for problem in self.line_problems(path, line, fenced) {
                     problems.push(format!("{path}:{number}: {problem}"));
+                }
+            }
+
+            if path.ends_with(".rs") && PARAGRAPH_DIRS.iter().any(|dir| path.starts_with(dir)) {
+                for (number, advice) in idioms::problems(text) {
+                    problems.push(format!("{path}:{number}: {advice}"));
                 }
             }
         }
@@ -302,6 +311,14 @@ mod tests {
         let text = format!("{full}\n{full}x\n{full} https://etcd.io");
         assert_eq!(problems("a.rs", &text), ["a.rs:2: comment is wider than 100 columns"]);
         assert!(problems("api/pb/a.rs", &text).is_empty());
+    }
+
+    #[test]
+    fn dense_code_is_reported_in_the_crates() {
+        let text = "let (a, b) = (1, 2);";
+
+        assert_eq!(problems("crates/a.rs", text), ["crates/a.rs:1: use one binding per `let`"]);
+        assert!(problems("crates/api/pb/a.rs", text).is_empty());
     }
 
     #[test]

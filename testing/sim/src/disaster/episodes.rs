@@ -341,7 +341,7 @@ impl World {
         let _ = member::repair::Quarantine::remove(&disk, &layout());
         let mut boot = machine.boot_config(self.now_ms, &mut self.rng);
         boot.force_new_cluster = None;
-        drop(member::Member::<u64>::boot(boot));
+        let _ = member::Member::<u64>::boot(boot);
 
         for other in 0..MACHINES {
             let flags = &mut self.machines[other].flags;

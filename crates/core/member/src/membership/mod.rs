@@ -1,4 +1,4 @@
-//! Who belongs to the cluster, how a machine joins it, and which version it runs.
+//! The members of the cluster, how a machine becomes one, and the version that they run.
 
 pub mod automatic;
 pub mod changes;

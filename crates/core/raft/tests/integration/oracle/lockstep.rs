@@ -177,7 +177,7 @@ fn random_op(random: &mut Random, size: u64, views: &[View], number: u64, reconf
     let other = random.between(1, size);
 
     match random.below(100) {
-        0..48 => Op::Tick((1..=size).filter(|_| random.chance(75)).collect()),
+        0..48 => Op::Tick((1..=size).filter(|_id| random.chance(75)).collect()),
         48..52 if views[id as usize - 1].conf.voters.contains(&MemberId(id)) => Op::Campaign(id),
         52..72 => Op::Propose(id, number),
         72..78 => Op::Read(id, number),
@@ -185,7 +185,7 @@ fn random_op(random: &mut Random, size: u64, views: &[View], number: u64, reconf
         81..84 => Op::Compact(id),
         84..86 => Op::Restart(id),
         86..91 => {
-            Op::Partition((1..=size).filter(|_| random.chance(40)).collect(), random.chance(70))
+            Op::Partition((1..=size).filter(|_id| random.chance(40)).collect(), random.chance(70))
         }
         91..94 => Op::Heal,
         94.. if reconfigure => {

@@ -311,7 +311,7 @@ impl World {
 
         let ids = 1..=self.nodes.len() as u64;
         let one_way = self.random.chance(30);
-        let side: BTreeSet<u64> = ids.clone().filter(|_| self.random.chance(40)).collect();
+        let side: BTreeSet<u64> = ids.clone().filter(|_id| self.random.chance(40)).collect();
 
         for a in &side {
             for b in ids.clone().filter(|b| !side.contains(b)) {

@@ -406,7 +406,7 @@ impl World {
         self.cut.clear();
         if self.random.chance(60) {
             let side: BTreeSet<u64> =
-                (1..=self.nodes.len() as u64).filter(|_| self.random.chance(40)).collect();
+                (1..=self.nodes.len() as u64).filter(|_id| self.random.chance(40)).collect();
             let one_way = self.random.chance(30);
 
             for a in 1..=self.nodes.len() as u64 {
