@@ -141,6 +141,40 @@ impl fmt::Display for ConfChangeV2 {
     }
 }
 
+/// The reason why a configuration change is invalid. The messages match those of etcd-io/raft.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangeError {
+    /// A simple change was applied to a joint configuration.
+    SimpleInJoint,
+    /// A simple change affects more than one voter.
+    MultipleVoters,
+    /// The change enters a joint configuration, but the configuration is already joint.
+    AlreadyJoint,
+    /// The change enters a joint configuration, but the configuration has no voters.
+    JointWithoutVoters,
+    /// The change leaves a joint configuration, but the configuration is not joint.
+    NotJoint,
+    /// No voter would remain after the change.
+    RemovedAllVoters,
+}
+
+impl fmt::Display for ChangeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            ChangeError::SimpleInJoint => "can't apply simple config change in joint config",
+            ChangeError::MultipleVoters => {
+                "more than one voter changed without entering joint config"
+            }
+            ChangeError::AlreadyJoint => "config is already joint",
+            ChangeError::JointWithoutVoters => "can't make a zero-voter config joint",
+            ChangeError::NotJoint => "can't leave a non-joint config",
+            ChangeError::RemovedAllVoters => "removed all voters",
+        })
+    }
+}
+
+impl std::error::Error for ChangeError {}
+
 /// Computes a new configuration from the current one. Added members start in the probe state at
 /// `last_index`.
 pub struct Changer {
@@ -151,7 +185,7 @@ pub struct Changer {
 }
 
 /// The new configuration and its members' progress, or the reason why the change is invalid.
-pub type ChangeResult = Result<(MemberConfig, ProgressMap), String>;
+pub type ChangeResult = Result<(MemberConfig, ProgressMap), ChangeError>;
 
 impl Changer {
     /// Creates a changer for the tracker's current configuration. `last_index` is the last index of
@@ -188,7 +222,7 @@ impl Changer {
     /// remain.
     pub fn simple(mut self, changes: &[ConfChangeSingle]) -> ChangeResult {
         if self.config.is_joint() {
-            return Err("can't apply simple config change in joint config".into());
+            return Err(ChangeError::SimpleInJoint);
         }
 
         let before = self.config.voters.incoming.clone();
@@ -198,7 +232,7 @@ impl Changer {
         let removed = before.iter().filter(|id| !after.contains(*id)).count();
         let added = after.iter().filter(|id| !before.contains(*id)).count();
         if removed + added > 1 {
-            return Err("more than one voter changed without entering joint config".into());
+            return Err(ChangeError::MultipleVoters);
         }
 
         self.finish()
@@ -211,10 +245,10 @@ impl Changer {
     /// Fails if the configuration is already joint, has no voters, or would have none.
     pub fn enter_joint(mut self, auto_leave: bool, changes: &[ConfChangeSingle]) -> ChangeResult {
         if self.config.is_joint() {
-            return Err("config is already joint".into());
+            return Err(ChangeError::AlreadyJoint);
         }
         if self.config.voters.incoming.is_empty() {
-            return Err("can't make a zero-voter config joint".into());
+            return Err(ChangeError::JointWithoutVoters);
         }
 
         self.config.voters.outgoing = self.config.voters.incoming.clone();
@@ -231,7 +265,7 @@ impl Changer {
     /// Fails if the configuration is not joint.
     pub fn leave_joint(mut self) -> ChangeResult {
         if !self.config.is_joint() {
-            return Err("can't leave a non-joint config".into());
+            return Err(ChangeError::NotJoint);
         }
 
         for id in std::mem::take(&mut self.config.learners_next) {
@@ -251,7 +285,7 @@ impl Changer {
         self.finish()
     }
 
-    fn apply(&mut self, changes: &[ConfChangeSingle]) -> Result<(), String> {
+    fn apply(&mut self, changes: &[ConfChangeSingle]) -> Result<(), ChangeError> {
         for change in changes.iter().filter(|c| c.node_id != MemberId::NONE) {
             match change.kind {
                 ConfChangeKind::AddNode => self.make_voter(change.node_id),
@@ -263,7 +297,7 @@ impl Changer {
         }
 
         if self.config.voters.incoming.is_empty() {
-            return Err("removed all voters".into());
+            return Err(ChangeError::RemovedAllVoters);
         }
         Ok(())
     }

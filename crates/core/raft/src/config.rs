@@ -1,5 +1,6 @@
 //! Public types of the raft interface: settings, errors, status and `Ready`.
 
+use crate::confchange::ChangeError;
 use crate::logging::LogLevel;
 use api::raft::{Entry, HardState, Message, Snapshot};
 use api::{LogIndex, MemberId};
@@ -110,7 +111,7 @@ impl Default for Config {
 }
 
 impl Config {
-    pub(crate) fn validate(&self) -> Result<(), String> {
+    pub(crate) fn validate(&self) -> Result<(), StartError> {
         let reason = if self.id == MemberId::NONE || self.id >= LOCAL_APPLY_THREAD {
             "id must not be 0 or the ID of a local storage thread"
         } else if self.heartbeat_tick == 0 || self.election_tick <= self.heartbeat_tick {
@@ -124,7 +125,7 @@ impl Config {
             return Ok(());
         };
 
-        Err(reason.into())
+        Err(StartError::InvalidConfig(reason))
     }
 
     pub(crate) fn max_applying_bytes(&self) -> u64 {
@@ -134,6 +135,48 @@ impl Config {
         }
     }
 }
+
+/// The reason why [`RawNode::new`](crate::RawNode::new) did not create a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StartError {
+    /// A setting in [`Config`] is invalid. Holds the rule that it violates.
+    InvalidConfig(&'static str),
+    /// The log lacks entries that the stored hard state records as committed.
+    CommitPastLog {
+        /// The stored commit index.
+        commit: LogIndex,
+        /// The last index of the log.
+        last_index: LogIndex,
+    },
+    /// The log lacks entries that [`Config`] reports as applied or committed.
+    AppliedPastLog {
+        /// The higher of the applied and the committed index in [`Config`].
+        applied: LogIndex,
+        /// The last index of the log.
+        last_index: LogIndex,
+    },
+    /// The stored `ConfState` is not a valid configuration.
+    InvalidConfState(ChangeError),
+}
+
+impl std::fmt::Display for StartError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            StartError::InvalidConfig(rule) => f.write_str(rule),
+            StartError::CommitPastLog { commit, last_index } => write!(
+                f,
+                "commit index {commit} is past the end of the log at {last_index}: the log lost \
+                 entries"
+            ),
+            StartError::AppliedPastLog { applied, last_index } => {
+                write!(f, "entry {applied} is applied, but the log ends at {last_index}")
+            }
+            StartError::InvalidConfState(e) => write!(f, "invalid stored raft configuration: {e}"),
+        }
+    }
+}
+
+impl std::error::Error for StartError {}
 
 /// The reason why a proposal or message was rejected. The node's state is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

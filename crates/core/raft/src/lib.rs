@@ -65,7 +65,7 @@ mod unstable;
 
 pub use config::{
     BasicStatus, Config, Error, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, ReadOnlyOption, ReadState,
-    Ready, Role, SoftState,
+    Ready, Role, SoftState, StartError,
 };
 pub use inflights::Inflights;
 pub use logging::{LogLevel, LogLine};

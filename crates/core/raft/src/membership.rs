@@ -1,6 +1,6 @@
 //! Applies committed conf changes to a node's active configuration.
 
-use crate::confchange::{Changer, ConfChangeV2};
+use crate::confchange::{ChangeError, Changer, ConfChangeV2};
 use crate::config::Role;
 use crate::logging::emit;
 use crate::state::Raft;
@@ -14,7 +14,7 @@ impl Raft {
     /// # Errors
     /// Fails without effect if the change is invalid. The application should have rejected it
     /// before proposing it.
-    pub fn apply_conf_change(&mut self, change: &ConfChangeV2) -> Result<ConfState, String> {
+    pub fn apply_conf_change(&mut self, change: &ConfChangeV2) -> Result<ConfState, ChangeError> {
         let changed = Changer::new(&self.tracker, self.log.last_index()).change(change)?;
         Ok(self.switch_to_config(changed))
     }

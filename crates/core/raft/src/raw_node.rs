@@ -15,9 +15,10 @@
 //! advances the commit index may be lost, but not if a later one survives. Otherwise members of an
 //! older configuration could win an election.
 
-use crate::confchange::ConfChangeV2;
+use crate::confchange::{ChangeError, ConfChangeV2};
 use crate::config::{
     BasicStatus, Config, Error, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Ready, Role, SoftState,
+    StartError,
 };
 use crate::logging::LogLine;
 use crate::progress::Progress;
@@ -46,7 +47,7 @@ impl RawNode {
     ///
     /// # Errors
     /// Fails if a setting is invalid or the stored state is inconsistent.
-    pub fn new(config: Config, storage: MemoryStorage) -> Result<RawNode, String> {
+    pub fn new(config: Config, storage: MemoryStorage) -> Result<RawNode, StartError> {
         let stored = storage.hard_state();
         let raft = Raft::new(config, storage)?;
         let soft_state = raft.soft_state();
@@ -142,7 +143,7 @@ impl RawNode {
     ///
     /// # Errors
     /// Fails without effect if the change is invalid, for example if it removes the last voter.
-    pub fn apply_conf_change(&mut self, change: &ConfChange) -> Result<ConfState, String> {
+    pub fn apply_conf_change(&mut self, change: &ConfChange) -> Result<ConfState, ChangeError> {
         self.raft.apply_conf_change(&ConfChangeV2::from(change))
     }
 
@@ -150,7 +151,10 @@ impl RawNode {
     ///
     /// # Errors
     /// Fails without effect if the change is invalid.
-    pub fn apply_conf_change_v2(&mut self, change: &ConfChangeV2) -> Result<ConfState, String> {
+    pub fn apply_conf_change_v2(
+        &mut self,
+        change: &ConfChangeV2,
+    ) -> Result<ConfState, ChangeError> {
         self.raft.apply_conf_change(change)
     }
 

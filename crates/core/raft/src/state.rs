@@ -4,7 +4,7 @@
 //! [`crate::step`] dispatches messages to the handlers in [`crate::election`], [`crate::leader`],
 //! [`crate::replication`] and [`crate::follower`].
 
-use crate::config::{Config, LOCAL_APPEND_THREAD, ReadState, Role, SoftState};
+use crate::config::{Config, LOCAL_APPEND_THREAD, ReadState, Role, SoftState, StartError};
 use crate::log::{Log, payload_size};
 use crate::logging::{LogBuffer, emit};
 use crate::progress::Progress;
@@ -58,26 +58,23 @@ pub(crate) struct Raft {
 }
 
 impl Raft {
-    pub fn new(config: Config, storage: MemoryStorage) -> Result<Raft, String> {
+    pub fn new(config: Config, storage: MemoryStorage) -> Result<Raft, StartError> {
         config.validate()?;
 
         let hard_state = storage.hard_state();
         let last_index = storage.last_index();
         if hard_state.commit > last_index {
-            return Err(format!(
-                "commit index {} is past the end of the log at {last_index}: the log lost entries",
-                hard_state.commit
-            ));
+            return Err(StartError::CommitPastLog { commit: hard_state.commit, last_index });
         }
 
         let applied = config.applied.max(config.committed);
         if applied > last_index {
-            return Err(format!("entry {applied} is applied, but the log ends at {last_index}"));
+            return Err(StartError::AppliedPastLog { applied, last_index });
         }
 
         let tracker = Tracker::new(config.max_inflight_msgs, config.max_inflight_bytes);
         let restored = confchange::restore(tracker.clone(), last_index, storage.conf_state())
-            .map_err(|e| format!("invalid stored raft configuration: {e}"))?;
+            .map_err(StartError::InvalidConfState)?;
 
         let committed = hard_state.commit.max(config.committed);
         let log = Log::new(storage, committed, config.applied, config.max_applying_bytes());

@@ -319,7 +319,7 @@ fn apply_conf_change(
     if let Some(change) = &done.change
         && raft.term(entry.index).is_some()
     {
-        let state = raft.apply_conf_change(change).map_err(Fatal::Corrupt)?;
+        let state = raft.apply_conf_change(change).map_err(|e| Fatal::Corrupt(e.to_string()))?;
         store.set_conf_state(&state);
     }
 

@@ -32,7 +32,7 @@ impl CommandHandler for ConfChangeEnv {
         };
 
         match changed {
-            Err(error) => error,
+            Err(error) => error.to_string(),
             Ok((config, progress)) => {
                 let members: Vec<String> =
                     progress.iter().map(|(id, p)| format!("{id}: {p}\n")).collect();

@@ -179,7 +179,7 @@ impl Env {
             let config = self.config(c, index);
             let node = Node {
                 asynchronous: config.async_storage_writes,
-                raw: RawNode::new(config, storage.clone())?,
+                raw: RawNode::new(config, storage.clone()).map_err(|e| e.to_string())?,
                 disk: storage,
                 append_work: VecDeque::new(),
                 apply_work: VecDeque::new(),

@@ -4,6 +4,7 @@
 use super::harness::*;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Message, MessageType};
 use api::{LogIndex, MemberId};
+use raft::confchange::ChangeError;
 use raft::progress::ProgressState;
 use raft::{Error, RawNode, Role};
 
@@ -171,7 +172,7 @@ fn last_voter_cannot_be_removed() {
     let mut raw = voters(&[1]).build();
     assert_eq!(
         raw.apply_conf_change(&change(ConfChangeKind::RemoveNode, 1)),
-        Err("removed all voters".into())
+        Err(ChangeError::RemovedAllVoters)
     );
     assert!(
         raw.member_config().voters.contains(MemberId(1)),

@@ -193,8 +193,15 @@ fn log_missing_committed_or_applied_entries_is_rejected() {
             .err()
     };
 
-    assert!(build(LogIndex(9), LogIndex(3)).is_some_and(|e| e.contains("lost entries")));
-    assert!(build(LogIndex(3), LogIndex(9)).is_some_and(|e| e.contains("is applied")));
+    let last_index = LogIndex(3);
+    assert_eq!(
+        build(LogIndex(9), LogIndex(3)),
+        Some(raft::StartError::CommitPastLog { commit: LogIndex(9), last_index })
+    );
+    assert_eq!(
+        build(LogIndex(3), LogIndex(9)),
+        Some(raft::StartError::AppliedPastLog { applied: LogIndex(9), last_index })
+    );
     assert_eq!(build(LogIndex(3), LogIndex(3)), None);
 }
 
