@@ -2,6 +2,7 @@
 
 use super::Invalid;
 use crate::{Contents, Object};
+use std::fmt;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
@@ -41,20 +42,20 @@ impl AuthKeys {
     ///
     /// # Errors
     /// There is no secret, or one is shorter than 32 bytes.
-    pub fn parse(text: &str) -> Result<AuthKeys, &'static str> {
+    pub fn parse(text: &str) -> Result<AuthKeys, AuthKeysError> {
         let mut keys = Vec::new();
         for secret in text.lines().map(str::trim) {
             if secret.is_empty() || secret.starts_with('#') {
                 continue;
             }
             if secret.len() < MIN_SECRET_BYTES {
-                return Err("a secret has fewer than 32 characters");
+                return Err(AuthKeysError::ShortSecret);
             }
             keys.push(blake3::derive_key(AUTH_CONTEXT, secret.as_bytes()));
         }
 
         if keys.is_empty() {
-            return Err("it has no secret");
+            return Err(AuthKeysError::NoSecret);
         }
         Ok(AuthKeys(keys))
     }
@@ -70,6 +71,26 @@ impl AuthKeys {
         self.0.is_empty() || self.0.iter().any(|key| blake3::keyed_hash(key, checksum) == *mac)
     }
 }
+
+/// The reason why [`AuthKeys::parse`] rejected a key file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AuthKeysError {
+    /// A secret is shorter than 32 bytes.
+    ShortSecret,
+    /// The file has only empty lines and comments.
+    NoSecret,
+}
+
+impl fmt::Display for AuthKeysError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            AuthKeysError::ShortSecret => "a secret has fewer than 32 characters",
+            AuthKeysError::NoSecret => "it has no secret",
+        })
+    }
+}
+
+impl std::error::Error for AuthKeysError {}
 
 /// The keys of an uploader.
 #[derive(Clone, Default)]

@@ -16,7 +16,7 @@ mod reader;
 
 pub use changes::{ChangeReader, DeltaHeader, MAX_WRITE_BYTES, write_changes};
 pub use envelope::{seal, unseal, verify_checksum};
-pub use keys::{AuthKeys, Decryptor, Encryptor, ReadKeys, WriteKeys};
+pub use keys::{AuthKeys, AuthKeysError, Decryptor, Encryptor, ReadKeys, WriteKeys};
 pub(crate) use reader::{Failure, ObjectReader};
 
 use sha2::{Digest as _, Sha256};
