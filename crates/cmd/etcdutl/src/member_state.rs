@@ -205,7 +205,7 @@ impl MemberState {
     ///
     /// # Errors
     /// The newest `.snap` file cannot be read.
-    pub fn v2_data(&self) -> Result<store::V2Data, String> {
+    pub fn v2_data(&self) -> Result<store::V2Data, member::v2::FindError> {
         member::v2::find(
             &RealDisk::shared(),
             &Layout::new(&self.dir, None),

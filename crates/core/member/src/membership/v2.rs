@@ -9,7 +9,10 @@ use api::raft::{Entry, Snapshot};
 use api::version::Version;
 use api::{LogIndex, Term};
 use disk::SharedDisk;
+use std::path::PathBuf;
+use std::{fmt, io};
 use store::V2Data;
+use wal::WalError;
 use wal::snap::Snapshotter;
 
 /// The first version without the v2 API. A cluster that has reached it has no v2 data left.
@@ -21,6 +24,31 @@ pub(crate) const HINT: &str = "Copy what you need to v3 with etcd 3.5 (--enable-
                                --v2-deprecation=write-only-drop-data (with --config-file, set \
                                that key in the file)";
 
+/// The reason why [`find`] could not check a `.snap` file. Each variant holds the file's path.
+#[derive(Debug)]
+pub enum FindError {
+    /// It is unknown whether the file exists.
+    Io(PathBuf, io::Error),
+    /// The file is unreadable or corrupted.
+    Load(PathBuf, WalError),
+    /// The file is intact, but its contents are not a v2 store.
+    Decode(PathBuf, serde_json::Error),
+}
+
+impl fmt::Display for FindError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (path, cause): (_, &dyn fmt::Display) = match self {
+            FindError::Io(path, e) => (path, e),
+            FindError::Load(path, e) => (path, e),
+            FindError::Decode(path, e) => (path, e),
+        };
+
+        write!(f, "cannot check {} for v2 data: {cause}", path.display())
+    }
+}
+
+impl std::error::Error for FindError {}
+
 /// Returns the v2 data of a member: that of the `.snap` file with this term and index, changed by
 /// the WAL entries after it. Changes no file.
 ///
@@ -31,17 +59,15 @@ pub fn find(
     layout: &Layout,
     (term, index): (Term, LogIndex),
     entries: &[Entry],
-) -> Result<V2Data, String> {
+) -> Result<V2Data, FindError> {
     let name = format!("{term:016x}-{index:016x}.snap");
     let path = layout.snap.join(&name);
-    let failed =
-        |e: &dyn std::fmt::Display| format!("cannot check {} for v2 data: {e}", path.display());
 
     let mut data = V2Data::default();
-    if index > LogIndex(0) && disk.exists(&path).map_err(|e| failed(&e))? {
+    if index > LogIndex(0) && disk.exists(&path).map_err(|e| FindError::Io(path.clone(), e))? {
         let snapshotter = Snapshotter::new(disk.clone(), &layout.snap);
-        let snapshot = snapshotter.load(&name).map_err(|e| failed(&e))?;
-        data = V2Data::from_snapshot(&snapshot.data).map_err(|e| failed(&e))?;
+        let snapshot = snapshotter.load(&name).map_err(|e| FindError::Load(path.clone(), e))?;
+        data = V2Data::from_snapshot(&snapshot.data).map_err(|e| FindError::Decode(path, e))?;
     }
 
     for entry in entries {
@@ -60,14 +86,14 @@ pub(crate) fn is_possible(cluster_version: Option<&str>) -> bool {
 /// # Errors
 /// There is v2 data, or there may be, and `drop_v2_data` is not set.
 pub(crate) fn check(
-    found: Result<V2Data, String>,
+    found: Result<V2Data, FindError>,
     layout: &Layout,
     drop_v2_data: bool,
 ) -> Result<(), Fatal> {
     let problem = match found {
         Ok(data) if data.is_empty() => return Ok(()),
         Ok(data) => format!("{} holds {data}", layout.data.display()),
-        Err(reason) => reason,
+        Err(e) => e.to_string(),
     };
 
     if drop_v2_data {
