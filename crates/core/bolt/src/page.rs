@@ -60,7 +60,7 @@ pub(crate) struct Meta {
 
 impl Meta {
     /// Parses and validates the first 80 bytes of a meta page. The error describes the problem.
-    pub fn parse(b: &[u8]) -> Result<Meta, &'static str> {
+    pub(crate) fn parse(b: &[u8]) -> Result<Meta, &'static str> {
         if b.len() < 80 {
             return Err("file is too short");
         }
