@@ -12,6 +12,7 @@
 
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
+use std::fmt;
 use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -68,6 +69,50 @@ pub struct Resolver {
     /// Minimum number of dots for a name to be tried without a search domain first.
     pub ndots: usize,
 }
+
+/// Why a lookup failed. The messages match Go's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Error {
+    /// The name does not exist, or has no record of the requested type.
+    NoSuchHost {
+        /// The name or address that was looked up.
+        name: String,
+        /// The name server that responded, or `None` if no query was sent.
+        server: Option<SocketAddr>,
+    },
+    /// No name server returned a usable response. A later lookup may succeed.
+    QueryFailed {
+        /// The name or address that was looked up.
+        name: String,
+        /// The name server that was queried last.
+        server: SocketAddr,
+        /// Why that query failed.
+        reason: String,
+    },
+    /// Both lookups of [`Resolver::client_endpoints`] failed. Holds the error of the TLS service,
+    /// followed by that of the plaintext service.
+    NoEndpoints(Box<[Error; 2]>),
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Error::NoSuchHost { name, server: None } => write!(f, "lookup {name}: no such host"),
+            Error::NoSuchHost { name, server: Some(server) } => {
+                write!(f, "lookup {name} on {server}: no such host")
+            }
+            Error::QueryFailed { name, server, reason } => {
+                write!(f, "lookup {name} on {server}: {reason}")
+            }
+            Error::NoEndpoints(errors) => {
+                let [tls, plaintext] = errors.as_ref();
+                write!(f, "dns lookup errors: {tls} and {plaintext}")
+            }
+        }
+    }
+}
+
+impl std::error::Error for Error {}
 
 /// Why a query to one name server failed.
 #[derive(Debug)]
@@ -150,11 +195,11 @@ impl Resolver {
     /// Looks up the SRV records of `name`, sorted by priority.
     ///
     /// # Errors
-    /// Returns Go's error text if the name does not exist or no server responded.
-    pub fn srv(&self, name: &str) -> Result<Vec<Record>, String> {
+    /// Fails if the name does not exist or no server responded.
+    pub fn srv(&self, name: &str) -> Result<Vec<Record>, Error> {
         let mut failure = None;
         for candidate in self.candidates(name) {
-            match self.query_servers(&candidate, TYPE::SRV) {
+            match self.query_servers(name, &candidate, TYPE::SRV) {
                 Ok(records) => return Ok(records),
                 // Prefer the error for the name as given over errors for its search domain
                 // variants.
@@ -167,15 +212,15 @@ impl Resolver {
             }
         }
 
-        Err(format!("lookup {name}{}", failure.unwrap_or_else(|| ": no such host".into())))
+        Err(failure.unwrap_or_else(|| Error::NoSuchHost { name: name.to_owned(), server: None }))
     }
 
     /// Discovers a cluster's client endpoints in `domain`. `name` is a service suffix that
     /// distinguishes clusters in one domain, and may be empty.
     ///
     /// # Errors
-    /// Returns Go's error text if both the TLS and the plaintext lookup fail.
-    pub fn client_endpoints(&self, domain: &str, name: &str) -> Result<Vec<SrvEndpoint>, String> {
+    /// Returns [`Error::NoEndpoints`] if both the TLS and the plaintext lookup fail.
+    pub fn client_endpoints(&self, domain: &str, name: &str) -> Result<Vec<SrvEndpoint>, Error> {
         let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
 
         let mut found = Vec::new();
@@ -194,26 +239,24 @@ impl Resolver {
             }
         }
 
-        match failures.len() {
-            2 => Err(format!("dns lookup errors: {}", failures.join(" and "))),
-            _ => Ok(found),
+        match <[Error; 2]>::try_from(failures) {
+            Ok(both) => Err(Error::NoEndpoints(Box::new(both))),
+            Err(_) => Ok(found),
         }
     }
 
     /// Returns the host names of `address` from `/etc/hosts`, or else from its PTR records.
     ///
     /// # Errors
-    /// Returns Go's error text if there is no record or no server responded.
-    pub fn reverse_lookup(&self, address: IpAddr) -> Result<Vec<String>, String> {
+    /// Fails if there is no record or no server responded.
+    pub fn reverse_lookup(&self, address: IpAddr) -> Result<Vec<String>, Error> {
         let hosts = fs::read_to_string(HOSTS).unwrap_or_default();
         let known = hosts_file_names(&hosts, address);
         if !known.is_empty() {
             return Ok(known);
         }
 
-        let found = self
-            .query_servers(&reverse(address), TYPE::PTR)
-            .map_err(|reason| format!("lookup {address}{reason}"))?;
+        let found = self.query_servers(&address.to_string(), &reverse(address), TYPE::PTR)?;
         Ok(found.into_iter().map(|record| record.target).collect())
     }
 
@@ -232,23 +275,27 @@ impl Resolver {
         names
     }
 
-    fn query_servers(&self, name: &str, kind: TYPE) -> Result<Vec<Record>, String> {
-        let mut last_failure = ": no such host".to_owned();
+    /// Queries the name servers for `candidate`. Errors report `name`, from which it was derived.
+    fn query_servers(&self, name: &str, candidate: &str, kind: TYPE) -> Result<Vec<Record>, Error> {
+        let name = name.to_owned();
+
+        let mut last_failure = None;
         for _ in 0..self.attempts {
-            for server in &self.servers {
-                match query_server(*server, name, kind, self.timeout) {
+            for &server in &self.servers {
+                match query_server(server, candidate, kind, self.timeout) {
                     Ok(records) => return Ok(records),
                     Err(QueryError::NoSuchHost) => {
-                        return Err(format!(" on {server}: no such host"));
+                        return Err(Error::NoSuchHost { name, server: Some(server) });
                     }
-                    Err(QueryError::Failed(reason)) => {
-                        last_failure = format!(" on {server}: {reason}")
-                    }
+                    Err(QueryError::Failed(reason)) => last_failure = Some((server, reason)),
                 }
             }
         }
 
-        Err(last_failure)
+        match last_failure {
+            Some((server, reason)) => Err(Error::QueryFailed { name, server, reason }),
+            None => Err(Error::NoSuchHost { name, server: None }),
+        }
     }
 }
 
@@ -578,8 +625,15 @@ mod tests {
         let resolver = server(zone, false, false);
         let server = resolver.servers[0];
         assert_eq!(
-            resolver.srv("_x._tcp.x.org").unwrap_err(),
+            resolver.srv("_x._tcp.x.org").unwrap_err().to_string(),
             format!("lookup _x._tcp.x.org on {server}: no such host")
+        );
+        assert_eq!(
+            resolver.client_endpoints("y.org", "z").unwrap_err().to_string(),
+            format!(
+                "dns lookup errors: lookup _etcd-client-ssl-z._tcp.y.org on {server}: no such \
+                 host and lookup _etcd-client-z._tcp.y.org on {server}: no such host"
+            )
         );
 
         let silent_socket = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -587,7 +641,7 @@ mod tests {
         let timeout = Duration::from_millis(50);
         let resolver = Resolver { servers: vec![silent], timeout, ..resolver };
         assert_eq!(
-            resolver.srv("x.org").unwrap_err(),
+            resolver.srv("x.org").unwrap_err().to_string(),
             format!("lookup x.org on {silent}: i/o timeout")
         );
 

@@ -10,10 +10,46 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use std::error::Error as _;
+use std::fmt;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use tokio::net::UnixStream;
+
+/// Why an HTTP request failed.
+#[derive(Debug)]
+pub enum Error {
+    /// The TLS files are invalid, or there is no trusted CA. Holds Go's error text.
+    TlsConfig(String),
+    /// The method, path or host is not valid in HTTP.
+    InvalidRequest(http::Error),
+    /// The connection could not be established.
+    Connect(io::Error),
+    /// The TLS handshake failed.
+    Handshake(Box<tls::HandshakeError>),
+    /// The connection broke, or the response is malformed.
+    Exchange(hyper::Error),
+    /// The response body is longer than the caller allows.
+    TooLarge {
+        /// Maximum size of the body, in bytes.
+        limit: usize,
+    },
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Error::TlsConfig(text) => f.write_str(text),
+            Error::InvalidRequest(e) => e.fmt(f),
+            Error::Connect(e) => f.write_str(&gocompat::format_os_error(e)),
+            Error::Handshake(e) => f.write_str(&e.text),
+            Error::Exchange(e) => f.write_str(&format_error(e)),
+            Error::TooLarge { limit } => write!(f, "HTTP response exceeds {limit} bytes"),
+        }
+    }
+}
+
+impl std::error::Error for Error {}
 
 /// A response whose body has not been read yet. Dropping it closes the connection.
 #[derive(Debug)]
@@ -32,15 +68,15 @@ impl Response {
     ///
     /// # Errors
     /// Fails if the body is truncated or longer than `limit` bytes.
-    pub async fn body(&mut self, limit: usize) -> Result<Vec<u8>, String> {
+    pub async fn body(&mut self, limit: usize) -> Result<Vec<u8>, Error> {
         let mut body = Vec::new();
         while let Some(frame) = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {
-            let frame = frame.map_err(format_error)?;
+            let frame = frame.map_err(Error::Exchange)?;
             if let Some(data) = frame.data_ref() {
                 body.extend_from_slice(data);
             }
             if body.len() > limit {
-                return Err(format!("HTTP response exceeds {limit} bytes"));
+                return Err(Error::TooLarge { limit });
             }
         }
 
@@ -52,8 +88,9 @@ impl Response {
 ///
 /// # Errors
 /// Fails if the TLS files are invalid or there is no trusted CA.
-pub fn tls_client(settings: tls::Settings) -> Result<tls::Client, String> {
-    tls::Client::new(tls::CertStore::open(settings)?, &["http/1.1"])
+pub fn tls_client(settings: tls::Settings) -> Result<tls::Client, Error> {
+    let certs = tls::CertStore::open(settings).map_err(Error::TlsConfig)?;
+    tls::Client::new(certs, &["http/1.1"]).map_err(Error::TlsConfig)
 }
 
 /// Sends a request, over TLS if `tls_client` is given, and waits for the response headers. An empty
@@ -67,7 +104,7 @@ pub async fn send(
     method: &str,
     path: &str,
     json: &str,
-) -> Result<Response, String> {
+) -> Result<Response, Error> {
     let mut request = Request::builder()
         .method(method)
         .uri(path)
@@ -76,27 +113,27 @@ pub async fn send(
     if !json.is_empty() {
         request = request.header(CONTENT_TYPE, "application/json");
     }
-    let request = request.body(json.to_owned()).map_err(|e| e.to_string())?;
+    let request = request.body(json.to_owned()).map_err(Error::InvalidRequest)?;
 
-    let os_error = |e: io::Error| gocompat::format_os_error(&e);
     let stream: Box<dyn Transport> = match address {
-        Address::Tcp(authority) => Box::new(connect_tcp(authority).await.map_err(os_error)?),
-        Address::Unix(path) => Box::new(UnixStream::connect(path).await.map_err(os_error)?),
+        Address::Tcp(authority) => Box::new(connect_tcp(authority).await.map_err(Error::Connect)?),
+        Address::Unix(path) => Box::new(UnixStream::connect(path).await.map_err(Error::Connect)?),
     };
 
     let Some(tls_client) = tls_client else { return exchange(stream, request).await };
-    let stream = tls_client.connect(address.server_name(), stream).await?;
+    let stream = tls_client
+        .handshake(address.server_name(), stream)
+        .await
+        .map_err(|e| Error::Handshake(Box::new(e)))?;
     let cert = stream.peer_cert();
     let response = exchange(Box::new(stream), request).await?;
     Ok(Response { cert, ..response })
 }
 
-async fn exchange(
-    stream: Box<dyn Transport>,
-    request: Request<String>,
-) -> Result<Response, String> {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(format_error)?;
+async fn exchange(stream: Box<dyn Transport>, request: Request<String>) -> Result<Response, Error> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(Error::Exchange)?;
 
     // Queue the request before the connection task starts, so that an early connection error, such
     // as a TLS alert, is reported as the request's error.
@@ -104,12 +141,12 @@ async fn exchange(
     // The task exits when the response is complete or dropped.
     tokio::spawn(connection);
 
-    let (head, body) = response.await.map_err(format_error)?.into_parts();
+    let (head, body) = response.await.map_err(Error::Exchange)?.into_parts();
     Ok(Response { status: head.status, headers: head.headers, cert: None, body })
 }
 
 /// Formats the underlying I/O error if there is one, because hyper's own message omits it.
-fn format_error(error: hyper::Error) -> String {
+fn format_error(error: &hyper::Error) -> String {
     std::iter::successors(error.source(), |&cause| cause.source())
         .find_map(|cause| cause.downcast_ref::<io::Error>())
         .map_or_else(|| error.to_string(), tls::format_error)
@@ -125,7 +162,7 @@ mod tests {
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;q=1\r\nxy\r\n1\r\nz\r\n0\r\n\r\n";
 
     /// Returns the status and body received from a server that responds with `raw` and disconnects.
-    async fn fetch(raw: &'static str, limit: usize) -> Result<(u16, Vec<u8>), String> {
+    async fn fetch(raw: &'static str, limit: usize) -> Result<(u16, Vec<u8>), Error> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = Address::Tcp(listener.local_addr().unwrap().to_string());
 
@@ -143,7 +180,7 @@ mod tests {
     #[tokio::test]
     async fn only_complete_responses_are_returned() {
         for (raw, status) in [(SIZED, 404), (CHUNKED, 200)] {
-            assert_eq!(fetch(raw, 3).await, Ok((status, b"xyz".to_vec())));
+            assert_eq!(fetch(raw, 3).await.unwrap(), (status, b"xyz".to_vec()));
             for end in 0..raw.len() {
                 assert!(fetch(&raw[..end], 3).await.is_err(), "{:?}", &raw[..end]);
             }
@@ -154,6 +191,8 @@ mod tests {
 
     #[tokio::test]
     async fn oversized_body_is_rejected() {
-        assert_eq!(fetch(CHUNKED, 2).await, Err("HTTP response exceeds 2 bytes".into()));
+        let error = fetch(CHUNKED, 2).await.unwrap_err();
+        assert!(matches!(error, Error::TooLarge { limit: 2 }), "{error:?}");
+        assert_eq!(error.to_string(), "HTTP response exceeds 2 bytes");
     }
 }

@@ -110,7 +110,7 @@ impl Pool {
     }
 
     /// Returns the error from loading the TLS configuration, if there was one.
-    pub fn check_tls(&self) -> Result<(), &String> {
+    pub(crate) fn check_tls(&self) -> Result<(), &String> {
         self.setup.tls_client.as_ref().map(drop)
     }
 
@@ -153,7 +153,7 @@ impl Pool {
 
     /// Waits for a connection to the next available endpoint. At the deadline, returns the latest
     /// dial error, even if another attempt is in progress.
-    pub async fn ready(&self, deadline: Option<Instant>) -> Result<Arc<Connection>, String> {
+    pub(crate) async fn ready(&self, deadline: Option<Instant>) -> Result<Arc<Connection>, String> {
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         loop {
             let mut dial_finished = pin!(self.setup.dial_finished.notified());

@@ -35,11 +35,13 @@ pub async fn fetch(
     tls_config: Option<tls::Settings>,
     path: &str,
 ) -> Result<HttpResponse, String> {
-    let tls_client = tls_config.map(http1::tls_client).transpose()?;
+    let tls_client = tls_config.map(http1::tls_client).transpose().map_err(|e| e.to_string())?;
     let address = Address::parse(endpoint);
 
-    let mut response = http1::send(&address, tls_client.as_ref(), "GET", path, "").await?;
-    let body = response.body(RESPONSE_BYTES_MAX).await?;
+    let mut response = http1::send(&address, tls_client.as_ref(), "GET", path, "")
+        .await
+        .map_err(|e| e.to_string())?;
+    let body = response.body(RESPONSE_BYTES_MAX).await.map_err(|e| e.to_string())?;
 
     Ok(HttpResponse {
         status: response.status.as_u16(),

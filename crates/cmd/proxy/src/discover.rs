@@ -36,7 +36,8 @@ pub async fn endpoints(
         return Ok(Vec::new());
     }
 
-    let found = resolver.client_endpoints(&config.domain, &config.service)?;
+    let found =
+        resolver.client_endpoints(&config.domain, &config.service).map_err(|e| e.to_string())?;
     let urls =
         |found: &[SrvEndpoint]| found.iter().map(|found| found.url.clone()).collect::<Vec<_>>();
     let record = |level, text| {

@@ -51,9 +51,13 @@ fn send<T>(
 ) -> Result<T, String> {
     let address = Address::Tcp(gocompat::join_host_port(&origin.host, origin.port));
     let request = async {
+        let tls_config = origin.is_tls.then(client::Tls::default);
         let tls_client =
-            if origin.is_tls { Some(http1::tls_client(client::Tls::default())?) } else { None };
-        let response = http1::send(&address, tls_client.as_ref(), method, path, body).await?;
+            tls_config.map(http1::tls_client).transpose().map_err(|e| e.to_string())?;
+
+        let response = http1::send(&address, tls_client.as_ref(), method, path, body)
+            .await
+            .map_err(|e| e.to_string())?;
         read(response).await
     };
     let timed = async { tokio::time::timeout(TIMEOUT, request).await.map_err(|e| e.to_string())? };
@@ -71,7 +75,9 @@ fn send<T>(
 /// Returns an error if the connection fails or the status is not 200.
 pub fn fetch(origin: &Origin, method: &str, path: &str, body: &str) -> Result<String, String> {
     send(origin, method, path, body, async |mut response| {
-        let text = String::from_utf8_lossy(&response.body(RESPONSE_MAX).await?).into_owned();
+        let bytes = response.body(RESPONSE_MAX).await.map_err(|e| e.to_string())?;
+        let text = String::from_utf8_lossy(&bytes).into_owned();
+
         match response.status.as_u16() {
             200 => Ok(text),
             _ => Err(format!("HTTP/1.1 {}: {}", response.status, text.trim())),

@@ -80,7 +80,7 @@ impl HttpService {
             Ok(Err(reason)) => {
                 tracing::warn!(
                     endpoint = self.endpoint,
-                    error = reason,
+                    error = reason.to_string(),
                     "failed to get a member's metrics"
                 );
                 error(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error")
@@ -89,7 +89,7 @@ impl HttpService {
         }
     }
 
-    async fn fetch_metrics(&self) -> Result<Vec<u8>, String> {
+    async fn fetch_metrics(&self) -> Result<Vec<u8>, http1::Error> {
         let address = Address::parse(&self.endpoint);
         let is_secure = TlsMode::of(&self.endpoint) != TlsMode::Plain;
         let tls_client = if is_secure { self.secure.as_ref() } else { None };

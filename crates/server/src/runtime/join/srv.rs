@@ -24,7 +24,7 @@ pub struct System;
 
 impl Lookup for System {
     fn records(&self, name: &str) -> Result<Vec<Record>, String> {
-        dns::Resolver::system().srv(name)
+        dns::Resolver::system().srv(name).map_err(|e| e.to_string())
     }
 
     fn address(&self, host: &str, port: u16) -> Result<SocketAddr, String> {
