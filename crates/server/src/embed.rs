@@ -4,6 +4,7 @@
 use crate::config::{self, Config, Invocation, LoadError, Url};
 use crate::runtime::{self, ExitReason, Host, Lifecycle, Phase};
 use client::Client;
+use member::Fatal;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use tempfile::TempDir;
 use tokio::sync::watch;
+use wal::WalError;
 
 /// The client and peer URL of a temporary member: a free port on the loopback interface.
 const ANY_PORT: &str = "http://127.0.0.1:0";
@@ -21,20 +23,58 @@ const ANY_PORT: &str = "http://127.0.0.1:0";
 pub enum Error {
     /// A setting is unknown or invalid, or does not fit the data directory.
     Config(String),
-    /// A port or file is unavailable, the disk failed, the data is corrupt, or a thread panicked.
-    Failed(String),
+    /// Another socket is bound to one of the addresses to listen on.
+    AddressInUse(String),
+    /// Another member has locked the data directory.
+    DataDirInUse(String),
+    /// The data directory cannot be read or written, or holds data that this release cannot use.
+    DataDir(String),
+    /// The data is corrupt or incomplete, or differs from that of the other members.
+    Corrupt(String),
     /// The data is corrupt, but `autopilot` is enabled. Start the member again to repair it from
     /// its peers.
     NeedsRepair(String),
     /// The member was removed from its cluster. Its data directory cannot be used again.
     Removed,
+    /// Any other failure, such as an address that cannot be assigned or a thread that panicked.
+    Failed(String),
+}
+
+impl Error {
+    /// Classifies the error that stopped a member.
+    fn from_fatal(fatal: &Fatal) -> Error {
+        let reason = fatal.to_string();
+
+        match fatal {
+            Fatal::AddressInUse(_) => Error::AddressInUse(reason),
+            Fatal::Wal(WalError::Locked { .. }) | Fatal::Store(store::Error::Locked(_)) => {
+                Error::DataDirInUse(reason)
+            }
+            Fatal::Wal(e) if e.is_damage() => Error::Corrupt(reason),
+            Fatal::Corrupt(_)
+            | Fatal::Damaged(_)
+            | Fatal::Diverged(..)
+            | Fatal::WalDamaged(_)
+            | Fatal::Stale(..) => Error::Corrupt(reason),
+            Fatal::File(_) | Fatal::Unreadable(_) | Fatal::Wal(_) | Fatal::Store(_) => {
+                Error::DataDir(reason)
+            }
+            Fatal::Config(_) | Fatal::Recovering(..) | Fatal::Io(_) | Fatal::Internal(_) => {
+                Error::Failed(reason)
+            }
+        }
+    }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::Config(reason) => write!(f, "invalid etcd configuration: {reason}"),
-            Error::Failed(reason) => write!(f, "etcd member failed: {reason}"),
+            Error::AddressInUse(reason)
+            | Error::DataDirInUse(reason)
+            | Error::DataDir(reason)
+            | Error::Corrupt(reason)
+            | Error::Failed(reason) => write!(f, "etcd member failed: {reason}"),
             Error::NeedsRepair(reason) => {
                 write!(f, "start the etcd member again to repair it: {reason}")
             }
@@ -122,11 +162,12 @@ impl Builder {
     /// [`Server::ready`], after starting any other members that it needs for a quorum.
     ///
     /// # Errors
-    /// The configuration is invalid, or a port is in use.
+    /// Returns [`Error::Config`] if the configuration is invalid, and [`Error::AddressInUse`] if a
+    /// port is in use. [`Server::ready`] reports the errors of the data directory.
     pub async fn start(self) -> Result<Server, Error> {
         let temp_dir = if self.data_dir.is_none() {
             let dir = TempDir::with_prefix("oxetcd-")
-                .map_err(|e| Error::Failed(format!("cannot create a temporary directory: {e}")))?;
+                .map_err(|e| Error::DataDir(format!("cannot create a temporary directory: {e}")))?;
             Some(dir)
         } else {
             None
@@ -291,8 +332,8 @@ fn supervise(config: Config, lifecycle: &Lifecycle, state: watch::Sender<State>)
         Ok(ExitReason::Requested) => Ok(()),
         Ok(ExitReason::Removed) => Err(Error::Removed),
         Ok(ExitReason::NeedsRepair(e)) => Err(Error::NeedsRepair(e.to_string())),
-        Err(member::Fatal::Config(reason)) => Err(Error::Config(reason)),
-        Ok(ExitReason::Failed(e)) | Err(e) => Err(Error::Failed(e.to_string())),
+        Err(Fatal::Config(reason)) => Err(Error::Config(reason)),
+        Ok(ExitReason::Failed(e)) | Err(e) => Err(Error::from_fatal(&e)),
     };
 
     lifecycle.wait_for_threads();
@@ -371,7 +412,7 @@ impl Server {
     /// also waits until the member is a voter. Without a quorum, this waits indefinitely.
     ///
     /// # Errors
-    /// The member has stopped, for example because its data directory is in use or damaged.
+    /// The member has stopped, for example with [`Error::DataDirInUse`] or [`Error::Corrupt`].
     pub async fn ready(&self) -> Result<(), Error> {
         let joins = !self.config.join.is_empty();
         let is_ready = |state: &State| {

@@ -143,6 +143,24 @@ fn failed_starts_are_errors() {
 }
 
 #[test]
+fn errors_distinguish_their_causes() {
+    run(async {
+        let running = Server::temporary().await?;
+
+        let error = ready(Builder::temporary().flag("no-such-flag", 1)).await.unwrap_err();
+        assert!(matches!(error, Error::Config(_)), "{error:?}");
+
+        let error = ready(Builder::temporary().client_url(running.client_url())).await.unwrap_err();
+        assert!(matches!(error, Error::AddressInUse(_)), "{error:?}");
+
+        let error = ready(persistent(&running.data_dir())).await.unwrap_err();
+        assert!(matches!(error, Error::DataDirInUse(_)), "{error:?}");
+
+        Ok(running.shutdown().await?)
+    });
+}
+
+#[test]
 fn member_that_never_becomes_ready_can_be_stopped() {
     run(async {
         let absent = "http://127.0.0.1:1";
@@ -173,7 +191,9 @@ fn disk_failure_stops_only_the_member() {
         let client = server.client();
         while client.put("k", "v").await.is_ok() {}
 
-        assert!(matches!(server.stopped().await, Error::Failed(reason) if reason.contains("snap")));
+        assert!(
+            matches!(server.stopped().await, Error::DataDir(reason) if reason.contains("snap"))
+        );
         assert!(server.shutdown().await.is_err());
         Ok(())
     });

@@ -24,7 +24,11 @@ pub enum Fatal {
     Stale(String, LogPosition),
     /// An operator has ordered a recovery, which needs a restart. The log ends at this position.
     Recovering(Order, LogPosition),
-    /// The operating system refused a file, socket, thread or memory.
+    /// A file or directory of the member cannot be accessed.
+    File(String),
+    /// Another socket is bound to a listen address.
+    AddressInUse(String),
+    /// The operating system refused another resource, such as a socket, a thread or memory.
     Io(String),
     /// Reading or writing the WAL or a `.snap` file failed.
     Wal(wal::WalError),
@@ -38,12 +42,12 @@ impl Fatal {
     /// Returns the error for a failed read of `path`.
     pub(crate) fn reading(path: &Path, e: &io::Error) -> Fatal {
         let text = format!("cannot read {}: {e}", path.display());
-        if disk::is_device_error(e) { Fatal::Unreadable(text) } else { Fatal::Io(text) }
+        if disk::is_device_error(e) { Fatal::Unreadable(text) } else { Fatal::File(text) }
     }
 
     /// Returns the error for a failed change of `path`.
     pub(crate) fn writing(path: &Path, e: &io::Error) -> Fatal {
-        Fatal::Io(format!(
+        Fatal::File(format!(
             "cannot write {}: {e}. Check the disk's health, free space and permissions",
             path.display()
         ))
@@ -76,6 +80,8 @@ impl std::fmt::Display for Fatal {
         match self {
             Fatal::Config(text)
             | Fatal::Corrupt(text)
+            | Fatal::File(text)
+            | Fatal::AddressInUse(text)
             | Fatal::Io(text)
             | Fatal::Internal(text) => f.write_str(text),
             Fatal::Unreadable(text) => write!(

@@ -15,6 +15,8 @@ pub enum Error {
     /// The device failed to read the backend file. The member must stop, but the data may be
     /// intact.
     Unreadable(String),
+    /// Another process has the backend file open.
+    Locked(String),
 }
 
 impl Error {
@@ -29,6 +31,7 @@ impl Error {
             Error::Fatal(text) => Error::Fatal(named(text)),
             Error::Damaged(text) => Error::Damaged(named(text)),
             Error::Unreadable(text) => Error::Unreadable(named(text)),
+            Error::Locked(text) => Error::Locked(named(text)),
             other => other,
         }
     }
@@ -38,9 +41,10 @@ impl std::fmt::Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Error::Refused(e) => e.fmt(f),
-            Error::Fatal(text) | Error::Damaged(text) | Error::Unreadable(text) => {
-                f.write_str(text)
-            }
+            Error::Fatal(text)
+            | Error::Damaged(text)
+            | Error::Unreadable(text)
+            | Error::Locked(text) => f.write_str(text),
         }
     }
 }
@@ -60,6 +64,8 @@ impl From<bolt::Error> for Error {
             Error::Damaged(text)
         } else if e.is_unreadable() {
             Error::Unreadable(text)
+        } else if matches!(e, bolt::Error::Locked { .. }) {
+            Error::Locked(text)
         } else {
             Error::Fatal(text)
         }

@@ -359,7 +359,12 @@ fn bind_failed(network: &str, address: &str, e: &io::Error) -> Fatal {
         io::ErrorKind::PermissionDenied => "permission denied".into(),
         _ => e.to_string(),
     };
-    Fatal::Io(format!("listen {network} {address}: bind: {reason}"))
+
+    let text = format!("listen {network} {address}: bind: {reason}");
+    match e.kind() {
+        io::ErrorKind::AddrInUse => Fatal::AddressInUse(text),
+        _ => Fatal::Io(text),
+    }
 }
 
 fn bind_tcp(url: &Url, config: &Config) -> io::Result<(String, Listener)> {

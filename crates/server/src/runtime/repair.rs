@@ -170,7 +170,7 @@ async fn download(
     url: &str,
 ) -> Result<Result<SyncedSnapshot, String>, Fatal> {
     let cannot_save = |e: io::Error| {
-        Fatal::Io(format!(
+        Fatal::File(format!(
             "cannot save a peer's database: {e}; a repair needs disk space for a second copy. Free \
              space, for example in member/damaged, and restart. Or move the data directory away, \
              so that the member rejoins under a new ID"

@@ -89,7 +89,8 @@ fn drive(node: &mut RunningMember, now_ms: u64) -> Result<usize, String> {
                     Err(
                         e @ (store::Error::Fatal(_)
                         | store::Error::Damaged(_)
-                        | store::Error::Unreadable(_)),
+                        | store::Error::Unreadable(_)
+                        | store::Error::Locked(_)),
                     ) => {
                         return Err(e.to_string());
                     }

@@ -170,11 +170,7 @@ impl World {
         let (seen, alternate_responses) = match run_read_paths(&state, &request) {
             Ok((response, alternate_responses)) => (Ok(response), alternate_responses),
             Err(store::Error::Refused(e)) => (Err(e), Vec::new()),
-            Err(
-                store::Error::Fatal(e) | store::Error::Damaged(e) | store::Error::Unreadable(e),
-            ) => {
-                return self.on_fatal_error(id, &Fatal::Io(e));
-            }
+            Err(e) => return self.on_fatal_error(id, &Fatal::Io(e.to_string())),
         };
 
         for caller in permitted {

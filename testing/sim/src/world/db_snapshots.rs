@@ -88,11 +88,7 @@ impl World {
                 Ok(response)
             }
             Err(store::Error::Refused(e)) => Err(e),
-            Err(
-                store::Error::Fatal(e) | store::Error::Damaged(e) | store::Error::Unreadable(e),
-            ) => {
-                return self.on_fatal_error(&Fatal::Io(e));
-            }
+            Err(e) => return self.on_fatal_error(&Fatal::Io(e.to_string())),
         };
 
         let expected = pin.model.range(&range).map(Response::Range);

@@ -178,11 +178,7 @@ impl World {
                 Ok(response)
             }
             Err(store::Error::Refused(e)) => Err(e),
-            Err(
-                store::Error::Fatal(e) | store::Error::Damaged(e) | store::Error::Unreadable(e),
-            ) => {
-                return self.on_fatal_error(&member::Fatal::Io(e));
-            }
+            Err(e) => return self.on_fatal_error(&member::Fatal::Io(e.to_string())),
         };
 
         self.report.reads += 1;

@@ -61,7 +61,7 @@ impl Verify {
         options: store::Options,
     ) -> Result<(), Fatal> {
         let exists = |path| {
-            disk.exists(path).map_err(|e| Fatal::Io(format!("{}: {e}", layout.db.display())))
+            disk.exists(path).map_err(|e| Fatal::File(format!("{}: {e}", layout.db.display())))
         };
         if !self.any() || !exists(&layout.db)? {
             return Ok(());

@@ -102,7 +102,7 @@ impl BootConfig {
     fn open_store(&self) -> Result<Store, Fatal> {
         let path = self.layout().db;
         let exists =
-            self.disk.exists(&path).map_err(|e| Fatal::Io(format!("{}: {e}", path.display())))?;
+            self.disk.exists(&path).map_err(|e| Fatal::File(format!("{}: {e}", path.display())))?;
         if !exists {
             let text = format!("database file ({}) of the backend is missing", path.display());
             return Err(Fatal::Damaged(text));
@@ -604,7 +604,7 @@ fn is_install_pending(
     let exists = boot
         .disk
         .exists(&db_snapshot)
-        .map_err(|e| Fatal::Io(format!("{}: {e}", db_snapshot.display())))?;
+        .map_err(|e| Fatal::File(format!("{}: {e}", db_snapshot.display())))?;
     Ok(exists && store.consistent_index() < snapshot.index)
 }
 

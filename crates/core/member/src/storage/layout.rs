@@ -140,7 +140,7 @@ impl Layout {
 }
 
 fn access_error(which: &str, dir: &Path, e: &io::Error) -> Fatal {
-    Fatal::Io(format!("cannot access {which} directory: {}: {e}", dir.display()))
+    Fatal::File(format!("cannot access {which} directory: {}: {e}", dir.display()))
 }
 
 /// Creates the directory if needed, and checks that it is writable by creating and removing a file.
