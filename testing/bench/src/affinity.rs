@@ -40,6 +40,7 @@ pub fn with_affinity<T>(
 ///
 /// Nice 19 is not enough, because such a thread finishes its time slice first, and that delay would
 /// be measured as server latency.
+#[expect(unsafe_code, reason = "rustix cannot set a scheduling policy")]
 pub fn set_idle_priority() {
     // SAFETY: an all-zero `sched_param` is valid, outlives the call, and is only read. A failure is
     // ignored, because it can only increase measured latencies.

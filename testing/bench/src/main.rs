@@ -9,6 +9,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// jemalloc options. Unlike the server, this tool never returns freed memory to the OS. A purging
 /// thread would compete with the measured requests for CPU, and reacquiring the memory would double
 /// the cost of a watch event.
+#[expect(unsafe_code, reason = "jemalloc reads its options from an exported symbol")]
 // SAFETY: jemalloc declares this symbol as a weak `const char *` for programs to override, and the
 // string is NUL-terminated.
 #[unsafe(export_name = "_rjem_malloc_conf")]

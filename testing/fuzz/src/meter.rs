@@ -1,6 +1,8 @@
 //! Measures peak memory usage with a counting allocator. A binary must install it as the global
 //! allocator to enforce the memory limit.
 
+#![expect(unsafe_code, reason = "`GlobalAlloc` is an unsafe trait")]
+
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 

@@ -1,5 +1,7 @@
 //! The calls into jemalloc, which the `etcd` program uses as its allocator on Linux.
 
+#![expect(unsafe_code, reason = "jemalloc's profiling controls have no safe wrapper")]
+
 use crate::memory::Memory;
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::ffi::CString;

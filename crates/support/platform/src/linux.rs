@@ -1,5 +1,7 @@
 //! The implementations for Linux.
 
+#![expect(unsafe_code, reason = "rustix does not wrap file leases and OFD locks")]
+
 use crate::{flock, portable};
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, SeekFrom};
 use rustix::io::{Errno, ReadWriteFlags};

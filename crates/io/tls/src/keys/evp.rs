@@ -4,6 +4,8 @@
 //! 1024 bits and P-224 CAs, and a server cannot find out at startup which keys its clients have, so
 //! this module calls the C library directly.
 
+#![expect(unsafe_code, reason = "calls AWS-LC's C interface")]
+
 use super::{Hash, Scheme};
 use aws_lc_sys as ffi;
 use std::ptr::{NonNull, null, null_mut};
