@@ -5,6 +5,8 @@ use super::{Health, Output};
 use api::pb::authpb::Permission;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::{Event, KeyValue};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 
 use pb::response_op::Response as OpResponse;
 
@@ -78,20 +80,7 @@ fn list(items: Vec<String>) -> String {
 
 /// Encodes bytes as a JSON string in padded standard base64.
 fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-
-    let mut out = String::from("\"");
-    for chunk in bytes.chunks(3) {
-        // Each group of 24 bits becomes four digits. A short final chunk is padded.
-        let bits = chunk.iter().fold(0u32, |bits, byte| bits << 8 | u32::from(*byte));
-        let bits = bits << (8 * (3 - chunk.len()));
-        for i in 0..4 {
-            let digit = (bits >> (18 - 6 * i)) as usize & 63;
-            out.push(if i <= chunk.len() { char::from(DIGITS[digit]) } else { '=' });
-        }
-    }
-    out.push('"');
-    out
+    format!("\"{}\"", STANDARD.encode(bytes))
 }
 
 /// Renders a result as one line of JSON, without a trailing newline.

@@ -3,6 +3,8 @@
 
 use super::Claim;
 use api::LogIndex;
+use base64::engine::general_purpose::{GeneralPurpose, PAD};
+use base64::{Engine as _, alphabet};
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
@@ -10,6 +12,9 @@ use sha2::{Digest as _, Sha256};
 const COST: u32 = 10;
 /// Maximum password length that bcrypt accepts, in bytes.
 const PASSWORD_MAX: usize = 72;
+/// Standard base64 that requires padding and ignores unused trailing bits.
+const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// Returns the password hash to store for the entry at raft `index`.
 ///
@@ -51,31 +56,7 @@ pub fn no_password_user() -> api::Error {
 /// bits are ignored.
 fn base64(text: &str) -> Option<Vec<u8>> {
     let digits: Vec<u8> = text.bytes().filter(|b| !matches!(b, b'\r' | b'\n')).collect();
-    let padding = digits.iter().rev().take_while(|b| **b == b'=').count();
-    if !digits.len().is_multiple_of(4) || padding > 2 {
-        return None;
-    }
-
-    let mut bytes = Vec::with_capacity(digits.len() / 4 * 3);
-    for four in digits[..digits.len() - padding].chunks(4) {
-        let mut bits = 0;
-        for at in 0..4 {
-            let value = match four.get(at) {
-                Some(byte) => digit(*byte)?,
-                None => 0,
-            };
-            bits = bits << 6 | value;
-        }
-
-        let [_, three @ ..] = u32::to_be_bytes(bits);
-        bytes.extend_from_slice(&three[..four.len() * 6 / 8]);
-    }
-    Some(bytes)
-}
-
-fn digit(b: u8) -> Option<u32> {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    DIGITS.iter().position(|d| *d == b).and_then(|at| u32::try_from(at).ok())
+    BASE64.decode(digits).ok()
 }
 
 impl Claim {
@@ -97,6 +78,8 @@ mod tests {
         for (text, bytes) in [
             ("", &b""[..]),
             ("YQ==", b"a"),
+            ("YR==", b"a"),
+            ("YQ=\r\n=\n", b"a"),
             ("YWI=", b"ab"),
             ("YW\nJj", b"abc"),
             ("JDJh+/8A", b"$2a\xfb\xff\0"),
