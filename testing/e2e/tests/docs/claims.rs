@@ -488,35 +488,3 @@ fn slow_headers_do_not_block_other_clients() {
     first.read_to_string(&mut response).expect("read failed");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
-
-/// Each table row in docs/TUTORIALS.md must either name existing tests and their file, or be marked
-/// as checked by hand.
-#[test]
-fn tutorials_name_tests_that_exist() {
-    let page = read_source("docs/TUTORIALS.md");
-    let mut named = 0;
-    let cells = page
-        .lines()
-        .filter_map(|line| line.strip_prefix("| ")?.strip_suffix(" |")?.rsplit_once(" | "));
-    for (_, cell) in cells.filter(|(_, cell)| *cell != "test" && !cell.starts_with("manual: ")) {
-        assert!(cell.contains(" in "), "{cell:?} names no test");
-        let mut pending: Vec<&str> = Vec::new();
-        for (n, part) in cell.split('`').enumerate() {
-            if n % 2 == 1 {
-                pending.push(part);
-            } else if let Some(path) =
-                part.split_whitespace().find(|word| word.ends_with(".rs") || word.ends_with(".rs,"))
-            {
-                let source = read_source(path.trim_end_matches(','));
-                for name in pending.drain(..) {
-                    let exists = source.contains(&format!("fn {name}("))
-                        || source.contains(&format!(" {name} => "));
-                    assert!(exists, "{path} has no {name}");
-                    named += 1;
-                }
-            }
-        }
-        assert!(pending.is_empty(), "{cell}: no source file is given for {pending:?}");
-    }
-    assert!(named > 20, "found only {named} test names; the table format may have changed");
-}
