@@ -1,13 +1,13 @@
 //! A load generator with the workloads and reports of etcd's `benchmark` tool. It can also compare
-//! two servers side by side and measure *floors*: the cost of HTTP/2, gRPC and group commit alone,
-//! without any etcd logic.
+//! two servers side by side and measure *floors*: the cost of gRPC and group commit alone, without
+//! any etcd logic.
 //!
 //! ```text
 //! commands ──► runner ── load threads: pacer → workloads → conn → wire ──► members
 //!     │          └─► samples ─► report
 //!     ├─► compare: starts the servers itself, alternating, one at a time; rows, medians, ratios
 //!     ├─► kubernetes: the load of a Kubernetes cluster, checked against a model and a pass rule
-//!     └─► floors: bare HTTP/2, bare gRPC, bare group commit
+//!     └─► floors: bare gRPC, bare group commit
 //! ```
 //! Design rules:
 //!

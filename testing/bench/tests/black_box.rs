@@ -137,7 +137,7 @@ fn floors_are_measured() {
     ]);
     let text = text(&output);
     assert!(output.status.success(), "{text}");
-    for floor in ["HTTP/2 (h2, fixed response)", "gRPC (tonic)", "group commit"] {
+    for floor in ["gRPC (tonic)", "group commit"] {
         assert!(text.contains(&format!("| {floor} | 2 | ")), "{text}");
     }
     assert!(text.contains("| gRPC events (tonic) | 10 | "), "{text}");

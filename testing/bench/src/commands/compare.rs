@@ -108,7 +108,7 @@ pub const COMPARE: &[Flag] = &[
         "floors",
         FlagKind::Bool,
         "true",
-        "first measure the baseline cost of HTTP/2, gRPC and group commit",
+        "first measure the baseline cost of gRPC and group commit",
     ),
 ];
 
@@ -203,12 +203,9 @@ pub fn floors(parsed: &ParsedArgs) -> CommandResult {
 }
 
 /// Runs the `floor-server` command.
-pub fn floor_server(parsed: &ParsedArgs) -> CommandResult {
-    let kind = parsed.args.first().ok_or_else(|| {
-        CommandError::Usage("floor-server requires an argument: http2 or grpc".to_owned())
-    })?;
+pub fn floor_server(_parsed: &ParsedArgs) -> CommandResult {
     affinity::raise_file_limit();
-    Ok(floors::serve(kind)?)
+    Ok(floors::serve()?)
 }
 
 fn sizes(parsed: &ParsedArgs) -> Sizes {

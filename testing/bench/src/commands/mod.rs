@@ -169,12 +169,12 @@ fn entries() -> Vec<Entry> {
         ),
         extension(
             "floors [flags]",
-            "Measure the baseline cost of HTTP/2, gRPC and group commit without etcd",
+            "Measure the baseline cost of gRPC and group commit without etcd",
             compare::FLOORS,
             compare::floors,
         ),
         extension(
-            "floor-server http2|grpc",
+            "floor-server",
             "Run the minimal server that the floors command measures, until terminated",
             &[],
             compare::floor_server,

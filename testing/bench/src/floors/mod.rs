@@ -1,7 +1,6 @@
 //! Measures *floors*: the best performance that this machine allows for each layer, without any
 //! etcd logic.
 //!
-//! * *HTTP/2*: an `h2` server responds to every request with the same bytes.
 //! * *gRPC*: a tonic server only decodes a put and encodes its response.
 //! * *gRPC events*: a tonic server sends one event per message on a few streams, as fast as the
 //!   clients read.
@@ -13,7 +12,6 @@
 
 pub mod commit;
 pub mod grpc;
-pub mod http2;
 
 use crate::affinity;
 use crate::compare::measure::RowRunner;
@@ -40,10 +38,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::{JoinSet, LocalSet};
 
-/// Key size in bytes of the puts sent to the minimal HTTP/2 and gRPC servers. It matches the
-/// `compare` command, so that the results are comparable.
+/// Key size in bytes of the puts sent to the minimal gRPC server. It matches the `compare` command,
+/// so that the results are comparable.
 const KEY_SIZE: usize = 32;
-/// Value size in bytes of the puts sent to the minimal servers. It matches the default of
+/// Value size in bytes of the puts sent to the minimal server. It matches the default of
 /// `compare --val-size`.
 const VALUE_SIZE: usize = 256;
 const CONNS_MAX: usize = 100;
@@ -63,11 +61,9 @@ pub struct Floor {
     pub p99: f64,
 }
 
-/// The performance of bare HTTP/2, gRPC and group commit without any etcd logic, keyed by client
-/// count.
+/// The performance of bare gRPC and group commit without any etcd logic, keyed by client count.
 #[derive(Clone, Debug, Default)]
 pub struct Floors {
-    pub http2: BTreeMap<usize, Floor>,
     pub grpc: BTreeMap<usize, Floor>,
     pub commit: BTreeMap<usize, Floor>,
     /// The performance of a bare gRPC server that streams watch events, if measured. Its rate and
@@ -95,11 +91,7 @@ impl Floors {
 
     /// Iterates over all measurements with their names and client counts.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, usize, &Floor)> {
-        let named = [
-            ("HTTP/2 (h2, fixed response)", &self.http2),
-            ("gRPC (tonic)", &self.grpc),
-            ("group commit", &self.commit),
-        ];
+        let named = [("gRPC (tonic)", &self.grpc), ("group commit", &self.commit)];
         let requests = named.into_iter().flat_map(|(name, floors)| {
             floors.iter().map(move |(clients, floor)| (name, *clients, floor))
         });
@@ -142,8 +134,8 @@ const STREAMS: usize = 10;
 /// make a run slower.
 const RUNS: u32 = 3;
 
-/// Measures the HTTP/2, gRPC and group commit floors for each client count, and the event floor if
-/// `events` is set. Each result is the best of several runs that together take `duration`.
+/// Measures the gRPC and group commit floors for each client count, and the event floor if `events`
+/// is set. Each result is the best of several runs that together take `duration`.
 pub fn measure(
     clients: &[usize],
     events: bool,
@@ -154,8 +146,7 @@ pub fn measure(
     let mut floors = Floors::default();
     let run = duration / RUNS;
     for clients in clients {
-        floors.http2.insert(*clients, best(|| measure_requests("http2", *clients, core, run))?);
-        floors.grpc.insert(*clients, best(|| measure_requests("grpc", *clients, core, run))?);
+        floors.grpc.insert(*clients, best(|| measure_requests(*clients, core, run))?);
         floors.commit.insert(
             *clients,
             best(|| affinity::with_affinity(core, || commit::measure(dir, *clients, run)))?,
@@ -178,20 +169,14 @@ fn best(run: impl Fn() -> io::Result<Floor>) -> io::Result<Floor> {
     Ok(best)
 }
 
-/// Runs a minimal `http2` or `grpc` server on a free port until the process is terminated. Prints
-/// the address as the first line on stdout.
-pub fn serve(kind: &str) -> io::Result<()> {
+/// Runs the minimal gRPC server on a free port until the process is terminated. Prints the address
+/// as the first line on stdout.
+pub fn serve() -> io::Result<()> {
     let runtime = runner::runtime()?;
     let serve = async {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
         outln!("{}", listener.local_addr()?);
-        match kind {
-            "http2" => http2::serve(listener).await,
-            "grpc" => grpc::serve(listener).await,
-            other => Err(io::Error::other(format!(
-                "unknown server kind {other:?}; expected http2 or grpc"
-            ))),
-        }
+        grpc::serve(listener).await
     };
     runtime.block_on(tokio::task::LocalSet::new().run_until(serve))
 }
@@ -200,9 +185,9 @@ pub fn serve(kind: &str) -> io::Result<()> {
 struct FloorServer(Child);
 
 impl FloorServer {
-    fn start(kind: &str, core: Option<usize>) -> io::Result<(FloorServer, Target)> {
+    fn start(core: Option<usize>) -> io::Result<(FloorServer, Target)> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(["floor-server", kind]).stdin(Stdio::null()).stdout(Stdio::piped());
+        command.arg("floor-server").stdin(Stdio::null()).stdout(Stdio::piped());
         let mut server = FloorServer(affinity::with_affinity(core, || command.spawn())?);
         let mut address = String::new();
         let output =
@@ -220,13 +205,8 @@ impl Drop for FloorServer {
     }
 }
 
-fn measure_requests(
-    kind: &str,
-    clients: usize,
-    core: Option<usize>,
-    duration: Duration,
-) -> io::Result<Floor> {
-    let (server, target) = FloorServer::start(kind, core)?;
+fn measure_requests(clients: usize, core: Option<usize>, duration: Duration) -> io::Result<Floor> {
+    let (server, target) = FloorServer::start(core)?;
     let plan = Plan {
         servers: vec![server.0.id()],
         ..RowRunner::plan(&target, clients.min(CONNS_MAX), clients)
@@ -257,7 +237,7 @@ fn floor(done: u64, elapsed: Duration, [before, after]: &[Usage; 2], own_cpu: Du
 
 /// Measures the event throughput of the minimal gRPC server. Latency is not measured.
 fn measure_events(core: Option<usize>, duration: Duration) -> io::Result<Floor> {
-    let (server, target) = FloorServer::start("grpc", core)?;
+    let (server, target) = FloorServer::start(core)?;
     let count = async {
         let received = Rc::new(Cell::new(0));
         let mut streams = JoinSet::new();
@@ -294,8 +274,8 @@ fn measure_events(core: Option<usize>, duration: Duration) -> io::Result<Floor> 
     }
 }
 
-/// A workload that sends the same put repeatedly to a minimal HTTP/2 or gRPC server. It does not
-/// check that the revision increases, because those servers always return the same response.
+/// A workload that sends the same put repeatedly to the minimal gRPC server. It does not check that
+/// the revision increases, because that server always returns the same response.
 struct FixedPut {
     framed: Bytes,
 }
@@ -308,7 +288,7 @@ impl FixedPut {
     }
 }
 
-/// Returns the fixed Put response that the minimal servers send.
+/// Returns the fixed Put response that the minimal server sends.
 fn put_response() -> pb::PutResponse {
     let header = pb::ResponseHeader {
         cluster_id: u64::MAX,
