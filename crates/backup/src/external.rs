@@ -178,7 +178,8 @@ impl Cluster {
         })
     }
 
-    /// Returns the current timeline if the cluster has other events at the revision of its end.
+    /// Returns the current timeline if the cluster lacks the revision of its end, or has other
+    /// events there.
     async fn find_contradicted(
         &self,
         inventory: &Inventory,
@@ -187,12 +188,14 @@ impl Cluster {
         let tip = current.and_then(|(timeline, _)| inventory.catalogs.get(&timeline)?.tip());
         let Some(tip) = tip.filter(|tip| tip.timeline.is_external) else { return Ok(None) };
 
-        if tip.end.fingerprint == 0 || tip.end.revision.0 > self.header().await?.revision {
-            return Ok(None);
+        let revision = Revision(self.header().await?.revision);
+        let mut events = Vec::new();
+        if tip.end.fingerprint != 0 && tip.end.revision <= revision {
+            let first = timeout(REQUEST_TIMEOUT, self.first_events(tip.end)).await;
+            events = first.ok().flatten().unwrap_or_default();
         }
-        let events = timeout(REQUEST_TIMEOUT, self.first_events(tip.end)).await;
-        let events = events.ok().flatten().unwrap_or_default();
-        Ok(external::contradicts(tip.end, &events).then_some(tip.timeline))
+
+        Ok(external::contradicts(tip.end, revision, &events).then_some(tip.timeline))
     }
 
     /// Returns the first events from the revision of `point` on, unless they are compacted.

@@ -114,9 +114,16 @@ fn fingerprint(writes: &[Write]) -> u64 {
     u64::from_be_bytes(*hasher.finalize().as_bytes().first_chunk().expect("a hash has 32 bytes"))
 }
 
-/// Returns whether `events`, which a watch from the revision of `stored` has begun with, show that
-/// the cluster has another history than the backup that ends there.
-pub fn contradicts(stored: Point, events: &[Event]) -> bool {
+/// Returns whether a cluster has another history than the backup that ends at `stored`.
+///
+/// The cluster is at `revision`. `events` are the first ones of a watch from the stored revision,
+/// or empty if those are unavailable.
+pub fn contradicts(stored: Point, revision: Revision, events: &[Event]) -> bool {
+    // The claim of a timeline comes too late to show this, because the cluster keeps writing.
+    if revision < stored.revision {
+        return true;
+    }
+
     let Some(first) = group(events, Now::default()).into_iter().next() else { return false };
 
     first.revision == stored.revision

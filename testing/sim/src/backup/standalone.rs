@@ -41,9 +41,10 @@ fn auth_version(cluster: &Cluster) -> AuthVersion {
     AuthVersion { revision: cluster.applied.auth().revision(), is_enabled: false }
 }
 
-/// Returns whether `cluster` has other events at the revision of `stored`.
+/// Returns whether `cluster` lacks the revision of `stored`, or has other events there.
 pub fn contradicts(cluster: &Cluster, stored: Point) -> bool {
-    watch(cluster, stored.revision).is_some_and(|events| external::contradicts(stored, &events))
+    let events = watch(cluster, stored.revision).unwrap_or_default();
+    external::contradicts(stored, cluster.revision(), &events)
 }
 
 impl Standalone {
