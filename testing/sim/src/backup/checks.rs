@@ -5,7 +5,7 @@ use super::world::{LogEntry, STEP_MS, World};
 use api::{MemberId, Revision};
 use archive::output::{self, DataDir};
 use archive::restore::{Backup, Observer, REVISION_LIMIT, Request, Target};
-use archive::{Error, Inventory, names};
+use archive::{Error, Inventory, Role, names};
 use disk::{Crash, SharedDisk, SimDisk};
 use member::{InitialCluster, InitialMember, Layout};
 use std::path::Path;
@@ -26,9 +26,13 @@ fn load(disk: &SharedDisk, path: &Path) -> Result<(Revision, State), String> {
     Ok((applied.revision(), State::of(&applied)))
 }
 
-/// Returns whether the names in `inventory` show that `revision` can be restored.
+/// Returns whether the names in `inventory` show that `revision` can be restored. A retired
+/// timeline does not count, because its revisions are not production's.
 fn covers(inventory: &Inventory, revision: Revision) -> bool {
-    let mut windows = inventory.catalogs.keys().flat_map(|t| inventory.history(*t).0.windows());
+    let mut roles = inventory.roles();
+    roles.retain(|_, role| *role != Role::Retired);
+
+    let mut windows = roles.keys().flat_map(|timeline| inventory.history(*timeline).0.windows());
     windows.any(|window| (window.first.end.revision..=window.last.end.revision).contains(&revision))
 }
 
