@@ -389,6 +389,8 @@ pub(crate) fn restore(
     last_index: LogIndex,
     state: &ConfState,
 ) -> ChangeResult {
+    assert!(tracker.progress.is_empty(), "a configuration is restored into an empty tracker");
+
     let changes = |kind, ids: &[MemberId]| {
         ids.iter().map(|id| ConfChangeSingle { kind, node_id: *id }).collect::<Vec<_>>()
     };

@@ -143,6 +143,7 @@ impl Raft {
 
     fn become_leader(&mut self) {
         assert!(self.role == Role::Candidate, "only a candidate can become leader");
+        assert!(self.log.unstable.snapshot().is_none(), "a candidate has no unstable snapshot");
 
         self.reset(self.term);
         self.leader = self.id;

@@ -26,11 +26,16 @@ impl Inflights {
     ///
     /// # Panics
     /// Panics if the window is full. The caller must check `is_full` first.
+    /// Also panics unless `last_index` is above that of every message in the window.
     pub fn add(&mut self, last_index: LogIndex, bytes: u64) {
         assert!(
             !self.is_full(),
             "cannot add to a full inflight window (limit {} messages)",
             self.messages_max
+        );
+        assert!(
+            self.window.back().is_none_or(|(previous, _)| *previous < last_index),
+            "the message that ends at {last_index} is out of order"
         );
 
         self.window.push_back((last_index, bytes));

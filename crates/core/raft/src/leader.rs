@@ -243,6 +243,8 @@ impl Raft {
     }
 
     pub fn broadcast_heartbeat(&mut self) {
+        assert!(self.role == Role::Leader, "only a leader can send heartbeats");
+
         let context = self.read_only.heartbeat_context();
         for to in self.tracker.peers(self.id) {
             self.send_heartbeat(to, context.clone());

@@ -344,6 +344,11 @@ impl Log {
 
     /// Returns the next committed entries, up to the size limit, and marks them as being applied.
     pub fn take_committed(&mut self, durable_only: bool) -> Vec<Entry> {
+        let Log { applied, applying, committed, .. } = *self;
+        assert!(applied <= applying, "entry {applied} was applied before it was handed out");
+        assert!(applying <= committed, "entry {applying} is being applied but is not committed");
+        assert!(committed <= self.last_index(), "committed entry {committed} is not in the log");
+
         if !self.has_committed(durable_only) {
             return Vec::new();
         }

@@ -98,7 +98,12 @@ impl Progress {
 
     /// Switches to the `Snapshot` state after sending a raft snapshot at `index`. Appends pause
     /// until it is acknowledged.
+    ///
+    /// # Panics
+    /// Panics if `index` is below `match_index`.
     pub fn become_snapshot(&mut self, index: LogIndex) {
+        assert!(index >= self.match_index, "snapshot {index} is behind the follower: {self}");
+
         self.reset_state(ProgressState::Snapshot);
         self.pending_snapshot = index;
         self.next = index + 1;
@@ -106,12 +111,19 @@ impl Progress {
     }
 
     fn rewind_to(&mut self, next: LogIndex) {
+        assert!(next > self.match_index, "cannot rewind to matched entry {next}: {self}");
+
         self.next = next;
         self.sent_commit = self.sent_commit.min(next - 1);
     }
 
     /// Records that a `MsgApp` with `count` entries and `bytes` of payload was sent.
+    ///
+    /// # Panics
+    /// Panics in the `Snapshot` state, or unless `match_index` is below `next`.
     pub fn sent_entries(&mut self, count: u64, bytes: u64) {
+        assert!(self.match_index < self.next, "matched entries were sent again: {self}");
+
         match self.state {
             ProgressState::Replicate => {
                 if count > 0 {

@@ -261,6 +261,8 @@ impl RawNode {
         };
 
         let before = self.hard_state;
+        assert!(hard_state.commit >= before.commit, "{hard_state:?} uncommits from {before:?}");
+
         if let Some(state) = ready.soft_state {
             self.soft_state = state;
         }

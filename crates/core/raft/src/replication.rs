@@ -1,6 +1,7 @@
 //! Log replication: the leader sends entries to followers and advances the commit index from their
 //! acknowledgments.
 
+use crate::config::Role;
 use crate::log::payload_size;
 use crate::logging::emit;
 use crate::progress::ProgressState;
@@ -24,6 +25,8 @@ impl Raft {
     /// Sends follower `to` its next entries, or a raft snapshot if they were compacted. Returns
     /// whether a message was sent.
     pub fn maybe_send_append(&mut self, to: MemberId, send_if_empty: bool) -> bool {
+        assert!(self.role == Role::Leader, "only a leader can replicate entries");
+
         let Some(progress) = self.tracker.progress.get(&to) else { return false };
         if progress.is_paused() {
             return false;
@@ -121,6 +124,8 @@ impl Raft {
     /// Commits the highest index stored by a quorum, if it is from the current term. Returns
     /// whether the commit index advanced.
     pub fn maybe_commit(&mut self) -> bool {
+        assert!(self.role == Role::Leader, "only a leader can commit by counting replicas");
+
         self.log.maybe_commit(self.tracker.committed(), self.term)
     }
 

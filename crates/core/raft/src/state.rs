@@ -182,6 +182,8 @@ impl Raft {
     /// Moves to `term` and resets the leader, timers, progress and pending reads. The vote is kept
     /// if the term is unchanged.
     pub fn reset(&mut self, term: Term) {
+        assert!(term >= self.term, "the term regresses from {} to {term}", self.term);
+
         if self.term != term {
             self.term = term;
             self.vote = MemberId::NONE;
@@ -268,6 +270,8 @@ impl Raft {
     /// Appends entries at the leader's term. The leader acknowledges them itself once they are
     /// durable. Returns false if they would exceed the limit on uncommitted bytes.
     pub fn append(&mut self, mut entries: Vec<Entry>) -> bool {
+        assert!(self.role == Role::Leader, "only a leader can create entries");
+
         let next = self.log.last_index() + 1;
         let bytes = payload_size(&entries);
         if !self.reserve_uncommitted(bytes) {

@@ -79,6 +79,12 @@ impl Unstable {
 
     /// Marks everything returned by `next_entries` and `next_snapshot` as being written.
     pub fn accept_in_progress(&mut self) {
+        assert!(
+            (self.offset..=self.last_index() + 1).contains(&self.offset_in_progress),
+            "the write in progress ends outside the unstable log, at {}",
+            self.offset_in_progress
+        );
+
         self.offset_in_progress = self.last_index() + 1;
         self.snapshot_in_progress = self.snapshot.is_some();
     }
@@ -89,6 +95,10 @@ impl Unstable {
         let Some(first) = entries.first().map(|e| e.index) else { return };
         let next = self.last_index() + 1;
         assert!(first <= next, "entries before {first} are missing");
+        assert!(
+            self.snapshot.as_ref().is_none_or(|s| s.metadata.index < first),
+            "entry {first} is covered by the unstable snapshot"
+        );
 
         if first <= self.offset && first < next {
             emit!(logs, Info, "replace the unstable entries from index {first}");
@@ -101,6 +111,9 @@ impl Unstable {
 
         self.offset_in_progress = self.offset_in_progress.min(first);
         self.entries.extend(entries);
+
+        let last = self.entries.back().map(|e| e.index);
+        assert_eq!(last, Some(self.last_index()), "unstable entries must be contiguous");
     }
 
     /// Replaces all unstable entries with a raft snapshot.
@@ -151,6 +164,7 @@ impl Unstable {
     /// a newer snapshot has replaced it.
     pub fn stable_snapshot_to(&mut self, index: LogIndex, storage: &mut MemoryStorage) {
         let Some(snapshot) = self.snapshot.take_if(|s| s.metadata.index == index) else { return };
+        assert_eq!(self.offset, index + 1, "no entry becomes stable before the snapshot");
 
         self.snapshot_in_progress = false;
         storage.apply_snapshot(snapshot);
