@@ -68,6 +68,8 @@ impl Encoder {
         self.buffer.push(SYNC_TAG_KEY);
         self.buffer.extend_from_slice(&tag.to_le_bytes());
         self.end_frame(start);
+
+        assert_eq!(self.buffer.len() - start, SYNC_MARKER_BYTES, "a sync marker has a fixed size");
     }
 
     pub(crate) fn record(&mut self, kind: Kind, data: &[u8]) {
@@ -102,9 +104,13 @@ impl Encoder {
             encode_varint(entry.data.len() as u64, &mut head);
         }
 
+        let start = self.buffer.len();
         self.crc = crc32c::crc32c_append(self.crc, &head);
         self.crc = crc32c::crc32c_append(self.crc, &entry.data);
         self.frame(Kind::Entry, Some((&head, &entry.data)));
+
+        let overhead = self.buffer.len() - start - entry.data.len();
+        assert!(overhead <= crate::RECORD_OVERHEAD_BYTES, "a record has {overhead} extra bytes");
 
         self.scratch = head;
         Ok(())
@@ -286,6 +292,8 @@ impl<'a> Reader<'a> {
     /// Returns `n` bytes at offset `at`, refilling the buffer if needed. The caller must check that
     /// the file is long enough.
     fn bytes(&mut self, at: u64, n: usize) -> Result<&[u8], WalError> {
+        assert!(at + n as u64 <= self.len, "{n} bytes at {at} extend past the end of the segment");
+
         let chunk_end = self.chunk_at + self.chunk.len() as u64;
         let is_buffered = at >= self.chunk_at && at + n as u64 <= chunk_end;
         if !is_buffered {

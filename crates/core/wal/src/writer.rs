@@ -240,6 +240,8 @@ impl Wal {
             return Ok(());
         }
 
+        assert!(self.offset.is_multiple_of(8), "the frame at {} is not aligned", self.offset);
+
         let tail = self.tail();
         let result = tail
             .file
@@ -477,6 +479,9 @@ impl Wal {
 
     /// Describes the WAL as written so far.
     fn current_watermark(&self, tag: u32) -> Watermark {
+        let is_durable = !self.unsynced && self.encoder.buffer.is_empty();
+        assert!(is_durable, "the watermark must never be ahead of the synced records");
+
         Watermark {
             tag,
             seq: self.tail().name.seq,
