@@ -84,6 +84,8 @@ impl Table {
     }
 
     fn set(&mut self, page: u64, checksum: u32) {
+        assert_ne!(checksum, UNKNOWN, "page {page} is in use and must have a checksum");
+
         let block = page as usize / BLOCK_PAGES;
         self.by_page.resize(self.by_page.len().max((block + 1) * BLOCK_PAGES), UNKNOWN);
 
@@ -333,6 +335,10 @@ impl Inner {
         let mut next = 0;
         let mut page = vec![0; self.page_size];
         for &(start, len) in used.iter().chain(&[(u64::MAX, 0)]) {
+            assert!(
+                start >= next,
+                "the runs of used pages must ascend, but {start} is before {next}"
+            );
             checksums.forget(next..start);
             next = start + len;
 
@@ -391,7 +397,12 @@ impl Db {
 
     /// Writes the checksums to a side file at `path`, which later commits keep up to date. A
     /// failure is only logged. Must not be called during a commit.
+    ///
+    /// # Panics
+    /// Panics if a write transaction is open.
     pub fn save_checksums(&self, path: &Path) {
+        assert!(!self.0.state().writing, "cannot save checksums during a write transaction");
+
         let Some(checksums) = &self.0.checksums else { return };
         let meta = self.view().meta();
 

@@ -282,6 +282,8 @@ impl Db {
 
 /// Adds the pages in `[from, to)` to the freelist, except those in `taken`.
 fn free_without(free: &mut Freelist, from: u64, to: u64, taken: &std::ops::Range<u64>) {
+    assert!(from <= to, "the extents in use overlap at page {to}");
+
     let low = to.min(taken.start.max(from));
     free.add(from, low - from);
 

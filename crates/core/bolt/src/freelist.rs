@@ -69,6 +69,8 @@ impl Extents {
             return;
         }
 
+        debug_assert!(!self.overlaps(start, len), "page {start} is already free");
+
         if let Some((&left_start, &left_len)) = self.by_start.range(..start).next_back()
             && left_start + left_len == start
         {
@@ -87,6 +89,11 @@ impl Extents {
     }
 
     fn remove(&mut self, start: u64, len: u64) {
+        debug_assert!(
+            self.by_class.contains(&(size_class(len), start)),
+            "the extent at page {start} is not indexed by its size"
+        );
+
         self.by_start.remove(&start);
         self.by_class.remove(&(size_class(len), start));
     }
@@ -112,6 +119,7 @@ impl Extents {
     fn allocate(&mut self, n: u64) -> Option<u64> {
         let start = self.first_fit(n)?;
         let len = self.by_start[&start];
+        assert!(len >= n, "the extent at page {start} has {len} of {n} pages");
 
         self.remove(start, len);
         self.add(start + n, len - n);
@@ -180,6 +188,8 @@ impl Freelist {
 
     /// Applies the allocations and frees of transaction `txid`, which must be durable.
     pub fn commit(&mut self, txid: u64, tx_free: TxFreelist) {
+        assert!(self.extents.by_start.is_empty(), "the write transaction owns all free extents");
+
         self.pages += tx_free.freed.pages;
         self.pages -= tx_free.allocated.iter().map(|(_, len)| len).sum::<u64>();
         self.extents = tx_free.extents;
@@ -195,6 +205,8 @@ impl Freelist {
 
     /// Restores the free extents of an aborted transaction, as returned by `TxFreelist::undo`.
     pub fn rollback(&mut self, extents: Extents) {
+        assert!(self.extents.by_start.is_empty(), "the write transaction owns all free extents");
+
         self.extents = extents;
     }
 }

@@ -149,6 +149,7 @@ impl Pages {
         let free = std::mem::take(&mut self.free);
 
         let mut state = self.db.state();
+        assert!(state.writing, "only the open write transaction can commit");
         state.free.commit(meta.txid, free);
         state.fallback_hwm = state.meta.hwm;
         state.meta = meta;
@@ -746,7 +747,12 @@ impl Db {
     ///
     /// # Errors
     /// Returns [`Error::NoSpace`], and leaves the file unchanged, if the disk is full.
+    ///
+    /// # Panics
+    /// Panics if a write transaction is open.
     pub fn preallocate(&self, len: u64) -> Result<(), Error> {
+        assert!(!self.0.state().writing, "cannot preallocate during a write transaction");
+
         self.0.reserve(len.next_multiple_of(self.0.page_size as u64))
     }
 

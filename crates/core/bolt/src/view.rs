@@ -31,6 +31,8 @@ impl Drop for ViewInner {
     fn drop(&mut self) {
         let mut state = self.db.state();
         let key = (self.meta.txid, self.meta.hwm);
+        assert!(state.views.contains_key(&key), "an open view must pin its pages");
+
         if let Some(count) = state.views.get_mut(&key) {
             *count -= 1;
             if *count == 0 {
