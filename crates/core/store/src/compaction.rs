@@ -117,6 +117,11 @@ impl Store {
             "cannot compact to {revision} while older revisions are still readable"
         );
 
+        assert!(
+            self.compaction.as_ref().is_none_or(|running| running.revision < revision),
+            "the compaction to {revision} must cover the running one"
+        );
+
         if self.compaction.is_some() {
             self.next_compaction = Some(revision);
             return;
@@ -138,7 +143,12 @@ impl Store {
     /// Compacts the next part of the key index. `keys` limits both the keys scanned and the groups
     /// of about 30 old revisions removed. Does nothing unless the phase is
     /// `CompactionPhase::Index`.
+    ///
+    /// # Panics
+    /// Panics if an entry is partially applied.
     pub fn compact_index(&mut self, keys: usize) {
+        assert!(!self.has_partial_apply(), "cannot compact during a partially applied entry");
+
         let Some(compaction) = &mut self.compaction else { return };
         if compaction.phase != CompactionPhase::Index {
             return;
@@ -163,6 +173,7 @@ impl Store {
         let compaction = running
             .filter(|compaction| compaction.revision == swept.revision)
             .expect("a sweep must belong to the running compaction");
+        assert_eq!(compaction.phase, CompactionPhase::Records, "the index is compacted first");
 
         self.counts.compacted += swept.deleted;
         self.contents.remove_all(swept.deleted_hash);
@@ -212,6 +223,8 @@ impl Store {
     /// Starts a compaction that also deletes the `dropped` records, which an unfinished one has
     /// already removed from the key index.
     pub(crate) fn resume_compaction(&mut self, revision: Revision, dropped: Arc<RevSet>) {
+        assert!(self.compaction.is_none(), "another compaction is running");
+
         self.begin_compaction(revision, None);
         self.compaction.as_mut().expect("a compaction has just begun").dropped = dropped;
     }

@@ -66,7 +66,14 @@ impl Store {
     /// unflushed changes.
     ///
     /// Only current values count, so the result does not change while a compaction runs.
+    ///
+    /// # Panics
+    /// Panics if a change of a key is unflushed.
     pub fn origin(&self) -> Lineage {
+        let backend = &self.state.backend;
+        let is_flushed = backend.active.revs.is_empty() && backend.frozen.revs.is_empty();
+        assert!(is_flushed, "the origin cannot cover unflushed records");
+
         let state = &self.state;
         let has_leases = state.leases.iter().next().is_some();
         if state.revision == Revision(1) && state.auth.revision() <= 1 && !has_leases {
@@ -107,6 +114,8 @@ impl Store {
 
     /// Records the digest of the current state. No entry may be partially applied.
     pub(crate) fn record_digest(&mut self) {
+        assert!(!self.has_partial_apply(), "a partially applied entry has no digest");
+
         let mut is_compacting = self.compaction.is_some();
         if failpoint::mutant!("digestDuringCompaction") {
             is_compacting = false;

@@ -110,7 +110,12 @@ impl KeyHistory {
     }
 
     /// Adds the next group that [`KeyHistory::packed`] returned.
+    ///
+    /// # Panics
+    /// Panics if `group` is empty.
     pub fn push_packed(&mut self, group: &[u8]) {
+        assert!(!group.is_empty(), "a group of revisions is never empty");
+
         let older = Arc::make_mut(self.older.get_or_insert_default());
         let full = std::mem::replace(&mut older.tail, Packed::from_slice(group));
         if !full.is_empty() {

@@ -109,6 +109,8 @@ impl Lessor {
     }
 
     fn set_deadline(&mut self, id: LeaseId, now_ms: u64, expires_ms: u64) {
+        assert!(self.primary, "leases have deadlines only on the primary lessor");
+
         let Some(lease) = self.leases.get_mut(&id) else { return };
         lease.expires_ms = Some(expires_ms);
         set_timer(&mut self.due, &mut lease.due, id, Some(expires_ms));
@@ -127,12 +129,16 @@ impl Lessor {
     }
 
     /// Resets the lease's deadline to a full TTL from now.
+    ///
+    /// # Panics
+    /// Panics if the lease was added with [`Lessor::restore`] after the lessor became primary.
     pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Renewal {
         if !self.primary {
             return Renewal::NotPrimary;
         }
 
         let Some(lease) = self.leases.get_mut(&id) else { return Renewal::Unknown };
+        assert!(lease.expires_ms.is_some(), "every lease has a deadline on the primary lessor");
         if lease.expires_ms.is_some_and(|at| at <= now_ms) {
             return Renewal::Expired;
         }
@@ -220,6 +226,8 @@ impl Lessor {
     /// `RETRY_MS`.
     pub fn expired(&mut self, now_ms: u64, limit: usize) -> Vec<LeaseId> {
         let found = self.due.pop(now_ms, limit);
+        assert!(self.primary || found.is_empty(), "leases expire only on the primary lessor");
+
         for (_, id) in &found {
             if let Some(lease) = self.leases.get_mut(id) {
                 lease.due = Some(self.due.insert(now_ms + RETRY_MS, *id));
@@ -242,6 +250,8 @@ impl Lessor {
         let mut due = Vec::new();
         for (_, id) in self.checkpoints.pop(now_ms, usize::MAX) {
             let Some(lease) = self.leases.get_mut(&id) else { continue };
+            assert!(lease.checkpoint.is_some(), "the lease has no checkpoint scheduled");
+
             let remaining_ms = lease.expires_ms.unwrap_or(now_ms).saturating_sub(now_ms);
             lease.checkpoint = if remaining_ms > every_ms {
                 Some(self.checkpoints.insert(now_ms + every_ms, id))

@@ -59,6 +59,9 @@ impl Store {
     }
 
     /// Switches to the commit that `done` has made, and returns the cursor for the next job.
+    ///
+    /// # Panics
+    /// Panics if a flush is in progress.
     pub fn finish_reclaim(&mut self, done: Reclaim) -> ReclaimCursor {
         self.refresh_view();
         done.cursor

@@ -603,6 +603,11 @@ impl Store {
     }
 
     pub(crate) fn record_change(&mut self, revision: Revision, events: Vec<Event>) {
+        assert!(
+            self.changes.last().is_none_or(|last| last.revision < revision),
+            "the change at revision {revision} is out of order"
+        );
+
         if !events.is_empty() {
             self.changes.push(Change { revision, events: events.into() });
         }
@@ -756,7 +761,12 @@ impl Store {
 
     /// Reverts `freeze` after a flush failed on a full disk. The frozen changes return to the
     /// active overlay, under any newer changes.
+    ///
+    /// # Panics
+    /// Panics if `flush` is not the one in progress.
     pub fn abort_flush(&mut self, flush: Flush) {
+        assert_eq!(flush.point.position, self.frozen_index.0, "only the running flush can abort");
+
         let Flush { layer, index_before, .. } = flush;
         self.state.backend.frozen = Layer::default();
         let newer = std::mem::replace(&mut self.state.backend.active, layer);
@@ -773,7 +783,16 @@ impl Store {
 
     /// Completes a durable flush: drops the frozen overlay and reads its changes from the backend
     /// from now on.
+    ///
+    /// # Panics
+    /// Panics if `flush` is not the one in progress, or an entry is partially applied.
     pub fn finish_flush(&mut self, flush: Flush) -> Result<(), Error> {
+        assert_eq!(flush.point.position, self.frozen_index.0, "only the running flush can finish");
+        assert!(
+            !self.has_partial_apply(),
+            "cannot finish a flush during a partially applied entry"
+        );
+
         if let Some(swept) = flush.swept {
             self.finish_sweep(swept);
         }
@@ -802,6 +821,9 @@ impl Store {
     }
 
     /// Switches to the defragmented file if the job succeeded.
+    ///
+    /// # Panics
+    /// Panics if the job succeeded while a flush is in progress.
     pub fn finish_defragment(&mut self, done: Defragment) -> Result<(), Error> {
         if let Some(db) = done.new_db {
             self.db = db;
@@ -812,6 +834,8 @@ impl Store {
 
     /// Points reads at the latest backend commit.
     pub(crate) fn refresh_view(&mut self) {
+        assert!(self.state.backend.frozen.is_empty(), "cannot switch views during a flush");
+
         self.state.backend.view = self.db.view();
         self.file = FileSize::of(&self.db);
     }

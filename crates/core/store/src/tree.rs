@@ -199,6 +199,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Leaf<K, V> {
     }
 
     fn split(&mut self, at: usize) -> Leaf<K, V> {
+        assert_eq!(self.keys.len(), self.values.len(), "a leaf has one value per key");
+
         let values = split_off(self.values.make_mut(), at);
         let keys = Arc::make_mut(&mut self.keys).split_off(at);
         Leaf { keys: Arc::new(keys), values: values.into() }
@@ -290,6 +292,9 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
     }
 
     fn split(&mut self, at: usize) -> Inner<K, V> {
+        assert_eq!(self.lows.len(), self.children.len(), "each child has a lower bound");
+        assert_eq!(self.summaries.len(), self.children.len(), "each child has a summary");
+
         let children = split_off(self.children.make_mut(), at);
         let lows = Arc::new(Arc::make_mut(&mut self.lows).split_off(at));
         let summaries = split_off(&mut self.summaries, at);
@@ -409,6 +414,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
         if self.len() <= MAX {
             return None;
         }
+
+        assert!(self.len() <= MAX + 2, "a node grew to {} entries without a split", self.len());
 
         let last = match self {
             Node::Leaf(leaf) => leaf.keys.get(leaf.keys.len() - 1),

@@ -141,6 +141,7 @@ impl<T: Copy + Ord> Wheel<T> {
             && let Some(&(deadline, item, index)) = self.ready.first()
             && deadline <= now_ms
         {
+            assert!(deadline <= self.elapsed, "a timer for {deadline} became ready early");
             self.ready.pop_first();
             self.release(index);
             popped.push((deadline, item));
@@ -175,6 +176,8 @@ impl<T: Copy + Ord> Wheel<T> {
 
     /// Moves the timers of the earliest occupied slot to lower levels or to `ready`.
     fn cascade(&mut self, level: usize, slot: usize) {
+        assert!(self.slot_start(level, slot) > self.elapsed, "only future slots are occupied");
+
         self.elapsed = self.slot_start(level, slot);
         self.levels[level].occupied &= !(1 << slot);
 
@@ -242,6 +245,7 @@ impl<T: Copy + Ord> Wheel<T> {
                 }
 
                 // The entry was the head of its slot's list.
+                assert_eq!(self.levels[level].heads[slot], index, "the slot's list is broken");
                 self.levels[level].heads[slot] = next;
                 if next == NONE {
                     self.levels[level].occupied &= !(1 << slot);
@@ -260,6 +264,7 @@ impl<T: Copy + Ord> Wheel<T> {
     fn allocate(&mut self, deadline: u64, item: T) -> u32 {
         let index = self.free;
         if let Some(entry) = self.entries.get_mut(index as usize) {
+            assert_eq!(entry.location, Location::Free, "a running timer is on the free list");
             self.free = entry.next;
             entry.deadline = deadline;
             entry.item = item;
@@ -281,6 +286,8 @@ impl<T: Copy + Ord> Wheel<T> {
 
     fn release(&mut self, index: u32) {
         let entry = &mut self.entries[index as usize];
+        assert_ne!(entry.location, Location::Free, "a timer was released twice");
+
         entry.location = Location::Free;
         entry.generation = entry.generation.wrapping_add(1);
 

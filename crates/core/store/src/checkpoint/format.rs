@@ -37,6 +37,8 @@ impl Position {
 
     /// Writes a frame at this position, and moves past it.
     pub fn write(&mut self, file: &dyn File, payload: &[u8]) -> io::Result<()> {
+        assert!(!payload.is_empty(), "an empty frame would read as a truncated checkpoint");
+
         self.crc = crc32c::crc32c_append(self.crc, payload);
         let len = payload.len() as u64;
         let frame = [&len.to_le_bytes()[..], &self.crc.to_le_bytes(), payload].concat();

@@ -87,6 +87,9 @@ impl Checkpointer {
 
     /// Starts a new checkpoint. `state` and the complete `freelist` describe the last commit.
     pub fn begin_base(&mut self, state: Derived, freelist: &Allocation) {
+        assert!(self.base.is_none(), "another checkpoint is being written");
+        assert!(freelist.is_complete, "a checkpoint starts with the complete freelist");
+
         self.or_discard(|this| {
             let file = this.disk.open(&this.temporary_path(), OpenOptions::create())?;
             file.set_len(0)?;

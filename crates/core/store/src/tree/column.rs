@@ -82,6 +82,7 @@ impl<T: Clone> Column<T> {
         }
 
         // The index fits in `u8`, because a node has at most 66 elements.
+        assert!(u8::try_from(at).is_ok(), "index {at} is too large for a column");
         self.changed.push((at as u8, self.base[at].clone()));
         let last = self.changed.len() - 1;
         &mut self.changed[last].1

@@ -162,7 +162,12 @@ pub struct Hub {
 
 impl Hub {
     /// Creates a hub with no streams.
+    ///
+    /// # Panics
+    /// Panics if `config.outbox_max` is 0.
     pub fn new(config: Config) -> Hub {
+        assert!(config.outbox_max >= 1, "an outbox needs at least one slot");
+
         Hub {
             revision: config.revision,
             term: config.term,
@@ -450,6 +455,8 @@ impl Hub {
 
         self.streams.remove(&stream);
         self.unsynced.set_has_capacity(stream, true);
+
+        assert!(!self.streams.is_empty() || self.watchers == 0, "a watcher outlived its stream");
     }
 
     /// Handles a progress request. Responds only if all of the stream's watchers are caught up and
@@ -540,6 +547,7 @@ impl Hub {
         let Some(&((stream, _), _)) = hits.first() else { return };
         let header = self.header(change.revision);
         let Some(state) = self.streams.get_mut(&stream) else { return };
+        assert_eq!(state.reserved, 0, "outbox slots stayed reserved after the last revision");
 
         let mut burst: Option<Burst> = None;
         let mut fragmented = Vec::new();
@@ -673,6 +681,8 @@ impl Hub {
         for (next, (stream, id)) in &chosen {
             let Some(state) = self.streams.get_mut(stream) else { continue };
             let Some(watcher) = state.watchers.get_mut(id) else { continue };
+            assert!(!watcher.synced, "a synced watcher is queued for a history read");
+            assert_eq!(watcher.next, *next, "a watcher is queued under another revision");
             watcher.reading = true;
 
             let first_filter = filter.get_or_insert_with(|| watcher.filter.clone());
@@ -717,6 +727,8 @@ impl Hub {
         if !was_reading || !has_capacity {
             return;
         }
+
+        assert!(!watcher.synced, "a synced watcher would receive events twice");
 
         if watcher.next < read.compact_revision {
             return self.cancel_compacted(watcher_id, read.compact_revision, out);

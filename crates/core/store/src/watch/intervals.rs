@@ -155,6 +155,7 @@ fn height<T>(link: &Link<T>) -> u8 {
 fn balance<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
     let left_height = height(&node.left);
     let right_height = height(&node.right);
+    assert!(left_height.abs_diff(right_height) <= 2, "one rotation cannot balance the node");
 
     // If the taller subtree leans inward, it is first rotated to lean outward.
     if left_height > right_height + 1 {

@@ -70,6 +70,7 @@ impl Unsynced {
             self.len += 1;
         }
         queue.by_age.insert(self.age, (next, id));
+        assert_eq!(queue.by_age.len(), queue.by_next.len(), "both orders hold the same watchers");
 
         self.update_ready(stream);
     }
@@ -80,6 +81,8 @@ impl Unsynced {
             queue.by_age.remove(&age);
             self.len -= 1;
         }
+
+        assert_eq!(queue.by_age.len(), queue.by_next.len(), "both orders hold the same watchers");
 
         if queue.by_next.is_empty() {
             self.queues.remove(&stream);
