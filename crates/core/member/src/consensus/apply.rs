@@ -138,6 +138,9 @@ impl ApplyQueue {
         let previous = self.acks.back().map_or(LogIndex(0), |(indexes, _)| *indexes.end());
         assert!(first.index > previous, "entry {} was committed after {previous}", first.index);
 
+        let count = message.entries.len() as u64;
+        assert_eq!(first.index + count, last.index + 1, "committed entries must be contiguous");
+
         self.acks.push_back((first.index..=last.index, message.responses));
         self.entries.extend(message.entries);
     }
@@ -184,6 +187,9 @@ impl ApplyQueue {
         assert!(previous.is_none(), "no apply job was running");
 
         // The entries that the job did not reach precede those that were queued while it ran.
+        if let (Some(unreached), Some(queued)) = (entries.back(), self.entries.front()) {
+            assert!(unreached.index < queued.index, "entry {} is out of order", queued.index);
+        }
         entries.append(&mut self.entries);
         self.entries = entries;
 

@@ -174,6 +174,8 @@ impl<T> Member<T> {
 
     /// Switches to `applied`, the state of the leader's database snapshot, and lets raft go on.
     pub(crate) fn finish_install(&mut self, metadata: &SnapshotMetadata, applied: Arc<Applied>) {
+        assert_eq!(applied.index(), metadata.index, "the database must match its raft snapshot");
+
         self.log_incoming_snapshot(metadata, "applied snapshot");
 
         if !failpoint::mutant!("retriedAfterSnapshot") {

@@ -61,6 +61,8 @@ impl OutgoingSnapshots {
     /// Assigns the requested snapshots to the flush that is starting. `envelope` is the raft
     /// snapshot that describes the flushed state.
     pub fn on_flush_started(&mut self, envelope: &Snapshot) {
+        assert!(self.flushing.is_empty(), "the previous flush has sent or requeued its snapshots");
+
         let requested = std::mem::take(&mut self.requested);
         for message in requested.into_values() {
             self.flushing.push(Message { snapshot: Some(envelope.clone()), ..message });
@@ -114,6 +116,9 @@ impl<T> Member<T> {
 
             let index =
                 message.snapshot.as_ref().map_or(LogIndex(0), |snapshot| snapshot.metadata.index);
+            let flushed = self.applied.db_snapshot_point().position;
+            assert_eq!(index.0, flushed, "a raft snapshot must describe the flushed database");
+
             self.outgoing_snapshots.sent.insert(message.to, SentSnapshot { index, until_ms: None });
             self.out.push(Output::SendSnapshot { message, applied: self.applied.clone() });
         }

@@ -136,6 +136,9 @@ impl<T> Member<T> {
     ///
     /// # Errors
     /// The flags or data files are invalid, or the disk failed. The message gives the remedy.
+    ///
+    /// # Panics
+    /// `Config::release_entries` is 0.
     pub fn boot(boot: BootConfig) -> Result<(Member<T>, WalWriter, Vec<String>), Fatal> {
         let layout = boot.layout();
         repair::resume(&boot.disk, &layout)?;
@@ -803,6 +806,7 @@ fn assemble<T>(
 
     let files = files(&boot, layout);
     let config = boot.member;
+    assert!(config.release_entries >= 1, "`Config::release_entries` must be at least 1");
 
     // The WAL's commit index can be stale because it is not synced on its own. Everything in the
     // backend is known to be committed.

@@ -77,6 +77,8 @@ impl<A> RangeCoalescer<A> {
     pub fn take(&mut self, request: &RangeRequest) -> Vec<A> {
         let waiters = self.by_request.remove(request).unwrap_or_default();
         self.waiters -= waiters.len();
+        assert!(self.waiters >= self.by_request.len(), "each queued request has a waiter");
+
         waiters
     }
 }

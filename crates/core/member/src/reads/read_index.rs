@@ -93,6 +93,7 @@ impl<T> ReadIndexQueue<T> {
         let Some(position) = position else { return };
 
         let oldest = &self.inflight[0];
+        assert!(!oldest.reads.is_empty(), "only a retry may be in flight without reads");
         if oldest.sent_ms + READ_INDEX_RETRY_MS <= now_ms {
             self.slow += 1;
         }

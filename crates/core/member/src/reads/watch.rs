@@ -152,6 +152,9 @@ pub struct WatchService<P> {
 impl<P> WatchService<P> {
     /// Creates a service without watch streams. It subscribes to the `Feed` when the first stream
     /// opens.
+    ///
+    /// # Panics
+    /// Panics if `config.outbox_max` is 0.
     pub fn new(config: Config) -> WatchService<P> {
         WatchService {
             hub: Hub::new(config),

@@ -185,6 +185,10 @@ impl<C> Backpressure<C> {
             }
         }
 
+        let is_empty = self.waiting.is_empty();
+        assert_eq!(self.arrivals.is_empty(), is_empty, "each waiting write has an arrival time");
+        assert_eq!(self.waiting_bytes == 0, is_empty, "exactly the waiting writes are counted");
+
         self.charge(bytes);
         Some(call)
     }

@@ -117,6 +117,8 @@ impl<T> FairQueue<T> {
 
 impl<T> Lane<T> {
     fn pop(&mut self, quantum: usize) -> Option<T> {
+        assert_eq!(self.rotation.len(), self.queues.len(), "each client is in the rotation once");
+
         let client = *self.rotation.front()?;
         let Entry::Occupied(mut queue) = self.queues.entry(client) else {
             unreachable!("every client in the rotation has a queue");

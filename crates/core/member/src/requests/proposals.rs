@@ -106,6 +106,12 @@ impl<T> Default for Proposals<T> {
 
 impl<T> Proposals<T> {
     pub fn insert(&mut self, id: u64, waiter: Waiter<T>, deadline_ms: u64) {
+        debug_assert!(!self.contains(id), "request ID {id:x} is already pending");
+        assert!(
+            self.deadlines.back().is_none_or(|(last_ms, _)| *last_ms <= deadline_ms),
+            "proposal deadlines must be ordered by insertion"
+        );
+
         self.by_id.insert(id, waiter);
         self.deadlines.push_back((deadline_ms, id));
     }

@@ -116,6 +116,8 @@ impl RaftSnapshots {
 
     /// Records that the WAL record for `index` is durable.
     pub fn on_recorded(&mut self, index: LogIndex) {
+        assert!(index <= self.index, "raft snapshot {index} was recorded before it was saved");
+
         self.durable_index = index;
     }
 
@@ -127,6 +129,8 @@ impl RaftSnapshots {
 
     /// Records that the leader's snapshot at `index`, which the WAL has recorded, is installed.
     pub fn on_installed(&mut self, index: LogIndex) {
+        assert!(index >= self.index, "installed snapshot {index} follows {}", self.index);
+
         self.index = index;
         self.durable_index = index;
     }

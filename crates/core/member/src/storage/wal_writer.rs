@@ -283,6 +283,11 @@ impl WalWriter {
         // Older segments can be released now that the hard state that commits the snapshot record
         // is durable.
         if let Some(received) = &self.result.received_snapshot {
+            assert!(
+                received.index <= self.hard_state.commit,
+                "cannot release segments for uncommitted snapshot {}",
+                received.index
+            );
             self.wal.release_to(received.index)?;
             failpoint::point!("raftAfterWALRelease");
         }
