@@ -232,6 +232,11 @@ impl ChangeTracker {
             attached.extend(&received.leases);
             deltas.push(self.delta_of_events(received, &poll));
         }
+        assert!(
+            !self.pending.is_empty() || self.pending_bytes == 0,
+            "only pending events are counted"
+        );
+
         self.revoked.retain(|id| !attached.contains(id));
 
         let mut has_auth_changed = poll.auth != self.auth;
@@ -251,6 +256,8 @@ impl ChangeTracker {
 
     fn delta_of_events(&mut self, received: Received, poll: &Poll) -> TimedDelta {
         let Received { revision, mut writes, leases, arrived } = received;
+        assert_eq!(revision, self.last.revision + 1, "deltas must not skip a revision");
+
         let fingerprint = fingerprint(&writes);
         let point = Point { position: self.last.position + 1, revision, fingerprint, ..self.last };
 

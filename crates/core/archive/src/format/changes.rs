@@ -38,6 +38,8 @@ pub struct DeltaHeader {
 
 impl DeltaHeader {
     fn new(point: Point, time: TimeRange, writes: usize) -> DeltaHeader {
+        assert!(time.earliest_ms <= time.latest_ms, "{time:?} ends before it begins");
+
         DeltaHeader {
             position: point.position,
             revision: point.revision.0,
@@ -87,6 +89,9 @@ struct WriteRecord {
 ///
 /// # Errors
 /// Returns the errors of `out`.
+///
+/// # Panics
+/// Panics if a time range ends before it begins.
 pub fn write_changes<'a>(
     base: Point,
     deltas: impl Iterator<Item = (&'a Delta, TimeRange)>,

@@ -28,6 +28,9 @@ const FREE_EXPANSION_BYTES: u64 = 1 << 20;
 ///
 /// # Errors
 /// Returns the errors of `out` and `payload`.
+///
+/// # Panics
+/// Panics if `path` is too long for a label, which the name of an [`Object`] never is.
 pub fn seal(
     out: &mut dyn Write,
     path: &str,
@@ -47,6 +50,8 @@ pub fn seal(
 
 /// Writes the label, the compressed payload and the padding.
 fn compress(out: &mut dyn Write, path: &str, payload: Contents<'_>) -> io::Result<()> {
+    assert!(label(path).len() <= MAX_LABEL_BYTES as usize, "readers would reject {path}");
+
     write_skippable_frame(out, label(path).as_bytes())?;
 
     let mut encoder = zstd::Encoder::new(Counted { inner: out, bytes: 0 }, ZSTD_LEVEL)?;

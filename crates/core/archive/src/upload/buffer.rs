@@ -78,9 +78,16 @@ impl Buffer {
     /// Drops the deltas up to and including `position`.
     pub fn release(&mut self, position: u64) {
         while let Some(first) = self.deltas.pop_front_if(|d| d.delta.point.position <= position) {
+            assert_eq!(first.delta.point.position, self.start() + 1, "positions are consecutive");
             self.bytes -= first.bytes();
             self.base = first.delta.point;
         }
+
+        assert_eq!(
+            self.bytes == 0,
+            self.deltas.is_empty(),
+            "exactly the buffered deltas are counted"
+        );
     }
 
     pub fn get(&self, position: u64) -> Option<&Arc<TimedDelta>> {

@@ -373,6 +373,11 @@ impl Uploader {
     /// Returns a task to start now. Call it until it returns `None`.
     pub fn poll(&mut self, now: Now) -> Option<Task> {
         let task = self.next_control_task(now).or_else(|| self.next_data_task(now))?;
+        assert!(
+            !self.schedule.running.contains(&task.kind()),
+            "one task of each kind runs at a time"
+        );
+
         self.schedule.running.insert(task.kind());
         Some(task)
     }

@@ -70,7 +70,12 @@ impl Retention {
     }
 
     /// Returns what is unneeded if `kept`, which is one of the boundaries, stays.
+    ///
+    /// # Panics
+    /// Panics if `kept` is not a snapshot in `inventory`.
     pub fn expired(&self, inventory: &Inventory, timeline: Timeline, kept: &Object) -> Expired {
+        assert!(kept.is_snapshot(), "only a snapshot can be the oldest object to be kept");
+
         let mut expired = Expired::default();
 
         // Delete the oldest first, because a timeline is superseded through the later ones.
@@ -100,6 +105,8 @@ impl Retention {
                 expired.objects.push(*object);
             }
         }
+
+        assert!(!expired.objects.contains(kept), "the kept snapshot must not be deleted");
 
         expired.objects.sort_by_key(|object| !object.is_snapshot());
         expired

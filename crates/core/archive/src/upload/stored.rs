@@ -88,6 +88,8 @@ impl Stored {
 
     /// Adds an object that this process has uploaded.
     pub fn insert(&mut self, object: Object) {
+        assert_eq!(Some(object.timeline), self.timeline, "the object is of another timeline");
+
         self.damaged.remove(&object);
         self.unlisted.push(object);
         self.catalog.objects.insert(object);

@@ -257,6 +257,12 @@ impl Worker<'_> {
     ) -> Result<Object, Error> {
         let timed = || deltas.iter().map(|timed| (&timed.delta, to.clock.range(timed.period)));
         let (last, last_time) = timed().next_back().expect("a change file has at least one delta");
+        assert_eq!(
+            last.point.position,
+            base.position + deltas.len() as u64,
+            "the deltas of a change file must follow its base"
+        );
+
         let time = timed().map(|(_, time)| time).fold(last_time, TimeRange::union);
 
         let object = self.describe(to, Kind::Changes(Link::to(base)), last.point, time);
