@@ -56,19 +56,19 @@ impl FreePages {
             return false;
         }
 
-        allocation.allocated.iter().all(|run| self.flip(*run, false))
-            && allocation.freed.iter().all(|run| self.flip(*run, true))
+        allocation.allocated.iter().all(|run| self.set_free(*run, false))
+            && allocation.freed.iter().all(|run| self.set_free(*run, true))
     }
 
-    fn flip(&mut self, (start, len): (u64, u64), to: bool) -> bool {
+    fn set_free(&mut self, (start, len): (u64, u64), becomes_free: bool) -> bool {
         let end = (start + len) as usize;
         self.is_free.resize(end.max(self.is_free.len()), false);
 
         for is_free in &mut self.is_free[start as usize..end] {
-            if *is_free == to {
+            if *is_free == becomes_free {
                 return false;
             }
-            *is_free = to;
+            *is_free = becomes_free;
         }
         true
     }

@@ -77,7 +77,7 @@ impl Walk<'_> {
         }
 
         let page = self.db.page_for_scan(id, self.hwm)?;
-        self.claim(&page)?;
+        self.mark_used(&page)?;
         check_bounds(&page, low, high)?;
 
         if page.is_leaf() {
@@ -92,7 +92,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    fn claim(&mut self, page: &Page) -> Result<(), Error> {
+    fn mark_used(&mut self, page: &Page) -> Result<(), Error> {
         let start = page.id;
         let len = 1 + u64::from(page.overflow);
 

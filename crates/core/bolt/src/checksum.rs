@@ -58,11 +58,11 @@ pub enum Checksums {
 }
 
 /// Returns the checksum of one page, which is never [`UNKNOWN`].
-pub(crate) fn of_page(page: &[u8]) -> u32 {
+pub(crate) fn page_checksum(page: &[u8]) -> u32 {
     crc32c::crc32c(page).max(1)
 }
 
-fn of_block(number: usize, block: &[u8]) -> u32 {
+fn compute_block_checksum(number: usize, block: &[u8]) -> u32 {
     crc32c::crc32c_append(number as u32, &block[..4 * BLOCK_PAGES])
 }
 
@@ -99,7 +99,7 @@ impl Table {
         let checksums = &self.by_page[first_page..][..BLOCK_PAGES];
         out.extend(checksums.iter().flat_map(|sum| sum.to_le_bytes()));
 
-        let block_checksum = of_block(number, &out[start..]);
+        let block_checksum = compute_block_checksum(number, &out[start..]);
         out.extend(block_checksum.to_le_bytes());
     }
 
@@ -121,7 +121,7 @@ impl Table {
 
         let mut table = Table::default();
         for (number, block) in (HEADER_BLOCKS..).zip(blocks.chunks(BLOCK_BYTES)) {
-            let is_intact = of_block(number, block) == u32_at(block, 4 * BLOCK_PAGES);
+            let is_intact = compute_block_checksum(number, block) == u32_at(block, 4 * BLOCK_PAGES);
             let entry = |i| if is_intact { u32_at(block, 4 * i) } else { UNKNOWN };
             table.by_page.extend((0..BLOCK_PAGES).map(entry));
         }
@@ -139,7 +139,7 @@ struct SideFile {
     stamp: u64,
     /// The writer tag of the next commit.
     writer_tag: u16,
-    retry_in: u32,
+    commits_until_retry: u32,
 }
 
 /// The page checksums of one open database.
@@ -193,7 +193,7 @@ impl PageChecksums {
             file,
             stamp,
             writer_tag: stamp as u16,
-            retry_in: 0,
+            commits_until_retry: 0,
         };
         Ok(Some(PageChecksums { table, side: Mutex::new(side) }))
     }
@@ -209,7 +209,7 @@ impl PageChecksums {
     /// Verifies consecutive pages that are in use, starting at page `first`. Records the checksum
     /// of a page that has none yet.
     pub fn verify(&self, first: u64, bytes: &[u8], page_size: usize) -> Result<(), Error> {
-        for (id, found) in (first..).zip(bytes.chunks(page_size).map(of_page)) {
+        for (id, found) in (first..).zip(bytes.chunks(page_size).map(page_checksum)) {
             let mut table = self.table();
             match table.get(id) {
                 UNKNOWN => table.set(id, found),
@@ -247,8 +247,8 @@ impl PageChecksums {
         let hash_bits = hasher.finish().max(1 << u16::BITS) & !u64::from(u16::MAX);
         side.stamp = hash_bits | u64::from(side.writer_tag);
 
-        side.retry_in = side.retry_in.saturating_sub(1);
-        if side.retry_in == 0 {
+        side.commits_until_retry = side.commits_until_retry.saturating_sub(1);
+        if side.commits_until_retry == 0 {
             self.save(&mut side, meta);
         }
 
@@ -268,7 +268,7 @@ impl PageChecksums {
 
             // Use another stamp, because the file may have this one without all of its checksums.
             side.stamp = side.writer_tag.into();
-            side.retry_in = RETRY_COMMITS;
+            side.commits_until_retry = RETRY_COMMITS;
         }
     }
 
@@ -344,7 +344,7 @@ impl Inner {
 
             for id in (start..next).filter(|id| checksums.table().get(*id) == UNKNOWN) {
                 self.read_verified(&mut page, id * self.page_size as u64)?;
-                checksums.table().set(id, of_page(&page));
+                checksums.table().set(id, page_checksum(&page));
             }
         }
         Ok(())
@@ -371,7 +371,7 @@ impl Inner {
         read(buf)?;
 
         for ((id, expected), page) in before.into_iter().zip(buf.chunks(self.page_size)) {
-            let is_mismatch = expected != UNKNOWN && expected != of_page(page);
+            let is_mismatch = expected != UNKNOWN && expected != page_checksum(page);
             // If the checksum has changed during the read, a commit has reused the page.
             if is_mismatch && expected == checksums.table().get(id) {
                 return Err(mismatch(id));

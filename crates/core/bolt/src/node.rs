@@ -2,7 +2,7 @@
 //! merges underfull nodes, splits oversized ones and writes every node to new pages.
 
 use crate::page::{self, BRANCH, ELEMENT, HEADER, LEAF, Page};
-use crate::tx::Pages;
+use crate::tx::TxPages;
 use crate::view::DEPTH_MAX;
 use crate::{Error, YieldHook};
 use bytes::Bytes;
@@ -112,7 +112,7 @@ impl Node {
     }
 
     /// Inserts or replaces an item, decoding the pages on the path to its leaf.
-    pub fn put(&mut self, pages: &mut Pages, item: Item) -> Result<(), Error> {
+    pub fn put(&mut self, pages: &mut TxPages, item: Item) -> Result<(), Error> {
         let mut node = self;
         for _ in 0..DEPTH_MAX {
             match &mut node.kind {
@@ -146,7 +146,7 @@ impl Node {
     }
 
     /// Removes the key and returns whether it existed.
-    pub fn delete(&mut self, pages: &mut Pages, key: &[u8]) -> Result<bool, Error> {
+    pub fn delete(&mut self, pages: &mut TxPages, key: &[u8]) -> Result<bool, Error> {
         let mut node = self;
         for _ in 0..DEPTH_MAX {
             match &mut node.kind {
@@ -175,7 +175,7 @@ impl Node {
     /// Deletes `keys`, which must ascend, from this node's subtree.
     pub fn delete_sorted(
         &mut self,
-        pages: &mut Pages,
+        pages: &mut TxPages,
         mut keys: &[Vec<u8>],
         yield_hook: YieldHook<'_>,
         depth: usize,
@@ -210,7 +210,7 @@ impl Node {
     }
 
     /// Returns the value of `key` without decoding any more pages into nodes.
-    pub fn get(&self, pages: &Pages, key: &[u8]) -> Result<Option<Bytes>, Error> {
+    pub fn get(&self, pages: &TxPages, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let mut node = self;
         for _ in 0..DEPTH_MAX {
             match &node.kind {
@@ -231,7 +231,11 @@ impl Node {
     }
 
     /// Merges children that became small and drops empty ones, from the leaves up.
-    pub fn rebalance(&mut self, pages: &mut Pages, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+    pub fn rebalance(
+        &mut self,
+        pages: &mut TxPages,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<(), Error> {
         let Kind::Branch(children) = &mut self.kind else { return Ok(()) };
         if !self.unbalanced {
             return Ok(());
@@ -266,7 +270,7 @@ impl Node {
 
     /// Allocates contiguous pages for the node and queues it to be written at commit. Its children
     /// must already have pages.
-    pub fn write(self, pages: &mut Pages) -> u64 {
+    pub fn write(self, pages: &mut TxPages) -> u64 {
         let id = pages.allocate(self.pages(pages.page_size()));
         pages.write(id, self);
         id
@@ -276,7 +280,7 @@ impl Node {
     /// of each resulting node, or nothing if the node is empty.
     pub fn spill(
         self,
-        pages: &mut Pages,
+        pages: &mut TxPages,
         fill: Fill,
         yield_hook: YieldHook<'_>,
     ) -> Result<Vec<(Bytes, u64)>, Error> {
@@ -410,7 +414,7 @@ fn merge_modified_leaves(children: &mut Vec<(Bytes, Child)>) {
 
 fn merge_small(
     children: &mut Vec<(Bytes, Child)>,
-    pages: &mut Pages,
+    pages: &mut TxPages,
     yield_hook: YieldHook<'_>,
 ) -> Result<(), Error> {
     let mut index = 0;
@@ -456,7 +460,7 @@ pub(crate) fn child_index(children: &[(Bytes, Child)], key: &[u8]) -> usize {
 
 /// Returns the child as a mutable node. If it must be decoded, its page is freed, because the
 /// commit writes it to a new page.
-pub(crate) fn load<'a>(child: &'a mut Child, pages: &mut Pages) -> Result<&'a mut Node, Error> {
+pub(crate) fn load<'a>(child: &'a mut Child, pages: &mut TxPages) -> Result<&'a mut Node, Error> {
     if let Child::Page(id) = child {
         let node = pages.take(*id)?;
         *child = Child::Node(Box::new(node));

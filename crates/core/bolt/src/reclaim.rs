@@ -6,7 +6,7 @@
 //! special recovery. [`Db::shrink`] then returns the space to the file system.
 
 use crate::node::{Child, Kind, Node};
-use crate::tx::Pages;
+use crate::tx::TxPages;
 use crate::view::DEPTH_MAX;
 use crate::{Db, Error, YieldHook};
 use bytes::Bytes;
@@ -43,7 +43,7 @@ impl Mover<'_> {
     /// new ID of its root, and whether that is a leaf.
     pub fn relocate(
         &mut self,
-        pages: &mut Pages,
+        pages: &mut TxPages,
         id: u64,
         from: &[u8],
         depth: usize,

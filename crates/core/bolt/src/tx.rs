@@ -30,7 +30,7 @@ const COPY_BYTES: usize = 16 << 20;
 
 /// Tracks the pages that a transaction allocates, frees and writes. Dropping it without a commit
 /// rolls back.
-pub(crate) struct Pages {
+pub(crate) struct TxPages {
     db: Arc<Inner>,
     hwm: u64,
     free: TxFreelist,
@@ -47,7 +47,7 @@ const SYNC_EVERY: usize = 4 << 20;
 /// Number of bytes of contiguous pages that a commit buffers before it writes them to the file.
 const WRITE_MAX: usize = 128 << 10;
 
-impl Pages {
+impl TxPages {
     pub fn page_size(&self) -> usize {
         self.db.page_size
     }
@@ -157,7 +157,7 @@ impl Pages {
     }
 }
 
-impl Drop for Pages {
+impl Drop for TxPages {
     fn drop(&mut self) {
         if !self.committed {
             let free = std::mem::take(&mut self.free);
@@ -183,7 +183,7 @@ pub struct WriteTx {
     /// Pins the pages of the state that the transaction started from.
     base: View,
     meta: Meta,
-    pages: Pages,
+    pages: TxPages,
     root: Node,
     buckets: BTreeMap<Bytes, Bucket>,
     /// The [checksum stamp](crate::checksum) for the meta page, once the data pages are written.
@@ -216,8 +216,13 @@ impl WriteTx {
             (state.meta, free, released)
         };
 
-        let mut pages =
-            Pages { db: db.clone(), hwm: meta.hwm, free, dirty: BTreeMap::new(), committed: false };
+        let mut pages = TxPages {
+            db: db.clone(),
+            hwm: meta.hwm,
+            free,
+            dirty: BTreeMap::new(),
+            committed: false,
+        };
 
         // The released pages may be overwritten from now on, so their checksums no longer apply.
         if let Some(checksums) = &db.checksums {
@@ -238,7 +243,7 @@ impl WriteTx {
 
     fn bucket(&mut self, name: &[u8]) -> Result<&mut Bucket, Error> {
         if !self.buckets.contains_key(name) {
-            let Some(item) = find(&mut self.root, &mut self.pages, name)? else {
+            let Some(item) = find_bucket(&mut self.root, &mut self.pages, name)? else {
                 return Err(Error::Misuse("no such bucket"));
             };
             let (root, sequence) = parse_bucket(self.meta.root, &item)?;
@@ -257,7 +262,8 @@ impl WriteTx {
     /// Creates the bucket if it is absent.
     pub fn create_bucket(&mut self, name: &[u8]) -> Result<(), Error> {
         check_key(name)?;
-        if self.buckets.contains_key(name) || find(&mut self.root, &mut self.pages, name)?.is_some()
+        if self.buckets.contains_key(name)
+            || find_bucket(&mut self.root, &mut self.pages, name)?.is_some()
         {
             return Ok(());
         }
@@ -275,7 +281,7 @@ impl WriteTx {
     /// Deletes the bucket and its contents, and returns whether it existed.
     pub fn delete_bucket(&mut self, name: &[u8]) -> Result<bool, Error> {
         if !self.buckets.contains_key(name)
-            && find(&mut self.root, &mut self.pages, name)?.is_none()
+            && find_bucket(&mut self.root, &mut self.pages, name)?.is_none()
         {
             return Ok(false);
         }
@@ -548,7 +554,7 @@ impl WriteTx {
                 run_offset = offset;
             }
             if self.db.checksums.is_some() {
-                let checksums = bytes.chunks(self.db.page_size).map(checksum::of_page);
+                let checksums = bytes.chunks(self.db.page_size).map(checksum::page_checksum);
                 page_checksums.extend((id..).zip(checksums));
             }
             yield_hook(bytes.len());
@@ -661,7 +667,7 @@ fn check_key(key: &[u8]) -> Result<(), Error> {
     }
 }
 
-fn find(root: &mut Node, pages: &mut Pages, key: &[u8]) -> Result<Option<Bytes>, Error> {
+fn find_bucket(root: &mut Node, pages: &mut TxPages, key: &[u8]) -> Result<Option<Bytes>, Error> {
     let mut node = root;
     for _ in 0..DEPTH_MAX {
         match &mut node.kind {
@@ -683,7 +689,7 @@ fn find(root: &mut Node, pages: &mut Pages, key: &[u8]) -> Result<Option<Bytes>,
 /// an unwritten leaf node that needs no split.
 fn spill_tree(
     mut node: Node,
-    pages: &mut Pages,
+    pages: &mut TxPages,
     fill: Fill,
     yield_hook: YieldHook<'_>,
 ) -> Result<Child, Error> {

@@ -37,7 +37,7 @@ impl Disk for RealDisk {
             .create_new(options.create_new)
             .mode(if options.mode == 0 { 0o600 } else { options.mode })
             .open(path)?;
-        Ok(Box::new(RealFile(file, *self)))
+        Ok(Box::new(RealFile { file, disk: *self }))
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
@@ -101,13 +101,16 @@ impl Disk for RealDisk {
     }
 }
 
-struct RealFile(fs::File, RealDisk);
+struct RealFile {
+    file: fs::File,
+    disk: RealDisk,
+}
 
 impl File for RealFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut done = 0;
         while done < buf.len() {
-            match self.0.read_at(&mut buf[done..], offset + done as u64) {
+            match self.file.read_at(&mut buf[done..], offset + done as u64) {
                 Ok(0) => break,
                 Ok(n) => done += n,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
@@ -118,31 +121,31 @@ impl File for RealFile {
     }
 
     fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
-        platform::read_if_cached(&self.0, buf, offset)
+        platform::read_if_cached(&self.file, buf, offset)
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        self.0.write_all_at(buf, offset)
+        self.file.write_all_at(buf, offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        if self.1.no_sync { Ok(()) } else { self.0.sync_data() }
+        if self.disk.no_sync { Ok(()) } else { self.file.sync_data() }
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        if self.1.no_sync { Ok(()) } else { self.0.sync_all() }
+        if self.disk.no_sync { Ok(()) } else { self.file.sync_all() }
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(self.file.metadata()?.len())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
+        self.file.set_len(len)
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        platform::allocate(&self.0, len)
+        platform::allocate(&self.file, len)
     }
 
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
@@ -159,22 +162,22 @@ impl File for RealFile {
     }
 
     fn evict(&self) {
-        platform::evict(&self.0);
+        platform::evict(&self.file);
     }
 
     fn try_lock(&self, kind: LockKind) -> io::Result<bool> {
         match kind {
-            LockKind::OfdExclusive => platform::try_lock_wal(&self.0),
-            LockKind::FlockExclusive => flock(&self.0, FlockOperation::NonBlockingLockExclusive),
-            LockKind::FlockShared => flock(&self.0, FlockOperation::NonBlockingLockShared),
+            LockKind::OfdExclusive => platform::try_lock_wal(&self.file),
+            LockKind::FlockExclusive => flock(&self.file, FlockOperation::NonBlockingLockExclusive),
+            LockKind::FlockShared => flock(&self.file, FlockOperation::NonBlockingLockShared),
         }
     }
 
     fn unlock(&self, kind: LockKind) -> io::Result<()> {
         match kind {
-            LockKind::OfdExclusive => platform::unlock_wal(&self.0),
+            LockKind::OfdExclusive => platform::unlock_wal(&self.file),
             LockKind::FlockExclusive | LockKind::FlockShared => {
-                flock(&self.0, FlockOperation::Unlock).map(drop)
+                flock(&self.file, FlockOperation::Unlock).map(drop)
             }
         }
     }

@@ -99,10 +99,10 @@ struct State {
     full_write: Option<u64>,
     bad_reads: Vec<(PathBuf, u64)>,
     unreadable: Vec<PathBuf>,
-    cold: bool,
+    is_cache_cold: bool,
     evicts: bool,
     capacity: u64,
-    limit: u64,
+    space_limit: u64,
     random: u64,
 }
 
@@ -130,10 +130,10 @@ impl SimDisk {
             full_write: None,
             bad_reads: Vec::new(),
             unreadable: Vec::new(),
-            cold: false,
+            is_cache_cold: false,
             evicts: false,
             capacity: options.capacity,
-            limit: options.capacity,
+            space_limit: options.capacity,
             random: options.seed,
         })))
     }
@@ -195,18 +195,18 @@ impl SimDisk {
             Fault::FullWrite { after } => state.full_write = Some(after),
             Fault::Read { path, offset } => state.bad_reads.push((path, offset)),
             Fault::Unreadable(path) => state.unreadable.push(path),
-            Fault::ColdCache => state.cold = true,
+            Fault::ColdCache => state.is_cache_cold = true,
             Fault::Evict => state.evicts = true,
-            Fault::Full(bytes) => state.limit = state.used().saturating_add(bytes),
+            Fault::Full(bytes) => state.space_limit = state.used().saturating_add(bytes),
             Fault::Heal => {
                 state.fail_sync = None;
                 state.fail_write = None;
                 state.full_write = None;
                 state.bad_reads.clear();
                 state.unreadable.clear();
-                state.cold = false;
+                state.is_cache_cold = false;
                 state.evicts = false;
-                state.limit = state.capacity;
+                state.space_limit = state.capacity;
                 state.crash_at = None;
             }
         }
@@ -356,7 +356,7 @@ impl State {
     }
 
     /// Counts a mutating operation. Fails once the scheduled crash point is reached.
-    fn mutate(&mut self) -> io::Result<()> {
+    fn count_mutation(&mut self) -> io::Result<()> {
         if self.crashed {
             return Err(crashed());
         }
@@ -547,7 +547,7 @@ impl Disk for SimDisk {
             Some(Node::File(id)) => id,
             None if options.create || options.create_new => {
                 state.parent_is_dir(path)?;
-                state.mutate()?;
+                state.count_mutation()?;
 
                 let id = state.next_inode;
                 state.next_inode += 1;
@@ -607,7 +607,7 @@ impl Disk for SimDisk {
             .collect();
 
         for dir in missing.into_iter().rev() {
-            state.mutate()?;
+            state.count_mutation()?;
             state.names.insert(dir.clone(), Node::Dir);
             state.synced_names.insert(dir, Node::Dir);
         }
@@ -619,7 +619,7 @@ impl Disk for SimDisk {
         state.check_not_crashed()?;
         let node = state.names.get(from).copied().ok_or_else(|| not_found(from))?;
         state.parent_is_dir(to)?;
-        state.mutate()?;
+        state.count_mutation()?;
 
         state.names.remove(from);
         state.names.insert(to.to_path_buf(), node);
@@ -663,7 +663,7 @@ impl Disk for SimDisk {
             _ => return Err(not_found(path)),
         }
 
-        state.mutate()?;
+        state.count_mutation()?;
         state.names.remove(path);
         Ok(())
     }
@@ -675,7 +675,7 @@ impl Disk for SimDisk {
             return Err(not_found(path));
         }
 
-        state.mutate()?;
+        state.count_mutation()?;
         state.names.retain(|p, _| !p.starts_with(path));
         Ok(())
     }
@@ -683,7 +683,7 @@ impl Disk for SimDisk {
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state();
         state.check_not_crashed()?;
-        state.mutate()?;
+        state.count_mutation()?;
         if State::count_down(&mut state.fail_sync) {
             return Err(io::Error::other("injected sync failure"));
         }
@@ -712,7 +712,7 @@ impl Disk for SimDisk {
     fn available(&self, _path: &Path) -> io::Result<u64> {
         let state = self.state();
         state.check_not_crashed()?;
-        Ok(state.limit.saturating_sub(state.used()))
+        Ok(state.space_limit.saturating_sub(state.used()))
     }
 }
 
@@ -741,13 +741,13 @@ impl SimFile {
 
     fn resize(&self, len: u64, shrink: bool) -> io::Result<()> {
         let mut state = self.state()?;
-        state.mutate()?;
+        state.count_mutation()?;
 
         let used = state.used();
-        let limit = state.limit;
+        let space_limit = state.space_limit;
         let inode = self.inode(&mut state)?;
         let old_len = inode.current.len() as u64;
-        if len > old_len && used + (len - old_len) > limit {
+        if len > old_len && used + (len - old_len) > space_limit {
             return Err(io::ErrorKind::StorageFull.into());
         }
 
@@ -781,7 +781,7 @@ impl File for SimFile {
 
     fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
         // Treat every third sector as absent from the page cache, so that misses are deterministic.
-        let is_cached = !self.state()?.cold && !(offset / SECTOR as u64).is_multiple_of(3);
+        let is_cached = !self.state()?.is_cache_cold && !(offset / SECTOR as u64).is_multiple_of(3);
         if !is_cached {
             return Ok(false);
         }
@@ -796,7 +796,7 @@ impl File for SimFile {
         }
 
         let mut state = self.state()?;
-        state.mutate()?;
+        state.count_mutation()?;
         if State::count_down(&mut state.fail_write) {
             return Err(io::Error::other("injected write failure"));
         }
@@ -805,11 +805,11 @@ impl File for SimFile {
         }
 
         let used = state.used();
-        let limit = state.limit;
+        let space_limit = state.space_limit;
         let inode = self.inode(&mut state)?;
         let end = offset as usize + buf.len();
         let growth = end.saturating_sub(inode.current.len()) as u64;
-        if growth > 0 && used + growth > limit {
+        if growth > 0 && used + growth > space_limit {
             return Err(io::ErrorKind::StorageFull.into());
         }
 
@@ -823,7 +823,7 @@ impl File for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.state()?;
-        state.mutate()?;
+        state.count_mutation()?;
         let fails = State::count_down(&mut state.fail_sync);
         let inode = self.inode(&mut state)?;
 

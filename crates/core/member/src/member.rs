@@ -51,7 +51,7 @@ pub struct Member<T> {
     /// The term and commit index of a heartbeat that is beyond the local log, which means that
     /// acknowledged entries were lost.
     pub(crate) lost_commit: Option<(Term, LogIndex)>,
-    pub(crate) history: lineage::ProvenanceState,
+    pub(crate) provenance_state: lineage::ProvenanceState,
     pub(crate) leadership: leadership::Leadership,
     pub(crate) membership: changes::Membership<T>,
     pub(crate) versions: versions::Versions,

@@ -8,7 +8,7 @@
 //! With asynchronous storage writes, appends and applies are messages to local threads. Each
 //! carries responses that must be delivered when the work completes; those addressed to this node
 //! go to [`RawNode::step`]. Appends must complete in order, and so must applies, but the two are
-//! independent and several may be in progress. The transport must drop peer messages that claim to
+//! independent and several may be in progress. The transport must drop peer messages that pretend to
 //! come from this node, because they would be mistaken for such responses.
 //!
 //! After a crash, the surviving appends must be a prefix of those issued. An append that only
@@ -217,7 +217,7 @@ impl RawNode {
         self.raft.step_external(message)
     }
 
-    fn durable_only(&self) -> bool {
+    fn applies_only_durable_entries(&self) -> bool {
         self.raft.config.async_storage_writes
     }
 
@@ -225,7 +225,7 @@ impl RawNode {
     pub fn has_ready(&self) -> bool {
         let raft = &self.raft;
         raft.log.unstable.has_next_entries()
-            || raft.log.has_committed(self.durable_only())
+            || raft.log.has_committed(self.applies_only_durable_entries())
             || !raft.messages.is_empty()
             || !raft.messages_after_append.is_empty()
             || !raft.read_states.is_empty()
@@ -275,7 +275,7 @@ impl RawNode {
             self.hard_state.term != before.term || self.hard_state.vote != before.vote;
         ready.must_sync = term_or_vote_changed || !ready.entries.is_empty();
 
-        let mut durable_only = self.durable_only();
+        let mut durable_only = self.applies_only_durable_entries();
         if failpoint::mutant!("applyBeforeDurable") {
             durable_only = false;
         }
@@ -283,7 +283,7 @@ impl RawNode {
         self.raft.log.unstable.accept_in_progress();
 
         let after_append = std::mem::take(&mut self.raft.messages_after_append);
-        if self.durable_only() {
+        if self.applies_only_durable_entries() {
             self.emit_storage_messages(&mut ready, after_append);
         } else {
             self.keep_for_advance(&mut ready, after_append);

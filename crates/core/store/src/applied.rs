@@ -391,13 +391,13 @@ impl Applied {
         // Start with 10 keys per response. If the sort target is not the key, return all keys in
         // one response: the result is then sorted by that target, so resuming after the last key
         // would lose pairs, as it does in Go etcd.
-        let chunk = if r.sort_target == 0 { 10 } else { PAIRS_MAX };
+        let keys_per_response = if r.sort_target == 0 { 10 } else { PAIRS_MAX };
         Ok(RangeStream {
             header: self.header(),
             request,
             sent: 0,
-            chunk,
-            max: max_request_bytes,
+            keys_per_response,
+            target_bytes: max_request_bytes,
             done: false,
         })
     }
@@ -868,10 +868,10 @@ pub struct RangeStream {
     /// Keys returned so far.
     sent: i64,
     /// Maximum number of keys in the next streamed response. It is doubled or halved to keep
-    /// responses near `max` bytes.
-    chunk: i64,
+    /// responses near `target_bytes` bytes.
+    keys_per_response: i64,
     /// Target size of each streamed response, in bytes.
-    max: usize,
+    target_bytes: usize,
     done: bool,
 }
 
@@ -921,7 +921,7 @@ impl RangeStream {
     fn next_request(&self) -> pb::RangeRequest {
         let remaining =
             if self.request.limit > 0 { self.request.limit - self.sent } else { i64::MAX };
-        pb::RangeRequest { limit: self.chunk.min(remaining), ..self.request.clone() }
+        pb::RangeRequest { limit: self.keys_per_response.min(remaining), ..self.request.clone() }
     }
 
     fn read<R: RecordReader>(
@@ -946,10 +946,10 @@ impl RangeStream {
 
         let mut response = part.response;
         let size = response.encoded_len();
-        if size < self.max / 2 {
-            self.chunk *= 2;
-        } else if size > self.max.saturating_mul(2) {
-            self.chunk = (self.chunk / 2).max(1);
+        if size < self.target_bytes / 2 {
+            self.keys_per_response *= 2;
+        } else if size > self.target_bytes.saturating_mul(2) {
+            self.keys_per_response = (self.keys_per_response / 2).max(1);
         }
 
         // Resume at the smallest key that sorts after the last one returned.

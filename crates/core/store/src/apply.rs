@@ -592,12 +592,12 @@ impl Store {
     }
 
     fn delete_range(&self, r: &pb::DeleteRangeRequest) -> Deletion {
-        let keys = self.live_keys(r, self.state.revision);
+        let keys = self.keys_to_delete(r, self.state.revision);
         let response = pb::DeleteRangeResponse { deleted: keys.len() as i64, ..Default::default() };
         Deletion { response, ..Deletion::new(keys, r.prev_kv && self.is_awaited) }
     }
 
-    fn live_keys(&self, r: &pb::DeleteRangeRequest, at: Revision) -> Vec<Bytes> {
+    fn keys_to_delete(&self, r: &pb::DeleteRangeRequest, at: Revision) -> Vec<Bytes> {
         let span = Span { key: &r.key, end: &r.range_end };
         self.state.keys.live(span, at).map(|(key, _)| Bytes::copy_from_slice(key)).collect()
     }
@@ -1068,7 +1068,7 @@ impl WriteTxn<'_> {
         r: &pb::DeleteRangeRequest,
     ) -> Result<pb::DeleteRangeResponse, Error> {
         self.store.counts.deletes += 1;
-        let keys = self.store.live_keys(r, self.main);
+        let keys = self.store.keys_to_delete(r, self.main);
         let mut response =
             pb::DeleteRangeResponse { deleted: keys.len() as i64, ..Default::default() };
 

@@ -29,7 +29,7 @@ impl Weighted for Option<Bytes> {}
 #[derive(Clone, Debug, Default)]
 pub struct Layer {
     pub revs: Tree<Vec<Rev>, Record>,
-    pub other: Tree<Vec<(&'static str, Bytes)>, Option<Bytes>>,
+    pub other_buckets: Tree<Vec<(&'static str, Bytes)>, Option<Bytes>>,
     /// Number of bytes that the contents will take in the backend.
     content_bytes: usize,
 }
@@ -41,7 +41,7 @@ const REVISION_BYTES: usize = 17;
 
 impl Layer {
     pub fn is_empty(&self) -> bool {
-        self.revs.is_empty() && self.other.is_empty()
+        self.revs.is_empty() && self.other_buckets.is_empty()
     }
 
     /// Returns the number of bytes that the layer's current contents will take in the backend.
@@ -54,15 +54,15 @@ impl Layer {
         let new = pair_bytes(REVISION_BYTES, Some(&record.value));
         let replaced = self.revs.insert(&rev, record);
         let old = replaced.map_or(0, |old| pair_bytes(REVISION_BYTES, Some(&old.value)));
-        self.replace(old, new);
+        self.adjust_content_bytes(old, new);
     }
 
     pub fn set(&mut self, bucket: &'static str, key: Bytes, value: Option<Bytes>) {
         let key_len = key.len();
         let new = pair_bytes(key_len, value.as_ref());
-        let replaced = self.other.insert(&(bucket, key), value);
+        let replaced = self.other_buckets.insert(&(bucket, key), value);
         let old = replaced.map_or(0, |old| pair_bytes(key_len, old.as_ref()));
-        self.replace(old, new);
+        self.adjust_content_bytes(old, new);
     }
 
     /// Merges `newer` into this layer, overwriting existing entries.
@@ -70,12 +70,12 @@ impl Layer {
         for (rev, record) in newer.revs.iter() {
             self.set_record(*rev, record.clone());
         }
-        for ((bucket, key), value) in newer.other.iter() {
+        for ((bucket, key), value) in newer.other_buckets.iter() {
             self.set(bucket, key.clone(), value.clone());
         }
     }
 
-    fn replace(&mut self, old: usize, new: usize) {
+    fn adjust_content_bytes(&mut self, old: usize, new: usize) {
         self.content_bytes = self.content_bytes + new - old;
     }
 }
@@ -253,7 +253,7 @@ impl Backend {
     pub fn get(&self, bucket: &'static str, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let layer_key = (bucket, Bytes::copy_from_slice(key));
         for layer in [&self.active, &self.frozen] {
-            if let Some(value) = layer.other.get(&layer_key) {
+            if let Some(value) = layer.other_buckets.get(&layer_key) {
                 return Ok(value.clone());
             }
         }
@@ -268,7 +268,8 @@ impl Backend {
 
         for layer in [&self.frozen, &self.active] {
             let from = (bucket, Bytes::new());
-            let changes = layer.other.range_from(&from).take_while(|((b, _), _)| *b == bucket);
+            let changes =
+                layer.other_buckets.range_from(&from).take_while(|((b, _), _)| *b == bucket);
             for ((_, key), value) in changes {
                 match value {
                     Some(value) => pairs.insert(key.clone(), value.clone()),

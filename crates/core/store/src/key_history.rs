@@ -22,7 +22,7 @@ use std::sync::Arc;
 /// Size in bytes (about 30 revisions) at which a key's recent packed revisions, `Older::tail`, are
 /// moved into its tree as one immutable chunk. It is small because a lookup decodes half a chunk on
 /// average, and each put decodes the whole tail.
-const CHUNK: usize = 128;
+const CHUNK_BYTES: usize = 128;
 
 type Chunk = Arc<[u8]>;
 
@@ -178,7 +178,7 @@ fn floor(revisions: &[u8], rev: Rev) -> Option<Item> {
 
 impl Older {
     fn push(&mut self, item: Item) {
-        if self.tail.len() >= CHUNK {
+        if self.tail.len() >= CHUNK_BYTES {
             let full = std::mem::take(&mut self.tail);
             self.add(full.as_slice().into());
         }
@@ -332,9 +332,9 @@ mod tests {
             let before = items(&history).len();
             let mut budget = 10;
             let done = history.compact(Revision(99_000), &mut budget, &mut RevSet::default());
-            // The budget allows removing 10 chunks of about `CHUNK` bytes each, and a packed
+            // The budget allows removing 10 chunks of about `CHUNK_BYTES` bytes each, and a packed
             // revision takes at least two bytes.
-            assert!(before - items(&history).len() <= 10 * CHUNK / 2, "{rounds}");
+            assert!(before - items(&history).len() <= 10 * CHUNK_BYTES / 2, "{rounds}");
             assert_eq!(
                 history.at(Revision(99_000)).unwrap().rev.main,
                 Revision(99_000),

@@ -15,7 +15,7 @@ const PIN_MS: u64 = 300_000;
 /// Bytes by which the backend may always grow while a state is pinned, even beyond the quota.
 const GROWTH_MIN_BYTES: u64 = 64 << 20;
 
-/// A reader's claim on one revision. Dropping its last clone releases the claim.
+/// A reader's hold on one revision. Dropping its last clone releases the revision.
 #[derive(Clone, Debug)]
 pub struct StatePin(Arc<Slot>);
 

@@ -776,7 +776,7 @@ impl Store {
         self.frozen_index = index_before;
         self.skip_to_queued_compaction();
 
-        // The failed flush may have made empty commits to reclaim free pages. Refresh the view so
+        // The failed flush may have made empty commits to make freed pages reusable. Refresh the view so
         // that it does not pin the pages that those commits freed.
         self.refresh_view();
     }
@@ -909,7 +909,7 @@ impl Flush {
     /// `Fatal` on other I/O errors.
     pub fn run(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         match self.write(yield_hook) {
-            Err(Error::Refused(_)) => self.reclaim_and_retry(yield_hook)?,
+            Err(Error::Refused(_)) => self.retry_after_empty_commits(yield_hook)?,
             written => written?,
         }
 
@@ -937,7 +937,7 @@ impl Flush {
 
     /// Retries the write after two empty commits, which make the pages freed by the last two
     /// commits reusable.
-    fn reclaim_and_retry(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+    fn retry_after_empty_commits(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         for _ in 0..2 {
             self.checkpointer.commit(self.db.begin()?, &Changes::default(), yield_hook)?;
         }
@@ -964,7 +964,7 @@ impl Flush {
             tx.put(schema::KEY.as_bytes(), key, record.value.clone(), Fill::Append)?;
         }
 
-        for ((bucket, key), value) in self.layer.other.iter() {
+        for ((bucket, key), value) in self.layer.other_buckets.iter() {
             match value {
                 Some(value) => tx.put(bucket.as_bytes(), key.clone(), value.clone(), Fill::Half)?,
                 None => {

@@ -24,11 +24,11 @@ pub use builder::Builder;
 use column::Column;
 pub use keys::{Keys, Strings};
 
-const MAX: usize = 64;
-const MIN: usize = MAX / 4;
+const NODE_ENTRIES_MAX: usize = 64;
+const NODE_ENTRIES_MIN: usize = NODE_ENTRIES_MAX / 4;
 /// Number of entries that stay in the left node when ascending inserts cause a split. It is nearly
 /// full, because few keys will be inserted there later.
-const APPEND_SPLIT_AT: usize = MAX - MAX / 8;
+const APPEND_SPLIT_AT: usize = NODE_ENTRIES_MAX - NODE_ENTRIES_MAX / 8;
 
 /// Reserves capacity for `more` elements in multiples of `step`. `Vec`'s default doubling would
 /// waste a third of the index's memory.
@@ -311,7 +311,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
             0 => {
                 self.take(at);
             }
-            left if left < MIN => self.merge(at.saturating_sub(1)),
+            left if left < NODE_ENTRIES_MIN => self.merge(at.saturating_sub(1)),
             _ => {}
         }
         Some(removed)
@@ -320,7 +320,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
     /// Merges the child at `left` with its right sibling if they fit in one node.
     fn merge(&mut self, left: usize) {
         let len = |at: usize| self.children.get(at).len();
-        if left + 1 >= self.children.len() || len(left) + len(left + 1) > MAX {
+        if left + 1 >= self.children.len() || len(left) + len(left + 1) > NODE_ENTRIES_MAX {
             return;
         }
 
@@ -370,7 +370,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
         }
     }
 
-    /// Inserts or updates the value of `key`. The node may then have one entry more than `MAX`, so
+    /// Inserts or updates the value of `key`. The node may then have one entry more than `NODE_ENTRIES_MAX`, so
     /// the caller must split it.
     fn update<R>(&mut self, key: &K::Key, change: impl FnOnce(&mut Option<V>) -> R) -> Updated<R> {
         match self {
@@ -380,7 +380,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
     }
 
     /// Applies `change` to the leading `items` whose keys are below `end`. Stops early once the
-    /// node has more than `MAX` entries (by at most two), so that the caller can split it. Returns
+    /// node has more than `NODE_ENTRIES_MAX` entries (by at most two), so that the caller can split it. Returns
     /// the number of keys added.
     fn update_ascending<'k, T>(
         &mut self,
@@ -392,7 +392,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
         K::Key: 'k,
     {
         let mut added = 0;
-        while self.len() <= MAX
+        while self.len() <= NODE_ENTRIES_MAX
             && let Some((key, item)) = items.next_if(|(key, _)| end.is_none_or(|end| *key < end))
         {
             let newly_added = match self {
@@ -411,11 +411,11 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
     /// key. If it indicates ascending inserts, the left node stays nearly full; otherwise the node
     /// is split in half.
     fn split_if_full(&mut self, newest: Option<&K::Key>) -> Option<Branch<K, V>> {
-        if self.len() <= MAX {
+        if self.len() <= NODE_ENTRIES_MAX {
             return None;
         }
 
-        assert!(self.len() <= MAX + 2, "a node grew to {} entries without a split", self.len());
+        assert!(self.len() <= NODE_ENTRIES_MAX + 2, "a node grew to {} entries without a split", self.len());
 
         let last = match self {
             Node::Leaf(leaf) => leaf.keys.get(leaf.keys.len() - 1),
@@ -691,7 +691,10 @@ mod tests {
         let left = std::cell::Cell::new(Arc::strong_count(&old));
         before.drop_incrementally(&|| {
             let now = Arc::strong_count(&old);
-            assert!(left.replace(now) - now <= MAX, "one step freed more than one leaf");
+            assert!(
+                left.replace(now) - now <= NODE_ENTRIES_MAX,
+                "one step freed more than one leaf"
+            );
         });
 
         assert_eq!(Arc::strong_count(&old), left.get(), "values were freed after the last step");
@@ -804,6 +807,6 @@ mod tests {
         };
         assert!(fill(&mut (0..100_000)) >= APPEND_SPLIT_AT - 1);
         let others = fill(&mut (0..100_000).map(spread));
-        assert!(others >= MAX * 5 / 8, "{others}");
+        assert!(others >= NODE_ENTRIES_MAX * 5 / 8, "{others}");
     }
 }

@@ -158,8 +158,8 @@ pub(crate) struct Collector<'a> {
     entries: Vec<Entry>,
     /// Index of the last entry read, if that entry belongs to a divergent raft log that the
     /// snapshot replaced.
-    replaced: Option<LogIndex>,
-    matched: bool,
+    last_replaced_index: Option<LogIndex>,
+    has_found_snapshot: bool,
     /// Index of the last entry or snapshot record. Determines the name of the next segment.
     pub(crate) last_index: LogIndex,
 }
@@ -171,8 +171,8 @@ impl<'a> Collector<'a> {
             metadata: None,
             hard_state: HardState::default(),
             entries: Vec::new(),
-            replaced: None,
-            matched: false,
+            last_replaced_index: None,
+            has_found_snapshot: false,
             last_index: start.index,
         }
     }
@@ -229,9 +229,9 @@ impl<'a> Collector<'a> {
         let term_conflicts =
             index == start.index && start.term > Term(0) && entry.term != start.term;
         let is_older = index > start.index && entry.term < start.term;
-        let follows_replaced = self.replaced.is_some_and(|last| last + 1 == index);
+        let follows_replaced = self.last_replaced_index.is_some_and(|last| last + 1 == index);
         let is_stale = term_conflicts || is_older || follows_replaced;
-        self.replaced = is_stale.then_some(index);
+        self.last_replaced_index = is_stale.then_some(index);
 
         let Some(position) = index.offset_from(start.index.saturating_add(1)) else {
             // An entry at or before the snapshot overwrites all entries after the snapshot.
@@ -274,15 +274,15 @@ impl<'a> Collector<'a> {
             });
         }
 
-        self.matched = true;
+        self.has_found_snapshot = true;
         // A snapshot record after stale entries came from the leader. Later entries follow the
         // snapshot and are valid.
-        self.replaced = None;
+        self.last_replaced_index = None;
         Ok(())
     }
 
     pub(crate) fn finish(self, dir: &Path) -> Result<Replay, WalError> {
-        if !self.matched {
+        if !self.has_found_snapshot {
             return Err(WalError::SnapshotNotFound {
                 dir: dir.to_path_buf(),
                 index: self.start.index,
@@ -346,7 +346,7 @@ pub fn read_between(
         names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
 
     let mut collector = Collector::new(&before);
-    collector.matched = true;
+    collector.has_found_snapshot = true;
     scan(&segments?, &mut |location, kind, data| match kind {
         Kind::Snapshot => Ok(()),
         Kind::Entry => {

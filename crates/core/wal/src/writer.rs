@@ -52,14 +52,14 @@ pub struct Wal {
     offset: u64,
     /// Offset up to which `zero_ahead` has filled the last segment with zeros, to speed up later
     /// syncs.
-    zeroed: u64,
+    zeroed_until: u64,
     /// Offset just past the CRC, metadata and other records that begin the last segment.
     /// `cut_if_needed` never closes a segment that holds only these.
     header_end: u64,
     encoder: Encoder,
     unsynced: bool,
     next: Option<PreallocatedSegment>,
-    prepared: u64,
+    preallocation_count: u64,
     poisoned: bool,
 }
 
@@ -103,12 +103,12 @@ impl Wal {
             watermark: None,
             segments: vec![Segment { name, path: name.path(dir), file }],
             offset,
-            zeroed: 0,
+            zeroed_until: 0,
             header_end: offset,
             encoder,
             unsynced: false,
             next: None,
-            prepared: 0,
+            preallocation_count: 0,
             poisoned: false,
         };
         wal.reset_watermark()?;
@@ -350,10 +350,10 @@ impl Wal {
             return Ok(());
         }
 
-        let path = self.dir.join(format!("{}.tmp", self.prepared % 2));
+        let path = self.dir.join(format!("{}.tmp", self.preallocation_count % 2));
         let file = new_file(self.disk.as_ref(), &path, self.options.segment_bytes)?;
 
-        self.prepared += 1;
+        self.preallocation_count += 1;
         self.next = Some(PreallocatedSegment { path, file });
 
         Ok(())
@@ -543,17 +543,17 @@ impl Wal {
     /// doubles its latency. Zeroing ahead pays that cost once for many blocks, like an incremental
     /// version of PostgreSQL's `wal_init_zero`.
     fn zero_ahead(&mut self) -> Result<(), WalError> {
-        if self.offset <= self.zeroed || self.offset >= self.options.segment_bytes {
+        if self.offset <= self.zeroed_until || self.offset >= self.options.segment_bytes {
             return Ok(());
         }
 
         let step = ZEROS_AHEAD.min(self.options.segment_bytes.div_ceil(4));
-        self.zeroed = self.offset.next_multiple_of(step).min(self.options.segment_bytes);
+        self.zeroed_until = self.offset.next_multiple_of(step).min(self.options.segment_bytes);
 
         let tail = self.tail();
         let result = tail
             .file
-            .write_zeros(self.offset, self.zeroed - self.offset)
+            .write_zeros(self.offset, self.zeroed_until - self.offset)
             .map_err(io_at(&tail.path, "write to"));
 
         // Ignore a full disk, because writing zeros ahead is only an optimization. On btrfs and
@@ -605,7 +605,7 @@ impl Wal {
         // Continue appending in the new segment.
         self.offset = self.encoder.buffer.len() as u64;
         self.header_end = self.offset;
-        self.zeroed = 0;
+        self.zeroed_until = 0;
         self.encoder.buffer.clear();
 
         tracing::info!(path = %target.display(), "created a new WAL segment");
@@ -727,14 +727,14 @@ impl Recovery {
             watermark: None,
             segments,
             offset: end.offset,
-            zeroed: 0,
+            zeroed_until: 0,
             // Where the header records of a reopened segment end is not tracked. At worst,
             // `cut_if_needed` closes a segment that holds only its header.
             header_end: 0,
             encoder: Encoder::new(end.crc),
             unsynced: false,
             next: None,
-            prepared: 0,
+            preallocation_count: 0,
             poisoned: false,
         };
 

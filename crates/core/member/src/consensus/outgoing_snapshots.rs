@@ -112,7 +112,7 @@ impl<T> Member<T> {
         for mut message in std::mem::take(&mut self.outgoing_snapshots.flushing) {
             // Go etcd ignores the context of a `MsgSnap`.
             message.context = self.provenance().encode().into();
-            self.history.stamp(&mut message);
+            self.provenance_state.stamp(&mut message);
 
             let index =
                 message.snapshot.as_ref().map_or(LogIndex(0), |snapshot| snapshot.metadata.index);

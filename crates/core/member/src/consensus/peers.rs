@@ -65,7 +65,7 @@ impl<T> Member<T> {
 
         let mut messages = std::mem::take(&mut self.out.messages);
         for message in &mut messages {
-            self.history.stamp(message);
+            self.provenance_state.stamp(message);
         }
         messages
     }

@@ -338,7 +338,7 @@ impl<T> Member<T> {
             }
         }
 
-        if self.history.provenance != own.provenance {
+        if self.provenance_state.provenance != own.provenance {
             self.save_provenance();
         }
 
@@ -353,7 +353,7 @@ impl<T> Member<T> {
     /// Records that `peer` had this member's state at `index`.
     fn on_agreement(&mut self, peer: &MemberStatus, index: LogIndex) {
         // While a member installs a copy, it still reports the digests of its old backend.
-        let provenance = &mut self.history.provenance;
+        let provenance = &mut self.provenance_state.provenance;
         let copied_at = peer.provenance.copied_at;
         if copied_at > LogIndex(0) && index >= copied_at {
             provenance.vetted.insert(peer.id(), copied_at);
@@ -371,7 +371,7 @@ impl<T> Member<T> {
     /// Records that a majority has proved `peer` wrong at `index`. The peer finds the same evidence
     /// and stops, unless its comparison is turned off.
     fn on_peer_outvoted(&mut self, peer: MemberId, index: LogIndex) {
-        self.history.provenance.disputed.remove(&peer);
+        self.provenance_state.provenance.disputed.remove(&peer);
 
         let is_newly_outvoted = self.comparison.outvoted.insert(peer);
         if is_newly_outvoted {
@@ -385,7 +385,7 @@ impl<T> Member<T> {
 
     /// Records that `peer` had another state at `index`, and that no majority decides.
     pub(crate) fn on_difference(&mut self, peer: MemberId, index: LogIndex) {
-        let disputed = &mut self.history.provenance.disputed;
+        let disputed = &mut self.provenance_state.provenance.disputed;
         if disputed.contains_key(&peer) {
             return;
         }

@@ -19,7 +19,7 @@ use wal::{Replay, WalSnapshot};
 /// How long a peer counts as foreign after the last evidence, in milliseconds. It spans two status
 /// exchanges.
 const FOREIGN_MS: u64 = 5000;
-/// Maximum number of foreign peers that are tracked, because anyone can claim any ID.
+/// Maximum number of foreign peers that are tracked, because a sender can use any ID.
 const FOREIGN_PEERS_MAX: usize = 64;
 
 /// How a foreign peer's history differs from this member's.
@@ -123,19 +123,21 @@ pub(crate) fn load(
 impl<T> Member<T> {
     /// Returns what this member knows about the origin of its data.
     pub fn provenance(&self) -> &Provenance {
-        &self.history.provenance
+        &self.provenance_state.provenance
     }
 
     /// Makes the provenance durable before any later WAL task.
     pub(crate) fn save_provenance(&mut self) {
-        self.history.is_unsaved = false;
-        self.out.wal_tasks.push(WalTask::Provenance(Box::new(self.history.provenance.clone())));
+        self.provenance_state.is_unsaved = false;
+        self.out
+            .wal_tasks
+            .push(WalTask::Provenance(Box::new(self.provenance_state.provenance.clone())));
     }
 
     /// Saves new term starts. A restart can derive them again only until a raft snapshot or a
     /// repair of the WAL drops their entries.
     pub(crate) fn save_term_starts(&mut self) {
-        if self.history.is_unsaved {
+        if self.provenance_state.is_unsaved {
             self.save_provenance();
         }
     }
@@ -145,10 +147,10 @@ impl<T> Member<T> {
         let Some(first) = entries.first() else { return };
         let previous_term = self.raft.term(first.index - 1).unwrap_or(first.term);
 
-        let provenance = &mut self.history.provenance;
+        let provenance = &mut self.provenance_state.provenance;
         let lineage_before = provenance.lineage;
         let has_changed = provenance.record_committed(previous_term, entries);
-        self.history.is_unsaved |= has_changed;
+        self.provenance_state.is_unsaved |= has_changed;
 
         if provenance.lineage != lineage_before {
             self.save_provenance();
@@ -160,8 +162,8 @@ impl<T> Member<T> {
         let members = self.applied.members().into_iter();
         let members: BTreeMap<_, _> = members.map(|m| (MemberId(m.id), m.peer_ur_ls)).collect();
 
-        if members != self.history.provenance.members {
-            self.history.provenance.set_members(members);
+        if members != self.provenance_state.provenance.members {
+            self.provenance_state.provenance.set_members(members);
             self.save_provenance();
         }
     }
@@ -169,13 +171,13 @@ impl<T> Member<T> {
     /// Gives a member whose lineage is unknown the `lineage` of its cluster.
     pub(crate) fn adopt_lineage(&mut self, lineage: Lineage) {
         tracing::info!(%lineage, "learned the lineage of the cluster");
-        self.history.provenance.lineage = lineage;
+        self.provenance_state.provenance.lineage = lineage;
         self.save_provenance();
     }
 
     /// Returns whether `message` may belong to this member's history. If not, it must be dropped.
     pub(crate) fn admit_history(&mut self, message: &Message) -> bool {
-        let lineage = self.history.provenance.lineage;
+        let lineage = self.provenance_state.provenance.lineage;
         let mut conflicts = message.lineage.conflicts_with(lineage);
         if failpoint::mutant!("lineageIgnored") {
             conflicts = false;
@@ -193,7 +195,7 @@ impl<T> Member<T> {
         if is_fork {
             self.note_foreign(message.from, Difference::Fork);
         }
-        if let Some((Difference::Fork, _)) = self.history.foreign.get(&message.from) {
+        if let Some((Difference::Fork, _)) = self.provenance_state.foreign.get(&message.from) {
             return false;
         }
 
@@ -239,7 +241,7 @@ impl<T> Member<T> {
 
     /// Records that `peer` has another history, and logs it unless that is already known.
     pub(crate) fn note_foreign(&mut self, peer: MemberId, difference: Difference) {
-        let foreign = &mut self.history.foreign;
+        let foreign = &mut self.provenance_state.foreign;
         if foreign.len() >= FOREIGN_PEERS_MAX && !foreign.contains_key(&peer) {
             return;
         }
@@ -268,6 +270,6 @@ impl<T> Member<T> {
     }
 
     pub(crate) fn tick_foreign_peers(&mut self) {
-        self.history.foreign.retain(|_, (_, until_ms)| *until_ms > self.now_ms);
+        self.provenance_state.foreign.retain(|_, (_, until_ms)| *until_ms > self.now_ms);
     }
 }

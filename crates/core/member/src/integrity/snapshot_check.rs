@@ -197,7 +197,7 @@ impl<T> Member<T> {
         let is_admitted = message
             .snapshot
             .as_ref()
-            .is_some_and(|snapshot| crate::v2::admits(snapshot, drop_v2_data));
+            .is_some_and(|snapshot| crate::v2::may_install_snapshot(snapshot, drop_v2_data));
         if !is_admitted {
             return;
         }
@@ -209,7 +209,7 @@ impl<T> Member<T> {
         let Some(source) = self.admit_snapshot_source(&message, position) else { return };
         self.step_message(message);
         if self.raft.last_position() == position {
-            self.history.provenance.record_copy(&source, position.index);
+            self.provenance_state.provenance.record_copy(&source, position.index);
             self.save_provenance();
         }
     }

@@ -846,7 +846,7 @@ fn assemble<T>(
         raft,
         leader_term: None,
         lost_commit: None,
-        history: ProvenanceState::new(provenance),
+        provenance_state: ProvenanceState::new(provenance),
         leadership: Default::default(),
         membership: Default::default(),
         versions: Default::default(),

@@ -47,7 +47,7 @@ impl MemberSet {
 
         // Ignore the conf changes that members reject at apply time.
         match (change.kind, self.members.get(&id)) {
-            (ConfChangeKind::RemoveNode, Some(false)) if self.voters() == 1 => {}
+            (ConfChangeKind::RemoveNode, Some(false)) if self.voter_count() == 1 => {}
             (ConfChangeKind::RemoveNode, _) => {
                 self.members.remove(&id);
                 self.removed.insert(id);
@@ -66,7 +66,7 @@ impl MemberSet {
         Ok(())
     }
 
-    fn voters(&self) -> usize {
+    fn voter_count(&self) -> usize {
         self.members.values().filter(|is_learner| !**is_learner).count()
     }
 

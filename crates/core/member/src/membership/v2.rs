@@ -109,7 +109,7 @@ pub(crate) fn check(
 
 /// Whether a leader's snapshot may be installed. One with v2 data is refused, with an error in the
 /// log, unless `drop_v2_data` is set.
-pub(crate) fn admits(snapshot: &Snapshot, drop_v2_data: bool) -> bool {
+pub(crate) fn may_install_snapshot(snapshot: &Snapshot, drop_v2_data: bool) -> bool {
     // Accept the snapshot if its v2 store is empty or cannot be parsed. The leader is already
     // trusted for the whole database, so an unparsable payload is no reason to refuse.
     let Ok(data) = V2Data::from_snapshot(&snapshot.data) else { return true };

@@ -231,7 +231,7 @@ impl<T> Member<T> {
             self.reply(responder, Err(api::Error::NoSpace));
             return None;
         }
-        if !self.check_quota(cost) {
+        if !self.fits_quota(cost) {
             self.reject_over_quota(responder);
             return None;
         }
@@ -239,7 +239,7 @@ impl<T> Member<T> {
         Some(responder)
     }
 
-    fn check_quota(&self, cost: i64) -> bool {
+    fn fits_quota(&self, cost: i64) -> bool {
         self.config.quota_bytes <= 0
             || cost == 0
             || self.apply.status().size_in_use + cost < self.config.quota_bytes

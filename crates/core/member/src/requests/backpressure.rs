@@ -64,7 +64,7 @@ pub struct Backpressure<C> {
     entry_budget: u64,
     /// Whether unflushed changes exceed the memory limit, so that appends from the leader must be
     /// dropped.
-    full: bool,
+    is_over_memory_limit: bool,
     stall_bytes: usize,
     stall_entries: u64,
     max_unflushed_bytes: usize,
@@ -82,7 +82,7 @@ impl<C> Backpressure<C> {
             waiting_bytes: 0,
             byte_budget: stall_bytes,
             entry_budget: stall_entries,
-            full: false,
+            is_over_memory_limit: false,
             stall_bytes,
             stall_entries,
             max_unflushed_bytes,
@@ -102,7 +102,7 @@ impl<C> Backpressure<C> {
         // Drop the leader's appends only at the memory limit, not as soon as writes are delayed,
         // because a follower that falls behind the leader's in-memory log needs a full database
         // snapshot.
-        self.full = new + frozen > self.max_unflushed_bytes;
+        self.is_over_memory_limit = new + frozen > self.max_unflushed_bytes;
     }
 
     /// Recomputes how many writes may proceed from the number of committed but unapplied entries.
@@ -129,7 +129,7 @@ impl<C> Backpressure<C> {
     /// unflushed changes exceed the memory limit; the leader resends them.
     pub fn accepts(&self, message: &Message) -> bool {
         let has_entries = message.kind == MessageType::MsgApp && !message.entries.is_empty();
-        !(self.full && has_entries)
+        !(self.is_over_memory_limit && has_entries)
     }
 
     /// Returns `call` if it may proceed now, and otherwise queues it.

@@ -79,7 +79,7 @@ impl<T> Member<T> {
             self.fail_proposal(waiter, api::Error::Timeout);
         }
 
-        if let Some(id) = self.proposals.held_change()
+        if let Some(id) = self.proposals.held_conf_change_id()
             && self.membership.responder(id).is_some_and(&is_canceled)
         {
             self.reject_change(id, api::Error::Timeout);
@@ -98,7 +98,7 @@ impl<T> Member<T> {
             self.fail_proposal(waiter, api::Error::NOT_PROPOSED);
         }
 
-        if let Some(id) = self.proposals.held_change()
+        if let Some(id) = self.proposals.held_conf_change_id()
             && self.membership.is_overdue(id, self.now_ms)
         {
             self.reject_change(id, api::Error::NOT_PROPOSED);

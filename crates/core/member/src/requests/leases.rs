@@ -30,7 +30,7 @@ const CHECKPOINT_BATCH: usize = 1000;
 pub struct Leases<T> {
     pub lessor: Lessor,
     pub access: access::LeaseAccessCache,
-    next_ms: u64,
+    next_expiry_scan_ms: u64,
     /// IDs of the leases to revoke, in order of expiry.
     expired: VecDeque<LeaseId>,
     revoking: usize,
@@ -86,7 +86,7 @@ impl<T> Leases<T> {
         Leases {
             lessor: load_lessor(applied, checkpoint_ms),
             access: access::LeaseAccessCache::default(),
-            next_ms: 0,
+            next_expiry_scan_ms: 0,
             expired: VecDeque::new(),
             revoking: 0,
             waiting: BTreeMap::new(),
@@ -297,8 +297,8 @@ impl<T> Member<T> {
             }
         }
 
-        if self.now_ms >= self.leases.next_ms {
-            self.leases.next_ms = self.now_ms + EXPIRY_INTERVAL_MS;
+        if self.now_ms >= self.leases.next_expiry_scan_ms {
+            self.leases.next_expiry_scan_ms = self.now_ms + EXPIRY_INTERVAL_MS;
 
             let capacity = EXPIRY_BATCH.saturating_sub(self.leases.expired.len());
             let expired = self.leases.lessor.expired(self.now_ms, capacity);

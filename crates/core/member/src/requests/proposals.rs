@@ -195,7 +195,7 @@ impl<T> Proposals<T> {
     }
 
     /// Returns the request ID of the conf change that waits for a leader, if there is one.
-    pub fn held_change(&self) -> Option<u64> {
+    pub fn held_conf_change_id(&self) -> Option<u64> {
         self.held.proposals.iter().find_map(|held| match held {
             Held::Change(change) => Some(change.id),
             _ => None,

@@ -35,7 +35,7 @@ pub struct AutoCompactor {
     last_ms: u64,
     /// Whether a compaction has been attempted. The first attempt waits for the whole retention
     /// period.
-    tried: bool,
+    has_attempted: bool,
     samples: VecDeque<Revision>,
     compacted_revision: Revision,
 }
@@ -51,7 +51,7 @@ impl AutoCompactor {
             policy,
             next_ms,
             last_ms: now_ms,
-            tried: false,
+            has_attempted: false,
             samples: VecDeque::new(),
             compacted_revision: Revision(0),
         }
@@ -99,13 +99,13 @@ impl AutoCompactor {
         }
 
         let target = target?;
-        let wait_ms = if self.tried { period_ms.min(HOUR_MS) } else { period_ms };
+        let wait_ms = if self.has_attempted { period_ms.min(HOUR_MS) } else { period_ms };
         let is_due = leader && now_ms - self.last_ms >= wait_ms;
         if !is_due || target == self.compacted_revision {
             return None;
         }
 
-        self.tried = true;
+        self.has_attempted = true;
         Some(target)
     }
 

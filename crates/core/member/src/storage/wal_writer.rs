@@ -98,7 +98,7 @@ pub struct WalWriter {
     /// Index of the newest raft snapshot recorded since the WAL was opened.
     newest_snapshot: LogIndex,
     /// Free disk space at the last query, in bytes.
-    available: u64,
+    free_disk_bytes: u64,
     appended_since_check: u64,
     /// Whether preallocating the next WAL segment failed.
     preallocation_failed: bool,
@@ -123,7 +123,7 @@ impl WalWriter {
             layout,
             unsaved_provenance: None,
             newest_snapshot: LogIndex(0),
-            available: 0,
+            free_disk_bytes: 0,
             appended_since_check: 0,
             preallocation_failed: false,
             result: WalSynced::default(),
@@ -183,7 +183,7 @@ impl WalWriter {
         if let Some(snapshot) = message.snapshot {
             self.save_received_snapshot(snapshot)?;
         }
-        self.store(state, &message.entries)?;
+        self.buffer_in_wal(state, &message.entries)?;
 
         self.result.appended_bytes += max_encoded_size(&message.entries);
         self.result.msgs_after_append.extend(message.responses);
@@ -225,7 +225,7 @@ impl WalWriter {
     }
 
     /// Buffers entries and a hard state in the WAL. An empty hard state means unchanged.
-    fn store(&mut self, state: HardState, entries: &[Entry]) -> Result<(), Fatal> {
+    fn buffer_in_wal(&mut self, state: HardState, entries: &[Entry]) -> Result<(), Fatal> {
         let has_changed = !state.is_empty() && state != self.hard_state;
         if !has_changed && entries.is_empty() {
             return Ok(());
@@ -382,14 +382,14 @@ impl WalWriter {
     /// when space may be low.
     fn free_bytes(&mut self) -> u64 {
         self.appended_since_check += self.result.appended_bytes;
-        if self.available.saturating_sub(self.appended_since_check) < LOW_SPACE_BYTES {
-            self.available = self.wal.available();
+        if self.free_disk_bytes.saturating_sub(self.appended_since_check) < LOW_SPACE_BYTES {
+            self.free_disk_bytes = self.wal.available();
             self.appended_since_check = 0;
         }
 
         // Ignore the reported free space if preallocation failed, because it can fail even when
         // bytes are free.
-        let available = if self.result.has_space { self.available } else { 0 };
+        let available = if self.result.has_space { self.free_disk_bytes } else { 0 };
         let reserve = self.wal.segment_bytes() / INTERNAL_RESERVE_DIVISOR;
         self.wal.append_capacity(available).saturating_sub(reserve)
     }

@@ -71,7 +71,7 @@ impl<T> Member<T> {
             db_in_use: status.size_in_use,
             confirmed_index: self.comparison.confirmed,
             is_disputed: !self.provenance().disputed.is_empty(),
-            foreign_peers: self.history.foreign_peers(),
+            foreign_peers: self.provenance_state.foreign_peers(),
             is_peer_port_exposed: self.joinable_urls().is_some(),
             is_disk_full: !self.space.has_space() || !self.backend_fits(max_write_bytes),
             pending: self.proposals.len(),

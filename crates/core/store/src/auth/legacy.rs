@@ -19,7 +19,7 @@ const BASE64: GeneralPurpose =
 /// Returns the password hash to store for the entry at raft `index`.
 ///
 /// # Errors
-/// Fails if the hash is not valid base64. Like Go etcd, the error then claims that a password was
+/// Fails if the hash is not valid base64. Like Go etcd, the error then says that a password was
 /// given for a user without one.
 pub fn password_hash(
     name: &str,

@@ -90,7 +90,7 @@ impl Checkpointer {
         assert!(self.base.is_none(), "another checkpoint is being written");
         assert!(freelist.is_complete, "a checkpoint starts with the complete freelist");
 
-        self.or_discard(|this| {
+        self.write_or_discard(|this| {
             let file = this.disk.open(&this.temporary_path(), OpenOptions::create())?;
             file.set_len(0)?;
 
@@ -109,7 +109,7 @@ impl Checkpointer {
         }
 
         let frame = changes.frame(pages);
-        self.or_discard(|this| {
+        self.write_or_discard(|this| {
             let Some(Journal { file, end, .. }) = &mut this.journal else { return Ok(()) };
             end.write(&**file, &frame)?;
             file.sync_data()
@@ -124,7 +124,7 @@ impl Checkpointer {
     /// replaces the old one.
     pub fn write_slice(&mut self, yield_hook: YieldHook<'_>) {
         let Some(mut base) = self.base.take() else { return };
-        self.or_discard(|this| {
+        self.write_or_discard(|this| {
             // Write at least as much as the last commit added, so that the base is always finished.
             let last_commit_bytes = base.commits.last().map_or(0, Vec::len);
             let bytes = this.options.slice_bytes.max(last_commit_bytes);
@@ -164,7 +164,7 @@ impl Checkpointer {
 
     /// Runs `write` if the disk has enough free space, and deletes the checkpoint otherwise or if
     /// `write` fails.
-    fn or_discard(&mut self, write: impl FnOnce(&mut Self) -> io::Result<()>) {
+    fn write_or_discard(&mut self, write: impl FnOnce(&mut Self) -> io::Result<()>) {
         let dir = disk::parent_dir(&self.options.path).to_owned();
         let result = match self.disk.available(&dir) {
             Ok(free) if free < self.options.min_free_bytes => {

@@ -18,7 +18,7 @@ pub struct HistoryJob {
     pub(super) watchers: Vec<WatcherId>,
     pub(super) from: Revision,
     /// Whether any of the watchers requested previous values.
-    pub(super) prev: bool,
+    pub(super) needs_prev_kv: bool,
     /// The filter of the first of `watchers`. The job encodes only the events that match it. The
     /// hub builds the events for other filters, because only it knows whether those watchers'
     /// outboxes still have space.
@@ -77,7 +77,8 @@ impl HistoryJob {
                 return Ok(());
             }
 
-            let event = if self.prev { with_prev(history, event, yield_hook)? } else { event };
+            let event =
+                if self.needs_prev_kv { with_prev(history, event, yield_hook)? } else { event };
             if is_match {
                 let message = self
                     .filter

@@ -675,7 +675,7 @@ impl Hub {
         let chosen = self.unsynced.choose(self.revision);
         let Some((from, _)) = chosen.first().copied() else { return };
 
-        let mut prev = false;
+        let mut needs_prev_kv = false;
         let mut filter = None;
         let mut uniform = true;
         for (next, (stream, id)) in &chosen {
@@ -687,13 +687,15 @@ impl Hub {
 
             let first_filter = filter.get_or_insert_with(|| watcher.filter.clone());
             uniform &= *first_filter == watcher.filter && *next == from;
-            prev |= watcher.filter.prev_kv;
+            needs_prev_kv |= watcher.filter.prev_kv;
         }
 
         let filter = filter.expect("every unsynced watcher exists in its stream");
         let watchers = chosen.into_iter().map(|(_, watcher)| watcher).collect();
         self.reading = true;
-        out.push(Effect::ReadHistory { job: HistoryJob { watchers, from, prev, filter, uniform } });
+        out.push(Effect::ReadHistory {
+            job: HistoryJob { watchers, from, needs_prev_kv, filter, uniform },
+        });
     }
 
     fn catch_up(&mut self, read: &HistoryResult, out: &mut Vec<Effect>) {

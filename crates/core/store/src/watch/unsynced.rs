@@ -41,7 +41,7 @@ pub(super) struct Unsynced {
     age: u64,
     /// Whether the next history read serves the watchers close to the current revision, instead of
     /// the longest-waiting one. `choose` alternates between the two.
-    near: bool,
+    serves_recent_next: bool,
 }
 
 impl Unsynced {
@@ -110,8 +110,8 @@ impl Unsynced {
     /// Selects the watchers for the next history read, ordered by next revision. `revision` is the
     /// current revision.
     pub fn choose(&mut self, revision: Revision) -> Vec<UnsyncedWatcher> {
-        if self.near {
-            self.near = false;
+        if self.serves_recent_next {
+            self.serves_recent_next = false;
             let from = revision.saturating_sub(REVISIONS_PER_READ as i64);
             let chosen = self.above(from, WATCHERS_PER_READ);
             if !chosen.is_empty() {
@@ -119,7 +119,7 @@ impl Unsynced {
             }
         }
 
-        self.near = true;
+        self.serves_recent_next = true;
         let Some(oldest) = self.oldest() else { return Vec::new() };
         let (oldest_next, _) = oldest;
         let mut chosen = self.above(oldest_next, WATCHERS_PER_READ);
@@ -220,7 +220,7 @@ mod tests {
                         open.retain(|l| l.0 >= from);
                         open.sort_unstable();
                         prop_assert_eq!(unsynced.above(from, 3), &open[..open.len().min(3)]);
-                        unsynced.near = false;
+                        unsynced.serves_recent_next = false;
                         prop_assert_eq!(unsynced.choose(Revision(1_000_000)), open);
                     }
                 }
