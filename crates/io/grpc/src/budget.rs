@@ -25,7 +25,7 @@
 //!
 //! * Requests never wait for a budget, because an unread stream would block the streams on its
 //!   connection that could free memory.
-//! * Claims of up to [`EXEMPT`] bytes are always granted. They are covered by the cost of their
+//! * Claims of up to [`EXEMPT_BYTES`] bytes are always granted. They are covered by the cost of their
 //!   stream.
 
 use crate::services::status;
@@ -44,10 +44,10 @@ use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
 /// Size in bytes up to which a memory claim is always granted and not counted against a budget.
-pub(crate) const EXEMPT: usize = 4 << 10;
+pub(crate) const EXEMPT_BYTES: usize = 4 << 10;
 /// Size in bytes of a small request buffer: one HTTP/2 frame plus the start of a request from the
 /// previous frame.
-pub(crate) const SMALL: usize = 32 << 10;
+pub(crate) const SMALL_BUFFER_BYTES: usize = 32 << 10;
 /// How long a call may wait for the rest of its request while more than half of the memory budget
 /// is in use. Clients time out sooner.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -186,11 +186,11 @@ impl Owner {
 #[derive(Debug)]
 pub(crate) struct Budget {
     limit: usize,
-    usage: Mutex<Usage>,
+    holdings: Mutex<Holdings>,
 }
 
 #[derive(Debug)]
-struct Usage {
+struct Holdings {
     total: usize,
     /// The owners that hold memory, by host and then by [`Owner::key`].
     hosts: BTreeMap<Option<IpAddr>, BTreeMap<usize, Holder>>,
@@ -202,7 +202,7 @@ struct Holder {
     bytes: usize,
 }
 
-impl Usage {
+impl Holdings {
     /// Records that a claim of `owner` changes from `before` to `after` bytes. Returns the owner's
     /// new total.
     fn change(&mut self, owner: &Owner, before: usize, after: usize) -> usize {
@@ -249,32 +249,32 @@ impl Usage {
 
 impl Budget {
     pub const fn new(limit: usize) -> Budget {
-        Budget { limit, usage: Mutex::new(Usage { total: 0, hosts: BTreeMap::new() }) }
+        Budget { limit, holdings: Mutex::new(Holdings { total: 0, hosts: BTreeMap::new() }) }
     }
 
     /// Returns the sum of all claims, in bytes.
     pub fn total(&self) -> usize {
-        self.usage.lock().total
+        self.holdings.lock().total
     }
 
     /// Returns the sum of the claims of `owner`, in bytes.
     pub fn held_by(&self, owner: &Owner) -> usize {
-        let usage = self.usage.lock();
-        let holder = usage.hosts.get(&owner.host()).and_then(|host| host.get(&owner.key()));
+        let holdings = self.holdings.lock();
+        let holder = holdings.hosts.get(&owner.host()).and_then(|host| host.get(&owner.key()));
         holder.map_or(0, |holder| holder.bytes)
     }
 
     /// Returns the sum of the claims of all connections from the host of `owner`, in bytes.
     pub fn held_by_host(&self, owner: &Owner) -> usize {
-        let usage = self.usage.lock();
-        let host = usage.hosts.get(&owner.host());
+        let holdings = self.holdings.lock();
+        let host = holdings.hosts.get(&owner.host());
         host.map_or(0, |host| host.values().map(|holder| holder.bytes).sum())
     }
 
     /// Returns the owners that hold a part of this budget.
     pub fn owners(&self) -> Vec<Owner> {
-        let usage = self.usage.lock();
-        let holders = usage.hosts.values().flat_map(BTreeMap::values);
+        let holdings = self.holdings.lock();
+        let holders = holdings.hosts.values().flat_map(BTreeMap::values);
         holders.map(|holder| holder.owner.clone()).collect()
     }
 
@@ -286,22 +286,22 @@ impl Budget {
     /// very little, so that ordinary requests succeed even while evicted connections are still
     /// releasing their memory.
     fn try_change(&self, owner: &Owner, before: usize, after: usize) -> bool {
-        let mut usage = self.usage.lock();
-        let held = usage.change(owner, before, after);
-        if after <= before || usage.total <= self.limit {
+        let mut holdings = self.holdings.lock();
+        let held = holdings.change(owner, before, after);
+        if after <= before || holdings.total <= self.limit {
             return true;
         }
 
         let part = self.limit / 16;
-        let fair_share = self.limit / usage.hosts.len() / usage.hosts[&owner.host()].len();
+        let fair_share = self.limit / holdings.hosts.len() / holdings.hosts[&owner.host()].len();
         let reserve = if held <= part / 16 { 3 * part } else { 2 * part };
         let is_allowed =
-            held <= fair_share && !owner.is_evicted() && usage.total <= self.limit + reserve;
+            held <= fair_share && !owner.is_evicted() && holdings.total <= self.limit + reserve;
 
         if !is_allowed {
-            usage.change(owner, after, before);
-        } else if usage.total > self.limit + part {
-            usage.evict_down_to(self.limit);
+            holdings.change(owner, after, before);
+        } else if holdings.total > self.limit + part {
+            holdings.evict_down_to(self.limit);
         }
 
         is_allowed
@@ -366,7 +366,7 @@ impl Claim {
     /// Like [`Claim::hold`], for any budget. A claim must always be used with the same budget.
     #[inline]
     pub(crate) fn hold_in(&mut self, budget: &'static Budget, bytes: usize) -> Result<(), Status> {
-        if bytes <= EXEMPT {
+        if bytes <= EXEMPT_BYTES {
             self.release();
             return Ok(());
         }
@@ -396,7 +396,7 @@ impl Claim {
     /// Empties the claim.
     pub(crate) fn release(&mut self) {
         if let Some(share) = self.share.take() {
-            share.budget.usage.lock().change(&self.owner, share.bytes, 0);
+            share.budget.holdings.lock().change(&self.owner, share.bytes, 0);
         }
     }
 
@@ -542,7 +542,7 @@ mod tests {
         greedy.resize(&BUDGET, 1599).unwrap();
 
         drop((greedy, modest));
-        assert_eq!((BUDGET.total(), BUDGET.usage.lock().hosts.len()), (0, 0));
+        assert_eq!((BUDGET.total(), BUDGET.holdings.lock().hosts.len()), (0, 0));
     }
 
     #[test]

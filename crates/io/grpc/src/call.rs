@@ -204,8 +204,8 @@ impl<M: MemberApi> ActiveCall<M> {
 
         // Lock and Campaign are expected to wait.
         if let Some(slow) = slow
-            && !self.method.long_lived
-            && let Some(usage) = self.server.services.0.usage()
+            && !self.method.is_open_ended
+            && let Some(usage) = self.server.services.member.usage()
         {
             usage.recorder().record_slow(slow);
         }
@@ -410,7 +410,7 @@ impl<M: MemberApi> ActiveCall<M> {
             Ok(Body::Message(Some(framed))) if reader.is_none() => {
                 return Step::ending(self.undelayed(framed));
             }
-            Ok(body) if Unsent::counts(body.memory_bytes()) => body,
+            Ok(body) if Unsent::is_counted(body.memory_bytes()) => body,
             small => return Step::ending(small),
         };
 
@@ -431,7 +431,7 @@ impl<M: MemberApi> ActiveCall<M> {
         let message = self.log_record.encoded_request();
         let decode = codec.decode;
         Step::Retrying(Box::pin(async move {
-            let (permit, _exclusive) = responses::wait(&owner, bytes).await;
+            let (permit, _exclusive) = responses::wait_for_memory(&owner, bytes).await;
 
             let request = decode(message).map_err(|e| malformed(&e))?;
             let result = services.call(caller, request).await.unwrap_or(Err(api::Error::Stopped));
@@ -476,7 +476,7 @@ fn encode<M: MemberApi>(
     if let member::Response::LargeRange(range) = response {
         let rest = range
             .rest
-            .map(|cursor| (cursor.bytes_left(), services.0.range_rest(cursor, owner.clone())));
+            .map(|cursor| (cursor.bytes_left(), services.member.range_rest(cursor, owner.clone())));
         return Body::from_encoded(range.first, rest, gzip);
     }
 

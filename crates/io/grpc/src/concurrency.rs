@@ -133,8 +133,8 @@ impl<M: MemberApi> Waiter<M> {
         let mut header = self.position.header;
 
         if !self.position.is_first() {
-            let principal = self.services.0.authenticate(caller.clone()).await.long_lived();
-            let revoked = self.services.0.write_revoked(principal.clone(), self.key.clone());
+            let principal = self.services.member.authenticate(caller.clone()).await.long_lived();
+            let revoked = self.services.member.write_revoked(principal.clone(), self.key.clone());
             let caller = Caller::authenticated(principal);
             header = tokio::select! {
                 biased;
@@ -249,7 +249,7 @@ impl<M: MemberApi> Services<M> {
         caller: &Caller,
         watches: [pb::WatchCreateRequest; N],
     ) -> Result<WatchStream, Error> {
-        let stream = self.0.watch(caller.clone(), "lock or election service".into());
+        let stream = self.member.watch(caller.clone(), "lock or election service".into());
 
         for create in watches {
             let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
@@ -428,7 +428,7 @@ impl<M: MemberApi> Services<M> {
                     return;
                 };
 
-                let principal = services.0.authenticate(caller).await.long_lived();
+                let principal = services.member.authenticate(caller).await.long_lived();
                 let caller = Caller::authenticated(principal);
                 let observer =
                     Observer { services: &services, caller, prefix, out: &out, last_sent: None };

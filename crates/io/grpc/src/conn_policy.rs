@@ -102,7 +102,7 @@ struct Http1 {
     /// unfinished request head.
     read_since_write: usize,
     /// Whether the current request's method is GET or HEAD.
-    is_get: bool,
+    is_get_or_head: bool,
     /// Timer that delays reporting a client's half-close to hyper.
     half_close: Option<Pin<Box<Sleep>>>,
 }
@@ -363,9 +363,9 @@ impl<S> PolicyStream<S> {
         let Http2 { inbound, state, .. } = match &mut self.phase {
             Phase::Http2(http2) => &mut **http2,
             Phase::Preface(..) => return bytes.len(),
-            Phase::Http1(Http1 { read_since_write, is_get, .. }) => {
+            Phase::Http1(Http1 { read_since_write, is_get_or_head, .. }) => {
                 if *read_since_write == 0 {
-                    *is_get = matches!(bytes, [b'G' | b'H', ..]);
+                    *is_get_or_head = matches!(bytes, [b'G' | b'H', ..]);
                 }
                 *read_since_write = HTTP1_HEAD_MAX.min(*read_since_write + bytes.len());
                 return bytes.len();
@@ -401,7 +401,7 @@ impl<S> PolicyStream<S> {
             }
             Phase::Http1(http1) => {
                 http1.read_since_write = 0;
-                http1.is_get = false;
+                http1.is_get_or_head = false;
                 if let Some(timer) = &mut http1.half_close {
                     timer.as_mut().reset(Instant::now() + LINGER);
                 }
@@ -571,8 +571,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for PolicyStream<S> {
 
             // The client has closed its direction, but a GET or HEAD must still be served.
             if buf.filled().len() == start {
-                if let Phase::Http1(Http1 { is_get, half_close, .. }) = &mut this.phase
-                    && (*is_get || half_close.is_some())
+                if let Phase::Http1(Http1 { is_get_or_head, half_close, .. }) = &mut this.phase
+                    && (*is_get_or_head || half_close.is_some())
                 {
                     let timer = half_close.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_MAX)));
                     ready!(timer.as_mut().poll(cx));

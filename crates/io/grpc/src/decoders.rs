@@ -160,7 +160,7 @@ pub fn request<M: MemberApi>(
             (codec.decode)(bytes).map(|request| Decoded::Request(Box::new(request)))
         }
         Kind::UnaryService(serve) => {
-            serve(&Services(member.clone()), Caller::default(), bytes, false)
+            serve(&Services { member: member.clone() }, Caller::default(), bytes, false)
                 .map(|_| Decoded::Served)
         }
         Kind::ServerStreaming(_) | Kind::BidiStreaming(_) => Ok(Decoded::Stream),

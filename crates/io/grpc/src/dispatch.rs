@@ -202,7 +202,7 @@ fn admit<M: MemberApi, B>(
     };
 
     // A stream always gets a meter, because counting may start while it is open.
-    if let (Some(usage), Some(call_metrics)) = (server.services.0.usage(), &mut call_metrics)
+    if let (Some(usage), Some(call_metrics)) = (server.services.member.usage(), &mut call_metrics)
         && (method.kind.is_stream() || usage.recorder().is_counting())
     {
         let mut meter = UsageMeter::new(usage, &caller, conn);
@@ -224,9 +224,9 @@ fn start_call<M: MemberApi>(
 ) -> Call<M> {
     let Admitted { method, call_metrics, caller, timeout, gzip, requires_leader } = call;
 
-    let stop = method.long_lived.then(|| server.stop.clone());
+    let stop = method.is_open_ended.then(|| server.stop.clone());
     let leader = (requires_leader && method.kind.is_stream())
-        .then(|| (server.services.0.leader_known(), server.limits.no_leader_timeout()));
+        .then(|| (server.services.member.leader_known(), server.limits.no_leader_timeout()));
     let cancellation = Cancellation::new(timeout, stop, leader);
 
     let meter = call_metrics.as_ref().map(|call| call.recorder.request_meter());
@@ -411,7 +411,7 @@ fn check<M: MemberApi>(
         return Err(Status::unimplemented(text));
     }
 
-    if !method.learner_allowed && server.services.0.is_learner() {
+    if !method.learner_allowed && server.services.member.is_learner() {
         return Err(status(&api::Error::NotSupportedForLearner));
     }
 
@@ -421,7 +421,7 @@ fn check<M: MemberApi>(
 
     // Skip the leader check during startup. A client that reconnects to a restarted member would
     // treat the error as final and close its watch.
-    let member = &server.services.0;
+    let member = &server.services.member;
     if fields.requires_leader() && !*member.leader_known().borrow() && !member.is_starting() {
         return Err(status(&api::Error::NoLeader));
     }

@@ -21,7 +21,7 @@ impl<M: MemberApi> Services<M> {
         request: pb::HealthCheckRequest,
     ) -> Result<pb::HealthCheckResponse, Status> {
         match request.service.as_str() {
-            "" => Ok(health_response(*self.0.serving().borrow())),
+            "" => Ok(health_response(*self.member.serving().borrow())),
             _ => Err(Status::not_found("unknown service")),
         }
     }
@@ -31,7 +31,7 @@ impl<M: MemberApi> Services<M> {
         _: &Caller,
         _: pb::HealthListRequest,
     ) -> Result<pb::HealthListResponse, Status> {
-        let overall = health_response(*self.0.serving().borrow());
+        let overall = health_response(*self.member.serving().borrow());
         let statuses = [(String::new(), overall)].into();
         Ok(pb::HealthListResponse { statuses })
     }
@@ -43,7 +43,7 @@ impl<M: MemberApi> Services<M> {
         options: StreamOptions,
     ) -> Body {
         if request.service.is_empty() {
-            let states = WatchStream::new(self.0.serving());
+            let states = WatchStream::new(self.member.serving());
             let responses = states.map(|serving| Ok(health_response(serving)));
             return StreamEncoder::body(responses, options);
         }

@@ -43,7 +43,7 @@ pub enum MethodType {
 impl<M: MemberApi> ServerState<M> {
     /// Returns the member that serves the calls.
     pub fn member(&self) -> &M {
-        &self.services.0
+        &self.services.member
     }
 
     /// Returns the maximum size of a request message, in bytes.

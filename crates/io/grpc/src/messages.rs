@@ -9,7 +9,7 @@
 //! copied into a buffer, which holds at most one message plus one frame. A message counts against
 //! the [budget](crate::budget) until the next one is requested or the call ends.
 
-use crate::budget::{Claim, Owner, SMALL};
+use crate::budget::{Claim, Owner, SMALL_BUFFER_BYTES};
 use crate::request_body::RequestBody;
 use crate::serve::STREAM_WINDOW;
 use bytes::Bytes;
@@ -164,11 +164,11 @@ where
     /// messages. Completes only if the stream must fail.
     ///
     /// h2 buffers up to a window of input for a stream that is not read, and does not report how
-    /// much. A stream that is more than [`SMALL`] bytes behind is therefore charged for the whole
+    /// much. A stream that is more than [`SMALL_BUFFER_BYTES`] bytes behind is therefore charged for the whole
     /// window.
     pub async fn stalled(&mut self) -> Status {
         std::future::poll_fn(|cx| {
-            while self.buffer.bytes().len() <= SMALL {
+            while self.buffer.bytes().len() <= SMALL_BUFFER_BYTES {
                 match Pin::new(&mut self.body).poll_frame(cx) {
                     Poll::Ready(Some(Ok(frame))) => {
                         self.buffer.add(frame.into_data().unwrap_or_default())
@@ -178,7 +178,7 @@ where
                 }
             }
 
-            let is_behind = self.buffer.bytes().len() > SMALL;
+            let is_behind = self.buffer.bytes().len() > SMALL_BUFFER_BYTES;
             let unread = if is_behind { STREAM_WINDOW as usize } else { 0 };
             match self.hold(unread) {
                 Ok(()) => self.claim.poll_overdue(cx),
@@ -271,7 +271,7 @@ impl ReadBuffer {
 
         // Copy a small remainder. It would otherwise keep a large buffer alive that the budget no
         // longer counts.
-        let should_copy = n > SMALL && rest.len() < n;
+        let should_copy = n > SMALL_BUFFER_BYTES && rest.len() < n;
         *self = ReadBuffer::Frame(if should_copy { Bytes::copy_from_slice(&rest) } else { rest });
         first
     }

@@ -25,7 +25,7 @@ pub(crate) struct Service<M: MemberApi> {
 pub(crate) struct Method<M: MemberApi> {
     pub name: &'static str,
     /// Whether the call can stay open indefinitely, so that a shutdown has to cancel it.
-    pub long_lived: bool,
+    pub is_open_ended: bool,
     /// Whether a learner serves this method.
     pub learner_allowed: bool,
     /// Where the method is authorized. Every method must declare this, so that none is left
@@ -74,18 +74,18 @@ impl<M: MemberApi> Kind<M> {
 
 impl<M: MemberApi> Method<M> {
     const fn new(name: &'static str, access: Access, kind: Kind<M>) -> Method<M> {
-        Method { name, long_lived: false, learner_allowed: false, access, kind }
+        Method { name, is_open_ended: false, learner_allowed: false, access, kind }
     }
 
-    const fn long_lived(name: &'static str, access: Access, kind: Kind<M>) -> Method<M> {
-        Method { name, long_lived: true, learner_allowed: false, access, kind }
+    const fn open_ended(name: &'static str, access: Access, kind: Kind<M>) -> Method<M> {
+        Method { name, is_open_ended: true, learner_allowed: false, access, kind }
     }
 
     /// Allows this method on learners. For Range, the member itself rejects requests that are not
     /// serializable.
     const fn allow_on_learner(self) -> Method<M> {
-        let Method { name, long_lived, access, kind, .. } = self;
-        Method { name, long_lived, learner_allowed: true, access, kind }
+        let Method { name, is_open_ended, access, kind, .. } = self;
+        Method { name, is_open_ended, learner_allowed: true, access, kind }
     }
 }
 
@@ -133,7 +133,7 @@ impl<M: MemberApi> Service<M> {
         Service { name: "etcdserverpb.KV", methods: Service::<M>::KV },
         Service {
             name: "etcdserverpb.Watch",
-            methods: &[Method::long_lived(
+            methods: &[Method::open_ended(
                 "Watch",
                 Access::PerWatcher,
                 Kind::BidiStreaming(|s, caller, requests, options| {
@@ -170,7 +170,7 @@ impl<M: MemberApi> Service<M> {
         unary!(LeaseRevoke, LeaseRevokeRequest),
         unary!(LeaseTimeToLive, LeaseTimeToLiveRequest),
         unary!(LeaseLeases, LeaseLeasesRequest),
-        Method::long_lived(
+        Method::open_ended(
             "LeaseKeepAlive",
             Access::Table,
             Kind::BidiStreaming(|s, caller, requests, options| {
@@ -230,12 +230,12 @@ impl<M: MemberApi> Service<M> {
     ];
 
     const LOCK: &'static [Method<M>] = &[
-        Method::long_lived("Lock", Access::Delegated, unary_service!(lock::LockRequest, lock)),
+        Method::open_ended("Lock", Access::Delegated, unary_service!(lock::LockRequest, lock)),
         Method::new("Unlock", Access::Delegated, unary_service!(lock::UnlockRequest, unlock)),
     ];
 
     const ELECTION: &'static [Method<M>] = &[
-        Method::long_lived(
+        Method::open_ended(
             "Campaign",
             Access::Delegated,
             unary_service!(elect::CampaignRequest, campaign),
@@ -246,7 +246,7 @@ impl<M: MemberApi> Service<M> {
             unary_service!(elect::ProclaimRequest, proclaim),
         ),
         Method::new("Leader", Access::Delegated, unary_service!(elect::LeaderRequest, leader)),
-        Method::long_lived(
+        Method::open_ended(
             "Observe",
             Access::Delegated,
             server_streaming!(elect::LeaderRequest, observe),
@@ -271,7 +271,7 @@ impl<M: MemberApi> Service<M> {
     const HEALTH: &'static [Method<M>] = &[
         Method::new("Check", Access::Open, unary_service!(health::HealthCheckRequest, check)),
         Method::new("List", Access::Open, unary_service!(health::HealthListRequest, list)),
-        Method::long_lived(
+        Method::open_ended(
             "Watch",
             Access::Open,
             server_streaming!(health::HealthCheckRequest, watch_health),

@@ -22,7 +22,7 @@ pub trait RecoveryApi: Sync {
 
 impl<M: MemberApi> Services<M> {
     fn recovery(&self) -> Result<&dyn RecoveryApi, Status> {
-        self.0.recovery().ok_or(Status::unimplemented("unknown service oxetcdpb.Recovery"))
+        self.member.recovery().ok_or(Status::unimplemented("unknown service oxetcdpb.Recovery"))
     }
 
     pub(crate) async fn assess(

@@ -384,7 +384,7 @@ pub(crate) struct StreamEncoder<S, T> {
     /// the headers.
     data: Vec<u8>,
     /// The tail of the last message in `data`, if it was too large to copy.
-    rest: Bytes,
+    large_tail: Bytes,
     /// Size in bytes of the previous batch. Used to preallocate the next batch when its first
     /// message arrives.
     last_batch_len: usize,
@@ -453,7 +453,7 @@ where
             phase,
             append,
             data: Vec::new(),
-            rest: Bytes::new(),
+            large_tail: Bytes::new(),
             last_batch_len: 0,
             sending: Bytes::new(),
             response_pending,
@@ -470,7 +470,7 @@ where
     fn advance(&mut self, cx: &mut Context<'_>) -> Result<(), NotReady> {
         let Phase::Streaming(messages) = &mut self.phase else { return Ok(()) };
 
-        let buffers = (&mut self.data, &mut self.rest, self.last_batch_len);
+        let buffers = (&mut self.data, &mut self.large_tail, self.last_batch_len);
         if let Poll::Ready(status) = fill_batch(messages, self.append, buffers, self.gzip, cx) {
             self.phase = Phase::Ended(status);
             return Ok(());
@@ -526,8 +526,8 @@ where
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
         // The tail of a large message must be sent before any further message is encoded.
-        if self.sending.is_empty() && self.data.is_empty() && !self.rest.is_empty() {
-            self.sending = std::mem::take(&mut self.rest);
+        if self.sending.is_empty() && self.data.is_empty() && !self.large_tail.is_empty() {
+            self.sending = std::mem::take(&mut self.large_tail);
         }
 
         let has_nothing_to_send = self.sending.is_empty() && self.data.is_empty();
@@ -547,7 +547,7 @@ where
                 Ok(data) => self.sending = data,
                 Err(status) => {
                     self.phase = Phase::Ended(status);
-                    self.rest = Bytes::new();
+                    self.large_tail = Bytes::new();
                 }
             }
         }
@@ -584,19 +584,19 @@ fn count_messages(mut framed: &[u8]) -> (u64, u64) {
 fn fill_batch<S, T>(
     messages: &mut S,
     append: Append<T>,
-    (data, rest, last_batch_len): (&mut Vec<u8>, &mut Bytes, usize),
+    (data, large_tail, last_batch_len): (&mut Vec<u8>, &mut Bytes, usize),
     gzip: bool,
     cx: &mut Context<'_>,
 ) -> Poll<Status>
 where
     S: Stream<Item = Result<T, Status>> + Unpin,
 {
-    while data.len() < BATCH_BYTES && rest.is_empty() {
+    while data.len() < BATCH_BYTES && large_tail.is_empty() {
         match ready!(Pin::new(&mut *messages).poll_next(cx)) {
             Some(Ok(message)) => {
                 data.reserve(last_batch_len.saturating_sub(data.len()));
                 match append(&message, data, gzip) {
-                    Ok(tail) => *rest = tail,
+                    Ok(tail) => *large_tail = tail,
                     Err(status) => return Poll::Ready(status),
                 }
 

@@ -4,17 +4,17 @@
 //! reads would hurt clients that merely list a lot at once, so they are delayed instead: the result
 //! is discarded, and the read is repeated later.
 //!
-//! * Above [`SOFT_LIMIT`] unsent bytes, each connection gets one response of more than [`EXEMPT`]
+//! * Above [`SOFT_LIMIT`] unsent bytes, each connection gets one response of more than [`EXEMPT_BYTES`]
 //!   bytes at a time.
 //! * Above [`HARD_LIMIT`], responses of more than [`LARGE`] bytes wait until memory is freed,
 //!   unless their host holds little. While one waits, connections that hold responses and have
 //!   stopped reading are closed.
 //!
 //! These rules apply to Range, read-only Txn and each step of a RangeStream. Other responses, such
-//! as the result of a write, cannot be produced again. Large ones count against [`UNDELAYED`]. When
+//! as the result of a write, cannot be produced again. Large ones count against [`UNREPEATABLE`]. When
 //! that budget is exhausted, a connection that exceeds its fair share is closed.
 
-use crate::budget::{Budget, Claim, EXEMPT, Owner, guarded};
+use crate::budget::{Budget, Claim, EXEMPT_BYTES, Owner, guarded};
 use crate::services::status;
 use bytes::Bytes;
 use std::time::Duration;
@@ -37,13 +37,13 @@ const STALL_BYTES: u64 = 256 << 10;
 /// A client host with fewer bytes of unsent responses than this is exempt from `HARD_LIMIT`, so
 /// other hosts cannot block its reads.
 const HOST_MIN: usize = 64 << 20;
-/// Size in bytes up to which a response is not counted in [`UNDELAYED`]. It equals the send buffer
+/// Size in bytes up to which a response is not counted in [`UNREPEATABLE`]. It equals the send buffer
 /// of a stream.
-const UNDELAYED_EXEMPT: usize = 128 << 10;
+const UNREPEATABLE_EXEMPT_BYTES: usize = 128 << 10;
 
 /// Memory budget for unsent responses that cannot be recomputed. It exceeds [`HARD_LIMIT`], because
 /// the chunks of a RangeStream count here too and should be delayed first.
-static UNDELAYED: Budget = Budget::new(HARD_LIMIT / 2 * 3);
+static UNREPEATABLE: Budget = Budget::new(HARD_LIMIT / 2 * 3);
 /// Limits how many RangeStream batches are read from the store at once, because their memory cannot
 /// be counted until their size is known.
 static STREAM_STEPS: Semaphore = Semaphore::const_new(16);
@@ -78,8 +78,8 @@ impl Unsent {
     }
 
     /// Returns whether a response of `bytes` bytes is large enough to be counted.
-    pub(crate) fn counts(bytes: usize) -> bool {
-        bytes > EXEMPT
+    pub(crate) fn is_counted(bytes: usize) -> bool {
+        bytes > EXEMPT_BYTES
     }
 }
 
@@ -97,12 +97,12 @@ impl Drop for Unsent {
 /// Closes the connection if it holds too much. The error is `request timed out`, so that a client
 /// that still receives it treats the outcome of its write as unknown.
 pub fn undelayed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
-    if data.len() <= UNDELAYED_EXEMPT {
+    if data.len() <= UNREPEATABLE_EXEMPT_BYTES {
         return Ok(data);
     }
 
     let mut claim = Claim::new(owner);
-    if claim.hold_in(&UNDELAYED, data.len().min(HARD_LIMIT)).is_err() {
+    if claim.hold_in(&UNREPEATABLE, data.len().min(HARD_LIMIT)).is_err() {
         owner.evict();
         return Err(status(&api::Error::Timeout));
     }
@@ -131,7 +131,7 @@ impl StreamStep {
 
         // Give the permit back, so that other streams are not blocked while this one waits.
         drop(permit);
-        let (read_permit, exclusive) = wait(owner, LARGE + 1).await;
+        let (read_permit, exclusive) = wait_for_memory(owner, LARGE + 1).await;
         StreamStep {
             unsent: Unsent::new(owner, LARGE, Some(read_permit)),
             _permit: None,
@@ -169,7 +169,7 @@ pub(crate) fn try_admit(owner: &Owner, bytes: usize) -> Option<Unsent> {
 ///
 /// Returns the connection's read permit, which the caller passes to [`Unsent::new`]. For a large
 /// read it also returns a process-wide lock, which the caller holds until that call.
-pub(crate) async fn wait(
+pub(crate) async fn wait_for_memory(
     owner: &Owner,
     bytes: usize,
 ) -> (OwnedMutexGuard<()>, Option<MutexGuard<'static, ()>>) {

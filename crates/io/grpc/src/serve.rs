@@ -278,8 +278,13 @@ pub async fn serve<M: MemberApi>(
     mut stop: watch::Receiver<bool>,
 ) {
     let graceful = GracefulShutdown::new();
-    let state =
-        ServerState { services: Services(member), limits, diagnostics, http, stop: stop.clone() };
+    let state = ServerState {
+        services: Services { member },
+        limits,
+        diagnostics,
+        http,
+        stop: stop.clone(),
+    };
     let builders = Arc::new(Builders::new(&limits));
     let handshakes = tls::HandshakeLimiter::default();
     let server = Server { builders, state: Arc::new(state), handshakes };
@@ -326,7 +331,7 @@ where
 {
     let (_running, stop) = watch::channel(false);
     let diagnostics = Diagnostics::default();
-    let state = ServerState { services: Services(member), limits, diagnostics, http, stop };
+    let state = ServerState { services: Services { member }, limits, diagnostics, http, stop };
 
     let (stream, cork) = tls::cork(stream);
     let stream = PolicyStream::new(stream, Some(limits.min_client_ping_interval()), None);

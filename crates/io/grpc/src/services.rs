@@ -15,11 +15,13 @@ use tokio::sync::oneshot;
 use tonic::Status;
 
 /// The gRPC service implementations for one member.
-pub(crate) struct Services<M>(pub Arc<M>);
+pub(crate) struct Services<M> {
+    pub member: Arc<M>,
+}
 
 impl<M> Clone for Services<M> {
     fn clone(&self) -> Self {
-        Services(self.0.clone())
+        Services { member: self.member.clone() }
     }
 }
 
@@ -37,7 +39,7 @@ impl<M: MemberApi> Services<M> {
     /// Sends a request to the member, within a child span if the call is sampled.
     pub fn call(&self, mut caller: Caller, request: Request) -> ResponseReceiver {
         let span = caller.span.take().and_then(|parent| spans::request_span(&*parent, &request));
-        let response = self.0.call(caller, request);
+        let response = self.member.call(caller, request);
 
         match span {
             Some(span) => spans::end_on_response(span, response),
@@ -77,12 +79,12 @@ impl<M: MemberApi> Services<M> {
         };
 
         let owner = options.claim.owner().clone();
-        let responses = self.0.range_stream(caller, request, owner).map_err(failed);
+        let responses = self.member.range_stream(caller, request, owner).map_err(failed);
         StreamEncoder::body(responses, options)
     }
 
     pub fn snapshot(&self, caller: Caller, _: pb::SnapshotRequest, options: StreamOptions) -> Body {
-        StreamEncoder::body(self.0.snapshot(caller).map_err(|e| status(&e)), options)
+        StreamEncoder::body(self.member.snapshot(caller).map_err(|e| status(&e)), options)
     }
 
     pub fn watch(&self, caller: Caller, requests: MessageReader, options: StreamOptions) -> Body {
@@ -91,7 +93,7 @@ impl<M: MemberApi> Services<M> {
             .clone()
             .map(|parent| WatchSpans::new(parent, Account::new(requests.owner())));
         let client = options.call_metrics.as_ref().and_then(|call| call.client());
-        let stream = self.0.watch(caller, client.unwrap_or_default().to_owned());
+        let stream = self.member.watch(caller, client.unwrap_or_default().to_owned());
 
         let (failed, failure) = oneshot::channel();
         let ledger = crate::watch_ledger::WatchLedger::new(requests.owner());

@@ -160,9 +160,9 @@ impl<M: MemberApi> Services<M> {
         caller: &Caller,
     ) -> Result<(&dyn UsageApi, api::pb::etcdserverpb::ResponseHeader), Status> {
         let usage =
-            self.0.usage().ok_or(Status::unimplemented("unknown service oxetcdpb.Usage"))?;
+            self.member.usage().ok_or(Status::unimplemented("unknown service oxetcdpb.Usage"))?;
 
-        let principal = self.0.authenticate(caller.clone()).await;
+        let principal = self.member.authenticate(caller.clone()).await;
         let header = usage.check_admin(principal).await.map_err(|e| status(&e))?;
         Ok((usage, header))
     }

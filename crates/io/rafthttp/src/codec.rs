@@ -260,7 +260,7 @@ pub struct AppDecoder {
     lineage: Lineage,
     next: Next,
     /// Number of raft entries still to be read in the current msgappv2 entries frame.
-    left: u64,
+    entries_left: u64,
     /// The raft entries read so far from the current msgappv2 entries frame.
     entries: Vec<Entry>,
     /// Total encoded size of `entries` in bytes.
@@ -279,7 +279,7 @@ impl AppDecoder {
             index: LogIndex(0),
             lineage: Lineage::UNKNOWN,
             next: Next::Type,
-            left: 0,
+            entries_left: 0,
             entries: Vec::new(),
             bytes: 0,
         }
@@ -369,18 +369,18 @@ impl AppDecoder {
             return Err(CodecError::TooManyEntries(n));
         }
 
-        self.left = n;
+        self.entries_left = n;
         self.bytes = 0;
         Ok(Step::Continue(self.after_entry()))
     }
 
     fn after_entry(&self) -> Next {
-        if self.left == 0 { Next::Commit } else { Next::EntryLength }
+        if self.entries_left == 0 { Next::Commit } else { Next::EntryLength }
     }
 
     fn entry(&mut self, bytes: Bytes) -> Result<Step, CodecError> {
         self.bytes += bytes.len() as u64;
-        self.left -= 1;
+        self.entries_left -= 1;
         self.entries.push(Entry::decode(bytes)?);
         Ok(Step::Continue(self.after_entry()))
     }

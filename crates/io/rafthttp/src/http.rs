@@ -89,21 +89,25 @@ pub(crate) struct Dialer {
 /// An HTTP client that connects on demand and holds at most one connection to a peer.
 pub(crate) struct HttpClient {
     dialer: Dialer,
-    read: Option<Duration>,
-    write: Option<Duration>,
+    read_timeout: Option<Duration>,
+    write_timeout: Option<Duration>,
     cached: Option<CachedConnection>,
 }
 
 struct CachedConnection {
     url: Url,
     sender: SendRequest<OutgoingBody>,
-    since: Instant,
+    idle_since: Instant,
 }
 
 impl HttpClient {
     /// Creates a client with optional timeouts for each read and each write.
-    pub fn new(dialer: Dialer, read: Option<Duration>, write: Option<Duration>) -> HttpClient {
-        HttpClient { dialer, read, write, cached: None }
+    pub fn new(
+        dialer: Dialer,
+        read_timeout: Option<Duration>,
+        write_timeout: Option<Duration>,
+    ) -> HttpClient {
+        HttpClient { dialer, read_timeout, write_timeout, cached: None }
     }
 
     /// Creates a client with both a read and a write timeout.
@@ -121,7 +125,7 @@ impl HttpClient {
         url: &Url,
         mut request: Request<OutgoingBody>,
     ) -> Result<Response<Incoming>, String> {
-        self.address(url, &mut request).map_err(|e| e.to_string())?;
+        self.set_host_and_proxy(url, &mut request).map_err(|e| e.to_string())?;
 
         if let Some(mut sender) = self.reusable(url).await {
             match sender.try_send_request(request).await {
@@ -140,7 +144,11 @@ impl HttpClient {
 
     /// Sets the `Host` header and, for a request that goes to an HTTP proxy, the absolute URL and
     /// the credentials.
-    fn address(&self, url: &Url, request: &mut Request<OutgoingBody>) -> Result<(), http::Error> {
+    fn set_host_and_proxy(
+        &self,
+        url: &Url,
+        request: &mut Request<OutgoingBody>,
+    ) -> Result<(), http::Error> {
         let host = url.host_header();
         request.headers_mut().insert(HOST, HeaderValue::from_str(&host)?);
 
@@ -158,7 +166,7 @@ impl HttpClient {
     /// previous response has been read.
     async fn reusable(&mut self, url: &Url) -> Option<SendRequest<OutgoingBody>> {
         let mut cached = self.cached.take()?;
-        if cached.url != *url || cached.since.elapsed() >= IDLE_TIMEOUT {
+        if cached.url != *url || cached.idle_since.elapsed() >= IDLE_TIMEOUT {
             return None;
         }
 
@@ -172,7 +180,8 @@ impl HttpClient {
         sender: SendRequest<OutgoingBody>,
         response: Response<Incoming>,
     ) -> Response<Incoming> {
-        self.cached = Some(CachedConnection { url: url.clone(), sender, since: Instant::now() });
+        self.cached =
+            Some(CachedConnection { url: url.clone(), sender, idle_since: Instant::now() });
         response
     }
 
@@ -184,7 +193,12 @@ impl HttpClient {
             Err(_) => return Err(format!("dial {url}: i/o timeout")),
         };
 
-        let io = TokioIo::new(TimeoutIo::new(io, RespondingFlag::default(), self.read, self.write));
+        let io = TokioIo::new(TimeoutIo::new(
+            io,
+            RespondingFlag::default(),
+            self.read_timeout,
+            self.write_timeout,
+        ));
         let (sender, connection) = http1::Builder::new()
             .title_case_headers(true)
             .handshake(io)
@@ -199,7 +213,7 @@ impl HttpClient {
     /// Returns whether the client has a reusable connection.
     pub fn is_open(&self) -> bool {
         self.cached.as_ref().is_some_and(|cached| {
-            cached.since.elapsed() < IDLE_TIMEOUT && !cached.sender.is_closed()
+            cached.idle_since.elapsed() < IDLE_TIMEOUT && !cached.sender.is_closed()
         })
     }
 

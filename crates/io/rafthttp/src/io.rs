@@ -225,23 +225,23 @@ impl TimeoutIo {
 struct Deadline {
     timeout: Option<Duration>,
     /// When the timeout expires. Set only while an operation is blocked.
-    at: Option<Instant>,
+    expires_at: Option<Instant>,
     sleep: Option<Pin<Box<Sleep>>>,
 }
 
 impl Deadline {
     fn new(timeout: Option<Duration>) -> Deadline {
-        Deadline { timeout, at: None, sleep: None }
+        Deadline { timeout, expires_at: None, sleep: None }
     }
 
     fn progress(&mut self) {
-        self.at = None;
+        self.expires_at = None;
     }
 
     /// Polls the timeout of a blocked operation, and completes with an error when it expires.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         let Some(timeout) = self.timeout else { return Poll::Pending };
-        let deadline = *self.at.get_or_insert_with(|| Instant::now() + timeout);
+        let deadline = *self.expires_at.get_or_insert_with(|| Instant::now() + timeout);
         let sleep = self.sleep.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
 
         // The timer may still be set to an earlier deadline, because progress does not reset it.

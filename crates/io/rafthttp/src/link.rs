@@ -20,7 +20,7 @@ pub(crate) struct Link {
     pub picker: UrlPicker,
     pub meter: Arc<Meter>,
     /// When the peer became active, or `None` while it is inactive.
-    since: Mutex<Option<Instant>>,
+    active_since: Mutex<Option<Instant>>,
     /// Whether the last message was dropped because its queue was full. Used to log once per series
     /// of drops.
     dropping: AtomicBool,
@@ -37,22 +37,22 @@ impl Link {
             shared,
             picker,
             meter,
-            since: Mutex::default(),
+            active_since: Mutex::default(),
             dropping: AtomicBool::default(),
             mismatched: AtomicBool::default(),
         })
     }
 
     pub fn active_since(&self) -> Option<Instant> {
-        *self.since.lock()
+        *self.active_since.lock()
     }
 
     /// Marks the peer as active. Called when a stream is attached, is dialed or delivers data, and
     /// when a POST succeeds.
     pub fn activate(&self) {
-        let mut since = self.since.lock();
-        if since.is_none() {
-            *since = Some(Instant::now());
+        let mut active_since = self.active_since.lock();
+        if active_since.is_none() {
+            *active_since = Some(Instant::now());
             self.meter.active.inc();
             tracing::info!(peer_id = %hex(self.id), "peer became active");
         }
@@ -62,7 +62,7 @@ impl Link {
     pub fn deactivate(&self, action: &str, source: &str, cause: impl fmt::Display) {
         let error = format!("failed to {action} {} on {source} ({cause})", hex(self.id));
 
-        let was_active = self.since.lock().take().is_some();
+        let was_active = self.active_since.lock().take().is_some();
         if was_active {
             self.meter.active.dec();
             self.meter.disconnected.inc();
@@ -93,7 +93,7 @@ impl Link {
 
     /// Resets the active peer gauge when the peer is removed.
     pub fn clear_active(&self) {
-        let was_active = self.since.lock().take().is_some();
+        let was_active = self.active_since.lock().take().is_some();
         if was_active {
             self.meter.active.dec();
         }

@@ -64,15 +64,15 @@ impl<S: AsyncWrite + Unpin> Cork<S> {
         poll_fn(|cx| {
             // Also flush before polling. A connection that always has input would otherwise exhaust
             // the task's cooperative budget and starve its writes.
-            self.set(true, cx)?;
+            self.set_corked(true, cx)?;
             let result = connection.as_mut().poll(cx);
-            self.set(false, cx)?;
+            self.set_corked(false, cx)?;
             result
         })
         .await
     }
 
-    fn set(&self, is_corked: bool, cx: &mut Context<'_>) -> io::Result<()> {
+    fn set_corked(&self, is_corked: bool, cx: &mut Context<'_>) -> io::Result<()> {
         let mut outgoing = self.0.lock();
         outgoing.is_corked = is_corked;
         outgoing.try_flush(cx)

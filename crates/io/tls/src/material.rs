@@ -44,8 +44,8 @@ impl Material {
     /// names the file.
     pub fn read(settings: &Settings) -> Result<Material, String> {
         let mut material = Material::default();
-        material.server_cert = material.key_pair(&settings.cert, &settings.key)?;
-        let client_cert = material.key_pair(&settings.client_cert, &settings.client_key)?;
+        material.server_cert = material.load_key_pair(&settings.cert, &settings.key)?;
+        let client_cert = material.load_key_pair(&settings.client_cert, &settings.client_key)?;
         material.client_cert = client_cert.or_else(|| material.server_cert.clone());
 
         let Settings { trusted_ca, crl, .. } = settings;
@@ -67,7 +67,11 @@ impl Material {
 
     /// Loads a certificate chain and its key like Go's `tls.LoadX509KeyPair`. Returns `None` if
     /// `cert` is empty.
-    fn key_pair(&mut self, cert: &str, key: &str) -> Result<Option<Arc<CertifiedKey>>, String> {
+    fn load_key_pair(
+        &mut self,
+        cert: &str,
+        key: &str,
+    ) -> Result<Option<Arc<CertifiedKey>>, String> {
         if cert.is_empty() {
             return Ok(None);
         }

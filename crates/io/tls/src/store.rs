@@ -32,7 +32,7 @@ pub struct CertStore {
     system_roots: OnceLock<Result<Arc<Roots>, String>>,
     current: Mutex<Current>,
     reloads: AtomicU64,
-    failures: AtomicU64,
+    failed_reloads: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -72,7 +72,7 @@ impl CertStore {
             system_roots: OnceLock::new(),
             current: Mutex::new(current),
             reloads: AtomicU64::new(0),
-            failures: AtomicU64::new(0),
+            failed_reloads: AtomicU64::new(0),
         }))
     }
 
@@ -127,7 +127,7 @@ impl CertStore {
                 // A retry that fails for the same reason is not counted or logged again.
                 let previous_reason = current.reload_error.as_ref().map(|(reason, _)| reason);
                 if has_changed || previous_reason != Some(&reason) {
-                    self.failures.fetch_add(1, Ordering::Relaxed);
+                    self.failed_reloads.fetch_add(1, Ordering::Relaxed);
                     tracing::warn!(
                         error = reason,
                         "cert-file" = self.settings.cert,
@@ -179,7 +179,7 @@ impl CertStore {
 
     /// Returns the number of failed reloads.
     pub fn failures(&self) -> u64 {
-        self.failures.load(Ordering::Relaxed)
+        self.failed_reloads.load(Ordering::Relaxed)
     }
 
     /// Returns the error of the last reload, or `None` if the files on disk are the ones in use.

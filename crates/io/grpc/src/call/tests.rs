@@ -177,10 +177,12 @@ impl Server {
             election_timeout: Duration::from_secs(1),
         };
 
-        let services = Services(Arc::new(FakeMember {
-            leader: watch::channel(true).0,
-            renewed: Arc::default(),
-        }));
+        let services = Services {
+            member: Arc::new(FakeMember {
+                leader: watch::channel(true).0,
+                renewed: Arc::default(),
+            }),
+        };
         let state = Arc::new(ServerState {
             services,
             limits,
@@ -471,7 +473,7 @@ async fn keepalives_renew_leases_while_responses_are_unread() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 
-    assert_eq!(server.state.services.0.renewed.load(Ordering::Relaxed), 500);
+    assert_eq!(server.state.services.member.renewed.load(Ordering::Relaxed), 500);
     drop(response);
 }
 
@@ -505,7 +507,7 @@ async fn deadline_cancels_every_call_kind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_cancels_long_lived_streams_but_not_unary_calls() {
+async fn shutdown_cancels_open_ended_streams_but_not_unary_calls() {
     let server = Server::start().await;
     let (watching, mut requests) = server.send(WATCH, &[], &[0; 5], true).await;
     let (put, _put) = server.send("/etcdserverpb.KV/Put", &[], &[0; 5], true).await;
@@ -546,7 +548,7 @@ async fn stream_opened_during_shutdown_gets_first_response() {
 #[tokio::test]
 async fn require_leader_calls_fail_without_leader() {
     let server = Server::start().await;
-    server.state.services.0.leader.send_replace(false);
+    server.state.services.member.leader.send_replace(false);
 
     for path in [RANGE, WATCH] {
         let result = server.call(path, &[("hasleader", "true")], &key(1)).await;

@@ -39,7 +39,7 @@ impl ResponseReader {
     /// call.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
-            if let Some(message) = self.split() {
+            if let Some(message) = self.take_buffered_message() {
                 return Poll::Ready(Some(Ok(message)));
             }
 
@@ -64,7 +64,7 @@ impl ResponseReader {
         }
     }
 
-    fn split(&mut self) -> Option<Bytes> {
+    fn take_buffered_message(&mut self) -> Option<Bytes> {
         let (prefix, _) = self.buffer.split_first_chunk::<PREFIX_LEN>()?;
         let [_, length @ ..] = *prefix;
         let end = PREFIX_LEN + u32::from_be_bytes(length) as usize;

@@ -5,7 +5,7 @@
 
 use super::Certificate;
 use super::der::{Reader, constructed};
-use super::extensions::{AltNames, DNS, EMAIL, IP, URI, ascii, ip};
+use super::extensions::{AltNames, DNS, EMAIL, IP, URI, parse_ia5_string, parse_ip};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -86,14 +86,19 @@ impl NameConstraints {
             let text = ip.to_canonical().to_string();
             let is_permitted = permitted.networks.is_empty() || find(permitted).is_some();
             let exclusion = find(excluded);
-            decide("IP address", &text, is_permitted, exclusion.as_deref())?;
+            check_name_allowed("IP address", &text, is_permitted, exclusion.as_deref())?;
         }
 
         for name in &names.dns {
             if !is_domain(name) {
                 return Err(format!("x509: cannot parse dnsName {}", gocompat::quote(name)));
             }
-            decide("DNS name", name, permitted.dns.permits(name), excluded.dns.exclusion(name))?;
+            check_name_allowed(
+                "DNS name",
+                name,
+                permitted.dns.permits(name),
+                excluded.dns.exclusion(name),
+            )?;
         }
 
         for (uri, domain) in names.uris.iter().zip(uri_domains) {
@@ -106,7 +111,7 @@ impl NameConstraints {
 
             let is_permitted = permitted.uri_domains.permits(domain);
             let exclusion = excluded.uri_domains.exclusion(domain);
-            decide("URI", &uri.text, is_permitted, exclusion)?;
+            check_name_allowed("URI", &uri.text, is_permitted, exclusion)?;
         }
 
         for mailbox in &mailboxes {
@@ -121,14 +126,14 @@ impl NameConstraints {
             } else {
                 excluded.email_domains.exclusion(&mailbox.domain)
             };
-            decide("email address", &text, is_permitted, exclusion)?;
+            check_name_allowed("email address", &text, is_permitted, exclusion)?;
         }
 
         Ok(())
     }
 }
 
-fn decide(
+fn check_name_allowed(
     kind: &str,
     name: &str,
     is_permitted: bool,
@@ -154,15 +159,15 @@ impl Subtrees {
         let mut subtrees = Subtrees::default();
         for (tag, base) in bases {
             match tag {
-                DNS => subtrees.dns.insert(ascii(base)?)?,
+                DNS => subtrees.dns.insert(parse_ia5_string(base)?)?,
                 IP => subtrees.networks.push(Network::parse(base)?),
                 EMAIL if base.contains(&b'@') => {
-                    let mailbox = Mailbox::parse(ascii(base)?)?;
+                    let mailbox = Mailbox::parse(parse_ia5_string(base)?)?;
                     subtrees.mailboxes.insert(mailbox);
                 }
-                EMAIL => subtrees.email_domains.insert(ascii(base)?)?,
+                EMAIL => subtrees.email_domains.insert(parse_ia5_string(base)?)?,
                 URI => {
-                    let domain = ascii(base)?;
+                    let domain = parse_ia5_string(base)?;
                     if domain.parse::<IpAddr>().is_ok() {
                         return None;
                     }
@@ -251,18 +256,18 @@ impl Network {
     /// Parses an address followed by a mask of the same length.
     fn parse(bytes: &[u8]) -> Option<Network> {
         let (address, mask) = bytes.split_at(bytes.len() / 2);
-        let address = ip(address)?;
-        let mask = ip(mask)?;
+        let address = parse_ip(address)?;
+        let mask = parse_ip(mask)?;
 
-        let host_bits = width(mask) - bits(mask).count_ones();
-        let is_contiguous = bits(mask).trailing_zeros() >= host_bits;
+        let host_bits = address_bit_count(mask) - address_as_u128(mask).count_ones();
+        let is_contiguous = address_as_u128(mask).trailing_zeros() >= host_bits;
         if !is_contiguous || address.is_ipv4() != mask.is_ipv4() {
             return None;
         }
         Some(Network { address, host_bits })
     }
 
-    /// Returns whether `ip` is in this range. An IPv4-mapped address is only in ranges that are
+    /// Returns whether `parse_ip` is in this range. An IPv4-mapped address is only in ranges that are
     /// themselves IPv4-mapped.
     fn contains(&self, ip: IpAddr) -> bool {
         let family = |ip: IpAddr| (ip.is_ipv4(), ip.to_canonical().is_ipv4());
@@ -271,24 +276,24 @@ impl Network {
             return false;
         }
 
-        let differing_bits = bits(ip) ^ bits(self.address);
+        let differing_bits = address_as_u128(ip) ^ address_as_u128(self.address);
         differing_bits.unbounded_shr(self.host_bits) == 0
     }
 
     fn text(&self) -> String {
         let address = self.address.to_canonical();
-        format!("{address}/{}", width(address).saturating_sub(self.host_bits))
+        format!("{address}/{}", address_bit_count(address).saturating_sub(self.host_bits))
     }
 }
 
-fn bits(ip: IpAddr) -> u128 {
+fn address_as_u128(ip: IpAddr) -> u128 {
     match ip {
         IpAddr::V4(ip) => ip.to_bits().into(),
         IpAddr::V6(ip) => ip.to_bits(),
     }
 }
 
-fn width(ip: IpAddr) -> u32 {
+fn address_bit_count(ip: IpAddr) -> u32 {
     if ip.is_ipv4() { 32 } else { 128 }
 }
 

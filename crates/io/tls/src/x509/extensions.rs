@@ -232,12 +232,12 @@ fn check_info_access(mut value: Reader<'_>) -> Option<()> {
 }
 
 /// Returns the text of an `IA5String`.
-pub(super) fn ascii(bytes: &[u8]) -> Option<&str> {
+pub(super) fn parse_ia5_string(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| text.is_ascii())
 }
 
 /// Parses an IP address from 4 or 16 bytes.
-pub(super) fn ip(bytes: &[u8]) -> Option<IpAddr> {
+pub(super) fn parse_ip(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
@@ -247,10 +247,10 @@ impl AltNames {
         let mut names = AltNames { raw: value.0.to_vec(), ..AltNames::default() };
         for (tag, name) in value.sequence()?.repeat(Reader::any)? {
             match tag {
-                DNS => names.dns.push(ascii(name)?.to_owned()),
-                IP => names.ips.push(ip(name)?),
-                EMAIL => names.emails.push(ascii(name)?.to_owned()),
-                URI => names.uris.push(Uri::parse(ascii(name)?)?),
+                DNS => names.dns.push(parse_ia5_string(name)?.to_owned()),
+                IP => names.ips.push(parse_ip(name)?),
+                EMAIL => names.emails.push(parse_ia5_string(name)?.to_owned()),
+                URI => names.uris.push(Uri::parse(parse_ia5_string(name)?)?),
                 _ => {}
             }
         }
