@@ -73,7 +73,7 @@ pub fn match_key(path: &str) -> KeyMatch {
     // either client or peer TLS.
     if let Some(flag) = by_leaf
         && section.ends_with("transportsecurity")
-        && side(flag) != Some("client")
+        && tls_side(flag) != Some("client")
     {
         return KeyMatch::Setting(flag);
     }
@@ -100,7 +100,7 @@ pub fn match_key(path: &str) -> KeyMatch {
 
 /// Returns `client` or `peer` if `flag` configures TLS for only that kind of connection, and `None`
 /// for other settings.
-pub fn side(flag: &Flag) -> Option<&'static str> {
+pub fn tls_side(flag: &Flag) -> Option<&'static str> {
     if flag.section != Section::Security {
         return None;
     }
@@ -132,7 +132,7 @@ fn variants(flag: &Flag) -> Vec<String> {
             .collect();
     }
 
-    let Some(side) = side(flag) else { return Vec::new() };
+    let Some(side) = tls_side(flag) else { return Vec::new() };
     let leaves = match leaf {
         // The TLS settings without a file key are the certificate revocation lists. Go etcd still
         // reads them under their struct field names, such as `ClientTLSInfo.CRLFile`.

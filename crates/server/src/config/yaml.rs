@@ -107,7 +107,7 @@ impl<'a> Reader<'a> {
             match (flag, value) {
                 (_, Value::Null) if flag.is_some() || is_section => {}
                 (Some(flag), _) => {
-                    let warning = lenient_setting(flag, value, self.config)?;
+                    let warning = apply_setting_leniently(flag, value, self.config)?;
                     self.logs.extend(warning);
 
                     // A key with an empty string, as in etcd's sample file, does not count as set,
@@ -151,17 +151,17 @@ impl<'a> Reader<'a> {
             let record = match keys::match_key(&path) {
                 KeyMatch::Removed(removed) => self.removed_key(&path, removed, value),
                 KeyMatch::Typo(flag) if self.sources.contains(flag.id()) => {
-                    ignored(&path, Some(flag))
+                    ignored_key_warning(&path, Some(flag))
                 }
                 KeyMatch::Setting(flag) | KeyMatch::Typo(flag)
                     if is_risky(flag) || self.is_placeholder(flag, value) =>
                 {
-                    ignored(&path, Some(flag))
+                    ignored_key_warning(&path, Some(flag))
                 }
                 KeyMatch::Setting(flag) | KeyMatch::Typo(flag) => {
                     // The key may be meant for the empty peer section, if its indentation was lost.
                     let is_ambiguous = peer_section_is_empty
-                        && keys::side(flag) == Some("client")
+                        && keys::tls_side(flag) == Some("client")
                         && !path.contains('.');
                     if is_ambiguous {
                         return Err(LoadError::Verify(format!(
@@ -171,9 +171,9 @@ impl<'a> Reader<'a> {
                         )));
                     }
 
-                    self.misplaced(&path, flag, value)?
+                    self.apply_misplaced_key(&path, flag, value)?
                 }
-                KeyMatch::Unknown(similar) => ignored(&path, similar),
+                KeyMatch::Unknown(similar) => ignored_key_warning(&path, similar),
             };
 
             self.logs.push(record);
@@ -189,7 +189,7 @@ impl<'a> Reader<'a> {
             _ => None,
         };
         if successor.is_some_and(|flag| self.is_placeholder(flag, value)) || value.is_null() {
-            return ignored(path, successor);
+            return ignored_key_warning(path, successor);
         }
 
         let mut text = flag_text(value).unwrap_or_else(|| value.to_string());
@@ -206,15 +206,15 @@ impl<'a> Reader<'a> {
     /// is given elsewhere.
     fn is_placeholder(&self, flag: &Flag, value: &Value) -> bool {
         let mut config = Config::default();
-        let is_default =
-            lenient_setting(flag, value, &mut config).is_ok() && config == Config::default();
+        let is_default = apply_setting_leniently(flag, value, &mut config).is_ok()
+            && config == Config::default();
         value.is_null() || (is_default && self.sources.contains(flag.id()))
     }
 
     /// Applies the misplaced or misspelled file key `path` as the setting `flag`, and returns the
     /// warning to log. An invalid or conflicting value is an error for TLS and auth settings, and
     /// is ignored for others.
-    fn misplaced(
+    fn apply_misplaced_key(
         &mut self,
         path: &str,
         flag: &'static Flag,
@@ -224,13 +224,13 @@ impl<'a> Reader<'a> {
 
         // Set the value on a copy, so that it can still be rejected below.
         let mut changed = self.config.clone();
-        if lenient_setting(flag, value, &mut changed).is_err() {
+        if apply_setting_leniently(flag, value, &mut changed).is_err() {
             return match is_security {
                 true => Err(LoadError::Verify(format!(
                     "invalid value for configuration file key {path} (interpreted as {})",
                     flag.file_key()
                 ))),
-                false => Ok(ignored(path, Some(flag))),
+                false => Ok(ignored_key_warning(path, Some(flag))),
             };
         }
 
@@ -246,7 +246,7 @@ impl<'a> Reader<'a> {
             _ => false,
         };
         if is_declined {
-            return Ok(ignored(path, Some(flag)));
+            return Ok(ignored_key_warning(path, Some(flag)));
         }
 
         if let Err(conflict) = self.sources.merge(self.config, changed, flag.id(), path) {
@@ -266,7 +266,7 @@ impl<'a> Reader<'a> {
 }
 
 /// Returns the warning for a key without effect. The value is left out because it may be a secret.
-fn ignored(path: &str, similar: Option<&Flag>) -> LogRecord {
+fn ignored_key_warning(path: &str, similar: Option<&Flag>) -> LogRecord {
     let record = LogRecord::new(Level::Warn, "ignoring unknown configuration file key")
         .with_str("key", path);
     match similar {
@@ -278,12 +278,12 @@ fn ignored(path: &str, similar: Option<&Flag>) -> LogRecord {
 /// Sets `flag` from a configuration file value. A value whose type Go etcd would reject is accepted
 /// if it is valid command-line syntax, such as `10m` for a duration, and a warning is returned for
 /// it.
-fn lenient_setting(
+fn apply_setting_leniently(
     flag: &Flag,
     value: &Value,
     config: &mut Config,
 ) -> Result<Option<LogRecord>, LoadError> {
-    let Err(failure) = setting(flag, value, config) else { return Ok(None) };
+    let Err(failure) = apply_setting(flag, value, config) else { return Ok(None) };
 
     // The YAML parser turns an unquoted `010`, `1.10` or `no` into a number or boolean and loses
     // the original text, so reject such a value for a string setting like a name or password.
@@ -323,7 +323,7 @@ fn flag_text(value: &Value) -> Option<String> {
     items.map(|items| items.join(","))
 }
 
-fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), LoadError> {
+fn apply_setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), LoadError> {
     let key = flag.key;
     let wrong_type = || type_error(flag, value);
 

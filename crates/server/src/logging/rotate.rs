@@ -216,7 +216,7 @@ fn backup_name(path: &Path, rotation: &Rotation, now: &Zoned) -> PathBuf {
 /// A rotated log file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Backup {
-    at: civil::DateTime,
+    rotated_at: civil::DateTime,
     path: PathBuf,
     compressed: bool,
 }
@@ -261,9 +261,9 @@ impl BackupCleaner {
 
             let time = bare.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(&suffix));
             if let Some(time) = time
-                && let Ok(at) = civil::DateTime::strptime(BACKUP_TIME_FORMAT, time)
+                && let Ok(rotated_at) = civil::DateTime::strptime(BACKUP_TIME_FORMAT, time)
             {
-                backups.push(Backup { at, path: entry.path(), compressed });
+                backups.push(Backup { rotated_at, path: entry.path(), compressed });
             }
         }
 
@@ -277,7 +277,7 @@ impl BackupCleaner {
         // Count timestamps instead of files, because a backup can exist both plain and compressed.
         let mut times = BTreeSet::new();
         for backup in self.backups()? {
-            times.insert(backup.at);
+            times.insert(backup.rotated_at);
             let exceeds_limit =
                 self.rotation.max_backups > 0 && times.len() > self.rotation.max_backups;
             if exceeds_limit || self.is_old(&backup, now) {
@@ -305,7 +305,7 @@ impl BackupCleaner {
         let days = i64::try_from(self.rotation.max_days).unwrap_or(i64::MAX);
         let max_age = SignedDuration::from_hours(days.saturating_mul(24).min(1 << 40));
 
-        let Ok(rotated_at) = backup.at.to_zoned(zone) else { return false };
+        let Ok(rotated_at) = backup.rotated_at.to_zoned(zone) else { return false };
         now.duration_since(rotated_at.timestamp()) > max_age
     }
 }

@@ -242,7 +242,7 @@ struct Monitor {
     shared: Arc<Shared>,
     core: Inbox,
     /// The latest compact revision whose hash matched on all members.
-    checked: Revision,
+    verified_revision: Revision,
 }
 
 /// Starts the corruption check thread if a periodic check is enabled.
@@ -274,7 +274,7 @@ pub fn start(
     let shared = shared.clone();
     let core = core.clone();
     let run = move || {
-        Monitor { checker, shared, core, checked: Revision(0) }.run(data, compactions);
+        Monitor { checker, shared, core, verified_revision: Revision(0) }.run(data, compactions);
     };
     spawn("corruption", run)?;
     Ok(())
@@ -392,7 +392,7 @@ impl Monitor {
             .compaction_hashes()
             .iter()
             .copied()
-            .filter(|hash| hash.revision > self.checked)
+            .filter(|hash| hash.revision > self.verified_revision)
             .collect();
         hashes.sort_unstable_by_key(|hash| std::cmp::Reverse(hash.revision));
 
@@ -429,7 +429,7 @@ impl Monitor {
                             "successfully checked hash on whole cluster"
                         );
                     }
-                    self.checked = hash.revision;
+                    self.verified_revision = hash.revision;
                     break;
                 }
 

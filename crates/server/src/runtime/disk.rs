@@ -1,6 +1,6 @@
 //! Wraps the real disk to record I/O latency metrics. Files are classified by name.
 
-use super::reclaim::Reclaimer;
+use super::file_releaser::FileReleaser;
 use crate::logging::{Level, LogRecord};
 use ::disk::{Disk, File, LockKind, Metadata, OpenOptions, RealDisk, SharedDisk};
 use member::Fatal;
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 #[derive(Debug)]
 struct MeasuredDisk {
     disk: SharedDisk,
-    reclaimer: Reclaimer,
+    releaser: FileReleaser,
     syncs: bool,
 }
 
@@ -24,10 +24,10 @@ struct MeasuredDisk {
 /// # Errors
 /// The thread that frees deleted files could not be spawned.
 pub fn measured(syncs: bool) -> Result<SharedDisk, Fatal> {
-    let reclaimer =
-        Reclaimer::start().map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))?;
+    let releaser =
+        FileReleaser::start().map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))?;
     let disk = if syncs { RealDisk::shared() } else { RealDisk::without_sync() };
-    Ok(Arc::new(MeasuredDisk { disk, reclaimer, syncs }))
+    Ok(Arc::new(MeasuredDisk { disk, releaser, syncs }))
 }
 
 /// The role of a file, which selects its I/O metrics.
@@ -148,11 +148,11 @@ impl Disk for MeasuredDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.reclaimer.unlink_with(to, || self.disk.rename(from, to))
+        self.releaser.unlink_with(to, || self.disk.rename(from, to))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.reclaimer.unlink_with(path, || self.disk.remove_file(path))
+        self.releaser.unlink_with(path, || self.disk.remove_file(path))
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
@@ -161,7 +161,7 @@ impl Disk for MeasuredDisk {
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         self.disk.sync_dir(path)?;
-        self.reclaimer.on_dir_synced(path);
+        self.releaser.on_dir_synced(path);
         Ok(())
     }
 

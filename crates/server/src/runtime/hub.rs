@@ -190,7 +190,7 @@ async fn forward(
     let outbox = Outbox {
         client: client.name.clone(),
         responses,
-        taken,
+        consumed_responses: taken,
         outstanding: 0,
         overflow: VecDeque::new(),
         _alive: alive,
@@ -267,7 +267,7 @@ pub struct Outbox {
     client: String,
     responses: mpsc::Sender<WatchOutput>,
     /// Number of responses that the transport has consumed since the hub last checked.
-    taken: Arc<AtomicUsize>,
+    consumed_responses: Arc<AtomicUsize>,
     /// Number of responses sent but not yet known to be consumed.
     outstanding: usize,
     /// Responses that did not fit in the channel, mostly from canceling many watchers at once. They
@@ -469,7 +469,7 @@ impl Runner {
             let Some(outbox) = outboxes.get_mut(id) else { return false };
             outbox.flush();
 
-            let taken = outbox.taken.swap(0, Ordering::Relaxed);
+            let taken = outbox.consumed_responses.swap(0, Ordering::Relaxed);
             if taken > 0 {
                 outbox.outstanding = outbox.outstanding.saturating_sub(taken);
                 credits.push((StreamId(*id), taken));

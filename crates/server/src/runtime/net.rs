@@ -304,7 +304,7 @@ pub fn serve_peers(
 ) -> Result<rafthttp::Transport, Fatal> {
     let failed = |e: io::Error| Fatal::Io(format!("cannot serve peers: {e}"));
     let transport =
-        rafthttp::Transport::start(peer_settings(config, credentials), local).map_err(failed)?;
+        rafthttp::Transport::start(transport_config(config, credentials), local).map_err(failed)?;
 
     for PeerListener { url, socket } in listeners {
         let acceptor: Arc<dyn rafthttp::Acceptor> = if url.is_tls() {
@@ -337,7 +337,7 @@ fn warn_ignored_peer_tls(config: &Config, url: &Url) {
     }
 }
 
-fn peer_settings(config: &Config, credentials: &Credentials) -> rafthttp::Config {
+fn transport_config(config: &Config, credentials: &Credentials) -> rafthttp::Config {
     rafthttp::Config {
         connector: credentials.connector.clone(),
         dial_timeout: Duration::from_secs(1) + Duration::from_millis(config.election_timeout),
@@ -588,7 +588,7 @@ mod tests {
         let credentials = Credentials::open(&config).unwrap();
 
         assert_eq!(
-            peer_settings(&config, &credentials).timeouts,
+            transport_config(&config, &credentials).timeouts,
             rafthttp::Timeouts { read, write }
         );
     }

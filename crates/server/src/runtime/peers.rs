@@ -198,8 +198,10 @@ impl Peers {
         let Some(transport) = &self.transport else { return };
 
         let snapshot = self.shared.db_snapshots.open(|| applied.db_snapshot());
-        transport
-            .send_snapshot(message, Arc::new(ScheduledSnapshot(snapshot, self.shared.clone())));
+        transport.send_snapshot(
+            message,
+            Arc::new(ScheduledSnapshot { snapshot, shared: self.shared.clone() }),
+        );
     }
 
     /// Adds, updates and removes transport peers to match the membership in `applied`.
@@ -488,7 +490,8 @@ impl LocalMember for PeerHandler {
         let shared = self.shared.clone();
         tokio::spawn(async move {
             let snapshot = snapshot.await.unwrap_or(Err(api::Error::RequestTooManyRequests));
-            let source = snapshot.map(|(db, _)| Arc::new(ScheduledSnapshot(db, shared)) as _);
+            let source =
+                snapshot.map(|(snapshot, _)| Arc::new(ScheduledSnapshot { snapshot, shared }) as _);
             let _ = out.send(source);
         });
         receiver
@@ -542,15 +545,18 @@ impl LocalMember for PeerHandler {
 }
 
 /// A database snapshot for a peer, which is read as background work.
-struct ScheduledSnapshot(super::db_snapshot::OutgoingSnapshot, Arc<Shared>);
+struct ScheduledSnapshot {
+    snapshot: super::db_snapshot::OutgoingSnapshot,
+    shared: Arc<Shared>,
+}
 
 impl rafthttp::DbSnapshotSource for ScheduledSnapshot {
     fn len(&self) -> u64 {
-        self.0.size()
+        self.snapshot.size()
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> std::io::Result<()> {
-        let ScheduledSnapshot(snapshot, shared) = self;
+        let ScheduledSnapshot { snapshot, shared } = self;
         shared.scheduler.step(buffer.len());
 
         snapshot.read(offset, buffer).map_err(|e| match e {

@@ -207,7 +207,7 @@ fn client_settings(config: &Config) -> Result<Settings, Fatal> {
         client_cert_auth: config.client_cert_auth,
         allowed_cns: config.client_cert_allowed_cn.clone(),
         allowed_hostnames: config.client_cert_allowed_hostname.clone(),
-        ..common(config)
+        ..common_tls_settings(config)
     };
 
     if !config.auto_tls {
@@ -248,7 +248,7 @@ fn peer_settings(config: &Config) -> Result<Settings, Fatal> {
         allowed_cns: config.peer_cert_allowed_cn.clone(),
         allowed_hostnames: config.peer_cert_allowed_hostname.clone(),
         server_name: verifies_domain.then(|| config.discovery_srv.clone()),
-        ..common(config)
+        ..common_tls_settings(config)
     };
 
     if !config.peer_auto_tls {
@@ -263,7 +263,7 @@ fn peer_settings(config: &Config) -> Result<Settings, Fatal> {
     with_self_signed(config, settings, "peer", &config.listen_peer_urls)
 }
 
-fn common(config: &Config) -> Settings {
+fn common_tls_settings(config: &Config) -> Settings {
     Settings {
         min: tls_version(&config.tls_min_version),
         max: tls_version(&config.tls_max_version),
@@ -286,7 +286,7 @@ fn without_verification(config: &Config, settings: &Settings, endpoint: &str) ->
         );
     }
 
-    common(config)
+    common_tls_settings(config)
 }
 
 /// Adds a self-signed certificate to `settings`. Verification is disabled, because no CA has signed

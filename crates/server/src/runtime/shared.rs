@@ -29,7 +29,7 @@ pub struct Shared {
     /// The TLS certificates in use, for expiry and reload metrics.
     pub credentials: security::Credentials,
     /// The member's latest raft and backend status, for metrics.
-    pub stats: Mutex<stats::MemberStatus>,
+    pub stats: Mutex<stats::CoreStatus>,
     /// What the member reports to its peers.
     pub peer_status: Mutex<member::status::MemberStatus>,
     /// The state of continuous backup, if it is enabled.

@@ -15,7 +15,7 @@ use tracing::info;
 
 /// The member's raft and backend status after the core thread's last step.
 #[derive(Clone, Debug, Default)]
-pub struct MemberStatus {
+pub struct CoreStatus {
     pub raft: RaftStats,
     pub db_size: i64,
     pub db_in_use: i64,
@@ -26,7 +26,7 @@ pub struct MemberStatus {
 #[derive(Debug, Default)]
 pub struct MetricsRecorder {
     /// The store's counters at the last metrics update.
-    before: Counts,
+    previous_counts: Counts,
     leader: MemberId,
     /// Number of finished compactions at the last metrics update.
     compactions: u64,
@@ -45,7 +45,8 @@ impl MetricsRecorder {
     /// equally among them. More than `limit` per entry is logged as slow.
     pub fn record_apply<T>(&mut self, member: &Member<T>, took: Duration, limit: Duration) {
         let counts = member.stats().counts;
-        let counters = counts.applied.iter().flatten().zip(self.before.applied.iter().flatten());
+        let counters =
+            counts.applied.iter().flatten().zip(self.previous_counts.applied.iter().flatten());
         let entries: u64 = counters.map(|(now, before)| now - before).sum();
         let took = took.as_secs_f64();
 
@@ -58,7 +59,9 @@ impl MetricsRecorder {
 
         let earlier_seconds = std::mem::take(&mut self.partial_apply_seconds);
         let per_entry = (took + earlier_seconds) / entries as f64;
-        for (kind, (now, before)) in counts.applied.iter().zip(&self.before.applied).enumerate() {
+        for (kind, (now, before)) in
+            counts.applied.iter().zip(&self.previous_counts.applied).enumerate()
+        {
             for (outcome, (now, before)) in now.iter().zip(before).enumerate() {
                 if let Some(histogram) = metrics::APPLY.get_by_index(kind, outcome)
                     && now > before
@@ -69,7 +72,7 @@ impl MetricsRecorder {
         }
 
         let compact_requests = |counts: &Counts| counts.applied[Kind::Compaction as usize][0];
-        if compact_requests(counts) > compact_requests(&self.before) {
+        if compact_requests(counts) > compact_requests(&self.previous_counts) {
             self.compaction_started.get_or_insert_with(Instant::now);
         }
 
@@ -82,7 +85,7 @@ impl MetricsRecorder {
             );
         }
 
-        self.count(counts);
+        self.record_counts(counts);
     }
 
     /// Updates the compaction metrics, and logs a compaction that has just finished.
@@ -122,24 +125,24 @@ impl MetricsRecorder {
         metrics::COMPACTION_LAST.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
     }
 
-    fn count(&mut self, counts: &Counts) {
+    fn record_counts(&mut self, counts: &Counts) {
         metrics::PUTS.set(counts.puts);
         metrics::DELETES.set(counts.deletes);
         metrics::TXNS.set(counts.txns);
-        metrics::RANGES.add(counts.ranges - self.before.ranges);
+        metrics::RANGES.add(counts.ranges - self.previous_counts.ranges);
         metrics::PUT_BYTES.set(counts.put_bytes.cast_signed());
 
         metrics::LEASE_GRANTED.set(counts.leases_granted);
         metrics::LEASE_REVOKED.set(counts.leases_revoked);
-        if counts.leases_granted > self.before.leases_granted {
+        if counts.leases_granted > self.previous_counts.leases_granted {
             metrics::LEASE_TTL.set(counts);
         }
 
-        self.before = counts.clone();
+        self.previous_counts = counts.clone();
     }
 
     /// Publishes the member's counters and status at the end of an event loop iteration.
-    pub fn publish_status<T>(&mut self, member: &Member<T>, shared: &Mutex<MemberStatus>) {
+    pub fn publish_status<T>(&mut self, member: &Member<T>, shared: &Mutex<CoreStatus>) {
         let stats = member.stats();
         let counters = stats.counters;
         metrics::LEASE_EXPIRED.set(counters.leases_expired);

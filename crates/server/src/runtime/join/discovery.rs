@@ -144,11 +144,11 @@ struct Discovery {
 
 impl Discovery {
     async fn join(&mut self, local: &str) -> Result<String, DiscoveryError> {
-        self.check().await?;
+        self.read_cluster().await?;
         self.register(local).await;
 
         loop {
-            let (mut registry, size, revision) = self.check().await?;
+            let (mut registry, size, revision) = self.read_cluster().await?;
             match self.wait_for_others(&mut registry, size, revision).await {
                 Ok(()) => return registry.initial_cluster(size),
                 Err(e) => self.back_off("waiting for peers", &e).await,
@@ -171,7 +171,7 @@ impl Discovery {
 
     /// Returns the registered members, the expected cluster size and the revision of the read.
     /// Retries until the discovery service responds.
-    async fn check(&mut self) -> Result<(Registry, usize, i64), DiscoveryError> {
+    async fn read_cluster(&mut self) -> Result<(Registry, usize, i64), DiscoveryError> {
         loop {
             match self.fetch_registry().await {
                 Err(DiscoveryError::Client(e)) => self.back_off("cluster status check", &e).await,

@@ -140,7 +140,7 @@ impl<'a> RemotePeers<'a> {
             let versions = self.runtime.block_on(cluster_versions(&client, &others));
             let has_downgrade = self.runtime.block_on(is_downgrading(&client, &others));
 
-            match compatible(&versions, has_downgrade) {
+            match check_cluster_versions(&versions, has_downgrade) {
                 Err(Incompatible::Undecided) if Instant::now() < deadline => {
                     // Wrap `sleep` in an `async` block, because a tokio timer can only be created
                     // inside the runtime.
@@ -266,7 +266,10 @@ impl Incompatible {
 
 /// Checks the reported cluster versions against the supported range. During a downgrade, only a
 /// cluster that is one minor version above this server can be joined.
-fn compatible(reported: &[(MemberId, String)], downgrading: bool) -> Result<(), Incompatible> {
+fn check_cluster_versions(
+    reported: &[(MemberId, String)],
+    downgrading: bool,
+) -> Result<(), Incompatible> {
     let local = Version::parse(version::CLUSTER).expect("the cluster version constant is valid");
     let lowest =
         Version::parse(version::MIN_CLUSTER).expect("the minimum version constant is valid");
@@ -294,22 +297,25 @@ mod tests {
 
     #[test]
     fn incompatible_cluster_versions_are_rejected() {
-        assert_eq!(compatible(&reports(&["3.7.0", "not_decided"]), false), Ok(()));
-        assert_eq!(compatible(&reports(&["3.5.0", "3.5.0"]), false), Ok(()));
-        assert_eq!(compatible(&reports(&["not_decided"]), false), Err(Incompatible::Undecided));
-        assert_eq!(compatible(&[], false), Err(Incompatible::Undecided));
+        assert_eq!(check_cluster_versions(&reports(&["3.7.0", "not_decided"]), false), Ok(()));
+        assert_eq!(check_cluster_versions(&reports(&["3.5.0", "3.5.0"]), false), Ok(()));
+        assert_eq!(
+            check_cluster_versions(&reports(&["not_decided"]), false),
+            Err(Incompatible::Undecided)
+        );
+        assert_eq!(check_cluster_versions(&[], false), Err(Incompatible::Undecided));
 
         for (versions, downgrading, expected_id) in
             [(&["3.7.0", "3.8.0"][..], false, 2), (&["2.3.0"], false, 1), (&["3.7.0"], true, 1)]
         {
-            let result = compatible(&reports(versions), downgrading);
+            let result = check_cluster_versions(&reports(versions), downgrading);
             assert!(
                 matches!(result, Err(Incompatible::OutOfRange(id, ..)) if id == MemberId(expected_id)),
                 "{versions:?}: {result:?}"
             );
         }
 
-        assert_eq!(compatible(&reports(&["3.8.0"]), true), Ok(()));
+        assert_eq!(check_cluster_versions(&reports(&["3.8.0"]), true), Ok(()));
     }
 
     /// Serves a peer that reports each of the cluster `versions` once, and no downgrade.

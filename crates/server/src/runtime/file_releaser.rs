@@ -30,22 +30,22 @@ const MAX_WAIT: Duration = Duration::from_secs(600);
 
 /// Frees the disk space of deleted files on a background thread.
 #[derive(Debug)]
-pub struct Reclaimer {
+pub struct FileReleaser {
     thread: Sender<File>,
     /// Unlinked files, each with the directory that must be synced before the file is truncated.
     unsynced: Mutex<Vec<(PathBuf, File)>>,
 }
 
-impl Reclaimer {
+impl FileReleaser {
     /// Starts the thread that frees deleted files.
     ///
     /// # Errors
     /// The thread could not be spawned.
-    pub fn start() -> io::Result<Reclaimer> {
+    pub fn start() -> io::Result<FileReleaser> {
         let (thread, files) = channel();
         super::threads::spawn("release", move || run(&files))
             .map_err(|e| io::Error::other(e.to_string()))?;
-        Ok(Reclaimer { thread, unsynced: Mutex::default() })
+        Ok(FileReleaser { thread, unsynced: Mutex::default() })
     }
 
     /// Runs `unlink`, which removes or replaces `path`, and schedules the old file to be freed if
@@ -100,7 +100,7 @@ fn run(leftovers: &Receiver<File>) {
         }
 
         pending.retain(|(since, file)| {
-            let is_done = try_reclaim(file);
+            let is_done = try_release(file);
             !is_done && since.elapsed() < MAX_WAIT
         });
     }
@@ -108,7 +108,7 @@ fn run(leftovers: &Receiver<File>) {
 
 /// Frees the file if it has no links and no other open handles. Returns `false` if it is still open
 /// elsewhere and should be retried.
-fn try_reclaim(file: &File) -> bool {
+fn try_release(file: &File) -> bool {
     // Never truncate a file that has another hard link, such as a backup.
     if file.metadata().map_or(true, |m| m.nlink() > 0) {
         return true;
@@ -183,15 +183,15 @@ mod tests {
         let reader = File::open(&path).expect("open file for reading");
 
         fs::remove_file(&path).expect("remove file");
-        assert!(try_reclaim(&file), "a hard-linked file should be left alone");
+        assert!(try_release(&file), "a hard-linked file should be left alone");
 
         fs::remove_file(&backup).expect("remove hard link");
         let waits = has_leases(&file);
-        assert_eq!(try_reclaim(&file), !waits, "reclaiming should wait for the open reader");
+        assert_eq!(try_release(&file), !waits, "releasing should wait for the open reader");
         assert_eq!(size(&reader), 3 * TRUNCATE_BYTES);
 
         drop(reader);
-        assert!(try_reclaim(&file));
+        assert!(try_release(&file));
         assert!(
             !waits || is_low_on_space(&file) || size(&file) == 0,
             "{} bytes were not freed",
@@ -209,21 +209,21 @@ mod tests {
 
     #[test]
     fn files_are_freed_after_directory_sync() {
-        let reclaimer = Reclaimer::start().expect("start reclaimer thread");
+        let releaser = FileReleaser::start().expect("start releaser thread");
         let path = large_file("old");
         let next = large_file("next");
 
-        reclaimer.unlink_with(&path, || fs::rename(&next, &path)).expect("replace file");
-        reclaimer.unlink_with(&path, || fs::remove_file(&path)).expect("remove file");
-        let missing = reclaimer
+        releaser.unlink_with(&path, || fs::rename(&next, &path)).expect("replace file");
+        releaser.unlink_with(&path, || fs::remove_file(&path)).expect("remove file");
+        let missing = releaser
             .unlink_with(&path, || fs::remove_file(&path))
             .expect_err("the file was already removed");
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
 
-        reclaimer.on_dir_synced(Path::new("elsewhere"));
+        releaser.on_dir_synced(Path::new("elsewhere"));
         assert_eq!(open_deleted_files("-old"), 2);
 
-        reclaimer.on_dir_synced(path.parent().expect("path has a parent directory"));
+        releaser.on_dir_synced(path.parent().expect("path has a parent directory"));
         let until = Instant::now() + Duration::from_secs(30);
         while open_deleted_files("-old") > 0 {
             assert!(
