@@ -364,7 +364,7 @@ pub struct Election<'a> {
     name: String,
     /// Create revision of this candidate's key once it is elected, or `NO_REVISION` before that and
     /// after it resigns.
-    elected: AtomicI64,
+    elected_revision: AtomicI64,
 }
 
 impl<'a> Election<'a> {
@@ -379,7 +379,7 @@ impl<'a> Election<'a> {
     /// # Ok(()) });
     /// ```
     pub fn new(session: &'a Session, name: &str) -> Election<'a> {
-        Election { session, name: name.to_owned(), elected: AtomicI64::new(NO_REVISION) }
+        Election { session, name: name.to_owned(), elected_revision: AtomicI64::new(NO_REVISION) }
     }
 
     /// Returns this candidate's key.
@@ -428,7 +428,7 @@ impl<'a> Election<'a> {
             return Err(Error::NotLeader);
         }
 
-        self.elected.store(position.revision, Ordering::Relaxed);
+        self.elected_revision.store(position.revision, Ordering::Relaxed);
         Ok(())
     }
 
@@ -467,14 +467,14 @@ impl<'a> Election<'a> {
     /// Returns [`Error::NotLeader`] if this candidate was not elected, has resigned or has lost its
     /// session. Also fails if the request fails.
     pub async fn proclaim(&self, value: Bytes) -> Result<(), Error> {
-        let elected = self.elected.load(Ordering::Relaxed);
-        if elected == NO_REVISION {
+        let elected_revision = self.elected_revision.load(Ordering::Relaxed);
+        if elected_revision == NO_REVISION {
             return Err(Error::NotLeader);
         }
 
-        let is_updated = self.set_value(elected, value).await?;
+        let is_updated = self.set_value(elected_revision, value).await?;
         if !is_updated {
-            self.elected.store(NO_REVISION, Ordering::Relaxed);
+            self.elected_revision.store(NO_REVISION, Ordering::Relaxed);
             return Err(Error::NotLeader);
         }
         Ok(())
@@ -496,7 +496,7 @@ impl<'a> Election<'a> {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn resign(&self) -> Result<(), Error> {
-        self.elected.store(NO_REVISION, Ordering::Relaxed);
+        self.elected_revision.store(NO_REVISION, Ordering::Relaxed);
         self.session.leave(&self.name).await
     }
 

@@ -64,7 +64,7 @@ pub struct Committed<T> {
 struct Read {
     kv: Option<KeyValue>,
     /// Store revision at which the key was read.
-    at: i64,
+    revision: i64,
 }
 
 impl Read {
@@ -258,7 +258,7 @@ impl Stm {
         &self,
         keys: impl IntoIterator<Item = K>,
     ) -> Result<(), Error> {
-        let missing = self.missing(keys.into_iter().map(Into::into));
+        let missing = self.take_prefetched(keys.into_iter().map(Into::into));
         for keys in missing.chunks(FETCHED_MAX) {
             while !self.try_fetch(keys).await? {}
         }
@@ -292,7 +292,7 @@ impl Stm {
 
     /// Moves the prefetched values of `keys` into the read set and returns the keys that still need
     /// to be read.
-    fn missing(&self, keys: impl Iterator<Item = Bytes>) -> Vec<Bytes> {
+    fn take_prefetched(&self, keys: impl Iterator<Item = Bytes>) -> Vec<Bytes> {
         let mut run = self.run.lock();
 
         let mut missing = Vec::new();
@@ -440,7 +440,7 @@ impl Stm {
     async fn commit(&self) -> Result<CommitOutcome, Error> {
         // Take the state, so that tasks that the closure left running cannot affect the commit.
         let Run { reads, writes, .. } = std::mem::take(&mut *self.run.lock());
-        let compare = conflicts(self.isolation, &reads, &writes);
+        let compare = commit_conditions(self.isolation, &reads, &writes);
 
         // With nothing to write or validate, no request is needed.
         if compare.is_empty() && writes.is_empty() {
@@ -477,12 +477,12 @@ impl Stm {
 impl Run {
     /// Returns whether `read` was made at the pinned revision, or no revision is pinned.
     fn is_consistent(&self, read: &Read, pins_revision: bool) -> bool {
-        !pins_revision || self.pinned.is_none_or(|pinned| pinned == read.at)
+        !pins_revision || self.pinned.is_none_or(|pinned| pinned == read.revision)
     }
 
     fn record_read(&mut self, key: Bytes, read: Read, pins_revision: bool) {
         if pins_revision {
-            self.pinned.get_or_insert(read.at);
+            self.pinned.get_or_insert(read.revision);
         }
         self.reads.insert(key, read);
     }
@@ -491,11 +491,11 @@ impl Run {
 type Reads = BTreeMap<Bytes, Read>;
 
 fn first_read(reads: &Reads) -> Option<i64> {
-    reads.values().map(|read| read.at).min()
+    reads.values().map(|read| read.revision).min()
 }
 
 /// Returns the comparisons that must hold for the commit to succeed.
-fn conflicts(
+fn commit_conditions(
     isolation: Isolation,
     reads: &Reads,
     writes: &BTreeMap<Bytes, Write>,
@@ -532,6 +532,6 @@ fn ranges_of(response: pb::TxnResponse) -> Vec<pb::RangeResponse> {
     response.responses.into_iter().filter_map(range).collect()
 }
 
-fn reads_of(ranges: Vec<pb::RangeResponse>, at: i64) -> impl Iterator<Item = Read> {
-    ranges.into_iter().map(move |range| Read { kv: range.kvs.into_iter().next(), at })
+fn reads_of(ranges: Vec<pb::RangeResponse>, revision: i64) -> impl Iterator<Item = Read> {
+    ranges.into_iter().map(move |range| Read { kv: range.kvs.into_iter().next(), revision })
 }

@@ -58,12 +58,12 @@ impl Client {
     /// use oxetcd_client::{Branch, Compare, Op};
     ///
     /// client.put("owner", "alice").await?;
-    /// let claim = client
+    /// let txn = client
     ///     .txn()
     ///     .when(Compare::version("owner").equals(0))
     ///     .then(Op::put("owner", "bob"))
     ///     .otherwise(Op::get("owner"));
-    /// match claim.await?.branch {
+    /// match txn.await?.branch {
     ///     Branch::Then(_put) => unreachable!("the key exists"),
     ///     Branch::Otherwise(owner) => assert_eq!(owner.value().unwrap(), "alice"),
     /// }

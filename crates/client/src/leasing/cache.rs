@@ -48,7 +48,7 @@ struct Entry {
     cached: Option<CachedValue>,
     /// Whether the key is being released, in which case its value is no longer cached.
     is_releasing: bool,
-    used: u64,
+    last_used: u64,
 }
 
 /// State shared by the in-flight reads that are trying to acquire a key.
@@ -99,8 +99,8 @@ pub struct Cache {
     /// Keys that other clients revoked, with the time at which each may be reacquired.
     revoked: BTreeMap<Bytes, Instant>,
     session: u64,
-    ids: u64,
-    uses: u64,
+    last_entry_id: u64,
+    lru_clock: u64,
 }
 
 fn size(key: &Bytes, cached: &Option<CachedValue>) -> usize {
@@ -118,8 +118,8 @@ impl Cache {
             reading: BTreeMap::new(),
             revoked: BTreeMap::new(),
             session: 0,
-            ids: 0,
-            uses: 0,
+            last_entry_id: 0,
+            lru_clock: 0,
         }
     }
 
@@ -136,10 +136,10 @@ impl Cache {
         let entry = self.entries.get_mut(key)?;
         entry.cached.as_ref()?;
 
-        self.uses += 1;
-        self.lru.remove(&entry.used);
-        entry.used = self.uses;
-        self.lru.insert(entry.used, key.clone());
+        self.lru_clock += 1;
+        self.lru.remove(&entry.last_used);
+        entry.last_used = self.lru_clock;
+        self.lru.insert(entry.last_used, key.clone());
 
         entry.cached.as_ref()
     }
@@ -173,7 +173,7 @@ impl Cache {
     /// Completes a read. `cached` is the result if this client owned the key at the response's
     /// revision. Returns the keys to release to stay within the limits.
     pub fn end_read(&mut self, pending: PendingRead, cached: Option<CachedValue>) -> Vec<Release> {
-        let lost_at = self.end_reading(&pending.key);
+        let lost_at = self.unregister_reader(&pending.key);
 
         // Discard the result if its ownership or its session has ended in the meantime.
         let Some(cached) = cached else { return Vec::new() };
@@ -200,7 +200,7 @@ impl Cache {
         self.evict()
     }
 
-    fn end_reading(&mut self, key: &Bytes) -> i64 {
+    fn unregister_reader(&mut self, key: &Bytes) -> i64 {
         let Some(reading) = self.reading.get_mut(key) else { return 0 };
         let lost_at = reading.lost_at;
 
@@ -212,19 +212,19 @@ impl Cache {
     }
 
     fn insert(&mut self, key: Bytes, cached: CachedValue) {
-        self.ids += 1;
-        self.uses += 1;
-        self.lru.insert(self.uses, key.clone());
+        self.last_entry_id += 1;
+        self.lru_clock += 1;
+        self.lru.insert(self.lru_clock, key.clone());
         self.bytes += size(&key, &None);
 
         let entry = Entry {
-            id: self.ids,
+            id: self.last_entry_id,
             revision: cached.header.revision,
             writes_in_flight: 0,
             writes_started: 0,
             cached: None,
             is_releasing: false,
-            used: self.uses,
+            last_used: self.lru_clock,
         };
         self.entries.insert(key.clone(), entry);
 
@@ -247,7 +247,7 @@ impl Cache {
     fn remove(&mut self, key: &Bytes) {
         if let Some(entry) = self.entries.remove(key) {
             self.bytes -= size(key, &entry.cached);
-            self.lru.remove(&entry.used);
+            self.lru.remove(&entry.last_used);
         }
     }
 
@@ -266,7 +266,7 @@ impl Cache {
     fn begin_release(&mut self, key: &Bytes) -> Option<Release> {
         self.set(key, None);
         let entry = self.entries.get_mut(key)?;
-        self.lru.remove(&entry.used);
+        self.lru.remove(&entry.last_used);
 
         if entry.is_releasing {
             return None;

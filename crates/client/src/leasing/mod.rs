@@ -406,7 +406,7 @@ impl Leasing {
 
         match result {
             Some(OpResponse::ResponsePut(put)) => Ok(pb::PutResponse { header, ..put }),
-            _ => Err(unexpected()),
+            _ => Err(response_type_error()),
         }
     }
 
@@ -448,7 +448,7 @@ impl Leasing {
             Some(OpResponse::ResponseDeleteRange(delete)) => {
                 Ok(pb::DeleteRangeResponse { header, ..delete })
             }
-            _ => Err(unexpected()),
+            _ => Err(response_type_error()),
         }
     }
 
@@ -523,7 +523,7 @@ impl Leasing {
     }
 
     /// Returns a comparison that holds if `key` has no owner, or is still owned by this client.
-    fn guard(&self, key: &Bytes) -> pb::Compare {
+    fn unowned_or_own_compare(&self, key: &Bytes) -> pb::Compare {
         let revision = self.shared.cache.lock().revision(key);
         created_before(&self.shared.mapper.leasing_key(key), revision + 1)
     }
@@ -577,7 +577,7 @@ impl Drop for WriteGuard<'_> {
     }
 }
 
-fn unexpected() -> Error {
+fn response_type_error() -> Error {
     Error::Rpc {
         code: tonic::Code::Internal,
         message: "response type does not match the request".into(),

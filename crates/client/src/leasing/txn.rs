@@ -85,7 +85,7 @@ impl Leasing {
         let (header, mut responses) = self.write(&written, requests, None).await?;
         match responses.drain(..).next().and_then(|response| response.response) {
             Some(OpResponse::ResponseTxn(txn)) => Ok(pb::TxnResponse { header, ..txn }),
-            _ => Err(super::unexpected()),
+            _ => Err(super::response_type_error()),
         }
     }
 
@@ -112,7 +112,7 @@ impl Leasing {
             // Send the write, guarded by comparisons that fail if a key has another owner.
             let pending = self.shared.cache.lock().begin_write(&written.keys, &written.ranges);
             let writing = WriteGuard { leasing: self, pending: Some(pending) };
-            compare.extend(written.keys.iter().map(|key| self.guard(key)));
+            compare.extend(written.keys.iter().map(|key| self.unowned_or_own_compare(key)));
             let failure = written.keys.iter().map(|key| self.owner_of(key)).collect();
             let request = pb::TxnRequest { compare, success: requests.clone(), failure };
             let result = self.client.send(request).await?;

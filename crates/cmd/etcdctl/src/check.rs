@@ -105,7 +105,7 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
     };
     let outcome = ctl.block_on(run(&ctl.client, &prefix, load))?;
     if outcome.interrupted {
-        return Err(interrupted(call, &ctl, &prefix));
+        return Err(clean_up_after_interrupt(call, &ctl, &prefix));
     }
 
     match ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIMEOUT), &prefix)) {
@@ -172,7 +172,7 @@ pub fn datascale(call: &mut Call) -> Result<(), Exit> {
     let load = Load { requests: pairs, rate: None, clients, key_bytes: 512, value_bytes: 512 };
     let outcome = ctl.block_on(run(&ctl.client, &prefix, load))?;
     if outcome.interrupted {
-        return Err(interrupted(call, &ctl, &prefix));
+        return Err(clean_up_after_interrupt(call, &ctl, &prefix));
     }
 
     let after = memory("after")?;
@@ -300,7 +300,7 @@ async fn exit_on_signal(mut signals: Signals, prefix: String) {
 }
 
 /// Cleans up after an interrupted workload and returns the exit status.
-fn interrupted(call: &Call, ctl: &Ctl, prefix: &str) -> Exit {
+fn clean_up_after_interrupt(call: &Call, ctl: &Ctl, prefix: &str) -> Exit {
     let deleted =
         ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIMEOUT), prefix)).map_err(rpc_error);
     match deleted.and_then(|deleted| clean_up(call, ctl, &deleted)) {

@@ -130,7 +130,7 @@ pub fn range_request(parsed: &Parsed) -> Result<pb::RangeRequest, Exit> {
 
     let (key, range_end) = key_range(parsed)?;
     let (order, target) = sort(parsed)?;
-    revision_bounds(parsed)?;
+    check_revision_bounds(parsed)?;
 
     let positive = |name: &str| parsed.int(name).max(0);
     Ok(pb::RangeRequest {
@@ -174,7 +174,7 @@ fn sort(parsed: &Parsed) -> Result<(SortOrder, SortTarget), Exit> {
     }
 }
 
-fn revision_bounds(parsed: &Parsed) -> Result<(), Exit> {
+fn check_revision_bounds(parsed: &Parsed) -> Result<(), Exit> {
     for (kind, min_flag, max_flag) in
         [("Create", "min-create-rev", "max-create-rev"), ("Mod", "min-mod-rev", "max-mod-rev")]
     {

@@ -301,7 +301,7 @@ impl Recovery<'_> {
 
     fn start_new_cluster(&self, chosen: &Respondent) -> Result<(), Exit> {
         let name = name(&chosen.assessment, chosen.member_id());
-        self.order(chosen, false)?;
+        self.send_recover_request(chosen, false)?;
         eprint_line(format!("Waiting for {name} to copy its database and restart"));
 
         let outcome = self.wait_for(chosen, |current| {
@@ -331,11 +331,11 @@ impl Recovery<'_> {
         }
 
         self.wait_for(survivor, |current| current.successor != 0)?;
-        self.order(survivor, true)?;
+        self.send_recover_request(survivor, true)?;
         print_line(format!("{name} sets its files aside and rejoins."))
     }
 
-    fn order(&self, to: &Respondent, rejoin: bool) -> Result<(), Exit> {
+    fn send_recover_request(&self, to: &Respondent, rejoin: bool) -> Result<(), Exit> {
         let request = RecoverRequest {
             login: self.login.clone(),
             cluster_id: to.cluster_id(),

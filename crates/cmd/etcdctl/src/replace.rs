@@ -92,7 +92,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let members = ctl.block_on(list(&ctl.timed())).map_err(rpc_error)?;
     let old = find_old(&members, &target, &urls).map_err(Exit::error)?;
     if old.is_none() {
-        let has_new_voter = members.iter().any(|m| is_at(m, &urls) && !m.is_learner);
+        let has_new_voter = members.iter().any(|m| has_any_peer_url(m, &urls) && !m.is_learner);
         if has_new_voter {
             print_line(format!(
                 "Nothing to replace: member {target} is already gone, or its name or ID is mistyped"
@@ -144,7 +144,7 @@ async fn list(client: &Client) -> Result<Vec<pb::Member>, Error> {
     Ok(client.send(pb::MemberListRequest { linearizable: true }).await?.members)
 }
 
-fn is_at(member: &pb::Member, urls: &[String]) -> bool {
+fn has_any_peer_url(member: &pb::Member, urls: &[String]) -> bool {
     member.peer_ur_ls.iter().any(|url| urls.contains(url))
 }
 
@@ -159,10 +159,10 @@ fn find_old<'a>(
         members.iter().filter(|m| m.name == target || Some(m.id) == id).collect();
     // A replacement may have the old member's name, so prefer members at other URLs.
     if found.len() > 1 {
-        found.retain(|m| !is_at(m, urls));
+        found.retain(|m| !has_any_peer_url(m, urls));
     }
 
-    let occupant = members.iter().find(|m| is_at(m, urls));
+    let occupant = members.iter().find(|m| has_any_peer_url(m, urls));
     // The API cannot tell an interrupted replacement from a mistyped argument. Clusters normally
     // have an odd number of voters, so an even number is taken as a replacement in progress.
     let voters = members.iter().filter(|m| !m.is_learner).count();
@@ -191,7 +191,7 @@ impl Replacement<'_> {
     async fn step(&mut self) -> Result<bool, Blocked> {
         let members = list(&self.timed()).await?;
         let old = members.iter().find(|m| Some(m.id) == self.old);
-        let new = members.iter().find(|m| is_at(m, &self.urls));
+        let new = members.iter().find(|m| has_any_peer_url(m, &self.urls));
 
         match (old, new) {
             (Some(old), Some(new)) if old.id == new.id => self.free_urls(old).await?,

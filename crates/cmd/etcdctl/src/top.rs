@@ -203,7 +203,7 @@ fn usage_tables(sample: &Sample, sizes: &[PrefixSize]) -> String {
 /// Redraws the overview until the user presses `q` or a signal arrives.
 async fn run_interactive(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
     let mut signals = Signals::listen()?;
-    let mut keys = keys();
+    let mut keys = spawn_key_reader();
     let _screen = Screen::open()?;
 
     let drawing = async {
@@ -243,7 +243,7 @@ async fn run_interactive(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
 }
 
 /// Reads key presses on a detached thread that runs until the process exits.
-fn keys() -> mpsc::Receiver<u8> {
+fn spawn_key_reader() -> mpsc::Receiver<u8> {
     let (sender, receiver) = mpsc::channel(8);
     std::thread::spawn(move || {
         let mut key = [0];

@@ -92,7 +92,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
 
     let Some(paren) = line.iter().position(|b| *b == b'(') else { return Err(malformed("")) };
     let target = String::from_utf8_lossy(&line[..paren]).into_owned();
-    let (key, op, value) = parts(&line[paren + 1..]);
+    let (key, op, value) = parse_compare_parts(&line[paren + 1..]);
     let (Some(key), Some(value)) = (&key, &value) else {
         let key = gocompat::quote(key.unwrap_or_default());
         let value = gocompat::quote(value.unwrap_or_default());
@@ -133,8 +133,8 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
 
 /// Parses the key, operator and value after the opening parenthesis, like
 /// `fmt.Sscanf("%q) %s %q")`. Returns the parts parsed before the first error.
-fn parts(rest: &[u8]) -> (Option<Vec<u8>>, String, Option<Vec<u8>>) {
-    let Some((key, rest)) = quoted(rest.trim_ascii_start()) else {
+fn parse_compare_parts(rest: &[u8]) -> (Option<Vec<u8>>, String, Option<Vec<u8>>) {
+    let Some((key, rest)) = parse_quoted(rest.trim_ascii_start()) else {
         return (None, String::new(), None);
     };
     let Some(rest) = rest.strip_prefix(b") ") else { return (Some(key), String::new(), None) };
@@ -143,12 +143,12 @@ fn parts(rest: &[u8]) -> (Option<Vec<u8>>, String, Option<Vec<u8>>) {
     let op_end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
     let op = String::from_utf8_lossy(&rest[..op_end]).into_owned();
 
-    let value = quoted(rest[op_end..].trim_ascii_start()).map(|(value, _)| value);
+    let value = parse_quoted(rest[op_end..].trim_ascii_start()).map(|(value, _)| value);
     (Some(key), op, value)
 }
 
 /// Parses a leading Go string literal and returns its value and the remaining input.
-fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+fn parse_quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let quote = *text.first().filter(|b| matches!(b, b'"' | b'`'))?;
 
     // Find the closing quote. Only double quotes support escapes.
@@ -208,7 +208,7 @@ pub fn words(line: &[u8]) -> Vec<Vec<u8>> {
     let mut rest = line.trim_ascii_start();
     while let Some(first) = rest.first() {
         let (word, after) = match first {
-            b'"' if quoted(rest).is_some() => quoted(rest).unwrap_or_default(),
+            b'"' if parse_quoted(rest).is_some() => parse_quoted(rest).unwrap_or_default(),
             b'\'' if rest[1..].contains(&b'\'') => {
                 let end = rest[1..].iter().position(|b| *b == b'\'').unwrap_or_default();
                 (rest[1..=end].to_vec(), &rest[end + 2..])

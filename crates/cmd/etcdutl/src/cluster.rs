@@ -148,19 +148,19 @@ fn advertise_matches_cluster(
 
     // To match Go etcd, the errors below show the advertised URLs as the value of
     // `--initial-cluster`, instead of the member's actual entry.
-    let claimed = join(advertised.iter().collect());
+    let reported = join(advertised.iter().collect());
     let surplus: Vec<&str> =
         advertised.iter().filter(|url| !own.contains(url)).map(String::as_str).collect();
     if surplus.is_empty() {
         let all = advertised.join(",");
         return Err(format!(
-            "failed to resolve {all} to match --initial-cluster={claimed} ({reason})"
+            "failed to resolve {all} to match --initial-cluster={reported} ({reason})"
         ));
     }
 
     let surplus = surplus.join(",");
     Err(format!(
-        "--initial-advertise-peer-urls has {surplus} but missing from --initial-cluster={claimed}"
+        "--initial-advertise-peer-urls has {surplus} but missing from --initial-cluster={reported}"
     ))
 }
 

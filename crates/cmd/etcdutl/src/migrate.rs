@@ -54,7 +54,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 
     let current = detect_storage_version(&db.view())?;
     if current == target {
-        let version = ("storage-version", log_string(&short(current)));
+        let version = ("storage-version", log_string(&major_minor(current)));
         log::info("etcdutl/migrate_command.go:138", "storage version up-to-date", &[version]);
         return Ok(());
     }
@@ -109,14 +109,14 @@ fn parse_target(text: &str) -> Result<Version, String> {
     if version < OLDEST {
         return Err(format!(
             "target version {} not supported. Minimal \"3.5\"",
-            gocompat::quote(short(version))
+            gocompat::quote(major_minor(version))
         ));
     }
     Ok(version)
 }
 
 /// Formats a version as `major.minor`.
-fn short(version: Version) -> String {
+fn major_minor(version: Version) -> String {
     format!("{}.{}", version.major, version.minor)
 }
 
@@ -255,7 +255,7 @@ fn force(db: &Db, target: Version, reason: &str) -> Result<(), Exit> {
 
     set_storage_version(db, target)?;
     if target > OLDEST {
-        let version = ("storage-version", log_string(&short(target)));
+        let version = ("storage-version", log_string(&major_minor(target)));
         log::warn("etcdutl/migrate_command.go:168", "forcefully set storage version", &[version]);
     } else {
         log::warn("etcdutl/migrate_command.go:165", "forcefully cleared storage version", &[]);

@@ -55,14 +55,14 @@ fn candidates(program: &'static Program, mut words: Vec<OsString>) -> (Vec<(Stri
     let (path, positional) = completion_context(program, words);
     let Some(command) = path.last() else { return (Vec::new(), FILES) };
 
-    if let Some(values) = values(&path, &previous, &last) {
+    if let Some(values) = flag_value_candidates(&path, &previous, &last) {
         // Like cobra, return every candidate for the flag's value and let the shell filter them by
         // what the user has typed.
         return (values.iter().map(|value| ((*value).to_owned(), String::new())).collect(), FILES);
     }
 
     if last.starts_with('-') {
-        return (names(&path, &last), NO_FILES);
+        return (flag_name_candidates(&path, &last), NO_FILES);
     }
 
     // Subcommands and fixed arguments can only be the first positional argument.
@@ -83,7 +83,7 @@ fn candidates(program: &'static Program, mut words: Vec<OsString>) -> (Vec<(Stri
 
 /// Returns the candidates for a flag's value, in either `--flag=value` or `--flag value` form.
 /// Returns `None` if the last word is not a flag value.
-fn values(
+fn flag_value_candidates(
     path: &[&'static Command],
     previous: &str,
     last: &str,
@@ -111,7 +111,7 @@ fn values(
     }
 }
 
-fn names(path: &[&'static Command], last: &str) -> Vec<(String, String)> {
+fn flag_name_candidates(path: &[&'static Command], last: &str) -> Vec<(String, String)> {
     let Some((command, parents)) = path.split_last() else { return Vec::new() };
 
     let inherited = parents.iter().flat_map(|parent| parent.persistent);

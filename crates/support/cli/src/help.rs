@@ -41,7 +41,7 @@ pub fn usage(program: &Program, path: &[&'static Command]) -> String {
     if !command.example.is_empty() {
         text += &format!("\n\nExamples:\n{}", command.example);
     }
-    text += &lists(program, command, path.len() == 1);
+    text += &command_lists(program, command, path.len() == 1);
     text += &flag_blocks(path);
 
     if !command.commands.is_empty() {
@@ -52,7 +52,7 @@ pub fn usage(program: &Program, path: &[&'static Command]) -> String {
     text + "\n"
 }
 
-fn lists(program: &Program, command: &Command, is_root: bool) -> String {
+fn command_lists(program: &Program, command: &Command, is_root: bool) -> String {
     let mut commands: Vec<&Command> = command.commands.iter().filter(|c| !c.hidden).collect();
     commands.sort_by_key(|c| c.name());
     if commands.is_empty() {

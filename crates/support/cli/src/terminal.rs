@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 /// Guard that restores the previous terminal modes when dropped.
 pub struct Modes {
     /// The previous modes, as printed by `stty -g`.
-    before: String,
+    saved_modes: String,
 }
 
 impl Modes {
@@ -20,9 +20,9 @@ impl Modes {
         }
 
         let saved = stty(&["-g"])?;
-        let before = Modes { before: saved.trim().to_owned() };
+        let guard = Modes { saved_modes: saved.trim().to_owned() };
         stty(modes)?;
-        Ok(Some(before))
+        Ok(Some(guard))
     }
 }
 
@@ -30,7 +30,7 @@ impl Drop for Modes {
     fn drop(&mut self) {
         // Ignore a failure to restore the terminal modes. It is unlikely, because `stty` worked
         // when they were changed.
-        let _ = stty(&[&self.before]);
+        let _ = stty(&[&self.saved_modes]);
     }
 }
 

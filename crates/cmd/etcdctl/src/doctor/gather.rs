@@ -87,7 +87,7 @@ async fn newest_given_list(ctl: &Ctl, share: Duration) -> Option<Vec<pb::Member>
         let client = ctl.client.with_endpoint(&endpoint).with_timeout(share * 3);
         let context = ctl.context.clone();
         tasks.spawn(async move {
-            let response = unless_failed(&context, &[endpoint], status(&client)).await;
+            let response = run_until_endpoints_fail(&context, &[endpoint], status(&client)).await;
             (position, response.flatten())
         });
     }
@@ -251,7 +251,7 @@ async fn query_member(
     let timeout = share * 3;
     let endpoint = [member.endpoint.clone()];
     let page = tokio::time::timeout(timeout, metrics(&member.endpoint, context));
-    let request = unless_failed(context, &endpoint, status(client));
+    let request = run_until_endpoints_fail(context, &endpoint, status(client));
     let (response, page) = tokio::join!(request, page);
 
     let scrape = page.unwrap_or_else(|_| {
@@ -303,7 +303,7 @@ fn with_status(
 /// Runs `request`, but returns `None` as soon as all `endpoints` have failed instead of letting the
 /// client retry until its deadline. A rejected token does not count as a failure if the client can
 /// log in again.
-async fn unless_failed<T>(
+async fn run_until_endpoints_fail<T>(
     context: &HintContext,
     endpoints: &[String],
     request: impl Future<Output = T>,
@@ -523,12 +523,12 @@ mod tests {
 
             let login = async {
                 context.config.failures.record(&endpoint[0], client::Cause::rejected(&error));
-                // Stay pending long enough for `unless_failed`, which polls every 20 ms, to see the
+                // Stay pending long enough for `run_until_endpoints_fail`, which polls every 20 ms, to see the
                 // recorded failure.
                 tokio::time::sleep(Duration::from_millis(500)).await;
             };
 
-            let response = unless_failed(&context, &endpoint, login).await;
+            let response = run_until_endpoints_fail(&context, &endpoint, login).await;
             assert_eq!(response.is_some(), is_waited_for, "{error}");
         }
     }

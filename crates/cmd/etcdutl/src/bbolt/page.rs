@@ -134,7 +134,7 @@ fn meta_lines(meta: &Meta) -> Vec<Vec<u8>> {
         format!("Flags:      {:08x}", meta.flags),
         format!("Root:       <pgid={}>", meta.root),
         format!("Freelist:   <pgid={}>", meta.freelist),
-        format!("HWM:        <pgid={}>", meta.end),
+        format!("HWM:        <pgid={}>", meta.high_water_mark),
         format!("Txn ID:     {}", meta.txid),
         format!("Checksum:   {:016x}", meta.checksum),
         String::new(),

@@ -245,13 +245,13 @@ fn newer_meta(raw: &RawDb) -> Result<Meta, String> {
 }
 
 fn clear_page(call: &mut Call) -> Result<(), Exit> {
-    let id = cleared_page(call)?;
+    let id = page_id_to_clear(call)?;
     clear(call, "clear-page", "clear-page", id, 0, -1)?;
     print([format!("The page ({id}) was cleared")])
 }
 
 fn clear_page_elements(call: &mut Call) -> Result<(), Exit> {
-    let id = cleared_page(call)?;
+    let id = page_id_to_clear(call)?;
     let from = call.parsed.int("from-index");
     let to = call.parsed.int("to-index");
 
@@ -259,7 +259,7 @@ fn clear_page_elements(call: &mut Call) -> Result<(), Exit> {
     print([format!("All elements in [{from}, {to}) in page {id} were cleared")])
 }
 
-fn cleared_page(call: &Call) -> Result<u64, Exit> {
+fn page_id_to_clear(call: &Call) -> Result<u64, Exit> {
     match call.parsed.uint("pageId") {
         id @ (0 | 1) => Err(Exit::error(format!("the pageId must be at least 2, but got {id}"))),
         id => Ok(id),
@@ -417,15 +417,15 @@ fn rebuild(call: &mut Call) -> Result<(), Exit> {
     let (meta_id, meta) =
         raw.newest_meta().ok_or_else(|| failed("neither meta page is valid".into()))?;
     let used = raw.reachable_pages().map_err(failed)?;
-    if raw.walk_end() < meta.end {
+    if raw.walk_end() < meta.high_water_mark {
         let text = format!(
             "the high-water mark, page {}, is beyond the end of the file: see `surgery meta`",
-            meta.end
+            meta.high_water_mark
         );
         return Err(Exit::error(text));
     }
 
-    let free: Vec<u64> = (2..meta.end).filter(|id| !used.contains(id)).collect();
+    let free: Vec<u64> = (2..meta.high_water_mark).filter(|id| !used.contains(id)).collect();
     let output = OutputDb::new(call, "freelist rebuild")?;
     write_freelist(&output, &meta, meta_id, &free).map_err(failed)?;
     print(["The freelist was successfully rebuilt."])
@@ -451,7 +451,7 @@ fn write_freelist(
 
     // The page header has the page ID, the freelist flag, the count and the overflow.
     let mut list = vec![0; HEADER];
-    list[..8].copy_from_slice(&meta.end.to_le_bytes());
+    list[..8].copy_from_slice(&meta.high_water_mark.to_le_bytes());
     list[8] = 0x10;
     list[10..12].copy_from_slice(&header_count.to_le_bytes());
     list[12..16].copy_from_slice(&overflow.to_le_bytes());
@@ -459,12 +459,17 @@ fn write_freelist(
     list.resize(usize::try_from(pages * page_size).map_err(|e| e.to_string())?, 0);
 
     // The freelist must be durable before a meta page points to it.
-    output.write(meta.end * page_size, &list)?;
+    output.write(meta.high_water_mark * page_size, &list)?;
     output.sync()?;
 
     let older_meta_id = 1 - meta_id;
-    let next_meta =
-        Meta { freelist: meta.end, end: meta.end + pages, txid: meta.txid + 1, ..*meta }.repaired();
+    let next_meta = Meta {
+        freelist: meta.high_water_mark,
+        high_water_mark: meta.high_water_mark + pages,
+        txid: meta.txid + 1,
+        ..*meta
+    }
+    .repaired();
     let mut page = vec![0; HEADER + 64];
     page[..8].copy_from_slice(&older_meta_id.to_le_bytes());
     page[8] = 4;
@@ -550,7 +555,7 @@ fn update(call: &mut Call) -> Result<(), Exit> {
                 meta.sequence = 0;
             }
             "freelist" => meta.freelist = *value,
-            _ => meta.end = *value,
+            _ => meta.high_water_mark = *value,
         }
     }
     meta = meta.repaired();

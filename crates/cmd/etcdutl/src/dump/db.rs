@@ -239,7 +239,7 @@ fn scan_keys(call: &mut Call) -> Result<(), Exit> {
                 eprint_line(format!("Reading page {id} failed: {reason}. Continuing..."))
             }
             Ok(page) if page.kind() == PageKind::Leaf => {
-                keys_of(&page, start, &mut out)?;
+                print_page_keys(&page, start, &mut out)?;
                 id += page.overflow();
             }
             Ok(_) => {}
@@ -250,7 +250,7 @@ fn scan_keys(call: &mut Call) -> Result<(), Exit> {
     out.flush()
 }
 
-fn keys_of(page: &Page, start: i64, out: &mut Out) -> Result<(), Exit> {
+fn print_page_keys(page: &Page, start: i64, out: &mut Out) -> Result<(), Exit> {
     let id = page.id();
     let count = page.count();
 

@@ -14,7 +14,7 @@ pub type KeyFormatter = fn(&[u8]) -> String;
 
 struct Check<'a> {
     raw: &'a RawDb,
-    end: u64,
+    high_water_mark: u64,
     format_key: KeyFormatter,
     free: BTreeSet<u64>,
     /// Pages found to be reachable so far.
@@ -35,7 +35,7 @@ pub fn check(
     let (_, meta) = raw.newest_meta().ok_or("invalid database")?;
     let mut check = Check {
         raw,
-        end: meta.end,
+        high_water_mark: meta.high_water_mark,
         format_key,
         free: BTreeSet::new(),
         reached: BTreeSet::from([0, 1]),
@@ -48,14 +48,14 @@ pub fn check(
         // No freelist is stored, so treat the pages unreachable from the root bucket as free. Only
         // a check that starts at `from` needs this, because a full check visits only reachable
         // pages.
-        let scan_end = meta.end.min(raw.bytes / raw.page_size);
+        let scan_end = meta.high_water_mark.min(raw.file_len / raw.page_size);
         check.free = (2..scan_end).filter(|id| !used.contains(id)).collect();
     }
 
     let root_bucket = Bucket { root: Root::Page(meta.root), sequence: meta.sequence };
     match from {
-        Some(page) if !(2..meta.end).contains(&page) => {
-            check.report(format!("page ID ({page}) out of range [2, {})", meta.end));
+        Some(page) if !(2..meta.high_water_mark).contains(&page) => {
+            check.report(format!("page ID ({page}) out of range [2, {})", meta.high_water_mark));
         }
 
         Some(page) => {
@@ -64,11 +64,11 @@ pub fn check(
         }
 
         None => {
-            check.bucket(&root_bucket, 0);
+            check.check_bucket(&root_bucket, 0);
 
             // Without a stored freelist, unreachable pages are free by definition.
             if meta.has_freelist() {
-                let scan_end = meta.end.min(raw.bytes / raw.page_size);
+                let scan_end = meta.high_water_mark.min(raw.file_len / raw.page_size);
                 let is_lost = |id: &u64| !check.reached.contains(id) && !check.free.contains(id);
                 let lost: Vec<u64> = (0..scan_end).filter(is_lost).take(ERRORS_MAX).collect();
                 for id in lost {
@@ -116,7 +116,7 @@ impl Check<'_> {
         }
     }
 
-    fn bucket(&mut self, bucket: &Bucket, depth: usize) {
+    fn check_bucket(&mut self, bucket: &Bucket, depth: usize) {
         if let Root::Page(id) = bucket.root {
             self.check_tree(id);
             self.buckets_below(&bucket.root, depth);
@@ -132,7 +132,7 @@ impl Check<'_> {
         match self.raw.buckets_in(root) {
             Ok(buckets) => {
                 for (_, bucket) in &buckets {
-                    self.bucket(bucket, depth + 1);
+                    self.check_bucket(bucket, depth + 1);
                 }
             }
             // Report the read error only if there is no other error, because `check_tree` has
@@ -146,7 +146,7 @@ impl Check<'_> {
         let raw = self.raw;
         let walked = raw.walk(&Root::Page(root), &mut |page, ancestors| {
             match page {
-                Ok(page) => self.page(page, ancestors),
+                Ok(page) => self.check_page(page, ancestors),
                 Err(reason) => {
                     let id = ancestors.last().copied().unwrap_or_default();
                     self.report(format!("page {id}: {reason}"));
@@ -160,12 +160,15 @@ impl Check<'_> {
         }
     }
 
-    fn page(&mut self, page: &Page, ancestors: &[u64]) {
+    fn check_page(&mut self, page: &Page, ancestors: &[u64]) {
         let id = page.id();
         let stack = format_stack(ancestors);
 
-        if id > self.end {
-            self.report(format!("page {id}: out of bounds: {} (stack: {stack})", self.end));
+        if id > self.high_water_mark {
+            self.report(format!(
+                "page {id}: out of bounds: {} (stack: {stack})",
+                self.high_water_mark
+            ));
         }
 
         for id in id..=id + page.overflow() {
@@ -208,7 +211,13 @@ impl Check<'_> {
             let before = last.clone();
             let (page_id, kind) =
                 if page.kind() == Kind::Branch { (element.child, "branch") } else { (id, "leaf") };
-            self.order((page_id, kind, *index), element.key, before.as_deref(), high, ancestors);
+            self.check_key_position(
+                (page_id, kind, *index),
+                element.key,
+                before.as_deref(),
+                high,
+                ancestors,
+            );
 
             last = match page.kind() {
                 Kind::Branch => {
@@ -224,7 +233,7 @@ impl Check<'_> {
         if elements.is_empty() { None } else { last }
     }
 
-    fn order(
+    fn check_key_position(
         &mut self,
         at: (u64, &str, usize),
         key: &[u8],

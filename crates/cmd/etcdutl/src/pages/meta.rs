@@ -27,7 +27,7 @@ pub struct Meta {
     pub root: u64,
     pub sequence: u64,
     pub freelist: u64,
-    pub end: u64,
+    pub high_water_mark: u64,
     pub txid: u64,
     pub checksum: u64,
 }
@@ -46,7 +46,7 @@ impl Meta {
             root: long(0)?,
             sequence: long(1)?,
             freelist: long(2)?,
-            end: long(3)?,
+            high_water_mark: long(3)?,
             txid: long(4)?,
             checksum: long(5)?,
         })
@@ -60,7 +60,14 @@ impl Meta {
             bytes[4 * n..4 * n + 4].copy_from_slice(&value.to_le_bytes());
         }
 
-        let long = [self.root, self.sequence, self.freelist, self.end, self.txid, self.checksum];
+        let long = [
+            self.root,
+            self.sequence,
+            self.freelist,
+            self.high_water_mark,
+            self.txid,
+            self.checksum,
+        ];
         for (n, value) in long.into_iter().enumerate() {
             bytes[16 + 8 * n..24 + 8 * n].copy_from_slice(&value.to_le_bytes());
         }

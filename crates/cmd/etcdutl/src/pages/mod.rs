@@ -34,7 +34,7 @@ const PAGE_BYTES: std::ops::RangeInclusive<u32> = 512..=1 << 20;
 /// A bbolt file opened for reading raw pages.
 pub struct RawDb {
     file: Box<dyn File>,
-    bytes: u64,
+    file_len: u64,
     pub page_size: u64,
     /// The high-water mark: the first never-used page, according to the meta page in use.
     pub high_water_mark: u64,
@@ -207,8 +207,8 @@ impl RawDb {
         };
 
         let file = RealDisk::shared().open(path, OpenOptions::read()).map_err(failed)?;
-        let bytes = file.len().map_err(failed)?;
-        Ok(RawDb { file, bytes, page_size: 0, high_water_mark: 0, read_budget: Cell::new(0) })
+        let file_len = file.len().map_err(failed)?;
+        Ok(RawDb { file, file_len, page_size: 0, high_water_mark: 0, read_budget: Cell::new(0) })
     }
 
     /// Opens a database by its first meta page, without locking it. Another process may be writing
@@ -264,14 +264,14 @@ impl RawDb {
         }
 
         self.page_size = meta.page_size.into();
-        self.high_water_mark = meta.end;
+        self.high_water_mark = meta.high_water_mark;
         // Limit page reads to several passes over the file, so that a cycle cannot hang a walk.
-        self.read_budget.set(8 * (self.bytes / self.page_size) + 4 * PAGES_PAST_EOF_MAX);
+        self.read_budget.set(8 * (self.file_len / self.page_size) + 4 * PAGES_PAST_EOF_MAX);
         Ok(self)
     }
 
     fn read(&self, at: u64, len: usize) -> Result<Vec<u8>, String> {
-        let fits = at.checked_add(len as u64).is_some_and(|end| end <= self.bytes);
+        let fits = at.checked_add(len as u64).is_some_and(|end| end <= self.file_len);
         if !fits {
             return Err("EOF".into());
         }
@@ -316,7 +316,7 @@ impl RawDb {
     /// Returns the page ID at which full scans stop. This is the high-water mark, capped near the
     /// end of the file in case the meta page is corrupted.
     pub fn walk_end(&self) -> u64 {
-        let file_pages = self.bytes / self.page_size;
+        let file_pages = self.file_len / self.page_size;
         self.high_water_mark.min(file_pages.saturating_add(PAGES_PAST_EOF_MAX))
     }
 

@@ -61,17 +61,17 @@ type Key = Arc<Vec<u8>>;
 struct Entry {
     range: (Bytes, Bytes),
     /// Whether the read specified a revision, in which case writes do not invalidate it.
-    fixed: bool,
+    has_fixed_revision: bool,
     response: pb::RangeResponse,
     bytes: usize,
-    used: u64,
+    last_used: u64,
 }
 
 /// An in-flight read. Its response may be cached if no key in its range is written in the meantime.
 #[derive(Debug)]
 pub struct InflightRead<'a> {
     cache: &'a Cache,
-    since: u64,
+    writes_at_start: u64,
 }
 
 impl Default for Cache {
@@ -101,9 +101,9 @@ impl Cache {
     /// returned guard lives, so that it does not store a response that they made stale.
     pub fn begin_read(&self) -> InflightRead<'_> {
         let mut state = self.state.lock();
-        let since = state.writes;
-        *state.inflight_reads.entry(since).or_default() += 1;
-        InflightRead { cache: self, since }
+        let writes_at_start = state.writes;
+        *state.inflight_reads.entry(writes_at_start).or_default() += 1;
+        InflightRead { cache: self, writes_at_start }
     }
 
     /// Invalidates cached responses that overlap a range. Called both before a write is sent and
@@ -111,7 +111,8 @@ impl Cache {
     pub fn invalidate(&self, key: &Bytes, end: &Bytes) {
         let mut state = self.state.lock();
 
-        let is_stale = |entry: &Entry| !entry.fixed && overlap(&entry.range, (key, end));
+        let is_stale =
+            |entry: &Entry| !entry.has_fixed_revision && overlap(&entry.range, (key, end));
         let stale_keys: Vec<Key> = state
             .entries
             .iter()
@@ -171,15 +172,14 @@ impl InflightRead<'_> {
                 .header
                 .as_ref()
                 .is_some_and(|header| header.revision < state.last_write_revision);
-            let has_untracked_writes = state.last_dropped_write > self.since;
+            let has_untracked_writes = state.last_dropped_write > self.writes_at_start;
             if is_from_lagging_member || has_untracked_writes {
                 return;
             }
 
-            let has_conflict = state
-                .recent_writes
-                .iter()
-                .any(|(sequence, key, end)| *sequence > self.since && overlap(&range, (key, end)));
+            let has_conflict = state.recent_writes.iter().any(|(sequence, key, end)| {
+                *sequence > self.writes_at_start && overlap(&range, (key, end))
+            });
             if has_conflict {
                 return;
             }
@@ -192,15 +192,15 @@ impl InflightRead<'_> {
 impl Drop for InflightRead<'_> {
     fn drop(&mut self) {
         let mut state = self.cache.state.lock();
-        if let Some(count) = state.inflight_reads.get_mut(&self.since) {
+        if let Some(count) = state.inflight_reads.get_mut(&self.writes_at_start) {
             *count -= 1;
             if *count == 0 {
-                state.inflight_reads.remove(&self.since);
+                state.inflight_reads.remove(&self.writes_at_start);
             }
         }
 
         // Writes that precede the oldest in-flight read no longer need to be tracked.
-        match state.inflight_reads.first_key_value().map(|(since, _)| *since) {
+        match state.inflight_reads.first_key_value().map(|(writes_at_start, _)| *writes_at_start) {
             Some(oldest) => state.recent_writes.retain(|(sequence, ..)| *sequence > oldest),
             None => state.recent_writes.clear(),
         }
@@ -213,7 +213,7 @@ impl State {
         let response = entry.response.clone();
 
         self.clock += 1;
-        let previously_used = std::mem::replace(&mut entry.used, self.clock);
+        let previously_used = std::mem::replace(&mut entry.last_used, self.clock);
         if let Some(key) = self.lru.remove(&previously_used) {
             self.lru.insert(self.clock, key);
         }
@@ -224,7 +224,7 @@ impl State {
         &mut self,
         key: Key,
         range: (Bytes, Bytes),
-        fixed: bool,
+        has_fixed_revision: bool,
         response: pb::RangeResponse,
     ) {
         let bytes = response.encoded_len() + key.len();
@@ -237,7 +237,10 @@ impl State {
         self.clock += 1;
         self.bytes += bytes;
         self.lru.insert(self.clock, key.clone());
-        self.entries.insert(key, Entry { range, fixed, response, bytes, used: self.clock });
+        self.entries.insert(
+            key,
+            Entry { range, has_fixed_revision, response, bytes, last_used: self.clock },
+        );
 
         while self.entries.len() > ENTRIES_MAX || self.bytes > BYTES_MAX {
             let Some((_, oldest)) = self.lru.pop_first() else { return };
@@ -248,7 +251,7 @@ impl State {
     fn remove(&mut self, key: &Key) {
         if let Some(entry) = self.entries.remove(key) {
             self.bytes -= entry.bytes;
-            self.lru.remove(&entry.used);
+            self.lru.remove(&entry.last_used);
         }
     }
 }

@@ -201,7 +201,7 @@ async fn services(
 ) -> Result<Arc<Services>, Exit> {
     let config = cluster_config(args).await?;
     let endpoint = config.endpoints.first().cloned().unwrap_or_default();
-    let secure = config.tls.clone();
+    let metrics_tls = config.tls.clone();
     let cluster = connect(config).await?;
     spawn_auto_sync(args, &cluster);
 
@@ -235,7 +235,7 @@ async fn services(
         cluster: cluster.clone(),
         self_client: self_client(&view.address, listener_tls).await?,
         endpoint,
-        secure: secure.map(https).transpose()?,
+        metrics_tls: metrics_tls.map(https).transpose()?,
         profiles: args.is_true("enable-pprof"),
     };
 

@@ -32,7 +32,7 @@ pub struct HttpService {
     /// The member whose metrics `/metrics` returns.
     pub endpoint: String,
     /// TLS client for fetching the member's metrics.
-    pub secure: Option<tls::Client>,
+    pub metrics_tls: Option<tls::Client>,
     pub profiles: bool,
 }
 
@@ -92,7 +92,7 @@ impl HttpService {
     async fn fetch_metrics(&self) -> Result<Vec<u8>, http1::Error> {
         let address = Address::parse(&self.endpoint);
         let is_secure = TlsMode::of(&self.endpoint) != TlsMode::Plain;
-        let tls_client = if is_secure { self.secure.as_ref() } else { None };
+        let tls_client = if is_secure { self.metrics_tls.as_ref() } else { None };
 
         let mut response = http1::send(&address, tls_client, "GET", "/metrics", "").await?;
         response.body(METRICS_MAX).await

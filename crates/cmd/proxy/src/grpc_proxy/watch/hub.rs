@@ -35,7 +35,7 @@ pub struct Watcher {
     /// Watch ID on the client's stream.
     pub id: i64,
     /// Next revision to deliver. 0 means to start after the revision at which the watch is created.
-    pub next: i64,
+    pub next_revision: i64,
     pub created: bool,
     pub wants_progress: bool,
     pub takes_fragments: bool,
@@ -74,7 +74,7 @@ struct State {
 struct Group {
     watchers: Vec<Watcher>,
     /// Next revision to deliver, or 0 if it is unknown until the upstream watch is created.
-    next: i64,
+    next_revision: i64,
     created: bool,
     /// Whether this group's watch on the cluster has replayed all past events and reached the
     /// current revision. Other watchers are merged only into such a group.
@@ -131,11 +131,11 @@ impl WatchProxy {
         let watch = self.watch(&hub.range, &watcher);
         let pump = tokio::spawn(pump.run(watch)).abort_handle();
 
-        let next = watcher.next;
-        let is_synced = next == 0;
+        let next_revision = watcher.next_revision;
+        let is_synced = next_revision == 0;
         let group = Group {
             watchers: vec![watcher],
-            next,
+            next_revision,
             created: false,
             is_synced,
             progress_request,
@@ -151,7 +151,7 @@ impl WatchProxy {
         let mut request = pb::WatchCreateRequest {
             key: range.key.clone(),
             range_end: range.end.clone(),
-            start_revision: watcher.next,
+            start_revision: watcher.next_revision,
             progress_notify: true,
             prev_kv: range.prev_kv,
             ..Default::default()
@@ -284,9 +284,10 @@ impl State {
             return true;
         };
 
-        let next = group.next;
-        let can_join =
-            |candidate: &Group| candidate.created && candidate.is_synced && candidate.next <= next;
+        let next_revision = group.next_revision;
+        let can_join = |candidate: &Group| {
+            candidate.created && candidate.is_synced && candidate.next_revision <= next_revision
+        };
         let largest = self
             .groups
             .iter()
@@ -318,14 +319,14 @@ impl Group {
 
         if response.created {
             self.created = true;
-            if self.next == 0 {
-                self.next = revision + 1;
+            if self.next_revision == 0 {
+                self.next_revision = revision + 1;
             }
         } else if is_progress {
             self.is_synced = true;
-            self.next = self.next.max(revision + 1);
+            self.next_revision = self.next_revision.max(revision + 1);
         } else if let Some(last) = last_revision(&response.events) {
-            self.next = self.next.max(last + 1);
+            self.next_revision = self.next_revision.max(last + 1);
             // The header holds the store's current revision. If the last event has that revision,
             // the watch has no past events left to replay.
             self.is_synced |= last == revision;
@@ -372,13 +373,14 @@ impl Watcher {
         }
 
         // The group may be behind this watcher, so skip the revisions that it does not need.
-        let is_fresh =
-            |event: &&Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision >= self.next);
+        let is_fresh = |event: &&Event| {
+            event.kv.as_ref().is_some_and(|kv| kv.mod_revision >= self.next_revision)
+        };
         let is_wanted =
             |event: &&Event| !self.filters.iter().any(|filter| is_filtered(*filter, event));
         let events: Vec<Event> =
             response.events.iter().filter(is_fresh).filter(is_wanted).cloned().collect();
-        let next = last_revision(&response.events).map_or(0, |last| last + 1);
+        let next_revision = last_revision(&response.events).map_or(0, |last| last + 1);
 
         if !events.is_empty() {
             let reply = pb::WatchResponse {
@@ -394,7 +396,7 @@ impl Watcher {
             }
         }
 
-        self.next = self.next.max(next);
+        self.next_revision = self.next_revision.max(next_revision);
         OfferResult::Queued
     }
 
@@ -415,8 +417,8 @@ impl Watcher {
         let result = self.outbox.offer(reply);
         if let OfferResult::Queued = result {
             self.created = true;
-            if self.next == 0 {
-                self.next = revision + 1;
+            if self.next_revision == 0 {
+                self.next_revision = revision + 1;
             }
         }
         result
@@ -425,8 +427,8 @@ impl Watcher {
     fn on_progress(&mut self, response: &pb::WatchResponse, revision: i64) -> OfferResult {
         // As on a member, a watch on a future revision reports progress only once that revision is
         // reached.
-        let is_early = self.next > revision + 1;
-        self.next = self.next.max(revision + 1);
+        let is_early = self.next_revision > revision + 1;
+        self.next_revision = self.next_revision.max(revision + 1);
 
         // Forward only periodic progress notifications, which carry a watch ID. A response to a
         // progress request has ID -1, and the client gets just one of those for its whole stream.

@@ -389,7 +389,7 @@ impl RequestHandler {
         let watcher = Watcher {
             outbox: self.outbox.clone(),
             id,
-            next: request.start_revision,
+            next_revision: request.start_revision,
             created: false,
             wants_progress: request.progress_notify,
             takes_fragments: request.fragment,
