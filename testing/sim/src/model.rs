@@ -237,7 +237,7 @@ impl Model {
     }
 
     fn revoke(&mut self, id: i64) -> Result<(), api::Error> {
-        let keys = self.attached(id);
+        let keys = self.attached_keys(id);
         self.leases.remove(&id).ok_or(api::Error::LeaseNotFound)?;
 
         self.write(|txn| {
@@ -249,7 +249,7 @@ impl Model {
     }
 
     /// Returns the keys attached to the lease, in ascending order.
-    pub fn attached(&self, id: i64) -> Vec<Bytes> {
+    pub fn attached_keys(&self, id: i64) -> Vec<Bytes> {
         self.live.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect()
     }
 
@@ -316,7 +316,7 @@ impl Model {
     }
 
     /// Returns all key-value pairs as of `revision`.
-    fn at(&self, revision: i64) -> Vec<KeyValue> {
+    fn key_values_at(&self, revision: i64) -> Vec<KeyValue> {
         let mut state = BTreeMap::new();
         for record in self.records.iter().filter(|record| record.main <= revision) {
             match &record.kv {
@@ -336,7 +336,7 @@ impl Model {
 
     /// Returns the granted TTL and attached keys of each lease.
     pub fn leases(&self) -> BTreeMap<i64, (i64, Vec<Bytes>)> {
-        self.leases.iter().map(|(id, (ttl, _))| (*id, (*ttl, self.attached(*id)))).collect()
+        self.leases.iter().map(|(id, (ttl, _))| (*id, (*ttl, self.attached_keys(*id)))).collect()
     }
 
     /// Returns the lease's granted TTL in seconds and its unique grant number.
@@ -358,7 +358,7 @@ impl Model {
     /// compaction, and some key must have existed then. With no keys, the hash depends on how far
     /// compaction has progressed.
     pub fn has_hash_at(&self, revision: i64) -> bool {
-        revision > self.compacted && !self.at(revision).is_empty()
+        revision > self.compacted && !self.key_values_at(revision).is_empty()
     }
 
     /// Returns whether a compaction at the event's revision may have removed it, because only a
@@ -452,9 +452,11 @@ impl WriteTxn<'_> {
     /// revision.
     fn prev_kv(&self, old: Option<KeyValue>) -> Option<KeyValue> {
         match old {
-            Some(kv) if kv.mod_revision == self.main => {
-                self.model.at(self.main - 1).into_iter().find(|before| before.key == kv.key)
-            }
+            Some(kv) if kv.mod_revision == self.main => self
+                .model
+                .key_values_at(self.main - 1)
+                .into_iter()
+                .find(|before| before.key == kv.key),
             old => old,
         }
     }

@@ -282,7 +282,7 @@ impl Search<'_> {
             // The expiry of a lease without keys creates no revision.
             for id in execution.model.lease_ids() {
                 let is_gone = applied.lease(LeaseId(id)).is_none();
-                if is_gone && execution.model.attached(id).is_empty() {
+                if is_gone && execution.model.attached_keys(id).is_empty() {
                     execution.model = self.expire(&execution.model, id)?;
                 }
             }
@@ -312,7 +312,7 @@ impl Search<'_> {
         let mut reason =
             format!("revision {} was published, but no request explains it", model.revision + 1);
 
-        for id in model.lease_ids().into_iter().filter(|id| !model.attached(*id).is_empty()) {
+        for id in model.lease_ids().into_iter().filter(|id| !model.attached_keys(*id).is_empty()) {
             let candidate = self.expire(model, id).and_then(|next| {
                 self.check_change(&next, "an expiry")?;
                 Ok(next)

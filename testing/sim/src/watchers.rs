@@ -41,7 +41,7 @@ pub struct Watcher {
     /// The compact revision when the watcher was created.
     pub compacted_at_creation: i64,
     /// Events received so far from a fragmented response.
-    parts: Vec<mvccpb::Event>,
+    fragment_events: Vec<mvccpb::Event>,
     /// The user name and the auth state at watch creation, which is when etcd checks permissions.
     credentials: (String, Rc<Auth>),
     idle: Idle,
@@ -93,7 +93,7 @@ impl Watcher {
             cursor,
             spec,
             compacted_at_creation: model.compacted,
-            parts: Vec::new(),
+            fragment_events: Vec::new(),
             credentials,
             idle: Idle::Unknown,
         })
@@ -114,11 +114,11 @@ impl Watcher {
     /// Checks that a response contains exactly the next expected events, and advances the cursor.
     pub fn deliver(&mut self, response: pb::WatchResponse, model: &Model) -> Result<(), String> {
         // A fragmented response is checked as a whole when its last fragment arrives.
-        self.parts.extend(response.events);
+        self.fragment_events.extend(response.events);
         if response.fragment {
             return Ok(());
         }
-        let events = std::mem::take(&mut self.parts);
+        let events = std::mem::take(&mut self.fragment_events);
 
         let header = response.header.as_ref().map_or(0, |header| header.revision);
         let last =

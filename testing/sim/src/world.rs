@@ -150,7 +150,7 @@ struct World {
     plan: Plan,
     disk: SimDisk,
     /// Whether an injected disk fault may trigger, which makes a fatal error acceptable.
-    armed: bool,
+    is_disk_fault_armed: bool,
     /// Whether any fault was injected since the member started, which makes some request errors
     /// acceptable.
     fault_injected: bool,
@@ -169,11 +169,11 @@ struct World {
     last_step_ms: u64,
     member: Option<Member<u64>>,
     wal: Option<WalWriter>,
-    job: Option<Box<FlushJob>>,
-    done: Option<FlushDone>,
+    flush_job: Option<Box<FlushJob>>,
+    flush_done: Option<FlushDone>,
     /// The model state when the latest backend job was created, which is what the database file
     /// contains once that job completes.
-    frozen: Model,
+    model_at_flush: Model,
     /// The model with all acknowledged operations applied.
     model: Model,
     clocks: LeaseClocks,
@@ -235,7 +235,7 @@ impl World {
             plan: Plan::random(&mut rng),
             rng,
             disk,
-            armed: false,
+            is_disk_fault_armed: false,
             fault_injected: false,
             disk_full: false,
             wal_full_ms: None,
@@ -245,9 +245,9 @@ impl World {
             last_step_ms: 0,
             member: None,
             wal: None,
-            job: None,
-            done: None,
-            frozen: Model::default(),
+            flush_job: None,
+            flush_done: None,
+            model_at_flush: Model::default(),
             model: Model::default(),
             clocks: LeaseClocks::default(),
             pending: VecDeque::new(),
@@ -345,7 +345,7 @@ impl World {
             _ => self.disk.crash_after(after),
         }
 
-        self.armed = true;
+        self.is_disk_fault_armed = true;
         self.fault_injected = true;
         self.log_event(|| format!("the disk will fail after {after} operations"));
         Ok(())
@@ -366,7 +366,7 @@ impl World {
     /// Handles a fatal storage error by crashing the member. Fails if no injected fault explains
     /// the error.
     fn on_fatal_error(&mut self, e: &Fatal) -> Result<(), String> {
-        if !self.armed && !self.disk.crashed() {
+        if !self.is_disk_fault_armed && !self.disk.crashed() {
             return Err(format!("the member stopped although no fault was injected: {e}"));
         }
 
@@ -412,8 +412,8 @@ impl World {
 
     /// Runs the pending backend job, or reports a completed job to the member.
     fn advance_job(&mut self) -> Result<(), String> {
-        let done = self.done.take();
-        let job = self.job.take();
+        let done = self.flush_done.take();
+        let job = self.flush_job.take();
 
         let outcome = match (done, job, &mut self.member) {
             (Some(done), _, Some(member)) => {
@@ -423,7 +423,7 @@ impl World {
             }
             (None, Some(job), _) => match job.run(&|_| ()) {
                 Ok(done) => {
-                    self.done = Some(done);
+                    self.flush_done = Some(done);
                     Ok(())
                 }
                 Err(e) => Err(e),
@@ -516,7 +516,7 @@ impl World {
         // disk operation may fall in this phase.
         if self.plan.faults {
             self.disk.inject(Fault::Heal);
-            self.armed = false;
+            self.is_disk_fault_armed = false;
         }
 
         for round in 0.. {
@@ -536,7 +536,7 @@ impl World {
 
             let are_requests_done =
                 self.pending.is_empty() && self.calls.is_empty() && self.db_snapshots.is_empty();
-            let is_backend_idle = self.job.is_none() && self.done.is_none();
+            let is_backend_idle = self.flush_job.is_none() && self.flush_done.is_none();
             let is_idle = !is_busy && quiet && are_requests_done && is_backend_idle;
             if round >= 20 && is_idle {
                 break;

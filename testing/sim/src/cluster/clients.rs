@@ -86,7 +86,9 @@ impl World {
                 Ok(())
             }
             _ if self.plan.downgrade && self.rng.one_in(60) => self.send_downgrade(node),
-            _ if self.plan.corrupt && self.rng.one_in(30) => self.toggle_corrupt_alarm(node),
+            _ if self.plan.toggles_corrupt_alarm && self.rng.one_in(30) => {
+                self.toggle_corrupt_alarm(node)
+            }
             _ if self.plan.update_peer_urls && self.rng.one_in(60) => self.update_peer_url(node),
             _ if self.plan.auth && self.should_send_auth() => self.send_auth(node),
             _ if self.rng.one_in(40) => self.send_info_request(node),
@@ -351,7 +353,7 @@ impl World {
             Ok(true) => Ok(()),
             Ok(false) => match &pending.kind {
                 CallKind::Write(op) => self.check_write(node, &pending, op, &result),
-                kind => self.check_other(node, &pending, kind, &result),
+                kind => self.check_non_write(node, &pending, kind, &result),
             },
             Err(e) => Err(e),
         };

@@ -147,7 +147,8 @@ impl World {
     /// Corrupts a few checksummed bytes in one file, whether or not the member is running. All
     /// corruption goes to the same member until it is replaced.
     fn corrupt_file(&mut self, id: u64) {
-        let corrupted = self.nodes.values().find(|node| node.corrupted).map(|node| node.id);
+        let corrupted =
+            self.nodes.values().find(|node| node.has_injected_corruption).map(|node| node.id);
         let id = corrupted.unwrap_or(id);
         let is_allowed = corrupted.is_some() || self.is_dispensable(id);
 
@@ -186,7 +187,7 @@ impl World {
         // The mask is never zero, so that every chosen byte changes.
         let xor = 1 + (xor_choice % 255) as u8;
         for offset in &offsets {
-            node.corrupted |= node.disk.corrupt(path, *offset as u64, xor);
+            node.has_injected_corruption |= node.disk.corrupt(path, *offset as u64, xor);
         }
 
         let is_snap_file = path.extension().is_some_and(|ext| ext == "snap");
@@ -234,7 +235,7 @@ impl World {
         let until_us = self.queue.now_us() + self.fault_duration_us();
         let max_delay_us = 10_000 + self.rng.below(3_000_000);
         if let Some(node) = self.nodes.get_mut(&id) {
-            node.slow = (max_delay_us, until_us);
+            node.slow_disk = (max_delay_us, until_us);
         }
     }
 
@@ -247,7 +248,7 @@ impl World {
             return;
         };
 
-        node.armed = true;
+        node.is_disk_fault_armed = true;
         match kind {
             0 => node.disk.inject(disk::Fault::Sync { after }),
             1 => node.disk.inject(disk::Fault::Write { after }),
@@ -282,7 +283,7 @@ impl World {
     /// Limits the free space on the member's disk to `left` bytes for `duration_us`.
     pub(super) fn fill_disk(&mut self, id: u64, left: u64, duration_us: u64) {
         let node = self.nodes.get_mut(&id).expect("the member is running");
-        node.armed = true;
+        node.is_disk_fault_armed = true;
         node.disk.inject(disk::Fault::Full(left));
 
         self.queue.schedule(duration_us, Event::FreeDiskSpace(id));
@@ -337,13 +338,15 @@ impl World {
             return self.quarantine(id, &Fatal::Damaged(text));
         }
 
-        let is_disk_fault = node.armed && DISK_ERRORS.iter().any(|failure| text.contains(failure));
-        let is_explained = is_disk_fault || node.corrupted || node.disk.crashed();
+        let is_disk_fault =
+            node.is_disk_fault_armed && DISK_ERRORS.iter().any(|failure| text.contains(failure));
+        let is_explained = is_disk_fault || node.has_injected_corruption || node.disk.crashed();
         if !is_explained {
             return Err(format!("{id:x} stopped although no fault was injected: {e}"));
         }
 
-        let is_corruption = node.corrupted && !node.armed && !node.disk.crashed();
+        let is_corruption =
+            node.has_injected_corruption && !node.is_disk_fault_armed && !node.disk.crashed();
         self.report.corruptions_detected += u64::from(is_corruption);
         self.log_event(|| format!("{id:x}: stopped: {e}"));
         self.report.fatal_errors += 1;
@@ -360,14 +363,17 @@ impl World {
 
         // A backend job normally runs within a single event. Run part of it now to simulate a crash
         // in the middle.
-        if let Some(job) = process.job.take()
+        if let Some(job) = process.flush_job.take()
             && !node.disk.crashed()
         {
             node.disk.crash_after(self.rng.below(JOB_OPERATIONS));
             let failure = job.run(&|_| ()).err();
 
             let is_interrupted = failure.is_some() && node.disk.crashed();
-            let has_fault = is_interrupted || node.armed || node.corrupted || node.damaged;
+            let has_fault = is_interrupted
+                || node.is_disk_fault_armed
+                || node.has_injected_corruption
+                || node.may_need_repair;
             assert!(
                 failure.is_none() || has_fault,
                 "{id:x}: job failed without a fault: {failure:?}"
@@ -416,7 +422,7 @@ impl World {
         // damaged, the backend falls back to the previous commit, so its consistent index may
         // decrease.
         let mut stored_index = 0;
-        if !node.corrupted && !node.damaged {
+        if !node.has_injected_corruption && !node.may_need_repair {
             let known_index = node.flushed_index.max(node.startup_index);
             stored_index = check_files(node, known_index)?;
 
@@ -425,10 +431,10 @@ impl World {
             node.unconfirmed_flush = crash == Crash::Keep && stored_index > known_index;
         }
 
-        node.armed = false;
+        node.is_disk_fault_armed = false;
         let has_bad_disks = !self.liveness_phase && self.plan.faults.contains(&Fault::BadDisk);
         if has_bad_disks && self.rng.below(CLEAN_BOOT_ONE_IN) > 0 {
-            node.armed = true;
+            node.is_disk_fault_armed = true;
             node.disk.crash_after(self.rng.below(40));
         }
 
@@ -441,7 +447,8 @@ impl World {
                 self.leases_reset_us = self.queue.now_us();
                 self.log_event(|| format!("{id:x}: started"));
 
-                self.report.corruptions_survived += u64::from(self.nodes[&id].corrupted);
+                self.report.corruptions_survived +=
+                    u64::from(self.nodes[&id].has_injected_corruption);
 
                 let incarnation = self.nodes[&id].incarnation;
                 self.on_started(id)?;
@@ -460,8 +467,10 @@ impl World {
                 self.queue.schedule(downtime, Event::Restart(id, crash));
                 Ok(())
             }
-            Err(e) if node.damaged && member::repair::Repair::applies_to(&e) => self.repair(id, &e),
-            Err(e) if node.corrupted => {
+            Err(e) if node.may_need_repair && member::repair::Repair::applies_to(&e) => {
+                self.repair(id, &e)
+            }
+            Err(e) if node.has_injected_corruption => {
                 self.log_event(|| format!("{id:x}: refused to start on corrupted data: {e}"));
                 self.report.corruptions_detected += 1;
                 self.queue.schedule(1_000_000, Event::Replace(id));
@@ -480,7 +489,7 @@ impl World {
         // A member whose WAL was corrupted may lack entries if it knows that it has lost them.
         let floor = node.process.as_ref().map(|process| process.member.provenance().vote_floor);
         let knows_loss = floor.is_some_and(|floor| floor.index.0 >= node.shadow.synced());
-        let may_lack_entries = node.corrupted && knows_loss;
+        let may_lack_entries = node.has_injected_corruption && knows_loss;
         if !may_lack_entries {
             node.shadow.check_recovered(&found).map_err(|e| format!("{id:x}: {e}"))?;
         }
@@ -497,7 +506,7 @@ impl World {
 
         // The consistent index may decrease on a member with injected corruption: if the latest
         // meta page is damaged, the backend falls back to the previous commit.
-        if !self.nodes[&id].corrupted {
+        if !self.nodes[&id].has_injected_corruption {
             index::check_order(flushed_index, applied.index().0)
                 .map_err(|e| format!("{id:x} after restart: {e}"))?;
         }

@@ -149,7 +149,7 @@ impl History {
             }
         }
         if let Some(op) = &op {
-            self.resolve(op)?;
+            self.record_outcome(op)?;
         }
         if entry.kind != EntryKind::Normal {
             self.last_conf_change = entry.index.0;
@@ -260,13 +260,13 @@ impl History {
     /// # Errors
     /// Fails if the operation was applied anyway.
     pub fn record_refusal(&mut self, op: &Op) -> Result<(), String> {
-        self.resolve(op)
+        self.record_outcome(op)
     }
 
     /// Records that `op` was applied or refused, by decrementing the `outstanding` count of each
     /// put value or lease ID in it. Fails if a count is already 0. Server-chosen lease IDs have no
     /// count and are ignored.
-    fn resolve(&mut self, op: &Op) -> Result<(), String> {
+    fn record_outcome(&mut self, op: &Op) -> Result<(), String> {
         for tag in tags(op) {
             match self.outstanding.get_mut(&tag) {
                 Some(0) => {

@@ -93,8 +93,8 @@ impl World {
         metadata.index -= u64::from(is_ahead);
         let index = metadata.index;
 
-        let may_be_invalid =
-            is_ahead || self.nodes.get(&message.from.0).is_none_or(|sender| sender.corrupted);
+        let may_be_invalid = is_ahead
+            || self.nodes.get(&message.from.0).is_none_or(|sender| sender.has_injected_corruption);
         let transfer =
             Transfer { message, index: index.0, database, may_be_invalid, stage: Stage::Connected };
         self.advance_transfer(id, self.nodes[&id].incarnation, Box::new(transfer))
@@ -124,7 +124,7 @@ impl World {
 
         let process = node.process.as_ref().expect("the member is running");
         let result = transfer.step(&process.receiver);
-        let may_fail = transfer.may_be_invalid || node.armed || node.disk.crashed();
+        let may_fail = transfer.may_be_invalid || node.is_disk_fault_armed || node.disk.crashed();
         let index = transfer.index;
 
         match result {

@@ -111,7 +111,7 @@ impl World {
         for node in self.nodes.values_mut() {
             node.disk.inject(disk::Fault::Heal);
             node.paused_until_us = 0;
-            node.slow = (0, 0);
+            node.slow_disk = (0, 0);
             node.pending_full_disk = None;
         }
 
@@ -208,7 +208,7 @@ impl World {
         }
 
         // A put needs space, so it must succeed only if neither a quota nor an alarm can reject it.
-        if self.probes.round == 2 && self.plan.quota == 0 && !self.plan.corrupt {
+        if self.probes.round == 2 && self.plan.quota == 0 && !self.plan.toggles_corrupt_alarm {
             // Use a unique value, so that this put is not mistaken for one that another member
             // rejected.
             let value = format!("{id:x} has room at {}", self.queue.now_us());

@@ -111,7 +111,7 @@ impl Net {
     }
 
     /// Returns whether the link's stream broke while a message sent at `sent_us` was in flight.
-    pub fn is_lost(&mut self, link: (u64, u64), sent_us: u64) -> bool {
+    pub fn record_if_lost(&mut self, link: (u64, u64), sent_us: u64) -> bool {
         let is_lost = self.broken_us.get(&link).is_some_and(|broken_us| sent_us <= *broken_us);
         self.stats.broken += u64::from(is_lost);
         is_lost

@@ -85,12 +85,12 @@ pub struct Process {
     /// visible yet.
     pub busy: bool,
     /// Tasks waiting for the WAL writer to become idle.
-    pub queued: Vec<WalTask>,
-    pub writing: bool,
+    pub queued_wal_tasks: Vec<WalTask>,
+    pub is_writing_wal: bool,
     /// The job that the apply thread is working on.
     pub apply_job: Option<Box<ApplyJob>>,
     pub tokens: TokenChecker,
-    pub job: Option<Box<FlushJob>>,
+    pub flush_job: Option<Box<FlushJob>>,
     /// The kind of the backend job in progress.
     pub job_kind: Option<JobKind>,
     /// Database snapshots being streamed to clients.
@@ -121,16 +121,16 @@ pub struct Node {
     /// Time until which the process is paused.
     pub paused_until_us: u64,
     /// The slow-disk fault as (maximum extra sync latency, end time), in microseconds.
-    pub slow: (u64, u64),
+    pub slow_disk: (u64, u64),
     /// Whether a disk fault has been injected and may trigger.
-    pub armed: bool,
+    pub is_disk_fault_armed: bool,
     /// A full-disk fault to inject when the next flush starts writing, as (free bytes, duration in
     /// microseconds).
     pub pending_full_disk: Option<(u64, u64)>,
     /// Whether corruption has been injected into this machine's files.
-    pub corrupted: bool,
+    pub has_injected_corruption: bool,
     /// Whether a backend page may be damaged, or the member is quarantined.
-    pub damaged: bool,
+    pub may_need_repair: bool,
     /// The repair of a member that cannot start.
     pub repair: Option<member::repair::Repair>,
     /// A peer's database, once it has arrived for the repair.
@@ -174,11 +174,11 @@ impl Node {
             process: None,
             incarnation: 0,
             paused_until_us: 0,
-            slow: (0, 0),
-            armed: false,
+            slow_disk: (0, 0),
+            is_disk_fault_armed: false,
             pending_full_disk: None,
-            corrupted: false,
-            damaged: false,
+            has_injected_corruption: false,
+            may_need_repair: false,
             repair: None,
             download: None,
             shadow: ShadowWal::default(),
@@ -236,11 +236,11 @@ impl Node {
             wal,
             inbox: VecDeque::new(),
             busy: false,
-            queued: Vec::new(),
-            writing: false,
+            queued_wal_tasks: Vec::new(),
+            is_writing_wal: false,
             apply_job: None,
             tokens: TokenChecker::new(),
-            job: None,
+            flush_job: None,
             job_kind: None,
             db_snapshots: Vec::new(),
             readers: Readers::default(),

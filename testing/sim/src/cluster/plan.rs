@@ -119,7 +119,7 @@ pub struct Plan {
     pub downgrade: bool,
     /// Whether clients toggle the CORRUPT alarm. Requires long lease TTLs because, as in Go etcd,
     /// the alarm prevents expired leases from being revoked, and renewing such a lease blocks.
-    pub corrupt: bool,
+    pub toggles_corrupt_alarm: bool,
     /// Whether watch clients move between members.
     pub move_watchers: bool,
     /// Memory used by unflushed changes at which members reject proposals, in bytes.
@@ -204,7 +204,7 @@ impl Plan {
             quota: if rng.one_in(8) { 100_000 + rng.below(200_000) as i64 } else { 0 },
             auth: extra_rng.one_in(3),
             downgrade: extra_rng.one_in(4),
-            corrupt: false,
+            toggles_corrupt_alarm: false,
             move_watchers: extra_rng.one_in(2),
             unflushed_bytes: usize::MAX,
             wall_clock_skew_ms: 0,
@@ -243,7 +243,8 @@ impl Plan {
             if extra_rng.one_in(4) { 1000 + extra_rng.below(9000) } else { 0 };
         // Never combine the CORRUPT alarm with auto-compaction. As in Go etcd, a compaction that
         // the alarm rejects is retried forever, so the cluster would never become idle.
-        plan.corrupt = extra_rng.one_in(3) && plan.ttl.0 >= 500 && plan.auto_compaction_ms == 0;
+        plan.toggles_corrupt_alarm =
+            extra_rng.one_in(3) && plan.ttl.0 >= 500 && plan.auto_compaction_ms == 0;
 
         plan.late = if extra_rng.one_in(2) && plan.reorder { 1 + extra_rng.below(20) } else { 0 };
         if extra_rng.one_in(4) {

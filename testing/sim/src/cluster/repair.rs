@@ -34,7 +34,7 @@ pub fn layout() -> Layout {
 impl Node {
     /// Returns whether injected damage to the backend explains `error`.
     pub fn explains_damage(&self, error: &str) -> bool {
-        self.damaged && error.contains(DAMAGE)
+        self.may_need_repair && error.contains(DAMAGE)
     }
 }
 
@@ -67,7 +67,7 @@ impl World {
         let used: Vec<usize> = (2 * page_size..db.len()).filter(|at| db[*at] != 0).collect();
         let offset = used[self.rng.below(used.len() as u64) as usize];
         let xor = 1 << self.rng.below(8);
-        node.damaged |= node.disk.corrupt(&layout().db, offset as u64, xor);
+        node.may_need_repair |= node.disk.corrupt(&layout().db, offset as u64, xor);
     }
 
     /// Returns the status at the URL of each peer that member `id` can reach.
@@ -190,7 +190,7 @@ impl World {
         };
         match install() {
             Ok(()) => {
-                node.damaged = false;
+                node.may_need_repair = false;
                 self.report.repaired += 1;
             }
             Err(_) if node.disk.crashed() => self.report.crashes_in_repair += 1,
@@ -255,7 +255,7 @@ impl World {
             }
         }
 
-        self.nodes.get_mut(&wrong).expect("the node exists").damaged = true;
+        self.nodes.get_mut(&wrong).expect("the node exists").may_need_repair = true;
         self.report.divergences += 1;
         self.run_liveness_phase()
     }

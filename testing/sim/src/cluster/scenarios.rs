@@ -51,7 +51,7 @@ fn baseline(plan: &mut Plan) {
 
     plan.quota = 0;
     plan.auto_compaction_ms = 0;
-    plan.corrupt = false;
+    plan.toggles_corrupt_alarm = false;
 
     plan.auth = false;
     plan.downgrade = false;
@@ -452,7 +452,7 @@ pub const SCENARIOS: &[Scenario] = &[
         bug: "an alarm blocked reads and prevented a member from starting",
         configure: |plan| {
             with_faults(plan, &[Fault::Power, Fault::Kill]);
-            plan.corrupt = true;
+            plan.toggles_corrupt_alarm = true;
             plan.ttl = (500, 4000);
         },
         trigger_count: |report| report.refused_as_corrupt.min(report.crashes_with_alarm),

@@ -418,7 +418,7 @@ impl World {
             .expect("the member is running");
 
         process.busy = false;
-        process.queued.extend(effects.wal_tasks);
+        process.queued_wal_tasks.extend(effects.wal_tasks);
 
         let term = process.member.raft().basic_status().hard_state.term;
         let applied_index = process.member.applied().index();
@@ -561,7 +561,7 @@ impl World {
 
         match packet {
             Packet::Raft(ref message, sent_us)
-                if self.net.is_lost((message.from.0, id), sent_us) => {}
+                if self.net.record_if_lost((message.from.0, id), sent_us) => {}
             Packet::Raft(..) if process.inbox.len() >= INBOX_MAX => {}
             Packet::Raft(message, _) => self.enqueue(id, Input::raft(message)),
             // The forwarding member has already authorized the client.
@@ -610,11 +610,11 @@ impl World {
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let incarnation = node.incarnation;
         let process = node.process.as_mut().expect("the member is running");
-        if process.writing || process.queued.is_empty() {
+        if process.is_writing_wal || process.queued_wal_tasks.is_empty() {
             return Ok(());
         }
 
-        for task in std::mem::take(&mut process.queued) {
+        for task in std::mem::take(&mut process.queued_wal_tasks) {
             let syncs = matches!(task, WalTask::SyncAll);
             node.shadow.record(&task);
             if let Err(e) = process.wal.execute(task) {
@@ -625,7 +625,7 @@ impl World {
             }
         }
 
-        process.writing = true;
+        process.is_writing_wal = true;
         let synced = node.shadow.synced();
         let last = node.shadow.last();
         self.trace
@@ -642,14 +642,14 @@ impl World {
     /// Returns a random extra latency in microseconds if the member's disk is currently slow, and 0
     /// otherwise.
     fn disk_delay(&mut self, id: u64) -> u64 {
-        let (max_delay_us, until_us) = self.nodes[&id].slow;
+        let (max_delay_us, until_us) = self.nodes[&id].slow_disk;
         if until_us > self.queue.now_us() { self.rng.below(max_delay_us) } else { 0 }
     }
 
     fn sync_wal(&mut self, id: u64) -> Result<(), String> {
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let process = node.process.as_mut().expect("the member is running");
-        process.writing = false;
+        process.is_writing_wal = false;
 
         let done = match process.wal.sync() {
             Ok(done) => done,
@@ -672,7 +672,7 @@ impl World {
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let incarnation = node.incarnation;
         let Some(process) = &mut node.process else { return Ok(()) };
-        let Some(job) = process.job.take() else { return Ok(()) };
+        let Some(job) = process.flush_job.take() else { return Ok(()) };
 
         if let Some((left, duration_us)) = node.pending_full_disk.take() {
             self.fill_disk(id, left, duration_us);
@@ -855,7 +855,7 @@ impl World {
 
         let kind = job.kind();
         node.flushing_index = job.index().0;
-        let pending_job = process.job.replace(job);
+        let pending_job = process.flush_job.replace(job);
         if pending_job.is_some() {
             return Err(format!("{id:x}: a flush started while another was pending"));
         }

@@ -315,7 +315,7 @@ impl Model {
             return Ok(());
         }
 
-        for key in &self.attached(id) {
+        for key in &self.attached_keys(id) {
             self.auth.check(auth_info, key, &Bytes::new(), access)?;
         }
         Ok(())

@@ -20,7 +20,7 @@ impl Model {
         let all = if r.revision <= 0 {
             self.live.values().cloned().collect()
         } else {
-            self.at(r.revision)
+            self.key_values_at(r.revision)
         };
         let mut kvs: Vec<KeyValue> =
             all.into_iter().filter(|kv| covers(&r.key, &r.range_end, &kv.key)).collect();

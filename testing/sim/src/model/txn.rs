@@ -89,7 +89,7 @@ impl Model {
             return Err(api::Error::DuplicateKey);
         }
 
-        let path = self.choose(r);
+        let path = self.choose_branches(r);
         self.check_path(r, &path, &mut Vec::new())?;
 
         let mut response = self.write(|txn| txn.txn(r, &path));
@@ -102,12 +102,12 @@ impl Model {
         self.clone().txn(r)
     }
 
-    fn choose(&self, r: &pb::TxnRequest) -> Path {
+    fn choose_branches(&self, r: &pb::TxnRequest) -> Path {
         let succeeded = r.compare.iter().all(|c| self.compare(c));
         let mut path = Path { succeeded, nested: Vec::new() };
 
         let nested = path.ops(r).filter_map(|op| match op {
-            Request::RequestTxn(nested) => Some(self.choose(nested)),
+            Request::RequestTxn(nested) => Some(self.choose_branches(nested)),
             _ => None,
         });
         path.nested = nested.collect();

@@ -35,10 +35,10 @@ impl World {
         let Some(Call::Snapshot { revision }) = self.calls.remove(&call_id) else {
             return Err(format!("database snapshot for unknown request {call_id}"));
         };
-        if self.frozen.revision < revision {
+        if self.model_at_flush.revision < revision {
             return Err(format!(
                 "database snapshot {call_id} must include revision {revision}, but is at {}",
-                self.frozen.revision
+                self.model_at_flush.revision
             ));
         }
 
@@ -49,7 +49,7 @@ impl World {
         self.db_snapshots.push(DbSnapshotTransfer {
             snapshot,
             bytes: Vec::new(),
-            model: self.frozen.clone(),
+            model: self.model_at_flush.clone(),
         });
         Ok(())
     }

@@ -48,8 +48,8 @@ impl World {
         // Everything that the process held in memory is lost.
         self.member = None;
         self.wal = None;
-        self.job = None;
-        self.done = None;
+        self.flush_job = None;
+        self.flush_done = None;
         self.db_snapshots.clear();
         self.pins.clear();
         self.calls.clear();
@@ -78,11 +78,11 @@ impl World {
 
             if attempt < boot_crashes {
                 self.disk.crash_after(self.rng.below(30));
-                self.armed = true;
+                self.is_disk_fault_armed = true;
             } else {
-                self.armed = self.arm_sweep();
+                self.is_disk_fault_armed = self.arm_sweep();
             }
-            self.fault_injected = self.armed;
+            self.fault_injected = self.is_disk_fault_armed;
 
             match self.boot() {
                 Ok(()) => break,
@@ -108,9 +108,9 @@ impl World {
             None => self.crash_at = None,
         }
 
-        self.armed = left.is_some();
+        self.is_disk_fault_armed = left.is_some();
         self.fault_injected = left.is_some();
-        self.armed
+        self.is_disk_fault_armed
     }
 
     fn boot(&mut self) -> Result<(), String> {

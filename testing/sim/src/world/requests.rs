@@ -128,7 +128,7 @@ impl World {
     /// Returns the lease's granted TTL and, if `keys` is set, its attached keys.
     fn lease_and_keys(&self, id: i64, keys: bool) -> (Option<i64>, Vec<Bytes>) {
         let granted_ttl = self.model.lease(id).map(|(ttl, _)| ttl);
-        let attached = if keys { self.model.attached(id) } else { Vec::new() };
+        let attached = if keys { self.model.attached_keys(id) } else { Vec::new() };
         (granted_ttl, attached)
     }
 

@@ -154,12 +154,12 @@ impl World {
                 Ok(())
             }
             Output::Flush(job) => {
-                if self.job.is_some() || self.done.is_some() {
+                if self.flush_job.is_some() || self.flush_done.is_some() {
                     return Err("a flush started while another was pending".into());
                 }
 
-                self.job = Some(job);
-                self.frozen = self.model.clone();
+                self.flush_job = Some(job);
+                self.model_at_flush = self.model.clone();
                 Ok(())
             }
             Output::Snapshot { responder: call_id } => self.begin_db_snapshot(call_id),

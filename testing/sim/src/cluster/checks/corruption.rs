@@ -149,8 +149,12 @@ impl World {
         let member_choice = self.rng.next_u64();
         let value_choice = self.rng.next_u64();
 
-        let healthy: Vec<u64> =
-            self.nodes.values().filter(|node| !node.corrupted).map(|node| node.id).collect();
+        let healthy: Vec<u64> = self
+            .nodes
+            .values()
+            .filter(|node| !node.has_injected_corruption)
+            .map(|node| node.id)
+            .collect();
         if healthy.len() < 2 {
             return Ok(());
         }

@@ -36,7 +36,7 @@ fn may_fail(kind: &CallKind, e: &api::Error, faulty: bool) -> bool {
 }
 
 impl World {
-    pub(in crate::cluster) fn check_other(
+    pub(in crate::cluster) fn check_non_write(
         &mut self,
         node: u64,
         pending: &PendingCall,
@@ -86,7 +86,9 @@ impl World {
 
     /// Returns whether reads or writes on the member's disk may fail because of an injected fault.
     fn disk_may_fail(&self, id: u64) -> bool {
-        self.nodes.get(&id).is_some_and(|node| node.armed || node.corrupted)
+        self.nodes
+            .get(&id)
+            .is_some_and(|node| node.is_disk_fault_armed || node.has_injected_corruption)
     }
 
     /// Checks that `predicate` holds for the model at one or more of the log indexes in `states`.
@@ -142,7 +144,7 @@ impl World {
         keys.sort_unstable();
 
         self.check_any_state(pending.history_index..=self.history.last_index(), |model| {
-            let attached = if with_keys { model.attached(id) } else { Vec::new() };
+            let attached = if with_keys { model.attached_keys(id) } else { Vec::new() };
             model.lease(id).is_some_and(|(granted, _)| granted == r.granted_ttl) && attached == keys
         })
     }

@@ -44,7 +44,7 @@ impl World {
             return Some(format!("the backend file has {len} bytes for {in_use} in use"));
         }
 
-        if !node.damaged {
+        if !node.may_need_repair {
             return None;
         }
         let damage = applied.scrub(0..len, &|_| ()).err()?;
