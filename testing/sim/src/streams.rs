@@ -111,7 +111,7 @@ pub struct Streams {
     leak: Option<String>,
     inbox: VecDeque<Input<()>>,
     /// Capacity of the hub's inbox. When it is full, published changes are dropped and the hub must
-    /// resync.
+    /// catch up from history.
     capacity: usize,
     job: Option<HistoryJob>,
     clients: Vec<Client>,
@@ -307,18 +307,18 @@ impl Streams {
         self.unsent = Some(Update::new(applied, changes));
     }
 
-    /// Makes the hub resync if it has missed published changes.
-    pub fn resync(&mut self, applied: &Applied) {
+    /// Makes the hub catch up from history if it has missed published changes.
+    pub fn report_gap(&mut self, applied: &Applied) {
         if self.feed.has_gap() {
             self.send_update();
         }
 
-        if let Some(update) = self.feed.resync(applied) {
+        if let Some(update) = self.feed.take_gap(applied) {
             self.try_send(update);
         }
     }
 
-    /// Records that a database snapshot replaced the member's state. The hub must resync, because
+    /// Records that a database snapshot replaced the member's state. The hub must catch up, because
     /// the skipped changes were never published.
     pub fn on_state_replaced(&mut self, applied: &Applied) {
         self.send_update();
@@ -441,7 +441,7 @@ impl Streams {
         }
 
         // No event may carry a key that the client is no longer allowed to read.
-        let principal = client.principal.long_lived();
+        let principal = client.principal.without_auth_revision();
         let events = responses.iter().flat_map(|response| &response.events);
         for kv in events.filter_map(|event| event.kv.as_ref()) {
             let request = pb::WatchCreateRequest { key: kv.key.clone(), ..Default::default() };

@@ -100,8 +100,8 @@ pub struct Tuning {
     pub snapshot_bytes: u64,
     /// Period over which the database's growth is measured. It has no flag; simulations lower it.
     pub space_window_ms: u64,
-    /// How long the size in use must stay well below the quota before NOSPACE is cleared. It has no flag;
-    /// simulations change it.
+    /// How long the size in use must stay well below the quota before NOSPACE is cleared. It has no
+    /// flag; simulations change it.
     pub nospace_clear_ms: u64,
     /// Unused bytes in the backend file that are never worth reclaiming. It has no flag;
     /// simulations lower it.

@@ -8,8 +8,8 @@
 //! With asynchronous storage writes, appends and applies are messages to local threads. Each
 //! carries responses that must be delivered when the work completes; those addressed to this node
 //! go to [`RawNode::step`]. Appends must complete in order, and so must applies, but the two are
-//! independent and several may be in progress. The transport must drop peer messages that pretend to
-//! come from this node, because they would be mistaken for such responses.
+//! independent and several may be in progress. The transport must drop peer messages that pretend
+//! to come from this node, because they would be mistaken for such responses.
 //!
 //! After a crash, the surviving appends must be a prefix of those issued. An append that only
 //! advances the commit index may be lost, but not if a later one survives. Otherwise members of an

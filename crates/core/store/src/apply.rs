@@ -2,7 +2,7 @@
 //! `server/etcdserver/apply` package.
 
 use crate::applied::{Lease, check_txn_range, compare_all, load_at, range};
-use crate::auth::{AccessType, Claim};
+use crate::auth::{AccessType, AuthInfo};
 use crate::backend::{InlineError, InlineReader, Record};
 use crate::counts::Kind;
 use crate::index::{Rev, Span};
@@ -378,9 +378,9 @@ impl Store {
         index: LogIndex,
         effects: &mut Vec<Effect>,
     ) -> Result<Dispatched, Error> {
-        let claim = Claim::from_header(r.header.as_ref());
+        let auth_info = AuthInfo::from_header(r.header.as_ref());
         if crate::auth::needs_admin(&r) {
-            self.state.auth().check_admin(&claim)?;
+            self.state.auth().check_admin(&auth_info)?;
         }
 
         let is_corrupt = self.has_alarm(pb::AlarmType::Corrupt);
@@ -401,7 +401,7 @@ impl Store {
             return Err(api::Error::NoSpace.into());
         }
 
-        self.check_permission(&r, &claim)?;
+        self.check_permission(&r, &auth_info)?;
 
         // Measure before executing the request, which changes the size in use.
         let is_within_quota = self.options.quota_bytes <= 0
@@ -415,7 +415,7 @@ impl Store {
             return self.lease_revoke(LeaseId(r.id)).map(Dispatched::Deletion);
         }
 
-        let reply = self.dispatch_store(r, &claim, index, effects)?;
+        let reply = self.dispatch_store(r, &auth_info, index, effects)?;
 
         // As in Go etcd, a write that exceeds the quota at apply time takes effect, but the client
         // receives `NoSpace`.
@@ -431,23 +431,23 @@ impl Store {
     fn check_permission(
         &self,
         r: &pb::InternalRaftRequest,
-        claim: &Claim,
+        auth_info: &AuthInfo,
     ) -> Result<(), api::Error> {
         if let Some(r) = &r.range {
-            return self.state.check_range(claim, r);
+            return self.state.check_range(auth_info, r);
         }
         if let Some(r) = &r.put {
-            return self.state.check_put(claim, r);
+            return self.state.check_put(auth_info, r);
         }
         if let Some(r) = &r.delete_range {
-            return self.state.check_delete_range(claim, r);
+            return self.state.check_delete_range(auth_info, r);
         }
         if let Some(r) = &r.txn {
-            return self.state.check_txn(claim, r);
+            return self.state.check_txn(auth_info, r);
         }
 
         if let Some(r) = &r.lease_revoke {
-            return self.state.check_lease(claim, LeaseId(r.id), AccessType::Write);
+            return self.state.check_lease(auth_info, LeaseId(r.id), AccessType::Write);
         }
         Ok(())
     }
@@ -455,7 +455,7 @@ impl Store {
     fn dispatch_store(
         &mut self,
         r: pb::InternalRaftRequest,
-        claim: &Claim,
+        auth_info: &AuthInfo,
         index: LogIndex,
         effects: &mut Vec<Effect>,
     ) -> Result<Reply, Error> {
@@ -508,7 +508,7 @@ impl Store {
             return Ok(Reply::Empty);
         }
 
-        match self.dispatch_auth(r, claim, index, effects) {
+        match self.dispatch_auth(r, auth_info, index, effects) {
             Some(done) => Ok(done?),
             None => {
                 let text = "the raft log contains a request from a newer etcd that this release \

@@ -776,8 +776,8 @@ impl Store {
         self.frozen_index = index_before;
         self.skip_to_queued_compaction();
 
-        // The failed flush may have made empty commits to make freed pages reusable. Refresh the view so
-        // that it does not pin the pages that those commits freed.
+        // The failed flush may have made empty commits to make freed pages reusable. Refresh the
+        // view so that it does not pin the pages that those commits freed.
         self.refresh_view();
     }
 

@@ -370,8 +370,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
         }
     }
 
-    /// Inserts or updates the value of `key`. The node may then have one entry more than `NODE_ENTRIES_MAX`, so
-    /// the caller must split it.
+    /// Inserts or updates the value of `key`. The node may then have one entry more than
+    /// `NODE_ENTRIES_MAX`, so the caller must split it.
     fn update<R>(&mut self, key: &K::Key, change: impl FnOnce(&mut Option<V>) -> R) -> Updated<R> {
         match self {
             Node::Leaf(leaf) => leaf.update(key, change),
@@ -380,8 +380,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
     }
 
     /// Applies `change` to the leading `items` whose keys are below `end`. Stops early once the
-    /// node has more than `NODE_ENTRIES_MAX` entries (by at most two), so that the caller can split it. Returns
-    /// the number of keys added.
+    /// node has more than `NODE_ENTRIES_MAX` entries (by at most two), so that the caller can split
+    /// it. Returns the number of keys added.
     fn update_ascending<'k, T>(
         &mut self,
         end: Option<&K::Key>,

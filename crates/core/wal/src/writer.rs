@@ -324,7 +324,7 @@ impl Wal {
 
     /// Returns the free space on the WAL's file system in bytes, or `u64::MAX` if it is unknown, so
     /// that writes are still attempted.
-    pub fn available(&self) -> u64 {
+    pub fn free_disk_bytes(&self) -> u64 {
         self.disk.available(&self.dir).unwrap_or(u64::MAX)
     }
 

@@ -15,18 +15,18 @@
 //!
 //! # Fairness
 //!
-//! Every claim belongs to an [`Owner`], which is one client connection. Until a budget reaches its
-//! limit, any owner may take any part of it. Beyond the limit, an owner may only grow up to its
-//! *fair share*: the limit, divided equally among the hosts that hold memory, and then among each
-//! host's connections. Such growth comes from a reserve. When the reserve runs low, the connections
-//! that exceed their share the most are *evicted*, that is, closed.
+//! Every reservation belongs to an [`Owner`], which is one client connection. Until a budget
+//! reaches its limit, any owner may take any part of it. Beyond the limit, an owner may only grow
+//! up to its *fair share*: the limit, divided equally among the hosts that hold memory, and then
+//! among each host's connections. Such growth comes from a reserve. When the reserve runs low, the
+//! connections that exceed their share the most are *evicted*, that is, closed.
 //!
 //! # Invariants
 //!
 //! * Requests never wait for a budget, because an unread stream would block the streams on its
 //!   connection that could free memory.
-//! * Claims of up to [`EXEMPT_BYTES`] bytes are always granted. They are covered by the cost of their
-//!   stream.
+//! * Reservations of up to [`EXEMPT_BYTES`] bytes are always granted. They are covered by the cost
+//!   of their stream.
 
 use crate::services::status;
 use bytes::Bytes;
@@ -43,7 +43,8 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
-/// Size in bytes up to which a memory claim is always granted and not counted against a budget.
+/// Size in bytes up to which a memory reservation is always granted and not counted against a
+/// budget.
 pub(crate) const EXEMPT_BYTES: usize = 4 << 10;
 /// Size in bytes of a small request buffer: one HTTP/2 frame plus the start of a request from the
 /// previous frame.
@@ -182,7 +183,7 @@ impl Owner {
     }
 }
 
-/// A memory limit in bytes that is shared by the claims of all client connections.
+/// A memory limit in bytes that is shared by the reservations of all client connections.
 #[derive(Debug)]
 pub(crate) struct Budget {
     limit: usize,
@@ -203,8 +204,8 @@ struct Holder {
 }
 
 impl Holdings {
-    /// Records that a claim of `owner` changes from `before` to `after` bytes. Returns the owner's
-    /// new total.
+    /// Records that a reservation of `owner` changes from `before` to `after` bytes. Returns the
+    /// owner's new total.
     fn change(&mut self, owner: &Owner, before: usize, after: usize) -> usize {
         self.total = self.total - before + after;
 
@@ -252,19 +253,19 @@ impl Budget {
         Budget { limit, holdings: Mutex::new(Holdings { total: 0, hosts: BTreeMap::new() }) }
     }
 
-    /// Returns the sum of all claims, in bytes.
+    /// Returns the sum of all reservations, in bytes.
     pub fn total(&self) -> usize {
         self.holdings.lock().total
     }
 
-    /// Returns the sum of the claims of `owner`, in bytes.
+    /// Returns the sum of the reservations of `owner`, in bytes.
     pub fn held_by(&self, owner: &Owner) -> usize {
         let holdings = self.holdings.lock();
         let holder = holdings.hosts.get(&owner.host()).and_then(|host| host.get(&owner.key()));
         holder.map_or(0, |holder| holder.bytes)
     }
 
-    /// Returns the sum of the claims of all connections from the host of `owner`, in bytes.
+    /// Returns the sum of the reservations of all connections from the host of `owner`, in bytes.
     pub fn held_by_host(&self, owner: &Owner) -> usize {
         let holdings = self.holdings.lock();
         let host = holdings.hosts.get(&owner.host());
@@ -278,8 +279,8 @@ impl Budget {
         holders.map(|holder| holder.owner.clone()).collect()
     }
 
-    /// Changes a claim of `owner` from `before` to `after` bytes, and returns whether that was
-    /// allowed.
+    /// Changes a reservation of `owner` from `before` to `after` bytes, and returns whether that
+    /// was allowed.
     ///
     /// The reserve, which is the memory available beyond the limit, has three equal parts. Using
     /// the second part starts evicting connections. The third part is only for owners that hold
@@ -310,10 +311,10 @@ impl Budget {
 
 /// A reservation of bytes in a memory budget, released on drop.
 #[derive(Debug, Default)]
-pub struct Claim {
+pub struct Reservation {
     owner: Owner,
     /// The reserved bytes and their budget, if any. Boxed to keep call futures small, because most
-    /// calls claim nothing.
+    /// calls reserve nothing.
     share: Option<Box<Share>>,
 }
 
@@ -325,37 +326,37 @@ struct Share {
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Claim {
-    /// Creates an empty claim.
-    pub fn new(owner: &Owner) -> Claim {
-        Claim { owner: owner.clone(), share: None }
+impl Reservation {
+    /// Creates an empty reservation.
+    pub fn new(owner: &Owner) -> Reservation {
+        Reservation { owner: owner.clone(), share: None }
     }
 
-    /// Returns the connection to which the claim is attributed.
+    /// Returns the connection to which the reservation is attributed.
     pub fn owner(&self) -> &Owner {
         &self.owner
     }
 
-    /// Moves the claimed bytes into a new claim, and leaves this one empty.
-    pub fn take(&mut self) -> Claim {
-        Claim { owner: self.owner.clone(), share: self.share.take() }
+    /// Moves the reserved bytes into a new reservation, and leaves this one empty.
+    pub fn take(&mut self) -> Reservation {
+        Reservation { owner: self.owner.clone(), share: self.share.take() }
     }
 
-    /// Sets the size of this claim on `REQUESTS` to `bytes`.
+    /// Sets the size of this reservation on `REQUESTS` to `bytes`.
     ///
     /// A request counts as at most three quarters of the budget, so that one request of any
     /// permitted size fits.
     ///
     /// # Errors
-    /// Returns `too many requests` if the claim would grow and the budget is exhausted for its
-    /// owner.
+    /// Returns `too many requests` if the reservation would grow and the budget is exhausted for
+    /// its owner.
     #[inline]
     pub fn hold(&mut self, bytes: usize) -> Result<(), Status> {
         self.hold_in(&REQUESTS, bytes.min(LIMIT / 4 * 3))
     }
 
-    /// Like [`Claim::hold`], for a buffer that lives as long as its connection. Do not use both
-    /// methods on one claim.
+    /// Like [`Reservation::hold`], for a buffer that lives as long as its connection. Do not use
+    /// both methods on one reservation.
     ///
     /// # Errors
     /// Fails if the budget for connections is exhausted.
@@ -363,7 +364,8 @@ impl Claim {
         self.hold_in(&CONNECTIONS, bytes)
     }
 
-    /// Like [`Claim::hold`], for any budget. A claim must always be used with the same budget.
+    /// Like [`Reservation::hold`], for any budget. A reservation must always be used with the same
+    /// budget.
     #[inline]
     pub(crate) fn hold_in(&mut self, budget: &'static Budget, bytes: usize) -> Result<(), Status> {
         if bytes <= EXEMPT_BYTES {
@@ -374,7 +376,7 @@ impl Claim {
         self.resize(budget, bytes)
     }
 
-    /// Returns whether the claim is too small to be counted.
+    /// Returns whether the reservation is too small to be counted.
     pub(crate) fn is_exempt(&self) -> bool {
         self.share.is_none()
     }
@@ -393,14 +395,14 @@ impl Claim {
         Ok(())
     }
 
-    /// Empties the claim.
+    /// Empties the reservation.
     pub(crate) fn release(&mut self) {
         if let Some(share) = self.share.take() {
             share.budget.holdings.lock().change(&self.owner, share.bytes, 0);
         }
     }
 
-    /// Restarts the timer of [`Claim::poll_overdue`]. Call this when a request has arrived
+    /// Restarts the timer of [`Reservation::poll_overdue`]. Call this when a request has arrived
     /// completely.
     pub fn renew(&mut self) {
         if let Some(share) = &mut self.share {
@@ -428,7 +430,7 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.release();
     }
@@ -436,7 +438,7 @@ impl Drop for Claim {
 
 /// The memory that one stream holds in watchers and queued messages, as a sum of [`Charge`]s.
 #[derive(Clone, Debug, Default)]
-pub struct Account(Arc<Mutex<(usize, Claim)>>);
+pub struct Account(Arc<Mutex<(usize, Reservation)>>);
 
 /// A part of an [`Account`], released on drop.
 #[derive(Debug)]
@@ -448,7 +450,7 @@ pub struct Charge {
 impl Account {
     /// Creates an empty account for a stream of `owner`.
     pub fn new(owner: &Owner) -> Account {
-        Account(Arc::new(Mutex::new((0, Claim::new(owner)))))
+        Account(Arc::new(Mutex::new((0, Reservation::new(owner)))))
     }
 
     /// Adds `bytes` to the account until the returned charge is dropped.
@@ -457,8 +459,8 @@ impl Account {
     /// Returns `too many requests` if the accounts of all streams together have reached their
     /// limit.
     pub fn charge(&self, bytes: usize) -> Result<Charge, Status> {
-        let (total, claim) = &mut *self.0.lock();
-        claim.hold_in(&STREAM_STATE, *total + bytes)?;
+        let (total, reservation) = &mut *self.0.lock();
+        reservation.hold_in(&STREAM_STATE, *total + bytes)?;
         *total += bytes;
 
         Ok(Charge { account: self.clone(), bytes })
@@ -467,23 +469,23 @@ impl Account {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        let (total, claim) = &mut *self.account.0.lock();
+        let (total, reservation) = &mut *self.account.0.lock();
         *total -= self.bytes;
 
-        let shrunk = claim.hold_in(&STREAM_STATE, *total);
-        debug_assert!(shrunk.is_ok(), "a claim can always shrink");
+        let shrunk = reservation.hold_in(&STREAM_STATE, *total);
+        debug_assert!(shrunk.is_ok(), "a reservation can always shrink");
     }
 }
 
 /// Makes `data` count against `REQUESTS` until its last clone is dropped.
 ///
 /// # Errors
-/// As [`Claim::hold`].
-pub fn claimed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
-    let mut claim = Claim::new(owner);
-    claim.hold(data.len())?;
+/// As [`Reservation::hold`].
+pub fn with_reservation(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
+    let mut reservation = Reservation::new(owner);
+    reservation.hold(data.len())?;
 
-    Ok(if claim.is_exempt() { data } else { guarded(data, claim) })
+    Ok(if reservation.is_exempt() { data } else { guarded(data, reservation) })
 }
 
 /// Returns `data` in a form that keeps `guard` alive until the last clone or slice of it is
@@ -508,36 +510,40 @@ mod tests {
     use super::*;
     use tokio::time::timeout;
 
-    /// Claims `bytes` for a new connection from the host 10.0.0.`host`.
-    fn claim_from(host: u8, budget: &'static Budget, bytes: usize) -> Result<Claim, Status> {
-        let mut claim = Claim::new(&Owner::new(Some(([10, 0, 0, host], 1).into())));
-        claim.resize(budget, bytes)?;
-        Ok(claim)
+    /// Reserves `bytes` for a new connection from the host 10.0.0.`host`.
+    fn reserve_from(
+        host: u8,
+        budget: &'static Budget,
+        bytes: usize,
+    ) -> Result<Reservation, Status> {
+        let mut reservation = Reservation::new(&Owner::new(Some(([10, 0, 0, host], 1).into())));
+        reservation.resize(budget, bytes)?;
+        Ok(reservation)
     }
 
-    fn claim(budget: &'static Budget, bytes: usize) -> Result<Claim, Status> {
-        claim_from(1, budget, bytes)
+    fn reserve(budget: &'static Budget, bytes: usize) -> Result<Reservation, Status> {
+        reserve_from(1, budget, bytes)
     }
 
-    async fn is_overdue_within(claim: &mut Claim, time: Duration) -> bool {
-        timeout(time, std::future::poll_fn(|cx| claim.poll_overdue(cx))).await.is_ok()
+    async fn is_overdue_within(reservation: &mut Reservation, time: Duration) -> bool {
+        timeout(time, std::future::poll_fn(|cx| reservation.poll_overdue(cx))).await.is_ok()
     }
 
     #[test]
     fn a_full_budget_refuses_only_owners_above_their_share() {
         static BUDGET: Budget = Budget::new(1600);
-        let mut greedy = claim(&BUDGET, 1600).unwrap();
+        let mut greedy = reserve(&BUDGET, 1600).unwrap();
 
         assert_eq!(
             greedy.resize(&BUDGET, 1601).unwrap_err().message(),
             "etcdserver: too many requests"
         );
         assert!(
-            Claim::new(greedy.owner()).resize(&BUDGET, 1).is_err(),
-            "the claims of an owner add up"
+            Reservation::new(greedy.owner()).resize(&BUDGET, 1).is_err(),
+            "the reservations of an owner add up"
         );
 
-        let modest = claim(&BUDGET, 100).unwrap();
+        let modest = reserve(&BUDGET, 100).unwrap();
         assert!(!greedy.owner.is_evicted());
         greedy.resize(&BUDGET, 1599).unwrap();
 
@@ -548,51 +554,51 @@ mod tests {
     #[test]
     fn the_reserve_is_bounded_while_an_evicted_owner_still_holds_its_memory() {
         static BUDGET: Budget = Budget::new(1600);
-        let greedy = claim(&BUDGET, 1600).unwrap();
-        let other = claim(&BUDGET, 200).unwrap();
+        let greedy = reserve(&BUDGET, 1600).unwrap();
+        let other = reserve(&BUDGET, 200).unwrap();
 
         assert!(greedy.owner.is_evicted() && !other.owner.is_evicted());
-        assert!(claim(&BUDGET, 7).is_err());
-        let small: Vec<_> = std::iter::from_fn(|| claim(&BUDGET, 5).ok()).collect();
+        assert!(reserve(&BUDGET, 7).is_err());
+        let small: Vec<_> = std::iter::from_fn(|| reserve(&BUDGET, 5).ok()).collect();
         assert_eq!(small.len(), 20);
     }
 
     #[test]
     fn many_small_connections_of_one_host_do_not_displace_another_host() {
         static BUDGET: Budget = Budget::new(1600);
-        let mut large = claim_from(1, &BUDGET, 500).unwrap();
-        let many: Vec<_> = std::iter::from_fn(|| claim_from(2, &BUDGET, 10).ok()).collect();
+        let mut large = reserve_from(1, &BUDGET, 500).unwrap();
+        let many: Vec<_> = std::iter::from_fn(|| reserve_from(2, &BUDGET, 10).ok()).collect();
 
         large.resize(&BUDGET, 650).unwrap();
         assert!(!large.owner.is_evicted());
-        assert_eq!(many.iter().filter(|claim| claim.owner.is_evicted()).count(), 15);
+        assert_eq!(many.iter().filter(|reservation| reservation.owner.is_evicted()).count(), 15);
     }
 
     #[tokio::test(start_paused = true)]
     async fn slow_client_times_out_only_under_memory_pressure() {
         static BUDGET: Budget = Budget::new(100);
-        let mut slow = claim(&BUDGET, 50).unwrap();
+        let mut slow = reserve(&BUDGET, 50).unwrap();
         assert!(!is_overdue_within(&mut slow, CLIENT_TIMEOUT * 100).await);
 
-        let _other = claim(&BUDGET, 1).unwrap();
+        let _other = reserve(&BUDGET, 1).unwrap();
         assert!(is_overdue_within(&mut slow, CLIENT_TIMEOUT * 2).await);
 
         assert!(
-            !is_overdue_within(&mut Claim::default(), CLIENT_TIMEOUT * 2).await,
-            "an empty claim is never overdue"
+            !is_overdue_within(&mut Reservation::default(), CLIENT_TIMEOUT * 2).await,
+            "an empty reservation is never overdue"
         );
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_complete_request_resets_the_client_timeout() {
         static BUDGET: Budget = Budget::new(100);
-        let mut claim = claim(&BUDGET, 60).unwrap();
-        assert!(!is_overdue_within(&mut claim, CLIENT_TIMEOUT * 2 / 3).await);
+        let mut reservation = reserve(&BUDGET, 60).unwrap();
+        assert!(!is_overdue_within(&mut reservation, CLIENT_TIMEOUT * 2 / 3).await);
 
-        claim.renew();
-        assert!(!is_overdue_within(&mut claim, CLIENT_TIMEOUT * 2 / 3).await);
+        reservation.renew();
+        assert!(!is_overdue_within(&mut reservation, CLIENT_TIMEOUT * 2 / 3).await);
 
-        claim.resize(&BUDGET, 61).unwrap();
-        assert!(is_overdue_within(&mut claim, CLIENT_TIMEOUT * 2 / 3).await);
+        reservation.resize(&BUDGET, 61).unwrap();
+        assert!(is_overdue_within(&mut reservation, CLIENT_TIMEOUT * 2 / 3).await);
     }
 }

@@ -260,7 +260,7 @@ impl<M: MemberApi> ActiveCall<M> {
                 Step::AwaitingService(work) => {
                     self.messages.discard_available(cx);
                     let result =
-                        ready!(work.as_mut().poll(cx)).and_then(|framed| self.undelayed(framed));
+                        ready!(work.as_mut().poll(cx)).and_then(|framed| self.unrepeatable(framed));
                     self.step = Step::ending(result);
                     continue;
                 }
@@ -342,9 +342,10 @@ impl<M: MemberApi> ActiveCall<M> {
             Kind::ServerStreaming(open) => {
                 let cancellation =
                     self.cancellation.take().expect("a streaming response is started only once");
-                let claim = self.messages.take_claim();
+                let reservation = self.messages.take_reservation();
                 let call_metrics = self.call_metrics.take();
-                let options = StreamOptions { gzip: self.gzip, cancellation, claim, call_metrics };
+                let options =
+                    StreamOptions { gzip: self.gzip, cancellation, reservation, call_metrics };
 
                 return open(services, caller, message, options)
                     .map(Some)
@@ -392,9 +393,9 @@ impl<M: MemberApi> ActiveCall<M> {
 
     /// Returns the body for a response that cannot be discarded and recomputed under memory
     /// pressure.
-    fn undelayed(&self, framed: Bytes) -> Result<Body, Status> {
+    fn unrepeatable(&self, framed: Bytes) -> Result<Body, Status> {
         self.yield_after(framed.len());
-        responses::undelayed(self.messages.owner(), framed).map(Body::message)
+        responses::unrepeatable(self.messages.owner(), framed).map(Body::message)
     }
 
     /// Encodes the member's response. `reader` is the caller of a read, which is repeated later if
@@ -408,7 +409,7 @@ impl<M: MemberApi> ActiveCall<M> {
             encode(&self.server.services, self.messages.owner(), self.method, result, self.gzip);
         let body = match encoded {
             Ok(Body::Message(Some(framed))) if reader.is_none() => {
-                return Step::ending(self.undelayed(framed));
+                return Step::ending(self.unrepeatable(framed));
             }
             Ok(body) if Unsent::is_counted(body.memory_bytes()) => body,
             small => return Step::ending(small),
@@ -444,11 +445,11 @@ impl<M: MemberApi> ActiveCall<M> {
 }
 
 impl<M: MemberApi> Drop for ActiveCall<M> {
-    /// Keeps the request's memory claimed until the member responds, because the request stays in
+    /// Keeps the request's memory reserved until the member responds, because the request stays in
     /// the member's queues when its call is canceled or times out.
     fn drop(&mut self) {
-        let claim = self.messages.take_claim();
-        if claim.is_exempt() {
+        let reservation = self.messages.take_reservation();
+        if reservation.is_exempt() {
             return;
         }
 
@@ -458,7 +459,7 @@ impl<M: MemberApi> Drop for ActiveCall<M> {
         {
             runtime.spawn(async move {
                 let _ = receiver.await;
-                drop(claim);
+                drop(reservation);
             });
         }
     }

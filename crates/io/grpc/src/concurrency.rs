@@ -133,7 +133,8 @@ impl<M: MemberApi> Waiter<M> {
         let mut header = self.position.header;
 
         if !self.position.is_first() {
-            let principal = self.services.member.authenticate(caller.clone()).await.long_lived();
+            let principal =
+                self.services.member.authenticate(caller.clone()).await.without_auth_revision();
             let revoked = self.services.member.write_revoked(principal.clone(), self.key.clone());
             let caller = Caller::authenticated(principal);
             header = tokio::select! {
@@ -428,7 +429,7 @@ impl<M: MemberApi> Services<M> {
                     return;
                 };
 
-                let principal = services.member.authenticate(caller).await.long_lived();
+                let principal = services.member.authenticate(caller).await.without_auth_revision();
                 let caller = Caller::authenticated(principal);
                 let observer =
                     Observer { services: &services, caller, prefix, out: &out, last_sent: None };

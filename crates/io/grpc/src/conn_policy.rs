@@ -20,7 +20,7 @@
 //! Incoming frames also pass through [`Inbound`]. Our own GOAWAY frames are sent when h2 flushes,
 //! because h2 flushes only between frames and always after it has read.
 
-use crate::budget::{CONNECTIONS, Claim, Owner};
+use crate::budget::{CONNECTIONS, Owner, Reservation};
 use crate::frames::{self, Frame, GoAway, Kind, PREFACE, Scanner};
 use crate::inbound::Inbound;
 use parking_lot::Mutex;
@@ -81,7 +81,7 @@ pub(crate) struct PolicyStream<S> {
     phase: Phase,
     /// Client input that has passed the `Inbound` frame filter, but that hyper has not read yet.
     unread: VecDeque<u8>,
-    claim: Claim,
+    reservation: Reservation,
     closing: Option<Closing>,
     /// Counts against the listener's connection limit. It is kept here because a websocket outlives
     /// hyper's connection.
@@ -321,19 +321,28 @@ impl<S> PolicyStream<S> {
     ) -> PolicyStream<S> {
         let phase = Phase::Preface(0, Box::pin(sleep(PREFACE_TIMEOUT)));
         let unread = VecDeque::new();
-        let claim = Claim::new(&Owner::new(remote));
-        PolicyStream { stream, min_time, remote, phase, unread, claim, closing: None, _slot: None }
+        let reservation = Reservation::new(&Owner::new(remote));
+        PolicyStream {
+            stream,
+            min_time,
+            remote,
+            phase,
+            unread,
+            reservation,
+            closing: None,
+            _slot: None,
+        }
     }
 
     /// Returns the identity of this connection in the memory budgets.
     pub fn owner(&self) -> Owner {
-        self.claim.owner().clone()
+        self.reservation.owner().clone()
     }
 
     /// Fails once a memory budget has evicted the connection. No GOAWAY is sent, because the client
     /// may not be reading.
     fn check_evicted(&self, cx: &mut Context<'_>) -> io::Result<()> {
-        match self.claim.owner().poll_evicted(cx) {
+        match self.reservation.owner().poll_evicted(cx) {
             Poll::Ready(()) => Err(closed_by_server()),
             Poll::Pending => Ok(()),
         }
@@ -424,7 +433,7 @@ impl<S> PolicyStream<S> {
         };
 
         let cost = cost + self.unread.capacity();
-        self.claim.hold_in(&CONNECTIONS, cost - cost % CHARGE_STEP).is_ok()
+        self.reservation.hold_in(&CONNECTIONS, cost - cost % CHARGE_STEP).is_ok()
     }
 
     /// Begins to close an HTTP/2 connection, unless it is already closing.
@@ -622,7 +631,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for PolicyStream<S> {
         let result = Pin::new(&mut this.stream).poll_write_vectored(cx, bufs);
         this.set_write_blocked(result.is_pending());
         let written = ready!(result)?;
-        this.claim.owner().add_sent(written);
+        this.reservation.owner().add_sent(written);
 
         let mut left = written;
         for buf in bufs {

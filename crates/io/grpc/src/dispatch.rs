@@ -1,7 +1,7 @@
 //! Routes HTTP requests to gRPC methods. Applies the checks of Go etcd's interceptors, parses
 //! deadlines, and returns grpc-go's error messages.
 
-use crate::budget::{Claim, Owner};
+use crate::budget::{Owner, Reservation};
 use crate::call::{ActiveCall, Call, Step};
 use crate::call_metrics::CallMetrics;
 use crate::cancellation::{Cancellation, deadline_exceeded};
@@ -234,8 +234,8 @@ fn start_call<M: MemberApi>(
         MessageReader::new(body, &conn.owner, server.limits.max_message(), gzip).with_meter(meter);
 
     if let Kind::BidiStreaming(stream) = &method.kind {
-        let claim = Claim::new(&conn.owner);
-        let options = StreamOptions { gzip, cancellation, claim, call_metrics };
+        let reservation = Reservation::new(&conn.owner);
+        let options = StreamOptions { gzip, cancellation, reservation, call_metrics };
         let body = stream(&server.services, caller, messages, options);
         return Call::streaming(ok_response(content_type, gzip, body));
     }

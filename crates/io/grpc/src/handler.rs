@@ -2,14 +2,14 @@
 //!
 //! Requests that are not gRPC go to an [`HttpHandler`]. The handler can make gRPC calls in process
 //! with [`ServerState::call`], and counts its buffers against the connection's memory budgets with
-//! [`Claim`].
+//! [`Reservation`].
 
-pub use crate::budget::{Claim, claimed, guarded};
+pub use crate::budget::{Reservation, guarded, with_reservation};
 pub use crate::dispatch::{ConnectionInfo, ServerState};
 pub use crate::messages::PREFIX_LEN;
 pub use crate::request_body::RequestBody;
 pub use crate::response_body::{Body, StreamingBody};
-pub use crate::responses::undelayed;
+pub use crate::responses::unrepeatable;
 
 use crate::methods::Kind;
 use crate::{MemberApi, Protocols, dispatch};

@@ -59,7 +59,7 @@ pub use dispatch::{bare_token, parse_grpc_timeout};
 pub use footprint::watcher_footprint;
 pub use member_api::{Caller, ChunkStream, MemberApi, ResponseReceiver, WatchOutput, WatchStream};
 pub use recovery::RecoveryApi;
-pub use relay::{Metered, Relay, RelayFuture, relay};
+pub use relay::{BudgetedBody, Relay, RelayFuture, relay};
 pub use responses::{StreamStep, Unsent};
 pub use secure::{Security, TlsPolicy};
 pub use serve::{

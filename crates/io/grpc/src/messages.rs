@@ -9,7 +9,7 @@
 //! copied into a buffer, which holds at most one message plus one frame. A message counts against
 //! the [budget](crate::budget) until the next one is requested or the call ends.
 
-use crate::budget::{Claim, Owner, SMALL_BUFFER_BYTES};
+use crate::budget::{Owner, Reservation, SMALL_BUFFER_BYTES};
 use crate::request_body::RequestBody;
 use crate::serve::STREAM_WINDOW;
 use bytes::Bytes;
@@ -36,7 +36,7 @@ pub(crate) enum ReadError {
 pub(crate) struct MessageReader<B = RequestBody> {
     body: B,
     buffer: ReadBuffer,
-    claim: Claim,
+    reservation: Reservation,
     /// Maximum size of a message in bytes, both before and after decompression.
     limit: usize,
     /// Whether the request's `grpc-encoding` is gzip.
@@ -57,7 +57,7 @@ impl<B> MessageReader<B> {
         MessageReader {
             body,
             buffer: ReadBuffer::Frame(Bytes::new()),
-            claim: Claim::new(owner),
+            reservation: Reservation::new(owner),
             limit,
             gzip,
             meter: None,
@@ -73,19 +73,19 @@ impl<B> MessageReader<B> {
     /// size, until the next message is requested.
     ///
     /// # Errors
-    /// As [`Claim::hold`].
+    /// As [`Reservation::hold`].
     pub fn hold(&mut self, bytes: usize) -> Result<(), Status> {
-        self.claim.hold(bytes + self.buffer.bytes().len())
+        self.reservation.hold(bytes + self.buffer.bytes().len())
     }
 
-    /// Transfers the memory budget claim for the last message to the caller.
-    pub fn take_claim(&mut self) -> Claim {
-        self.claim.take()
+    /// Transfers the memory budget reservation for the last message to the caller.
+    pub fn take_reservation(&mut self) -> Reservation {
+        self.reservation.take()
     }
 
     /// Returns the connection that the messages arrive on.
     pub fn owner(&self) -> &Owner {
-        self.claim.owner()
+        self.reservation.owner()
     }
 }
 
@@ -110,10 +110,10 @@ where
             let message = self.split().map_err(ReadError::Rejected)?;
             let message_len = message.as_ref().map_or(0, Bytes::len);
             let held = retained + message_len + self.buffer.bytes().len();
-            self.claim.hold(held).map_err(ReadError::Rejected)?;
+            self.reservation.hold(held).map_err(ReadError::Rejected)?;
 
             if let Some(message) = message {
-                self.claim.renew();
+                self.reservation.renew();
                 if let Some(meter) = self.meter {
                     meter.received(message.len());
                 }
@@ -121,7 +121,7 @@ where
             }
 
             let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
-                return self.claim.poll_overdue(cx).map(|err| Err(ReadError::Rejected(err)));
+                return self.reservation.poll_overdue(cx).map(|err| Err(ReadError::Rejected(err)));
             };
             let data = match frame {
                 Some(Ok(frame)) => frame.into_data().ok(),
@@ -146,7 +146,7 @@ where
                 Poll::Ready(Some(Ok(_))) => {}
                 Poll::Ready(_) => break,
                 Poll::Pending => {
-                    return self.claim.poll_overdue(cx).map(drop);
+                    return self.reservation.poll_overdue(cx).map(drop);
                 }
             }
         }
@@ -164,8 +164,8 @@ where
     /// messages. Completes only if the stream must fail.
     ///
     /// h2 buffers up to a window of input for a stream that is not read, and does not report how
-    /// much. A stream that is more than [`SMALL_BUFFER_BYTES`] bytes behind is therefore charged for the whole
-    /// window.
+    /// much. A stream that is more than [`SMALL_BUFFER_BYTES`] bytes behind is therefore charged
+    /// for the whole window.
     pub async fn stalled(&mut self) -> Status {
         std::future::poll_fn(|cx| {
             while self.buffer.bytes().len() <= SMALL_BUFFER_BYTES {
@@ -181,7 +181,7 @@ where
             let is_behind = self.buffer.bytes().len() > SMALL_BUFFER_BYTES;
             let unread = if is_behind { STREAM_WINDOW as usize } else { 0 };
             match self.hold(unread) {
-                Ok(()) => self.claim.poll_overdue(cx),
+                Ok(()) => self.reservation.poll_overdue(cx),
                 Err(err) => Poll::Ready(err),
             }
         })

@@ -44,9 +44,9 @@ pub type RelayFuture<B> = Pin<Box<dyn Future<Output = Response<B>> + Send>>;
 ///
 /// A message is counted until the next one is read or all clones of the body are dropped.
 #[derive(Clone)]
-pub struct Metered(Arc<Mutex<MeteredState>>);
+pub struct BudgetedBody(Arc<Mutex<BudgetedBodyState>>);
 
-struct MeteredState {
+struct BudgetedBodyState {
     messages: MessageReader<tonic::body::Body>,
     /// The last segment of the request's path.
     method: String,
@@ -56,14 +56,14 @@ struct MeteredState {
     pending: Option<Bytes>,
 }
 
-impl Metered {
+impl BudgetedBody {
     /// Wraps the body of `request`. A message may have `limit` bytes. A unary body ends after its
     /// first message.
     pub fn wrap(
         mut request: Request<tonic::body::Body>,
         limit: usize,
         is_unary: bool,
-    ) -> Request<Metered> {
+    ) -> Request<BudgetedBody> {
         // grpc-go treats an empty encoding as none, but tonic rejects it.
         if request.headers().get("grpc-encoding").is_some_and(|value| value.is_empty()) {
             request.headers_mut().remove("grpc-encoding");
@@ -76,13 +76,13 @@ impl Metered {
         request.map(|body| {
             let messages = MessageReader::new(body, &owner, limit, gzip);
             let state =
-                MeteredState { messages, method, is_unary, is_finished: false, pending: None };
-            Metered(Arc::new(Mutex::new(state)))
+                BudgetedBodyState { messages, method, is_unary, is_finished: false, pending: None };
+            BudgetedBody(Arc::new(Mutex::new(state)))
         })
     }
 }
 
-impl Body for Metered {
+impl Body for BudgetedBody {
     type Data = Bytes;
     type Error = Status;
 

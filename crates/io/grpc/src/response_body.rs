@@ -1,7 +1,7 @@
 //! Encodes gRPC responses: one or more length-prefixed messages, followed by trailers with the
 //! call's status. A rejected call gets a trailers-only response.
 
-use crate::budget::{Claim, guarded};
+use crate::budget::{Reservation, guarded};
 use crate::call_metrics::CallMetrics;
 use crate::cancellation::Cancellation;
 use crate::member_api::ChunkStream;
@@ -371,8 +371,8 @@ pub(crate) struct StreamOptions {
     pub gzip: bool,
     /// The conditions that terminate the stream early, such as its deadline.
     pub cancellation: Cancellation,
-    /// The memory budget claimed for the request, which the stream may retain until it ends.
-    pub claim: Claim,
+    /// The memory budget reserved for the request, which the stream may retain until it ends.
+    pub reservation: Reservation,
     pub call_metrics: Option<CallMetrics>,
 }
 
@@ -395,7 +395,7 @@ pub(crate) struct StreamEncoder<S, T> {
     has_responded: bool,
     gzip: bool,
     cancellation: Cancellation,
-    claim: Claim,
+    reservation: Reservation,
     call_metrics: Option<CallMetrics>,
 }
 
@@ -447,7 +447,7 @@ where
         response_pending: fn(&S) -> bool,
         options: StreamOptions,
     ) -> Body {
-        let StreamOptions { gzip, cancellation, claim, call_metrics } = options;
+        let StreamOptions { gzip, cancellation, reservation, call_metrics } = options;
         let phase = Phase::Streaming(messages);
         Body::Stream(Box::new(StreamEncoder {
             phase,
@@ -460,7 +460,7 @@ where
             has_responded: false,
             gzip,
             cancellation,
-            claim,
+            reservation,
             call_metrics,
         }))
     }
@@ -543,7 +543,7 @@ where
 
             self.last_batch_len = self.data.len().min(BATCH_BYTES);
             let batch = std::mem::take(&mut self.data);
-            match responses::undelayed(self.claim.owner(), batch.into()) {
+            match responses::unrepeatable(self.reservation.owner(), batch.into()) {
                 Ok(data) => self.sending = data,
                 Err(status) => {
                     self.phase = Phase::Ended(status);

@@ -4,17 +4,17 @@
 //! reads would hurt clients that merely list a lot at once, so they are delayed instead: the result
 //! is discarded, and the read is repeated later.
 //!
-//! * Above [`SOFT_LIMIT`] unsent bytes, each connection gets one response of more than [`EXEMPT_BYTES`]
-//!   bytes at a time.
+//! * Above [`SOFT_LIMIT`] unsent bytes, each connection gets one response of more than
+//!   [`EXEMPT_BYTES`] bytes at a time.
 //! * Above [`HARD_LIMIT`], responses of more than [`LARGE`] bytes wait until memory is freed,
 //!   unless their host holds little. While one waits, connections that hold responses and have
 //!   stopped reading are closed.
 //!
 //! These rules apply to Range, read-only Txn and each step of a RangeStream. Other responses, such
-//! as the result of a write, cannot be produced again. Large ones count against [`UNREPEATABLE`]. When
-//! that budget is exhausted, a connection that exceeds its fair share is closed.
+//! as the result of a write, cannot be produced again. Large ones count against [`UNREPEATABLE`].
+//! When that budget is exhausted, a connection that exceeds its fair share is closed.
 
-use crate::budget::{Budget, Claim, EXEMPT_BYTES, Owner, guarded};
+use crate::budget::{Budget, EXEMPT_BYTES, Owner, Reservation, guarded};
 use crate::services::status;
 use bytes::Bytes;
 use std::time::Duration;
@@ -37,8 +37,8 @@ const STALL_BYTES: u64 = 256 << 10;
 /// A client host with fewer bytes of unsent responses than this is exempt from `HARD_LIMIT`, so
 /// other hosts cannot block its reads.
 const HOST_MIN: usize = 64 << 20;
-/// Size in bytes up to which a response is not counted in [`UNREPEATABLE`]. It equals the send buffer
-/// of a stream.
+/// Size in bytes up to which a response is not counted in [`UNREPEATABLE`]. It equals the send
+/// buffer of a stream.
 const UNREPEATABLE_EXEMPT_BYTES: usize = 128 << 10;
 
 /// Memory budget for unsent responses that cannot be recomputed. It exceeds [`HARD_LIMIT`], because
@@ -47,8 +47,8 @@ static UNREPEATABLE: Budget = Budget::new(HARD_LIMIT / 2 * 3);
 /// Limits how many RangeStream batches are read from the store at once, because their memory cannot
 /// be counted until their size is known.
 static STREAM_STEPS: Semaphore = Semaphore::const_new(16);
-/// Tracks unsent read responses. It never refuses a claim; the functions below compare its total
-/// with the limits.
+/// Tracks unsent read responses. It never refuses a reservation; the functions below compare its
+/// total with the limits.
 static UNSENT: Budget = Budget::new(usize::MAX);
 /// Notified when a response is released.
 static RELEASED: Notify = Notify::const_new();
@@ -59,16 +59,16 @@ static LARGE_READS: Mutex<()> = Mutex::const_new(());
 /// Counts a response as unsent until it is dropped.
 #[derive(Debug)]
 pub struct Unsent {
-    claim: Claim,
+    reservation: Reservation,
     _permit: Option<OwnedMutexGuard<()>>,
 }
 
 impl Unsent {
     /// Counts a response of `bytes` bytes regardless of the limits.
     pub fn new(owner: &Owner, bytes: usize, permit: Option<OwnedMutexGuard<()>>) -> Unsent {
-        let mut claim = Claim::new(owner);
-        claim.hold_in(&UNSENT, bytes).expect("the budget has no limit");
-        Unsent { claim, _permit: permit }
+        let mut reservation = Reservation::new(owner);
+        reservation.hold_in(&UNSENT, bytes).expect("the budget has no limit");
+        Unsent { reservation, _permit: permit }
     }
 
     /// Counts `bytes` more bytes of a response, unless they would exceed the hard limit.
@@ -85,7 +85,7 @@ impl Unsent {
 
 impl Drop for Unsent {
     fn drop(&mut self) {
-        self.claim.release();
+        self.reservation.release();
         RELEASED.notify_one();
     }
 }
@@ -96,18 +96,18 @@ impl Drop for Unsent {
 /// # Errors
 /// Closes the connection if it holds too much. The error is `request timed out`, so that a client
 /// that still receives it treats the outcome of its write as unknown.
-pub fn undelayed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
+pub fn unrepeatable(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
     if data.len() <= UNREPEATABLE_EXEMPT_BYTES {
         return Ok(data);
     }
 
-    let mut claim = Claim::new(owner);
-    if claim.hold_in(&UNREPEATABLE, data.len().min(HARD_LIMIT)).is_err() {
+    let mut reservation = Reservation::new(owner);
+    if reservation.hold_in(&UNREPEATABLE, data.len().min(HARD_LIMIT)).is_err() {
         owner.evict();
         return Err(status(&api::Error::Timeout));
     }
 
-    Ok(guarded(data, claim))
+    Ok(guarded(data, reservation))
 }
 
 /// Permission to read the next batch of keys (a step) of a RangeStream from the store.
@@ -142,7 +142,7 @@ impl StreamStep {
     /// Counts the `bytes` read for this RangeStream batch as unsent response memory, until the
     /// returned guard is dropped.
     pub fn finish(mut self, bytes: usize) -> Unsent {
-        self.unsent.claim.hold_in(&UNSENT, bytes).expect("the budget has no limit");
+        self.unsent.reservation.hold_in(&UNSENT, bytes).expect("the budget has no limit");
         RELEASED.notify_one();
         self.unsent
     }

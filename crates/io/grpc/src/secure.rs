@@ -117,7 +117,7 @@ impl Security {
             Security::Tls(policy) => policy.accept(stream, handshakes).await,
             Security::Either(policy) => {
                 let first_byte = timeout(PREFACE_TIMEOUT, stream.peek());
-                match handshakes.await_first(first_byte).await {
+                match handshakes.await_first_message(first_byte).await {
                     Ok(Ok(Ok(Some(HANDSHAKE)))) => policy.accept(stream, handshakes).await,
                     Ok(Ok(Ok(Some(_)))) => Some(Secured::Plain(stream)),
                     // The client disconnected, timed out, or was evicted in favor of newer

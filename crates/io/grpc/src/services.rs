@@ -78,7 +78,7 @@ impl<M: MemberApi> Services<M> {
             status(&e)
         };
 
-        let owner = options.claim.owner().clone();
+        let owner = options.reservation.owner().clone();
         let responses = self.member.range_stream(caller, request, owner).map_err(failed);
         StreamEncoder::body(responses, options)
     }

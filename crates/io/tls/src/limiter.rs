@@ -65,7 +65,7 @@ impl HandshakeLimiter {
     ///
     /// # Errors
     /// Fails if newer connections evict this one in the meantime.
-    pub async fn await_first<F: Future>(&self, first: F) -> Result<F::Output, Evicted> {
+    pub async fn await_first_message<F: Future>(&self, first: F) -> Result<F::Output, Evicted> {
         let (id, evicted) = self.pending.lock().enter();
         let _guard = PendingGuard { pending: &self.pending, id };
 
@@ -231,7 +231,9 @@ mod tests {
     async fn oldest_idle_connection_is_evicted() {
         let limiter = HandshakeLimiter::default();
         let silent = |limiter: HandshakeLimiter| {
-            tokio::spawn(async move { limiter.await_first(std::future::pending::<()>()).await })
+            tokio::spawn(
+                async move { limiter.await_first_message(std::future::pending::<()>()).await },
+            )
         };
         let waiting: Vec<_> = (0..=PENDING_MAX).map(|_| silent(limiter.clone())).collect();
 
@@ -243,6 +245,6 @@ mod tests {
         for task in waiting {
             task.abort();
         }
-        assert_eq!(limiter.await_first(async { 7 }).await, Ok(7));
+        assert_eq!(limiter.await_first_message(async { 7 }).await, Ok(7));
     }
 }

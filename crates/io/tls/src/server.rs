@@ -145,7 +145,8 @@ impl Server {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let first = limiter.await_first(LazyConfigAcceptor::new(Acceptor::default(), stream)).await;
+        let first =
+            limiter.await_first_message(LazyConfigAcceptor::new(Acceptor::default(), stream)).await;
         let start: StartHandshake<S> =
             first.map_err(|Evicted| io::Error::other(EVICTED_MESSAGE))??;
         *server_name = start.client_hello().server_name().unwrap_or_default().to_owned();

@@ -178,7 +178,7 @@ impl CertStore {
     }
 
     /// Returns the number of failed reloads.
-    pub fn failures(&self) -> u64 {
+    pub fn failed_reloads(&self) -> u64 {
         self.failed_reloads.load(Ordering::Relaxed)
     }
 

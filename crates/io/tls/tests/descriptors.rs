@@ -30,7 +30,7 @@ fn reload_is_retried_after_transient_read_error() {
         .expect("failed to lower the descriptor limit");
     store.expiries();
     setrlimit(Resource::Nofile, limit).expect("failed to restore the descriptor limit");
-    assert_eq!((store.reloads(), store.failures()), (0, 1), "{:?}", store.reload_error());
+    assert_eq!((store.reloads(), store.failed_reloads()), (0, 1), "{:?}", store.reload_error());
 
     let deadline = Instant::now() + Duration::from_secs(60);
     while store.reloads() == 0 {
@@ -42,7 +42,7 @@ fn reload_is_retried_after_transient_read_error() {
         store.expiries();
         std::thread::sleep(Duration::from_millis(10));
     }
-    assert_eq!((store.failures(), store.reload_error()), (1, None));
+    assert_eq!((store.failed_reloads(), store.reload_error()), (1, None));
 
     std::fs::remove_dir_all(&dir).expect("temporary directory is writable");
 }

@@ -260,7 +260,7 @@ impl Core {
 
     /// Makes the member's current status visible to the other threads.
     fn publish_status(&mut self) {
-        self.hub.resync_if_needed(self.member.applied());
+        self.hub.report_gap(self.member.applied());
         self.recorder.publish_status(&self.member, &self.shared.stats);
         self.shared.status.set_leader(self.member.leader());
 

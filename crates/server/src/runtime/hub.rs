@@ -102,8 +102,8 @@ impl Feed {
 
     /// If changes were not delivered to the watch hub, tells it to read them from history. If its
     /// queue is still full, the next call tries again.
-    pub fn resync_if_needed(&self, applied: &Applied) {
-        let update = self.state.borrow_mut().resync(applied);
+    pub fn report_gap(&self, applied: &Applied) {
+        let update = self.state.borrow_mut().take_gap(applied);
         self.try_send(update);
     }
 

@@ -67,7 +67,7 @@ impl Credentials {
             side,
             days: live.expiries().into_iter().map(|expiry| (expiry.file, expiry.days)).collect(),
             reloads: live.reloads(),
-            failures: live.failures(),
+            failures: live.failed_reloads(),
             stale: live.reload_error().is_some(),
         };
 

@@ -63,7 +63,7 @@ pub fn range(
         let rest = if cursor.is_done() {
             None
         } else {
-            let principal = principal.long_lived();
+            let principal = principal.without_auth_revision();
             Some(RangeReader { shared, principal, request, cursor, owner, flow })
         };
         let rest =
@@ -233,7 +233,7 @@ pub fn snapshot(
     + 'static,
 ) -> ChunkStream<pb::SnapshotResponse> {
     let steps = opened.map_ok(|(principal, db_snapshot, version)| {
-        let principal = principal.long_lived();
+        let principal = principal.without_auth_revision();
         let digest = Sha256::new();
         let started = Instant::now();
         let log = SnapshotSave::start(db_snapshot.size(), &version);
@@ -319,7 +319,7 @@ impl SnapshotReader {
     }
 
     fn check_access(&self, applied: &Applied) -> Result<(), api::Error> {
-        let claim = self.principal.claim(applied.auth())?;
-        applied.auth().check_admin(&claim)
+        let auth_info = self.principal.auth_info(applied.auth())?;
+        applied.auth().check_admin(&auth_info)
     }
 }

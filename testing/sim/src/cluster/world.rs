@@ -451,7 +451,7 @@ impl World {
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let process = node.process.as_ref().expect("the member is running");
         if let Some(streams) = &mut node.streams {
-            streams.resync(&process.visible);
+            streams.report_gap(&process.visible);
         }
 
         let next_us = if process.inbox.is_empty() {

@@ -79,7 +79,7 @@ impl World {
         }
 
         if let (Some(streams), Some(member)) = (&mut self.streams, &self.member) {
-            streams.resync(member.applied());
+            streams.report_gap(member.applied());
         }
 
         Ok(())

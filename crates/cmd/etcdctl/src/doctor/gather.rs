@@ -523,8 +523,8 @@ mod tests {
 
             let login = async {
                 context.config.failures.record(&endpoint[0], client::Cause::rejected(&error));
-                // Stay pending long enough for `run_until_endpoints_fail`, which polls every 20 ms, to see the
-                // recorded failure.
+                // Stay pending long enough for `run_until_endpoints_fail`, which polls every 20 ms,
+                // to see the recorded failure.
                 tokio::time::sleep(Duration::from_millis(500)).await;
             };
 

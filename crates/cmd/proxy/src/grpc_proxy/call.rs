@@ -3,7 +3,7 @@
 use api::wire::Message;
 use client::Client;
 use client::Codec;
-use grpc::Metered;
+use grpc::BudgetedBody;
 use http::{HeaderMap, Request, Response};
 use std::pin::Pin;
 use std::time::Duration;
@@ -105,7 +105,7 @@ where
     F: FnOnce(Q) -> A + Send,
     A: Future<Output = Result<R, Status>> + Send + 'static,
 {
-    let request = Metered::wrap(request, REQUEST_MAX, true);
+    let request = BudgetedBody::wrap(request, REQUEST_MAX, true);
     // Keep a handle to the body, which charges the request's size to the proxy's memory budget.
     // tonic drops its own handle after decoding, but the charge must last until the response is
     // ready.
@@ -143,6 +143,6 @@ where
     F: FnOnce(Streaming<Q>) -> S + Send,
     S: Stream<Item = Result<R, Status>> + Send + 'static,
 {
-    let request = Metered::wrap(request, REQUEST_MAX, false);
+    let request = BudgetedBody::wrap(request, REQUEST_MAX, false);
     grpc::<Q, R>(request.headers()).streaming(Streams(Some(handler)), request).await
 }

@@ -38,10 +38,10 @@ pub struct Update {
 impl Update {
     /// Describes the batch of `changes` that resulted in `applied`.
     pub fn new(applied: &Applied, changes: Vec<Change>) -> Update {
-        Update { changes: Some(changes), ..Update::resync(applied) }
+        Update { changes: Some(changes), ..Update::without_changes(applied) }
     }
 
-    fn resync(applied: &Applied) -> Update {
+    fn without_changes(applied: &Applied) -> Update {
         Update { revision: applied.revision(), term: applied.term(), changes: None }
     }
 
@@ -49,7 +49,7 @@ impl Update {
         let Update { revision, term, changes } = self;
         match changes {
             Some(changes) => HubInput::Published { revision, term, changes },
-            None => HubInput::Resync { revision, term },
+            None => HubInput::Gap { revision, term },
         }
     }
 }
@@ -62,7 +62,7 @@ pub struct Feed {
 
 impl Feed {
     /// Returns `update` if it must be queued for the `WatchService`, or `None` if there are no
-    /// watch streams or a pending resync will cover it. `subscribed` is the latest
+    /// watch streams or a pending gap update will cover it. `subscribed` is the latest
     /// [`Effects::subscribe`], read after the update's state was published.
     pub fn publish(&self, subscribed: bool, update: Update) -> Option<Update> {
         (subscribed && !self.gap).then_some(update)
@@ -75,20 +75,20 @@ impl Feed {
     }
 
     /// Returns whether changes were skipped and the `WatchService` has not yet been sent the
-    /// `resync` update that recovers them.
+    /// [`Feed::take_gap`] update that recovers them.
     pub fn has_gap(&self) -> bool {
         self.gap
     }
 
     /// Returns an update that makes the watch hub read the skipped changes from history, or `None`
     /// if none were skipped. `applied` must already be published.
-    pub fn resync(&mut self, applied: &Applied) -> Option<Update> {
+    pub fn take_gap(&mut self, applied: &Applied) -> Option<Update> {
         if !self.gap {
             return None;
         }
 
         self.gap = false;
-        Some(Update::resync(applied))
+        Some(Update::without_changes(applied))
     }
 }
 
@@ -179,7 +179,7 @@ impl<P> WatchService<P> {
 
         if self.just_subscribed {
             self.just_subscribed = false;
-            self.hub.handle(Update::resync(applied).into_hub_input(), &mut out.hub);
+            self.hub.handle(Update::without_changes(applied).into_hub_input(), &mut out.hub);
         }
 
         match input {

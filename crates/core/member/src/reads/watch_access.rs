@@ -19,7 +19,7 @@ impl WatchAccess {
     /// Records that `principal` was authorized to create a watcher on `stream`, in the auth state
     /// last passed to `review`.
     pub fn permitted(&mut self, stream: StreamId, principal: &Principal) {
-        self.principals.insert(stream, principal.long_lived());
+        self.principals.insert(stream, principal.without_auth_revision());
     }
 
     /// Forgets a stream that was closed.
@@ -50,9 +50,9 @@ impl WatchAccess {
         let mut ended = Vec::new();
         for (&stream, principal) in &self.principals {
             match principal.require_user(auth) {
-                Ok(claim) => hub.cancel_denied(
+                Ok(auth_info) => hub.cancel_denied(
                     stream,
-                    |key, end| auth.check(&claim, key, end, AccessType::Read),
+                    |key, end| auth.check(&auth_info, key, end, AccessType::Read),
                     out,
                 ),
                 Err(error) => ended.push((stream, error)),

@@ -11,7 +11,7 @@ use api::{Error, LeaseId, LogIndex};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use store::Applied;
-use store::auth::{AccessType, Auth, Claim};
+use store::auth::{AccessType, Auth, AuthInfo};
 
 /// The identity on whose behalf a request is made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -133,14 +133,14 @@ impl Principal {
     /// # Errors
     /// The credentials are invalid, or their user was deleted or given a new password after logging
     /// in.
-    pub fn claim(&self, auth: &Auth) -> Result<Claim, Error> {
+    pub fn auth_info(&self, auth: &Auth) -> Result<AuthInfo, Error> {
         if !auth.is_enabled() {
-            return Ok(Claim::default());
+            return Ok(AuthInfo::default());
         }
 
         match self {
-            Principal::Member => Ok(auth.root_claim()),
-            Principal::Anonymous => Ok(Claim::default()),
+            Principal::Member => Ok(auth.root_auth_info()),
+            Principal::Anonymous => Ok(AuthInfo::default()),
             Principal::Client(client) => {
                 let User { name, revision, login_revision } =
                     client.user.as_ref().map_err(Error::clone)?;
@@ -155,7 +155,7 @@ impl Principal {
                     });
                 }
 
-                Ok(Claim { user: name.clone(), revision: revision.unwrap_or(auth.revision()) })
+                Ok(AuthInfo { user: name.clone(), revision: revision.unwrap_or(auth.revision()) })
             }
         }
     }
@@ -166,7 +166,7 @@ impl Principal {
     /// The result drops the auth revision of a JWT, so unrelated auth changes do not invalidate it.
     /// It is still checked against the user's current permissions.
     #[must_use]
-    pub fn long_lived(&self) -> Principal {
+    pub fn without_auth_revision(&self) -> Principal {
         let Principal::Client(client) = self else { return self.clone() };
         let user = client.user.clone().map(|user| User { revision: None, ..user });
         Principal::Client(Arc::new(Client { user, token: client.token.clone() }))
@@ -182,11 +182,11 @@ impl Principal {
 
     /// Returns the caller's identity, or `UserEmpty` if auth is enabled and the caller is
     /// anonymous.
-    pub(crate) fn require_user(&self, auth: &Auth) -> Result<Claim, Error> {
-        let claim = self.claim(auth)?;
+    pub(crate) fn require_user(&self, auth: &Auth) -> Result<AuthInfo, Error> {
+        let auth_info = self.auth_info(auth)?;
         match self {
             Principal::Anonymous if auth.is_enabled() => Err(Error::UserEmpty),
-            _ => Ok(claim),
+            _ => Ok(auth_info),
         }
     }
 }
@@ -210,7 +210,7 @@ impl LeaseAccessCache {
     fn check(
         &mut self,
         applied: &Applied,
-        claim: &Claim,
+        auth_info: &AuthInfo,
         lease: LeaseId,
         access: AccessType,
     ) -> Result<(), Error> {
@@ -220,12 +220,12 @@ impl LeaseAccessCache {
 
         let check = || match lease {
             LeaseId::NONE => {
-                applied.leases().try_for_each(|(id, _)| applied.check_lease(claim, id, access))
+                applied.leases().try_for_each(|(id, _)| applied.check_lease(auth_info, id, access))
             }
-            id => applied.check_lease(claim, id, access),
+            id => applied.check_lease(auth_info, id, access),
         };
 
-        let key = (claim.user.clone(), claim.revision, lease, access == AccessType::Write);
+        let key = (auth_info.user.clone(), auth_info.revision, lease, access == AccessType::Write);
         self.results.entry(key).or_insert_with(check).clone()
     }
 }
@@ -255,21 +255,21 @@ pub fn check_admission(
         | RequiredAccess::LeaseWriter => Ok(()),
         RequiredAccess::User => principal.require_user(auth).map(drop),
         RequiredAccess::LeaseReader => {
-            let claim = principal.require_user(auth)?;
+            let auth_info = principal.require_user(auth)?;
             match request {
                 // No lease has ID 0, which the cache uses to mean all leases.
                 Request::LeaseTimeToLive(r) if r.keys && r.id != 0 => {
-                    cache.check(applied, &claim, LeaseId(r.id), AccessType::Read)
+                    cache.check(applied, &auth_info, LeaseId(r.id), AccessType::Read)
                 }
                 _ => Ok(()),
             }
         }
         RequiredAccess::AllLeasesReader => {
-            let claim = principal.require_user(auth)?;
-            cache.check(applied, &claim, LeaseId::NONE, AccessType::Read)
+            let auth_info = principal.require_user(auth)?;
+            cache.check(applied, &auth_info, LeaseId::NONE, AccessType::Read)
         }
         RequiredAccess::Admin if failpoint::mutant!("rootCheckForgotten") => Ok(()),
-        RequiredAccess::Admin => auth.check_admin(&principal.claim(auth)?),
+        RequiredAccess::Admin => auth.check_admin(&principal.auth_info(auth)?),
     }
 }
 
@@ -295,13 +295,13 @@ pub fn check_renewal(
         return Ok(());
     }
 
-    let claim = principal.require_user(applied.auth())?;
+    let auth_info = principal.require_user(applied.auth())?;
     // No lease has ID 0, which the cache uses to mean all leases.
     if lease == LeaseId::NONE {
         return Ok(());
     }
 
-    cache.check(applied, &claim, lease, AccessType::Write)
+    cache.check(applied, &auth_info, lease, AccessType::Write)
 }
 
 /// Checks that the caller may run this read against `applied`.
@@ -324,13 +324,15 @@ pub fn check_read(
     match (required_access(request), request) {
         (RequiredAccess::UserAtRead, _) => return principal.require_user(auth).map(drop),
         (RequiredAccess::Keys, Request::Range(r)) => {
-            applied.check_range(&principal.claim(auth)?, r)?
+            applied.check_range(&principal.auth_info(auth)?, r)?
         }
-        (RequiredAccess::Keys, Request::Txn(r)) => applied.check_txn(&principal.claim(auth)?, r)?,
+        (RequiredAccess::Keys, Request::Txn(r)) => {
+            applied.check_txn(&principal.auth_info(auth)?, r)?
+        }
         _ => return Ok(()),
     }
 
-    check_revision(&principal.claim(auth)?, auth)
+    check_revision(&principal.auth_info(auth)?, auth)
 }
 
 /// Checks that the client may see the leader's response to a forwarded request. The leader
@@ -368,19 +370,19 @@ pub fn check_forwarded(
         return Err(Error::AuthOldRevision);
     }
 
-    let claim = principal.claim(auth)?;
-    if auth.check_admin(&claim).is_ok() {
+    let auth_info = principal.auth_info(auth)?;
+    if auth.check_admin(&auth_info).is_ok() {
         return Ok(());
     }
-    response.keys.iter().try_for_each(|key| auth.check(&claim, key, &[], AccessType::Read))
+    response.keys.iter().try_for_each(|key| auth.check(&auth_info, key, &[], AccessType::Read))
 }
 
 /// Checks that the caller's auth revision, if it has one, is the current one.
 ///
 /// # Errors
 /// `AuthOldRevision` if it is older or newer.
-fn check_revision(claim: &Claim, auth: &Auth) -> Result<(), Error> {
-    if claim.revision != 0 && claim.revision != auth.revision() {
+fn check_revision(auth_info: &AuthInfo, auth: &Auth) -> Result<(), Error> {
+    if auth_info.revision != 0 && auth_info.revision != auth.revision() {
         return Err(Error::AuthOldRevision);
     }
     Ok(())
@@ -403,8 +405,8 @@ pub fn check_watch(
     let auth = applied.auth();
     let key: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
     let allowed = principal
-        .claim(auth)
-        .and_then(|claim| auth.check(&claim, key, &request.range_end, AccessType::Read));
+        .auth_info(auth)
+        .and_then(|auth_info| auth.check(&auth_info, key, &request.range_end, AccessType::Read));
 
     allowed.map_err(|e| match e {
         Error::InvalidAuthToken | Error::AuthOldRevision | Error::UserEmpty => e,

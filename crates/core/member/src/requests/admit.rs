@@ -11,7 +11,7 @@ use crate::{Member, Output, Principal, Request, Response, access};
 use api::MemberId;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use store::auth::Claim;
+use store::auth::AuthInfo;
 use store::validate;
 
 /// Maximum number of committed but unapplied entries before proposals are rejected (etcd
@@ -311,12 +311,12 @@ impl<T> Member<T> {
             return Err((responder, api::Error::RequestTooManyRequests));
         }
 
-        let claim = match principal.claim(self.applied.auth()) {
-            Ok(claim) => claim,
+        let auth_info = match principal.auth_info(self.applied.auth()) {
+            Ok(auth_info) => auth_info,
             Err(e) => return Err((responder, e)),
         };
 
-        let (id, data) = self.encode(claim, fill);
+        let (id, data) = self.encode(auth_info, fill);
         // Concatenated protobuf encodings decode as one message with the fields of both.
         let data = if encoded.is_empty() { data } else { [encoded, &data].concat().into() };
         if data.len() > self.config.max_request_bytes {
@@ -364,18 +364,18 @@ impl<T> Member<T> {
         waiter: Waiter<T>,
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) {
-        self.propose_with_identity(Claim::default(), waiter, fill);
+        self.propose_with_identity(AuthInfo::default(), waiter, fill);
     }
 
     /// Proposes an internal request as root or anonymously. Only lease revocations need root,
     /// because other internal proposals are not authorized at apply time.
     pub(crate) fn propose_with_identity(
         &mut self,
-        claim: Claim,
+        auth_info: AuthInfo,
         waiter: Waiter<T>,
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) {
-        let (id, data) = self.encode(claim, fill);
+        let (id, data) = self.encode(auth_info, fill);
 
         // Decide whether to queue the proposal until there is a leader. During a leadership
         // transfer, only the NOSPACE alarm is queued, because a client waits for it. Other internal
@@ -389,15 +389,15 @@ impl<T> Member<T> {
 
     fn encode(
         &mut self,
-        claim: Claim,
+        auth_info: AuthInfo,
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) -> (u64, Bytes) {
         let id = self.ids.next_id();
         let mut request = pb::InternalRaftRequest {
             header: Some(pb::RequestHeader {
                 id,
-                username: claim.user,
-                auth_revision: claim.revision,
+                username: auth_info.user,
+                auth_revision: auth_info.revision,
             }),
             ..pb::InternalRaftRequest::default()
         };

@@ -333,7 +333,7 @@ impl<T> Member<T> {
 
             self.leases.revoking += 1;
             let request = pb::LeaseRevokeRequest { id: id.0 };
-            let root = self.applied.auth().root_claim();
+            let root = self.applied.auth().root_auth_info();
             let waiter = Waiter::Internal(Internal::Revoke(id));
             self.propose_with_identity(root, waiter, |q| q.lease_revoke = Some(request));
         }

@@ -15,8 +15,8 @@ use tracing::{info, warn};
 
 /// Percentages of the quota at which a warning is logged, in descending order.
 const WARNING_PERCENTS: [u64; 2] = [90, 80];
-/// Percentage points by which the size in use must fall below a warning level before that level is logged
-/// again.
+/// Percentage points by which the size in use must fall below a warning level before that level is
+/// logged again.
 const WARNING_HYSTERESIS: u64 = 5;
 /// Percentage of the quota below which NOSPACE is cleared, and which early compaction tries to stay
 /// under.
@@ -147,8 +147,9 @@ impl<T> Member<T> {
 
     /// Proposes to deactivate one alarm whose cause is gone.
     ///
-    /// Each member clears its own NOSPACE alarm, because only it knows its size in use and quota. The
-    /// leader acts for a member that is unreachable, which raises the alarm again if it needs to.
+    /// Each member clears its own NOSPACE alarm, because only it knows its size in use and quota.
+    /// The leader acts for a member that is unreachable, which raises the alarm again if it needs
+    /// to.
     fn clear_stale_alarm(&mut self, bytes: u64) {
         let is_low = self.quota_percent(bytes) < LOW_WATER_PERCENT;
         if is_low && self.has_alarm(AlarmType::Nospace) {

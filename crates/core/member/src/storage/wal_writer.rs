@@ -338,7 +338,7 @@ impl WalWriter {
 
         // If the disk is nearly full, delete the segments that only `--max-wals` retains. If
         // preallocation still fails, the WAL keeps working until the current segment is full.
-        let is_low = self.wal.available() < LOW_SPACE_SEGMENTS * self.wal.segment_bytes();
+        let is_low = self.wal.free_disk_bytes() < LOW_SPACE_SEGMENTS * self.wal.segment_bytes();
         if self.max_wals > 0 {
             let is_full = is_low || self.prepare_next().is_err();
             if is_full {
@@ -383,7 +383,7 @@ impl WalWriter {
     fn free_bytes(&mut self) -> u64 {
         self.appended_since_check += self.result.appended_bytes;
         if self.free_disk_bytes.saturating_sub(self.appended_since_check) < LOW_SPACE_BYTES {
-            self.free_disk_bytes = self.wal.available();
+            self.free_disk_bytes = self.wal.free_disk_bytes();
             self.appended_since_check = 0;
         }
 

@@ -3,7 +3,9 @@
 
 use super::legacy::password_hash;
 use super::range_perms::is_valid_range;
-use super::{Claim, ENABLED, FIRST_REVISION, REVISION, ROOT_ROLE, ROOT_USER, has_root_role, sort};
+use super::{
+    AuthInfo, ENABLED, FIRST_REVISION, REVISION, ROOT_ROLE, ROOT_USER, has_root_role, sort,
+};
 use crate::apply::{Effect, Reply};
 use crate::store::Store;
 use crate::{Error, schema, validate};
@@ -50,7 +52,7 @@ impl Store {
     pub(crate) fn dispatch_auth(
         &mut self,
         r: pb::InternalRaftRequest,
-        claim: &Claim,
+        auth_info: &AuthInfo,
         index: LogIndex,
         effects: &mut Vec<Effect>,
     ) -> Option<AuthResult> {
@@ -73,7 +75,7 @@ impl Store {
         } else if let Some(r) = r.auth_user_revoke_role {
             self.revoke_role(&r.name, &r.role)
         } else if let Some(r) = r.auth_user_get {
-            self.describe_user(&r.name, claim)
+            self.describe_user(&r.name, auth_info)
         } else if r.auth_user_list.is_some() {
             let users = self.state.auth.users.keys().cloned().collect();
             Ok(Reply::AuthUserList(pb::AuthUserListResponse {
@@ -89,7 +91,7 @@ impl Store {
         } else if let Some(r) = r.auth_role_revoke_permission {
             self.revoke_permission(&r)
         } else if let Some(r) = r.auth_role_get {
-            self.describe_role(&r.role, claim)
+            self.describe_role(&r.role, auth_info)
         } else if r.auth_role_list.is_some() {
             let roles = self.state.auth.roles.keys().cloned().collect();
             Ok(Reply::AuthRoleList(pb::AuthRoleListResponse {
@@ -296,9 +298,9 @@ impl Store {
     }
 
     /// Handles UserGet. Users without the root role may query only themselves.
-    fn describe_user(&self, name: &str, claim: &Claim) -> AuthResult {
-        if name != claim.user {
-            self.state.auth.check_admin(claim)?;
+    fn describe_user(&self, name: &str, auth_info: &AuthInfo) -> AuthResult {
+        if name != auth_info.user {
+            self.state.auth.check_admin(auth_info)?;
         }
 
         let user = self.state.auth.user(name).ok_or(api::Error::UserNotFound)?;
@@ -410,10 +412,10 @@ impl Store {
     }
 
     /// Handles RoleGet. Users without the root role may query only the roles that they have.
-    fn describe_role(&self, name: &str, claim: &Claim) -> AuthResult {
-        let is_held = self.state.auth.has_role(&claim.user, name);
+    fn describe_role(&self, name: &str, auth_info: &AuthInfo) -> AuthResult {
+        let is_held = self.state.auth.has_role(&auth_info.user, name);
         if !is_held {
-            self.state.auth.check_admin(claim)?;
+            self.state.auth.check_admin(auth_info)?;
         }
         let role = self.state.auth.roles.get(name).ok_or(api::Error::RoleNotFound)?;
 

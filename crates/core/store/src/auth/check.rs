@@ -2,7 +2,7 @@
 //! is applied or a read is served. An operation inside a txn needs the same permissions as on its
 //! own.
 
-use super::{AccessType, Auth, Claim};
+use super::{AccessType, Auth, AuthInfo};
 use crate::applied::Applied;
 use api::LeaseId;
 use api::pb::etcdserverpb as pb;
@@ -21,8 +21,8 @@ impl Applied {
     ///
     /// # Errors
     /// Same as [`Auth::check`].
-    pub fn check_range(&self, claim: &Claim, r: &pb::RangeRequest) -> CheckResult {
-        self.auth.check(claim, &r.key, &r.range_end, AccessType::Read)
+    pub fn check_range(&self, auth_info: &AuthInfo, r: &pb::RangeRequest) -> CheckResult {
+        self.auth.check(auth_info, &r.key, &r.range_end, AccessType::Read)
     }
 
     /// Checks permissions for a Put. Attaching a key to a lease also requires write permission on
@@ -30,8 +30,8 @@ impl Applied {
     ///
     /// # Errors
     /// Same as [`Auth::check`].
-    pub fn check_put(&self, claim: &Claim, r: &pb::PutRequest) -> CheckResult {
-        self.check_one_put(claim, r, &mut BTreeSet::new())
+    pub fn check_put(&self, auth_info: &AuthInfo, r: &pb::PutRequest) -> CheckResult {
+        self.check_one_put(auth_info, r, &mut BTreeSet::new())
     }
 
     /// Checks permissions for one put. The keys of its lease are checked only if the lease is not
@@ -39,20 +39,20 @@ impl Applied {
     /// with many keys.
     fn check_one_put(
         &self,
-        claim: &Claim,
+        auth_info: &AuthInfo,
         r: &pb::PutRequest,
         checked_leases: &mut BTreeSet<LeaseId>,
     ) -> CheckResult {
-        self.auth.check(claim, &r.key, &[], AccessType::Write)?;
+        self.auth.check(auth_info, &r.key, &[], AccessType::Write)?;
 
         let lease = LeaseId(r.lease);
         if !checked_leases.contains(&lease) {
-            self.check_lease(claim, lease, AccessType::Write)?;
+            self.check_lease(auth_info, lease, AccessType::Write)?;
             checked_leases.insert(lease);
         }
 
         if r.prev_kv {
-            self.auth.check(claim, &r.key, &[], AccessType::Read)?;
+            self.auth.check(auth_info, &r.key, &[], AccessType::Read)?;
         }
         Ok(())
     }
@@ -61,14 +61,18 @@ impl Applied {
     ///
     /// # Errors
     /// Same as [`Auth::check`].
-    pub fn check_delete_range(&self, claim: &Claim, r: &pb::DeleteRangeRequest) -> CheckResult {
-        self.auth.check(claim, &r.key, &r.range_end, AccessType::Write)?;
+    pub fn check_delete_range(
+        &self,
+        auth_info: &AuthInfo,
+        r: &pb::DeleteRangeRequest,
+    ) -> CheckResult {
+        self.auth.check(auth_info, &r.key, &r.range_end, AccessType::Write)?;
         if failpoint::mutant!("permissionForgotten") {
             return Ok(());
         }
 
         if r.prev_kv {
-            self.auth.check(claim, &r.key, &r.range_end, AccessType::Read)?;
+            self.auth.check(auth_info, &r.key, &r.range_end, AccessType::Read)?;
         }
         Ok(())
     }
@@ -77,13 +81,13 @@ impl Applied {
     ///
     /// # Errors
     /// Same as [`Auth::check`].
-    pub fn check_txn(&self, claim: &Claim, r: &pb::TxnRequest) -> CheckResult {
-        self.check_level(claim, r, &mut BTreeSet::new())
+    pub fn check_txn(&self, auth_info: &AuthInfo, r: &pb::TxnRequest) -> CheckResult {
+        self.check_level(auth_info, r, &mut BTreeSet::new())
     }
 
     fn check_level(
         &self,
-        claim: &Claim,
+        auth_info: &AuthInfo,
         r: &pb::TxnRequest,
         checked_leases: &mut BTreeSet<LeaseId>,
     ) -> CheckResult {
@@ -93,43 +97,48 @@ impl Applied {
         }
 
         for compare in &r.compare {
-            self.auth.check(claim, &compare.key, &compare.range_end, AccessType::Read)?;
+            self.auth.check(auth_info, &compare.key, &compare.range_end, AccessType::Read)?;
         }
         for op in r.success.iter().chain(&r.failure) {
-            self.check_op(claim, op, checked_leases)?;
+            self.check_op(auth_info, op, checked_leases)?;
         }
         Ok(())
     }
 
     fn check_op(
         &self,
-        claim: &Claim,
+        auth_info: &AuthInfo,
         op: &pb::RequestOp,
         checked_leases: &mut BTreeSet<LeaseId>,
     ) -> CheckResult {
         match &op.request {
-            Some(Op::RequestRange(r)) => self.check_range(claim, r),
-            Some(Op::RequestPut(r)) => self.check_one_put(claim, r, checked_leases),
-            Some(Op::RequestDeleteRange(r)) => self.check_delete_range(claim, r),
+            Some(Op::RequestRange(r)) => self.check_range(auth_info, r),
+            Some(Op::RequestPut(r)) => self.check_one_put(auth_info, r, checked_leases),
+            Some(Op::RequestDeleteRange(r)) => self.check_delete_range(auth_info, r),
             Some(Op::RequestTxn(_)) if failpoint::mutant!("permissionOfNestedTxnSkipped") => Ok(()),
-            Some(Op::RequestTxn(r)) => self.check_level(claim, r, checked_leases),
+            Some(Op::RequestTxn(r)) => self.check_level(auth_info, r, checked_leases),
             None => Ok(()),
         }
     }
 
-    /// Checks that the claim's user has `access` to every key attached to the lease. Succeeds if
-    /// the lease does not exist.
+    /// Checks that the user of `auth_info` has `access` to every key attached to the lease.
+    /// Succeeds if the lease does not exist.
     ///
     /// # Errors
     /// Same as [`Auth::check`].
-    pub fn check_lease(&self, claim: &Claim, id: LeaseId, access: AccessType) -> CheckResult {
-        if self.auth.check_admin(claim).is_ok() {
+    pub fn check_lease(
+        &self,
+        auth_info: &AuthInfo,
+        id: LeaseId,
+        access: AccessType,
+    ) -> CheckResult {
+        if self.auth.check_admin(auth_info).is_ok() {
             return Ok(());
         }
         let Some(lease) = self.leases.get(&id) else { return Ok(()) };
 
         for (key, _) in lease.keys.iter() {
-            self.auth.check(claim, key, &[], access)?;
+            self.auth.check(auth_info, key, &[], access)?;
         }
         Ok(())
     }

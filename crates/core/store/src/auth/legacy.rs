@@ -1,7 +1,7 @@
 //! Passwords in raft entries. Entries carry a hash since etcd 3.5, and carried the plaintext
 //! password before.
 
-use super::Claim;
+use super::AuthInfo;
 use api::LogIndex;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
 use base64::{Engine as _, alphabet};
@@ -59,10 +59,10 @@ fn base64(text: &str) -> Option<Vec<u8>> {
     BASE64.decode(digits).ok()
 }
 
-impl Claim {
+impl AuthInfo {
     /// Returns the identity in the header of a raft request.
-    pub(crate) fn from_header(header: Option<&api::pb::etcdserverpb::RequestHeader>) -> Claim {
-        header.map_or_else(Claim::default, |h| Claim {
+    pub(crate) fn from_header(header: Option<&api::pb::etcdserverpb::RequestHeader>) -> AuthInfo {
+        header.map_or_else(AuthInfo::default, |h| AuthInfo {
             user: h.username.clone(),
             revision: h.auth_revision,
         })

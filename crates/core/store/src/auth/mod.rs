@@ -3,13 +3,13 @@
 //! ```text
 //! raft log request ─► apply.rs: users, roles, revision ─► Auth (immutable, in every Applied)
 //!                        └─► backend                        │
-//! Claim (user, revision) + request ─► check.rs ◄────────────┘ range_perms.rs ─ intervals.rs
+//! AuthInfo (user, revision) + request ─► check.rs ◄─────────┘ range_perms.rs ─ intervals.rs
 //! ```
 //!
 //! Invariants:
 //!
-//! - Decisions depend only on the state and the claim, and are the same on every member, including
-//!   Go etcd members.
+//! - Decisions depend only on the state and the [`AuthInfo`], and are the same on every member,
+//!   including Go etcd members.
 //! - Backend records are byte-identical to Go etcd's.
 //! - Every change to a user or role increments the auth revision by one.
 
@@ -44,7 +44,7 @@ const FIRST_REVISION: u64 = 1;
 
 /// The identity under which a request runs (`AuthInfo` in Go etcd). The default is anonymous.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Claim {
+pub struct AuthInfo {
     pub user: String,
     /// Auth revision at which the identity was established, or 0 if anonymous.
     pub revision: u64,
@@ -101,21 +101,22 @@ impl Auth {
 
     /// Returns the identity for the member's internal requests: root, or anonymous if
     /// authentication is disabled.
-    pub fn root_claim(&self) -> Claim {
+    pub fn root_auth_info(&self) -> AuthInfo {
         match self.enabled {
-            true => Claim { user: ROOT_USER.into(), revision: self.revision },
-            false => Claim::default(),
+            true => AuthInfo { user: ROOT_USER.into(), revision: self.revision },
+            false => AuthInfo::default(),
         }
     }
 
-    /// Checks that the claim's user has `access` to `key`, or to all keys in `[key, range_end)`.
+    /// Checks that the user of `auth_info` has `access` to `key`, or to all keys in
+    /// `[key, range_end)`.
     ///
     /// # Errors
-    /// `UserEmpty` if the claim is anonymous, `AuthOldRevision` if it predates the last auth
+    /// `UserEmpty` if `auth_info` is anonymous, `AuthOldRevision` if it predates the last auth
     /// change, and `PermissionDenied` if the user lacks the permission or does not exist.
     pub fn check(
         &self,
-        claim: &Claim,
+        auth_info: &AuthInfo,
         key: &[u8],
         range_end: &[u8],
         access: AccessType,
@@ -123,11 +124,11 @@ impl Auth {
         if !self.enabled {
             return Ok(());
         }
-        if claim.revision == 0 {
+        if auth_info.revision == 0 {
             return Err(api::Error::UserEmpty);
         }
 
-        let mut is_stale = claim.revision < self.revision;
+        let mut is_stale = auth_info.revision < self.revision;
         if failpoint::mutant!("authRevisionIgnored") {
             is_stale = false;
         }
@@ -135,31 +136,31 @@ impl Auth {
             return Err(api::Error::AuthOldRevision);
         }
 
-        let user = self.user(&claim.user).ok_or(api::Error::PermissionDenied)?;
+        let user = self.user(&auth_info.user).ok_or(api::Error::PermissionDenied)?;
         if has_root_role(user) {
             return Ok(());
         }
 
-        match self.range_perms.get(&claim.user) {
+        match self.range_perms.get(&auth_info.user) {
             Some(range_perms) if range_perms.allow(key, range_end, access) => Ok(()),
             _ => Err(api::Error::PermissionDenied),
         }
     }
 
-    /// Checks that the claim's user has the root role. The claim's revision is ignored.
+    /// Checks that the user of `auth_info` has the root role. The auth revision is ignored.
     ///
     /// # Errors
-    /// `UserEmpty` if the claim is anonymous, `UserNotFound` if the user does not exist, and
+    /// `UserEmpty` if `auth_info` is anonymous, `UserNotFound` if the user does not exist, and
     /// `PermissionDenied` if the user lacks the root role.
-    pub fn check_admin(&self, claim: &Claim) -> Result<(), api::Error> {
+    pub fn check_admin(&self, auth_info: &AuthInfo) -> Result<(), api::Error> {
         if !self.enabled {
             return Ok(());
         }
-        if claim.user.is_empty() {
+        if auth_info.user.is_empty() {
             return Err(api::Error::UserEmpty);
         }
 
-        match self.user(&claim.user) {
+        match self.user(&auth_info.user) {
             None => Err(api::Error::UserNotFound),
             Some(user) if has_root_role(user) => Ok(()),
             Some(_) => Err(api::Error::PermissionDenied),

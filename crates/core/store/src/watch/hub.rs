@@ -62,7 +62,7 @@ pub enum Input {
         changes: Vec<Change>,
     },
     /// Changes were dropped or the store was replaced, so all watchers must catch up from history.
-    Resync {
+    Gap {
         revision: Revision,
         term: Term,
     },
@@ -250,7 +250,7 @@ impl Hub {
             Input::Published { revision, term, changes } => {
                 self.publish(revision, term, &changes, out)
             }
-            Input::Resync { revision, term } => self.resync(revision, term),
+            Input::Gap { revision, term } => self.on_gap(revision, term),
             Input::HistoryRead(result) => self.catch_up(&result, out),
             Input::Credit { stream, n } => {
                 if let Some(state) = self.streams.get_mut(&stream) {
@@ -636,7 +636,7 @@ impl Hub {
 
     // ---- unsynced watchers ----
 
-    fn resync(&mut self, revision: Revision, term: Term) {
+    fn on_gap(&mut self, revision: Revision, term: Term) {
         let before = self.revision;
         self.term = term;
         self.revision = self.revision.max(revision);

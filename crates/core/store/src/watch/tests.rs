@@ -170,7 +170,7 @@ fn watch_from_compacted_revision_is_created_then_canceled() {
         history.put("a");
     }
     history.compacted = 5;
-    h.handle(Input::Resync { revision: history.revision(), term: Term(3) }, &mut Vec::new());
+    h.handle(Input::Gap { revision: history.revision(), term: Term(3) }, &mut Vec::new());
 
     let mut out = Vec::new();
     for start in [4, 5] {
@@ -641,7 +641,7 @@ fn events_are_not_lost_duplicated_or_reordered() {
                         .collect();
                     if draw(12) == 0 {
                         h.handle(
-                            Input::Resync { revision: history.revision(), term: Term(3) },
+                            Input::Gap { revision: history.revision(), term: Term(3) },
                             &mut out,
                         );
                     } else {
@@ -726,7 +726,7 @@ fn progress_is_reported_after_compaction_cancels_a_watcher() {
         history.put("a");
     }
     history.compacted = 5;
-    h.handle(Input::Resync { revision: history.revision(), term: Term(3) }, &mut Vec::new());
+    h.handle(Input::Gap { revision: history.revision(), term: Term(3) }, &mut Vec::new());
 
     let mut out = Vec::new();
     for start in [3, 0] {

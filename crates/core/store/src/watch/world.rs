@@ -382,7 +382,7 @@ impl World {
         let term = Term(3);
 
         if self.random.draw(12) == 0 {
-            self.handle(Input::Resync { revision, term });
+            self.handle(Input::Gap { revision, term });
         } else {
             self.handle(Input::Published { revision, term, changes });
         }

@@ -9,7 +9,7 @@ use api::pb::etcdserverpb as pb;
 use disk::{OpenOptions, SimDisk, SimOptions};
 use pb::request_op::Request as Op;
 use std::path::Path;
-use store::auth::{AccessType, Claim};
+use store::auth::{AccessType, AuthInfo};
 use store::{Options, Reply};
 
 /// A base64-encoded placeholder for a bcrypt hash.
@@ -280,32 +280,35 @@ fn users_roles_and_permissions_survive_a_restart() {
         Admin::with_alice(&[permission(Type::Read, "a", "c"), permission(Type::Read, "c", "e")]);
     let mut world = admin.0.restart(Options::default());
     let auth = world.publish().0.auth().clone();
-    let alice = |revision| Claim { user: "alice".into(), revision };
+    let alice = |revision| AuthInfo { user: "alice".into(), revision };
 
     assert!(auth.is_enabled());
     assert_eq!(auth.revision(), 8);
     assert_eq!(auth.check(&alice(8), b"a", b"e", AccessType::Read), Ok(()));
     assert_eq!(auth.check(&alice(8), b"a", b"", AccessType::Write), Err(Error::PermissionDenied));
     assert_eq!(auth.check(&alice(7), b"a", b"e", AccessType::Read), Err(Error::AuthOldRevision));
-    assert_eq!(auth.check(&Claim::default(), b"a", b"e", AccessType::Read), Err(Error::UserEmpty));
+    assert_eq!(
+        auth.check(&AuthInfo::default(), b"a", b"e", AccessType::Read),
+        Err(Error::UserEmpty)
+    );
 
     assert_eq!(auth.check_admin(&alice(8)), Err(Error::PermissionDenied));
     assert_eq!(
-        auth.check_admin(&Claim { user: "bob".into(), revision: 8 }),
+        auth.check_admin(&AuthInfo { user: "bob".into(), revision: 8 }),
         Err(Error::UserNotFound)
     );
-    assert_eq!(auth.check_admin(&Claim { user: "root".into(), revision: 1 }), Ok(()));
+    assert_eq!(auth.check_admin(&AuthInfo { user: "root".into(), revision: 1 }), Ok(()));
 }
 
 #[test]
 fn entry_with_old_auth_revision_is_rejected() {
     let mut admin = Admin::with_alice(&[permission(Type::Write, "k", "")]);
-    let claimed = admin.revision();
+    let auth_revision = admin.revision();
     admin.add_role("other").unwrap();
 
     let put = pb::PutRequest { key: "k".into(), ..Default::default() };
     assert_eq!(
-        admin.0.apply_as("alice", claimed, |r| r.put = Some(put.clone())),
+        admin.0.apply_as("alice", auth_revision, |r| r.put = Some(put.clone())),
         Err(Error::AuthOldRevision)
     );
 

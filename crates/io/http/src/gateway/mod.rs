@@ -25,7 +25,9 @@ use crate::util::run_blocking;
 use bytes::Bytes;
 use error::{error_response, no_route};
 use grpc::MemberApi;
-use grpc::handler::{Body, ConnectionInfo, MethodType, RequestBody, ServerState, claimed, guarded};
+use grpc::handler::{
+    Body, ConnectionInfo, MethodType, RequestBody, ServerState, guarded, with_reservation,
+};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use prost_reflect::MessageDescriptor;
@@ -114,7 +116,7 @@ pub(crate) async fn serve<M: MemberApi>(
 }
 
 /// Returns the bytes of memory that converting one request may take. The request budget does not
-/// bound this, because it never refuses a single claim for its size.
+/// bound this, because it never refuses a single reservation for its size.
 fn memory_limit(max_message: usize) -> usize {
     // A message grows eightfold if every base64 digit is a `\u` escape, and conversion takes three
     // times the JSON.
@@ -143,10 +145,10 @@ async fn read_single_request(
 ) -> Result<Bytes, Status> {
     let value = values.next().await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
 
-    // Tie the memory claim to the JSON bytes, because their conversion continues on another thread
-    // even if the client cancels.
-    let claim = values.release();
-    let message = decode_json(descriptor, guarded(value, claim)).await;
+    // Tie the memory reservation to the JSON bytes, because their conversion continues on another
+    // thread even if the client cancels.
+    let reservation = values.release();
+    let message = decode_json(descriptor, guarded(value, reservation)).await;
     message.map_err(Status::invalid_argument)
 }
 
@@ -181,7 +183,7 @@ async fn forward_requests(
         };
 
         let Ok(message) = decode_json(descriptor.clone(), value).await else { return };
-        let request = claimed(values.owner(), message);
+        let request = with_reservation(values.owner(), message);
         if out.send(request).await.is_err() {
             return;
         }

@@ -5,7 +5,7 @@ use super::error::{JSON, error_line, error_response, stream_error_response};
 use super::json::{encode_response, escape_html};
 use crate::util::run_blocking;
 use bytes::{Bytes, BytesMut};
-use grpc::handler::{Body, PREFIX_LEN, StreamingBody, guarded, undelayed};
+use grpc::handler::{Body, PREFIX_LEN, StreamingBody, guarded, unrepeatable};
 use grpc::{Owner, Unsent};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
@@ -163,7 +163,7 @@ impl JsonLines {
         out.extend_from_slice(b"{\"result\":");
         encode_response(&self.descriptor, message, &mut out).map_err(Status::internal)?;
         out.extend_from_slice(b"}\n");
-        undelayed(&self.owner, escape_html(out).into())
+        unrepeatable(&self.owner, escape_html(out).into())
     }
 }
 

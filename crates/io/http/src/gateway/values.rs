@@ -6,7 +6,7 @@
 use super::source::Source;
 use bytes::{Bytes, BytesMut};
 use grpc::Owner;
-use grpc::handler::Claim;
+use grpc::handler::Reservation;
 use tonic::Status;
 
 /// Bytes per JSON object while the gateway converts a request: a dynamic message and a node of its
@@ -31,7 +31,7 @@ fn json_footprint(json: &[u8]) -> usize {
 pub(crate) struct ValueReader {
     source: Source,
     buffer: BytesMut,
-    claim: Claim,
+    reservation: Reservation,
     scanner: Scanner,
     /// Bytes of memory needed to convert the scanned part of the current value.
     footprint: usize,
@@ -45,7 +45,7 @@ impl ValueReader {
         ValueReader {
             source,
             buffer: BytesMut::new(),
-            claim: Claim::new(owner),
+            reservation: Reservation::new(owner),
             scanner: Scanner::default(),
             footprint: 0,
             limit,
@@ -55,7 +55,7 @@ impl ValueReader {
 
     /// Returns the connection that the values arrive on.
     pub fn owner(&self) -> &Owner {
-        self.claim.owner()
+        self.reservation.owner()
     }
 
     /// Returns the next JSON value, or `None` at the end of the body. The last value may be
@@ -64,10 +64,10 @@ impl ValueReader {
     /// # Errors
     /// Fails if the value is too large or the memory budget is exhausted.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        self.claim.renew();
+        self.reservation.renew();
 
         loop {
-            self.claim.hold(self.buffer.len())?;
+            self.reservation.hold(self.buffer.len())?;
 
             let start = self.scanner.pos;
             let end = self.scanner.scan(&self.buffer);
@@ -97,7 +97,9 @@ impl ValueReader {
             let chunk = tokio::select! {
                 biased;
                 chunk = self.source.next() => chunk,
-                err = std::future::poll_fn(|cx| self.claim.poll_overdue(cx)) => return Err(err),
+                err = std::future::poll_fn(|cx| self.reservation.poll_overdue(cx)) => {
+                    return Err(err);
+                }
             };
             match chunk {
                 Some(chunk) => self.buffer.extend_from_slice(&chunk),
@@ -106,19 +108,19 @@ impl ValueReader {
         }
     }
 
-    /// Frees the buffer when no more values are wanted, and returns the claim of the last value.
-    /// The body is left unread.
-    pub fn release(&mut self) -> Claim {
+    /// Frees the buffer when no more values are wanted, and returns the reservation of the last
+    /// value. The body is left unread.
+    pub fn release(&mut self) -> Reservation {
         self.buffer = BytesMut::new();
-        self.claim.take()
+        self.reservation.take()
     }
 
-    /// Takes the first `n` bytes and claims the memory needed to convert them. A short remainder is
-    /// copied, because it would keep the whole buffer alive.
+    /// Takes the first `n` bytes and reserves the memory needed to convert them. A short remainder
+    /// is copied, because it would keep the whole buffer alive.
     fn take(&mut self, n: usize) -> Result<Bytes, Status> {
         let footprint = std::mem::take(&mut self.footprint);
         let remainder_len = self.buffer.len() - n;
-        self.claim.hold(footprint + remainder_len)?;
+        self.reservation.hold(footprint + remainder_len)?;
 
         let value = self.buffer.split_to(n).freeze();
         if self.buffer.len() < n {

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::SinkExt as _;
 use grpc::MemberApi;
-use grpc::handler::{Body, Claim, ConnectionInfo, ServerState, claimed};
+use grpc::handler::{Body, ConnectionInfo, Reservation, ServerState, with_reservation};
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
@@ -48,7 +48,7 @@ struct Buffered<S> {
     /// Bytes read since the last complete message.
     unparsed: usize,
     peak: usize,
-    claim: Claim,
+    reservation: Reservation,
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Buffered<S> {
@@ -63,7 +63,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Buffered<S> {
 
         let peak = self.peak.max(self.unparsed);
         self.peak = peak;
-        let held = self.claim.hold_connection_buffer(peak);
+        let held = self.reservation.hold_connection_buffer(peak);
         Poll::Ready(held.map_err(|_| io::ErrorKind::OutOfMemory.into()))
     }
 }
@@ -136,7 +136,7 @@ pub(crate) fn upgrade<M: MemberApi>(
             stream: TokioIo::new(connection),
             unparsed: 0,
             peak: 0,
-            claim: Claim::new(&gateway_request.conn.owner),
+            reservation: Reservation::new(&gateway_request.conn.owner),
         };
         let socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(settings)).await;
 
@@ -223,7 +223,7 @@ async fn serve_socket<M: MemberApi, S>(
             received = receive(capacity, &mut socket) => match received {
                 Received::Text(mut text) => {
                     text.push(b'\n');
-                    let Ok(text) = claimed(&owner, text.into()) else { break };
+                    let Ok(text) = with_reservation(&owner, text.into()) else { break };
 
                     // The channel cannot be full: this task waited for capacity and is the only
                     // sender.

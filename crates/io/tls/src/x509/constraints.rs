@@ -267,7 +267,7 @@ impl Network {
         Some(Network { address, host_bits })
     }
 
-    /// Returns whether `parse_ip` is in this range. An IPv4-mapped address is only in ranges that are
+    /// Returns whether `ip` is in this range. An IPv4-mapped address is only in ranges that are
     /// themselves IPv4-mapped.
     fn contains(&self, ip: IpAddr) -> bool {
         let family = |ip: IpAddr| (ip.is_ipv4(), ip.to_canonical().is_ipv4());

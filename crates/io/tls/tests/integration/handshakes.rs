@@ -313,7 +313,7 @@ async fn an_empty_ca_file_is_an_error_only_where_it_is_needed() {
     // The server keeps its CA while the file is being rewritten.
     dir.write("ca", "");
     handshake(&server, Settings { skip_verify: true, ..empty }).await.unwrap();
-    assert_eq!((server.reloads(), server.failures()), (0, 1));
+    assert_eq!((server.reloads(), server.failed_reloads()), (0, 1));
 }
 
 #[tokio::test]
@@ -334,7 +334,7 @@ async fn files_are_reloaded_only_as_a_consistent_set() {
     for _ in 0..3 {
         handshake(&server, pair("one")).await.expect("the old files are in use");
     }
-    assert_eq!((server.reloads(), server.failures()), (0, 1));
+    assert_eq!((server.reloads(), server.failed_reloads()), (0, 1));
     assert!(
         server
             .reload_error()

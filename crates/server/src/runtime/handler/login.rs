@@ -98,8 +98,8 @@ async fn read_barrier(handler: &Handler) -> Result<(), Error> {
 pub async fn may_change_users(handler: &Handler, principal: &Principal) -> Result<(), Error> {
     let check = || {
         let applied = handler.shared.applied.load_full();
-        let claim = principal.claim(applied.auth())?;
-        applied.auth().check_admin(&claim)
+        let auth_info = principal.auth_info(applied.auth())?;
+        applied.auth().check_admin(&auth_info)
     };
     if check().is_ok() {
         return Ok(());

@@ -300,8 +300,8 @@ impl grpc::MemberApi for Handler {
         let mut changes = shared.applied.watch_auth();
         let check = move || {
             let applied = shared.applied.load();
-            let claim = principal.claim(applied.auth())?;
-            applied.auth().check(&claim, &key, &[], AccessType::Write)
+            let auth_info = principal.auth_info(applied.auth())?;
+            applied.auth().check(&auth_info, &key, &[], AccessType::Write)
         };
 
         Box::pin(async move {

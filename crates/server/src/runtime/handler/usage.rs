@@ -27,8 +27,8 @@ impl grpc::UsageApi for Handler {
             }
 
             let applied = self.shared.applied.load();
-            let claim = principal.claim(applied.auth())?;
-            applied.auth().check_admin(&claim)?;
+            let auth_info = principal.auth_info(applied.auth())?;
+            applied.auth().check_admin(&auth_info)?;
             Ok(applied.header())
         })
     }

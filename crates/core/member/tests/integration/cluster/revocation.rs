@@ -137,7 +137,7 @@ fn db_snapshot_revokes_same_tokens_as_skipped_entries() {
         let dropped = cluster.tokens_dropped.contains(&lagging);
         let auth = cluster.node(lagging).member.applied().auth();
         let valid = ["alice", "root"]
-            .map(|name| !dropped && client(name, None, Some(login)).claim(auth).is_ok());
+            .map(|name| !dropped && client(name, None, Some(login)).auth_info(auth).is_ok());
         assert_eq!(valid, expected, "{skipped:?}");
     }
 }
