@@ -415,7 +415,11 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
             return None;
         }
 
-        assert!(self.len() <= NODE_ENTRIES_MAX + 2, "a node grew to {} entries without a split", self.len());
+        assert!(
+            self.len() <= NODE_ENTRIES_MAX + 2,
+            "a node grew to {} entries without a split",
+            self.len()
+        );
 
         let last = match self {
             Node::Leaf(leaf) => leaf.keys.get(leaf.keys.len() - 1),
