@@ -157,7 +157,10 @@ async fn lagging_member_keeps_a_value_that_the_leader_has_wrong() {
 
     expect_log(&lagging, "because it contradicts this member's data");
     expect_log(&lagging, "the key account at revision 3");
-    let is_disputed = async || cluster.metric(0, "oxetcd_state_disputed") == 1.0;
+
+    // Either running member may lead, and both have the wrong value.
+    let reports_dispute = |n| cluster.metric(n, "oxetcd_state_disputed") == 1.0;
+    let is_disputed = async || reports_dispute(0) || reports_dispute(2);
     cluster.wait_until("the leader reports the dispute", is_disputed).await;
     lagging.kill();
     let database = std::fs::read(cluster.member_file(1, "snap/db")).unwrap();
