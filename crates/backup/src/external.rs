@@ -315,7 +315,11 @@ impl Session {
         let start = Revision(self.tracker().received().0 + 1);
 
         let next_ping = async |(mut pings, sent): (watch::Receiver<Pings>, u64)| {
-            pings.wait_for(|pings| pings.requested > sent).await.ok()?;
+            let is_due = |pings: &Pings| pings.requested > sent || pings.is_closed;
+            let is_closed = pings.wait_for(is_due).await.ok()?.is_closed;
+            if is_closed {
+                return None;
+            }
             Some((create(ping_request()), (pings, sent + 1)))
         };
         let pings = stream::unfold((self.pings.subscribe(), 0), next_ping);
@@ -328,9 +332,15 @@ impl Session {
     /// Passes the events of one watch to the tracker. Returns why the watch has ended.
     async fn receive_events(&self) -> Discontinuity {
         let interrupted = Discontinuity("the watch was interrupted");
-        let Ok(mut responses) = self.open_watch().await else { return interrupted };
-        let mut is_created = false;
+        let mut responses = match self.open_watch().await {
+            Ok(responses) => responses,
+            Err(e) => {
+                (self.cluster.notify)(Notice::Failed(cluster_error(e)));
+                return interrupted;
+            }
+        };
 
+        let mut is_created = false;
         while let Ok(Some(response)) = responses.next().await {
             // Only the first creation is that of the real watch.
             if response.created && is_created {
@@ -358,7 +368,8 @@ impl Session {
         interrupted
     }
 
-    /// Returns whether too many events wait for a poll. That poll may in turn wait for its ping.
+    /// Returns whether too many events wait for a poll. The watch never pauses during a ping,
+    /// because the response is queued behind the events.
     fn must_pause_watch(&self) -> bool {
         let Pings { requested, answered, .. } = *self.pings.borrow();
         let is_full = self.tracker().pending_bytes() as u64 > self.cluster.settings.buffer_bytes;
