@@ -144,7 +144,7 @@ impl<T> Member<T> {
     /// Runs the timers of the components, once after one or more raft ticks.
     ///
     /// The caller has updated `leader_term`, on which every leader-only timer relies. The comments
-    /// state the other dependencies. Elsewhere, the order affects only that of the effects.
+    /// state the other dependencies. The remaining timers are independent of each other.
     fn run_timers(&mut self) {
         // A held proposal fails first, with the definite error that it was never proposed.
         self.prune_held();
@@ -162,12 +162,13 @@ impl<T> Member<T> {
         self.tick_leases();
         self.tick_versions();
 
-        // Reclaim uses the growth and the free space that were measured above.
         if self.raft_snapshots.tick_purge(self.now_ms) {
             self.out.wal_tasks.push(WalTask::Purge);
         }
         self.tick_log_compaction();
         self.tick_autocompaction();
+
+        // Reclaim uses the growth and the free space that were measured above.
         self.tick_reclaim();
         self.tick_wal_repair();
 

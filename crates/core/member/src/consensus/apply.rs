@@ -258,7 +258,8 @@ pub struct Publication {
 }
 
 impl Publication {
-    /// Takes the current state of `store`. The member must publish it before the next one.
+    /// Takes the current state of `store`. Its changes are returned only once, so the member must
+    /// publish every result, in order.
     pub fn of(store: &mut Store) -> Publication {
         let (applied, changes) = store.publish();
         Publication { applied, changes, deltas: store.take_deltas() }
