@@ -129,6 +129,9 @@ impl Table {
     }
 }
 
+/// The table that a side file holds, and the open file.
+type LoadedSideFile = (Table, Box<dyn File>);
+
 /// The writer's state.
 struct SideFile {
     disk: SharedDisk,
@@ -167,22 +170,9 @@ impl PageChecksums {
             Checksums::File(path) => Some(path.clone()),
         };
 
-        let mode = if options.read_only { OpenOptions::read() } else { OpenOptions::write() };
-        let load = |path: &PathBuf| -> io::Result<_> {
-            let file = disk.open(path, mode)?;
-            Ok((Table::read(&*file, meta, stamp)?, file))
-        };
-        let loaded = match path.as_ref().map(|path| (path, load(path))) {
+        let loaded = match &path {
+            Some(path) => Self::load_side_file(disk, path, options.read_only, meta, stamp)?,
             None => None,
-            Some((_, Ok(loaded))) => Some(loaded),
-            Some((_, Err(e))) if e.kind() == io::ErrorKind::NotFound => None,
-            Some((_, Err(e))) if disk::is_device_error(&e) => {
-                return Err(Error::io("read the page checksums")(e));
-            }
-            Some((path, Err(reason))) => {
-                tracing::info!(path = %path.display(), %reason, "recomputing page checksums");
-                None
-            }
         };
 
         let (table, file) = loaded.unzip();
@@ -196,6 +186,32 @@ impl PageChecksums {
             commits_until_retry: 0,
         };
         Ok(Some(PageChecksums { table, side: Mutex::new(side) }))
+    }
+
+    /// Opens the side file and reads its table. Returns `None` if the file is missing or unusable,
+    /// and fails only on a device error.
+    fn load_side_file(
+        disk: &SharedDisk,
+        path: &Path,
+        read_only: bool,
+        meta: &Meta,
+        stamp: u64,
+    ) -> Result<Option<LoadedSideFile>, Error> {
+        let mode = if read_only { OpenOptions::read() } else { OpenOptions::write() };
+        let loaded = disk.open(path, mode).and_then(|file| {
+            let table = Table::read(&*file, meta, stamp)?;
+            Ok((table, file))
+        });
+
+        match loaded {
+            Ok(loaded) => Ok(Some(loaded)),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(e) if disk::is_device_error(&e) => Err(Error::io("read the page checksums")(e)),
+            Err(reason) => {
+                tracing::info!(path = %path.display(), %reason, "recomputing page checksums");
+                Ok(None)
+            }
+        }
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
@@ -272,6 +288,7 @@ impl PageChecksums {
         }
     }
 
+    /// Writes the changed blocks and a copy of `meta` to the side file, and syncs it.
     fn write(&self, side: &mut SideFile, path: &Path, meta: &Meta) -> io::Result<()> {
         let dirty = std::mem::take(&mut self.table().dirty);
         let mut dirty = Vec::from_iter(dirty);
@@ -292,6 +309,7 @@ impl PageChecksums {
             }
         };
 
+        // Consecutive blocks take a single write.
         let runs = dirty.chunk_by(|a, b| a + 1 == *b);
         for run in runs.flat_map(|run| run.chunks(IO_BYTES / BLOCK_BYTES)) {
             let mut bytes = Vec::with_capacity(run.len() * BLOCK_BYTES);

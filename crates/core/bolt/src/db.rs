@@ -22,6 +22,8 @@ use std::sync::Arc;
 /// overflow count against its elements. Without that check, one corrupted count could cause an
 /// allocation as large as the database.
 const UNCHECKED_BYTES: usize = 1 << 20;
+/// ID of the first page after the two meta pages.
+const FIRST_DATA_PAGE: u64 = 2;
 
 /// Options for opening a database.
 #[derive(Clone, Debug)]
@@ -117,25 +119,7 @@ impl Db {
         options: Options,
         free_pages: &mut dyn FnMut(CommitId) -> Option<FreePages>,
     ) -> Result<(Db, bool), Error> {
-        let open = if options.read_only { OpenOptions::read() } else { OpenOptions::create() };
-        let file =
-            disk.open(path, open.mode(0o600)).map_err(Error::io("open the database file"))?;
-
-        let lock = if options.read_only { LockKind::FlockShared } else { LockKind::FlockExclusive };
-        if !options.unlocked && !file.try_lock(lock).map_err(Error::io("lock the database file"))? {
-            return Err(Error::Locked { path: path.to_path_buf() });
-        }
-
-        if is_new(&*file, &options)? {
-            if options.read_only {
-                return Err(Error::NotADatabase {
-                    path: path.to_path_buf(),
-                    reason: "the file is empty".into(),
-                });
-            }
-            create(&*file, &options)?;
-        }
-
+        let file = open_file(&disk, path, &options)?;
         let (meta, prev_meta) = read_metas(&*file, path)?;
         if !options.read_only && !options.no_sync {
             sync_on_open(&disk, &*file, path, meta.page_size)?;
@@ -153,18 +137,14 @@ impl Db {
             poisoned: false,
         };
         let cache = Mutex::new(Cache::new(options.cache_bytes));
-        let page_size = meta.page_size as usize;
-
-        let mut stamp = [0; 8];
-        let stamp_offset = meta.slot() * page_size as u64 + STAMP_OFFSET as u64;
-        file.read_exact_at(&mut stamp, stamp_offset).map_err(Error::io("read a meta page"))?;
-        let checksums = PageChecksums::open(&disk, &options, &meta, u64::from_le_bytes(stamp))?;
+        let stamp = read_stamp(&*file, &meta)?;
+        let checksums = PageChecksums::open(&disk, &options, &meta, stamp)?;
 
         let inner = Inner {
             checksums,
             file,
             path: path.to_path_buf(),
-            page_size,
+            page_size: meta.page_size as usize,
             options,
             state: Mutex::new(state),
             cache,
@@ -175,9 +155,11 @@ impl Db {
             return Ok((db, false));
         }
 
-        let cached = db.0.commit_id(&meta).ok().and_then(free_pages);
-        let cached = cached.map(|free| free.into_used(meta.hwm));
-        let (used, is_accepted) = match cached {
+        // A writer needs a freelist. Find the pages in use from the caller's freelist if it can be
+        // trusted, and otherwise by walking the whole tree.
+        let cached_free = db.0.commit_id(&meta).ok().and_then(free_pages);
+        let cached_used = cached_free.map(|free| free.into_used(meta.hwm));
+        let (used, is_accepted) = match cached_used {
             Some(used) if db.0.has_checksums_for(&used) => (used, true),
             _ => (reachable(&db.0, &meta)?, false),
         };
@@ -196,8 +178,9 @@ impl Db {
         meta: &Meta,
         prev_meta: Option<&Meta>,
     ) -> Result<(), Error> {
+        // Locate the persisted freelist, which must not share pages with the tree.
         let stored = match meta.freelist {
-            NO_FREELIST => 2..2,
+            NO_FREELIST => FIRST_DATA_PAGE..FIRST_DATA_PAGE,
             id => id..id + self.0.extent_len(id, FREELIST, meta.hwm)?,
         };
         let overlaps_stored =
@@ -210,25 +193,31 @@ impl Db {
             ));
         }
 
-        let mut pending = match prev_meta {
+        // Find the pages that only the fallback tree uses.
+        let mut fallback_only = match prev_meta {
             Some(prev_meta) => reachable_only_from(&self.0, prev_meta, &used),
             None => Vec::new(),
         };
-        pending.retain(|&(start, len)| !overlaps_stored(start, len) && start + len <= meta.hwm);
+        fallback_only
+            .retain(|&(start, len)| !overlaps_stored(start, len) && start + len <= meta.hwm);
 
         self.0.complete_checksums(&used)?;
 
         // The gaps between the extents that either tree uses are free immediately.
-        let mut taken: Vec<(u64, u64)> = used.into_iter().chain(pending.iter().copied()).collect();
+        let mut taken: Vec<(u64, u64)> =
+            used.into_iter().chain(fallback_only.iter().copied()).collect();
         taken.sort_unstable();
-        let mut free = Freelist::default();
-        let mut next = 2;
-        for (start, len) in taken.into_iter().chain([(meta.hwm, 0)]) {
-            free_without(&mut free, next, start, &stored);
-            next = start + len;
-        }
 
-        for (start, len) in pending {
+        let mut free = Freelist::default();
+        let mut gap_start = FIRST_DATA_PAGE;
+        for (start, len) in taken {
+            free_without(&mut free, gap_start, start, &stored);
+            gap_start = start + len;
+        }
+        free_without(&mut free, gap_start, meta.hwm, &stored);
+
+        // The fallback tree and the persisted freelist become free after later commits.
+        for (start, len) in fallback_only {
             free.add_pending(meta.txid, start, len);
         }
         if !stored.is_empty() {
@@ -291,6 +280,39 @@ fn free_without(free: &mut Freelist, from: u64, to: u64, taken: &std::ops::Range
     free.add(high, to - high);
 }
 
+/// Opens and locks the database file, and initializes it if it is new.
+fn open_file(disk: &SharedDisk, path: &Path, options: &Options) -> Result<Box<dyn File>, Error> {
+    let open = if options.read_only { OpenOptions::read() } else { OpenOptions::create() };
+    let file = disk.open(path, open.mode(0o600)).map_err(Error::io("open the database file"))?;
+
+    if !options.unlocked {
+        let lock = if options.read_only { LockKind::FlockShared } else { LockKind::FlockExclusive };
+        let has_lock = file.try_lock(lock).map_err(Error::io("lock the database file"))?;
+        if !has_lock {
+            return Err(Error::Locked { path: path.to_path_buf() });
+        }
+    }
+
+    if is_new(&*file, options)? {
+        if options.read_only {
+            return Err(Error::NotADatabase {
+                path: path.to_path_buf(),
+                reason: "the file is empty".into(),
+            });
+        }
+        create(&*file, options)?;
+    }
+    Ok(file)
+}
+
+/// Reads the [checksum stamp](crate::checksum) from the page that holds `meta`.
+fn read_stamp(file: &dyn File, meta: &Meta) -> Result<u64, Error> {
+    let offset = meta.slot() * u64::from(meta.page_size) + STAMP_OFFSET as u64;
+    let mut stamp = [0; 8];
+    file.read_exact_at(&mut stamp, offset).map_err(Error::io("read a meta page"))?;
+    Ok(u64::from_le_bytes(stamp))
+}
+
 fn new_page_size(options: &Options) -> u32 {
     options.page_size.unwrap_or(4096)
 }
@@ -344,25 +366,38 @@ fn sync_on_open(
 /// Initializes a new database file. The tree is synced before the meta pages, so a valid meta page
 /// implies a complete tree.
 fn create(file: &dyn File, options: &Options) -> Result<(), Error> {
-    let size = new_page_size(options);
-    if !size.is_power_of_two() || !(1024..=65_536).contains(&size) {
+    const FREELIST_PAGE: u64 = FIRST_DATA_PAGE;
+    const ROOT_PAGE: u64 = FIRST_DATA_PAGE + 1;
+
+    let page_size = new_page_size(options);
+    if !page_size.is_power_of_two() || !(1024..=65_536).contains(&page_size) {
         return Err(Error::Misuse("page size must be a power of two from 1024 to 65536"));
     }
 
-    let mut body = Vec::with_capacity(2 * size as usize);
-    for (id, flags) in [(2, FREELIST), (3, LEAF)] {
-        let mut page = vec![0; size as usize];
+    // Encode an empty freelist and an empty root bucket.
+    let mut body = Vec::with_capacity(2 * page_size as usize);
+    for (id, flags) in [(FREELIST_PAGE, FREELIST), (ROOT_PAGE, LEAF)] {
+        let mut page = vec![0; page_size as usize];
         page::put_header(&mut page, id, flags, 0, 0);
         body.extend(page);
     }
 
-    let mut metas = Vec::with_capacity(2 * size as usize);
+    // Encode two meta pages that both refer to them.
+    let mut metas = Vec::with_capacity(2 * page_size as usize);
     for txid in 0..2 {
-        let meta = Meta { page_size: size, root: 3, sequence: 0, freelist: 2, hwm: 4, txid };
+        let meta = Meta {
+            page_size,
+            root: ROOT_PAGE,
+            sequence: 0,
+            freelist: FREELIST_PAGE,
+            hwm: ROOT_PAGE + 1,
+            txid,
+        };
         metas.extend(meta.encode(txid));
     }
 
-    for (part, offset) in [(body, 2 * u64::from(size)), (metas, 0)] {
+    let body_offset = FIRST_DATA_PAGE * u64::from(page_size);
+    for (part, offset) in [(body, body_offset), (metas, 0)] {
         file.write_at(&part, offset).map_err(Error::io("write a new database file"))?;
         if !failpoint::mutant!("newPagesSyncSkipped") {
             file.sync_data().map_err(Error::io("sync a new database file"))?;
@@ -494,7 +529,11 @@ impl Inner {
 
     /// Reads the raw bytes of a page and its overflow pages.
     fn read_extent(&self, id: u64, hwm: u64, read: ReadAt) -> Result<Bytes, Error> {
-        if id < 2 || id >= hwm {
+        // Offsets of the header's fields, for error reports.
+        const COUNT_OFFSET: usize = 10;
+        const OVERFLOW_OFFSET: usize = 12;
+
+        if id < FIRST_DATA_PAGE || id >= hwm {
             return Err(Error::corrupt(id, 0, format!("page is outside [2, {hwm})")));
         }
 
@@ -515,7 +554,7 @@ impl Inner {
         if u64::from(overflow) >= hwm - id {
             return Err(Error::corrupt(
                 id,
-                12,
+                OVERFLOW_OFFSET,
                 format!("{overflow} overflow pages extend past the high-water mark"),
             ));
         }
@@ -523,9 +562,14 @@ impl Inner {
         let len = self.page_size * (1 + overflow as usize);
         let elements_end = HEADER + count * ELEMENT;
         if elements_end > len {
-            return Err(Error::corrupt(id, 10, format!("{count} elements do not fit in the page")));
+            return Err(Error::corrupt(
+                id,
+                COUNT_OFFSET,
+                format!("{count} elements do not fit in the page"),
+            ));
         }
 
+        // Read the rest. The length of a large extent is first checked against its elements.
         if len > UNCHECKED_BYTES {
             read_to(elements_end, &mut bytes)?;
             page::check_overflow(id, &bytes, self.page_size)?;

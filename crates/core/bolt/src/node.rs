@@ -285,6 +285,8 @@ impl Node {
         yield_hook: YieldHook<'_>,
     ) -> Result<Vec<(Bytes, u64)>, Error> {
         let page_size = pages.page_size();
+
+        // Divide the elements among as many nodes as they need.
         let splits: Vec<Kind> = match self.kind {
             Kind::Leaf(items) => {
                 let lens: Vec<usize> =
@@ -298,17 +300,7 @@ impl Node {
 
             Kind::Branch(children) => {
                 // Spill the children first, because this node stores their page IDs.
-                let mut spilled = Vec::with_capacity(children.len());
-                for (key, child) in children {
-                    match child {
-                        Child::Page(id) => spilled.push((key, Child::Page(id))),
-                        Child::Node(node) => {
-                            let parts = node.spill(pages, fill, yield_hook)?;
-                            let parts = parts.into_iter().map(|(key, id)| (key, Child::Page(id)));
-                            spilled.extend(parts);
-                        }
-                    }
-                }
+                let spilled = spill_children(children, pages, fill, yield_hook)?;
 
                 let lens: Vec<usize> = spilled.iter().map(|(key, _)| ELEMENT + key.len()).collect();
                 let counts = split(&lens, page_size, fill);
@@ -319,6 +311,7 @@ impl Node {
             }
         };
 
+        // Give each of those nodes a page.
         let mut written = Vec::with_capacity(splits.len());
         for kind in splits {
             let node = Node { kind, unbalanced: false };
@@ -412,6 +405,7 @@ fn merge_modified_leaves(children: &mut Vec<(Bytes, Child)>) {
     });
 }
 
+/// Removes empty children, and merges each child that deletions have made small with a sibling.
 fn merge_small(
     children: &mut Vec<(Bytes, Child)>,
     pages: &mut TxPages,
@@ -470,6 +464,27 @@ pub(crate) fn load<'a>(child: &'a mut Child, pages: &mut TxPages) -> Result<&'a 
         Child::Node(node) => Ok(node),
         Child::Page(_) => Err(Error::Misuse("a B+tree page was modified before it was loaded")),
     }
+}
+
+/// Spills the modified ones of `children`, and replaces each with the pages that it became.
+fn spill_children(
+    children: Vec<(Bytes, Child)>,
+    pages: &mut TxPages,
+    fill: Fill,
+    yield_hook: YieldHook<'_>,
+) -> Result<Vec<(Bytes, Child)>, Error> {
+    let mut spilled = Vec::with_capacity(children.len());
+    for (key, child) in children {
+        match child {
+            Child::Page(id) => spilled.push((key, Child::Page(id))),
+            Child::Node(node) => {
+                let parts = node.spill(pages, fill, yield_hook)?;
+                let parts = parts.into_iter().map(|(key, id)| (key, Child::Page(id)));
+                spilled.extend(parts);
+            }
+        }
+    }
+    Ok(spilled)
 }
 
 /// Returns the number of elements for each page of a split. Each page gets at least two elements

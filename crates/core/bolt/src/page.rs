@@ -325,6 +325,21 @@ impl Page {
         Err(low)
     }
 
+    /// Returns the number of elements whose keys are less than `key`.
+    pub fn count_below(&self, key: &[u8]) -> usize {
+        match self.search(key) {
+            Ok(index) | Err(index) => index,
+        }
+    }
+
+    /// Returns the number of elements whose keys are less than or equal to `key`.
+    pub fn count_up_to(&self, key: &[u8]) -> usize {
+        match self.search(key) {
+            Ok(index) => index + 1,
+            Err(index) => index,
+        }
+    }
+
     /// Returns the index of the branch element whose subtree would contain the key.
     pub fn child_index(&self, key: &[u8]) -> usize {
         match self.search(key) {

@@ -76,13 +76,14 @@ impl RangeRev {
                 return Err(Error::too_deep(page.id));
             }
 
-            let remaining = match (&self.end, seek) {
-                (Bound::Unbounded, _) | (_, false) => page.count(),
-                (Bound::Included(key) | Bound::Excluded(key), true) if !page.is_leaf() => {
+            let end = if seek { self.end.as_ref() } else { Bound::Unbounded };
+            let remaining = match end {
+                Bound::Unbounded => page.count(),
+                Bound::Included(key) | Bound::Excluded(key) if !page.is_leaf() => {
                     page.child_index(key) + 1
                 }
-                (Bound::Included(key), true) => page.search(key).map_or_else(|i| i, |i| i + 1),
-                (Bound::Excluded(key), true) => page.search(key).unwrap_or_else(|i| i),
+                Bound::Included(key) => page.count_up_to(key),
+                Bound::Excluded(key) => page.count_below(key),
             };
 
             if page.is_leaf() {

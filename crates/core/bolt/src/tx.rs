@@ -511,12 +511,31 @@ impl WriteTx {
         }
     }
 
+    /// Durably writes the data pages of the commit `meta`, and their checksums.
     fn write_pages(&mut self, meta: &Meta, yield_hook: YieldHook<'_>) -> Result<(), Error> {
-        let page_size = self.db.page_size as u64;
         let current = self.db.state().meta;
         assert_eq!(meta.txid, current.txid + 1, "transactions must commit in order");
         self.pages.check_freed()?;
-        self.db.reserve(meta.hwm * page_size)?;
+
+        self.db.reserve(meta.hwm * self.db.page_size as u64)?;
+        let page_checksums = self.write_dirty_nodes(yield_hook)?;
+
+        // The pages and their checksums must be durable before a meta page refers to them.
+        failpoint::point!("beforeSyncDataPages");
+        if !failpoint::mutant!("pagesSyncSkipped") {
+            self.sync()?;
+        }
+
+        if let Some(checksums) = &self.db.checksums {
+            self.stamp = checksums.commit(meta, &page_checksums);
+        }
+        Ok(())
+    }
+
+    /// Encodes and writes the modified nodes in page order. Returns the ID and checksum of each
+    /// written page, or nothing if checksums are off.
+    fn write_dirty_nodes(&mut self, yield_hook: YieldHook<'_>) -> Result<Vec<(u64, u32)>, Error> {
+        let page_size = self.db.page_size as u64;
 
         // Contiguous pages are collected in `run`, so that they take a single write.
         let dirty = std::mem::take(&mut self.pages.dirty);
@@ -524,6 +543,7 @@ impl WriteTx {
         let mut run_offset = 0;
         let mut unsynced_bytes = 0;
         let mut page_checksums = Vec::new();
+
         for (id, node) in dirty {
             let bytes = node.encode(id, self.db.page_size)?;
             let page_count = bytes.len() as u64 / page_size;
@@ -533,11 +553,13 @@ impl WriteTx {
             let run_end = run_offset + run.len() as u64;
             assert!(offset >= run_end, "page {id} overlaps the previous node");
 
+            // The cache may still hold the previous contents of these pages.
             self.db.invalidate(id);
             for overflow in 1..page_count {
                 self.db.invalidate(id + overflow);
             }
 
+            // Write the current run if this node cannot join it.
             let ends_run = run_end != offset || run.len() >= WRITE_MAX;
             if !run.is_empty() && ends_run {
                 self.write_run(&run, run_offset)?;
@@ -564,17 +586,7 @@ impl WriteTx {
         if !run.is_empty() {
             self.write_run(&run, run_offset)?;
         }
-
-        // The pages and their checksums must be durable before a meta page refers to them.
-        failpoint::point!("beforeSyncDataPages");
-        if !failpoint::mutant!("pagesSyncSkipped") {
-            self.sync()?;
-        }
-
-        if let Some(checksums) = &self.db.checksums {
-            self.stamp = checksums.commit(meta, &page_checksums);
-        }
-        Ok(())
+        Ok(page_checksums)
     }
 
     fn write_meta(&self, meta: &Meta) -> Result<(), Error> {

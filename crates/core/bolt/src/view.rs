@@ -412,13 +412,14 @@ impl Range {
                 return Err(Error::too_deep(page.id));
             }
 
-            let from = match (&self.start, seek) {
-                (Bound::Unbounded, _) | (_, false) => 0,
-                (Bound::Included(key) | Bound::Excluded(key), true) if !page.is_leaf() => {
+            let start = if seek { self.start.as_ref() } else { Bound::Unbounded };
+            let from = match start {
+                Bound::Unbounded => 0,
+                Bound::Included(key) | Bound::Excluded(key) if !page.is_leaf() => {
                     page.child_index(key)
                 }
-                (Bound::Included(key), true) => page.search(key).unwrap_or_else(|i| i),
-                (Bound::Excluded(key), true) => page.search(key).map_or_else(|i| i, |i| i + 1),
+                Bound::Included(key) => page.count_below(key),
+                Bound::Excluded(key) => page.count_up_to(key),
             };
 
             if page.is_leaf() {
