@@ -394,6 +394,7 @@ impl State {
         }
     }
 
+    /// Restarts after a crash: discards the unsynced changes that `crash` loses, and all locks.
     fn reboot(&mut self, crash: Crash) {
         match crash {
             Crash::Keep => {}
@@ -407,24 +408,24 @@ impl State {
         }
         drop_unreachable(&mut self.names);
 
-        for inode in self.inodes.values_mut() {
-            if crash != Crash::Keep {
+        // What survived is now durable. If only the process exited, unsynced changes stay unsynced.
+        if crash != Crash::Keep {
+            for inode in self.inodes.values_mut() {
                 inode.synced = inode.current.clone();
                 inode.failed_pages.clear();
             }
-            inode.ofd = None;
-            inode.flock_exclusive = None;
-            inode.flock_shared.clear();
-        }
-
-        // If only the process exited, unsynced renames stay unsynced.
-        if crash != Crash::Keep {
             self.synced_names = self.names.clone();
             self.renamed.clear();
         }
 
-        let live: Vec<u64> = self.file_ids();
-        self.inodes.retain(|id, _| live.contains(id));
+        // No file is open any more, so locks are released and files without a name are freed.
+        for inode in self.inodes.values_mut() {
+            inode.ofd = None;
+            inode.flock_exclusive = None;
+            inode.flock_shared.clear();
+        }
+        let named: Vec<u64> = self.file_ids();
+        self.inodes.retain(|id, _| named.contains(id));
 
         self.generation += 1;
         self.crashed = false;
@@ -627,6 +628,7 @@ impl Disk for SimDisk {
             state.renamed.push((from.to_path_buf(), to.to_path_buf()));
         }
 
+        // Move the entries below a renamed directory along with it.
         let inside: Vec<PathBuf> =
             state.names.keys().filter(|p| p.starts_with(from)).cloned().collect();
         for path in inside {
