@@ -15,7 +15,7 @@ use api::raft::ConfState;
 use api::{Identity, LeaseId, LogIndex, MemberId, Revision, Term};
 use bolt::YieldHook;
 use bytes::Bytes;
-use pb::range_request::SortTarget;
+use pb::range_request::{SortOrder, SortTarget};
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -231,6 +231,7 @@ impl Applied {
         inline_result(range.map(|range| pb::RangeResponse { header: Some(self.header()), ..range }))
     }
 
+    /// Returns whether the range visits and returns few enough keys to be served inline.
     fn is_small(&self, r: &pb::RangeRequest) -> bool {
         let span = Span { key: &r.key, end: &r.range_end };
         if span.is_point() {
@@ -415,35 +416,54 @@ impl Applied {
             return Ok(*stored);
         }
 
-        let at = if revision == Revision(0) { self.revision } else { revision };
-        if revision > Revision(0) && at < self.compact_revision {
+        let is_latest = revision == Revision(0);
+        let is_explicit = revision > Revision(0);
+        let revision = if is_latest { self.revision } else { revision };
+        if is_explicit && revision < self.compact_revision {
             return Err(api::Error::Compacted.into());
         }
-        if at > self.revision {
+        if revision > self.revision {
             return Err(api::Error::FutureRev.into());
         }
 
-        let everything = Bytes::from_static(&[0]);
-        let all_keys = Span { key: &everything, end: &everything };
-        let any_live = self.keys.live(all_keys, at).next().is_some();
+        // Of the records up to the compaction revision, only the current values are hashed. Like Go
+        // etcd, apply that filter only if some key exists at `revision`.
+        let has_live_keys = self.has_live_keys(revision);
 
-        let mut hasher = KvHasher::new(at, self.compact_revision);
-        let mut revisions = self.backend.revisions(Rev::default())?;
-        while let Some((rev, tombstone, value)) = revisions.advance()? {
-            if rev.main > at {
+        let mut hasher = KvHasher::new(revision, self.compact_revision);
+        let mut records = self.backend.revisions(Rev::default())?;
+        while let Some((rev, tombstone, value)) = records.advance()? {
+            if rev.main > revision {
                 break;
             }
 
             yield_hook(value.len());
-            let keep = || -> Result<bool, Error> {
-                let history = self.keys.get(&key_of(&value)?);
-                let item = history.and_then(|history| history.at(at));
-                Ok(item.is_some_and(|item| item.rev == rev && item.version > 0))
-            };
-            hasher.add(&RecordInfo::of(rev, tombstone, &value), any_live, keep)?;
+            let is_current_value = || self.is_current_value(rev, &value, revision);
+            hasher.add(&RecordInfo::of(rev, tombstone, &value), has_live_keys, is_current_value)?;
         }
 
         Ok(hasher.finish())
+    }
+
+    /// Returns whether any key exists at `revision`.
+    fn has_live_keys(&self, revision: Revision) -> bool {
+        // In etcd's API, the range from a zero byte to a zero byte means all keys.
+        let zero_byte = Bytes::from_static(&[0]);
+        let all_keys = Span { key: &zero_byte, end: &zero_byte };
+        self.keys.live(all_keys, revision).next().is_some()
+    }
+
+    /// Returns whether `record`, which was written at `rev`, is the value that its key has at
+    /// `revision`.
+    fn is_current_value(
+        &self,
+        rev: Rev,
+        record: &Bytes,
+        revision: Revision,
+    ) -> Result<bool, Error> {
+        let history = self.keys.get(&key_of(record)?);
+        let item = history.and_then(|history| history.at(revision));
+        Ok(item.is_some_and(|item| item.rev == rev && item.version > 0))
     }
 
     /// Computes the CRC-32C of all buckets for the Hash RPC.
@@ -562,6 +582,8 @@ impl KvHasher {
         KvHasher { crc: crc32c::crc32c(b"key"), revision, compact_revision }
     }
 
+    /// Hashes the next record, unless Go etcd leaves it out. If `filtering` is set, a record at or
+    /// below the compaction revision is hashed only if `keep` returns true.
     pub fn add(
         &mut self,
         record: &RecordInfo,
@@ -619,6 +641,10 @@ fn has_revision_filters(r: &pb::RangeRequest) -> bool {
 
 fn sorts_by_value(r: &pb::RangeRequest) -> bool {
     r.sort_target() == SortTarget::Value
+}
+
+fn is_descending(r: &pb::RangeRequest) -> bool {
+    r.sort_order == SortOrder::Descend as i32
 }
 
 pub(crate) fn limit(r: &pb::RangeRequest) -> Option<usize> {
@@ -684,47 +710,63 @@ fn find<'a, R: RecordReader>(
     // With the default order and no filters, only the first `limit + 1` keys are fetched, even if
     // the sort target is not the key.
     let limit = limit(r);
-    let fetch = match limit {
+    let fetch_max = match limit {
         Some(limit) if is_default_order(r) && !has_revision_filters(r) => limit + 1,
         _ => usize::MAX,
     };
+    let mut found = collect_live(keys, records, span, at, fetch_max);
 
+    // `count` ignores the revision filters, but `more` does not.
+    let counted = found.len() < fetch_max;
+    response.count = found.len() as i64;
+    found.retain(|(_, item)| passes_filters(r, item));
+    response.more = limit.is_some_and(|limit| found.len() > limit);
+
+    // The index has no values, so `fill` sorts by value after it has loaded them.
+    if !sorts_by_value(r) {
+        sort_found(&mut found, r);
+        found.truncate(limit.unwrap_or(usize::MAX));
+    }
+    (PartialRange { response, counted }, found)
+}
+
+/// Returns the first `max` keys in `span` that exist at revision `at`.
+fn collect_live<'a, R: RecordReader>(
+    keys: &'a KeyIndex,
+    records: &R,
+    span: Span<'a>,
+    at: Revision,
+    max: usize,
+) -> Found<'a> {
     let mut step = step_counter(records);
-    let mut live = keys.live(span, at).take(fetch).inspect(|_| step());
+    let mut live = keys.live(span, at).take(max).inspect(|_| step());
+
     let mut found: Found<'_> = live.by_ref().take(LARGE_RANGE_KEYS).collect();
     if found.len() == LARGE_RANGE_KEYS {
         // Reserve space for all remaining keys now, because regrowing the vector would copy
         // megabytes without yielding to other requests.
-        found.reserve_exact(keys.count(span).min(fetch).saturating_sub(LARGE_RANGE_KEYS));
+        found.reserve_exact(keys.count(span).min(max).saturating_sub(LARGE_RANGE_KEYS));
         found.extend(live);
     }
+    found
+}
 
-    let counted = found.len() < fetch;
-    response.count = found.len() as i64;
-    found.retain(|(_, item)| passes_filters(r, item));
-    response.more = limit.is_some_and(|l| found.len() > l);
-
-    if sorts_by_value(r) {
-        return (PartialRange { response, counted }, found);
-    }
-
+/// Sorts `found`, which must be in key order, as `r` requests. `r` must not sort by value.
+fn sort_found(found: &mut Found<'_>, r: &pb::RangeRequest) {
     let target = r.sort_target();
-    let is_descending = r.sort_order == 2;
-    let number = |item: &Item| match target {
+    let sort_key = |item: &Item| match target {
         SortTarget::Version => item.version,
         SortTarget::Create => item.created.0,
         SortTarget::Mod => item.rev.main.0,
         SortTarget::Key | SortTarget::Value => 0,
     };
-    match (target, is_descending) {
+
+    match (target, is_descending(r)) {
         (SortTarget::Key, false) => {}
         (SortTarget::Key, true) => found.reverse(),
-        (_, false) => found.sort_by_key(|(_, item)| number(item)),
-        (_, true) => found.sort_by_key(|(_, item)| std::cmp::Reverse(number(item))),
+        (_, false) => found.sort_by_key(|(_, item)| sort_key(item)),
+        (_, true) => found.sort_by_key(|(_, item)| std::cmp::Reverse(sort_key(item))),
     }
-
-    found.truncate(limit.unwrap_or(usize::MAX));
-    (PartialRange { response, counted }, found)
 }
 
 /// Loads the key-value pairs for `found` into the response.
@@ -737,7 +779,7 @@ fn fill<R: RecordReader>(
     if sorts_by_value(r) {
         let mut kvs = load_all(records, found)?;
         kvs.sort_by(
-            |a, b| if r.sort_order == 2 { b.value.cmp(&a.value) } else { a.value.cmp(&b.value) },
+            |a, b| if is_descending(r) { b.value.cmp(&a.value) } else { a.value.cmp(&b.value) },
         );
         kvs.truncate(limit(r).unwrap_or(usize::MAX));
 
@@ -924,6 +966,7 @@ impl RangeStream {
         pb::RangeRequest { limit: self.keys_per_response.min(remaining), ..self.request.clone() }
     }
 
+    /// Executes `r`, the request for the next chunk, and moves the stream past its result.
     fn read<R: RecordReader>(
         &mut self,
         applied: &Applied,
@@ -945,12 +988,7 @@ impl RangeStream {
         }
 
         let mut response = part.response;
-        let size = response.encoded_len();
-        if size < self.target_bytes / 2 {
-            self.keys_per_response *= 2;
-        } else if size > self.target_bytes.saturating_mul(2) {
-            self.keys_per_response = (self.keys_per_response / 2).max(1);
-        }
+        self.adapt_chunk_size(response.encoded_len());
 
         // Resume at the smallest key that sorts after the last one returned.
         if let Some(last) = response.kvs.last() {
@@ -959,9 +997,19 @@ impl RangeStream {
             self.request.key = next.into();
         }
 
+        // Only the last response reports these.
         response.more = false;
         response.count = 0;
         Ok(response)
+    }
+
+    /// Doubles or halves the number of keys per response if the last one was far from the target.
+    fn adapt_chunk_size(&mut self, response_bytes: usize) {
+        if response_bytes < self.target_bytes / 2 {
+            self.keys_per_response *= 2;
+        } else if response_bytes > self.target_bytes.saturating_mul(2) {
+            self.keys_per_response = (self.keys_per_response / 2).max(1);
+        }
     }
 }
 

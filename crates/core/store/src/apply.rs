@@ -124,6 +124,13 @@ pub struct ApplyResult {
     pub effects: Vec<Effect>,
 }
 
+impl ApplyResult {
+    /// Returns the result of an entry that has no request to execute.
+    fn without_request(effects: Vec<Effect>) -> ApplyResult {
+        ApplyResult { deleted: 0, request_id: None, reply: Ok(Reply::Empty), effects }
+    }
+}
+
 /// The result of applying a conf change entry.
 #[derive(Debug)]
 pub struct ConfChangeResult {
@@ -239,25 +246,25 @@ impl Store {
         if entry.data.is_empty() {
             self.advance(entry, is_applied);
             let effects = vec![Effect::EmptyEntry { term: entry.term }];
-            return Ok(Some(ApplyResult {
-                deleted: 0,
-                request_id: None,
-                reply: Ok(Reply::Empty),
-                effects,
-            }));
+            return Ok(Some(ApplyResult::without_request(effects)));
         }
 
         // The backend already reflects this entry, so its contents do not matter and no client
         // waits for it.
         if is_applied {
-            return Ok(Some(ApplyResult {
-                deleted: 0,
-                request_id: None,
-                reply: Ok(Reply::Empty),
-                effects: Vec::new(),
-            }));
+            return Ok(Some(ApplyResult::without_request(Vec::new())));
         }
 
+        self.begin_request(entry, keys_max, is_awaited)
+    }
+
+    /// Continues [`Store::begin_apply`] for an entry that holds a request and is not yet applied.
+    fn begin_request(
+        &mut self,
+        entry: &Entry,
+        keys_max: usize,
+        is_awaited: impl FnOnce(u64) -> bool,
+    ) -> Result<Option<ApplyResult>, Error> {
         let request = entry::request(entry).map_err(|e| e.in_log(entry))?;
         let id = match &request.header {
             Some(header) if request.id == 0 => header.id,
@@ -266,6 +273,7 @@ impl Store {
         self.is_awaited = is_awaited(id);
         let fingerprint = self.fingerprint(id, &entry.data);
 
+        // Execute the request. A deletion is only prepared here, and `resume_apply` finishes it.
         let mut effects = Vec::new();
         let previous_term = self.state.term;
         self.state.term = entry.term;
@@ -296,6 +304,7 @@ impl Store {
             Err(fatal) => return Err(fatal),
         };
 
+        // A refused request counts as applied too.
         if let Err(error) = &reply
             && *error != api::Error::Compacted
         {
@@ -305,7 +314,7 @@ impl Store {
 
         self.counts.record_apply(kind, reply.as_ref().map(drop));
         self.state.fingerprint = fingerprint;
-        self.advance(entry, is_applied);
+        self.advance(entry, false);
         Ok(Some(ApplyResult { deleted: 0, request_id: Some(id), reply, effects }))
     }
 

@@ -295,7 +295,7 @@ impl Backend {
         };
 
         merged.pull_stored()?;
-        merged.next = [merged.layers[0].next(), merged.layers[1].next()];
+        merged.next = [merged.layers[ACTIVE].next(), merged.layers[FROZEN].next()];
         Ok(merged)
     }
 }
@@ -315,11 +315,18 @@ pub fn revision_of(key: &[u8]) -> Result<(Rev, bool), Error> {
 
 type LayerIter<'a> = crate::tree::Iter<'a, Vec<Rev>, Record>;
 
+/// Index of the active layer in [`Revisions::layers`].
+const ACTIVE: usize = 0;
+/// Index of the frozen layer in [`Revisions::layers`].
+const FROZEN: usize = 1;
+
 /// A cursor that yields `(revision, is_tombstone, value)` in ascending revision order.
 pub struct Revisions<'a> {
     stored: bolt::Range,
+    /// The unflushed changes, at the indexes [`ACTIVE`] and [`FROZEN`].
     layers: [LayerIter<'a>; 2],
     next_stored: Option<(Rev, bool, Bytes)>,
+    /// The next record of each of `layers`.
     next: [Option<(&'a Rev, &'a Record)>; 2],
 }
 
@@ -343,25 +350,23 @@ impl Revisions<'_> {
 
     /// Returns the next revision, or `None` at the end.
     pub fn advance(&mut self) -> Result<Option<(Rev, bool, Bytes)>, Error> {
-        let heads = [
-            self.next[0].map(|(rev, _)| *rev),
-            self.next[1].map(|(rev, _)| *rev),
-            self.next_stored.as_ref().map(|(rev, ..)| *rev),
-        ];
-        let Some(rev) = heads.iter().flatten().min().copied() else { return Ok(None) };
+        // Find the lowest revision that any source has next.
+        let stored_rev = self.next_stored.as_ref().map(|(rev, ..)| *rev);
+        let layer_revs = self.next.iter().flatten().map(|(rev, _)| **rev);
+        let Some(rev) = layer_revs.chain(stored_rev).min() else { return Ok(None) };
 
         // Advance every source that is at `rev`, oldest first, so that the newest one wins.
         let mut found = None;
-        if heads[2] == Some(rev) {
+        if stored_rev == Some(rev) {
             found = self.next_stored.take();
             self.pull_stored()?;
         }
-        for i in [1, 0] {
-            if heads[i] == Some(rev)
-                && let Some((_, record)) = self.next[i]
+        for layer in [FROZEN, ACTIVE] {
+            if let Some((layer_rev, record)) = self.next[layer]
+                && *layer_rev == rev
             {
                 found = Some((rev, record.tombstone, record.value.clone()));
-                self.next[i] = self.layers[i].next();
+                self.next[layer] = self.layers[layer].next();
             }
         }
 

@@ -81,6 +81,50 @@ pub(crate) struct Sweep {
     limit: SweepLimit,
 }
 
+/// The work that a sweep has done so far.
+struct SweepCost {
+    limit: SweepLimit,
+    /// Work on records, in units of one record that is hashed without being read.
+    skips: usize,
+    /// Estimated number of bytes read.
+    bytes: usize,
+    /// The size of the previous record, or `None` if it was read.
+    skipped_len: Option<usize>,
+}
+
+impl SweepCost {
+    fn new(limit: SweepLimit) -> SweepCost {
+        SweepCost { limit, skips: 0, bytes: 0, skipped_len: Some(0) }
+    }
+
+    /// Returns whether the sweep must stop. It never does before its first record.
+    fn is_at_limit(&self) -> bool {
+        let records = self.skips / SKIPS_PER_RECORD;
+        self.skips > 0 && (records >= self.limit.records || self.bytes >= self.limit.bytes)
+    }
+
+    /// Counts a record of `len` bytes that is read or deleted.
+    fn add_read(&mut self, len: usize) {
+        self.skips += SKIPS_PER_RECORD;
+
+        // A deletion also reads and rewrites the records next to it, which share its page.
+        let neighbor_bytes = self.skipped_len.map_or(0, |skipped| PAGE_BYTES.max(skipped));
+        self.bytes += len + neighbor_bytes;
+        self.skipped_len = None;
+    }
+
+    /// Counts a surviving record of `len` bytes that the sweep does not read itself.
+    fn add_skipped(&mut self, len: usize) {
+        self.skips += if self.limit.counts_kept { SKIPS_PER_RECORD } else { 1 };
+
+        let follows_read = self.skipped_len.is_none();
+        if follows_read {
+            self.bytes += len;
+        }
+        self.skipped_len = Some(len);
+    }
+}
+
 /// The compaction progress made by one flush.
 #[derive(Debug)]
 pub struct SweepResult {
@@ -295,18 +339,16 @@ impl Sweep {
                 .any(|record| !dropped.contains(record.rev))
         });
 
+        // Read the records from the backend only if they are to be hashed from there.
         let mut stored = match stored {
             Some(backend) if hasher.is_some() => Some(backend.revisions(next_record)?),
             _ => None,
         };
         let mut known = table.iter_from(next_record);
 
+        // Visit records until the compaction revision or the limit is reached.
         let mut deleted = Vec::new();
-        let mut cost = 0;
-        let mut bytes = 0;
-        // The size of the previous record, or `None` if it was read.
-        let mut skipped = Some(0);
-
+        let mut cost = SweepCost::new(self.limit);
         let next = loop {
             let record = match &mut stored {
                 Some(stored) => stored.next_info()?,
@@ -315,10 +357,7 @@ impl Sweep {
             let Some(record) = record.filter(|record| record.rev.main <= revision) else {
                 break None;
             };
-
-            let is_at_limit =
-                cost / SKIPS_PER_RECORD >= self.limit.records || bytes >= self.limit.bytes;
-            if cost > 0 && is_at_limit {
+            if cost.is_at_limit() {
                 break Some(record.rev);
             }
 
@@ -331,17 +370,10 @@ impl Sweep {
                 deleted.push(record);
             }
 
-            // A deletion also reads and rewrites the records next to it, which share its page.
             if is_dropped || stored.is_some() {
-                cost += SKIPS_PER_RECORD;
-                bytes += len + skipped.map_or(0, |before| PAGE_BYTES.max(before));
-                skipped = None;
+                cost.add_read(len);
             } else {
-                cost += if self.limit.counts_kept { SKIPS_PER_RECORD } else { 1 };
-                if skipped.is_none() {
-                    bytes += len;
-                }
-                skipped = Some(len);
+                cost.add_skipped(len);
             }
 
             yield_hook(if stored.is_some() { len } else { 0 });

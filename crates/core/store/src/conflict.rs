@@ -72,37 +72,62 @@ impl Applied {
             return Ok(Some(Conflict::Auth));
         }
 
+        self.find_record_conflict(&backend, remote_compacted)
+    }
+
+    /// Returns the first record in which this state and `remote_backend` disagree. The latter is
+    /// compacted at `remote_compacted`.
+    fn find_record_conflict(
+        &self,
+        remote_backend: &Backend,
+        remote_compacted: Revision,
+    ) -> Result<Option<Conflict>, ConflictError> {
         let mut local = Puts::new(&self.backend, self.revision).map_err(ConflictError::Local)?;
-        let mut remote = Puts::new(&backend, self.revision).map_err(ConflictError::Remote)?;
+        let mut remote = Puts::new(remote_backend, self.revision).map_err(ConflictError::Remote)?;
+
         loop {
-            let (order, (rev, value)) = match (&local.current, &remote.current) {
+            // Take the record with the lowest revision, and note which sides have it.
+            let (holder, (rev, value)) = match (&local.current, &remote.current) {
                 (None, None) => return Ok(None),
-                (Some(ours), None) => (Ordering::Less, ours),
-                (None, Some(theirs)) => (Ordering::Greater, theirs),
-                (Some(ours), Some(theirs)) if theirs.0 < ours.0 => (Ordering::Greater, theirs),
-                (Some(ours), Some(theirs)) => (ours.0.cmp(&theirs.0), ours),
+                (Some(ours), None) => (Holder::Local, ours),
+                (None, Some(theirs)) => (Holder::Remote, theirs),
+                (Some(ours @ (our_rev, _)), Some(theirs @ (their_rev, _))) => {
+                    match our_rev.cmp(their_rev) {
+                        Ordering::Less => (Holder::Local, ours),
+                        Ordering::Greater => (Holder::Remote, theirs),
+                        Ordering::Equal => (Holder::Both, ours),
+                    }
+                }
             };
 
             // A record that one side lacks must be old enough for its compaction to have deleted
             // it.
-            let is_conflict = match order {
-                Ordering::Less => rev.main > remote_compacted,
-                Ordering::Greater => rev.main > self.compact_revision,
-                Ordering::Equal => local.current != remote.current,
+            let is_conflict = match holder {
+                Holder::Local => rev.main > remote_compacted,
+                Holder::Remote => rev.main > self.compact_revision,
+                Holder::Both => local.current != remote.current,
             };
             if is_conflict {
                 let key = decode_kv(value).map(|kv| kv.key).unwrap_or_default();
                 return Ok(Some(Conflict::Record { revision: rev.main, key }));
             }
 
-            if order.is_le() {
+            if matches!(holder, Holder::Local | Holder::Both) {
                 local.advance().map_err(ConflictError::Local)?;
             }
-            if order.is_ge() {
+            if matches!(holder, Holder::Remote | Holder::Both) {
                 remote.advance().map_err(ConflictError::Remote)?;
             }
         }
     }
+}
+
+/// Which of the two compared states have a record at some revision.
+#[derive(Clone, Copy)]
+enum Holder {
+    Local,
+    Remote,
+    Both,
 }
 
 /// A cursor over the records that store a value, up to the revision `last`.

@@ -76,15 +76,19 @@ impl Store {
 
         let state = &self.state;
         let has_leases = state.leases.iter().next().is_some();
-        if state.revision == Revision(1) && state.auth.revision() <= 1 && !has_leases {
+        let is_pristine =
+            state.revision == Revision(1) && state.auth.revision() <= 1 && !has_leases;
+        if is_pristine {
             return Lineage::EMPTY;
         }
 
-        let histories = state.keys.iter_from(&[]).map(|(_, history)| history.last);
+        // Find the revision of each key's current value. A deleted key has version 0.
+        let latest = state.keys.iter_from(&[]).map(|(_, history)| history.last);
         let mut current: Vec<Rev> =
-            histories.filter(|last| last.version != 0).map(|last| last.rev).collect();
+            latest.filter(|item| item.version != 0).map(|item| item.rev).collect();
         current.sort_unstable();
 
+        // Hash those values and the leases, then mix in the store and auth revisions.
         let mut contents = SetHash::default();
         for record in self.records.iter_from(Rev::default()) {
             if current.binary_search(&record.rev).is_ok() {

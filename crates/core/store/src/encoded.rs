@@ -6,11 +6,12 @@
 //! are read in revision order, which is their order on disk.
 
 use crate::applied::{decode_kv, limit, missing_revision, passes_filters, without_value};
-use crate::index::{Item, Span};
+use crate::index::{Item, Rev, Span};
 use crate::{Applied, CancelCheck, Error, StatePin, YieldHook};
 use api::Revision;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
+use pb::range_request::{SortOrder, SortTarget};
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint, message};
 
@@ -52,6 +53,15 @@ pub struct RangeCursor {
     pin: StatePin,
 }
 
+/// The size of a range response, as computed from the key index.
+struct Measurement {
+    pairs: usize,
+    /// Encoded size of the pairs.
+    bytes: usize,
+    /// Whether the request's limit leaves out further pairs.
+    more: bool,
+}
+
 /// Returns the encoded fields of `response` that precede and that follow its pairs.
 fn envelope(response: &pb::RangeResponse) -> (Vec<u8>, Vec<u8>) {
     let head = pb::RangeResponse { header: response.header, ..Default::default() };
@@ -69,6 +79,37 @@ fn pair_bytes(r: &pb::RangeRequest, key: &[u8], item: &Item) -> usize {
 
     let key_bytes = if key.is_empty() { 0 } else { field(key.len()) };
     field(item.without_value().encoded_len() + key_bytes)
+}
+
+/// Reads records in revision order, and encodes each as a pair at its offset in `out`. `records`
+/// holds the revision, size and offset of each.
+fn copy_records(
+    applied: &Applied,
+    mut records: Vec<(Rev, usize, usize)>,
+    out: &mut [u8],
+    cancel_check: CancelCheck<'_>,
+) -> Result<(), Error> {
+    records.sort_unstable();
+
+    let mut reader = applied.backend.scan_reader()?;
+    for (rev, size, offset) in records {
+        let record = reader
+            .get_record(rev)?
+            .filter(|record| record.len() == size)
+            .ok_or_else(|| missing_revision(rev))?;
+        // Decode the record only to validate it, so that corrupted data is not sent to the client.
+        decode_kv(&record)?;
+
+        let mut field = &mut out[offset..];
+        encode_key(KVS_FIELD, WireType::LengthDelimited, &mut field);
+        encode_varint(size as u64, &mut field);
+        field[..size].copy_from_slice(&record);
+
+        if !cancel_check(size) {
+            return Err(api::Error::Canceled.into());
+        }
+    }
+    Ok(())
 }
 
 impl RangeOutput {
@@ -108,33 +149,27 @@ impl Applied {
         window_bytes: usize,
         cancel_check: CancelCheck<'_>,
     ) -> Result<RangeOutput, Error> {
-        let whole = || {
+        let read_at_once = || {
             let response = self.range_throttled(r, cancel_check)?;
             Ok(RangeOutput::new(response, &|bytes| _ = cancel_check(bytes)))
         };
-        let is_in_key_order = r.sort_target == 0 && r.sort_order <= 1;
-        if r.range_end.is_empty() || r.count_only || !is_in_key_order {
-            return whole();
+
+        // Windows are only for large responses in key order.
+        let is_single_key = r.range_end.is_empty();
+        let is_in_key_order =
+            r.sort_target == SortTarget::Key as i32 && r.sort_order <= SortOrder::Ascend as i32;
+        if is_single_key || r.count_only || !is_in_key_order {
+            return read_at_once();
         }
 
-        // Measure the response from the index alone.
         let at = self.read_revision(r.revision)?;
         let request = pb::RangeRequest { revision: at.0, ..r.clone() };
-        let mut pairs = 0;
-        let mut bytes = 0;
-        let mut more = false;
-        for (key, item) in self.matching(&request, cancel_check) {
-            more = Some(pairs) == limit(r);
-            if more {
-                break;
-            }
-            pairs += 1;
-            bytes += pair_bytes(r, key, &item);
-        }
+        let Measurement { pairs, bytes, more } = self.measure(&request, cancel_check);
         if bytes <= LARGE.min(window_bytes) {
-            return whole();
+            return read_at_once();
         }
 
+        // Encode the fields around the pairs, then read the first window.
         let span = Span { key: &r.key, end: &r.range_end };
         let count =
             if at < self.revision { self.keys.count_at(span, at) } else { self.keys.count(span) }
@@ -154,6 +189,20 @@ impl Applied {
         let first = cursor.fill(head, self, cancel_check)?;
         let rest = (cursor.bytes > 0).then_some(cursor);
         Ok(RangeOutput::Large(Box::new(EncodedRange { without_pairs, pairs, first, rest })))
+    }
+
+    /// Measures the response to `r`, whose revision must be resolved, without reading any record.
+    fn measure(&self, r: &pb::RangeRequest, cancel_check: CancelCheck<'_>) -> Measurement {
+        let mut pairs = 0;
+        let mut bytes = 0;
+        for (key, item) in self.matching(r, cancel_check) {
+            if limit(r) == Some(pairs) {
+                return Measurement { pairs, bytes, more: true };
+            }
+            pairs += 1;
+            bytes += pair_bytes(r, key, &item);
+        }
+        Measurement { pairs, bytes, more: false }
     }
 
     /// Iterates over the keys that `r` selects at its revision, ignoring its limit.
@@ -223,32 +272,13 @@ impl RangeCursor {
             }
         }
 
+        // The next window starts at the smallest key that sorts after this window's last one.
         let next_key = [last_key, &[0]].concat();
 
-        // Read the records in revision order, and copy each to its place in the window.
+        // Fill in the window, followed by the tail if it is the last one.
         out.reserve_exact(end + self.tail.len() - out.len());
         out.resize(end, 0);
-        records.sort_unstable();
-        let mut reader = applied.backend.scan_reader()?;
-        for (rev, size, offset) in records {
-            let record = reader
-                .get_record(rev)?
-                .filter(|record| record.len() == size)
-                .ok_or_else(|| missing_revision(rev))?;
-            // Decode the record only to validate it, so that corrupted data is not sent to the
-            // client.
-            decode_kv(&record)?;
-
-            let mut field = &mut out[offset..];
-            encode_key(KVS_FIELD, WireType::LengthDelimited, &mut field);
-            encode_varint(size as u64, &mut field);
-            field[..size].copy_from_slice(&record);
-
-            if !cancel_check(size) {
-                return Err(api::Error::Canceled.into());
-            }
-        }
-
+        copy_records(applied, records, &mut out, cancel_check)?;
         if self.pairs == 0 {
             out.append(&mut self.tail);
         }

@@ -66,6 +66,19 @@ fn millis(seconds: i64) -> u64 {
     u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)
 }
 
+/// Postpones sorted deadlines, in milliseconds, until at most [`SPREAD_PER_SECOND`] of them fall
+/// into any second.
+fn spread_out(deadlines: &mut [(u64, LeaseId)]) {
+    let interval_us = 1_000_000_u64.div_ceil(SPREAD_PER_SECOND);
+
+    let mut earliest_us = 0;
+    for (deadline_ms, _) in deadlines {
+        let deadline_us = deadline_ms.saturating_mul(1000).max(earliest_us);
+        *deadline_ms = deadline_us / 1000;
+        earliest_us = deadline_us.saturating_add(interval_us);
+    }
+}
+
 impl Lessor {
     /// Creates an empty, non-primary lessor. Leases with more than `checkpoint_ms` remaining are
     /// checkpointed at that interval. `None` disables lease checkpoints.
@@ -176,12 +189,7 @@ impl Lessor {
         deadlines.sort_unstable();
 
         if deadlines.len() >= SPREAD_ABOVE {
-            let mut next_us = 0;
-            for (deadline_ms, _) in &mut deadlines {
-                let at_us = deadline_ms.saturating_mul(1000).max(next_us);
-                *deadline_ms = at_us / 1000;
-                next_us = at_us.saturating_add(1_000_000_u64.div_ceil(SPREAD_PER_SECOND));
-            }
+            spread_out(&mut deadlines);
         }
 
         for (deadline_ms, id) in deadlines {

@@ -1,5 +1,6 @@
 //! Sums the stored bytes by key prefix, from the index alone.
 
+use crate::key_history::KeyHistory;
 use crate::{Applied, YieldHook, packed};
 use api::pb::oxetcdpb::{PrefixSize, SizeResponse};
 use api::usage::{NAME_MAX, ROWS_MAX, directory};
@@ -13,6 +14,7 @@ impl Applied {
             PrefixSize { name: Bytes::copy_from_slice(prefix), ..PrefixSize::default() };
         let mut largest: Vec<(&[u8], PrefixSize)> = Vec::new();
 
+        // Label each key under the prefix with the name of its child: its directory, or itself.
         let keys = self.keys.iter_from(prefix).take_while(|(key, _)| key.starts_with(prefix));
         let mut keys = keys
             .map(|(key, history)| (directory(key, prefix.len()).unwrap_or(key), history))
@@ -23,17 +25,14 @@ impl Applied {
             let mut child = PrefixSize::default();
             while let Some((_, history)) = keys.next_if(|(next, _)| *next == name) {
                 yield_hook(name.len() + size_of_val(history));
-                child.keys += u64::from(history.last.version > 0);
-                child.bytes += u64::from(history.last.size);
-                let older = history.packed().inspect(|group| yield_hook(group.len()));
-                child.history_bytes +=
-                    older.flat_map(packed::items).map(|item| u64::from(item.size)).sum::<u64>();
+                add_key(&mut child, history, yield_hook);
             }
 
             total.keys += child.keys;
             total.bytes += child.bytes;
             total.history_bytes += child.history_bytes;
 
+            // Keep only the largest children, in descending order of size.
             let stored = |size: &PrefixSize| size.bytes + size.history_bytes;
             let rank = largest.partition_point(|(_, other)| stored(other) >= stored(&child));
             largest.insert(rank, (name, child));
@@ -49,5 +48,17 @@ impl Applied {
             total: Some(total),
             children: largest.into_iter().map(named).collect(),
         }
+    }
+}
+
+/// Adds one key's current value and older revisions to `size`.
+fn add_key(size: &mut PrefixSize, history: &KeyHistory, yield_hook: YieldHook<'_>) {
+    let is_live = history.last.version > 0;
+    size.keys += u64::from(is_live);
+    size.bytes += u64::from(history.last.size);
+
+    for group in history.packed() {
+        yield_hook(group.len());
+        size.history_bytes += packed::items(group).map(|item| u64::from(item.size)).sum::<u64>();
     }
 }

@@ -22,7 +22,7 @@ use crate::{Change, Error, Event, schema};
 use api::pb::{etcdserverpb as pb, leasepb};
 use api::raft::ConfState;
 use api::{Identity, LeaseId, LogIndex, MemberId, Revision, Term};
-use bolt::{Checksums, Db, Fill, YieldHook};
+use bolt::{Checksums, Db, Fill, WriteTx, YieldHook};
 use bytes::Bytes;
 use disk::SharedDisk;
 use prost::Message as _;
@@ -170,35 +170,36 @@ impl Store {
     /// Fails if the file is locked or corrupted, has an unknown schema, or uses a feature that this
     /// build lacks.
     pub fn open(disk: SharedDisk, path: &Path, options: Options) -> Result<Store, Error> {
-        let open = || {
-            let mut loaded = None;
-            let mut load_checkpoint = |commit| {
-                let checkpoint_path = &options.checkpoint.as_ref()?.path;
-                let (restore, free, journal) = checkpoint::load(&*disk, checkpoint_path, commit)?;
-                loaded = Some((restore, journal));
-                Some(free)
-            };
+        Store::open_file(disk, path, options).map_err(|e| e.in_file(path))
+    }
 
-            let (db, is_checkpoint_accepted) =
-                Db::open_with(disk.clone(), path, bolt_options(&options), &mut load_checkpoint)?;
-            if !is_checkpoint_accepted {
-                loaded = None;
-            }
-            create_buckets(&db)?;
-
-            let (restore, journal) = loaded.unzip();
-            let checkpointer = options
-                .checkpoint
-                .clone()
-                .map(|options| Checkpointer::new(disk.clone(), options, journal));
-            let checkpointer =
-                SharedCheckpointer(checkpointer.map(|writer| Arc::new(Mutex::new(writer))));
-
-            let store = Store::read(disk, path, options, db, restore)?;
-            Ok::<_, Error>(Store { checkpointer, ..store })
+    /// Like [`Store::open`], but does not add the path to errors.
+    fn open_file(disk: SharedDisk, path: &Path, options: Options) -> Result<Store, Error> {
+        // The backend asks for the index checkpoint of its last commit, and decides whether it can
+        // be trusted.
+        let mut loaded = None;
+        let mut load_checkpoint = |commit| {
+            let checkpoint_path = &options.checkpoint.as_ref()?.path;
+            let (restore, free, journal) = checkpoint::load(&*disk, checkpoint_path, commit)?;
+            loaded = Some((restore, journal));
+            Some(free)
         };
+        let (db, is_checkpoint_accepted) =
+            Db::open_with(disk.clone(), path, bolt_options(&options), &mut load_checkpoint)?;
+        if !is_checkpoint_accepted {
+            loaded = None;
+        }
+        let (restore, journal) = loaded.unzip();
 
-        open().map_err(|e| e.in_file(path))
+        create_buckets(&db)?;
+
+        let checkpointer = SharedCheckpointer(options.checkpoint.clone().map(|options| {
+            let writer = Checkpointer::new(disk.clone(), options, journal);
+            Arc::new(Mutex::new(writer))
+        }));
+
+        let store = Store::read(disk, path, options, db, restore)?;
+        Ok(Store { checkpointer, ..store })
     }
 
     /// Loads a second, read-only store from the same file for verification. This store keeps the
@@ -275,6 +276,7 @@ impl Store {
         Ok(store)
     }
 
+    /// Restores everything but the keys from the backend.
     fn restore_metadata(&mut self) -> Result<(), Error> {
         let backend = self.state.backend.clone();
         let number = |value: Option<Bytes>| {
@@ -302,16 +304,28 @@ impl Store {
             Arc::make_mut(&mut self.state.alarms).insert((MemberId(alarm.member_id), alarm.alarm));
         }
 
+        self.restore_members(&backend)?;
+        self.restore_leases(&backend)
+    }
+
+    /// Restores the current and the removed members, and the raft configuration that they imply.
+    fn restore_members(&mut self, backend: &Backend) -> Result<(), Error> {
         for (_, value) in backend.pairs(schema::MEMBERS)? {
             let member: Member = json_value("members", &value)?;
             Arc::make_mut(&mut self.state.members).insert(member.id, member);
         }
+
         for (key, _) in backend.pairs(schema::MEMBERS_REMOVED)? {
             let id = std::str::from_utf8(&key).ok().and_then(|k| u64::from_str_radix(k, 16).ok());
             Arc::make_mut(&mut self.state.removed).extend(id.map(MemberId));
         }
-        self.derive_conf_state();
 
+        self.derive_conf_state();
+        Ok(())
+    }
+
+    /// Restores the leases without their keys, which `restore_keys` attaches.
+    fn restore_leases(&mut self, backend: &Backend) -> Result<(), Error> {
         for (_, value) in backend.pairs(schema::LEASE)? {
             let lease = leasepb::Lease::decode(value).map_err(|e| decode_error("lease", &e))?;
             // The minimum TTL depends on the current election timeout, which may be longer than
@@ -426,29 +440,31 @@ impl Store {
     /// Restores the key index from `restore`, which a checkpoint provided, or else from the
     /// records.
     fn restore_keys(&mut self, restore: Option<Restore>) -> Result<(), Error> {
-        let compacted = |value: Option<Bytes>| {
+        let parse_main = |value: Option<Bytes>| {
             let (rev, _) = schema::parse_revision(&value?)?;
             Some(rev.main)
         };
         let backend = self.state.backend.clone();
-        let finished = compacted(backend.get(schema::META, schema::FINISHED_COMPACTION)?);
-        let scheduled = compacted(backend.get(schema::META, schema::SCHEDULED_COMPACTION)?);
+        let finished = parse_main(backend.get(schema::META, schema::FINISHED_COMPACTION)?);
+        let scheduled = parse_main(backend.get(schema::META, schema::SCHEDULED_COMPACTION)?);
 
         let Restore { derived, lease_keys, .. } = match restore {
             Some(restore) => restore,
             None => Restore::scan(&backend)?,
         };
-        let Derived { keys, records, attached, dropped, revision: last } = derived;
+        let Derived { keys, records, attached, dropped, revision: last_recorded } = derived;
         self.state.keys = keys;
         self.records = records;
         self.attached = attached;
 
+        // Count the live keys. A deleted key has version 0.
         for (key, history) in self.state.keys.iter_from(&[]) {
             if history.last.version != 0 {
                 self.live_keys.add(key);
             }
         }
 
+        // Give each lease its keys, and detach the keys whose lease no longer exists.
         for (id, keys) in lease_keys {
             if self.state.lease(id).is_some() {
                 self.with_lease(id, |lease| lease.keys = keys);
@@ -459,9 +475,28 @@ impl Store {
             }
         }
 
+        self.restore_revisions(last_recorded, finished.max(scheduled))?;
+
+        // Resume a compaction that the restart interrupted.
+        if let Some(scheduled) = scheduled
+            && finished.is_none_or(|finished| finished < scheduled)
+        {
+            self.resume_compaction(scheduled, dropped);
+        }
+        Ok(())
+    }
+
+    /// Sets the current and compaction revisions, from those of the newest record and of the newest
+    /// compaction.
+    fn restore_revisions(
+        &mut self,
+        last_recorded: Revision,
+        compacted: Option<Revision>,
+    ) -> Result<(), Error> {
+        let compacted = compacted.unwrap_or(Revision(-1));
+
         // A compaction may have deleted the newest records, so its revision counts too.
-        self.state.revision =
-            [finished, scheduled].into_iter().flatten().fold(last.max(Revision(1)), Revision::max);
+        self.state.revision = last_recorded.max(compacted).max(Revision(1));
         if self.state.revision > REVISION_MAX {
             return Err(Error::Fatal(format!(
                 "the database revision {} is too close to the maximum: the database is corrupted, \
@@ -470,15 +505,7 @@ impl Store {
             )));
         }
 
-        self.state.compact_revision = finished.max(scheduled).unwrap_or(Revision(-1));
-        if let Some(scheduled) = scheduled
-            && finished.is_none_or(|finished| finished < scheduled)
-        {
-            self.resume_compaction(scheduled, dropped);
-        } else if let Some(finished) = finished {
-            // The last compaction finished before the restart, so there is none to resume.
-            self.state.compact_revision = finished;
-        }
+        self.state.compact_revision = compacted;
         Ok(())
     }
 
@@ -710,6 +737,7 @@ impl Store {
             self.state.backend.frozen = Layer::default();
         }
 
+        // If the index checkpoint needs a new base, capture it now. `Flush::run` adds the records.
         let revision = self.state.revision;
         let needs_base = self.checkpointer.lock().is_some_and(|c| c.needs_base(self.file.in_use));
         let base = needs_base.then(|| Derived {
@@ -944,35 +972,17 @@ impl Flush {
         self.write(yield_hook)
     }
 
+    /// Commits the frozen layer and the compaction's next deletions in one backend transaction.
     fn write(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         failpoint::point!("beforeStartDBTxn");
         let mut tx = self.db.begin()?;
         failpoint::point!("afterStartDBTxn");
 
-        let is_journaled = self.checkpointer.lock().is_some_and(|c| c.is_active());
-        let mut added = Vec::new();
         let mut changes = Changes::default();
-        for (rev, record) in self.layer.revs.iter() {
-            let info = RecordInfo::of(*rev, record.tombstone, &record.value);
-            if is_journaled {
-                changes.add(&info, &crate::applied::decode_kv(&record.value)?);
-            }
-            added.push(info);
+        let added = self.write_records(&mut tx, &mut changes, yield_hook)?;
+        self.write_other_buckets(&mut tx)?;
 
-            let key = Bytes::from(schema::revision_key(*rev, record.tombstone));
-            yield_hook(key.len() + record.value.len());
-            tx.put(schema::KEY.as_bytes(), key, record.value.clone(), Fill::Append)?;
-        }
-
-        for ((bucket, key), value) in self.layer.other_buckets.iter() {
-            match value {
-                Some(value) => tx.put(bucket.as_bytes(), key.clone(), value.clone(), Fill::Half)?,
-                None => {
-                    tx.delete(bucket.as_bytes(), key)?;
-                }
-            }
-        }
-
+        // Update a copy of the record table, because a failed write may be retried.
         let mut records = self.records.clone();
         records.append(&added);
         let stored = self
@@ -988,19 +998,57 @@ impl Flush {
             None => None,
         };
 
-        let is_batch = swept.as_ref().is_some_and(|swept| swept.finished().is_none());
-        if is_batch {
+        let is_sweep_unfinished = swept.as_ref().is_some_and(|swept| swept.finished().is_none());
+        if is_sweep_unfinished {
             failpoint::point!("compactBeforeCommitBatch");
         }
         failpoint::point!("beforeCommit");
         self.checkpointer.commit(tx, &changes, yield_hook)?;
         failpoint::point!("afterCommit");
-        if is_batch {
+        if is_sweep_unfinished {
             failpoint::point!("compactAfterCommitBatch");
         }
 
         self.swept = swept;
         self.records = records;
+        Ok(())
+    }
+
+    /// Puts the layer's records into the `key` bucket, and returns their entries for the record
+    /// table. Also notes them in `changes` if an index checkpoint is being kept.
+    fn write_records(
+        &self,
+        tx: &mut WriteTx,
+        changes: &mut Changes,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<Vec<RecordInfo>, Error> {
+        let is_journaled = self.checkpointer.lock().is_some_and(|c| c.is_active());
+
+        let mut added = Vec::new();
+        for (rev, record) in self.layer.revs.iter() {
+            let info = RecordInfo::of(*rev, record.tombstone, &record.value);
+            if is_journaled {
+                changes.add(&info, &crate::applied::decode_kv(&record.value)?);
+            }
+            added.push(info);
+
+            let key = Bytes::from(schema::revision_key(*rev, record.tombstone));
+            yield_hook(key.len() + record.value.len());
+            tx.put(schema::KEY.as_bytes(), key, record.value.clone(), Fill::Append)?;
+        }
+        Ok(added)
+    }
+
+    /// Applies the layer's puts and deletes to the buckets other than `key`.
+    fn write_other_buckets(&self, tx: &mut WriteTx) -> Result<(), Error> {
+        for ((bucket, key), value) in self.layer.other_buckets.iter() {
+            match value {
+                Some(value) => tx.put(bucket.as_bytes(), key.clone(), value.clone(), Fill::Half)?,
+                None => {
+                    tx.delete(bucket.as_bytes(), key)?;
+                }
+            }
+        }
         Ok(())
     }
 }

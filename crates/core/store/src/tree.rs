@@ -272,14 +272,16 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
         // Look up the child after that update, which may have split it.
         let at = self.find(key);
 
+        // Update the following items that are below the next child's first key.
         let lows = self.lows.clone();
-        let end = if at + 1 < lows.len() { Some(lows.get(at + 1)) } else { end };
+        let child_end = if at + 1 < lows.len() { Some(lows.get(at + 1)) } else { end };
         let node = Arc::make_mut(self.children.get_mut(at));
-        let added = node.update_ascending(end, items, change);
+        let added = node.update_ascending(child_end, items, change);
 
-        let next =
-            items.peek().map(|(key, _)| *key).filter(|next| end.is_none_or(|end| *next < end));
-        let right = node.split_if_full(next);
+        // Split the child if it is full. The next key that belongs in it decides where.
+        let next_key = items.peek().map(|(key, _)| *key);
+        let next_in_child = next_key.filter(|next| child_end.is_none_or(|end| *next < end));
+        let right = node.split_if_full(next_in_child);
         self.summaries[at] = node.summary();
 
         // Release the clone first, or `insert` would copy the shared keys.

@@ -110,42 +110,51 @@ impl TreeBuilder {
 
         self.node(&base, "", Some(children))
     }
+
+    /// Returns the `/0` directory, which holds the members and the cluster version.
+    fn cluster(&mut self, applied: &Applied) -> Value {
+        let mut members = Map::new();
+        for member in applied.members.values() {
+            members.insert(format!("{:x}", member.id), self.member(member));
+        }
+
+        let mut removed = Map::new();
+        for id in applied.removed.iter() {
+            let node = self.node(&format!("/0/removed_members/{id:x}"), "", None);
+            removed.insert(format!("{id:x}"), node);
+        }
+
+        let mut children = Map::new();
+        children.insert("members".into(), self.node("/0/members", "", Some(members)));
+        if !removed.is_empty() {
+            let node = self.node("/0/removed_members", "", Some(removed));
+            children.insert("removed_members".into(), node);
+        }
+        if let Some(version) = applied.cluster_version() {
+            children.insert("version".into(), self.node("/0/version", version, None));
+        }
+
+        self.node("/0", "", Some(children))
+    }
 }
 
 /// Encodes the cluster membership as v2 store JSON for a `.snap` file.
 pub fn v2_snapshot_json(applied: &Applied) -> Vec<u8> {
     const EVENTS: usize = 1000;
 
+    // The root holds the cluster's directory and `/1`, the v2 key space, which is empty.
     let mut tree = TreeBuilder { index: LogIndex(0) };
-    let mut members = Map::new();
-    for member in applied.members.values() {
-        members.insert(format!("{:x}", member.id), tree.member(member));
-    }
-    let mut removed = Map::new();
-    for id in applied.removed.iter() {
-        let node = tree.node(&format!("/0/removed_members/{id:x}"), "", None);
-        removed.insert(format!("{id:x}"), node);
-    }
-
-    let mut zero = Map::new();
-    zero.insert("members".into(), tree.node("/0/members", "", Some(members)));
-    if !removed.is_empty() {
-        zero.insert("removed_members".into(), tree.node("/0/removed_members", "", Some(removed)));
-    }
-    if let Some(version) = applied.cluster_version() {
-        zero.insert("version".into(), tree.node("/0/version", version, None));
-    }
-
-    let mut root = Map::new();
-    root.insert("0".into(), tree.node("/0", "", Some(zero)));
-    root.insert("1".into(), tree.node("/1", "", Some(Map::new())));
+    let mut directories = Map::new();
+    directories.insert("0".into(), tree.cluster(applied));
+    directories.insert("1".into(), tree.node("/1", "", Some(Map::new())));
 
     let index = tree.index;
     let root = json!({
         "Path": "/", "CreatedIndex": 0, "ModifiedIndex": 0, "ExpireTime": "0001-01-01T00:00:00Z", "Value": "",
-        "Children": root,
+        "Children": directories,
     });
 
+    // The rest of the store is empty: zeroed statistics and no watch events.
     let stats: Map<_, _> = STATS.iter().map(|name| ((*name).to_owned(), json!(0))).collect();
     let queue = json!({"Events": vec![Value::Null; EVENTS], "Size": 0, "Front": 0, "Back": 0, "Capacity": EVENTS});
     let store = json!({

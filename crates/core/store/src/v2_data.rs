@@ -123,11 +123,18 @@ impl V2Data {
                 self.0.insert(format!("{path}/{}", entry.index), leaf);
             }
             "PUT" if !request.dir && value_matches => {
-                let must_exist = request.prev_exist.or((request.prev_index > 0).then_some(true));
-                if request.prev_index > 0 {
+                // A `prev_index` condition cannot be checked, so assume that it holds if the key
+                // exists, and never let the key expire.
+                let has_index_condition = request.prev_index > 0;
+                if has_index_condition {
                     leaf.expiration = 0;
                 }
-                if must_exist.is_none_or(|must_exist| must_exist == old.is_some()) {
+
+                let existence_matches = match request.prev_exist {
+                    Some(must_exist) => must_exist == old.is_some(),
+                    None => !has_index_condition || old.is_some(),
+                };
+                if existence_matches {
                     self.0.insert(path, leaf);
                 }
             }

@@ -158,7 +158,9 @@ impl Intervals {
         let [left, right] = node.children;
         let (begin, end) = query;
         match position(begin, end, self.bounds(at)) {
+            // The query is before this node, and so also before its right subtree.
             Ordering::Less => self.visit(left, query, visitor),
+            // The query is after this node, and no interval in its subtree reaches the query.
             Ordering::Greater if position(&node.begin, &node.max, query).is_ne() => true,
             Ordering::Greater => {
                 self.visit(left, query, visitor) && self.visit(right, query, visitor)
@@ -237,6 +239,7 @@ impl Intervals {
             return;
         }
 
+        // Move the subtree between the two nodes from `up` to `at`.
         let middle = self.nodes[up].children[side];
         self.nodes[at].children[1 - side] = middle;
         if middle != NONE {
@@ -244,6 +247,7 @@ impl Intervals {
         }
         self.update_max(at);
 
+        // Put `up` in the position of `at`.
         let parent = self.nodes[at].parent;
         self.nodes[up].parent = parent;
         match parent {
@@ -255,6 +259,7 @@ impl Intervals {
             }
         }
 
+        // Make `at` a child of `up`.
         self.nodes[at].parent = up;
         self.nodes[up].children[side] = at;
         self.update_max(up);

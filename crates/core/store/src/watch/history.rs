@@ -67,6 +67,8 @@ impl HistoryJob {
         let compact_revision = history.compact_revision();
         let from = self.from.max(compact_revision);
 
+        // Encode the events that match the filter. Unless all watchers need exactly those, also
+        // keep every event, so that the hub can serve the other watchers.
         let mut events = Encoder::default();
         let mut unfiltered = Vec::new();
         let mut visit = |event: Event| {

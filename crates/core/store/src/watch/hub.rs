@@ -354,6 +354,7 @@ impl Hub {
         }
     }
 
+    /// Creates a watcher and confirms it to the client. Returns the cancel reason if it is refused.
     fn create(
         &mut self,
         stream: StreamId,
@@ -366,22 +367,14 @@ impl Hub {
         }
         permitted.map_err(|e| cancel_reason(&e))?;
 
-        let key = if r.key.is_empty() {
-            Bytes::from_static(&[0])
-        } else {
-            Bytes::copy_from_slice(&r.key)
-        };
-        let end = Bytes::copy_from_slice(&r.range_end);
-        let is_bounded_range = !end.is_empty() && end.as_ref() != [0];
-        if is_bounded_range && key >= end {
-            return Err("mvcc: watcher range is empty".into());
-        }
+        let (key, end) = watched_range(r)?;
 
         let Some(state) = self.streams.get_mut(&stream) else { return Ok(()) };
         if r.watch_id != 0 && state.is_id_in_use(r.watch_id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
 
+        // Watch ID 0 asks the hub to choose one, and start revision 0 means the next revision.
         let id = if r.watch_id == 0 { state.allocate_id() } else { r.watch_id };
         let start = Revision(r.start_revision);
         let is_synced = r.start_revision == 0 || start > self.revision;
@@ -710,6 +703,7 @@ impl Hub {
         }
     }
 
+    /// Sends one watcher its events from a history read, and moves it past the revisions read.
     fn catch_up_one(
         &mut self,
         watcher_id: WatcherId,
@@ -739,6 +733,7 @@ impl Hub {
             return;
         }
 
+        // Select the watcher's events. Watchers with the same start and filter share one list.
         let first = read.changes.partition_point(|change| change.revision < watcher.next);
         let build_list = || watcher.filter.matching_events(&read.changes[first..]).map(Events::new);
         let list = state.lists.entry((first, watcher.filter.clone())).or_insert_with(build_list);
@@ -753,6 +748,7 @@ impl Hub {
             self.unsynced.insert((watcher.next, watcher_id));
         }
 
+        // Send the events. An outbox counts their keys and values only for its first watcher.
         if events.len() == 0 {
             return;
         }
@@ -829,6 +825,25 @@ fn cancel_reason(error: &api::Error) -> String {
     format!("rpc error: code = {:?} desc = {error}", error.code())
 }
 
+/// Returns the key and range end to watch, or the cancel reason if that range is empty.
+fn watched_range(r: &pb::WatchCreateRequest) -> Result<(Bytes, Bytes), String> {
+    // A zero byte is the smallest key. As a range end, it means that the range has no end.
+    const ZERO_BYTE: &[u8] = &[0];
+
+    let key = if r.key.is_empty() {
+        Bytes::from_static(ZERO_BYTE)
+    } else {
+        Bytes::copy_from_slice(&r.key)
+    };
+    let end = Bytes::copy_from_slice(&r.range_end);
+
+    let is_bounded_range = !end.is_empty() && end != ZERO_BYTE;
+    if is_bounded_range && key >= end {
+        return Err("mvcc: watcher range is empty".into());
+    }
+    Ok((key, end))
+}
+
 /// Returns the events of `change` to send to one watcher, and moves the watcher's `next` past that
 /// revision. Returns `None` if no event matches, or if the watcher is or becomes unsynced.
 fn prepare_delivery<'a>(
@@ -848,28 +863,14 @@ fn prepare_delivery<'a>(
 
     // The index already matched the keys, so only the event type filters remain.
     let filter = &watcher.filter;
-    let wanted =
-        || hits.iter().map(|(_, n)| *n).filter(|n| filter.matches_kind(&change.events[*n]));
-    wanted().next()?;
+    let wanted = hits.iter().map(|(_, n)| *n).filter(|n| filter.matches_kind(&change.events[*n]));
+    let has_events = wanted.clone().next().is_some();
+    if !has_events {
+        return None;
+    }
 
-    // Reuse the previous watcher's list if it has the same events, and build one otherwise.
-    let is_same = |last: &CachedEvents| {
-        last.prev_kv == filter.prev_kv && wanted().eq(last.indexes.iter().copied())
-    };
-    let cached = if !has_capacity {
-        None
-    } else if last.as_ref().is_some_and(is_same) {
-        last.as_mut()
-    } else if let Some(list) = wanted().map(|n| filter.event_to_pb(&change.events[n])).collect() {
-        *last = Some(CachedEvents {
-            prev_kv: filter.prev_kv,
-            indexes: wanted().collect(),
-            events: Events::new(list),
-        });
-        last.as_mut()
-    } else {
-        None
-    };
+    let cached =
+        if has_capacity { reuse_or_build_list(last, wanted, filter, change) } else { None };
 
     // The outbox is full or a previous value is missing, so the watcher must read history.
     let Some(CachedEvents { events, .. }) = cached else {
@@ -882,4 +883,28 @@ fn prepare_delivery<'a>(
     watcher.next = change.revision + 1;
     watcher.active = true;
     Some(Delivery { id, events, fragment: watcher.fragment })
+}
+
+/// Returns the list of the events of `change` at `indexes`. Reuses `last` if it has the same
+/// events, and replaces it otherwise. Returns `None` if `filter` needs a missing previous value.
+fn reuse_or_build_list<'a>(
+    last: &'a mut Option<CachedEvents>,
+    indexes: impl Iterator<Item = usize> + Clone,
+    filter: &WatchFilter,
+    change: &Change,
+) -> Option<&'a CachedEvents> {
+    let is_reusable = last.as_ref().is_some_and(|last| {
+        last.prev_kv == filter.prev_kv && indexes.clone().eq(last.indexes.iter().copied())
+    });
+
+    if !is_reusable {
+        let events = indexes.clone().map(|n| filter.event_to_pb(&change.events[n]));
+        let events = events.collect::<Option<_>>()?;
+        *last = Some(CachedEvents {
+            prev_kv: filter.prev_kv,
+            indexes: indexes.collect(),
+            events: Events::new(events),
+        });
+    }
+    last.as_ref()
 }

@@ -134,18 +134,19 @@ impl Watcher {
         let events = std::mem::take(&mut response.events);
         let head = pb::WatchResponse { fragment: true, ..response };
 
+        // Add each event to the current fragment if it fits, and start a new fragment otherwise.
         let mut parts: Vec<pb::WatchResponse> = Vec::new();
-        let mut size = usize::MAX;
+        let mut part_bytes = 0;
         for event in events {
-            let len = field_len(event.encoded_len());
+            let event_bytes = field_len(event.encoded_len());
             match parts.last_mut() {
-                Some(part) if size + len < limit => part.events.push(event),
+                Some(part) if part_bytes + event_bytes < limit => part.events.push(event),
                 _ => {
-                    size = head.encoded_len();
+                    part_bytes = head.encoded_len();
                     parts.push(pb::WatchResponse { events: vec![event], ..head.clone() });
                 }
             }
-            size += len;
+            part_bytes += event_bytes;
         }
 
         if let Some(last) = parts.last_mut() {

@@ -9,11 +9,17 @@ use crate::{Change, Event, History, Prev};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::{self, KeyValue};
 use api::{ClusterId, MemberId, Revision, Term};
+use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const KEYS: [&str; 5] = ["a", "ab", "b", "c", "d"];
+/// The keys and range ends that watchers choose from.
+const RANGES: [(&str, &str); 6] =
+    [("a", ""), ("b", ""), ("a", "b"), ("ab", "d"), ("b", "\0"), ("a", "\0")];
+/// The watch ID of a response that is not for one particular watcher.
+const NO_WATCH_ID: i64 = -1;
 
 struct Rng(u64);
 
@@ -41,7 +47,11 @@ impl ModelHistory {
         let mut events = Vec::new();
 
         for key in KEYS {
-            if random.draw(3) > 0 && !(events.is_empty() && key == KEYS[4]) {
+            // Change each key with a chance of one in three. The last key ensures that the txn is
+            // not empty.
+            let is_chosen = random.draw(3) == 0;
+            let is_last_chance = events.is_empty() && key == KEYS[KEYS.len() - 1];
+            if !is_chosen && !is_last_chance {
                 continue;
             }
 
@@ -59,7 +69,8 @@ impl ModelHistory {
         }
 
         self.changes.push(Change { revision: Revision(revision), events: events.into() });
-        without_prev(&self.changes[self.changes.len() - 1], random.draw(2) == 0)
+        let omits_prev = random.draw(2) == 0;
+        without_prev(&self.changes[self.changes.len() - 1], omits_prev)
     }
 }
 
@@ -166,14 +177,38 @@ impl Client {
                 Prev::Some(kv) if self.request.prev_kv => Some(kv.as_ref()),
                 _ => None,
             };
-            let lost = event.prev_kv.is_none() && revision_of(event) - 1 < history.compacted;
+            let is_prev_compacted =
+                event.prev_kv.is_none() && revision_of(event) - 1 < history.compacted;
             assert!(
-                event.prev_kv.as_ref() == prev || lost,
+                event.prev_kv.as_ref() == prev || is_prev_compacted,
                 "expected the previous value of {event:?} to be {prev:?}"
             );
         }
 
         self.got.extend(response.events.iter().cloned());
+    }
+
+    /// Checks and records a progress notification at `revision` for the watcher `id`.
+    fn receive_progress(&mut self, id: i64, revision: i64, history: &ModelHistory) {
+        if self.canceled {
+            return;
+        }
+
+        assert!(
+            self.created && revision >= self.request.start_revision,
+            "watcher {id} received progress before its creation or start revision"
+        );
+        self.assert_synced_at(revision, history);
+        self.bookmark = revision;
+    }
+
+    /// Asserts that a compaction justifies canceling this watcher with `compact_revision`.
+    fn assert_compacted(&self, compact_revision: i64, history: &ModelHistory) {
+        let missed = self.expected_events(history).nth(self.got.len()).map(|e| e.kv().mod_revision);
+        assert!(
+            self.from < history.compacted && compact_revision <= history.compacted,
+            "the watcher was canceled as compacted, but revision {missed:?} was still available"
+        );
     }
 
     /// Asserts that the client has received exactly the expected events up to `revision`.
@@ -257,54 +292,45 @@ impl World {
         assert!(self.jobs.len() <= 1, "at most one history read may be in progress");
     }
 
+    /// Checks a response against the outbox limit and against the watchers that it is for.
     fn check_response(&mut self, stream: u64, response: &pb::WatchResponse, ends_slot: bool) {
-        let waiting = self.outbox.entry(stream).or_default();
-        waiting.push(ends_slot);
-        let slots = waiting.iter().filter(|ends| **ends).count();
-        let is_solicited = response.created || response.canceled && response.compact_revision == 0;
-        assert!(is_solicited || slots <= OUTBOX_MAX, "the outbox limit was exceeded");
-
-        self.max_slots_used = self.max_slots_used.max(slots);
+        self.occupy_outbox(stream, response, ends_slot);
         self.events += response.events.len();
 
-        let revision = response.header.map_or(0, |h| h.revision);
-        if response.watch_id == -1 && response.canceled {
+        let is_refused_create = response.watch_id == NO_WATCH_ID && response.canceled;
+        if is_refused_create {
             return;
         }
 
-        let progress = response.events.is_empty() && !response.created && !response.canceled;
-        let all = progress && response.watch_id == -1;
-        let stream_clients = self.clients.range_mut((stream, i64::MIN)..=(stream, i64::MAX));
-        for ((_, id), client) in
-            stream_clients.filter(|((_, id), _)| all || *id == response.watch_id)
-        {
-            if progress {
-                if !client.canceled {
-                    assert!(
-                        client.created && revision >= client.request.start_revision,
-                        "watcher {id} received progress before its creation or start revision"
-                    );
-                    client.assert_synced_at(revision, &self.past);
-                    client.bookmark = revision;
-                }
+        let revision = response.header.map_or(0, |h| h.revision);
+        let is_progress = response.events.is_empty() && !response.created && !response.canceled;
+        let is_broadcast = is_progress && response.watch_id == NO_WATCH_ID;
+
+        for ((_, id), client) in self.clients.range_mut((stream, i64::MIN)..=(stream, i64::MAX)) {
+            if !is_broadcast && *id != response.watch_id {
+                continue;
+            }
+            if is_progress {
+                client.receive_progress(*id, revision, &self.past);
                 continue;
             }
 
             if response.canceled && response.compact_revision > 0 {
-                let missed = client
-                    .expected_events(&self.past)
-                    .nth(client.got.len())
-                    .map(|e| e.kv().mod_revision);
-                let compacted = self.past.compacted;
-                assert!(
-                    client.from < compacted && response.compact_revision <= compacted,
-                    "the watcher was canceled as compacted, but revision {missed:?} was still \
-                     available"
-                );
+                client.assert_compacted(response.compact_revision, &self.past);
             }
-
             client.receive(response, &self.past);
         }
+    }
+
+    /// Adds a response to the stream's outbox. Only replies to requests may exceed its limit.
+    fn occupy_outbox(&mut self, stream: u64, response: &pb::WatchResponse, ends_slot: bool) {
+        let waiting = self.outbox.entry(stream).or_default();
+        waiting.push(ends_slot);
+
+        let slots = waiting.iter().filter(|ends| **ends).count();
+        let is_solicited = response.created || response.canceled && response.compact_revision == 0;
+        assert!(is_solicited || slots <= OUTBOX_MAX, "the outbox limit was exceeded");
+        self.max_slots_used = self.max_slots_used.max(slots);
     }
 
     fn send_request(&mut self, stream: u64, union: RequestUnion) {
@@ -312,15 +338,15 @@ impl World {
         self.handle(Input::Request { stream: StreamId(stream), request, permitted: Ok(()) });
     }
 
+    /// Creates a random watcher on the stream, unless the ID that it draws is in use.
     fn create(&mut self, stream: u64) {
+        // Start at the next revision, near the latest one, or anywhere in the history.
         let start_revision = match self.random.draw(3) {
             0 => 0,
             1 => self.published + self.random.draw(4) as i64,
             _ => 1 + self.random.draw(self.past.changes.len() + 4) as i64,
         };
-        let (key, range_end) =
-            [("a", ""), ("b", ""), ("a", "b"), ("ab", "d"), ("b", "\0"), ("a", "\0")]
-                [self.random.draw(6)];
+        let (key, range_end) = RANGES[self.random.draw(RANGES.len())];
 
         // Use a client-assigned ID, so that the model knows the watcher before the response
         // arrives.
@@ -336,7 +362,11 @@ impl World {
             watch_id,
             prev_kv: self.random.draw(3) == 0,
             progress_notify: self.random.draw(2) == 0,
-            filters: [vec![], vec![0], vec![1]][self.random.draw(3)].clone(),
+            filters: match self.random.draw(3) {
+                0 => vec![],
+                1 => vec![FilterType::Noput as i32],
+                _ => vec![FilterType::Nodelete as i32],
+            },
             ..Default::default()
         };
 
@@ -406,31 +436,22 @@ impl World {
         }
     }
 
+    /// Performs one random action. The width of each range below is that action's weight.
     fn step(&mut self) {
-        let open = self.streams.len();
-        let stream = self.streams.get(self.random.draw(open.max(1))).copied();
+        let open_streams = self.streams.len();
+        let stream = self.streams.get(self.random.draw(open_streams.max(1))).copied();
 
         match (self.random.draw(40), stream) {
-            (0..2, _) if open < 4 => {
-                self.opened += 1;
-                self.streams.push(self.opened);
-                let stream = StreamId(self.opened);
-                self.handle(Input::Open { stream, now_ms: self.now_ms, jitter_ms: 0 });
-            }
-            (2, Some(stream)) if open > 1 => {
-                self.streams.retain(|s| *s != stream);
-                self.handle(Input::Close { stream: StreamId(stream) });
-                self.clients.retain(|(s, _), _| *s != stream);
-                self.outbox.remove(&stream);
-            }
+            (0..2, _) if open_streams < 4 => self.open_stream(),
+            (2, Some(stream)) if open_streams > 1 => self.close_stream(stream),
             (3..8, Some(stream)) => self.create(stream),
             (8..10, Some(stream)) => self.cancel(stream),
             (10..24, _) => self.publish(),
             (24..28, _) => self.read(),
             (28..31, Some(stream)) => self.take(stream),
             (31, _) if self.published > 20 => {
-                self.past.compacted =
-                    self.past.compacted.max(self.published - self.random.draw(20) as i64);
+                let revision = self.published - self.random.draw(20) as i64;
+                self.past.compacted = self.past.compacted.max(revision);
             }
             (32..35, Some(stream)) => self
                 .send_request(stream, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
@@ -439,6 +460,20 @@ impl World {
                 self.handle(Input::Tick { now_ms: self.now_ms });
             }
         }
+    }
+
+    fn open_stream(&mut self) {
+        self.opened += 1;
+        self.streams.push(self.opened);
+        let stream = StreamId(self.opened);
+        self.handle(Input::Open { stream, now_ms: self.now_ms, jitter_ms: 0 });
+    }
+
+    fn close_stream(&mut self, stream: u64) {
+        self.streams.retain(|s| *s != stream);
+        self.handle(Input::Close { stream: StreamId(stream) });
+        self.clients.retain(|(s, _), _| *s != stream);
+        self.outbox.remove(&stream);
     }
 
     /// Drains all outboxes and history reads, then checks that every remaining watcher received all
