@@ -26,37 +26,22 @@ impl Raft {
 
     fn validate_message(&self, m: &Message) -> Result<(), Error> {
         use MessageType as T;
-        let local_sender = match m.kind {
-            T::MsgStorageAppendResp => Some(LOCAL_APPEND_THREAD),
-            T::MsgStorageApplyResp => Some(LOCAL_APPLY_THREAD),
-            _ => None,
-        };
 
-        match m.kind {
-            T::MsgStorageAppendResp | T::MsgStorageApplyResp if Some(m.from) == local_sender => {}
-            T::MsgHup
-            | T::MsgBeat
-            | T::MsgUnreachable
-            | T::MsgSnapStatus
-            | T::MsgCheckQuorum
-            | T::MsgForgetLeader
-            | T::MsgStorageAppend
-            | T::MsgStorageAppendResp
-            | T::MsgStorageApply
-            | T::MsgStorageApplyResp => return Err(Error::LocalMessage),
-            T::MsgAppResp
-            | T::MsgVoteResp
-            | T::MsgHeartbeatResp
-            | T::MsgPreVoteResp
-            | T::MsgReadIndexResp
-                if !self.tracker.progress.contains_key(&m.from) =>
-            {
-                return Err(Error::PeerNotFound);
-            }
-            _ => {}
+        // Of the local messages, only the storage threads' responses may come from outside.
+        let is_storage_response = match m.kind {
+            T::MsgStorageAppendResp => m.from == LOCAL_APPEND_THREAD,
+            T::MsgStorageApplyResp => m.from == LOCAL_APPLY_THREAD,
+            _ => false,
+        };
+        if is_local(m.kind) && !is_storage_response {
+            return Err(Error::LocalMessage);
         }
 
-        let has_valid_sender = local_sender.is_some() || self.has_valid_sender(m);
+        if is_peer_response(m.kind) && !self.tracker.progress.contains_key(&m.from) {
+            return Err(Error::PeerNotFound);
+        }
+
+        let has_valid_sender = is_storage_response || self.has_valid_sender(m);
         let has_valid_recipient = m.to == MemberId::NONE || m.to == self.id;
         if !has_valid_sender || !has_valid_recipient || !well_formed(m) {
             return Err(Error::Malformed);
@@ -261,6 +246,37 @@ impl Raft {
 /// prevents arithmetic overflow.
 const TERM_OR_INDEX_MAX: u64 = u64::MAX >> 2;
 
+/// Returns whether messages of this type never travel between nodes.
+fn is_local(kind: MessageType) -> bool {
+    use MessageType as T;
+    matches!(
+        kind,
+        T::MsgHup
+            | T::MsgBeat
+            | T::MsgUnreachable
+            | T::MsgSnapStatus
+            | T::MsgCheckQuorum
+            | T::MsgForgetLeader
+            | T::MsgStorageAppend
+            | T::MsgStorageAppendResp
+            | T::MsgStorageApply
+            | T::MsgStorageApplyResp
+    )
+}
+
+/// Returns whether messages of this type are a peer's response to a request.
+fn is_peer_response(kind: MessageType) -> bool {
+    use MessageType as T;
+    matches!(
+        kind,
+        T::MsgAppResp
+            | T::MsgVoteResp
+            | T::MsgHeartbeatResp
+            | T::MsgPreVoteResp
+            | T::MsgReadIndexResp
+    )
+}
+
 /// Returns whether the message has valid values in the fields that its type requires, so that
 /// handlers can rely on them.
 fn well_formed(m: &Message) -> bool {
@@ -274,20 +290,7 @@ fn well_formed(m: &Message) -> bool {
     }
 
     match m.kind {
-        T::MsgApp => {
-            let is_contiguous = m
-                .entries
-                .iter()
-                .enumerate()
-                .all(|(position, e)| e.index.offset_from(m.index) == Some(1 + position as u64));
-
-            // Terms must not decrease from `log_term` through the entries to the message's term.
-            let last_term =
-                m.entries.iter().try_fold(m.log_term, |last, e| (e.term >= last).then_some(e.term));
-            let has_ordered_terms = last_term.is_some_and(|last| last <= m.term);
-
-            m.term != Term(0) && is_contiguous && has_ordered_terms
-        }
+        T::MsgApp => m.term != Term(0) && has_contiguous_entries(m) && has_ordered_terms(m),
         T::MsgSnap => {
             m.term != Term(0) && m.snapshot.as_ref().is_some_and(|s| s.metadata.term <= m.term)
         }
@@ -299,4 +302,24 @@ fn well_formed(m: &Message) -> bool {
         // and skips the term checks.
         _ => m.term != Term(0),
     }
+}
+
+/// Returns whether the entries of an append follow its `index` without a gap.
+fn has_contiguous_entries(append: &Message) -> bool {
+    let mut numbered = append.entries.iter().zip(1..);
+    numbered.all(|(entry, offset)| entry.index.offset_from(append.index) == Some(offset))
+}
+
+/// Returns whether terms never decrease from an append's `log_term` through its entries to its own
+/// term.
+fn has_ordered_terms(append: &Message) -> bool {
+    let mut previous_term = append.log_term;
+    for entry in &append.entries {
+        if entry.term < previous_term {
+            return false;
+        }
+        previous_term = entry.term;
+    }
+
+    previous_term <= append.term
 }
