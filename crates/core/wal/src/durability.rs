@@ -187,17 +187,20 @@ pub(crate) fn next_sync_marker(
     let mut buffer = zeros.clone();
 
     for start in (offset + FRAME_HEADER_BYTES..len).step_by(READ_CHUNK) {
-        let chunk_len = zeros.len().min((len - start) as usize);
+        let chunk_len = buffer.len().min((len - start) as usize);
         let chunk = &mut buffer[..chunk_len];
         disk::read_around_errors(segment.file.as_ref(), chunk, start)
             .map_err(io_at(&segment.path, "read"))?;
-        if *chunk == zeros[..chunk.len()] {
+
+        let is_all_zeros = *chunk == zeros[..chunk_len];
+        if is_all_zeros {
             continue;
         }
 
-        let mut frames = (0..chunk.len().min(READ_CHUNK)).step_by(FRAME_HEADER_BYTES as usize);
-        if let Some(at) = frames.find(|at| is_sync_marker(&chunk[*at..], tag)) {
-            return Ok(Some(start + at as u64));
+        // Frames are aligned to the size of their header.
+        let mut frame_starts = (0..chunk_len.min(READ_CHUNK)).step_by(FRAME_HEADER_BYTES as usize);
+        if let Some(marker) = frame_starts.find(|frame| is_sync_marker(&chunk[*frame..], tag)) {
+            return Ok(Some(start + marker as u64));
         }
     }
 

@@ -2,7 +2,9 @@
 //! is reported and does not stop the iteration.
 
 use crate::error::io_at;
-use crate::record::{FRAME_HEADER_BYTES, RECORD_BYTES_MAX, decode_frame_header, has_zero_sector};
+use crate::record::{
+    FRAME_HEADER_BYTES, Kind, RECORD_BYTES_MAX, decode_frame_header, has_zero_sector,
+};
 use crate::{WalError, WalSnapshot};
 use api::pb::walpb;
 use api::raft::{Entry, HardState};
@@ -99,14 +101,23 @@ impl Segment<'_> {
         format!("in file '{}' at position: {}", self.name, self.offset)
     }
 
+    /// Returns the step that ends the WAL at an incomplete record.
+    fn truncated(&self) -> Step {
+        Step::Stop(WalEnd::Truncated(format!("unexpected EOF: {}", self.location())))
+    }
+
+    /// Returns the step that ends the WAL at a record that cannot be decoded.
+    fn unreadable(&self, error: &dyn std::fmt::Display) -> Step {
+        Step::Stop(WalEnd::Unreadable(format!("{error}: {}", self.location())))
+    }
+
     fn next(&mut self, crc: &mut u32) -> std::io::Result<Step> {
         let remaining = self.len - self.offset;
         if remaining == 0 {
             return Ok(Step::End);
         }
         if remaining < FRAME_HEADER_BYTES {
-            let message = format!("unexpected EOF: {}", self.location());
-            return Ok(Step::Stop(WalEnd::Truncated(message)));
+            return Ok(self.truncated());
         }
 
         let mut word = [0; 8];
@@ -130,38 +141,37 @@ impl Segment<'_> {
         Ok(self.record(&payload, size as usize, crc))
     }
 
+    /// Decodes the record in the first `size` bytes of `payload`, and moves past its frame.
     fn record(&mut self, payload: &[u8], size: usize, crc: &mut u32) -> Step {
         let may_be_torn =
             self.is_last && has_zero_sector(payload, self.offset + FRAME_HEADER_BYTES);
-        let truncated =
-            |location: String| Step::Stop(WalEnd::Truncated(format!("unexpected EOF: {location}")));
 
         let record = match walpb::Record::decode(&payload[..size]) {
             Ok(record) => record,
-            Err(_) if may_be_torn => return truncated(self.location()),
-            Err(e) => return Step::Stop(WalEnd::Unreadable(format!("{e}: {}", self.location()))),
+            Err(_) if may_be_torn => return self.truncated(),
+            Err(e) => return self.unreadable(&e),
         };
-        let stored = record.crc();
+        let stored_crc = record.crc();
         let kind = record.r#type();
         let data = record.data.unwrap_or_default();
 
-        let is_crc_record = kind == 4;
-        let crc_valid = is_crc_record || crc32c::crc32c_append(*crc, &data) == stored;
-        if !crc_valid && may_be_torn {
-            return truncated(self.location());
-        }
-
         // Like Go etcd, continue with the computed CRC after a mismatch, not with the stored one.
-        *crc = if is_crc_record { stored } else { crc32c::crc32c_append(*crc, &data) };
+        let is_crc_record = kind == Kind::Crc as i64;
+        let next_crc = if is_crc_record { stored_crc } else { crc32c::crc32c_append(*crc, &data) };
+        let crc_valid = next_crc == stored_crc;
+        if !crc_valid && may_be_torn {
+            return self.truncated();
+        }
+        *crc = next_crc;
 
         let file = self.name.to_owned();
         let offset = self.offset;
-        match decode_content(kind, stored, data) {
+        match decode_content(kind, stored_crc, data) {
             Ok(content) => {
                 self.offset += FRAME_HEADER_BYTES + payload.len() as u64;
                 Step::Record(InspectedRecord { file, offset, content, crc_valid })
             }
-            Err(e) => Step::Stop(WalEnd::Unreadable(format!("{e}: {}", self.location()))),
+            Err(e) => self.unreadable(&e),
         }
     }
 }

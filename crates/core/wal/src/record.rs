@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 /// Maximum size of a WAL record, in bytes. Real requests are far smaller. The limit keeps a
 /// corrupted length field from causing a huge allocation.
 pub(crate) const RECORD_BYTES_MAX: u64 = 512 << 20;
+/// Maximum size of an entry's data, in bytes. It leaves space for the record's other fields.
+const ENTRY_DATA_BYTES_MAX: u64 = RECORD_BYTES_MAX - 128;
 const SECTOR: u64 = 512;
 pub(crate) const FRAME_HEADER_BYTES: u64 = 8;
 pub(crate) const READ_CHUNK: usize = 256 << 10;
@@ -80,29 +82,14 @@ impl Encoder {
     /// Appends a raft entry. Equivalent to `record(Kind::Entry, &entry.encode())`, but copies the
     /// payload only once.
     pub(crate) fn entry(&mut self, entry: &Entry) -> Result<(), WalError> {
-        if entry.data.len() as u64 > RECORD_BYTES_MAX - 128 {
-            return Err(WalError::TooLarge {
-                bytes: entry.data.len() as u64,
-                limit: RECORD_BYTES_MAX - 128,
-            });
+        let bytes = entry.data.len() as u64;
+        if bytes > ENTRY_DATA_BYTES_MAX {
+            return Err(WalError::TooLarge { bytes, limit: ENTRY_DATA_BYTES_MAX });
         }
 
-        // Encode the protobuf fields that precede the payload: type (key 0x08), term (0x10), index
-        // (0x18), and the key (0x22) and length of the data.
         let mut head = std::mem::take(&mut self.scratch);
         head.clear();
-        if entry.kind != EntryKind::Normal {
-            head.push(0x08);
-            encode_varint(entry.kind as u64, &mut head);
-        }
-        head.push(0x10);
-        encode_varint(entry.term.0, &mut head);
-        head.push(0x18);
-        encode_varint(entry.index.0, &mut head);
-        if !entry.data.is_empty() {
-            head.push(0x22);
-            encode_varint(entry.data.len() as u64, &mut head);
-        }
+        encode_entry_head(entry, &mut head);
 
         let start = self.buffer.len();
         self.crc = crc32c::crc32c_append(self.crc, &head);
@@ -149,6 +136,30 @@ impl Encoder {
 
         let flag = if padding == 0 { 0 } else { (0x80 | padding) << 56 };
         out[start..start + 8].copy_from_slice(&(size | flag).to_le_bytes());
+    }
+}
+
+/// Appends the protobuf encoding of `entry` to `out`, up to where the bytes of its data begin.
+#[inline]
+fn encode_entry_head(entry: &Entry, out: &mut Vec<u8>) {
+    const TYPE_KEY: u8 = 0x08;
+    const TERM_KEY: u8 = 0x10;
+    const INDEX_KEY: u8 = 0x18;
+    const DATA_KEY: u8 = 0x22;
+
+    if entry.kind != EntryKind::Normal {
+        out.push(TYPE_KEY);
+        encode_varint(entry.kind as u64, out);
+    }
+
+    out.push(TERM_KEY);
+    encode_varint(entry.term.0, out);
+    out.push(INDEX_KEY);
+    encode_varint(entry.index.0, out);
+
+    if !entry.data.is_empty() {
+        out.push(DATA_KEY);
+        encode_varint(entry.data.len() as u64, out);
     }
 }
 

@@ -57,6 +57,13 @@ pub fn salvage(disk: &SharedDisk, dir: &Path, base: LogPosition) -> Result<Salva
     Ok(scan.finish(segments))
 }
 
+/// The place in a segment at which no further record can be read.
+struct Stop {
+    offset: u64,
+    /// Whether a damaged record is there, and not just the end of the records or a torn one.
+    is_garbled: bool,
+}
+
 /// The state of one pass over the segments.
 struct Scan {
     watermark: Option<Watermark>,
@@ -111,30 +118,11 @@ impl Scan {
         // A running CRC of 0 makes the reader take the CRC from the next CRC record.
         let mut crc = 0;
         loop {
-            let location = Location { path: &segment.path, offset: reader.offset() };
-            let is_garbled = match reader.next(&mut crc) {
-                Ok(Step::Record(kind, data)) => {
-                    // Records are missing unless a segment continues the CRC and the sequence
-                    // number of the previous one.
-                    let is_first_record = location.offset == 0;
-                    if is_first_record && self.previous != Some((crc, seq.wrapping_sub(1))) {
-                        self.on_hole(seq, 0);
-                    }
-
-                    match self.visit(&location, kind, data) {
-                        Ok(()) => continue,
-                        Err(WalError::Corrupt { .. }) => true,
-                        Err(e) => return Err(e),
-                    }
-                }
-                Ok(Step::End | Step::Torn) => false,
-                Err(WalError::Corrupt { .. }) => true,
-                Err(e) => return Err(e),
-            };
+            let stop = self.read_records(segment, &mut reader, &mut crc)?;
 
             // A later sync marker proves that the bytes before it were synced, so they are a hole.
             let marker = match self.watermark {
-                Some(watermark) => next_sync_marker(segment, location.offset, watermark.tag)?,
+                Some(watermark) => next_sync_marker(segment, stop.offset, watermark.tag)?,
                 None => None,
             };
             if let Some(offset) = marker {
@@ -145,13 +133,47 @@ impl Scan {
             }
 
             // In an earlier segment, the next one's CRC reveals whether records are missing.
-            let is_cut_short = is_last && self.is_synced(seq, location.offset);
-            if is_garbled || is_cut_short {
-                self.on_hole(seq, location.offset);
+            let is_cut_short = is_last && self.is_synced(seq, stop.offset);
+            if stop.is_garbled || is_cut_short {
+                self.on_hole(seq, stop.offset);
             }
 
             self.previous = Some((crc, seq));
             return Ok(());
+        }
+    }
+
+    /// Visits the records of `segment` from the position of `reader` on, for as long as they are
+    /// readable.
+    fn read_records(
+        &mut self,
+        segment: &Segment,
+        reader: &mut Reader<'_>,
+        crc: &mut u32,
+    ) -> Result<Stop, WalError> {
+        let seq = segment.name.seq;
+
+        loop {
+            let offset = reader.offset();
+            let (kind, data) = match reader.next(crc) {
+                Ok(Step::Record(kind, data)) => (kind, data),
+                Ok(Step::End | Step::Torn) => return Ok(Stop { offset, is_garbled: false }),
+                Err(WalError::Corrupt { .. }) => return Ok(Stop { offset, is_garbled: true }),
+                Err(e) => return Err(e),
+            };
+
+            // Records are missing unless a segment continues the CRC and the sequence number of the
+            // previous one.
+            let is_first_record = offset == 0;
+            if is_first_record && self.previous != Some((*crc, seq.wrapping_sub(1))) {
+                self.on_hole(seq, 0);
+            }
+
+            match self.visit(&Location { path: &segment.path, offset }, kind, data) {
+                Ok(()) => {}
+                Err(WalError::Corrupt { .. }) => return Ok(Stop { offset, is_garbled: true }),
+                Err(e) => return Err(e),
+            }
         }
     }
 
@@ -215,15 +237,9 @@ impl Scan {
     fn on_entry(&mut self, entry: Entry) {
         self.highest = self.highest.max(entry.position());
         self.is_end_hidden = false;
+        self.extend_latest_run(entry.position());
 
-        let first = match self.latest_run {
-            Some((first, last)) if last.term == entry.term && last.index + 1 == entry.index => {
-                first
-            }
-            _ => entry.index,
-        };
-        self.latest_run = Some((first, entry.position()));
-
+        // An entry at or before the base overwrites all entries after the base.
         if entry.index <= self.base.index {
             self.entries.clear();
             self.commit = self.base.index;
@@ -239,12 +255,24 @@ impl Scan {
             None => false,
         };
 
+        // The entry overwrites those from its index on.
         if self.is_attached {
             self.commit = self.commit.min(entry.index - 1);
             let kept = (entry.index - self.base.index - 1) as usize;
             self.entries.truncate(kept);
             self.entries.push(entry);
         }
+    }
+
+    /// Adds the entry at `position` to `latest_run`, or starts a new run with it.
+    fn extend_latest_run(&mut self, position: LogPosition) {
+        let is_continued =
+            |last: LogPosition| last.term == position.term && last.index + 1 == position.index;
+        let first = match self.latest_run {
+            Some((first, last)) if is_continued(last) => first,
+            _ => position.index,
+        };
+        self.latest_run = Some((first, position));
     }
 
     fn on_snapshot(&mut self, snapshot: LogPosition) {
