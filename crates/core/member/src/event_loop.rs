@@ -224,17 +224,10 @@ impl<T: Responder> Member<T> {
     fn run_stages(&mut self) -> Result<(), Fatal> {
         // Drop canceled requests first, so that this step does not propose them.
         let releases_held = self.proposals.held_bytes() > 0 && !self.is_between_leaders();
-        if releases_held || self.next_tick_ms <= self.now_ms {
+        let is_tick_due = self.next_tick_ms <= self.now_ms;
+        if releases_held || is_tick_due {
             self.drop_canceled(T::is_canceled);
-
-            let error = if self.leader() == MemberId::NONE {
-                api::Error::NoLeader
-            } else {
-                api::Error::Timeout
-            };
-            for responder in self.forwarder.expire(self.now_ms) {
-                self.reply(responder, Err(error.clone()));
-            }
+            self.expire_forwards();
         }
 
         self.tick(self.now_ms);
@@ -252,6 +245,19 @@ impl<T: Responder> Member<T> {
 
         self.forwarder.poll(self.now_ms, self.raft.leader(), &mut self.out.outputs);
         Ok(())
+    }
+
+    /// Fails the requests that could not be forwarded to the leader before their deadline.
+    fn expire_forwards(&mut self) {
+        let error = if self.leader() == MemberId::NONE {
+            api::Error::NoLeader
+        } else {
+            api::Error::Timeout
+        };
+
+        for responder in self.forwarder.expire(self.now_ms) {
+            self.reply(responder, Err(error.clone()));
+        }
     }
 
     /// Returns the effects that have accumulated outside a step, such as those of startup.

@@ -193,11 +193,12 @@ impl<T> Member<T> {
             return;
         }
 
-        let last_v2 = self.versions.last_v2_index;
+        // Entries in the v2 format are compacted early, so that peers do not receive them.
+        let last_v2_index = self.versions.last_v2_index;
+        let has_v2_entries = (storage.first_index()..index).contains(&last_v2_index);
         let due_index = storage.snapshot().metadata.index + self.config.release_entries;
-        let should_compact = index >= due_index
-            || storage.bytes() > MAX_LOG_BYTES
-            || (storage.first_index()..index).contains(&last_v2);
+        let should_compact =
+            index >= due_index || storage.bytes() > MAX_LOG_BYTES || has_v2_entries;
         if !should_compact {
             return;
         }
@@ -205,10 +206,10 @@ impl<T> Member<T> {
 
         let metadata =
             SnapshotMetadata { index, term, conf_state: self.applied.conf_state().clone() };
-        let keep = self.config.catchup_entries.min(index.ahead_of(last_v2));
+        let kept_entries = self.config.catchup_entries.min(index.ahead_of(last_v2_index));
 
         let storage = self.raft.storage_mut();
         storage.set_snapshot(Snapshot { data: Bytes::new(), metadata });
-        storage.compact(index, keep, MAX_LOG_BYTES);
+        storage.compact(index, kept_entries, MAX_LOG_BYTES);
     }
 }

@@ -187,25 +187,22 @@ impl<T> Member<T> {
             return true;
         }
 
-        // Forwarded proposals are subject to the same disk and memory limits as local ones.
         let bytes = message.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
-        if is_proposal {
-            let lacks_space =
-                !self.has_space_for(bytes as u64) && !message.entries.iter().all(adds_no_data);
-            if lacks_space || self.uncommitted_bytes() > self.config.max_unwritten_bytes {
-                return false;
-            }
+        if is_proposal && !self.has_capacity_for_proposal(message, bytes) {
+            return false;
         }
 
-        let fits = self.space.reserve_wal_space(wal_writer::max_encoded_size(&message.entries));
+        let fits_in_wal =
+            self.space.reserve_wal_space(wal_writer::max_encoded_size(&message.entries));
         if is_append {
-            self.space.on_leader_append(fits, message.index <= self.raft.last_index());
+            let is_contiguous = message.index <= self.raft.last_index();
+            self.space.on_leader_append(fits_in_wal, is_contiguous);
         }
 
         // A starting member cannot serve until its attributes are published, so that entry may use
         // the reserved WAL space.
-        let is_attributes = || is_proposal && message.entries.iter().all(sets_attributes);
-        if !fits && !is_attributes() {
+        let may_use_reserve = || is_proposal && message.entries.iter().all(sets_attributes);
+        if !fits_in_wal && !may_use_reserve() {
             // With a full WAL this member cannot catch up soon, so start serving from the state
             // that it has.
             if !self.versions.published {
@@ -215,6 +212,14 @@ impl<T> Member<T> {
         }
 
         self.deferred_syncs.admit(bytes, self.config.max_unwritten_bytes)
+    }
+
+    /// Returns whether a forwarded proposal with `bytes` of entry data is within the same disk and
+    /// memory limits as a local one.
+    fn has_capacity_for_proposal(&mut self, proposal: &Message, bytes: usize) -> bool {
+        let has_disk_space =
+            self.has_space_for(bytes as u64) || proposal.entries.iter().all(adds_no_data);
+        has_disk_space && self.uncommitted_bytes() <= self.config.max_unwritten_bytes
     }
 
     /// Reports whether the database snapshot sent to `peer` was delivered.

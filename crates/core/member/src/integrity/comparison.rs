@@ -68,14 +68,14 @@ fn find_divergence(
         subject.provenance.accepts_as_witness(&voter.provenance)
             && compare(subject, voter).is_some_and(|(_, is_equal)| !is_equal)
     };
-
     let opponents: Vec<_> = voters.iter().filter(is_opposing_witness).collect();
 
-    let needed = match failpoint::mutant!("anyMismatchStopsMember") {
+    let witnesses_needed = match failpoint::mutant!("anyMismatchStopsMember") {
         true => 1,
         false => quorum.max(WITNESSES_MIN),
     };
 
+    // Find the newest index at which enough opponents agree with each other on another digest.
     for (index, own_digest) in subject.digests.iter().rev() {
         let mut by_digest = BTreeMap::<u64, BTreeSet<MemberId>>::new();
         for opponent in &opponents {
@@ -87,7 +87,7 @@ fn find_divergence(
         }
 
         for (digest, witnesses) in by_digest {
-            if witnesses.len() >= needed {
+            if witnesses.len() >= witnesses_needed {
                 return Some(Divergence { index: *index, digest, witnesses });
             }
         }
@@ -111,20 +111,21 @@ fn find_lost_dispute(
     voters: &[&MemberStatus],
     quorum: usize,
 ) -> Option<Divergence> {
-    let own = &subject.provenance;
-    let mut witnesses = voters.to_vec();
-    witnesses
-        .retain(|voter| voter.id() != subject.id() && own.accepts_as_witness(&voter.provenance));
+    let is_witness = |voter: &&MemberStatus| {
+        voter.id() != subject.id() && subject.provenance.accepts_as_witness(&voter.provenance)
+    };
+    let mut eligible = voters.to_vec();
+    eligible.retain(is_witness);
 
-    for opponent in &witnesses {
+    for opponent in &eligible {
         if unresolved_dispute(subject, opponent).is_none() {
             continue;
         }
 
+        // Find the newest state of the opponent that a quorum shares.
         let later_digests = opponent.digests.range(subject.applied.index + 1..);
         for (index, digest) in later_digests.rev() {
-            let agreeing =
-                witnesses.iter().filter(|voter| voter.digests.get(index) == Some(digest));
+            let agreeing = eligible.iter().filter(|voter| voter.digests.get(index) == Some(digest));
             let witnesses: BTreeSet<_> = agreeing.map(|voter| voter.id()).collect();
             if witnesses.len() >= quorum.max(WITNESSES_MIN) {
                 return Some(Divergence { index: *index, digest: *digest, witnesses });
@@ -294,6 +295,10 @@ impl<T> Member<T> {
         }
     }
 
+    /// Compares this member's state with that of its `peers`, and records the disputes.
+    ///
+    /// # Errors
+    /// A quorum has another state than this member.
     fn compare_digests(
         &mut self,
         own: &MemberStatus,
@@ -304,6 +309,7 @@ impl<T> Member<T> {
         let members = peers.iter().copied().chain([own]);
         let voters: Vec<_> = members.filter(|member| voter_ids.contains(&member.id())).collect();
 
+        // Stop if this member is outvoted.
         let mut divergence = find_divergence(own, &voters, quorum)
             .or_else(|| find_lost_dispute(own, &voters, quorum));
         if failpoint::mutant!("divergenceIgnored") {
@@ -319,25 +325,8 @@ impl<T> Member<T> {
         }
 
         for peer in peers {
-            // Only a lagging peer can have found a difference in this member's database snapshot.
-            if let Some(since) = unresolved_dispute(peer, own) {
-                match find_lost_dispute(peer, &voters, quorum) {
-                    Some(_) => self.on_peer_outvoted(peer.id(), since),
-                    None => self.on_difference(peer.id(), since),
-                }
-                continue;
-            }
-
-            match compare(own, peer) {
-                None => {}
-                Some((index, true)) => self.on_agreement(peer, index),
-                Some((index, false)) if find_divergence(peer, &voters, quorum).is_some() => {
-                    self.on_peer_outvoted(peer.id(), index);
-                }
-                Some((index, false)) => self.on_difference(peer.id(), index),
-            }
+            self.compare_with_peer(own, peer, &voters, quorum);
         }
-
         if self.provenance_state.provenance != own.provenance {
             self.save_provenance();
         }
@@ -348,6 +337,34 @@ impl<T> Member<T> {
             self.comparison.confirmed = index;
         }
         Ok(())
+    }
+
+    /// Records whether `peer` agrees with this member, is outvoted by a `quorum` of `voters`, or
+    /// differs without a majority on either side.
+    fn compare_with_peer(
+        &mut self,
+        own: &MemberStatus,
+        peer: &MemberStatus,
+        voters: &[&MemberStatus],
+        quorum: usize,
+    ) {
+        // Only a lagging peer can have found a difference in this member's database snapshot.
+        if let Some(since) = unresolved_dispute(peer, own) {
+            match find_lost_dispute(peer, voters, quorum) {
+                Some(_) => self.on_peer_outvoted(peer.id(), since),
+                None => self.on_difference(peer.id(), since),
+            }
+            return;
+        }
+
+        let Some((index, is_equal)) = compare(own, peer) else { return };
+        if is_equal {
+            self.on_agreement(peer, index);
+        } else if find_divergence(peer, voters, quorum).is_some() {
+            self.on_peer_outvoted(peer.id(), index);
+        } else {
+            self.on_difference(peer.id(), index);
+        }
     }
 
     /// Records that `peer` had this member's state at `index`.

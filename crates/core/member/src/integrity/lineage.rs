@@ -76,33 +76,19 @@ pub(crate) fn load(
 
     // Both Go's etcdutl and ours leave a raft snapshot in term 1, and no entry after it.
     let is_newly_restored = snapshot.term == Term(1) && replay.entries.is_empty();
-    let origin = is_newly_restored.then(|| store.origin());
-    let mut provenance = match (stored.clone(), origin) {
-        (Some(stored), origin) if origin.is_none_or(|origin| origin == stored.lineage) => stored,
-        // A restored member looks the same after a repair of its WAL has lost all later entries.
-        (Some(stored), Some(origin))
-            if stored.vote_floor.term > Term(1) && !origin.conflicts_with(stored.lineage) =>
-        {
-            stored
-        }
-        (_, Some(origin)) => Provenance::new(identity, origin),
-        (_, None) => Provenance::unknown(identity, store.consistent_index()),
+    let mut provenance = if is_newly_restored {
+        after_restore(stored.as_ref(), identity, store.origin())
+    } else if let Some(stored) = &stored {
+        stored.clone()
+    } else {
+        from_kept_files(disk, layout, identity, store)?
     };
-
-    if stored.is_none() && !is_newly_restored {
-        let latest = repair::kept_files(disk, layout)?.pop();
-        if let Some((member, floor)) = latest.and_then(|kept| kept.vote_floor)
-            && member == identity
-        {
-            provenance.vote_floor = floor;
-        }
-    }
 
     // An operator may have copied a peer's database here, or Go etcd may have received one.
     let index = store.consistent_index();
-    let mut may_be_copy = store.has_foreign_writer(identity.member_id)
-        && !is_newly_restored
-        && ![LogIndex(0), provenance.copied_at].contains(&index);
+    let is_known_index = index == LogIndex(0) || index == provenance.copied_at;
+    let mut may_be_copy =
+        store.has_foreign_writer(identity.member_id) && !is_newly_restored && !is_known_index;
     if failpoint::mutant!("copiedFileCountsAsWitness") {
         may_be_copy = false;
     }
@@ -118,6 +104,40 @@ pub(crate) fn load(
 
     let has_changed = stored.as_ref() != Some(&provenance);
     Ok((provenance, has_changed))
+}
+
+/// Returns the provenance of a member that has none stored. Only its vote floor can be recovered,
+/// from the files that its latest repair has kept.
+fn from_kept_files(
+    disk: &SharedDisk,
+    layout: &Layout,
+    identity: Identity,
+    store: &Store,
+) -> Result<Provenance, Fatal> {
+    let mut provenance = Provenance::unknown(identity, store.consistent_index());
+
+    let latest = repair::kept_files(disk, layout)?.pop();
+    if let Some((member, floor)) = latest.and_then(|kept| kept.vote_floor)
+        && member == identity
+    {
+        provenance.vote_floor = floor;
+    }
+    Ok(provenance)
+}
+
+/// Returns the provenance of a member whose files look newly restored, with a backend of the
+/// lineage `origin`. It is the `stored` one if that still fits.
+fn after_restore(stored: Option<&Provenance>, identity: Identity, origin: Lineage) -> Provenance {
+    if let Some(stored) = stored {
+        // A restored member looks the same after a repair of its WAL has lost all later entries.
+        let has_lost_entries =
+            stored.vote_floor.term > Term(1) && !origin.conflicts_with(stored.lineage);
+        if origin == stored.lineage || has_lost_entries {
+            return stored.clone();
+        }
+    }
+
+    Provenance::new(identity, origin)
 }
 
 impl<T> Member<T> {

@@ -147,27 +147,43 @@ impl Provenance {
         for entry in entries {
             // Term 1 has only the initial members, which are the same in unrelated histories.
             let newest_term = self.term_starts.last().map_or(Term(1), |start| start.first.term);
-            if entry.term > previous_term && entry.term > newest_term {
-                if self.term_starts.len() == TERM_STARTS_MAX {
-                    self.term_starts.remove(0);
-                }
-                self.term_starts.push(TermStart { first: entry.position(), hash: 0 });
+            let begins_term = entry.term > previous_term && entry.term > newest_term;
+            if begins_term {
+                self.record_first_entry(entry);
                 has_changed = true;
-            } else if let Some(start) = self.term_starts.last_mut()
-                && start.hash == 0
-                && start.first == (LogPosition { term: entry.term, index: entry.index - 1 })
-            {
-                // A hash of 0 means that the term has no second entry yet.
-                start.hash = crc32c::crc32c(&entry.data).max(1);
-                if self.lineage != Lineage::UNKNOWN && !self.lineage.is_complete() {
-                    self.lineage = self.lineage.with_branch(start.hash);
-                }
-                has_changed = true;
+            } else {
+                has_changed |= self.record_if_second_entry(entry);
             }
 
             previous_term = entry.term;
         }
         has_changed
+    }
+
+    /// Remembers that `entry` begins a term, and forgets the oldest term if there are too many.
+    fn record_first_entry(&mut self, entry: &Entry) {
+        if self.term_starts.len() == TERM_STARTS_MAX {
+            self.term_starts.remove(0);
+        }
+        self.term_starts.push(TermStart { first: entry.position(), hash: 0 });
+    }
+
+    /// Sets the newest term's hash if it has none and `entry` is its second entry. Returns whether
+    /// it did.
+    fn record_if_second_entry(&mut self, entry: &Entry) -> bool {
+        let Some(start) = self.term_starts.last_mut() else { return false };
+        let is_second_entry = start.hash == 0
+            && start.first == LogPosition { term: entry.term, index: entry.index - 1 };
+        if !is_second_entry {
+            return false;
+        }
+
+        // A hash of 0 means that the term has no second entry yet.
+        start.hash = crc32c::crc32c(&entry.data).max(1);
+        if self.lineage != Lineage::UNKNOWN && !self.lineage.is_complete() {
+            self.lineage = self.lineage.with_branch(start.hash);
+        }
+        true
     }
 
     /// Forgets the terms that began after the end of this member's log at `last`.
@@ -212,21 +228,25 @@ impl Provenance {
             return None;
         }
 
-        let terms = self.term_starts.iter().map(|start| start.first.term);
-        let has_earlier_term = terms.clone().any(|term| term < position.term);
-        let is_skipped_term = has_earlier_term
-            && terms.clone().find(|term| *term >= position.term) > Some(position.term);
-
-        if position.term > committed.term
-            || is_skipped_term
+        let is_contradicted = position.term > committed.term
+            || self.has_skipped(position.term)
             || self.contradicts_term_hash(position.term, term_hash)
-            || self.term_starts.iter().any(|start| !start.is_consistent_with(position))
-        {
+            || self.term_starts.iter().any(|start| !start.is_consistent_with(position));
+        if is_contradicted {
             return Some(false);
         }
 
+        // Only the hash can prove that the entry is the same.
         let has_same_hash = term_hash != 0 && term_hash == self.term_hash(position.term);
         has_same_hash.then_some(true)
+    }
+
+    /// Returns whether this history went from an earlier term than `term` straight to a later one.
+    fn has_skipped(&self, term: Term) -> bool {
+        let mut terms = self.term_starts.iter().map(|start| start.first.term);
+        let has_earlier_term = terms.clone().any(|known| known < term);
+
+        has_earlier_term && terms.find(|known| *known >= term).is_some_and(|next| next > term)
     }
 
     /// Returns whether this member and `other` have committed different entries at some index.

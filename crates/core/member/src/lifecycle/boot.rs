@@ -161,21 +161,8 @@ impl<T> Member<T> {
         };
         repair::discard_staging(&boot.disk, &layout)?;
 
-        let Identity { member_id, cluster_id: cluster } = identity(&opened.replay.metadata)?;
-        let local_member_id = hex(member_id);
-        let cluster_id = hex(cluster);
-        if existing {
-            events::recovered(&opened.store, member_id, cluster);
-            let commit_index = opened.replay.hard_state.commit;
-            tracing::info!(
-                cluster_id,
-                local_member_id,
-                commit_index = commit_index.0,
-                "restarting local member"
-            );
-        } else {
-            tracing::info!(local_member_id, cluster_id, "starting local member");
-        }
+        let local = identity(&opened.replay.metadata)?;
+        log_start(&opened, local, existing);
 
         let (mut member, wal_writer) = assemble(boot, &layout, opened)?;
         if let Some(quarantine) = quarantine {
@@ -276,6 +263,20 @@ fn snapshotter(
 
 fn initial(boot: &BootConfig) -> Result<&InitialCluster, Fatal> {
     boot.initial.as_ref().map_err(|reason| Fatal::Config(reason.clone()))
+}
+
+/// Logs that the member `local` starts, with what it has found if it `has_run_before`.
+fn log_start(opened: &Opened, local: Identity, has_run_before: bool) {
+    let local_member_id = hex(local.member_id);
+    let cluster_id = hex(local.cluster_id);
+
+    if has_run_before {
+        events::recovered(&opened.store, local.member_id, local.cluster_id);
+        let commit_index = opened.replay.hard_state.commit.0;
+        tracing::info!(cluster_id, local_member_id, commit_index, "restarting local member");
+    } else {
+        tracing::info!(local_member_id, cluster_id, "starting local member");
+    }
 }
 
 fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
@@ -430,21 +431,15 @@ fn open_existing(
     let (opening, mut replay) = Recovery::open(boot.disk.clone(), &layout.wal, &snapshot)?;
     let identity = identity(&replay.metadata)?;
 
+    // Check that the files are usable, and that they belong together.
     if v2::is_possible(store.cluster_version()) {
         let found = v2::find(&boot.disk, layout, (snapshot.term, snapshot.index), &replay.entries);
         v2::check(found, layout, boot.member.tuning.drop_v2_data)?;
     }
 
     let install_pending = is_install_pending(boot, layout, &snapshot, &store)?;
-    let last = replay.entries.last().map_or(snapshot.index, |entry| entry.index);
-    if boot.force_new_cluster.is_some() && store.consistent_index() > last {
-        // Only log that the backend is ahead of the WAL, as Go etcd does. `check_indexes` below
-        // then fails the start with an error that gives the remedy.
-        tracing::error!(
-            adjusted_commit_index = store.consistent_index().0,
-            last_wal_entry_index = last.0,
-            "adjusted commit index is ahead of the last WAL entry"
-        );
+    if boot.force_new_cluster.is_some() {
+        log_if_backend_is_ahead(&snapshot, &store, &replay);
     }
 
     if !install_pending {
@@ -455,6 +450,7 @@ fn open_existing(
         check_torn(boot, &store, &opening, &replay)?;
     }
 
+    // If the WAL has lost synced records, rebuild it and start over.
     if let Some(loss) = find_loss(boot, &store, &opening, &replay)? {
         // Rebuild at most once, so that the recursion below ends.
         if *has_rebuilt_wal {
@@ -467,6 +463,7 @@ fn open_existing(
         return open_existing(boot, layout, quarantine, has_rebuilt_wal);
     }
 
+    // The checks have passed, so repair the WAL's tail and finish an interrupted install.
     let db_snapshot = install_pending.then_some(snapshot.index);
     let snapshotter = snapshotter(boot, layout, db_snapshot)?;
     let mut wal = opening.finish(boot.wal)?;
@@ -486,18 +483,32 @@ fn open_existing(
         retry_bootstrap(boot, &mut wal, &mut replay)?;
     }
 
-    let stored = provenance.clone();
-    if let Some(Quarantine { cause: QuarantineCause::Stale(floor), .. }) = quarantine {
-        provenance.vote_floor = provenance.vote_floor.max(*floor);
+    // Apply the quarantine and `--force-new-cluster` to the provenance.
+    let loaded = provenance.clone();
+    match quarantine.map(|quarantine| &quarantine.cause) {
+        Some(QuarantineCause::Stale(floor)) => {
+            provenance.vote_floor = provenance.vote_floor.max(*floor);
+        }
+        Some(QuarantineCause::Undone) => provenance.is_forced = false,
+        _ => {}
     }
-    if quarantine.is_some_and(|quarantine| quarantine.cause == QuarantineCause::Undone) {
-        provenance.is_forced = false;
-    }
-
     apply_force_flag(boot, &store, &mut wal, &mut replay, &mut provenance)?;
-    is_provenance_new |= provenance != stored;
+    is_provenance_new |= provenance != loaded;
 
     Ok(Opened { wal, replay, store, snapshot, snapshotter, provenance, is_provenance_new })
+}
+
+/// Only logs that the backend is ahead of the WAL, as Go etcd does. [`check_indexes`] then fails
+/// the start with an error that gives the remedy.
+fn log_if_backend_is_ahead(snapshot: &WalSnapshot, store: &Store, replay: &Replay) {
+    let last = replay.entries.last().map_or(snapshot.index, |entry| entry.index);
+    if store.consistent_index() > last {
+        tracing::error!(
+            adjusted_commit_index = store.consistent_index().0,
+            last_wal_entry_index = last.0,
+            "adjusted commit index is ahead of the last WAL entry"
+        );
+    }
 }
 
 /// Starts a new history with this member as its only one, if `--force-new-cluster` asks for that.
@@ -770,6 +781,7 @@ fn defragment(store: &mut Store, path: &Path, threshold: u64) -> Result<(), Fata
     Ok(())
 }
 
+/// Builds the member and its WAL writer from the `opened` files, and replays the WAL.
 fn assemble<T>(
     boot: BootConfig,
     layout: &Layout,
@@ -779,6 +791,7 @@ fn assemble<T>(
         opened;
     let Identity { member_id, cluster_id } = identity(&replay.metadata)?;
 
+    // Load the backend's state.
     if let Some(threshold) = boot.member.tuning.defrag_threshold_bytes {
         defragment(&mut store, &layout.db, threshold)?;
     }
@@ -795,6 +808,7 @@ fn assemble<T>(
         );
     }
 
+    // Start raft with the WAL's entries.
     let metadata = SnapshotMetadata {
         conf_state: applied.conf_state().clone(),
         index: snapshot.index,
@@ -833,6 +847,7 @@ fn assemble<T>(
         .map_err(|e| Fatal::Config(format!("failed to start raft: {e}")))?;
     raft.raise_vote_floor(provenance.vote_floor);
 
+    // Create the member's components.
     let mut wal_writer =
         WalWriter::new(wal, replay.hard_state, config.max_wals, boot.disk, layout.clone());
     let mut member = Member {
@@ -881,6 +896,7 @@ fn assemble<T>(
         config,
     };
 
+    // Queue the work that the files call for, and replay the committed entries.
     if let Some(cluster) = member.applied.cluster_version().and_then(Version::parse) {
         member.snapshot_v2_entries(cluster);
     }

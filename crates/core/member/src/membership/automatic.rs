@@ -101,13 +101,16 @@ impl<T> Member<T> {
         self.tick_own_promotion();
         let Some(autopilot) = self.config.tuning.autopilot else { return };
 
+        // Observations count only within one leader term.
         let monitor = &mut self.membership.auto.monitor;
         if monitor.term != self.leader_term {
             *monitor = PeerMonitor { term: self.leader_term, ..PeerMonitor::default() };
         }
         monitor.ticks += 1;
 
-        if self.leader_term.is_none() || !monitor.ticks.is_multiple_of(self.config.election_ticks) {
+        let is_round_over =
+            self.leader_term.is_some() && monitor.ticks.is_multiple_of(self.config.election_ticks);
+        if !is_round_over {
             return;
         }
         self.end_round();
@@ -117,6 +120,7 @@ impl<T> Member<T> {
         if !self.accepts_conf_changes() {
             return;
         }
+
         let removal = self.find_wiped().or_else(|| self.find_dead(autopilot));
         if let Some(proposed) = removal.or_else(|| self.find_stable_learner()) {
             self.propose_automatic(proposed);

@@ -20,7 +20,7 @@ use crate::status::{MemberStatus, PeerStatus};
 use crate::{Fatal, InitialCluster, Joined, Layout, Provenance, repair};
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
-use api::{ClusterId, Lineage, MemberId};
+use api::{ClusterId, Identity, Lineage, MemberId};
 use disk::SharedDisk;
 use std::collections::BTreeMap;
 
@@ -39,6 +39,15 @@ pub struct ClusterView {
 impl ClusterView {
     fn lineage(&self) -> Lineage {
         self.status.as_ref().map_or(Lineage::UNKNOWN, |status| status.lineage())
+    }
+
+    /// Returns whether the member reports that it leads. One that runs Go etcd never does.
+    fn is_leader(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.leader == status.id())
+    }
+
+    fn has_autopilot(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.autopilot)
     }
 
     /// Returns whether the two members may belong to one cluster with one history.
@@ -195,6 +204,11 @@ fn views(peers: &PeerStates) -> impl Iterator<Item = &ClusterView> {
     })
 }
 
+/// Returns the views whose member lists are current, because their members have a quorum.
+fn current_views(peers: &PeerStates) -> impl Iterator<Item = &ClusterView> {
+    views(peers).filter(|view| view.has_quorum)
+}
+
 /// Returns the peer URLs of the members that the machine with `layout` knew before its latest
 /// repair.
 ///
@@ -238,19 +252,22 @@ impl Joiner {
     pub fn learn_former_members(&mut self, members: &[pb::Member], peers: &PeerStates) -> bool {
         let has_own_url = |m: &pb::Member| m.peer_ur_ls.iter().any(|u| self.peer_urls.contains(u));
         let has_own_name = |m: &pb::Member| Some(&m.name) == self.name.as_ref();
+        let is_self = |m: &pb::Member| has_own_url(m) || has_own_name(m);
         let was_queried = |m: &pb::Member| m.peer_ur_ls.iter().all(|url| peers.contains_key(url));
-        let initial = self.initial.iter().flat_map(|initial| &initial.members);
-        let initial_names = Vec::from_iter(initial.map(|member| &member.name));
 
         // A machine at a new URL may be restoring at another site. The members that its flags name
         // again have moved too, and `next_step` has already waited for them at their new URLs.
         let has_moved = !members.iter().any(has_own_url);
-        let is_replaced = |m: &pb::Member| has_moved && initial_names.contains(&&m.name);
+        let is_initial = |m: &pb::Member| {
+            let mut initial_members = self.initial.iter().flat_map(|initial| &initial.members);
+            initial_members.any(|initial| initial.name == m.name)
+        };
+        let is_replaced = |m: &pb::Member| has_moved && is_initial(m);
 
         let mut others = members.to_vec();
-        others.retain(|m| !(has_own_url(m) || has_own_name(m) || is_replaced(m)));
+        others.retain(|m| !is_self(m) && !is_replaced(m));
 
-        let was_member = members.iter().any(|m| has_own_url(m) || has_own_name(m));
+        let was_member = members.iter().any(is_self);
         let mut must_wait = was_member && !others.iter().all(was_queried);
         if failpoint::mutant!("restoreWithoutFormerPeers") {
             must_wait = false;
@@ -265,14 +282,9 @@ impl Joiner {
     /// Returns the next step. `peers` must cover the configured peer URLs, those of
     /// `former_members`, and those of all members that the responses list.
     pub fn next_step<'a>(&'a self, peers: &'a PeerStates) -> Step<'a> {
-        let current = || views(peers).filter(|view| view.has_quorum);
-        let is_leader =
-            |view: &ClusterView| view.status.as_ref().is_some_and(|s| s.leader == s.id());
-
-        let Some(view) = current().max_by_key(|view| (view.lineage(), is_leader(view))) else {
-            return self.step_without_quorum(peers);
-        };
-        if !current().all(|other| other.is_related_to(view)) {
+        let best_view = current_views(peers).max_by_key(|view| (view.lineage(), view.is_leader()));
+        let Some(view) = best_view else { return self.step_without_quorum(peers) };
+        if !current_views(peers).all(|other| other.is_related_to(view)) {
             return Step::Wait(Obstacle::SeveralClusters);
         }
 
@@ -286,22 +298,36 @@ impl Joiner {
             return self.start(id, view, peers);
         }
 
-        // A member has already run at this machine's peer URL, so its ID cannot be reused.
+        self.await_replacement(own, view, peers)
+    }
+
+    /// Returns the step for a machine at whose peer URL the member `own` has already run. That
+    /// member's ID cannot be reused, so it must be removed first.
+    fn await_replacement<'a>(
+        &self,
+        own: &pb::Member,
+        view: &'a ClusterView,
+        peers: &PeerStates,
+    ) -> Step<'a> {
+        let id = MemberId(own.id);
         let mut at_own_urls = own.peer_ur_ls.iter().filter_map(|url| peers.get(url));
-        let mut statuses = current().filter_map(|view| view.status.as_ref());
-        let has_autopilot = |view: &ClusterView| view.status.as_ref().is_some_and(|s| s.autopilot);
-        let can_leader_replace = match current().find(|view| is_leader(view)) {
-            Some(leader) => has_autopilot(leader),
-            None => current().all(has_autopilot),
+        let is_still_running = at_own_urls.any(|state| matches!(state, PeerState::Running(_)));
+
+        let mut statuses = current_views(peers).filter_map(|view| view.status.as_ref());
+        let is_disputed = statuses.any(|status| status.provenance.disputed.contains_key(&id));
+
+        let can_leader_replace = match current_views(peers).find(|view| view.is_leader()) {
+            Some(leader) => leader.has_autopilot(),
+            None => current_views(peers).all(ClusterView::has_autopilot),
         };
 
-        if at_own_urls.any(|state| matches!(state, PeerState::Running(_))) {
+        if is_still_running {
             Step::Wait(Obstacle::UrlNotLocal(id))
         } else if !self.may_replace {
             Step::Wait(Obstacle::UrlTaken(id))
         } else if failpoint::mutant!("joinerRemovesMember") {
             Step::Propose(conf_change(ConfChangeKind::RemoveNode, id, String::new()), view)
-        } else if statuses.any(|status| status.provenance.disputed.contains_key(&id)) {
+        } else if is_disputed {
             Step::Wait(Obstacle::Disputed(id))
         } else if can_leader_replace {
             Step::Wait(Obstacle::AwaitingRemoval(id))
@@ -321,30 +347,25 @@ impl Joiner {
     /// Decides from member lists that may be stale, so all peers must agree that this machine has
     /// never been a running member.
     fn step_without_quorum<'a>(&'a self, peers: &'a PeerStates) -> Step<'a> {
-        let unstarted_id = |view: &ClusterView| {
-            let own = self.find_in(view).filter(|own| !has_started(own))?;
-            Some((view.cluster_id, MemberId(own.id)))
-        };
-
-        // A member that still waits for its first log entries lists no members. After a restore
-        // from a backup, all but one start that way, and they need each other's votes.
-        let first_view = views(peers).find(|view| !view.members.is_empty());
-        let own_ids = first_view.and_then(unstarted_id);
-        let agrees = |view: &ClusterView| {
-            let is_same_cluster =
-                own_ids.is_some_and(|(cluster_id, _)| view.cluster_id == cluster_id);
-            is_same_cluster && (view.members.is_empty() || unstarted_id(view) == own_ids)
-        };
-
         let lineage = views(peers).map(ClusterView::lineage).max().unwrap_or_default();
         if views(peers).any(|view| view.lineage().conflicts_with(lineage)) {
             return Step::Wait(Obstacle::SeveralClusters);
         }
 
+        // A member that still waits for its first log entries lists no members. After a restore
+        // from a backup, all but one start that way, and they need each other's votes.
+        let first_view = views(peers).find(|view| !view.members.is_empty());
+        let own_identity = first_view.and_then(|view| self.unstarted_identity(view));
+        let agrees = |view: &ClusterView| {
+            let Some(own) = own_identity else { return false };
+            view.cluster_id == own.cluster_id
+                && (view.members.is_empty() || self.unstarted_identity(view) == Some(own))
+        };
         if !views(peers).all(agrees) {
             return Step::Wait(Obstacle::NoQuorum);
         }
 
+        // A peer that does not respond may hold the cluster's data.
         let mut unreachable = self.find_unreachable(peers);
         if failpoint::mutant!("bootstrapWithoutAllPeers") {
             unreachable = None;
@@ -354,12 +375,22 @@ impl Joiner {
         }
 
         if let Some(view) = first_view
-            && let Some((_, id)) = own_ids
+            && let Some(own) = own_identity
         {
-            return self.start(id, view, peers);
+            return self.start(own.member_id, view, peers);
         }
 
-        // No peer belongs to a cluster.
+        self.step_without_cluster()
+    }
+
+    /// Returns this machine's IDs, if `view` lists it as a member that has never run.
+    fn unstarted_identity(&self, view: &ClusterView) -> Option<Identity> {
+        let own = self.find_in(view).filter(|own| !has_started(own))?;
+        Some(Identity { cluster_id: view.cluster_id, member_id: MemberId(own.id) })
+    }
+
+    /// Returns the step for when all peers have responded, and none belongs to a cluster.
+    fn step_without_cluster(&self) -> Step<'_> {
         let Some(initial) = &self.initial else { return Step::Wait(Obstacle::NoCluster) };
         let restorer = if self.restores { initial.members.first() } else { None };
         match restorer {

@@ -45,25 +45,31 @@ impl MemberSet {
         let promotes = serde_json::from_slice::<ChangeContext>(&change.context)
             .is_ok_and(|context| context.is_promote);
 
+        let is_member = self.members.contains_key(&id);
+        let is_last_voter = self.is_voter(id) && self.voter_count() == 1;
+        let is_new = !is_member && !self.removed.contains(&id);
+
         // Ignore the conf changes that members reject at apply time.
-        match (change.kind, self.members.get(&id)) {
-            (ConfChangeKind::RemoveNode, Some(false)) if self.voter_count() == 1 => {}
-            (ConfChangeKind::RemoveNode, _) => {
+        match change.kind {
+            ConfChangeKind::RemoveNode if !is_last_voter => {
                 self.members.remove(&id);
                 self.removed.insert(id);
             }
-            (ConfChangeKind::AddNode, Some(_)) if promotes => {
-                self.members.insert(id, false);
+            ConfChangeKind::AddNode if promotes && is_member => {
+                let is_learner = false;
+                self.members.insert(id, is_learner);
             }
-            (ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode, None)
-                if !promotes && !self.removed.contains(&id) =>
-            {
+            ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode if !promotes && is_new => {
                 let is_learner = change.kind == ConfChangeKind::AddLearnerNode;
                 self.members.insert(id, is_learner);
             }
             _ => {}
         }
         Ok(())
+    }
+
+    fn is_voter(&self, id: MemberId) -> bool {
+        self.members.get(&id).is_some_and(|is_learner| !is_learner)
     }
 
     fn voter_count(&self) -> usize {
@@ -112,8 +118,7 @@ pub(crate) fn reconcile_members(
 
     // Only the snapshot's voters must be in the backend, because later additions may have been
     // rejected at apply time.
-    let is_voter = |id: &MemberId| member_set.members.get(id) == Some(&false);
-    let missing = conf.voters.iter().find(|id| is_voter(id) && !store.is_member(**id));
+    let missing = conf.voters.iter().find(|id| member_set.is_voter(**id) && !store.is_member(**id));
     if let Some(id) = missing {
         return Err(Fatal::Corrupt(format!(
             "the WAL and the database do not match: voting member {id:x} is missing from the \

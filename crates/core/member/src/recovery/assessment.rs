@@ -65,6 +65,7 @@ impl<T> Member<T> {
             ..Assessment::default()
         };
 
+        // Report on each member.
         let mut survivors = Vec::new();
         let mut incomparable = None;
         let mut recovered_from = None;
@@ -90,14 +91,16 @@ impl<T> Member<T> {
             assessment.members.push(MemberReport { member: Some(member), ..report });
         }
 
+        // Entries are lost if a position that is known to have existed is beyond the chosen log.
         if let Some(chosen) = choose(&survivors) {
-            let floors = survivors.iter().map(|survivor| survivor.provenance.vote_floor);
-            let floors = floors.chain([self.comparison.known_commit]);
-            let lost = floors.filter(|floor| *floor > chosen.last).max();
+            let vote_floors = survivors.iter().map(|survivor| survivor.provenance.vote_floor);
+            let known_positions = vote_floors.chain([self.comparison.known_commit]);
+            let last_lost = known_positions.filter(|position| *position > chosen.last).max();
             assessment.chosen = chosen.id().0;
-            assessment.lost_index = lost.map_or(0, |floor| floor.index.0);
+            assessment.lost_index = last_lost.map_or(0, |position| position.index.0);
         }
 
+        // `MemberId::NONE` is the lowest ID, so this finds a leader if any survivor knows one.
         let leaders = survivors.iter().map(|survivor| survivor.leader);
         assessment.leader = leaders.fold(own.leader, MemberId::max).0;
 

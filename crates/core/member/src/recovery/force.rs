@@ -84,21 +84,7 @@ fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry
         )));
     }
 
-    // Keep the tail up to the first uncommitted entry that removes this member.
-    let mut member_set = MemberSet::new(local.conf);
-    let mut commit = replay.hard_state.commit.max(local.index);
-    let unapplied = replay.entries.iter().filter(|entry| entry.index > local.index);
-    for entry in unapplied {
-        let is_committed = entry.index <= commit;
-        let before = member_set.clone();
-        member_set.apply(entry)?;
-        if !is_committed && member_set.removed.contains(&local.member_id) {
-            member_set = before;
-            break;
-        }
-        commit = commit.max(entry.index);
-    }
-
+    let (member_set, commit) = commit_tail(replay, local)?;
     if local.removed || member_set.removed.contains(&local.member_id) {
         return Err(Fatal::Config(format!(
             "--force-new-cluster: member {:x} was removed from its cluster; use a member that was \
@@ -111,20 +97,9 @@ fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry
     let to_voter = voter_change(&member_set, local);
     let changes = to_voter.into_iter().chain(removals(&member_set, local.member_id));
 
-    // A torn write can keep the entries of a new term, but lose the hard state that follows them.
-    let mut state = replay.hard_state;
-    let last_term = replay.entries.last().map_or(state.term, |entry| entry.term);
-    let mut is_term_stale = last_term > state.term;
-    if failpoint::mutant!("forcedEntriesKeepOldTerm") {
-        is_term_stale = false;
-    }
-    if is_term_stale {
-        state = HardState { term: last_term, vote: MemberId::NONE, ..state };
-    }
-
-    let term = state.term;
+    let state = hard_state_in_last_term(replay);
     let entry = |(offset, change): (u64, ConfChange)| Entry {
-        term,
+        term: state.term,
         index: commit + offset,
         kind: EntryKind::ConfChange,
         data: change.encode().into(),
@@ -133,6 +108,41 @@ fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry
 
     let commit = added.last().map_or(commit, |entry| entry.index);
     Ok((HardState { commit, ..state }, added))
+}
+
+/// Counts the tail as committed, up to the first uncommitted entry that removes this member.
+/// Returns the resulting membership and commit index.
+fn commit_tail(replay: &Replay, local: &LocalState<'_>) -> Result<(MemberSet, LogIndex), Fatal> {
+    let mut member_set = MemberSet::new(local.conf);
+    let mut commit = replay.hard_state.commit.max(local.index);
+
+    let unapplied = replay.entries.iter().filter(|entry| entry.index > local.index);
+    for entry in unapplied {
+        let is_committed = entry.index <= commit;
+        let before = member_set.clone();
+        member_set.apply(entry)?;
+        if !is_committed && member_set.removed.contains(&local.member_id) {
+            return Ok((before, commit));
+        }
+
+        commit = commit.max(entry.index);
+    }
+
+    Ok((member_set, commit))
+}
+
+/// Returns the WAL's hard state, moved to the last entry's term if that is higher. A torn write can
+/// keep the entries of a new term, but lose the hard state that follows them.
+fn hard_state_in_last_term(replay: &Replay) -> HardState {
+    let state = replay.hard_state;
+    let last_term = replay.entries.last().map_or(state.term, |entry| entry.term);
+
+    let mut is_term_stale = last_term > state.term;
+    if failpoint::mutant!("forcedEntriesKeepOldTerm") {
+        is_term_stale = false;
+    }
+
+    if is_term_stale { HardState { term: last_term, vote: MemberId::NONE, ..state } } else { state }
 }
 
 fn change(kind: ConfChangeKind, node_id: MemberId, context: String) -> ConfChange {

@@ -82,10 +82,12 @@ impl<T> Forwarder<T> {
     where
         T: Responder,
     {
+        // Queue the requests whose retry is due.
         while let Some((_, forward)) = self.backoff.pop_front_if(|(at_ms, _)| *at_ms <= now_ms) {
             self.ready.push_back(forward);
         }
 
+        // Queue or reject the new requests.
         for forward in self.new.drain(..) {
             // Never forward a forwarded request, because two members could pass it back and forth.
             let error = if forward.responder.is_forwarded() {
@@ -99,6 +101,7 @@ impl<T> Forwarder<T> {
             out.push(Output::Reply { responder: forward.responder, result: Err(error) });
         }
 
+        // Start as many attempts as are allowed at once.
         while leader != MemberId::NONE
             && self.inflight.len() < MAX_CONCURRENT
             && let Some(forward) = self.ready.pop_front()

@@ -60,12 +60,18 @@ pub(crate) fn affected_by(entries: &[Entry]) -> Option<BTreeSet<LeaseId>> {
         let request = api::wire::decode_entry(&entry.data).ok()?;
         if let Some(revoke) = request.lease_revoke {
             leases.insert(LeaseId(revoke.id));
-        } else if let Some(batch) = request.lease_checkpoint {
+            continue;
+        }
+        if let Some(batch) = request.lease_checkpoint {
             leases.extend(batch.checkpoints.iter().map(|checkpoint| LeaseId(checkpoint.id)));
-        } else if !matches!(
+            continue;
+        }
+
+        let affects_no_keepalive = matches!(
             Kind::of(&request),
             Kind::LeaseGrant | Kind::Compaction | Kind::Authenticate | Kind::Alarm
-        ) {
+        );
+        if !affects_no_keepalive {
             return None;
         }
     }

@@ -90,6 +90,7 @@ impl AutoCompactor {
         let interval_ms = (period_ms.min(HOUR_MS) / 10).max(1);
         self.next_ms = now_ms + interval_ms;
 
+        // The oldest sample is the target. Keep one period's worth of samples.
         let target = self.samples.front().copied();
         let max_samples =
             usize::try_from(period_ms / interval_ms).unwrap_or(usize::MAX).saturating_add(1);

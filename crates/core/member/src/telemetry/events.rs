@@ -145,6 +145,12 @@ pub(crate) fn recovered(store: &Store, member_id: MemberId, cluster_id: ClusterI
 impl<T> Member<T> {
     /// Logs conditions that are detected by polling. Called once per tick.
     pub(crate) fn tick_events(&mut self) {
+        self.warn_if_unpublished();
+        self.log_disk_space_change();
+    }
+
+    /// Warns once per request timeout while this member's attributes are not published.
+    fn warn_if_unpublished(&mut self) {
         let timeout_ms = request_timeout_ms(&self.config);
         let due_ms = *self.events.publish_warning_ms.get_or_insert(self.now_ms + timeout_ms);
 
@@ -163,7 +169,10 @@ impl<T> Member<T> {
                 "failed to publish local member to cluster through raft"
             );
         }
+    }
 
+    /// Logs when the disk becomes full, and when it has space again.
+    fn log_disk_space_change(&mut self) {
         let is_disk_full = !self.space.has_space();
         if is_disk_full != self.events.disk_full {
             self.events.disk_full = is_disk_full;

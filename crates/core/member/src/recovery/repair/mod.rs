@@ -256,20 +256,17 @@ impl Repair {
             _ => &no_witnesses,
         };
 
+        // Sort the peers into those that can provide a database, and reasons why the others cannot.
         let mut sources = Vec::new();
         let mut obstacles = Vec::new();
         for (url, peer) in peers {
-            let obstacle = match check_source(&own, log.committed, peer, witnesses) {
-                Err(obstacle) => obstacle,
-                Ok(()) if self.is_too_far_behind(peer, log.last)? => {
-                    "it lacks entries that this member has"
-                }
-                Ok(()) => {
-                    sources.push((url.as_str(), peer));
-                    continue;
-                }
-            };
-            obstacles.push(format!("{url}: {obstacle}"));
+            if let Err(obstacle) = check_source(&own, log.committed, peer, witnesses) {
+                obstacles.push(format!("{url}: {obstacle}"));
+            } else if self.is_too_far_behind(peer, log.last)? {
+                obstacles.push(format!("{url}: it lacks entries that this member has"));
+            } else {
+                sources.push((url.as_str(), peer));
+            }
         }
 
         if sources.is_empty() {

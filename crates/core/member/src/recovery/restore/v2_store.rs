@@ -19,52 +19,63 @@ fn node(path: &str, index: usize, value: &str, children: &str) -> String {
 /// Returns the v2 store's JSON, byte-identical to Go etcd's after `members` were added in this
 /// order.
 pub fn v2_json(members: &[Member]) -> String {
-    let attributes = |member: &Member| {
-        let urls: Vec<String> = member.peer_urls.iter().map(|url| json_string(url)).collect();
-        format!("{{\"peerURLs\":[{}]}}", urls.join(","))
-    };
-    let path = |member: &Member| format!("/0/members/{:x}", member.id);
+    let root = root_node(members);
 
-    let mut nodes: Vec<(String, String)> = (1..)
-        .zip(members)
-        .map(|(index, member)| {
-            let path = path(member);
-            let raft = node(&format!("{path}/raftAttributes"), index, &attributes(member), "null");
-            let name = format!("{:x}", member.id);
-            let children = format!("{{\"raftAttributes\":{raft}}}");
-            let json = format!("\"{name}\":{}", node(&path, index, "", &children));
-            (name, json)
-        })
-        .collect();
-    nodes.sort();
-    let nodes: Vec<String> = nodes.into_iter().map(|(_, node)| node).collect();
-
-    let members_node = node("/0/members", 1, "", &format!("{{{}}}", nodes.join(",")));
-    let zero = format!("{{\"members\":{members_node}}}");
-    let tree = format!("{{\"0\":{},\"1\":{}}}", node("/0", 0, "", &zero), node("/1", 0, "", "{}"));
-
-    let mut events: Vec<String> = (1..)
-        .zip(members)
-        .map(|(index, member): (usize, _)| {
-            format!(
-                "{{\"action\":\"create\",\"node\":{{\"key\":\"{}/raftAttributes\",\"value\":{},\"\
-                 modifiedIndex\":{index},\"createdIndex\":{index}}}}}",
-                path(member),
-                json_string(&attributes(member))
-            )
-        })
-        .collect();
+    let mut events: Vec<String> =
+        (1..).zip(members).map(|(index, member)| create_event(index, member)).collect();
     events.resize(EVENTS.max(events.len()), "null".into());
 
     let count = members.len();
     format!(
-        "{{\"Root\":{},\"WatcherHub\":{{\"EventHistory\":{{\"Queue\":{{\"Events\":[{}],\"Size\":\
-         {count},\"Front\":0,\"Back\":{count},\"Capacity\":{EVENTS}}},\"StartIndex\":1,\"\
+        "{{\"Root\":{root},\"WatcherHub\":{{\"EventHistory\":{{\"Queue\":{{\"Events\":[{}],\
+         \"Size\":{count},\"Front\":0,\"Back\":{count},\"Capacity\":{EVENTS}}},\"StartIndex\":1,\"\
          LastIndex\":{count}}}}},\"CurrentIndex\":{count},\"Stats\":{},\"CurrentVersion\":2}}",
-        node("/", 0, "", &tree),
         events.join(","),
         stats(count)
     )
+}
+
+/// Returns the whole tree: `/0` has the membership, and `/1` is the empty key space.
+fn root_node(members: &[Member]) -> String {
+    let mut by_name: Vec<(String, String)> = (1..)
+        .zip(members)
+        .map(|(index, member)| (format!("{:x}", member.id), member_node(index, member)))
+        .collect();
+    by_name.sort();
+    let fields: Vec<String> =
+        by_name.iter().map(|(name, json)| format!("\"{name}\":{json}")).collect();
+
+    let members_node = node("/0/members", 1, "", &format!("{{{}}}", fields.join(",")));
+    let cluster_node = node("/0", 0, "", &format!("{{\"members\":{members_node}}}"));
+    let keys_node = node("/1", 0, "", "{}");
+    node("/", 0, "", &format!("{{\"0\":{cluster_node},\"1\":{keys_node}}}"))
+}
+
+/// Returns the directory of `member`, which was created at `index`.
+fn member_node(index: usize, member: &Member) -> String {
+    let path = member_path(member);
+    let attributes =
+        node(&format!("{path}/raftAttributes"), index, &raft_attributes(member), "null");
+    node(&path, index, "", &format!("{{\"raftAttributes\":{attributes}}}"))
+}
+
+/// Returns the event that records the addition of `member` at `index`.
+fn create_event(index: usize, member: &Member) -> String {
+    format!(
+        "{{\"action\":\"create\",\"node\":{{\"key\":\"{}/raftAttributes\",\"value\":{},\"\
+         modifiedIndex\":{index},\"createdIndex\":{index}}}}}",
+        member_path(member),
+        json_string(&raft_attributes(member))
+    )
+}
+
+fn member_path(member: &Member) -> String {
+    format!("/0/members/{:x}", member.id)
+}
+
+fn raft_attributes(member: &Member) -> String {
+    let urls: Vec<String> = member.peer_urls.iter().map(|url| json_string(url)).collect();
+    format!("{{\"peerURLs\":[{}]}}", urls.join(","))
 }
 
 fn stats(created: usize) -> String {
