@@ -27,6 +27,8 @@ const PROMPT_MS: u64 = 2 * MAX_POLL_INTERVAL_MS;
 const GAP_POSITIONS: u64 = 1 << 32;
 /// Maximum number of leases without new keys that one poll looks up.
 const MAX_LOOKUPS: usize = 1000;
+/// The TTL in seconds that is recorded for a lease whose real one is unknown.
+const SHORTEST_TTL: i64 = 1;
 
 /// The version of a cluster's users and roles. Later versions sort last, because disabling
 /// authentication raises the revision.
@@ -224,33 +226,40 @@ impl ChangeTracker {
     /// Returns the deltas that `poll` covers.
     pub fn on_poll(&mut self, poll: Poll) -> Vec<TimedDelta> {
         let covered = poll.revision.min(poll.received);
-        let mut deltas = Vec::new();
-
-        let mut attached: BTreeSet<i64> = BTreeSet::new();
-        while let Some(received) = self.pending.pop_front_if(|r| r.revision <= covered) {
-            self.pending_bytes -= memory_use(&received.writes);
-            attached.extend(&received.leases);
-            deltas.push(self.delta_of_events(received, &poll));
-        }
-        assert!(
-            !self.pending.is_empty() || self.pending_bytes == 0,
-            "only pending events are counted"
-        );
-
-        self.revoked.retain(|id| !attached.contains(id));
+        let mut deltas = self.take_event_deltas(covered, &poll);
 
         let mut has_auth_changed = poll.auth != self.auth;
         if failpoint::mutant!("backupAuthChangeIgnored") {
             has_auth_changed = false;
         }
         if has_auth_changed {
+            // Drop the events, because it is unknown which users they go with.
             deltas = vec![self.skip_gap(&poll)];
         }
 
-        if covered == poll.revision {
+        let has_all_events = covered == poll.revision;
+        if has_all_events {
             deltas.extend(self.delta_of_leases(&poll));
             self.confirmed = Some(poll.started);
         }
+        deltas
+    }
+
+    /// Removes the pending events up to the revision `covered`, and returns their deltas.
+    fn take_event_deltas(&mut self, covered: Revision, poll: &Poll) -> Vec<TimedDelta> {
+        let mut deltas = Vec::new();
+        let mut attached_leases: BTreeSet<i64> = BTreeSet::new();
+        while let Some(received) = self.pending.pop_front_if(|r| r.revision <= covered) {
+            self.pending_bytes -= memory_use(&received.writes);
+            attached_leases.extend(&received.leases);
+            deltas.push(self.delta_of_events(received, poll));
+        }
+        assert!(
+            !self.pending.is_empty() || self.pending_bytes == 0,
+            "only pending events are counted"
+        );
+
+        self.revoked.retain(|id| !attached_leases.contains(id));
         deltas
     }
 
@@ -264,7 +273,7 @@ impl ChangeTracker {
         for id in leases {
             // A lease that is gone by now gets the shortest TTL, so that its keys still expire.
             let known = self.leases.get(&id).copied();
-            let ttl = poll.ttls.get(&id).copied().flatten().or(known).unwrap_or(1);
+            let ttl = poll.ttls.get(&id).copied().flatten().or(known).unwrap_or(SHORTEST_TTL);
             self.leases.insert(id, ttl);
             writes.push(Write::lease(id, Some(ttl)));
         }
@@ -291,12 +300,14 @@ impl ChangeTracker {
             return None;
         }
 
+        // Record the revocations that the previous poll found.
         let mut writes = Vec::new();
         for id in std::mem::take(&mut self.revoked) {
             self.leases.remove(&id);
             writes.push(Write::lease(id, None));
         }
 
+        // Record this poll's grants now, and leave its revocations to the next poll.
         for (&id, &ttl) in &poll.ttls {
             let was_doubtful = self.doubtful.remove(&id);
             match ttl {
@@ -357,7 +368,7 @@ impl ChangeTracker {
         // A restore may start from this snapshot or an earlier one, so record the differences.
         self.on_leases_listed(&summary.leases);
         for id in summary.leases {
-            self.leases.entry(id).or_insert(1);
+            self.leases.entry(id).or_insert(SHORTEST_TTL);
         }
 
         // A snapshot with newer users belongs in the gap that the next poll opens.

@@ -236,27 +236,39 @@ impl Inventory {
         heads.extend(promotion.and_then(|p| self.claim(p.timeline)).map(|claim| claim.timeline));
         heads.retain(|timeline| !is_retired(*timeline));
 
-        // Later successors come first, so one pass follows a whole line of them.
-        let mut superseded = BTreeSet::new();
-        for succession in self.successions().rev() {
-            let Succession { successor, predecessor, .. } = succession;
-            let has_heir = heads.contains(&successor) || superseded.contains(&successor);
-            if has_heir && self.is_valid(&succession) {
-                superseded.insert(predecessor);
-            }
-        }
+        let superseded = self.superseded_by(&heads);
         heads.retain(|timeline| !superseded.contains(timeline));
 
-        let role = |timeline: Timeline| match timeline {
-            _ if superseded.contains(&timeline) => Role::Superseded,
-            _ if is_retired(timeline) => Role::Retired,
-            _ if heads.contains(&timeline) && heads.len() == 1 => Role::Current,
-            _ if heads.contains(&timeline) => Role::Rival,
-            _ if self.objectors(timeline).next().is_some() => Role::Refused,
-            _ => Role::Pending,
+        let role = |timeline: Timeline| {
+            if superseded.contains(&timeline) {
+                Role::Superseded
+            } else if is_retired(timeline) {
+                Role::Retired
+            } else if heads.contains(&timeline) {
+                if heads.len() == 1 { Role::Current } else { Role::Rival }
+            } else if self.objectors(timeline).next().is_some() {
+                Role::Refused
+            } else {
+                Role::Pending
+            }
         };
         let timelines = self.timelines().into_iter().chain(heads.iter().copied());
         timelines.map(|timeline| (timeline, role(timeline))).collect()
+    }
+
+    /// Returns the timelines from which a line of valid successions leads to one of `heads`.
+    fn superseded_by(&self, heads: &BTreeSet<Timeline>) -> BTreeSet<Timeline> {
+        let mut superseded = BTreeSet::new();
+
+        // Later successors come first, so one pass follows a whole line of them.
+        for succession in self.successions().rev() {
+            let Succession { successor, predecessor, .. } = succession;
+            let leads_to_head = heads.contains(&successor) || superseded.contains(&successor);
+            if leads_to_head && self.is_valid(&succession) {
+                superseded.insert(predecessor);
+            }
+        }
+        superseded
     }
 
     /// Returns whether nothing shows that the predecessor kept running.

@@ -165,27 +165,29 @@ impl DataDir {
     /// Renames the staged directories. The WAL comes last, because a member without one does not
     /// start on this data.
     fn move_into_place(&self) -> Result<(), Error> {
-        let from = &self.staging;
-        let to = &self.layout;
-        let default_wal = to.member.join("wal");
+        let staging = &self.staging;
+        let target = &self.layout;
+        let has_separate_wal = target.wal != target.member.join("wal");
 
         // Unless the WAL's place is the default one, it must not travel with the database.
-        let mut wal = from.wal.clone();
-        if to.wal != default_wal && wal.starts_with(&from.member) {
-            wal = from.data.join("wal");
-            self.rename(&from.wal, &wal).map_err(Error::at(&wal))?;
+        let mut staged_wal = staging.wal.clone();
+        if has_separate_wal && staged_wal.starts_with(&staging.member) {
+            staged_wal = staging.data.join("wal");
+            self.rename(&staging.wal, &staged_wal).map_err(Error::at(&staged_wal))?;
         }
 
-        for dir in [&from.snap, &from.member] {
+        for dir in [&staging.snap, &staging.member] {
             self.disk.sync_dir(dir).map_err(Error::at(dir))?;
         }
-        self.rename(&from.member, &to.member).map_err(Error::at(&to.member))?;
+        self.rename(&staging.member, &target.member).map_err(Error::at(&target.member))?;
 
-        if to.wal != default_wal
-            && let Err(e) = self.rename(&wal, &to.wal)
-        {
-            let _ = self.disk.rename(&to.member, &from.member);
-            return Err(Error::at(&to.wal)(e));
+        if !has_separate_wal {
+            return Ok(());
+        }
+        if let Err(e) = self.rename(&staged_wal, &target.wal) {
+            // Take the database back, so that the failed restore leaves no data behind.
+            let _ = self.disk.rename(&target.member, &staging.member);
+            return Err(Error::at(&target.wal)(e));
         }
         Ok(())
     }

@@ -99,20 +99,24 @@ impl<'a> Locator<'a> {
     }
 
     fn locate_time(&mut self, catalog: &Catalog, target_ms: u64) -> Result<Located, Error> {
+        // Narrow the bounds by the objects' names.
         let mut bounds = Bounds { target_ms, before: None, after: None };
         let mut straddling = Vec::new();
         for object in &catalog.objects {
             let first_after = object.start().unwrap_or(object.end.position) + 1;
             let is_decided = bounds.add(object.time, object.end, first_after);
-            if !is_decided && object.start().is_some() {
+            let is_change_file = object.start().is_some();
+            if !is_decided && is_change_file {
                 straddling.push(*object);
             }
         }
 
+        // Narrow them further by the changes in the files that straddle the target.
         let steps = self.read_steps(straddling)?;
         if has_conflict(&steps) {
             return Ok(Located::Unclear(FORKED.to_owned()));
         }
+
         let mut changes = BTreeMap::new();
         for step in steps {
             if let Some(time) = step.time {
@@ -121,55 +125,7 @@ impl<'a> Locator<'a> {
             }
         }
 
-        let Some((point, _)) = bounds.before else { return Ok(Located::Outside) };
-        let time_ms = match changes.get(&point.position) {
-            Some(Step { time: Some(time), .. }) if time.latest_ms <= target_ms => time.latest_ms,
-            _ => bounds.time_of_before(catalog),
-        };
-
-        // The end of a range, as it is listed, belongs to it.
-        let is_at_end = |window: &crate::Window| {
-            window.last.end.position == point.position && window.until_ms == target_ms
-        };
-        let next = point.position + 1;
-        let after = match bounds.after {
-            Some(after) if after <= next => after,
-            _ if catalog.windows().iter().any(is_at_end) => next,
-            Some(after) => after,
-            None if failpoint::mutant!("backupUncoveredTimeAccepted") => next,
-            None => return Ok(Located::Outside),
-        };
-
-        let time = names::time(target_ms);
-        let mut is_out_of_order = after < next;
-        if failpoint::mutant!("backupTimeOrderAssumed") {
-            is_out_of_order = false;
-        }
-        if is_out_of_order {
-            return Ok(Located::Unclear(format!(
-                "a clock was set back or forward, so {time} can mean revision {} or an earlier \
-                 one; restore to a revision instead",
-                point.revision
-            )));
-        }
-
-        // The changes between the bounds may have been made before or after the target.
-        for position in next..after {
-            match changes.get(&position) {
-                None => return Ok(Located::Outside),
-                Some(step) if step.has_effect => {
-                    let latest = changes.range(..after).next_back().map_or(step, |(_, last)| last);
-                    return Ok(Located::Unclear(format!(
-                        "at {time}, the revision was between {} and {}, but the times of those \
-                         changes are uncertain, because they were seen late or the uploader's \
-                         clock differed from the store's; restore to a revision instead",
-                        point.revision, latest.point.revision
-                    )));
-                }
-                Some(_) => {}
-            }
-        }
-        Ok(Located::At(point, time_ms))
+        Ok(bounds.resolve(catalog, &changes))
     }
 
     /// Returns the steps of those `files` that are usable.
@@ -214,6 +170,68 @@ impl Bounds {
             return true;
         }
         false
+    }
+
+    /// Returns the state at the target, if the bounds leave only one. `changes` has the changes
+    /// that were read, by position.
+    fn resolve(&self, catalog: &Catalog, changes: &BTreeMap<u64, Step>) -> Located {
+        let target_ms = self.target_ms;
+        let Some((point, _)) = self.before else { return Located::Outside };
+        let time_ms = match changes.get(&point.position) {
+            Some(Step { time: Some(time), .. }) if time.latest_ms <= target_ms => time.latest_ms,
+            _ => self.time_of_before(catalog),
+        };
+
+        let first_uncertain = point.position + 1;
+        let Some(first_after) = self.first_after(catalog, point) else { return Located::Outside };
+
+        let time = names::time(target_ms);
+        let mut is_out_of_order = first_after < first_uncertain;
+        if failpoint::mutant!("backupTimeOrderAssumed") {
+            is_out_of_order = false;
+        }
+        if is_out_of_order {
+            return Located::Unclear(format!(
+                "a clock was set back or forward, so {time} can mean revision {} or an earlier \
+                 one; restore to a revision instead",
+                point.revision
+            ));
+        }
+
+        // The changes between the bounds may have been made before or after the target.
+        for position in first_uncertain..first_after {
+            let Some(step) = changes.get(&position) else { return Located::Outside };
+            if step.has_effect {
+                let latest =
+                    changes.range(..first_after).next_back().map_or(step, |(_, last)| last);
+                return Located::Unclear(format!(
+                    "at {time}, the revision was between {} and {}, but the times of those changes \
+                     are uncertain, because they were seen late or the uploader's clock differed \
+                     from the store's; restore to a revision instead",
+                    point.revision, latest.point.revision
+                ));
+            }
+        }
+
+        Located::At(point, time_ms)
+    }
+
+    /// Returns the first position that counts as later than the target, given the last state
+    /// `before` it. Returns `None` if the history ends too early to have one.
+    fn first_after(&self, catalog: &Catalog, before: Point) -> Option<u64> {
+        // The end of a range, as it is listed, belongs to it.
+        let is_at_end = |window: &crate::Window| {
+            window.last.end.position == before.position && window.until_ms == self.target_ms
+        };
+
+        let next = before.position + 1;
+        match self.after {
+            Some(after) if after <= next => Some(after),
+            _ if catalog.windows().iter().any(is_at_end) => Some(next),
+            Some(after) => Some(after),
+            None if failpoint::mutant!("backupUncoveredTimeAccepted") => Some(next),
+            None => None,
+        }
     }
 
     /// Returns the time to show for the state before the target.

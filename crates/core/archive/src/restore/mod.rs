@@ -83,6 +83,15 @@ struct Candidate {
     catalog: Catalog,
 }
 
+/// The place of a target in the history of one candidate.
+#[derive(Clone, Copy)]
+struct Found {
+    /// The index of the candidate.
+    index: usize,
+    point: Point,
+    time_ms: u64,
+}
+
 /// The state that a request selects.
 #[derive(Clone, Debug)]
 pub struct Choice {
@@ -171,12 +180,15 @@ impl Backup {
     /// The backup does not cover the target, more than one state fits it, or the store failed.
     pub fn choose(&self, request: &Request) -> Result<Choice, Error> {
         let mut candidates = self.candidates(&request.timeline)?;
-        let searched = if request.target == Target::Latest { 1 } else { candidates.len() };
+        let search_count = if request.target == Target::Latest { 1 } else { candidates.len() };
         let mut locator = Locator::new(&*self.store, &request.keys);
 
-        let mut found: Vec<(usize, Point, u64)> = Vec::new();
-        let mut cause = None;
-        for (index, Candidate { timeline, catalog }) in candidates[..searched].iter().enumerate() {
+        // Look for the target in each history.
+        let mut found = Vec::new();
+        let mut first_doubt = None;
+        for (index, Candidate { timeline, catalog }) in
+            candidates[..search_count].iter().enumerate()
+        {
             match locator.locate(catalog, request.target)? {
                 Located::At(point, time_ms) => {
                     // A recovered cluster may begin with the revision at which the old one ended.
@@ -184,33 +196,37 @@ impl Backup {
                         && !found.is_empty()
                         && catalog.tip().is_some_and(|tip| tip.end == point);
                     if !is_end_of_predecessor {
-                        found.push((index, point, time_ms));
+                        found.push(Found { index, point, time_ms });
                     }
                 }
                 Located::Outside => {}
                 Located::Unclear(reason) => {
-                    cause.get_or_insert(format!("{}: {reason}", self.directory(*timeline)));
+                    first_doubt.get_or_insert(format!("{}: {reason}", self.directory(*timeline)));
                 }
             }
         }
-
         let unusable = locator.into_unusable();
-        let cause = match (cause, &found[..]) {
-            (None, &[(chosen, point, time_ms)]) => {
+
+        // Succeed only with exactly one state, and no history that leaves a doubt.
+        if first_doubt.is_none() {
+            if let [Found { index: chosen, point, time_ms }] = found[..] {
                 let Candidate { timeline, catalog } = &candidates[chosen];
                 let plan = catalog.plan(point.position);
                 let timeline = plan.map_or(*timeline, |plan| plan.last().timeline);
                 return Ok(Choice { timeline, point, time_ms, candidates, chosen, unusable });
             }
-            (None, [_, _, ..]) => {
-                let timelines = found.iter().map(|(index, ..)| candidates[*index].timeline);
+            if found.len() > 1 {
+                let timelines = found.iter().map(|found| candidates[found.index].timeline);
                 return Err(self.ambiguous("has this point in several timelines", timelines));
             }
-            (_, _) if !unusable.is_empty() => self.cannot_use(&unusable[0]),
-            (Some(cause), _) => cause,
-            (None, []) => self.describe_miss(&candidates[0], request.target),
-        };
+        }
 
+        // Explain the failure.
+        let cause = match (unusable.first(), first_doubt) {
+            (Some(first_unusable), _) => self.cannot_use(first_unusable),
+            (None, Some(doubt)) => doubt,
+            (None, None) => self.describe_miss(&candidates[0], request.target),
+        };
         remove_unusable(&mut candidates, &unusable);
         Err(self.unrestorable(&cause, candidates, request))
     }
@@ -218,39 +234,11 @@ impl Backup {
     /// Returns the timelines that a restore may use, newest first: the one that `name` selects, or
     /// else the current one and those that it has superseded.
     fn candidates(&self, name: &str) -> Result<Vec<Candidate>, Error> {
-        let roles = self.inventory.roles();
-        let with_role = |wanted: Role| {
-            let matching = roles.iter().rev().filter(move |(_, role)| **role == wanted);
-            matching.map(|(timeline, _)| *timeline)
-        };
-
-        let timelines: Vec<Timeline> = match self.inventory.find(name) {
-            Some(timeline) => vec![timeline],
-            None if self.is_empty() => {
-                let url = self.store.url();
-                return Err(Error::Unrestorable(format!(
-                    "there is no backup at {url}; check the URL"
-                )));
-            }
-            None if !name.is_empty() => {
-                let all = self.inventory.catalogs.keys().rev().copied();
-                return Err(self.ambiguous(&format!("has no timeline {name:?}"), all));
-            }
-            None if failpoint::mutant!("backupNewestTimelineWins") => {
-                self.inventory.catalogs.keys().rev().copied().collect()
-            }
-            None if with_role(Role::Current).next().is_none() => {
-                let problem = "holds the backups of several clusters";
-                let others = with_role(Role::Rival).chain(with_role(Role::Retired));
-                let stored = others.filter(|other| self.inventory.catalogs.contains_key(other));
-                return Err(self.ambiguous(problem, stored));
-            }
-            None => with_role(Role::Current).chain(with_role(Role::Superseded)).collect(),
-        };
-
         let mut candidates = Vec::new();
         let mut included = BTreeSet::new();
-        for timeline in timelines {
+
+        for timeline in self.select_timelines(name)? {
+            // A timeline that is part of a newer one's history is no candidate of its own.
             if !included.contains(&timeline) {
                 let (catalog, parts) = self.inventory.history(timeline);
                 included.extend(parts);
@@ -258,6 +246,40 @@ impl Backup {
             }
         }
         Ok(candidates)
+    }
+
+    /// Returns the timelines from which [`Backup::candidates`] starts.
+    fn select_timelines(&self, name: &str) -> Result<Vec<Timeline>, Error> {
+        let roles = self.inventory.roles();
+        let with_role = |wanted: Role| {
+            let matching = roles.iter().rev().filter(move |(_, role)| **role == wanted);
+            matching.map(|(timeline, _)| *timeline)
+        };
+        let newest_first = self.inventory.catalogs.keys().rev().copied();
+
+        if let Some(timeline) = self.inventory.find(name) {
+            return Ok(vec![timeline]);
+        }
+        if self.is_empty() {
+            let url = self.store.url();
+            return Err(Error::Unrestorable(format!("there is no backup at {url}; check the URL")));
+        }
+        if !name.is_empty() {
+            return Err(self.ambiguous(&format!("has no timeline {name:?}"), newest_first));
+        }
+
+        // The request names no timeline, so the roles decide.
+        if failpoint::mutant!("backupNewestTimelineWins") {
+            return Ok(newest_first.collect());
+        }
+        let has_current = with_role(Role::Current).next().is_some();
+        if !has_current {
+            let others = with_role(Role::Rival).chain(with_role(Role::Retired));
+            let stored = others.filter(|other| self.inventory.catalogs.contains_key(other));
+            return Err(self.ambiguous("holds the backups of several clusters", stored));
+        }
+
+        Ok(with_role(Role::Current).chain(with_role(Role::Superseded)).collect())
     }
 
     /// Creates the file `db` in `dir`, with the chosen state and its history. Uses other objects in

@@ -19,29 +19,36 @@ const REVISIONS_PER_MS: i64 = 20;
 /// store, so the time since each timeline's end counts too. A wrong clock can use up only a
 /// sixteenth of the revisions that are left below [`REVISION_LIMIT`], which covers ten years.
 pub fn revision_after_restore(now_ms: u64, inventory: &Inventory, timeline: Timeline) -> Revision {
+    // Each timeline is last known from its newest object, and from its claim.
     let tips = inventory.catalogs.values().filter_map(Catalog::tip);
     let tips = tips.map(|tip| (tip.timeline, tip.end.revision, tip.time.latest_ms));
     let claims = inventory.claims().map(|c| (c.timeline, c.point.revision, c.time_ms));
 
-    let own_end = inventory.catalogs.get(&timeline).and_then(Catalog::tip);
-    let plausible =
-        own_end.map_or(0, |tip| tip.end.revision.0).saturating_add(REVISION_LIMIT.0 / 4);
+    // No restore jumps further than this, so a higher revision is a stray name.
+    let own_tip = inventory.catalogs.get(&timeline).and_then(Catalog::tip);
+    let own_revision = own_tip.map_or(0, |tip| tip.end.revision.0);
+    let max_plausible = own_revision.saturating_add(REVISION_LIMIT.0 / 4);
 
     let mut highest = 0;
     for (other, revision, time_ms) in tips.chain(claims) {
-        // No restore jumps further, so a higher revision is a stray name.
-        let counts = other.is_related_to(timeline.cluster_id) && revision.0 <= plausible;
-        if !counts {
-            continue;
+        if other.is_related_to(timeline.cluster_id) && revision.0 <= max_plausible {
+            let elapsed_ms = now_ms.saturating_sub(time_ms);
+            highest = highest.max(extrapolate(revision, elapsed_ms));
         }
-
-        let elapsed_ms = i64::try_from(now_ms.saturating_sub(time_ms)).unwrap_or(i64::MAX);
-        let mut unseen = elapsed_ms.saturating_mul(REVISIONS_PER_MS);
-        if revision < REVISION_LIMIT {
-            unseen = unseen.min((REVISION_LIMIT.0 - revision.0) / 16);
-        }
-        highest = highest.max(revision.0.saturating_add(unseen));
     }
 
     Revision(highest.saturating_add(RECOMMENDED_BUMP))
+}
+
+/// Returns the revision that a cluster may have reached `elapsed_ms` after it was at `revision`.
+fn extrapolate(revision: Revision, elapsed_ms: u64) -> i64 {
+    let elapsed_ms = i64::try_from(elapsed_ms).unwrap_or(i64::MAX);
+    let mut unseen = elapsed_ms.saturating_mul(REVISIONS_PER_MS);
+
+    // Limit the damage that a wrong clock can do.
+    if revision < REVISION_LIMIT {
+        unseen = unseen.min((REVISION_LIMIT.0 - revision.0) / 16);
+    }
+
+    revision.0.saturating_add(unseen)
 }

@@ -472,6 +472,7 @@ impl Uploader {
             return None;
         }
 
+        // Take the changes up to the next stored file, as far as they fit in one file.
         let start = self.buffer.start();
         let limit = if self.is_leader { self.buffer.end() } else { self.fill_until };
         let end = self.stored.next_start(start).map_or(limit, |next| next.min(limit));
@@ -486,7 +487,8 @@ impl Uploader {
             deltas.push(delta.clone());
         }
 
-        if deltas.last()?.delta.point.position < limit {
+        let has_more = deltas.last()?.delta.point.position < limit;
+        if has_more {
             self.schedule.hurry(TaskKind::Changes);
         }
 
@@ -658,23 +660,11 @@ impl Uploader {
 
     fn on_listed(&mut self, now: Now, listing: Listing) {
         self.confirm(listing.confirmation);
-        self.uptime = Some(Uptime::update(self.uptime, now, &listing.inventory));
-        if let Some(clock) = listing.clock {
-            self.clock = Some(clock);
-            let time = clock.time_at(now);
-            if time.earliest_ms < time.latest_ms {
-                self.notices.push(Notice::ClocksDiffer(time));
-            }
-        }
+        self.update_clocks(now, &listing);
 
-        let could_upload = self.is_listed && self.chain_reaches_buffer();
+        let could_upload_before = self.is_listed && self.chain_reaches_buffer();
         self.update_ownership(now, &listing);
-        let timeline = self.ownership.timeline();
-        for object in self.stored.replace(timeline, &listing, self.is_leader) {
-            let reason = Invalid::Contents("its size has changed".to_owned());
-            self.on_damaged(object, reason);
-        }
-        self.release_covered();
+        self.update_stored(&listing);
 
         if listing.inventory.records != self.records {
             self.records = listing.inventory.records;
@@ -687,7 +677,8 @@ impl Uploader {
             self.fill_until = self.fill_until.max(overdue);
         }
 
-        if !could_upload {
+        // Schedule the work that follows from the listing.
+        if !could_upload_before {
             self.schedule.hurry(TaskKind::Changes);
         }
         self.is_listed = true;
@@ -696,32 +687,62 @@ impl Uploader {
         self.schedule_listing(now, listing.started);
     }
 
+    /// Updates the uptime and the store's clock from `listing`, and reports if the clocks differ.
+    fn update_clocks(&mut self, now: Now, listing: &Listing) {
+        self.uptime = Some(Uptime::update(self.uptime, now, &listing.inventory));
+
+        let Some(clock) = listing.clock else { return };
+        self.clock = Some(clock);
+
+        let time = clock.time_at(now);
+        if time.earliest_ms < time.latest_ms {
+            self.notices.push(Notice::ClocksDiffer(time));
+        }
+    }
+
+    /// Takes the timeline's objects from `listing`, and drops the deltas that they cover.
+    fn update_stored(&mut self, listing: &Listing) {
+        let timeline = self.ownership.timeline();
+        let resized = self.stored.replace(timeline, listing, self.is_leader);
+        for object in resized {
+            let reason = Invalid::Contents("its size has changed".to_owned());
+            self.on_damaged(object, reason);
+        }
+
+        self.release_covered();
+    }
+
+    /// Decides from `listing` which timeline this cluster may write, and reports what has changed.
     fn update_ownership(&mut self, now: Now, listing: &Listing) {
-        let proven = self.ownership.proven();
-        let ownership = self.ownership.status().clone();
-        let records =
+        let old_proven = self.ownership.proven();
+        let old_status = self.ownership.status().clone();
+        let missing_records =
             self.ownership.update(now, &self.config, listing, &self.buffer, self.is_leader);
 
+        // Only the leader adds records.
         if self.is_leader {
-            for record in &records {
+            for record in &missing_records {
                 if let Record::Objection { claimant, .. } = record {
                     self.notices.push(Notice::Objected(*claimant));
                 }
             }
-            self.new_records = records;
+            self.new_records = missing_records;
         }
 
+        // Report a newly proven timeline.
         let Some(timeline) = self.ownership.timeline() else { return };
-        let is_new = self.listings == 0 || proven != Some(timeline);
-        if is_new && self.ownership.proven().is_some() {
+        let has_proof = self.ownership.proven().is_some();
+        let is_new = self.listings == 0 || old_proven != Some(timeline);
+        if is_new && has_proof {
             self.notices.push(Notice::Timeline(timeline));
         }
 
-        let current = self.ownership.status();
-        let is_observing =
-            *current == OwnershipStatus::Current && self.ownership.proven().is_none();
-        if *current != ownership && *current != OwnershipStatus::Waiting && !is_observing {
-            self.notices.push(Notice::Ownership(timeline, current.clone()));
+        // Report a new status, unless it is only provisional.
+        let status = self.ownership.status();
+        let is_observing = *status == OwnershipStatus::Current && !has_proof;
+        let is_provisional = *status == OwnershipStatus::Waiting || is_observing;
+        if *status != old_status && !is_provisional {
+            self.notices.push(Notice::Ownership(timeline, status.clone()));
             self.schedule.hurry(TaskKind::Snapshot);
         }
     }

@@ -183,9 +183,10 @@ impl Ownership {
     /// Leaves a timeline that is gone or has another writer, and moves to the newest one that has
     /// this cluster's history.
     fn choose_timeline(&mut self, history: &History<'_>) {
-        let before = self.timeline;
+        let old_timeline = self.timeline;
         let timelines = history.listing.inventory.timelines();
 
+        // Leave the current timeline if it has another writer or is gone.
         if let Some(current) = self.timeline {
             let is_foreign = history.relation(current) == Relation::Foreign;
             if is_foreign {
@@ -197,18 +198,19 @@ impl Ownership {
             }
         }
 
+        // Go from the oldest to the newest, so that the newest own timeline wins.
         for timeline in timelines {
-            let is_earlier = Some(timeline) < self.timeline || Some(timeline) <= self.abandoned;
-            let is_new_claim = Some(timeline) == self.claimed && !self.has_proof;
-            if is_earlier && !is_new_claim || Some(timeline) == self.abandoned {
+            if !self.may_move_to(timeline) {
                 continue;
             }
 
-            // A standalone uploader cannot tell its cluster from a copy, so it trusts no other.
-            let relation = match timeline {
-                _ if Some(timeline) == self.claimed => Relation::Live,
-                _ if history.config.is_external => Relation::Unknown,
-                _ => history.relation(timeline),
+            let relation = if Some(timeline) == self.claimed {
+                Relation::Live
+            } else if history.config.is_external {
+                // A standalone uploader cannot tell its cluster from a copy, so it trusts no other.
+                Relation::Unknown
+            } else {
+                history.relation(timeline)
             };
             if relation.is_own() {
                 self.timeline = Some(timeline);
@@ -217,9 +219,21 @@ impl Ownership {
             }
         }
 
-        if self.timeline != before {
+        if self.timeline != old_timeline {
             self.found_ms = None;
         }
+    }
+
+    /// Returns whether `timeline` may take the place of the current one. An earlier one may do so
+    /// only if this process has claimed it and still lacks proof.
+    fn may_move_to(&self, timeline: Timeline) -> bool {
+        if Some(timeline) == self.abandoned {
+            return false;
+        }
+
+        let is_earlier = Some(timeline) < self.timeline || Some(timeline) < self.abandoned;
+        let is_new_claim = Some(timeline) == self.claimed && !self.has_proof;
+        !is_earlier || is_new_claim
     }
 
     /// Returns the claim of a new timeline.
@@ -286,19 +300,30 @@ impl History<'_> {
 
     /// Returns how one stored point relates to this history.
     fn relation_of_point(&self, stored: Point, term_hash: u32) -> Relation {
-        if let Some(own) = self.buffer.point(stored.position) {
-            if !own.matches(&stored) {
-                return Relation::Foreign;
-            }
+        self.relation_by_buffer(stored).unwrap_or_else(|| self.relation_by_terms(stored, term_hash))
+    }
 
-            // An entry without a request repeats the fingerprint of the one before.
-            let is_live = stored.position > self.first_read.position
-                && stored.fingerprint != self.first_read.fingerprint;
-            if stored.fingerprint != 0 && own.fingerprint == stored.fingerprint {
-                return if is_live { Relation::Live } else { Relation::Own };
-            }
+    /// Compares `stored` with the buffered point at its position. Returns `None` if there is none,
+    /// or if the fingerprints prove nothing.
+    fn relation_by_buffer(&self, stored: Point) -> Option<Relation> {
+        let own = self.buffer.point(stored.position)?;
+        if !own.matches(&stored) {
+            return Some(Relation::Foreign);
         }
 
+        let has_same_fingerprint = stored.fingerprint != 0 && own.fingerprint == stored.fingerprint;
+        if !has_same_fingerprint {
+            return None;
+        }
+
+        // An entry without a request repeats the fingerprint of the one before.
+        let is_live = stored.position > self.first_read.position
+            && stored.fingerprint != self.first_read.fingerprint;
+        Some(if is_live { Relation::Live } else { Relation::Own })
+    }
+
+    /// Compares `stored`, whose term has `term_hash`, with the terms that this member remembers.
+    fn relation_by_terms(&self, stored: Point, term_hash: u32) -> Relation {
         let Some(provenance) = &self.listing.provenance else { return Relation::Unknown };
         let in_log = |p: Point| LogPosition { term: p.term, index: LogIndex(p.position) };
         let committed = in_log(self.listing.confirmation.point);
@@ -414,7 +439,7 @@ impl History<'_> {
         // The cluster's previous timeline is its predecessor even if a copy has superseded it.
         let mut earlier = self.inventory().catalogs.range(..own).map(|(timeline, _)| *timeline);
         let previous = earlier.rfind(|timeline| self.contains(*timeline));
-        let is_linked = self.inventory().successions().any(|s| s.successor == own);
+        let has_succession = self.inventory().successions().any(|s| s.successor == own);
 
         // Only the first timeline of a history can be the result of a restore.
         let may_replace = previous.is_none() && self.may_replace(own, roles);
@@ -423,7 +448,8 @@ impl History<'_> {
         for (&predecessor, &role) in roles.range(..own) {
             let is_rival =
                 is_head(role) && roles_once_written.get(&predecessor) == Some(&Role::Rival);
-            let is_needed = is_rival || Some(predecessor) == previous && !is_linked;
+            let is_unlinked_previous = Some(predecessor) == previous && !has_succession;
+            let is_needed = is_rival || is_unlinked_previous;
             let has_objected = self.inventory().objectors(own).any(|other| other == predecessor);
             if !is_needed || has_objected {
                 continue;
@@ -431,7 +457,9 @@ impl History<'_> {
 
             let Some((end, _)) = self.end_of(predecessor) else { continue };
             let is_same_history = self.contains(predecessor);
-            if is_same_history || may_replace && self.was_restored_from(own, predecessor, end) {
+            let may_succeed =
+                is_same_history || (may_replace && self.was_restored_from(own, predecessor, end));
+            if may_succeed {
                 successions.push(Record::Succession(Succession {
                     successor: own,
                     predecessor,
@@ -456,19 +484,28 @@ impl History<'_> {
             }
         }
 
-        // `--force-new-cluster` changes the lineage, but neither the ID nor the log.
-        let has_own_id_alone = heads.iter().all(|head| head.cluster_id != self.config.cluster_id);
-        let is_own = |claim: &Claim| {
-            self.has_own_id(claim.timeline)
-                && (has_own_id_alone
-                    || !self.config.is_external
-                        && self.relation_of_point(claim.point, claim.term_hash).is_own())
-        };
+        let has_rivals = heads.len() > 1;
+        if has_rivals {
+            return false;
+        }
 
         // A loser may also be in the past that this cluster shares with the winner.
-        let is_winner =
-            !self.config.is_external && heads.iter().any(|h| self.relation(*h).is_own());
-        heads.len() <= 1 && (is_winner || !losers.iter().any(is_own))
+        let has_log = !self.config.is_external;
+        let is_winner = has_log && heads.iter().any(|head| self.relation(*head).is_own());
+        if is_winner {
+            return true;
+        }
+
+        // `--force-new-cluster` changes the lineage, but neither the ID nor the log.
+        let is_id_unique = heads.iter().all(|head| head.cluster_id != self.config.cluster_id);
+        let is_in_log = |claim: &Claim| {
+            has_log && self.relation_of_point(claim.point, claim.term_hash).is_own()
+        };
+        let is_own =
+            |claim: &Claim| self.has_own_id(claim.timeline) && (is_id_unique || is_in_log(claim));
+
+        let has_lost = losers.iter().any(is_own);
+        !has_lost
     }
 
     /// Returns whether this cluster, which has claimed `own`, looks like the result of restoring or

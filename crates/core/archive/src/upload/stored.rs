@@ -23,6 +23,14 @@ pub(super) struct Stored {
     damaged: BTreeSet<Object>,
 }
 
+/// Returns where the previous timeline with the history of `timeline` ends, if there is one.
+fn predecessor_end(timeline: Timeline, listing: &Listing) -> Option<Link> {
+    let successions = listing.inventory.successions();
+    let continued = successions.filter(|s| s.successor == timeline && s.is_same_history);
+    let ends = continued.filter_map(|s| listing.inventory.point_at(s.predecessor, s.position));
+    ends.map(Link::to).max()
+}
+
 impl Stored {
     pub fn new(key_id: u32) -> Stored {
         Stored { key_id, ..Stored::default() }
@@ -133,10 +141,7 @@ impl Stored {
         }
         let Some(timeline) = timeline else { return Vec::new() };
 
-        let successions = listing.inventory.successions();
-        let continued = successions.filter(|s| s.successor == timeline && s.is_same_history);
-        let ends = continued.filter_map(|s| listing.inventory.point_at(s.predecessor, s.position));
-        self.predecessor_end = ends.map(Link::to).max();
+        self.predecessor_end = predecessor_end(timeline, listing);
 
         let mut listed = listing.inventory.catalogs.get(&timeline).cloned().unwrap_or_default();
         self.listed_end = listed.tip().map_or(0, |tip| tip.end.position);
@@ -144,14 +149,15 @@ impl Stored {
         let resized = resized.copied().collect();
 
         // Keep the change files that the listing has skipped.
-        let first = listing.request.first_position(timeline, &listed);
-        let known = self.catalog.objects.iter();
-        listed.objects.extend(known.filter(|o| o.start().is_some() && o.end.position < first));
+        let first_listed = listing.request.first_position(timeline, &listed);
+        let is_skipped = |o: &&Object| o.start().is_some() && o.end.position < first_listed;
+        listed.objects.extend(self.catalog.objects.iter().filter(is_skipped));
         listed.objects.extend(self.unlisted.drain(..));
 
         // A restore refuses to pass a fork, so only a later snapshot makes the backup usable again.
         listed.truncate_at_fork();
 
+        // Leave out the objects that cannot be used.
         self.damaged.retain(|object| listed.objects.contains(object));
         listed.objects.retain(|object| {
             let has_usable_key = self.has_own_key(object) || !is_leader;
