@@ -183,21 +183,22 @@ impl Driver {
         let shared = self.shared.clone();
         let host = &shared.host;
         let (sender, results) = mpsc::channel();
-        let mut deadline = None;
+        let mut drain_deadline = None;
 
-        while !shared.repository.is_canceled()
-            && deadline.is_none_or(|at| self.uploader.is_draining() && Instant::now() < at)
-        {
+        while self.should_continue(drain_deadline) {
+            // Start the tasks that are due, and wait briefly for one to finish.
             while let Some(task) = self.uploader.poll(host.now()) {
                 self.start_task(task, sender.clone());
             }
             let finished = results.recv_timeout(POLL_INTERVAL);
 
             // Take the deltas first, because a listing is compared with them.
-            if !self.receive(inputs) {
-                deadline.get_or_insert(Instant::now() + DRAIN_TIMEOUT);
+            let is_stopping = !self.receive(inputs);
+            if is_stopping {
+                drain_deadline.get_or_insert(Instant::now() + DRAIN_TIMEOUT);
             }
-            self.uploader.set_leader(host.now(), deadline.is_none() && host.is_leader());
+
+            self.uploader.set_leader(host.now(), drain_deadline.is_none() && host.is_leader());
             if let Ok((kind, result)) = finished {
                 self.uploader.complete(host.now(), kind, result);
             }
@@ -207,6 +208,17 @@ impl Driver {
                 host.notify(notice);
             }
         }
+    }
+
+    /// Returns whether the thread must keep running. Once the service is stopping, it has until
+    /// `drain_deadline` to finish its uploads.
+    fn should_continue(&self, drain_deadline: Option<Instant>) -> bool {
+        if self.shared.repository.is_canceled() {
+            return false;
+        }
+
+        drain_deadline
+            .is_none_or(|deadline| self.uploader.is_draining() && Instant::now() < deadline)
     }
 
     fn start_task(&mut self, task: Task, results: mpsc::Sender<Finished>) {
