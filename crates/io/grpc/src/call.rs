@@ -158,32 +158,17 @@ fn take_response(response: &mut Option<Response<Body>>) -> Response<Body> {
 }
 
 impl<M: MemberApi> ActiveCall<M> {
+    /// Records the finished call in the metrics and, if it was slow, in the slow request log.
     fn record_metrics(&mut self, outcome: &Result<Body, Status>) {
         // A streaming body records its own metrics.
         let Some(call_metrics) = &mut self.call_metrics else { return };
 
         if let Some(kind) = self.request_kind {
-            // As in Go etcd, a write that the store rejected still counts as a successful request.
-            let is_unprocessed = |err: &Status| {
-                matches!(
-                    err.code(),
-                    Code::Unavailable | Code::DeadlineExceeded | Code::Unknown | Code::Internal
-                )
-            };
-            let is_read = matches!(kind, RequestKind::Range | RequestKind::ReadonlyTxn);
-            // Go etcd also counts a read-only transaction that fails authorization as successful.
-            let is_forbidden = |err: &Status| {
-                let codes = [Code::PermissionDenied, Code::Unauthenticated, Code::InvalidArgument];
-                kind == RequestKind::ReadonlyTxn && codes.contains(&err.code())
-            };
-
-            let success = match outcome {
-                Ok(_) => true,
-                Err(err) => (!is_read && !is_unprocessed(err)) || is_forbidden(err),
-            };
+            let success = counts_as_success(kind, outcome);
             metrics::REQUEST.get(kind, success).observe_seconds(call_metrics.recorder.elapsed());
         }
 
+        // Count the response and the status code.
         match outcome {
             Ok(body) => {
                 call_metrics.sent(1, body.message_bytes());
@@ -211,6 +196,7 @@ impl<M: MemberApi> ActiveCall<M> {
         }
     }
 
+    /// Advances the call through its [`Step`]s until the response body is ready.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Body, Status>> {
         // Check for cancellation first, so that an expired call never starts.
         if let Some(cancellation) = &mut self.cancellation
@@ -222,14 +208,17 @@ impl<M: MemberApi> ActiveCall<M> {
         ready!(self.messages.owner().poll_runnable(cx));
 
         loop {
-            let message = match &mut self.step {
-                Step::Reading { first, .. } if self.method.kind.is_stream() => {
-                    ready!(poll_single_request(&mut self.messages, first, cx))
-                }
-                Step::Reading { .. } => {
-                    let message = ready!(self.messages.poll_message(cx)).map_err(read_error_status);
-                    // grpc-go returns this error for a unary call without a request message.
-                    message.and_then(|message| message.ok_or_else(|| Status::unknown("EOF")))
+            match &mut self.step {
+                Step::Reading { first, .. } => {
+                    let message = if self.method.kind.is_stream() {
+                        ready!(poll_single_request(&mut self.messages, first, cx))?
+                    } else {
+                        ready!(poll_unary_request(&mut self.messages, cx))?
+                    };
+
+                    if let Some(stream) = self.start(message)? {
+                        return Poll::Ready(Ok(stream));
+                    }
                 }
 
                 Step::AwaitingMember(receiver, reader) => {
@@ -238,23 +227,14 @@ impl<M: MemberApi> ActiveCall<M> {
                         ready!(Pin::new(receiver).poll(cx)).unwrap_or(Err(api::Error::Stopped));
                     let reader = reader.take();
 
-                    self.log_record.set_response(&result);
-                    if let Err(err) = &result
-                        && let Some(kind) = self.request_kind
-                        && is_rejected_early(kind, err)
-                    {
-                        self.request_kind = None;
-                    }
-
+                    self.note_member_response(&result);
                     self.step = self.respond(result, reader);
-                    continue;
                 }
 
                 Step::Retrying(read) => {
                     self.messages.discard_available(cx);
                     let result = ready!(read.as_mut().poll(cx));
                     self.step = Step::ending(result);
-                    continue;
                 }
 
                 Step::AwaitingService(work) => {
@@ -262,7 +242,6 @@ impl<M: MemberApi> ActiveCall<M> {
                     let result =
                         ready!(work.as_mut().poll(cx)).and_then(|framed| self.unrepeatable(framed));
                     self.step = Step::ending(result);
-                    continue;
                 }
 
                 Step::Ending(result, timer) => {
@@ -272,20 +251,25 @@ impl<M: MemberApi> ActiveCall<M> {
                     }
                     return Poll::Ready(result.take().expect("future polled after completion"));
                 }
-            };
-
-            match message.and_then(|message| self.start(message)) {
-                Ok(None) => {}
-                Ok(Some(stream)) => return Poll::Ready(Ok(stream)),
-                Err(err) => return Poll::Ready(Err(err)),
             }
+        }
+    }
+
+    /// Keeps what [`Self::record_metrics`] needs to know about the member's response.
+    fn note_member_response(&mut self, result: &Result<member::Response, api::Error>) {
+        self.log_record.set_response(result);
+
+        if let Err(err) = result
+            && let Some(kind) = self.request_kind
+            && is_rejected_early(kind, err)
+        {
+            self.request_kind = None;
         }
     }
 
     /// Starts handling the complete request `message`. Returns the response body if the method is
     /// server-streaming.
     fn start(&mut self, message: Bytes) -> Result<Option<Body>, Status> {
-        let services = &self.server.services;
         let caller = match &mut self.step {
             Step::Reading { caller, .. } => std::mem::take(caller),
             Step::AwaitingMember(..)
@@ -294,45 +278,24 @@ impl<M: MemberApi> ActiveCall<M> {
             | Step::Ending(..) => Caller::default(),
         };
 
+        // Account for the request's time and memory.
         let bytes = message.len();
         self.yield_after(bytes);
         let footprint = bytes + decoded_footprint(self.method.name, &message) + caller.token_len();
         self.messages.hold(footprint)?;
         self.log_record.set_request(&message);
 
-        // A request for the member is metered below, once it has been decoded.
-        let mut meter = self.call_metrics.as_mut().and_then(CallMetrics::meter);
-        if !matches!(self.method.kind, Kind::Unary(_))
-            && let Some(meter) = &mut meter
-        {
-            let range = if self.method.name == "RangeStream" {
-                api::wire::decode(message.clone()).ok().map(member::Request::Range)
-            } else {
-                None
-            };
-            meter.received(range.as_ref(), bytes);
+        // A request for the member is metered later, once it has been decoded.
+        if !matches!(self.method.kind, Kind::Unary(_)) {
+            self.meter_encoded_request(&message);
         }
 
+        // Hand the request to the member or service that serves the method.
+        let services = &self.server.services;
         self.step = match &self.method.kind {
             Kind::Unary(codec) => {
                 let request = (codec.decode)(message).map_err(|e| malformed(&e))?;
-                if let Some(meter) = meter {
-                    meter.received(Some(&request), bytes);
-                }
-                self.request_kind = kind_of(&request);
-                let is_read = matches!(
-                    self.request_kind,
-                    Some(RequestKind::Range | RequestKind::ReadonlyTxn)
-                );
-                let reader = is_read.then(|| caller.clone());
-
-                match request {
-                    member::Request::LeaseTimeToLive(r) if r.keys => {
-                        self.list_leases(caller, request)
-                    }
-                    member::Request::LeaseLeases(_) => self.list_leases(caller, request),
-                    _ => Step::AwaitingMember(services.call(caller, request), reader),
-                }
+                self.call_member(caller, request, bytes)
             }
             Kind::UnaryService(serve) => {
                 let work =
@@ -359,6 +322,34 @@ impl<M: MemberApi> ActiveCall<M> {
         };
 
         Ok(None)
+    }
+
+    /// Counts the request of a service or streaming method in the client's usage.
+    fn meter_encoded_request(&mut self, message: &Bytes) {
+        let Some(meter) = self.call_metrics.as_mut().and_then(CallMetrics::meter) else { return };
+
+        let range = if self.method.name == "RangeStream" {
+            api::wire::decode(message.clone()).ok().map(member::Request::Range)
+        } else {
+            None
+        };
+        meter.received(range.as_ref(), message.len());
+    }
+
+    /// Meters `request`, whose encoding had `bytes` bytes, and sends it to the member.
+    fn call_member(&mut self, caller: Caller, request: member::Request, bytes: usize) -> Step {
+        if let Some(meter) = self.call_metrics.as_mut().and_then(CallMetrics::meter) {
+            meter.received(Some(&request), bytes);
+        }
+
+        self.request_kind = kind_of(&request);
+        let reader = self.request_kind.is_some_and(is_read).then(|| caller.clone());
+
+        match request {
+            member::Request::LeaseTimeToLive(r) if r.keys => self.list_leases(caller, request),
+            member::Request::LeaseLeases(_) => self.list_leases(caller, request),
+            _ => Step::AwaitingMember(self.server.services.call(caller, request), reader),
+        }
     }
 
     /// Serves LeaseLeases, or LeaseTimeToLive with keys, within the connection's limit on such
@@ -408,11 +399,12 @@ impl<M: MemberApi> ActiveCall<M> {
         let encoded =
             encode(&self.server.services, self.messages.owner(), self.method, result, self.gzip);
         let body = match encoded {
+            // Only a read can be repeated.
             Ok(Body::Message(Some(framed))) if reader.is_none() => {
                 return Step::ending(self.unrepeatable(framed));
             }
             Ok(body) if Unsent::is_counted(body.memory_bytes()) => body,
-            small => return Step::ending(small),
+            small_or_failed => return Step::ending(small_or_failed),
         };
 
         let bytes = body.memory_bytes();
@@ -421,6 +413,7 @@ impl<M: MemberApi> ActiveCall<M> {
             return Step::ending(Ok(body));
         };
 
+        // Send a large read's response now if the memory budget admits it.
         if let Some(unsent) = responses::try_admit(&owner, bytes) {
             return Step::ending(Ok(body.track(unsent)));
         }
@@ -487,6 +480,30 @@ fn encode<M: MemberApi>(
     }
 }
 
+fn is_read(kind: RequestKind) -> bool {
+    matches!(kind, RequestKind::Range | RequestKind::ReadonlyTxn)
+}
+
+/// Returns whether Go etcd's request duration metric labels this outcome a success. Some errors
+/// count as successes.
+fn counts_as_success(kind: RequestKind, outcome: &Result<Body, Status>) -> bool {
+    let Err(err) = outcome else { return true };
+
+    match kind {
+        RequestKind::Range => false,
+        // A read-only transaction that fails authorization counts as successful.
+        RequestKind::ReadonlyTxn => matches!(
+            err.code(),
+            Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument
+        ),
+        // So does a write that the store processed and rejected.
+        _ => !matches!(
+            err.code(),
+            Code::Unavailable | Code::DeadlineExceeded | Code::Unknown | Code::Internal
+        ),
+    }
+}
+
 /// Returns whether the request was rejected before it was executed or proposed. Go etcd records no
 /// duration for such requests.
 fn is_rejected_early(kind: RequestKind, err: &api::Error) -> bool {
@@ -500,7 +517,7 @@ fn is_rejected_early(kind: RequestKind, err: &api::Error) -> bool {
         | E::InvalidSortOption => true,
         E::AuthFailed | E::RequestTooManyRequests | E::NoSpace | E::NotSupportedForLearner => true,
         E::AuthNotEnabled => kind == RequestKind::Authenticate,
-        E::InvalidAuthToken => !matches!(kind, RequestKind::Range | RequestKind::ReadonlyTxn),
+        E::InvalidAuthToken => !is_read(kind),
         E::UserEmpty => matches!(
             kind,
             RequestKind::Compaction
@@ -559,6 +576,16 @@ fn kind_of(request: &member::Request) -> Option<RequestKind> {
         | Request::MemberList(_)
         | Request::Snapshot(_) => return None,
     })
+}
+
+/// Reads the request of a unary call.
+fn poll_unary_request(
+    messages: &mut MessageReader,
+    cx: &mut Context<'_>,
+) -> Poll<Result<Bytes, Status>> {
+    let message = ready!(messages.poll_message(cx)).map_err(read_error_status)?;
+    // grpc-go returns this error for a unary call without a request message.
+    Poll::Ready(message.ok_or_else(|| Status::unknown("EOF")))
 }
 
 /// Reads the single request of a server-streaming call. Completes once the client has half-closed

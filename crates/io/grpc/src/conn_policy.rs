@@ -149,25 +149,13 @@ struct Closing {
 }
 
 impl State {
+    /// Updates the state for a frame from the client. `header_size` is the decoded size in bytes of
+    /// a HEADERS frame's header block.
     fn on_received(&mut self, frame: Frame, header_size: usize, min_time: Option<Duration>) {
         self.backlog += usize::from(self.is_write_blocked);
 
         match frame.kind {
-            Kind::Headers => {
-                let mut cost = header_size;
-                if frame.stream > self.last_stream {
-                    self.last_stream = frame.stream;
-                    self.open.insert(frame.stream, 0);
-                    self.drain_timer = None;
-                    cost += STREAM_COST;
-                }
-
-                self.burst += cost;
-                if let Some(total) = self.open.get_mut(&frame.stream) {
-                    *total += cost;
-                    self.open_cost += cost;
-                }
-            }
+            Kind::Headers => self.on_headers(frame.stream, header_size),
             Kind::Reset => self.close_stream(frame.stream),
             Kind::Ping if frame.flags & frames::ACK == 0 => {
                 if let Some(min_time) = min_time {
@@ -175,6 +163,24 @@ impl State {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Opens `stream` if it is new, and charges it for a header block of `header_size` bytes.
+    fn on_headers(&mut self, stream: u32, header_size: usize) {
+        let mut cost = header_size;
+        let is_new = stream > self.last_stream;
+        if is_new {
+            self.last_stream = stream;
+            self.open.insert(stream, 0);
+            self.drain_timer = None;
+            cost += STREAM_COST;
+        }
+
+        self.burst += cost;
+        if let Some(stream_cost) = self.open.get_mut(&stream) {
+            *stream_cost += cost;
+            self.open_cost += cost;
         }
     }
 
@@ -356,19 +362,9 @@ impl<S> PolicyStream<S> {
     /// Processes bytes from the client. Returns how many leading bytes hyper may read unchanged.
     /// Filtered output that must follow them is left in `self.unread`.
     fn on_read(&mut self, bytes: &[u8]) -> usize {
-        // The connection is HTTP/2 only if it starts with the complete preface.
-        let mut preface_len = 0;
-        if let Phase::Preface(matched, _) = &mut self.phase {
-            preface_len = bytes.len().min(PREFACE.len() - *matched);
-            if !PREFACE[*matched..].starts_with(&bytes[..preface_len]) {
-                self.phase = Phase::Http1(Http1::default());
-            } else if *matched + preface_len == PREFACE.len() {
-                self.phase = Phase::Http2(Box::default());
-            } else {
-                *matched += preface_len;
-            }
-        }
+        let preface_len = self.match_preface(bytes);
 
+        // Only HTTP/2 input is filtered.
         let Http2 { inbound, state, .. } = match &mut self.phase {
             Phase::Http2(http2) => &mut **http2,
             Phase::Preface(..) => return bytes.len(),
@@ -387,6 +383,7 @@ impl<S> PolicyStream<S> {
             state.on_received(frame, size, min_time)
         });
 
+        // Close the connection if the frames were invalid or included too many pings.
         match filtered {
             Ok(unchanged) => {
                 if state.strikes > STRIKES_MAX {
@@ -399,6 +396,35 @@ impl<S> PolicyStream<S> {
                 self.close(reason, LINGER);
                 preface_len
             }
+        }
+    }
+
+    /// Detects the protocol, unless it is known. The connection is HTTP/2 only if it starts with
+    /// the complete preface. Returns how many leading bytes were compared with the preface.
+    fn match_preface(&mut self, bytes: &[u8]) -> usize {
+        let Phase::Preface(matched, _) = &mut self.phase else { return 0 };
+
+        let len = bytes.len().min(PREFACE.len() - *matched);
+        if !PREFACE[*matched..].starts_with(&bytes[..len]) {
+            self.phase = Phase::Http1(Http1::default());
+        } else if *matched + len == PREFACE.len() {
+            self.phase = Phase::Http2(Box::default());
+        } else {
+            *matched += len;
+        }
+        len
+    }
+
+    /// Moves leading bytes of `self.unread` to `buf`.
+    fn take_unread(&mut self, buf: &mut ReadBuf<'_>) {
+        let (front, _) = self.unread.as_slices();
+        let len = front.len().min(buf.remaining());
+        buf.put_slice(&front[..len]);
+        self.unread.drain(..len);
+
+        if self.unread.is_empty() {
+            // Free the buffer, whose capacity is charged to the connection.
+            self.unread = VecDeque::new();
         }
     }
 
@@ -461,6 +487,18 @@ impl<S> PolicyStream<S> {
                 Poll::Pending
             }
         }
+    }
+
+    /// Completes when hyper may learn that the client has closed its direction. That is delayed for
+    /// an HTTP/1 GET or HEAD, which must still be served.
+    fn poll_end_of_input(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Phase::Http1(Http1 { is_get_or_head, half_close, .. }) = &mut self.phase
+            && (*is_get_or_head || half_close.is_some())
+        {
+            let timer = half_close.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_MAX)));
+            ready!(timer.as_mut().poll(cx));
+        }
+        Poll::Ready(())
     }
 
     fn set_write_blocked(&mut self, is_blocked: bool) {
@@ -544,18 +582,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for PolicyStream<S> {
         loop {
             // Return the input that has already been filtered before reading more.
             if !this.unread.is_empty() {
-                let (front, _) = this.unread.as_slices();
-                let len = front.len().min(buf.remaining());
-                buf.put_slice(&front[..len]);
-                this.unread.drain(..len);
-
-                if this.unread.is_empty() {
-                    // Free the buffer, whose capacity is charged to the connection.
-                    this.unread = VecDeque::new();
-                }
+                this.take_unread(buf);
                 return Poll::Ready(Ok(()));
             }
-
             if buf.filled().len() > start {
                 return Poll::Ready(Ok(()));
             }
@@ -573,22 +602,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for PolicyStream<S> {
                 return Poll::Pending;
             }
 
+            // Read from the socket.
             let read = Pin::new(&mut this.stream).poll_read(cx, buf)?;
             if read.is_pending() {
                 return this.poll_idle(cx);
             }
-
-            // The client has closed its direction, but a GET or HEAD must still be served.
             if buf.filled().len() == start {
-                if let Phase::Http1(Http1 { is_get_or_head, half_close, .. }) = &mut this.phase
-                    && (*is_get_or_head || half_close.is_some())
-                {
-                    let timer = half_close.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_MAX)));
-                    ready!(timer.as_mut().poll(cx));
-                }
-                return Poll::Ready(Ok(()));
+                return this.poll_end_of_input(cx).map(Ok);
             }
 
+            // Filter the input. The next iteration returns what is left of it.
             let unchanged = this.on_read(&buf.filled()[start..]);
             buf.set_filled(start + unchanged);
 

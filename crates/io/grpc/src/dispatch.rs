@@ -152,6 +152,8 @@ struct Admitted<M: MemberApi> {
     requires_leader: bool,
 }
 
+/// Finds the method of a request, starts the call's metrics, checks its headers and identifies its
+/// caller. An error carries the HTTP status to respond with.
 fn admit<M: MemberApi, B>(
     server: &ServerState<M>,
     conn: &ConnectionInfo,
@@ -177,14 +179,9 @@ fn admit<M: MemberApi, B>(
         call_metrics.start_span(&**tracer, &fields.origin(conn));
     }
 
-    let mut checked = check(server, method, fields).map_err(with_http_ok).and_then(|()| {
-        let malformed = |err| Status::internal(format!("malformed grpc-timeout: {err}"));
-        parse_grpc_timeout(fields.timeout).map_err(|err| (StatusCode::BAD_REQUEST, malformed(err)))
-    });
-    // Do not start a call whose deadline has already expired.
-    if let Ok(Some(Duration::ZERO)) = checked {
-        checked = Err(with_http_ok(deadline_exceeded()));
-    }
+    let checked = check(server, method, fields)
+        .map_err(with_http_ok)
+        .and_then(|()| unexpired_timeout(fields));
     if let (Err((_, err)), Some(call_metrics)) = (&checked, &mut call_metrics) {
         call_metrics.fail(err);
     }
@@ -213,6 +210,19 @@ fn admit<M: MemberApi, B>(
     }
 
     Ok(Admitted { method, call_metrics, caller, timeout, gzip, requires_leader })
+}
+
+/// Returns the `grpc-timeout` of a call, if it has one. Fails if the header is malformed, or if it
+/// is zero, so that a call whose deadline has already expired does not start.
+fn unexpired_timeout(fields: &GrpcHeaders<'_>) -> Result<Option<Duration>, (StatusCode, Status)> {
+    match parse_grpc_timeout(fields.timeout) {
+        Ok(Some(Duration::ZERO)) => Err((StatusCode::OK, deadline_exceeded())),
+        Ok(timeout) => Ok(timeout),
+        Err(err) => {
+            let text = format!("malformed grpc-timeout: {err}");
+            Err((StatusCode::BAD_REQUEST, Status::internal(text)))
+        }
+    }
 }
 
 fn start_call<M: MemberApi>(

@@ -14,6 +14,10 @@ const TXN_ELEMENT: usize = 2 * size_of::<pb::RequestOp>() + size_of::<pb::Compar
 const NESTED_TXN_ELEMENTS: usize = 2;
 /// Encoded size of the smallest element of a repeated field: a tag and a length.
 const ELEMENT_MIN: usize = 2;
+/// Field number of `TxnRequest.success`.
+const SUCCESS: u32 = 2;
+/// Field number of `TxnRequest.failure`, the last field of that message.
+const FAILURE: u32 = 3;
 /// Field number of `RequestOp.request_txn`.
 const REQUEST_TXN: u32 = 4;
 /// Bytes of a watcher and its entries in the watch hub's indexes, without its keys.
@@ -46,41 +50,53 @@ fn scan_txn(mut message: &[u8]) -> Option<usize> {
     let mut elements = 0;
 
     loop {
+        // Return from the nested messages that have been read to their end.
         while message.is_empty() {
             let Some(rest) = enclosing.pop() else { return Some(elements) };
             message = rest;
         }
 
-        let (field, wire_type) = decode_key(&mut message).ok()?;
-        let len = match wire_type {
-            WireType::Varint => {
-                decode_varint(&mut message).ok()?;
-                0
-            }
-            WireType::ThirtyTwoBit => 4,
-            WireType::SixtyFourBit => 8,
-            WireType::LengthDelimited => {
-                let len = decode_varint(&mut message).ok()?;
-                usize::try_from(len).ok()?
-            }
-            WireType::StartGroup | WireType::EndGroup => return None,
-        };
-        let payload = message.split_off(..len)?;
+        let (field, wire_type, payload) = split_off_field(&mut message)?;
 
+        // Every field of a `TxnRequest` is a comparison or an operation.
         let in_txn = enclosing.len() % 2 == 0;
-        // The fields of `TxnRequest` are `compare`, `success` and `failure`.
-        elements += usize::from(in_txn && field <= 3);
-        if !in_txn && field == REQUEST_TXN {
+        let is_nested_txn = !in_txn && field == REQUEST_TXN;
+        elements += usize::from(in_txn && field <= FAILURE);
+        if is_nested_txn {
             elements += NESTED_TXN_ELEMENTS;
         }
 
-        // Descend into the operations of `success` and `failure`, and into nested transactions.
-        let can_nest = matches!((in_txn, field), (true, 2 | 3) | (false, REQUEST_TXN));
+        // Descend into operations and nested transactions.
+        let is_operation = in_txn && matches!(field, SUCCESS | FAILURE);
+        let can_nest = is_operation || is_nested_txn;
         if wire_type == WireType::LengthDelimited && can_nest {
             enclosing.push(message);
             message = payload;
         }
     }
+}
+
+/// Removes the first field from `message` and returns its number, wire type and payload. The
+/// payload of a varint is empty. Returns `None` for a malformed field or a group.
+#[inline]
+fn split_off_field<'a>(message: &mut &'a [u8]) -> Option<(u32, WireType, &'a [u8])> {
+    let (field, wire_type) = decode_key(message).ok()?;
+    let len = match wire_type {
+        WireType::Varint => {
+            decode_varint(message).ok()?;
+            0
+        }
+        WireType::ThirtyTwoBit => 4,
+        WireType::SixtyFourBit => 8,
+        WireType::LengthDelimited => {
+            let len = decode_varint(message).ok()?;
+            usize::try_from(len).ok()?
+        }
+        WireType::StartGroup | WireType::EndGroup => return None,
+    };
+
+    let payload = message.split_off(..len)?;
+    Some((field, wire_type, payload))
 }
 
 #[cfg(test)]

@@ -175,6 +175,25 @@ struct Field<'a> {
     entry: Option<Entry>,
 }
 
+impl Field<'_> {
+    /// Appends the field to a rewritten block, unless it is to be removed.
+    ///
+    /// A `content-length` goes to `content_lengths` instead. It is dropped only from gRPC requests,
+    /// and `content-type` may come later in the block.
+    fn rewrite(&self, block: &mut Vec<u8>, content_lengths: &mut Vec<u8>) {
+        match self.kind {
+            Kind::Ignored => {}
+            Kind::Malformed => block.extend_from_slice(FORBIDDEN_FIELD),
+            Kind::ContentLength => content_lengths.extend(self.parts.concat()),
+            _ => {
+                for part in self.parts {
+                    block.extend_from_slice(part);
+                }
+            }
+        }
+    }
+}
+
 impl HeaderFilter {
     /// Filters a complete header block.
     ///
@@ -182,23 +201,20 @@ impl HeaderFilter {
     /// grow by more than [`EXPANSION_MAX`]. The connection must then be closed, because the state
     /// of the client's table is unknown.
     pub fn filter(&mut self, block: &[u8]) -> Option<Filtered> {
-        // Apply the table size updates, which precede the first field.
-        let mut rest = block;
-        while rest.first().is_some_and(|first| first & 0xe0 == 0x20) {
-            self.table_limit = decode_integer(&mut rest, 5).filter(|limit| *limit <= TABLE_MAX)?;
-            self.evict();
-        }
+        let mut rest = self.apply_size_updates(block)?;
 
         // `out` stays `None` for as long as the block can reach h2 unchanged.
-        let first_field = if self.diverged { 0 } else { block.len() - rest.len() };
         let mut out = self.diverged.then(|| Vec::with_capacity(512));
+        let first_field_offset = if self.diverged { 0 } else { block.len() - rest.len() };
+
+        // What the fields read so far add up to.
         let mut size = 0;
         let mut has_path = false;
         let mut has_scheme = false;
         let mut is_grpc = false;
         let mut content_lengths = Vec::new();
-        let mut scratch = std::mem::take(&mut self.scratch);
 
+        let mut scratch = std::mem::take(&mut self.scratch);
         while !rest.is_empty() {
             let before = &block[..block.len() - rest.len()];
             let field = self.decode_field(&mut rest, &mut scratch)?;
@@ -219,35 +235,24 @@ impl HeaderFilter {
                 out = Some(before.to_vec());
             }
             if let Some(out) = &mut out {
-                match field.kind {
-                    Kind::Ignored => {}
-                    Kind::Malformed => out.extend_from_slice(FORBIDDEN_FIELD),
-                    // Set `content-length` aside. It is dropped only from gRPC requests, and
-                    // `content-type` may come later in the block.
-                    Kind::ContentLength => content_lengths.extend(field.parts.concat()),
-                    _ => {
-                        for part in field.parts {
-                            out.extend_from_slice(part);
-                        }
-                    }
-                }
+                field.rewrite(out, &mut content_lengths);
                 if out.len() + content_lengths.len() > block.len() + EXPANSION_MAX {
                     return None;
                 }
             }
 
             if let Some(entry) = field.entry {
-                self.table_size += entry.size;
-                self.table.push_front(entry);
-                self.evict();
+                self.add_entry(entry);
             }
         }
 
+        // Keep the buffer for the next block, unless a large field has grown it.
         if scratch.capacity() <= TABLE_MAX {
             self.scratch = scratch;
         }
-
         self.diverged = out.is_some();
+
+        // Only gRPC requests lose their `content-length`.
         if !is_grpc && let Some(out) = &mut out {
             out.append(&mut content_lengths);
         }
@@ -255,10 +260,27 @@ impl HeaderFilter {
         // h2 resets a request without `:scheme`, which grpc-go accepts.
         if has_path && !has_scheme {
             let out = out.get_or_insert_with(|| block.to_vec());
-            out.insert(first_field, SCHEME_HTTP);
+            out.insert(first_field_offset, SCHEME_HTTP);
         }
 
         Some(Filtered { size, rewritten: out })
+    }
+
+    /// Applies the table size updates (RFC 7541, section 6.3), which precede the first field of
+    /// `block`. Returns the fields.
+    fn apply_size_updates<'a>(&mut self, mut block: &'a [u8]) -> Option<&'a [u8]> {
+        // An update starts with the bits 001, followed by the size.
+        while block.first().is_some_and(|first| first & 0xe0 == 0x20) {
+            self.table_limit = decode_integer(&mut block, 5).filter(|limit| *limit <= TABLE_MAX)?;
+            self.evict();
+        }
+        Some(block)
+    }
+
+    fn add_entry(&mut self, entry: Entry) {
+        self.table_size += entry.size;
+        self.table.push_front(entry);
+        self.evict();
     }
 
     fn evict(&mut self) {
@@ -276,6 +298,7 @@ impl HeaderFilter {
         input: &mut &'b [u8],
         scratch: &mut Vec<u8>,
     ) -> Option<Field<'a>> {
+        // The leading bits select the representation, and the remaining bits start a table index.
         let start = *input;
         let (is_indexed, adds_entry, prefix_bits) = match start.first()? {
             0x80.. => (true, false, 7),
@@ -288,12 +311,14 @@ impl HeaderFilter {
 
         // Find the name. An indexed field has no value of its own, so it is complete at this point.
         let (name, name_parts): (Name, [&[u8]; 2]) = match index {
+            // Index 0 means that the name follows as a string.
             0 if is_indexed => return None,
             0 => {
                 let string = Literal::split_off(input)?;
                 let text = string.text(scratch)?;
                 (Name { kind: Kind::of_name(text), len: text.len() }, [&[0], string.encoded])
             }
+            // An entry of the static table.
             1..=61 => {
                 let name = STATIC_NAMES[index - 1].as_bytes();
                 let kind = Kind::of_name(name);
@@ -306,6 +331,7 @@ impl HeaderFilter {
                 }
                 (Name { kind, len: name.len() }, [static_name_reference(index), &[]])
             }
+            // An entry of the dynamic table.
             _ => {
                 let entry = self.table.get(index - 1 - STATIC_NAMES.len())?;
                 if is_indexed {
@@ -316,6 +342,7 @@ impl HeaderFilter {
             }
         };
 
+        // Read the value, and decode it only if its text or exact length matters.
         let value = Literal::split_off(input)?;
         let needs_text = adds_entry || !value.is_huffman || name.kind.depends_on_value();
         let (kind, value_len) = if needs_text {

@@ -108,11 +108,10 @@ async fn read_loop<M: MemberApi>(
 ) {
     let account = Account::new(requests.owner());
     loop {
-        // When memory is short, slow down instead of failing, because the client would lose its
-        // leases.
+        // Wait for room in the queue. When memory is short, wait for an empty queue instead of
+        // failing, because the client would lose its leases.
         let charge = account.charge(QUEUED_COST).ok();
         let slots = if charge.is_some() { 1 } else { submitted.max_capacity() };
-
         let reserved = tokio::select! {
             biased;
             reserved = submitted.reserve_many(slots) => reserved,
@@ -124,6 +123,7 @@ async fn read_loop<M: MemberApi>(
         };
         let Some(permit) = reserved.ok().and_then(|mut permits| permits.next()) else { return };
 
+        // Read one keepalive and submit it.
         let message = tokio::select! {
             message = requests.message() => message,
             () = submitted.closed() => return,
@@ -140,15 +140,18 @@ impl<M: MemberApi> KeepAlive<M> {
     /// Submits the requests that have arrived, up to the queue limit.
     fn submit_ready(&mut self, cx: &mut Context<'_>) {
         while self.pending.len() < queue_limit(&self.caller).max(2) {
+            // Submit the next request, or take one that the reader task has submitted. `Ok(None)`
+            // is the end of the request stream.
             let submitted = match &mut self.requests {
                 ReadState::First(requests) | ReadState::Second(requests) => {
                     let Poll::Ready(message) = requests.poll_message(cx) else { return };
-                    submit(&self.services, &self.caller, message)
-                        .map(|receiver| receiver.map(|receiver| (receiver, None)))
+                    let receiver = submit(&self.services, &self.caller, message);
+                    let uncharged = |receiver| (receiver, None);
+                    receiver.map(|receiver| receiver.map(uncharged))
                 }
-                ReadState::Spawned(submitted) => {
-                    let Poll::Ready(submitted) = submitted.poll_recv(cx) else { return };
-                    submitted.transpose()
+                ReadState::Spawned(from_reader) => {
+                    let Poll::Ready(queued) = from_reader.poll_recv(cx) else { return };
+                    queued.transpose()
                 }
                 ReadState::Ended => return,
             };
@@ -159,7 +162,7 @@ impl<M: MemberApi> KeepAlive<M> {
                 (_, Ok(None) | Err(_)) => ReadState::Ended,
                 (ReadState::First(requests), _) => ReadState::Second(requests),
                 (ReadState::Second(requests), _) => self.spawn_reader(requests),
-                (later, _) => later,
+                (spawned, _) => spawned,
             };
 
             match submitted {

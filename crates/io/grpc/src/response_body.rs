@@ -530,11 +530,13 @@ where
             self.sending = std::mem::take(&mut self.large_tail);
         }
 
+        // Encode the next batch of messages.
         let has_nothing_to_send = self.sending.is_empty() && self.data.is_empty();
         if has_nothing_to_send && self.advance(cx).is_err() {
             return Poll::Pending;
         }
 
+        // Count a new batch in the metrics and against the memory budget, and start sending it.
         if !self.data.is_empty() {
             if let Some(call_metrics) = &mut self.call_metrics {
                 let (messages, bytes) = count_messages(&self.data);
@@ -552,6 +554,7 @@ where
             }
         }
 
+        // Send the next chunk, or the trailers once all data has been sent.
         if self.sending.is_empty() {
             return Poll::Ready(self.trailers().map(Frame::trailers));
         }

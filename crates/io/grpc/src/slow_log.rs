@@ -100,6 +100,33 @@ impl LogRecord {
         let method = call_metrics.recorder.method().path();
         let stats = request_stats(&method, &self.request, self.summary);
 
+        self.write_line(&method, &stats, elapsed, bytes);
+        if !is_slow {
+            return None;
+        }
+
+        let client = match call_metrics.client() {
+            Some(client) => client.to_owned(),
+            None => client_name(None, self.remote.as_deref()),
+        };
+        Some(SlowRequest {
+            client,
+            method: call_metrics.recorder.method().method.to_owned(),
+            request: stats.content,
+            duration_ms: elapsed.as_millis() as u64,
+            age_ms: 0,
+            sent_bytes: bytes.unwrap_or(0),
+        })
+    }
+
+    /// Writes the `request stats` line of a call that took `elapsed` and sent `bytes`.
+    fn write_line(
+        &self,
+        method: &str,
+        stats: &RequestStats,
+        elapsed: Duration,
+        bytes: Option<u64>,
+    ) {
         let spent = gocompat::format_duration(elapsed);
         let start =
             jiff::Timestamp::now() - jiff::SignedDuration::try_from(elapsed).unwrap_or_default();
@@ -132,28 +159,7 @@ impl LogRecord {
         }
 
         // As in Go etcd, even slow calls are logged at debug level when that level is enabled.
-        if tracing::enabled!(tracing::Level::DEBUG) {
-            line!(debug)
-        } else {
-            line!(warn)
-        }
-
-        if !is_slow {
-            return None;
-        }
-
-        let client = match call_metrics.client() {
-            Some(client) => client.to_owned(),
-            None => client_name(None, self.remote.as_deref()),
-        };
-        Some(SlowRequest {
-            client,
-            method: call_metrics.recorder.method().method.to_owned(),
-            request: stats.content,
-            duration_ms: elapsed.as_millis() as u64,
-            age_ms: 0,
-            sent_bytes: bytes.unwrap_or(0),
-        })
+        if tracing::enabled!(tracing::Level::DEBUG) { line!(debug) } else { line!(warn) }
     }
 }
 

@@ -80,6 +80,8 @@ impl BurstResponses {
     }
 
     fn append(&self, out: &mut Vec<u8>, gzip: bool) -> Result<Bytes, Status> {
+        // A response is its header, watch ID and events. That is field number order, which standard
+        // protobuf encoders use too.
         let events = self.burst.events.encoded();
         let mut header_buffer = [0; HEADER_MAX];
         let mut id_buffer = [0; ID_MAX];
@@ -87,7 +89,7 @@ impl BurstResponses {
             prost::encoding::message::encode(HEADER, &self.burst.header, buffer)
         });
 
-        // Encode fields in field number order, like standard protobuf encoders.
+        // The large events of a single response are returned as the tail instead of being copied.
         if let [watch_id] = self.watch_ids()
             && events.len() > CHUNK_SIZE
             && !gzip
@@ -97,6 +99,7 @@ impl BurstResponses {
             return Ok(events.clone());
         }
 
+        // Copy the whole response for each watcher.
         if !gzip {
             out.reserve(self.watch_ids().len() * self.max_response_len());
         }
