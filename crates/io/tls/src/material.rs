@@ -79,23 +79,7 @@ impl Material {
         let (leaf, chain) = read_chain(cert)?;
 
         let text = read_file(key)?;
-        let block = pem::blocks(&text)
-            .find(|block| block.label == "PRIVATE KEY" || block.label.ends_with(" PRIVATE KEY"));
-        let block = block.ok_or_else(|| match pem::blocks(&text).next() {
-            None => format!("tls: failed to find any PEM data in key input ({key})"),
-            Some(block) if block.label == "CERTIFICATE" => {
-                format!(
-                    "tls: found a certificate rather than a key in the PEM for the private key \
-                     ({key})"
-                )
-            }
-            Some(_) => {
-                format!(
-                    "tls: failed to find PEM block with type ending in \"PRIVATE KEY\" in key \
-                     input ({key})"
-                )
-            }
-        })?;
+        let block = find_private_key(&text, key)?;
         let signer = keys::signing_key(&block.der)
             .map_err(|e| format!("tls: failed to parse private key ({key}): {e}"))?;
 
@@ -169,6 +153,25 @@ impl Roots {
 
         Ok(Roots { pool, hints: Vec::new() })
     }
+}
+
+/// Returns the first private key in `text`, the PEM contents of `file`, or Go's error message.
+fn find_private_key(text: &[u8], file: &str) -> Result<pem::Block, String> {
+    let is_key = |label: &str| label == "PRIVATE KEY" || label.ends_with(" PRIVATE KEY");
+    if let Some(block) = pem::blocks(text).find(|block| is_key(&block.label)) {
+        return Ok(block);
+    }
+
+    Err(match pem::blocks(text).next() {
+        None => format!("tls: failed to find any PEM data in key input ({file})"),
+        Some(block) if block.label == "CERTIFICATE" => format!(
+            "tls: found a certificate rather than a key in the PEM for the private key ({file})"
+        ),
+        Some(_) => format!(
+            "tls: failed to find PEM block with type ending in \"PRIVATE KEY\" in key input \
+             ({file})"
+        ),
+    })
 }
 
 /// Returns the first certificate in a file, parsed, and all of its certificates in DER.

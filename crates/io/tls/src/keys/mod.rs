@@ -21,6 +21,17 @@ pub(crate) const ED25519: &[u8] = &[0x2b, 0x65, 0x70];
 const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1];
 /// The OID of elliptic curve public keys, 1.2.840.10045.2.1.
 const ECDSA: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
+/// The OID of the curve P-224, 1.3.132.0.33.
+const P224: &[u8] = &[0x2b, 0x81, 4, 0, 33];
+/// The OID of the curve P-256, 1.2.840.10045.3.1.7.
+const P256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
+/// The OID of the curve P-384, 1.3.132.0.34.
+const P384: &[u8] = &[0x2b, 0x81, 4, 0, 34];
+/// The OID of the curve P-521, 1.3.132.0.35.
+const P521: &[u8] = &[0x2b, 0x81, 4, 0, 35];
+
+/// The first byte of an uncompressed elliptic curve point.
+const UNCOMPRESSED_POINT: u8 = 4;
 
 /// Minimum RSA key size in bits, as enforced by Go's `crypto/rsa`.
 const RSA_BITS_MIN: usize = 1024;
@@ -110,14 +121,14 @@ impl PublicKey {
                 return Ok(Some(key.ok_or("x509: invalid RSA public key")?));
             }
             (RSA, _) => return Err("x509: RSA key missing NULL parameters".into()),
-            (ECDSA, _) if bits.first() != Some(&4) => {
+            (ECDSA, _) if bits.first() != Some(&UNCOMPRESSED_POINT) => {
                 return Err("x509: ECDSA key is not an uncompressed point".into());
             }
             (ECDSA, _) => KeyType::Ecdsa(match Reader(parameters).oid() {
-                Some([0x2b, 0x81, 4, 0, 33]) => 224,
-                Some([0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7]) => 256,
-                Some([0x2b, 0x81, 4, 0, 34]) => 384,
-                Some([0x2b, 0x81, 4, 0, 35]) => 521,
+                Some(P224) => 224,
+                Some(P256) => 256,
+                Some(P384) => 384,
+                Some(P521) => 521,
                 _ => return Err("x509: unsupported elliptic curve".into()),
             }),
             (ED25519, []) => KeyType::Ed25519,

@@ -62,8 +62,7 @@ impl Certificate {
     /// # Errors
     /// Returns a message that names the malformed field.
     pub fn parse(raw: &[u8]) -> Result<Certificate, String> {
-        let malformed = |field: &str| format!("x509: malformed {field}");
-
+        // A certificate consists of the signed fields (`tbs`), the algorithm and the signature.
         let mut input = Reader(raw);
         let mut outer = input.sequence().ok_or_else(|| malformed("certificate"))?;
         if !input.is_empty() {
@@ -73,17 +72,8 @@ impl Certificate {
         let signed = outer.element().ok_or_else(|| malformed("tbs certificate"))?;
         let mut tbs = Reader(signed).sequence().ok_or_else(|| malformed("tbs certificate"))?;
 
-        // The field holds the version minus one, and is omitted for version 1.
-        let encoded_version = match tbs.optional(constructed(0)) {
-            Some(Some(mut field)) => field.int64(INTEGER),
-            Some(None) => Some(0),
-            None => None,
-        };
-        let Some(encoded_version @ 0..3) = encoded_version else {
-            return Err(malformed("version"));
-        };
-        let version = encoded_version + 1;
-
+        // Read the signed fields in order.
+        let version = read_version(&mut tbs).ok_or_else(|| malformed("version"))?;
         let serial = tbs.integer(INTEGER).ok_or_else(|| malformed("serial number"))?;
         if der::is_negative(serial) {
             return Err("x509: negative serial number".into());
@@ -104,20 +94,7 @@ impl Certificate {
 
         let raw_key = tbs.element().ok_or_else(|| malformed("spki"))?;
         let key = PublicKey::parse_spki(raw_key)?;
-
-        if version > 1 {
-            let _issuer_id = tbs.optional(primitive(1)).ok_or_else(|| malformed("unique ID"))?;
-            let _subject_id = tbs.optional(primitive(2)).ok_or_else(|| malformed("unique ID"))?;
-        }
-
-        let mut extensions = Extensions::default();
-        if version == 3 {
-            let field = tbs.optional(constructed(3)).ok_or_else(|| malformed("extensions"))?;
-            if let Some(mut field) = field {
-                let list = field.sequence().ok_or_else(|| malformed("extensions"))?;
-                extensions = Extensions::parse(list)?;
-            }
-        }
+        let extensions = read_extensions(&mut tbs, version)?;
 
         Ok(Certificate {
             raw: raw.to_vec(),
@@ -153,6 +130,36 @@ impl Certificate {
             not_after: system_time(self.not_after),
         }
     }
+}
+
+fn malformed(field: &str) -> String {
+    format!("x509: malformed {field}")
+}
+
+/// Reads the X.509 version: 1, 2 or 3.
+fn read_version(tbs: &mut Reader<'_>) -> Option<i64> {
+    // The field holds the version minus one, and is omitted for version 1.
+    let Some(mut field) = tbs.optional(constructed(0))? else { return Some(1) };
+    match field.int64(INTEGER)? {
+        encoded @ 0..3 => Some(encoded + 1),
+        _ => None,
+    }
+}
+
+/// Skips the unique IDs that versions 2 and 3 may have, and reads the extensions of version 3.
+fn read_extensions(tbs: &mut Reader<'_>, version: i64) -> Result<Extensions, String> {
+    if version > 1 {
+        let _issuer_id = tbs.optional(primitive(1)).ok_or_else(|| malformed("unique ID"))?;
+        let _subject_id = tbs.optional(primitive(2)).ok_or_else(|| malformed("unique ID"))?;
+    }
+    if version < 3 {
+        return Ok(Extensions::default());
+    }
+
+    let field = tbs.optional(constructed(3)).ok_or_else(|| malformed("extensions"))?;
+    let Some(mut field) = field else { return Ok(Extensions::default()) };
+    let list = field.sequence().ok_or_else(|| malformed("extensions"))?;
+    Extensions::parse(list)
 }
 
 fn system_time(seconds: i64) -> SystemTime {
@@ -251,30 +258,37 @@ fn signature_algorithm(identifier: Reader<'_>) -> Option<SignatureAlgorithm> {
 /// Returns the hash of `RSASSA-PSS-params` (RFC 4055) if the mask uses the same hash and the salt
 /// is as long as it.
 fn pss_hash(parameters: &[u8]) -> Option<Hash> {
-    /// The OID arc of the SHA-2 hash functions, 2.16.840.1.101.3.4.2.
-    const SHA2_ARC: &[u8] = &[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2];
-    let hash_of = |mut field: Reader<'_>| {
-        let (oid, parameters) = keys::algorithm_identifier(field.sequence()?)?;
-        match (oid.strip_prefix(SHA2_ARC)?, parameters) {
-            ([1], [] | NULL) => Some(Hash::Sha256),
-            ([2], [] | NULL) => Some(Hash::Sha384),
-            ([3], [] | NULL) => Some(Hash::Sha512),
-            _ => None,
-        }
-    };
+    /// The last arc of the OID of the mask generation function MGF1.
+    const MGF1: u8 = 8;
+    /// The only trailer field that RFC 4055 allows, and the default.
+    const TRAILER: i64 = 1;
 
     let mut fields = Reader(parameters).sequence()?;
-    let hash = hash_of(fields.expect(constructed(0))?)?;
+    let hash = sha2_hash(fields.expect(constructed(0))?)?;
     let mask_field = fields.expect(constructed(1))?.sequence()?;
     let (mask, mask_hash) = keys::algorithm_identifier(mask_field)?;
     let salt_length = fields.expect(constructed(2))?.int64(INTEGER)?;
     let trailer = match fields.optional(constructed(3))? {
         Some(mut field) => field.int64(INTEGER)?,
-        None => 1,
+        None => TRAILER,
     };
 
-    let is_mgf1 = mask.strip_prefix(keys::PKCS1_ARC) == Some(&[8]);
-    let mask_matches = is_mgf1 && hash_of(Reader(mask_hash)) == Some(hash);
+    let is_mgf1 = mask.strip_prefix(keys::PKCS1_ARC) == Some(&[MGF1]);
+    let mask_matches = is_mgf1 && sha2_hash(Reader(mask_hash)) == Some(hash);
     let salt_matches = usize::try_from(salt_length) == Ok(hash.size());
-    (mask_matches && salt_matches && trailer == 1).then_some(hash)
+    (mask_matches && salt_matches && trailer == TRAILER).then_some(hash)
+}
+
+/// Reads the `AlgorithmIdentifier` of SHA-256, SHA-384 or SHA-512.
+fn sha2_hash(mut field: Reader<'_>) -> Option<Hash> {
+    /// The OID arc of the SHA-2 hash functions, 2.16.840.1.101.3.4.2.
+    const SHA2_ARC: &[u8] = &[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2];
+
+    let (oid, parameters) = keys::algorithm_identifier(field.sequence()?)?;
+    match (oid.strip_prefix(SHA2_ARC)?, parameters) {
+        ([1], [] | NULL) => Some(Hash::Sha256),
+        ([2], [] | NULL) => Some(Hash::Sha384),
+        ([3], [] | NULL) => Some(Hash::Sha512),
+        _ => None,
+    }
 }

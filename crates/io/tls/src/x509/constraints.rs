@@ -66,9 +66,8 @@ impl NameConstraints {
         !self.permitted.has_unknown && !self.excluded.has_unknown
     }
 
+    /// Checks each of a certificate's alternative names, and returns the first violation.
     fn check(&self, names: &AltNames) -> Result<(), String> {
-        let NameConstraints { permitted, excluded } = self;
-
         // A URI without a domain or a malformed email address fails whatever the constraints are.
         let uri_domains =
             names.uris.iter().map(|uri| uri.domain()).collect::<Result<Vec<_>, _>>()?;
@@ -80,56 +79,69 @@ impl NameConstraints {
             names.emails.iter().map(|email| parse_mailbox(email)).collect::<Result<Vec<_>, _>>()?;
 
         for ip in &names.ips {
-            let find = |subtrees: &Subtrees| {
-                subtrees.networks.iter().find(|net| net.contains(*ip)).map(Network::text)
-            };
-            let text = ip.to_canonical().to_string();
-            let is_permitted = permitted.networks.is_empty() || find(permitted).is_some();
-            let exclusion = find(excluded);
-            check_name_allowed("IP address", &text, is_permitted, exclusion.as_deref())?;
+            self.check_ip(*ip)?;
         }
-
         for name in &names.dns {
-            if !is_domain(name) {
-                return Err(format!("x509: cannot parse dnsName {}", gocompat::quote(name)));
-            }
-            check_name_allowed(
-                "DNS name",
-                name,
-                permitted.dns.permits(name),
-                excluded.dns.exclusion(name),
-            )?;
+            self.check_dns_name(name)?;
         }
-
         for (uri, domain) in names.uris.iter().zip(uri_domains) {
-            if !is_domain(domain) {
-                return Err(format!(
-                    "x509: internal error: URI SAN {} failed to parse",
-                    gocompat::quote(&uri.text)
-                ));
-            }
-
-            let is_permitted = permitted.uri_domains.permits(domain);
-            let exclusion = excluded.uri_domains.exclusion(domain);
-            check_name_allowed("URI", &uri.text, is_permitted, exclusion)?;
+            self.check_uri(&uri.text, domain)?;
         }
-
         for mailbox in &mailboxes {
-            let text = format!("{}@{}", mailbox.local, mailbox.domain);
-            let permits_all = permitted.mailboxes.is_empty() && permitted.email_domains.is_empty();
-            let is_permitted = permits_all
-                || permitted.mailboxes.contains(mailbox)
-                || permitted.email_domains.find(&mailbox.domain).is_some();
+            self.check_mailbox(mailbox)?;
+        }
+        Ok(())
+    }
 
-            let exclusion = if excluded.mailboxes.contains(mailbox) {
-                Some(text.as_str())
-            } else {
-                excluded.email_domains.exclusion(&mailbox.domain)
-            };
-            check_name_allowed("email address", &text, is_permitted, exclusion)?;
+    fn check_ip(&self, ip: IpAddr) -> Result<(), String> {
+        let find = |subtrees: &Subtrees| {
+            subtrees.networks.iter().find(|net| net.contains(ip)).map(Network::text)
+        };
+
+        let text = ip.to_canonical().to_string();
+        let is_permitted = self.permitted.networks.is_empty() || find(&self.permitted).is_some();
+        let exclusion = find(&self.excluded);
+        check_name_allowed("IP address", &text, is_permitted, exclusion.as_deref())
+    }
+
+    fn check_dns_name(&self, name: &str) -> Result<(), String> {
+        if !is_domain(name) {
+            return Err(format!("x509: cannot parse dnsName {}", gocompat::quote(name)));
         }
 
-        Ok(())
+        let is_permitted = self.permitted.dns.permits(name);
+        let exclusion = self.excluded.dns.exclusion(name);
+        check_name_allowed("DNS name", name, is_permitted, exclusion)
+    }
+
+    fn check_uri(&self, uri: &str, domain: &str) -> Result<(), String> {
+        if !is_domain(domain) {
+            return Err(format!(
+                "x509: internal error: URI SAN {} failed to parse",
+                gocompat::quote(uri)
+            ));
+        }
+
+        let is_permitted = self.permitted.uri_domains.permits(domain);
+        let exclusion = self.excluded.uri_domains.exclusion(domain);
+        check_name_allowed("URI", uri, is_permitted, exclusion)
+    }
+
+    fn check_mailbox(&self, mailbox: &Mailbox) -> Result<(), String> {
+        let NameConstraints { permitted, excluded } = self;
+        let text = format!("{}@{}", mailbox.local, mailbox.domain);
+
+        let permits_all = permitted.mailboxes.is_empty() && permitted.email_domains.is_empty();
+        let is_permitted = permits_all
+            || permitted.mailboxes.contains(mailbox)
+            || permitted.email_domains.find(&mailbox.domain).is_some();
+
+        let exclusion = if excluded.mailboxes.contains(mailbox) {
+            Some(text.as_str())
+        } else {
+            excluded.email_domains.exclusion(&mailbox.domain)
+        };
+        check_name_allowed("email address", &text, is_permitted, exclusion)
     }
 }
 

@@ -182,23 +182,31 @@ impl<'a> Reader<'a> {
             _ => return None,
         };
 
-        let offset = match zone {
-            b"Z" => 0,
-            [sign @ (b'+' | b'-'), offset @ ..] => match digit_pairs(offset)?[..] {
-                // A zero offset must be written as `Z`.
-                [0, 0] => return None,
-                [hours @ 0..=24, minutes @ 0..60] => {
-                    let seconds = i64::from(hours) * 3600 + i64::from(minutes) * 60;
-                    if *sign == b'-' { -seconds } else { seconds }
-                }
-                _ => return None,
-            },
-            _ => return None,
-        };
-
+        let &[month, day, hour, minute] = rest.first_chunk()?;
         let second = rest.get(4).copied().unwrap_or(0);
-        let time = DateTime::new(year, rest[0], rest[1], rest[2], rest[3], second, 0).ok()?;
+
+        let offset = zone_offset(zone)?;
+        let time = DateTime::new(year, month, day, hour, minute, second, 0).ok()?;
         Some(time.duration_since(EPOCH).as_secs() - offset)
+    }
+}
+
+/// Parses a time zone, `Z`, `+hhmm` or `-hhmm`, and returns its offset from UTC in seconds.
+fn zone_offset(zone: &[u8]) -> Option<i64> {
+    let (sign, digits) = match zone {
+        b"Z" => return Some(0),
+        [b'+', digits @ ..] => (1, digits),
+        [b'-', digits @ ..] => (-1, digits),
+        _ => return None,
+    };
+
+    match digit_pairs(digits)?[..] {
+        // A zero offset must be written as `Z`.
+        [0, 0] => None,
+        [hours @ 0..=24, minutes @ 0..60] => {
+            Some(sign * (i64::from(hours) * 3600 + i64::from(minutes) * 60))
+        }
+        _ => None,
     }
 }
 

@@ -91,6 +91,8 @@ impl Extensions {
 
     /// Records one extension and returns whether all of it was understood.
     fn add(&mut self, oid: &[u8], is_critical: bool, value: Reader<'_>) -> Result<bool, String> {
+        // Parse and store the extension. `parsed` is `None` if it is malformed. `[0x55, 29, n]`
+        // encodes the OID 2.5.29.n.
         let mut is_handled = true;
         let (name, may_be_critical, parsed) = match oid {
             [0x55, 29, 14] => ("subject key identifier", false, self.set_subject_key_id(value)),

@@ -32,23 +32,12 @@ pub(super) fn is_satisfied(chain: &[&Certificate]) -> bool {
         let may_assert_any = inhibit_any > 0 || is_self_issued;
         expected = expected.and_then(|expected| valid_policies(ca, expected, may_assert_any));
 
-        // Remove each policy that the CA maps, and add what it maps to unless that is forbidden.
         if let Some(policies) = &mut expected {
-            let mut mappings = BTreeMap::<&[u8], Vec<&[u8]>>::new();
-            for (from, to) in &extensions.policy_mappings {
-                if inhibit_mapping > 0 && (from == ANY_POLICY || to == ANY_POLICY) {
-                    return false;
-                }
-                mappings.entry(from).or_default().push(to);
+            let may_map = inhibit_mapping > 0;
+            if may_map && maps_any_policy(ca) {
+                return false;
             }
-
-            mappings.retain(|from, _| {
-                let was_valid = policies.remove(from);
-                was_valid || policies.contains(ANY_POLICY)
-            });
-            if inhibit_mapping > 0 {
-                policies.extend(mappings.into_values().flatten());
-            }
+            apply_mappings(ca, policies, may_map);
         }
 
         // Count this CA unless it is self-issued, then apply its own limits.
@@ -62,9 +51,32 @@ pub(super) fn is_satisfied(chain: &[&Certificate]) -> bool {
         }
     }
 
+    // The leaf needs a valid policy only if an explicit one is required by now.
     let is_required = require_explicit <= 1 || leaf.extensions.require_explicit_policy == Some(0);
     let valid = expected.and_then(|expected| valid_policies(leaf, expected, inhibit_any > 0));
     !is_required || valid.is_some_and(|policies| !policies.is_empty())
+}
+
+/// Returns whether `ca` maps from or to `anyPolicy`, which RFC 5280 forbids.
+fn maps_any_policy(ca: &Certificate) -> bool {
+    ca.extensions.policy_mappings.iter().any(|(from, to)| from == ANY_POLICY || to == ANY_POLICY)
+}
+
+/// Removes each policy that `ca` maps from `policies`, and adds what it maps to if `may_map`.
+fn apply_mappings<'a>(ca: &'a Certificate, policies: &mut BTreeSet<&'a [u8]>, may_map: bool) {
+    let mut mappings = BTreeMap::<&[u8], Vec<&[u8]>>::new();
+    for (from, to) in &ca.extensions.policy_mappings {
+        mappings.entry(from).or_default().push(to);
+    }
+
+    // A mapping applies only if the policy that it replaces was valid.
+    mappings.retain(|from, _| {
+        let was_valid = policies.remove(from);
+        was_valid || policies.contains(ANY_POLICY)
+    });
+    if may_map {
+        policies.extend(mappings.into_values().flatten());
+    }
 }
 
 /// Returns the policies that remain valid after `certificate`, or `None` if it asserts no policy.

@@ -14,12 +14,14 @@ pub(crate) struct Uri {
 impl Uri {
     /// Returns `None` for a URI that makes Go reject the certificate.
     pub(super) fn parse(text: &str) -> Option<Uri> {
+        // Take `scheme://authority/path?query#fragment` apart, starting with the fragment.
         let (rest, fragment) = text.split_once('#').unwrap_or((text, ""));
         let has_control = rest.contains(|c: char| c.is_ascii_control());
         if rest.starts_with(':') || has_control || !has_valid_escapes(fragment) {
             return None;
         }
 
+        // Split off the scheme, if there is one, and the query.
         let is_scheme = |scheme: &str| {
             scheme.starts_with(|c: char| c.is_ascii_alphabetic())
                 && consists_of_alphanumerics_and(scheme, "+-.")
@@ -38,6 +40,7 @@ impl Uri {
             None if rest.starts_with('/') => (String::new(), rest),
             // An opaque URI, such as `urn:uuid:...`.
             None if !scheme.is_empty() => (String::new(), ""),
+            // The first segment of a relative path must not contain a colon.
             None if rest.split('/').next()?.contains(':') => return None,
             None => (String::new(), rest),
         };
@@ -78,6 +81,7 @@ impl Uri {
     }
 }
 
+/// Returns the host and port of `user@host:port`, or `None` if any of its parts is invalid.
 fn host_of(scheme: &str, authority: &str) -> Option<String> {
     let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
     if !consists_of_alphanumerics_and(user, "-._:~!$&'()*+,;=%@") || !has_valid_escapes(user) {
@@ -85,20 +89,9 @@ fn host_of(scheme: &str, authority: &str) -> Option<String> {
     }
 
     let (name, port) = match host.strip_prefix('[') {
-        Some(literal) => {
-            let (address, port) = literal.rsplit_once(']')?;
-            let (address, zone) = match address.split_once("%25") {
-                Some((ip, zone)) => (ip, Some(zone)),
-                None => (address, None),
-            };
-            if address.parse::<Ipv6Addr>().is_err() || zone == Some("") {
-                return None;
-            }
-
-            let port = if port.is_empty() { port } else { port.strip_prefix(':')? };
-            (literal, port)
-        }
+        Some(literal) => (literal, port_after_ipv6(literal)?),
         None => {
+            // Only schemes other than HTTP and HTTPS allow colons before the port.
             let is_web =
                 scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https");
             let split = if is_web { host.split_once(':') } else { host.rsplit_once(':') };
@@ -114,6 +107,21 @@ fn host_of(scheme: &str, authority: &str) -> Option<String> {
         return None;
     }
     Some(host.replace("%25", "%"))
+}
+
+/// Returns the port of `address%25zone]:port`, or an empty string if there is none. Returns `None`
+/// if the IPv6 address is invalid, the zone is empty, or the bracket or colon is missing.
+fn port_after_ipv6(literal: &str) -> Option<&str> {
+    let (address, port) = literal.rsplit_once(']')?;
+    let (address, zone) = match address.split_once("%25") {
+        Some((ip, zone)) => (ip, Some(zone)),
+        None => (address, None),
+    };
+    if address.parse::<Ipv6Addr>().is_err() || zone == Some("") {
+        return None;
+    }
+
+    if port.is_empty() { Some(port) } else { port.strip_prefix(':') }
 }
 
 fn consists_of_alphanumerics_and(text: &str, others: &str) -> bool {
