@@ -10,6 +10,21 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 /// Maximum size of the header of a proxy's response, in bytes.
 const HEADER_BYTES_MAX: usize = 64 << 10;
 
+// The SOCKS5 version, authentication methods, command and address types (RFC 1928).
+const VERSION: u8 = 5;
+const NO_AUTH: u8 = 0;
+const PASSWORD: u8 = 2;
+const CONNECT: u8 = 1;
+const IPV4: u8 = 1;
+const NAME: u8 = 3;
+const IPV6: u8 = 4;
+/// The version of the SOCKS5 password exchange (RFC 1929).
+const PASSWORD_VERSION: u8 = 1;
+/// The status of a successful SOCKS5 reply.
+const SUCCEEDED: u8 = 0;
+/// The value of a reserved SOCKS5 field.
+const RESERVED: u8 = 0;
+
 /// Returns the value of the `Proxy-Authorization` header, if the proxy URL has a user.
 pub fn proxy_authorization(proxy: &Url) -> Option<String> {
     let (name, password) = proxy.user.as_ref()?;
@@ -64,51 +79,55 @@ pub async fn socks5_connect<S>(stream: &mut S, proxy: &Url, host: &str, port: u1
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    const VERSION: u8 = 5;
-    const NO_AUTH: u8 = 0;
-    const PASSWORD: u8 = 2;
-    const CONNECT: u8 = 1;
-    const IPV4: u8 = 1;
-    const NAME: u8 = 3;
-    const IPV6: u8 = 4;
+    socks5_authenticate(stream, proxy).await?;
+    socks5_request_tunnel(stream, host, port).await
+}
 
-    let with_length = |bytes: &[u8]| match u8::try_from(bytes.len()) {
-        Ok(length) => Ok([&[length], bytes].concat()),
-        Err(_) => Err(io::Error::other("SOCKS5 limits names and passwords to 255 bytes")),
-    };
-
-    // Negotiate the authentication method, and log in if the proxy asks for it.
+/// Negotiates the authentication method, and logs in if the proxy asks for it.
+async fn socks5_authenticate<S>(stream: &mut S, proxy: &Url) -> io::Result<()>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    // The list of methods starts with their number.
     let methods: &[u8] = if proxy.user.is_some() {
         &[VERSION, 2, NO_AUTH, PASSWORD]
     } else {
         &[VERSION, 1, NO_AUTH]
     };
+
     match (exchange(stream, methods).await?, &proxy.user) {
         ([VERSION, NO_AUTH], _) => {}
         ([VERSION, PASSWORD], Some((name, password))) => {
             let name = with_length(name)?;
             let password = with_length(password.as_deref().unwrap_or_default())?;
-            let login = [vec![1], name, password].concat();
+            let login = [vec![PASSWORD_VERSION], name, password].concat();
 
             let [_, status] = exchange(stream, &login).await?;
-            if status != 0 {
+            if status != SUCCEEDED {
                 return Err(io::Error::other("username/password authentication failed"));
             }
         }
         _ => return Err(io::Error::other("no acceptable authentication methods")),
     }
+    Ok(())
+}
 
-    // Request the tunnel.
+/// Requests a tunnel to `host` and `port`, and reads the proxy's whole reply.
+async fn socks5_request_tunnel<S>(stream: &mut S, host: &str, port: u16) -> io::Result<()>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
     let address = match host.parse() {
         Ok(IpAddr::V4(ip)) => [&[IPV4], &ip.octets()[..]].concat(),
         Ok(IpAddr::V6(ip)) => [&[IPV6], &ip.octets()[..]].concat(),
         Err(_) => [vec![NAME], with_length(host.as_bytes())?].concat(),
     };
-    let request = [&[VERSION, CONNECT, 0], &address[..], &port.to_be_bytes()].concat();
+    let request = [&[VERSION, CONNECT, RESERVED], &address[..], &port.to_be_bytes()].concat();
+
     let bound_address_bytes = match exchange(stream, &request).await? {
-        [VERSION, 0, _, IPV4] => 4,
-        [VERSION, 0, _, IPV6] => 16,
-        [VERSION, 0, _, NAME] => usize::from(stream.read_u8().await?),
+        [VERSION, SUCCEEDED, _, IPV4] => 4,
+        [VERSION, SUCCEEDED, _, IPV6] => 16,
+        [VERSION, SUCCEEDED, _, NAME] => usize::from(stream.read_u8().await?),
         [_, code, ..] => {
             return Err(io::Error::other(format!("CONNECT was refused with SOCKS5 reply {code}")));
         }
@@ -118,6 +137,14 @@ where
     let mut bound = vec![0; bound_address_bytes + size_of::<u16>()];
     stream.read_exact(&mut bound).await?;
     Ok(())
+}
+
+/// Prefixes a SOCKS5 name or password with its one-byte length.
+fn with_length(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    match u8::try_from(bytes.len()) {
+        Ok(length) => Ok([&[length], bytes].concat()),
+        Err(_) => Err(io::Error::other("SOCKS5 limits names and passwords to 255 bytes")),
+    }
 }
 
 async fn exchange<S, const N: usize>(stream: &mut S, request: &[u8]) -> io::Result<[u8; N]>

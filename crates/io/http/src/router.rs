@@ -101,6 +101,7 @@ async fn serve_http<M: MemberApi>(
         return serve_monitoring(&server, &path, &request).await.unwrap_or_else(not_found);
     }
 
+    // Accept the gateway's legacy path prefix.
     let path = match path.strip_prefix("/v3beta/") {
         Some(relative) => format!("/v3/{relative}"),
         None => path,
@@ -123,6 +124,7 @@ async fn serve_http<M: MemberApi>(
         return error(StatusCode::BAD_REQUEST, COMMON_NAME_IGNORED);
     }
 
+    // Respond to a CORS preflight request, redirect to the canonical path, or route the request.
     let origin = config.allowed_origin(request.headers());
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::Empty)
@@ -137,16 +139,19 @@ async fn serve_http<M: MemberApi>(
     };
 
     if let Some(origin) = origin {
-        let response_headers = response.headers_mut();
-        response_headers.append(
-            ACCESS_CONTROL_ALLOW_METHODS,
-            HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"),
-        );
-        response_headers.append(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-        let headers = HeaderValue::from_static("accept, content-type, authorization");
-        response_headers.append(ACCESS_CONTROL_ALLOW_HEADERS, headers);
+        add_cors_headers(response.headers_mut(), origin);
     }
     response
+}
+
+/// Adds the response headers that allow cross-origin requests from `origin`.
+fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
+    let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
+    let request_headers = HeaderValue::from_static("accept, content-type, authorization");
+
+    headers.append(ACCESS_CONTROL_ALLOW_METHODS, methods);
+    headers.append(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+    headers.append(ACCESS_CONTROL_ALLOW_HEADERS, request_headers);
 }
 
 async fn route<M: MemberApi>(

@@ -266,9 +266,34 @@ pub fn methods() -> &'static [MethodLabels] {
 /// A per-method metric: its name, its help text, and an accessor for its counter.
 type Row = (&'static str, &'static str, fn(&MethodCounters) -> &LocalCounter);
 
+/// The gRPC methods whose series are exported, each with its index in `NAMES`.
+type ExportedMethods = [(usize, &'static MethodLabels)];
+
 pub(crate) fn gather(families: &mut Families) {
     gather_versions(families);
+    gather_bytes(families);
 
+    let was_called = |index: usize| total(index, |method| &method.started) > 0;
+    let exported: Vec<_> = NAMES
+        .iter()
+        .enumerate()
+        .filter(|(index, method)| !method.is_lazily_exported() || was_called(*index))
+        .collect();
+
+    gather_counts(families, &exported);
+    gather_status_codes(families, &exported);
+    if EXTENSIVE.load(Ordering::Relaxed) {
+        gather_latencies(families, &exported);
+    }
+}
+
+/// Sums one counter of the method at `index` over all shards.
+fn total(index: usize, counter: fn(&MethodCounters) -> &LocalCounter) -> u64 {
+    shards::sum(|shard| counter(&shard.methods[index]))
+}
+
+/// Adds the bytes sent to and received from all clients.
+fn gather_bytes(families: &mut Families) {
     let bytes = shards::sum(|shard| &shard.sent_bytes) as f64;
     families.counter(
         "etcd_network_client_grpc_sent_bytes_total",
@@ -282,18 +307,11 @@ pub(crate) fn gather(families: &mut Families) {
         "The total number of bytes received from grpc clients.",
         bytes,
     );
+}
 
-    let total = |index: usize, counter: fn(&MethodCounters) -> &LocalCounter| {
-        shards::sum(|shard| counter(&shard.methods[index]))
-    };
-    let was_called = |index: usize| total(index, |method| &method.started) > 0;
-    let shown: Vec<_> = NAMES
-        .iter()
-        .enumerate()
-        .filter(|(index, method)| !method.is_lazily_exported() || was_called(*index))
-        .collect();
-
-    let simple: [Row; 3] = [
+/// Adds each method's numbers of started calls, received messages and sent messages.
+fn gather_counts(families: &mut Families, exported: &ExportedMethods) {
+    let rows: [Row; 3] = [
         ("grpc_server_started_total", "Total number of RPCs started on the server.", |method| {
             &method.started
         }),
@@ -308,15 +326,19 @@ pub(crate) fn gather(families: &mut Families) {
             |method| &method.sent,
         ),
     ];
-    for (name, help, counter) in simple {
-        let metrics = shown
+
+    for (name, help, counter) in rows {
+        let metrics = exported
             .iter()
             .map(|(index, method)| counter_metric(&method.labels(), total(*index, counter) as f64));
         families.add(name, help, MetricType::COUNTER, metrics.collect());
     }
+}
 
+/// Adds each method's number of completed calls, by status code.
+fn gather_status_codes(families: &mut Families, exported: &ExportedMethods) {
     let mut handled = Vec::new();
-    for (index, method) in &shown {
+    for (index, method) in exported {
         for (code, code_name) in CODE_NAMES.iter().enumerate() {
             let count = shards::sum(|shard| &shard.methods[*index].handled[code]);
             if count > 0 || !method.is_lazily_exported() {
@@ -326,26 +348,23 @@ pub(crate) fn gather(families: &mut Families) {
             }
         }
     }
+
     families.add(
         "grpc_server_handled_total",
         "Total number of RPCs completed on the server, regardless of success or failure.",
         MetricType::COUNTER,
         handled,
     );
+}
 
-    if EXTENSIVE.load(Ordering::Relaxed) {
-        let latencies = shown
-            .iter()
-            .map(|(index, method)| histogram_metric(&method.labels(), LATENCY[*index].read()));
-        let help = "Histogram of response latency (seconds) of gRPC that had been \
-                    application-level handled by the server.";
-        families.add(
-            "grpc_server_handling_seconds",
-            help,
-            MetricType::HISTOGRAM,
-            latencies.collect(),
-        );
-    }
+/// Adds each method's latency histogram.
+fn gather_latencies(families: &mut Families, exported: &ExportedMethods) {
+    let latencies = exported
+        .iter()
+        .map(|(index, method)| histogram_metric(&method.labels(), LATENCY[*index].read()));
+    let help = "Histogram of response latency (seconds) of gRPC that had been \
+                application-level handled by the server.";
+    families.add("grpc_server_handling_seconds", help, MetricType::HISTOGRAM, latencies.collect());
 }
 
 #[cfg(test)]

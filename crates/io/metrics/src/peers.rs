@@ -128,22 +128,37 @@ const FROM: [Row; 5] = [
 
 pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
     let local = format!("{:x}", stats.raft.id);
+
+    gather_known_peers(families, stats, &local);
+    gather_rows(families, stats, &LINKS, Some(&local), "Remote");
+    gather_rows(families, stats, &TO, None, "To");
+    gather_rows(families, stats, &FROM, None, "From");
+    gather_histograms(families, stats);
+}
+
+fn gather_known_peers(families: &mut Families, stats: &MemberStats, local: &str) {
     let known = stats
         .members
         .iter()
-        .map(|id| gauge_metric(&[("Local", &local), ("Remote", &format!("{id:x}"))], 1.0));
+        .map(|id| gauge_metric(&[("Local", local), ("Remote", &format!("{id:x}"))], 1.0));
     families.add(
         "etcd_network_known_peers",
         "The current number of known peers.",
         MetricType::GAUGE,
         known.collect(),
     );
+}
 
-    let rows = LINKS.iter().map(|row| (row, true, "Remote"));
-    let rows = rows
-        .chain(TO.iter().map(|row| (row, false, "To")))
-        .chain(FROM.iter().map(|row| (row, false, "From")));
-    for ((name, help, kind, value_of), has_local_label, peer_label) in rows {
+/// Adds a counter or gauge for each row, with a series per peer. `peer_label` names the label that
+/// holds the peer's ID. `local` is the value of the `Local` label, if the rows have it.
+fn gather_rows(
+    families: &mut Families,
+    stats: &MemberStats,
+    rows: &[Row],
+    local: Option<&str>,
+    peer_label: &str,
+) {
+    for (name, help, kind, value_of) in rows {
         // As in Go etcd, a series appears once it is nonzero. A gauge remains after it returns
         // to 0.
         let is_gauge = *kind == MetricType::GAUGE;
@@ -152,14 +167,19 @@ pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
 
         let metrics = stats.peers.iter().filter(is_exported).map(|peer| {
             let id = format!("{:x}", peer.id);
-            let labels = [("Local", local.as_str()), (peer_label, id.as_str())];
-            let labels = if has_local_label { &labels[..] } else { &labels[1..] };
+            let labels: &[_] = match local {
+                Some(local) => &[("Local", local), (peer_label, id.as_str())],
+                None => &[(peer_label, id.as_str())],
+            };
             let value = value_of(peer) as f64;
             if is_gauge { gauge_metric(labels, value) } else { counter_metric(labels, value) }
         });
         families.add(name, help, *kind, metrics.collect());
     }
+}
 
+/// Adds the latency histograms, with a series for each peer that has samples.
+fn gather_histograms(families: &mut Families, stats: &MemberStats) {
     let times: [HistogramRow; 3] = [
         (
             "etcd_network_snapshot_send_total_duration_seconds",
@@ -180,6 +200,7 @@ pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
             |stats| &stats.round_trip_time,
         ),
     ];
+
     for (name, help, peer_label, time) in times {
         let seen = stats.peers.iter().filter(|peer| time(peer).sample_count() > 0);
         let metrics = seen.map(|peer| {

@@ -66,29 +66,29 @@ impl Heap {
         let interval = head.strip_prefix("heap_v2/")?.parse().ok()?;
         let rest = rest.split("\nMAPPED_LIBRARIES:").next()?;
 
+        let sites = rest.split("\n@ ").skip(1).map(|site| Heap::parse_site(site, interval));
+        Some(Heap { interval, sites: sites.collect::<Option<_>>()? })
+    }
+
+    /// Parses the lines of one allocation site, which start after its `@`.
+    fn parse_site(text: &str, interval: u64) -> Option<AllocationSite> {
+        let mut lines = text.lines();
+
         let parse_address = |word: &str| usize::from_str_radix(word.strip_prefix("0x")?, 16).ok();
-        let parse_site = |text: &str| {
-            let mut lines = text.lines();
-            let stack =
-                lines.next()?.split_whitespace().map(parse_address).collect::<Option<_>>()?;
+        let stack = lines.next()?.split_whitespace().map(parse_address).collect::<Option<_>>()?;
 
-            let totals = lines.find_map(|line| line.trim().strip_prefix("t*:"))?;
-            let mut numbers = totals
-                .split(|c: char| !c.is_ascii_digit())
-                .filter_map(|word| word.parse::<u64>().ok());
-            let mut next_amount = || {
-                let objects = numbers.next()?;
-                let bytes = numbers.next()?;
-                Some(Amount::from_samples(objects, bytes, interval))
-            };
-            let in_use = next_amount()?;
-            let allocated = next_amount()?;
-
-            Some(AllocationSite { stack, in_use, allocated })
+        let totals = lines.find_map(|line| line.trim().strip_prefix("t*:"))?;
+        let mut numbers =
+            totals.split(|c: char| !c.is_ascii_digit()).filter_map(|word| word.parse::<u64>().ok());
+        let mut next_amount = || {
+            let objects = numbers.next()?;
+            let bytes = numbers.next()?;
+            Some(Amount::from_samples(objects, bytes, interval))
         };
+        let in_use = next_amount()?;
+        let allocated = next_amount()?;
 
-        let sites = rest.split("\n@ ").skip(1).map(parse_site).collect::<Option<_>>()?;
-        Some(Heap { interval, sites })
+        Some(AllocationSite { stack, in_use, allocated })
     }
 
     /// Returns the change since `earlier`, without the stacks that did not change. Freed memory is

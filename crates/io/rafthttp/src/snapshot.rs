@@ -224,6 +224,7 @@ pub(crate) async fn feed(
     head: Bytes,
     db: &Arc<dyn DbSnapshotSource>,
 ) {
+    // The latest chunk is held back, so that there is something to send while the disk is slow.
     let mut withheld = head;
     let mut offset = 0;
     while offset < db.len() {
@@ -233,6 +234,7 @@ pub(crate) async fn feed(
             move || read(&*db, offset, len)
         });
 
+        // Wait for the read, and meanwhile send single bytes to keep the connection open.
         let read = loop {
             match timeout(TRICKLE_INTERVAL, &mut reading).await {
                 Ok(read) => break read.unwrap_or_else(|e| Err(io::Error::other(e))),
@@ -248,10 +250,15 @@ pub(crate) async fn feed(
         };
 
         // Send the held-back bytes and hold back the new chunk, or send the error and stop.
-        let has_read_failed = read.is_err();
-        let outgoing = read.map(|next| std::mem::replace(&mut withheld, next));
-        let is_closed = chunks.send(outgoing).await.is_err();
-        if is_closed || has_read_failed {
+        let next = match read {
+            Ok(next) => next,
+            Err(e) => {
+                let _ = chunks.send(Err(e)).await;
+                return;
+            }
+        };
+        let previous = std::mem::replace(&mut withheld, next);
+        if chunks.send(Ok(previous)).await.is_err() {
             return;
         }
         offset += len;

@@ -17,16 +17,10 @@ pub(super) fn normalize(request: &MessageDescriptor, json: &[u8]) -> Option<Vec<
     let mut rest = json;
 
     while let Some(first) = rest.first() {
-        let token_length = match first {
-            b'"' => string_length(rest)?,
-            b'-' | b'0'..=b'9' => {
-                rest.iter().take_while(|byte| b"0123456789+-.eE".contains(byte)).count()
-            }
-            _ => 1,
-        };
-        let (token, after_token) = rest.split_at(token_length);
+        let (token, after_token) = rest.split_at(token_length(rest)?);
         rest = after_token;
 
+        // Track the expected type, and normalize each string or number according to it.
         let mut replacement = None;
         match first {
             b'{' => objects.push(expected.take()),
@@ -46,6 +40,17 @@ pub(super) fn normalize(request: &MessageDescriptor, json: &[u8]) -> Option<Vec<
     }
 
     (out != json).then_some(out)
+}
+
+/// Returns the length of the token that starts `json`: a string, a number or any other single byte.
+fn token_length(json: &[u8]) -> Option<usize> {
+    match json.first()? {
+        b'"' => string_length(json),
+        b'-' | b'0'..=b'9' => {
+            Some(json.iter().take_while(|byte| b"0123456789+-.eE".contains(byte)).count())
+        }
+        _ => Some(1),
+    }
 }
 
 /// Returns the length of the string at the start of `json`, including its quotes.

@@ -30,6 +30,8 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
 /// The GUID used to compute `Sec-WebSocket-Accept` (RFC 6455, section 1.3).
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+/// Length in bytes of a decoded `Sec-WebSocket-Key` (RFC 6455, section 4.2.1).
+const KEY_LEN: usize = 16;
 /// Number of websocket messages buffered in each direction.
 const CHANNEL_CAPACITY: usize = 4;
 
@@ -107,6 +109,7 @@ pub(crate) fn upgrade<M: MemberApi>(
     path: String,
     conn: ConnectionInfo,
 ) -> Result<Response<Body>, StatusCode> {
+    // Validate the handshake.
     let headers = request.headers();
     if request.method() != Method::GET {
         return Err(StatusCode::METHOD_NOT_ALLOWED);
@@ -116,7 +119,7 @@ pub(crate) fn upgrade<M: MemberApi>(
     }
     let key = headers
         .get(SEC_WEBSOCKET_KEY)
-        .filter(|key| STANDARD.decode(key).is_ok_and(|key| key.len() == 16));
+        .filter(|key| STANDARD.decode(key).is_ok_and(|key| key.len() == KEY_LEN));
     let Some(key) = key else { return Err(StatusCode::BAD_REQUEST) };
 
     let accept = STANDARD.encode(Sha1::new().chain_update(key).chain_update(GUID).finalize());
@@ -143,19 +146,24 @@ pub(crate) fn upgrade<M: MemberApi>(
         serve_socket(server, gateway_request, socket).await;
     });
 
+    Ok(switching_protocols(&accept, offers_bearer))
+}
+
+/// Builds the response that accepts a websocket handshake. `accept` is its `Sec-WebSocket-Accept`.
+fn switching_protocols(accept: &str, offers_bearer: bool) -> Response<Body> {
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let response_headers = response.headers_mut();
     response_headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     response_headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
 
-    if let Ok(accept) = HeaderValue::from_str(&accept) {
+    if let Ok(accept) = HeaderValue::from_str(accept) {
         response_headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
     }
     if offers_bearer {
         response_headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
-    Ok(response)
+    response
 }
 
 /// Builds an `Authorization` header from the token in the subprotocol or a cookie, because browsers
@@ -197,12 +205,14 @@ async fn serve_socket<M: MemberApi, S>(
     let owner = gateway_request.conn.owner.clone();
     let mut stop = server.stopping();
 
+    // The call runs in its own task, which reads `source` and writes its response to `lines`.
     let (lines, mut responses) = mpsc::channel(CHANNEL_CAPACITY);
     let call = tokio::spawn(async move {
         let response = super::serve(server, gateway_request, Source::WebSocket(source)).await;
         forward_lines(response, lines).await
     });
 
+    // Relay between the socket and the call's channels, until one of them or the server stops.
     loop {
         let capacity = async {
             match &requests {
