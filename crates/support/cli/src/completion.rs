@@ -48,11 +48,13 @@ pub fn complete(program: &'static Program, words: Vec<OsString>, with_descriptio
     finish(print(format!("{lines}:{directive}\n")))
 }
 
+/// Returns the completions of the last of `words`, each with its description, and the directive for
+/// the shell.
 fn candidates(program: &'static Program, mut words: Vec<OsString>) -> (Vec<(String, String)>, u8) {
     let last = words.pop().unwrap_or_default();
     let last = last.to_string_lossy().into_owned();
     let previous = words.last().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
-    let (path, positional) = completion_context(program, words);
+    let (path, positional_count) = completion_context(program, words);
     let Some(command) = path.last() else { return (Vec::new(), FILES) };
 
     if let Some(values) = flag_value_candidates(&path, &previous, &last) {
@@ -67,7 +69,7 @@ fn candidates(program: &'static Program, mut words: Vec<OsString>) -> (Vec<(Stri
 
     // Subcommands and fixed arguments can only be the first positional argument.
     let mut found: Vec<(String, String)> = Vec::new();
-    if positional == 0 {
+    if positional_count == 0 {
         let commands = command.commands.iter().filter(|c| !c.hidden && c.name().starts_with(&last));
         found.extend(commands.map(|c| (c.name().to_owned(), c.short.to_owned())));
         found.sort();

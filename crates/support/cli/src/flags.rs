@@ -342,22 +342,27 @@ pub fn first_positional(args: &[OsString], path: &[&'static Command]) -> Option<
     positional_indexes(args, path).first().copied()
 }
 
+/// Returns whether `arg` is a flag whose value is the next argument. An unknown flag is assumed to
+/// have a value.
+fn takes_value(flags: &[&'static Flag], arg: &OsStr) -> bool {
+    let arg = arg.to_string_lossy();
+    if arg.contains('=') {
+        return false;
+    }
+
+    let mut booleans = flags.iter().filter(|flag| flag.kind == Kind::Bool);
+    match arg.strip_prefix("--") {
+        Some(name) => !booleans.any(|flag| flag.name == name),
+        None if arg.len() == 2 && arg.starts_with('-') => {
+            !booleans.any(|flag| flag.short == arg.chars().nth(1))
+        }
+        None => false,
+    }
+}
+
+/// Returns the indexes of the arguments before `--` that are neither flags nor their values.
 fn positional_indexes(args: &[OsString], path: &[&'static Command]) -> Vec<usize> {
     let flags = for_command(path);
-    let takes_value = |arg: &OsStr| {
-        let arg = arg.to_string_lossy();
-        if arg.contains('=') {
-            return false;
-        }
-
-        match arg.strip_prefix("--") {
-            Some(name) => !flags.iter().any(|f| f.name == name && f.kind == Kind::Bool),
-            None if arg.len() == 2 && arg.starts_with('-') => {
-                !flags.iter().any(|f| f.short == arg.chars().nth(1) && f.kind == Kind::Bool)
-            }
-            None => false,
-        }
-    };
 
     let mut positional = Vec::new();
     let mut index = 0;
@@ -367,7 +372,8 @@ fn positional_indexes(args: &[OsString], path: &[&'static Command]) -> Vec<usize
             break;
         }
 
-        if takes_value(arg) {
+        if takes_value(&flags, arg) {
+            // Skip the flag's value.
             index += 1;
         } else if !arg.is_empty() && !arg.as_bytes().starts_with(b"-") {
             positional.push(index);

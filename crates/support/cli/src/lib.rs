@@ -274,26 +274,11 @@ pub fn finish(result: Result<(), Exit>) -> u8 {
     }
 }
 
+/// Checks the number and values of the positional arguments, and that all required flags are set.
 fn check(path: &[&'static Command], parsed: &Parsed) -> Result<(), String> {
     let Some(command) = path.last() else { return Ok(()) };
 
-    let count = parsed.args.len();
-    let implied_count = if command.valid_args.is_empty() { None } else { Some(1) };
-    if let Some(expected) = command.exact_args.or(implied_count)
-        && count != expected
-    {
-        return Err(format!("accepts {expected} arg(s), received {count}"));
-    }
-
-    match command.range_args {
-        (min, None) if count < min => {
-            return Err(format!("requires at least {min} arg(s), only received {count}"));
-        }
-        (min, Some(max)) if !(min..=max).contains(&count) => {
-            return Err(format!("accepts between {min} and {max} arg(s), received {count}"));
-        }
-        _ => {}
-    }
+    check_arg_count(command, parsed.args.len())?;
 
     if !command.valid_args.is_empty()
         && let Some(arg) = parsed.args.first()
@@ -317,6 +302,26 @@ fn check(path: &[&'static Command], parsed: &Parsed) -> Result<(), String> {
         Ok(())
     } else {
         Err(format!("required flag(s) {} not set", missing.join(", ")))
+    }
+}
+
+fn check_arg_count(command: &Command, count: usize) -> Result<(), String> {
+    // A command with a fixed set of valid arguments takes exactly one by default.
+    let implied_count = if command.valid_args.is_empty() { None } else { Some(1) };
+    if let Some(expected) = command.exact_args.or(implied_count)
+        && count != expected
+    {
+        return Err(format!("accepts {expected} arg(s), received {count}"));
+    }
+
+    match command.range_args {
+        (min, None) if count < min => {
+            Err(format!("requires at least {min} arg(s), only received {count}"))
+        }
+        (min, Some(max)) if !(min..=max).contains(&count) => {
+            Err(format!("accepts between {min} and {max} arg(s), received {count}"))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -4,14 +4,10 @@
 /// Draws a table. Rows shorter than the headers are filled with empty cells.
 pub fn draw(headers: &[&str], rows: &[Vec<String>]) -> String {
     let headers: Vec<String> = headers.iter().map(|h| h.to_uppercase().replace('_', " ")).collect();
-    let cell = |row: &[String], column: usize| {
-        row.get(column).map(|c| c.trim().to_owned()).unwrap_or_default()
-    };
-    let widths: Vec<usize> = (0..headers.len())
-        .map(|column| {
-            let cells = rows.iter().map(|row| cell(row, column).chars().count());
-            cells.chain([headers[column].chars().count()]).max().unwrap_or_default()
-        })
+    let widths: Vec<usize> = headers
+        .iter()
+        .enumerate()
+        .map(|(column, header)| column_width(header, rows, column))
         .collect();
 
     let rule = |left: &str, middle: &str, right: &str| {
@@ -20,11 +16,13 @@ pub fn draw(headers: &[&str], rows: &[Vec<String>]) -> String {
     };
     let line = |cells: Vec<String>| format!("│{}│\n", cells.join("│"));
 
+    // The headers are centered.
     let mut text = rule("┌", "┬", "┐");
     let header_cells =
         headers.iter().zip(&widths).map(|(header, width)| format!(" {header:^width$} "));
     text += &line(header_cells.collect());
 
+    // The cells are aligned to the right.
     if !rows.is_empty() {
         text += &rule("├", "┼", "┤");
     }
@@ -37,6 +35,17 @@ pub fn draw(headers: &[&str], rows: &[Vec<String>]) -> String {
     }
 
     text + &rule("└", "┴", "┘")
+}
+
+/// Returns the trimmed text of a cell, which is empty if the row is too short.
+fn cell(row: &[String], column: usize) -> &str {
+    row.get(column).map_or("", |text| text.trim())
+}
+
+/// Returns the number of characters in the longest cell or header of a column.
+fn column_width(header: &str, rows: &[Vec<String>], column: usize) -> usize {
+    let texts = rows.iter().map(|row| cell(row, column)).chain([header]);
+    texts.map(|text| text.chars().count()).max().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -174,52 +174,45 @@ pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
 
     let mut rest = text;
     loop {
-        // An unquoted item ends at the next comma.
-        let Some(quoted) = rest.strip_prefix('"') else {
-            let end = rest.find(',').unwrap_or(rest.len());
-            let item = &rest[..end];
-            if let Some(quote_index) = item.find('"') {
-                let column = text.len() - rest.len() + quote_index + 1;
-                return Err(format!(
-                    "parse error on line 1, column {column}: bare \" in non-quoted field"
-                ));
-            }
-
-            items.push(item.to_owned());
-            match rest.get(end + 1..) {
-                Some(after) => rest = after,
-                None => return Ok(items),
-            }
-            continue;
+        let (item, after) = match rest.strip_prefix('"') {
+            Some(quoted) => split_quoted_item(quoted)?,
+            None => split_unquoted_item(rest, text.len() - rest.len())?,
         };
-
-        // A quoted item ends at the first quote that is not doubled.
-        let mut item = String::new();
-        let mut inner = quoted;
-        let after = loop {
-            let unclosed =
-                "parse error on line 1, column 1: extraneous or missing \" in quoted-field";
-            let (before, after) = inner.split_once('"').ok_or(unclosed)?;
-            item += before;
-            match after.strip_prefix('"') {
-                Some(more) => {
-                    item.push('"');
-                    inner = more;
-                }
-                None => break after,
-            }
-        };
-
         items.push(item);
+
         match after.strip_prefix(',') {
             Some(next) => rest = next,
             None if after.is_empty() => return Ok(items),
-            None => {
-                return Err("parse error on line 1, column 1: extraneous or missing \" in \
-                            quoted-field"
-                    .into());
-            }
+            None => return Err(MISPLACED_QUOTE.into()),
         }
+    }
+}
+
+/// Go's error for a quoted CSV item that is not closed, or that continues after its closing quote.
+const MISPLACED_QUOTE: &str =
+    "parse error on line 1, column 1: extraneous or missing \" in quoted-field";
+
+/// Splits `text`, which starts `offset` bytes into its line, before the first comma.
+fn split_unquoted_item(text: &str, offset: usize) -> Result<(String, &str), String> {
+    let (item, after) = text.split_at(text.find(',').unwrap_or(text.len()));
+    if let Some(quote_index) = item.find('"') {
+        let column = offset + quote_index + 1;
+        return Err(format!("parse error on line 1, column {column}: bare \" in non-quoted field"));
+    }
+    Ok((item.to_owned(), after))
+}
+
+/// Reads the item that follows an opening quote, up to the first quote that is not doubled. Returns
+/// the item and the text after that quote.
+fn split_quoted_item(mut text: &str) -> Result<(String, &str), String> {
+    let mut item = String::new();
+    loop {
+        let (before, after) = text.split_once('"').ok_or(MISPLACED_QUOTE)?;
+        item += before;
+
+        let Some(after_doubled) = after.strip_prefix('"') else { return Ok((item, after)) };
+        item.push('"');
+        text = after_doubled;
     }
 }
 

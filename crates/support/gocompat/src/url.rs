@@ -126,6 +126,7 @@ fn parse_reference(text: &str) -> Result<Url, String> {
     let (rest, query) = rest.split_at(rest.find('?').unwrap_or(rest.len()));
     let mut url = Url { scheme: scheme.to_ascii_lowercase(), ..Url::default() };
 
+    // A scheme that is not followed by a slash makes the URL opaque, as in `unix:name`.
     if !scheme.is_empty() {
         url.text = format!("{}:", url.scheme);
         if !rest.starts_with('/') {
@@ -137,7 +138,8 @@ fn parse_reference(text: &str) -> Result<Url, String> {
         return Err("first path segment in URL cannot contain colon".into());
     }
 
-    // Without a scheme, three slashes start a path and not an empty authority.
+    // Split off the authority. Without a scheme, three slashes start a path and not an empty
+    // authority.
     let mut path = rest;
     if let Some(after) = rest.strip_prefix("//")
         && (!scheme.is_empty() || !after.starts_with('/'))
@@ -205,27 +207,35 @@ fn parse_authority(url: &mut Url, authority: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Validates and percent-decodes `host`, `host:port` or a bracketed IPv6 address with an optional
+/// port.
 fn parse_host(scheme: &str, host: &str) -> Result<Vec<u8>, String> {
-    let check_port = |port: &str| match port.strip_prefix(':') {
+    match host.rfind('[') {
+        Some(0) => return parse_ipv6_host(&host[1..]),
+        Some(_) => return Err("invalid IP-literal".into()),
+        None => {}
+    }
+
+    // For `http` and `https`, the port starts at the first colon, so a second colon is an error.
+    // Other schemes allow colons in the host, as in `unix://a:b:1`.
+    let colon = if matches!(scheme, "http" | "https") { host.find(':') } else { host.rfind(':') };
+    check_port(colon.map_or("", |colon| &host[colon..]))?;
+    unescape(host, Component::Host)
+}
+
+/// Checks that `port` is empty, or a colon that only digits follow.
+fn check_port(port: &str) -> Result<(), String> {
+    match port.strip_prefix(':') {
         None if port.is_empty() => Ok(()),
         Some(digits) if digits.bytes().all(|b| b.is_ascii_digit()) => Ok(()),
         _ => Err(format!("invalid port {} after host", quote(port))),
-    };
-
-    match host.rfind('[') {
-        Some(0) => {}
-        Some(_) => return Err("invalid IP-literal".into()),
-        None => {
-            // For `http` and `https`, the port starts at the first colon, so a second colon is an
-            // error. Other schemes allow colons in the host, as in `unix://a:b:1`.
-            let colon =
-                if matches!(scheme, "http" | "https") { host.find(':') } else { host.rfind(':') };
-            check_port(colon.map_or("", |colon| &host[colon..]))?;
-            return unescape(host, Component::Host);
-        }
     }
+}
 
-    let (literal, port) = host[1..].rsplit_once(']').ok_or("missing ']' in host")?;
+/// Parses what follows the opening bracket of `[address%25zone]:port`. Returns the decoded host,
+/// with its brackets and port.
+fn parse_ipv6_host(text: &str) -> Result<Vec<u8>, String> {
+    let (literal, port) = text.rsplit_once(']').ok_or("missing ']' in host")?;
     check_port(port)?;
 
     // An IPv6 zone follows `%25`, the encoded percent sign, as in `[fe80::1%25eth0]` (RFC 6874).
@@ -264,6 +274,7 @@ fn is_allowed(byte: u8, component: Component) -> bool {
     byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) || reserved.contains(&byte)
 }
 
+/// Percent-decodes `text`, and rejects what `component` must not contain.
 fn unescape(text: &str, component: Component) -> Result<Vec<u8>, String> {
     let is_host = matches!(component, Component::Host | Component::Zone);
     let mut rest = text.as_bytes();
@@ -281,23 +292,26 @@ fn unescape(text: &str, component: Component) -> Result<Vec<u8>, String> {
 
         let (sequence, after) = rest.split_at(rest.len().min(3));
         rest = after;
-
-        let digit =
-            |index: usize| sequence.get(index).and_then(|digit| char::from(*digit).to_digit(16));
-        let byte =
-            digit(1).zip(digit(2)).and_then(|(high, low)| u8::try_from(high << 4 | low).ok());
-
-        // Reject percent escapes such as `%2F` in a host or IPv6 zone, because they could smuggle
-        // in ASCII characters that are forbidden there.
-        let byte = byte.filter(|byte| match component {
-            Component::Host => !byte.is_ascii() || *byte == b'%',
-            Component::Zone => matches!(byte, b'%' | b' ') || is_allowed(*byte, component),
-            _ => true,
-        });
-        let byte = byte.ok_or_else(|| format!("invalid URL escape {}", quote(sequence)))?;
+        let byte = decode_escape(sequence, component)
+            .ok_or_else(|| format!("invalid URL escape {}", quote(sequence)))?;
         decoded.push(byte);
     }
     Ok(decoded)
+}
+
+/// Decodes one `%XX` sequence. Returns `None` if it is malformed or not allowed in `component`.
+fn decode_escape(sequence: &[u8], component: Component) -> Option<u8> {
+    let digit = |index: usize| char::from(*sequence.get(index)?).to_digit(16);
+    let byte = u8::try_from(digit(1)? << 4 | digit(2)?).ok()?;
+
+    // Reject percent escapes such as `%2F` in a host or IPv6 zone, because they could smuggle in
+    // ASCII characters that are forbidden there.
+    let may_be_escaped = match component {
+        Component::Host => !byte.is_ascii() || byte == b'%',
+        Component::Zone => matches!(byte, b'%' | b' ') || is_allowed(byte, component),
+        _ => true,
+    };
+    may_be_escaped.then_some(byte)
 }
 
 fn escape(bytes: &[u8], component: Component) -> String {

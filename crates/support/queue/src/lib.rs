@@ -307,8 +307,14 @@ mod tests {
             std::thread::spawn(move || {
                 loop {
                     match receiver.recv_timeout(timeout) {
-                        Ok(round) if barrier.wait().is_leader() => done_tx.send(round).unwrap(),
-                        Ok(_) | Err(RecvTimeoutError::Timeout) => {}
+                        Ok(round) => {
+                            // One receiver reports the round, once all have their message.
+                            let arrival = barrier.wait();
+                            if arrival.is_leader() {
+                                done_tx.send(round).unwrap();
+                            }
+                        }
+                        Err(RecvTimeoutError::Timeout) => {}
                         Err(RecvTimeoutError::Disconnected) => return,
                     }
                 }
