@@ -604,7 +604,7 @@ impl Client {
         R: Message,
     {
         let mut attempt = 0;
-        let mut rejections = 0;
+        let mut token_refreshes = 0;
 
         loop {
             let logins = self.token_source.logins();
@@ -613,14 +613,16 @@ impl Client {
                 Err(failed) => failed,
             };
 
-            let is_safe = failed.unsent || self.is_retryable_rejection(&failed.status);
-            let should_retry = is_safe && failed.conn.is_some() && attempt < ATTEMPTS_MAX;
+            // As for unary calls, an attempt that obtained no connection is not retried.
+            let had_no_effect = failed.unsent || self.is_retryable_rejection(&failed.status);
+            let should_retry = had_no_effect && failed.conn.is_some() && attempt < ATTEMPTS_MAX;
             attempt += 1;
 
+            // If the server rejected the token, retry with a new one. This has its own limit.
             let error = Error::from(failed);
-            if rejections < LOGINS_MAX && self.token_source.should_refresh(&error) {
-                self.refresh_token_with_backoff(logins, rejections).await?;
-                rejections += 1;
+            if token_refreshes < LOGINS_MAX && self.token_source.should_refresh(&error) {
+                self.refresh_token_with_backoff(logins, token_refreshes).await?;
+                token_refreshes += 1;
             } else if !should_retry {
                 return Err(error);
             }

@@ -199,30 +199,41 @@ pub async fn dial(
     let channel = connected.map_err(|e| other(e.to_string()))?;
 
     // Wait for the server's first bytes, which must be its HTTP/2 preface.
-    let (text, cause) = match tokio::time::timeout_at(deadline, preface).await {
-        Ok(Ok(Ok(None))) => {
-            let endpoint = name.to_owned();
-            return Ok(Connection { endpoint, channel, peer, local, lost });
-        }
-        // When a TLS server responds to a plaintext client, Go reports an unexpected EOF, because
-        // the TLS alert is shorter than an HTTP/2 frame header.
-        Ok(Ok(Ok(Some(Cause::UnexpectedTls)))) => {
-            (format!("{NO_PREFACE}unexpected EOF"), Cause::UnexpectedTls)
-        }
-        Ok(Ok(Ok(Some(cause)))) => (format!("{NO_PREFACE}http2: frame too large"), cause),
-        Ok(Ok(Err(reason))) => {
-            (format!("{NO_PREFACE}{reason}"), Cause::from_preface_error(&reason))
-        }
+    let first_read = match tokio::time::timeout_at(deadline, preface).await {
+        Ok(Ok(first_read)) => first_read,
         // A write failed, so the connection was dropped before the first read.
-        Ok(Err(_)) => (format!("{NO_PREFACE}write: broken pipe"), Cause::Closed),
+        Ok(Err(_)) => return Err(preface_error("write: broken pipe", Cause::Closed)),
         Err(_) => {
             let waited = gocompat::format_duration(timeout);
-            let text = format!("{NO_PREFACE}read {local}->{peer}: no response within {waited}");
-            (text, Cause::PrefaceTimeout(timeout))
+            let reason = format!("read {local}->{peer}: no response within {waited}");
+            return Err(preface_error(&reason, Cause::PrefaceTimeout(timeout)));
         }
     };
+    if let Some(error) = first_read_error(first_read) {
+        return Err(error);
+    }
 
-    Err(DialError { text, cause })
+    Ok(Connection { endpoint: name.to_owned(), channel, peer, local, lost })
+}
+
+/// Returns the error for a connection's first read, unless it yielded an HTTP/2 preface.
+/// `first_read` holds a cause for any other bytes, or the text of the read error.
+fn first_read_error(first_read: Result<Option<Cause>, String>) -> Option<DialError> {
+    match first_read {
+        Ok(None) => None,
+        // When a TLS server responds to a plaintext client, Go reports an unexpected EOF, because
+        // the TLS alert is shorter than an HTTP/2 frame header.
+        Ok(Some(Cause::UnexpectedTls)) => {
+            Some(preface_error("unexpected EOF", Cause::UnexpectedTls))
+        }
+        Ok(Some(cause)) => Some(preface_error("http2: frame too large", cause)),
+        Err(reason) => Some(preface_error(&reason, Cause::from_preface_error(&reason))),
+    }
+}
+
+/// Returns the error for a connection on which no HTTP/2 preface arrived.
+fn preface_error(reason: &str, cause: Cause) -> DialError {
+    DialError { text: format!("{NO_PREFACE}{reason}"), cause }
 }
 
 fn endpoint(address: &Address, config: &Config) -> Endpoint {

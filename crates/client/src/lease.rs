@@ -153,34 +153,38 @@ impl KeepAlive {
             }
 
             let deadline = self.clamp_to_expiry(sent + self.timeout);
-            match within(Some(deadline), self.renew()).await {
-                Some(Ok(Some(response))) if response.ttl <= 0 => return Ok(None),
-                Some(Ok(Some(response))) => {
+            let Some(outcome) = within(Some(deadline), self.renew()).await else {
+                // The attempt timed out, so retry without further delay.
+                continue;
+            };
+
+            match outcome {
+                // The lease is gone.
+                Ok(Some(response)) if response.ttl <= 0 => return Ok(None),
+                Ok(Some(response)) => {
                     let ttl = Duration::from_secs(response.ttl.unsigned_abs());
                     self.timeout = ttl / 3;
                     self.next_renewal = Some(Instant::now() + ttl / 3);
                     self.valid_until = Some(sent + ttl);
                     return Ok(Some(response));
                 }
-                // A non-transient error is returned only if the lease's expiry is unknown or no
-                // member could succeed. Otherwise keep retrying while the lease is valid, as
-                // clientv3 does, because the failing member may be a learner and another may renew
-                // the lease.
-                Some(Err(e))
-                    if !is_transient(&self.client, &e)
-                        && (self.valid_until.is_none() || self.is_final(&e)) =>
-                {
-                    return Err(e);
-                }
+                Err(e) if self.should_give_up(&e) => return Err(e),
                 // The member is unreachable or the stream ended. Retry after a delay.
-                Some(Ok(None) | Err(_)) => {}
-                // The attempt timed out, so retry without further delay.
-                None => continue,
+                Ok(None) | Err(_) => {}
             }
 
             let retry_at = self.clamp_to_expiry(Instant::now() + RECONNECT_WAIT);
             tokio::time::sleep_until(retry_at).await;
         }
+    }
+
+    /// Returns whether a renewal that failed with `e` must not be retried.
+    ///
+    /// A non-transient error ends the renewals only if the lease's expiry is unknown or no member
+    /// could succeed. Otherwise they are retried while the lease is valid, as in clientv3, because
+    /// the failing member may be a learner and another may renew the lease.
+    fn should_give_up(&self, e: &Error) -> bool {
+        !is_transient(&self.client, e) && (self.valid_until.is_none() || self.is_final(e))
     }
 
     /// Returns whether a retry on any member would fail in the same way.
