@@ -194,44 +194,20 @@ impl Builder {
 
 /// Parses and validates `flags` as the `etcd` program would.
 fn load(mut flags: BTreeMap<String, String>, data_dir: &Path) -> Result<Config, Error> {
-    let invalid = |text: &str| Error::Config(text.into());
-
-    if !flags.contains_key("config-file") {
-        let data_dir =
-            data_dir.to_str().ok_or(invalid("the data directory's path is not UTF-8"))?;
-        flags.entry("data-dir".into()).or_insert(data_dir.into());
-
-        for (listen, advertise) in [
-            ("listen-client-urls", "advertise-client-urls"),
-            ("listen-peer-urls", "initial-advertise-peer-urls"),
-        ] {
-            if let Some(urls) = flags.get(listen).cloned() {
-                flags.entry(advertise.into()).or_insert(urls);
-            }
-        }
+    let uses_file = flags.contains_key("config-file");
+    if !uses_file {
+        add_default_flags(&mut flags, data_dir)?;
     } else if flags.len() > 1 || !data_dir.as_os_str().is_empty() {
-        return Err(invalid("a configuration file cannot be combined with other settings"));
+        let text = "a configuration file cannot be combined with other settings";
+        return Err(Error::Config(text.into()));
     }
 
-    let args: Vec<String> = flags.iter().map(|(name, value)| format!("--{name}={value}")).collect();
-    let mut loaded = match config::load(&args, &[]) {
-        Invocation::Run(loaded) => loaded,
-        Invocation::UsageError(text) => return Err(Error::Config(text)),
-        Invocation::Help | Invocation::Version => {
-            return Err(invalid("help and version are not settings"));
-        }
-    };
-    match loaded.failure {
-        Some(LoadError::Verify(text) | LoadError::Print(text) | LoadError::Usage(text)) => {
-            return Err(Error::Config(text));
-        }
-        Some(LoadError::Conflict { .. }) => return Err(invalid(LoadError::CONFLICT)),
-        None => {}
-    }
+    let mut loaded = parse_flags(&flags)?;
 
-    // The `etcd` program does this too, except for a member with the default name.
+    // Default to a cluster of only this member. The `etcd` program does this too, except for a
+    // member with the default name.
     if !flags.contains_key("initial-cluster")
-        && !flags.contains_key("config-file")
+        && !uses_file
         && loaded.config.initial_cluster == Config::default().initial_cluster
     {
         loaded.config.initial_cluster = own_entries(&loaded.config).join(",");
@@ -243,6 +219,46 @@ fn load(mut flags: BTreeMap<String, String>, data_dir: &Path) -> Result<Config, 
     }
 
     Ok(loaded.config)
+}
+
+/// Adds the data directory, and advertises the listen URLs, unless `flags` has those settings.
+fn add_default_flags(flags: &mut BTreeMap<String, String>, data_dir: &Path) -> Result<(), Error> {
+    let Some(data_dir) = data_dir.to_str() else {
+        return Err(Error::Config("the data directory's path is not UTF-8".into()));
+    };
+    flags.entry("data-dir".into()).or_insert(data_dir.into());
+
+    for (listen, advertise) in [
+        ("listen-client-urls", "advertise-client-urls"),
+        ("listen-peer-urls", "initial-advertise-peer-urls"),
+    ] {
+        if let Some(urls) = flags.get(listen).cloned() {
+            flags.entry(advertise.into()).or_insert(urls);
+        }
+    }
+    Ok(())
+}
+
+/// Parses `flags` as a command line, with an empty environment.
+fn parse_flags(flags: &BTreeMap<String, String>) -> Result<Box<config::LoadedConfig>, Error> {
+    let invalid = |text: &str| Error::Config(text.into());
+
+    let args: Vec<String> = flags.iter().map(|(name, value)| format!("--{name}={value}")).collect();
+    let loaded = match config::load(&args, &[]) {
+        Invocation::Run(loaded) => loaded,
+        Invocation::UsageError(text) => return Err(Error::Config(text)),
+        Invocation::Help | Invocation::Version => {
+            return Err(invalid("help and version are not settings"));
+        }
+    };
+
+    match loaded.failure {
+        Some(LoadError::Verify(text) | LoadError::Print(text) | LoadError::Usage(text)) => {
+            Err(Error::Config(text))
+        }
+        Some(LoadError::Conflict { .. }) => Err(invalid(LoadError::CONFLICT)),
+        None => Ok(loaded),
+    }
 }
 
 /// Returns the member's own entries of `--initial-cluster`.

@@ -20,17 +20,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// # Errors
 /// Returns the OS error from creating, configuring or binding the socket.
 pub fn bind(mut address: SocketAddr, reuse_port: bool) -> io::Result<TcpSocket> {
-    let ip = address.ip();
-    let (socket, ip) = match TcpSocket::new_v6() {
-        Ok(socket) if ip.is_unspecified() => {
-            sockopt::set_ipv6_v6only(&socket, false)?;
-            (socket, IpAddr::V6(Ipv6Addr::UNSPECIFIED))
-        }
-        Ok(socket) if ip.is_ipv6() => (socket, ip),
-        Err(e) if ip.is_ipv6() && !ip.is_unspecified() => return Err(e),
-        _ if ip.is_unspecified() => (TcpSocket::new_v4()?, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
-        _ => (TcpSocket::new_v4()?, ip),
-    };
+    let (socket, ip) = new_socket(address.ip())?;
 
     // Go always sets `SO_REUSEADDR`, regardless of `--socket-reuse-address`, so that a restart need
     // not wait for `TIME_WAIT`.
@@ -48,6 +38,23 @@ pub fn bind(mut address: SocketAddr, reuse_port: bool) -> io::Result<TcpSocket> 
     address.set_ip(ip);
     socket.bind(address)?;
     Ok(socket)
+}
+
+/// Creates a socket of the right address family for `ip`, and returns it with the IP to bind.
+fn new_socket(ip: IpAddr) -> io::Result<(TcpSocket, IpAddr)> {
+    match TcpSocket::new_v6() {
+        // A wildcard address serves both families on one IPv6 socket.
+        Ok(socket) if ip.is_unspecified() => {
+            sockopt::set_ipv6_v6only(&socket, false)?;
+            Ok((socket, IpAddr::V6(Ipv6Addr::UNSPECIFIED)))
+        }
+        // Without IPv6, a wildcard address serves only IPv4.
+        Err(_) if ip.is_unspecified() => {
+            Ok((TcpSocket::new_v4()?, IpAddr::V4(Ipv4Addr::UNSPECIFIED)))
+        }
+        ipv6_socket if ip.is_ipv6() => Ok((ipv6_socket?, ip)),
+        _ => Ok((TcpSocket::new_v4()?, ip)),
+    }
 }
 
 /// Listens on one address of `host`, preferring IPv4. An empty host means all interfaces.

@@ -207,8 +207,35 @@ fn from_flags_and_env(
     check_env(given, variables, &used, logs)?;
     env_result?;
 
+    apply_removed_settings(config, given, &used, removed, variables, logs)?;
+
+    raise_timeouts(config, logs);
+    warn_deprecated(config, |flag| used.contains(flag), logs);
+    if config.discovery_fallback == "proxy" {
+        return Err(LoadError::Verify(
+            "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\""
+                .into(),
+        ));
+    }
+
+    clear_inapplicable_defaults(config, &used);
+    defaults::fill(config, logs);
+    Ok(())
+}
+
+/// Applies the flags and variables that only older etcd releases support. `given` names the
+/// supported settings that were set by flag, and `used` those set by flag or variable.
+fn apply_removed_settings(
+    config: &mut Config,
+    given: &BTreeSet<&'static str>,
+    used: &BTreeSet<&'static str>,
+    removed: &BTreeMap<&'static str, String>,
+    variables: &BTreeMap<&str, &str>,
+    logs: &mut Vec<LogRecord>,
+) -> Result<(), LoadError> {
+    // Record how each supported setting was given, so that a conflict with it can be reported.
     let mut sources = Sources::default();
-    for name in &used {
+    for name in used {
         let spelling = if given.contains(name) { format!("--{name}") } else { flag_to_env(name) };
         sources.record(name, spelling);
     }
@@ -227,15 +254,11 @@ fn from_flags_and_env(
         }
     }
 
-    raise_timeouts(config, logs);
-    warn_deprecated(config, |flag| used.contains(flag), logs);
-    if config.discovery_fallback == "proxy" {
-        return Err(LoadError::Verify(
-            "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\""
-                .into(),
-        ));
-    }
+    Ok(())
+}
 
+/// Clears the defaults that do not apply together with the settings named in `used`.
+fn clear_inapplicable_defaults(config: &mut Config, used: &BTreeSet<&'static str>) {
     // Like Go etcd, decide whether discovery is in use from the values of its settings rather than
     // their presence, so that a setting that is given but empty does not enable it.
     let uses_discovery = !config.discovery_srv.is_empty()
@@ -250,9 +273,6 @@ fn from_flags_and_env(
         // `validate` reports the missing flag.
         config.advertise_client_urls.clear();
     }
-
-    defaults::fill(config, logs);
-    Ok(())
 }
 
 /// Adds a warning to `logs` for each deprecated setting in use. `is_given` returns whether the user

@@ -35,6 +35,16 @@ fn cell(text: &str) -> String {
 /// Renders `docs/configuration.md`.
 fn reference() -> String {
     let mut out = String::new();
+    write_introduction(&mut out);
+    write_flag_tables(&mut out);
+    write_gate_table(&mut out);
+    put!(out, "{UNKNOWN_KEYS}{REMOVED_FLAGS}");
+    write_removed_table(&mut out);
+    out
+}
+
+/// Writes the reference's title and the rules that apply to all settings.
+fn write_introduction(out: &mut String) {
     put!(out, "# Configuration\n");
     put!(
         out,
@@ -88,7 +98,10 @@ fn reference() -> String {
         "`testing/e2e/testdata/configuration/settings.txt` lists the test that covers each \
          setting."
     );
+}
 
+/// Writes one table of settings for each section.
+fn write_flag_tables(out: &mut String) {
     for (section, heading) in Section::ALL {
         put!(out, "\n## {heading}\n");
         put!(out, "| flag | default | variable | file key | description |");
@@ -108,7 +121,10 @@ fn reference() -> String {
             );
         }
     }
+}
 
+/// Writes the section on feature gates.
+fn write_gate_table(out: &mut String) {
     put!(out, "\n## Feature gates\n");
     put!(
         out,
@@ -119,14 +135,14 @@ fn reference() -> String {
     for (_, name, stage, default) in GATES {
         put!(out, "| `{name}` | {default} | {} |", stage.name().to_lowercase());
     }
+}
 
-    put!(out, "{UNKNOWN_KEYS}{REMOVED_FLAGS}");
+/// Writes the table of removed flags and their replacements.
+fn write_removed_table(out: &mut String) {
     put!(out, "| flag | replacement |\n|---|---|");
     for removed in REMOVED {
         put!(out, "| `--{}` | {} |", removed.name, removed.advice().replace('|', "\\|"));
     }
-
-    out
 }
 
 const UNKNOWN_KEYS: &str = "
@@ -234,11 +250,12 @@ fn sample() -> String {
                 open_mappings.truncate(parents.len());
             }
 
+            // Write the help as a comment above the key. A deprecated key is commented out too.
             let indent = "  ".repeat(parents.len());
-            let deprecated = if flag.help.contains("Deprecated") { "# " } else { "" };
-            let blank = if parents.is_empty() { "\n" } else { "" };
-            put!(out, "{blank}{indent}# {}", flag.help);
-            put!(out, "{indent}{deprecated}{key}: {}", yaml_default(flag));
+            let comment_marker = if flag.help.contains("Deprecated") { "# " } else { "" };
+            let blank_line = if parents.is_empty() { "\n" } else { "" };
+            put!(out, "{blank_line}{indent}# {}", flag.help);
+            put!(out, "{indent}{comment_marker}{key}: {}", yaml_default(flag));
         }
     }
 

@@ -54,6 +54,7 @@ pub fn match_key(path: &str) -> KeyMatch {
         return KeyMatch::Unknown(None);
     }
 
+    // Look for a known spelling of the whole path.
     let normal = normalize(path);
     if let Some(flag) = find_exact(&normal) {
         return KeyMatch::Setting(flag);
@@ -78,24 +79,39 @@ pub fn match_key(path: &str) -> KeyMatch {
         return KeyMatch::Setting(flag);
     }
 
-    let mut ranked: Vec<_> = SPELLINGS
-        .iter()
-        .map(|(spelling, flag)| (edit_distance(&normal, spelling), *flag))
-        .collect();
+    // Otherwise, the most similar setting is either a typo or only a suggestion.
+    let Nearest { flag: nearest, distance, is_unique } = find_nearest(&normal);
+
+    // Allow one typo per six letters and at most two, so that `game` is not taken for `name`.
+    let length = normalize(leaf).len();
+    if is_unique && distance <= (length / 6).min(2) {
+        return KeyMatch::Typo(nearest);
+    }
+
+    let is_similar = distance <= length.div_ceil(2);
+    KeyMatch::Unknown(by_leaf.or(is_similar.then_some(nearest)))
+}
+
+/// The setting whose spelling is most similar to a key.
+struct Nearest {
+    flag: &'static Flag,
+    /// Edit distance between the key and that spelling.
+    distance: usize,
+    /// Whether no other setting is equally similar.
+    is_unique: bool,
+}
+
+/// Returns the setting that is most similar to the normalized key `normal`.
+fn find_nearest(normal: &str) -> Nearest {
+    let mut ranked: Vec<_> =
+        SPELLINGS.iter().map(|(spelling, flag)| (edit_distance(normal, spelling), *flag)).collect();
     ranked.sort_by_key(|(distance, _)| *distance);
+
     let (least_distance, nearest) = ranked[0];
     let is_unique = ranked
         .iter()
         .all(|(distance, flag)| *distance > least_distance || flag.id() == nearest.id());
-
-    // Allow one typo per six letters and at most two, so that `game` is not taken for `name`.
-    let length = normalize(leaf).len();
-    if is_unique && least_distance <= (length / 6).min(2) {
-        return KeyMatch::Typo(nearest);
-    }
-
-    let is_similar = least_distance <= length.div_ceil(2);
-    KeyMatch::Unknown(by_leaf.or(is_similar.then_some(nearest)))
+    Nearest { flag: nearest, distance: least_distance, is_unique }
 }
 
 /// Returns `client` or `peer` if `flag` configures TLS for only that kind of connection, and `None`
@@ -124,6 +140,8 @@ fn normalize(key: &str) -> String {
 /// `peer-transport-security.ca-file` for `--peer-trusted-ca-file`.
 fn variants(flag: &Flag) -> Vec<String> {
     let leaf = flag.key.rsplit('.').next().unwrap_or_default();
+
+    // A discovery setting may be written in either of two sections, by its key or its flag name.
     if flag.key.starts_with("discovery-config.") {
         let sections = ["discovery-config", "discovery-config.client"];
         let leaves = [leaf, flag.name].into_iter().filter(|leaf| !leaf.is_empty());
@@ -132,6 +150,7 @@ fn variants(flag: &Flag) -> Vec<String> {
             .collect();
     }
 
+    // Of the other settings, only the TLS ones have variants. Collect the names used for this one.
     let Some(side) = tls_side(flag) else { return Vec::new() };
     let leaves = match leaf {
         // The TLS settings without a file key are the certificate revocation lists. Go etcd still
@@ -142,6 +161,7 @@ fn variants(flag: &Flag) -> Vec<String> {
         _ => vec![leaf],
     };
 
+    // Each name may be written at the top level.
     let mut paths: Vec<String> = leaves.iter().map(|leaf| format!("{side}-{leaf}")).collect();
     if side == "client" {
         // As on the command line, a TLS key without a `client-` or `peer-` prefix, such as
@@ -149,6 +169,7 @@ fn variants(flag: &Flag) -> Vec<String> {
         paths.extend(leaves.iter().map(|leaf| (*leaf).to_owned()));
     }
 
+    // Each name, and the flag's, may also be written in one of the side's TLS sections.
     for leaf in leaves.into_iter().chain([flag.name]).filter(|leaf| !leaf.is_empty()) {
         paths.extend([
             format!("{side}-transport-security.{leaf}"),

@@ -105,6 +105,7 @@ impl<'a> Reader<'a> {
             let is_section = FLAGS.iter().any(|flag| flag.key.starts_with(&child_prefix));
 
             match (flag, value) {
+                // A known key or section without a value changes nothing.
                 (_, Value::Null) if flag.is_some() || is_section => {}
                 (Some(flag), _) => {
                     let warning = apply_setting_leniently(flag, value, self.config)?;
@@ -116,12 +117,15 @@ impl<'a> Reader<'a> {
                         self.sources.record(flag.id(), flag.key.to_owned());
                     }
                 }
+                // A known section must be a mapping.
                 (None, Value::Object(settings)) if is_section => {
                     self.known_keys(settings, &child_prefix)?
                 }
                 (None, other) if is_section => {
                     return Err(mismatch(&path, &kind(other), group_type(&path)));
                 }
+                // Descend into an unknown mapping, so that each of its keys is matched separately,
+                // unless the mapping is itself the value of a misplaced setting.
                 (None, Value::Object(settings))
                     if !settings.is_empty()
                         && !matches!(keys::match_key(&written), KeyMatch::Setting(_)) =>
@@ -150,6 +154,7 @@ impl<'a> Reader<'a> {
         for (path, value) in std::mem::take(&mut self.unknown) {
             let record = match keys::match_key(&path) {
                 KeyMatch::Removed(removed) => self.removed_key(&path, removed, value),
+                // A likely typo never overrides a setting that is already given.
                 KeyMatch::Typo(flag) if self.sources.contains(flag.id()) => {
                     ignored_key_warning(&path, Some(flag))
                 }

@@ -82,22 +82,24 @@ impl Scanner {
             self.plain = None;
         }
 
+        // Whether the next character that is not a space begins a new key or value.
         let mut token_starts = true;
         let mut previous = ' ';
         let mut chars = line.chars().peekable();
         while let Some(c) = chars.next() {
+            // Inside quotes, look only for the closing quote.
             if let Some(quote) = self.quote {
-                match c {
-                    // Skip the second character of an escape sequence, which may be a quote.
-                    '\\' if quote == '"' => {
-                        chars.next();
-                    }
-                    '\'' if quote == '\'' && chars.peek() == Some(&'\'') => {
-                        chars.next();
-                    }
-                    c if c == quote => self.quote = None,
-                    _ => {}
+                let starts_escape = match quote {
+                    '"' => c == '\\',
+                    _ => c == '\'' && chars.peek() == Some(&'\''),
+                };
+                if starts_escape {
+                    // Skip the second character of the escape sequence, which may be a quote.
+                    chars.next();
+                } else if c == quote {
+                    self.quote = None;
                 }
+
                 previous = c;
                 continue;
             }
@@ -105,14 +107,17 @@ impl Scanner {
             let ends_word = chars.peek().is_none_or(|next| next.is_whitespace());
             match c {
                 ' ' | '\t' => {}
+                // A comment takes the rest of the line.
                 '#' if previous.is_whitespace() => {
                     self.plain = None;
                     return;
                 }
+                // A quoted scalar begins.
                 '"' | '\'' if token_starts => {
                     self.quote = Some(c);
                     token_starts = false;
                 }
+                // A bracketed list or mapping begins, ends or continues with its next item.
                 '[' | '{' if token_starts || self.brackets > 0 => {
                     self.brackets += 1;
                     token_starts = true;
@@ -122,15 +127,19 @@ impl Scanner {
                     token_starts = false;
                 }
                 ',' if self.brackets > 0 => token_starts = true,
+                // A block scalar begins on the next line.
                 '|' | '>' if token_starts && self.brackets == 0 => {
                     self.block = Some(indent);
                     return;
                 }
+                // A key ends, and its value follows.
                 ':' if ends_word || self.brackets > 0 => {
                     self.plain = None;
                     token_starts = true;
                 }
+                // The marker of a list item or an explicit key precedes a token.
                 '-' | '?' if token_starts && ends_word => {}
+                // An unquoted scalar begins.
                 _ if token_starts && self.brackets == 0 => {
                     self.plain = Some(indent);
                     token_starts = false;

@@ -295,6 +295,7 @@ pub fn restore(
         return Ok(Some(initial.clone()));
     }
 
+    // Choose the state to restore.
     let request = restore::Request {
         target: names::parse_target(&config.restore_to)?,
         timeline: config.restore_timeline.clone(),
@@ -309,6 +310,7 @@ pub fn restore(
     let disk = RealDisk::shared();
     let output = DataDir::prepare(&disk, &config.data_path(), config.wal_path().as_deref())?;
 
+    // The cluster may have grown after an older restore point, so read the newest members too.
     let mut latest_members = None;
     if request.target != Target::Latest {
         latest_members = backup.latest_members(&request, &disk, output.staging(), &log)?;
@@ -320,28 +322,32 @@ pub fn restore(
         }
     }
 
+    // Restore the database into the staging directory.
     let restored = backup.restore(&request, choice, &disk, output.staging(), &log)?;
     for error in &restored.warnings {
         warn!(error, "used other backup objects in place of a damaged one");
     }
 
-    let members = match latest_members {
+    // Leave the data directory empty if one of the backup's members may have newer data.
+    let backup_members = match latest_members {
         Some(members) => members,
         None => restored.members()?,
     };
-
-    if must_wait(&members) {
+    if must_wait(&backup_members) {
         return Ok(None);
     }
 
+    // Move the revision past all that the old cluster can have issued.
     let revision = backup.bump_revision(&restored, backup::unix_ms(), &log)?;
     if revision >= restore::REVISION_LIMIT {
         warn!("the restored revision has 15 or more digits, which Lua clients cannot handle");
     }
 
+    // Complete the data directory as that of a new cluster with the configured members.
     let choice = &restored.choice;
-    let members = initial.members.clone();
-    let cluster = output.finish(choice.timeline, members, backup::random()?, Default::default())?;
+    let initial_members = initial.members.clone();
+    let cluster =
+        output.finish(choice.timeline, initial_members, backup::random()?, Default::default())?;
     info!(
         timeline = names::timeline(choice.timeline),
         restored_revision = choice.point.revision.0,

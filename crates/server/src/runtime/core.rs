@@ -123,26 +123,16 @@ impl Core {
     /// Waits for input or for the member's next timer, and passes a batch of inputs to the member.
     /// Returns the current time.
     fn receive_inputs(&mut self) -> Result<u64, Fatal> {
-        let timer_ms = self.member.next_tick_ms().saturating_sub(self.clock.now_ms());
-        let may_wait = self.peers.prepare_to_wait();
-        let wait = Duration::from_millis(if may_wait { timer_ms } else { 0 });
-
-        // Let network threads serve linearizable reads directly only while the core thread is
-        // waiting for input. A core thread that is blocked on its disk must not appear to be
-        // serving.
-        self.shared.status.set_can_read_locally(self.member.can_skip_read_index());
-        let first = self.inbox.recv_timeout(wait).ok();
-        self.shared.status.set_can_read_locally(false);
-        if first.is_some() {
-            self.shared.scheduler.record_request(Instant::now());
-        }
-
+        let first = self.wait_for_message();
         let now = self.clock.now_ms();
+
+        // If a tick is due, give the member a current view of its connections.
         if self.member.has_peers() && self.member.next_tick_ms() <= now {
             let active = self.peers.active_since_ms(now);
             self.member.handle(now, Input::ActivePeers(active))?;
         }
 
+        // Handle a batch of peer events, then a batch of messages from the inbox.
         let events: Vec<PeerEvent> = self.peers.drain().take(BATCH_MAX).collect();
         for event in events {
             self.handle_peer_event(now, event)?;
@@ -162,11 +152,32 @@ impl Core {
                     self.member.handle(now, Input::ApplyDone(done))?;
                     self.recorder.record_apply(&self.member, took, self.shared.limits.slow_apply);
                 }
+                // This message only wakes the thread for the peer queue.
                 Message::Peers => {}
             }
         }
 
         Ok(now)
+    }
+
+    /// Waits until a message arrives or the member's next timer is due. Does not wait if peer
+    /// events are queued.
+    fn wait_for_message(&mut self) -> Option<Message> {
+        let timer_ms = self.member.next_tick_ms().saturating_sub(self.clock.now_ms());
+        let may_wait = self.peers.prepare_to_wait();
+        let wait = Duration::from_millis(if may_wait { timer_ms } else { 0 });
+
+        // Let network threads serve linearizable reads directly only while the core thread is
+        // waiting for input. A core thread that is blocked on its disk must not appear to be
+        // serving.
+        self.shared.status.set_can_read_locally(self.member.can_skip_read_index());
+        let message = self.inbox.recv_timeout(wait).ok();
+        self.shared.status.set_can_read_locally(false);
+
+        if message.is_some() {
+            self.shared.scheduler.record_request(Instant::now());
+        }
+        message
     }
 
     fn handle_peer_event(&mut self, now: u64, event: PeerEvent) -> Result<(), Fatal> {

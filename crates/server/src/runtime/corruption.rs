@@ -28,6 +28,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
+/// The members in a [`HashComparison::Corrupt`] if no majority agrees on a hash.
+const NO_MAJORITY: [MemberId; 1] = [MemberId::NONE];
+
 /// Fetches the peers' KV hashes for corruption checks.
 pub struct Checker {
     member_id: MemberId,
@@ -225,6 +228,24 @@ fn log_fetch_failure(member_id: MemberId, url: &Url, revision: Revision, e: &Pee
     warn!(local_member_id = hex(member_id), requested_revision = revision.0, remote_peer_endpoint = %url, error = %e, "{message}");
 }
 
+/// Logs that the hashes of a compaction differ. `members` are the corrupt ones, or [`NO_MAJORITY`].
+fn log_compaction_mismatch(leader_id: &str, leader_hash: KvHash, members: &[MemberId]) {
+    let quorum_exist = members != NO_MAJORITY;
+    let unidentified =
+        " but cannot identify the corrupted members, so intentionally set the memberID as 0";
+
+    error!(
+        leader_id,
+        leader_revision = leader_hash.revision.0,
+        leader_compact_revision = leader_hash.compact_revision.0,
+        leader_hash = leader_hash.hash,
+        peer_ids = members.iter().copied().map(hex).collect::<Vec<_>>().join(","),
+        quorum_exist,
+        "Detected compaction hash mismatch{}",
+        if quorum_exist { "" } else { unidentified }
+    );
+}
+
 /// Computes the local KV hash at the current revision.
 fn hash(applied: &Applied, yield_hook: &dyn Fn(usize)) -> Result<KvHash, Fatal> {
     applied
@@ -255,15 +276,16 @@ pub fn start(
     shared: &Arc<Shared>,
     core: &Inbox,
 ) -> Result<(), Fatal> {
-    let data = Some(config.corrupt_check_time).filter(|interval| !interval.is_zero());
-    let interval = u64::try_from(config.compact_hash_check_time).unwrap_or(0);
-    let compactions =
-        config.enabled(Gate::CompactHashCheck).then_some(Duration::from_nanos(interval));
-    if data.is_none() && compactions.is_none() {
+    // Each check has an interval, or `None` if it is disabled.
+    let data_interval = Some(config.corrupt_check_time).filter(|interval| !interval.is_zero());
+    let compaction_ns = u64::try_from(config.compact_hash_check_time).unwrap_or(0);
+    let compaction_interval =
+        config.enabled(Gate::CompactHashCheck).then_some(Duration::from_nanos(compaction_ns));
+    if data_interval.is_none() && compaction_interval.is_none() {
         return Ok(());
     }
 
-    if let Some(interval) = data {
+    if let Some(interval) = data_interval {
         info!(
             local_member_id = hex(checker.member_id),
             interval = gocompat::format_duration(interval),
@@ -274,7 +296,8 @@ pub fn start(
     let shared = shared.clone();
     let core = core.clone();
     let run = move || {
-        Monitor { checker, shared, core, verified_revision: Revision(0) }.run(data, compactions);
+        let monitor = Monitor { checker, shared, core, verified_revision: Revision(0) };
+        monitor.run(data_interval, compaction_interval);
     };
     spawn("corruption", run)?;
     Ok(())
@@ -321,21 +344,25 @@ impl Monitor {
         hash(applied, &|bytes| self.shared.scheduler.step(bytes))
     }
 
+    /// Compares the hash of all of the leader's data with its peers', and raises the CORRUPT alarm
+    /// on a mismatch.
     fn check_data(&mut self) -> Result<(), Fatal> {
+        // Hash the local data, and fetch the peers' hashes at the same revision.
         let applied = self.shared.applied.load_full();
         let before = self.hash(&applied)?;
         let responses =
             self.checker.runtime.block_on(self.checker.fetch_all(&applied, before.revision));
 
+        // Hash again after a linearizable read, when no peer's response can be ahead of the leader.
         self.read_barrier()?;
         let applied = self.shared.applied.load_full();
         let after = self.hash(&applied)?;
         let revision = applied.revision();
 
         let peer_hashes = returned_hashes(&responses);
-        if let Some((id, reason)) =
-            find_corrupt_member(self.checker.member_id, before, (after, revision), &peer_hashes)
-        {
+        let corrupt =
+            find_corrupt_member(self.checker.member_id, before, (after, revision), &peer_hashes);
+        if let Some((id, reason)) = corrupt {
             let peer = peer_hashes.get(&id);
             warn!(
                 leader_revision = revision.0,
@@ -347,18 +374,7 @@ impl Monitor {
                 follower_peer_id = peer.map(|_| hex(id)),
                 "{reason}"
             );
-
-            // Choose the member that the CORRUPT alarm names, which matters because operators wipe
-            // it. Go etcd always names the follower. Here, if a quorum agrees on a hash, name the
-            // members outside that quorum, which may include the leader.
-            match compare_compaction(self.checker.member_id, before, &responses) {
-                HashComparison::Corrupt(minority) if minority != [MemberId::NONE] => {
-                    for id in minority {
-                        self.alarm(id);
-                    }
-                }
-                _ => self.alarm(id),
-            }
+            self.alarm_mismatch(id, before, &responses);
         }
 
         let (compared, skipped_peer_ids) = split_comparable(before, &responses);
@@ -367,6 +383,22 @@ impl Monitor {
         }
         info!(number_of_peers_checked = compared.len(), "finished peer corruption check");
         Ok(())
+    }
+
+    /// Raises the CORRUPT alarm after a check has found a mismatch with `suspect`.
+    ///
+    /// The member that the alarm names matters, because operators wipe it. Go etcd always names the
+    /// follower. Here, if a quorum agrees on a hash, the alarm names the members outside that
+    /// quorum, which may include the leader.
+    fn alarm_mismatch(&self, suspect: MemberId, local: KvHash, responses: &PeerHashes) {
+        match compare_compaction(self.checker.member_id, local, responses) {
+            HashComparison::Corrupt(minority) if minority != NO_MAJORITY => {
+                for id in minority {
+                    self.alarm(id);
+                }
+            }
+            _ => self.alarm(suspect),
+        }
     }
 
     /// Performs a linearizable read, so that this member has applied everything committed before
@@ -403,6 +435,7 @@ impl Monitor {
             "starting compact hash check"
         );
 
+        // Try the unverified compactions from newest to oldest, until one gives a clear result.
         let mut number_of_hashes_checked = 0_u64;
         for hash in hashes {
             let responses =
@@ -434,19 +467,7 @@ impl Monitor {
                 }
 
                 HashComparison::Corrupt(members) => {
-                    let quorum_exist = members != [MemberId::NONE];
-                    let unidentified = " but cannot identify the corrupted members, so \
-                                        intentionally set the memberID as 0";
-                    error!(
-                        leader_id,
-                        leader_revision = hash.revision.0,
-                        leader_compact_revision = hash.compact_revision.0,
-                        leader_hash = hash.hash,
-                        peer_ids = members.iter().copied().map(hex).collect::<Vec<_>>().join(","),
-                        quorum_exist,
-                        "Detected compaction hash mismatch{}",
-                        if quorum_exist { "" } else { unidentified }
-                    );
+                    log_compaction_mismatch(&leader_id, hash, &members);
                     for id in members {
                         self.alarm(id);
                     }

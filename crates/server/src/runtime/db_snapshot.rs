@@ -128,6 +128,11 @@ pub fn run_spooler(snapshots: &DbSnapshots, quota: i64, db_in_use: impl Fn() -> 
     }
 }
 
+/// Returns how long a snapshot has not been read.
+fn idle_time(state: &Mutex<State>, now: Instant) -> Duration {
+    now.saturating_duration_since(state.lock().last_read)
+}
+
 impl DbSnapshots {
     /// Creates an empty set whose spool files go in `dir`.
     pub fn new(dir: PathBuf) -> DbSnapshots {
@@ -167,62 +172,78 @@ impl DbSnapshots {
         wake(&self.wake);
     }
 
+    /// Releases, spools or aborts the open snapshots, by the rules in the module's documentation.
     fn enforce(&self, limits: Limits, now: Instant) {
-        let idle = |state: &Mutex<State>| now.saturating_duration_since(state.lock().last_read);
         let mut open = self.open.lock().clone();
 
         for state in &open {
             if state.lock().finished {
                 release(state);
-            } else if idle(state) >= IDLE_MAX {
+            } else if idle_time(state, now) >= IDLE_MAX {
                 abort(state, "the receiver has not read any snapshot data for too long");
             }
         }
 
         // The most recently read snapshots get spool space first.
-        open.sort_by_cached_key(|state| idle(state));
-        for (position, state) in open.iter().enumerate() {
-            let Some(source) = state.lock().source.clone() else { continue };
-            let offset = state.lock().offset;
-            let pinned = source.pinned_bytes();
-            let rest = source.len() - offset;
-            drop(source);
-            if pinned <= limits.pinned.min(rest.max(PINNED_MIN)) {
-                continue;
-            }
+        open.sort_by_cached_key(|state| idle_time(state, now));
+        for position in 0..open.len() {
+            self.limit_pinned_pages(&open, position, limits, now);
+        }
 
-            let fits = || {
-                let spooled: u64 = open.iter().map(|state| state.lock().spooled).sum();
-                spooled + rest <= limits.spool
-            };
-            let is_stalled = idle(state) >= STALLED;
+        // Forget the snapshots that were released or aborted.
+        self.open.lock().retain(|state| state.lock().source.is_some());
+    }
 
-            // A snapshot that is being read may take the spool space of stalled ones, beginning
-            // with the one that has been idle longest.
-            for other in open[position + 1..].iter().rev() {
-                let needs_space = !is_stalled && !fits();
-                if needs_space && idle(other) >= STALLED && other.lock().spooled > 0 {
-                    abort(
-                        other,
-                        "the receiver stalled, and another snapshot transfer needs its temporary \
-                         disk space",
-                    );
-                }
-            }
+    /// Spools or aborts the snapshot `open[position]` if it pins too many backend pages. `open` is
+    /// ordered from most to least recently read.
+    fn limit_pinned_pages(
+        &self,
+        open: &[Arc<Mutex<State>>],
+        position: usize,
+        limits: Limits,
+        now: Instant,
+    ) {
+        let state = &open[position];
+        let Some(source) = state.lock().source.clone() else { return };
+        let offset = state.lock().offset;
+        let pinned = source.pinned_bytes();
+        let unread = source.len() - offset;
+        drop(source);
 
-            if fits() && self.spool(state, offset, rest) {
-                continue;
-            }
-            if is_stalled && pinned > limits.pinned {
+        // A copy is not worthwhile if it is larger than what it frees, unless the quota is at risk.
+        let pinned_max = limits.pinned.min(unread.max(PINNED_MIN));
+        if pinned <= pinned_max {
+            return;
+        }
+
+        let has_spool_space = || {
+            let spooled: u64 = open.iter().map(|state| state.lock().spooled).sum();
+            spooled + unread <= limits.spool
+        };
+        let is_stalled = idle_time(state, now) >= STALLED;
+
+        // A snapshot that is being read may take the spool space of stalled ones, beginning with
+        // the one that has been idle longest.
+        for other in open[position + 1..].iter().rev() {
+            let needs_space = !is_stalled && !has_spool_space();
+            if needs_space && idle_time(other, now) >= STALLED && other.lock().spooled > 0 {
                 abort(
-                    state,
-                    "the stalled transfer keeps too many database pages from being reused, and \
-                     the snapshot cannot be copied to a temporary file",
+                    other,
+                    "the receiver stalled, and another snapshot transfer needs its temporary disk \
+                     space",
                 );
             }
         }
 
-        self.open.lock().retain(|state| state.lock().source.is_some());
+        // Spool the snapshot. Failing that, abort it if it is stalled and endangers the quota.
+        let is_spooled = has_spool_space() && self.spool(state, offset, unread);
+        if !is_spooled && is_stalled && pinned > limits.pinned {
+            abort(
+                state,
+                "the stalled transfer keeps too many database pages from being reused, and the \
+                 snapshot cannot be copied to a temporary file",
+            );
+        }
     }
 
     /// Copies the unread part of a database snapshot (`rest` bytes from `offset`) to a spool file,

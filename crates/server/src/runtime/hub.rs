@@ -175,6 +175,8 @@ impl Client {
     }
 }
 
+/// Opens a watch stream in the hub, and forwards the client's requests to it until either side ends
+/// the stream.
 async fn forward(
     inbox: Sender<Message>,
     stream: StreamId,
@@ -183,10 +185,13 @@ async fn forward(
     responses: mpsc::Sender<WatchOutput>,
     taken: Arc<AtomicUsize>,
 ) {
-    let closed = responses.clone();
-    // `dropped` completes when the hub drops the stream. This task must then exit, or its sender
-    // would keep the response channel open.
-    let (alive, mut dropped) = oneshot::channel();
+    // A second sender, through which this task notices that the client has disconnected.
+    let to_client = responses.clone();
+    // `hub_dropped` completes when the hub drops the stream. This task must then exit, or its
+    // sender would keep the response channel open.
+    let (alive, mut hub_dropped) = oneshot::channel();
+
+    // Register the stream with the hub.
     let outbox = Outbox {
         client: client.name.clone(),
         responses,
@@ -200,24 +205,25 @@ async fn forward(
         return;
     }
 
+    // Forward requests. `break` means that the client is gone, and `return` that the hub is done.
     let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
     loop {
         let request = tokio::select! {
-            () = closed.closed() => break,
-            _ = &mut dropped => return,
+            () = to_client.closed() => break,
+            _ = &mut hub_dropped => return,
             request = requests.recv() => request,
         };
         let Some(request) = request else {
             // The client half-closed the stream. Keep sending events until either side ends it.
             tokio::select! {
-                () = closed.closed() => break,
-                _ = &mut dropped => return,
+                () = to_client.closed() => break,
+                _ = &mut hub_dropped => return,
             }
         };
 
-        let Some(permit) = admit(&permits, &closed).await else { break };
+        let Some(permit) = admit(&permits, &to_client).await else { break };
         let principal = tokio::select! {
-            () = closed.closed() => break,
+            () = to_client.closed() => break,
             principal = client.principal() => principal,
         };
 

@@ -1,7 +1,7 @@
 //! The member's listening sockets and network threads.
 
 use super::handler::Handler;
-use super::lifecycle::{Host, Phase};
+use super::lifecycle::{Host, Lifecycle, Phase};
 use super::reply_batcher::{self, Deliveries};
 use super::responder::WorkerId;
 use super::security::Credentials;
@@ -77,6 +77,7 @@ pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners,
         )));
     }
 
+    // Bind each distinct address once.
     let mut listeners = Vec::new();
     let mut sockets = Vec::new();
     let mut chosen_ports = Vec::new();
@@ -95,6 +96,7 @@ pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners,
             None => bind_tcp(url, config).map_err(|e| bind_failed("tcp", url.authority(), &e))?,
         };
 
+        // Note the port that the OS chose for each of the `--listen-client-urls` with port 0.
         let serves_grpc = matches!(services, Protocols::All | Protocols::Grpc);
         if let Listener::Tcp(listener) = &listener
             && url.port == 0
@@ -250,36 +252,17 @@ pub fn reject_peers_during<T>(
         } else {
             Arc::new(rafthttp::Plain)
         };
-        let reject = move |io: rafthttp::BoxedIo, remote| {
+
+        // Without a server, the connection is dropped, which closes it.
+        let serve_or_close = move |io: rafthttp::BoxedIo, remote| {
             if let Some(server) = &joining {
                 tokio::spawn(server.clone().serve(acceptor.clone(), io, remote));
             }
         };
-
-        match &listener.socket {
-            PeerSocket::Tcp(socket) => {
-                let socket = socket
-                    .try_clone()
-                    .and_then(tokio::net::TcpListener::from_std)
-                    .map_err(failed)?;
-                runtime.spawn(async move {
-                    while let Ok((io, from)) = socket.accept().await {
-                        let remote = (from.ip().to_canonical(), from.port()).into();
-                        reject(Box::new(io), Some(remote));
-                    }
-                })
-            }
-            PeerSocket::Unix(socket) => {
-                let socket = socket.try_clone().and_then(UnixListener::from_std).map_err(failed)?;
-                runtime.spawn(async move {
-                    while let Ok((io, _)) = socket.accept().await {
-                        reject(Box::new(io), None);
-                    }
-                })
-            }
-        };
+        spawn_accept_loop(&runtime, &listener.socket, serve_or_close).map_err(failed)?;
     }
 
+    // Drive the accept loops on another thread until `working` is dropped.
     let (working, done) = tokio::sync::oneshot::channel::<()>();
     let closer = super::threads::spawn("peer-closer", move || {
         let _ = runtime.block_on(done);
@@ -290,6 +273,35 @@ pub fn reject_peers_during<T>(
     // Ignore the join error, because a panic in the `peer-closer` thread has already been logged.
     let _ = closer.join();
     Ok(result)
+}
+
+/// Spawns a task that accepts connections on a duplicate of `socket`, and passes each to `handle`
+/// with its remote TCP address. The caller must have entered `runtime`.
+fn spawn_accept_loop(
+    runtime: &Runtime,
+    socket: &PeerSocket,
+    handle: impl Fn(rafthttp::BoxedIo, Option<std::net::SocketAddr>) + Send + 'static,
+) -> io::Result<()> {
+    match socket {
+        PeerSocket::Tcp(socket) => {
+            let socket = tokio::net::TcpListener::from_std(socket.try_clone()?)?;
+            runtime.spawn(async move {
+                while let Ok((io, from)) = socket.accept().await {
+                    let remote = (from.ip().to_canonical(), from.port()).into();
+                    handle(Box::new(io), Some(remote));
+                }
+            });
+        }
+        PeerSocket::Unix(socket) => {
+            let socket = UnixListener::from_std(socket.try_clone()?)?;
+            runtime.spawn(async move {
+                while let Ok((io, _)) = socket.accept().await {
+                    handle(Box::new(io), None);
+                }
+            });
+        }
+    }
+    Ok(())
 }
 
 /// Starts the peer transport and serves peers on `listeners`.
@@ -482,12 +494,7 @@ pub fn serve(
     if config.metrics == "extensive" {
         metrics::measure_latencies();
     }
-    let web = oxetcd_http::handler(HttpConfig {
-        gateway: config.enable_grpc_gateway,
-        cors: config.cors.clone(),
-        host_whitelist: config.host_whitelist.clone(),
-        profiles: init_profiling(config),
-    });
+    let web = oxetcd_http::handler(http_config(config));
     let diagnostics = Diagnostics {
         log_headers: std::env::var(GODEBUG).is_ok_and(|value| value.contains("http2debug=2")),
         tracer: spans,
@@ -515,14 +522,7 @@ pub fn serve(
             runtime.spawn(lifecycle.clone().critical(handler.clone().wake_core()));
 
             let serving = grpc::serve(conn_receiver, handler, limits, diagnostics, web, stopped);
-            runtime.block_on(async {
-                tokio::select! {
-                    biased;
-                    () = lifecycle.reached(Phase::Closing) => {}
-                    () = serving => {}
-                }
-            });
-            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+            run_network_thread(runtime, &lifecycle, serving);
         };
         let thread = super::threads::spawn(&format!("network-{}", worker.0), work)?;
         threads.push(thread);
@@ -533,26 +533,7 @@ pub fn serve(
     let result = runtime.block_on(async {
         host.before_serving()?;
         let conn_senders: Arc<[_]> = conn_senders.into();
-
-        // All listeners share one file descriptor budget.
-        let slots = grpc::ConnectionLimit::shared(connections, listeners.len());
-        for ((address, services, security, listener), slots) in listeners.into_iter().zip(slots) {
-            if services == Protocols::Metrics {
-                info!(address, "serving metrics");
-            } else {
-                log_client_listener(&address, services, &security);
-            }
-
-            let conn_senders = conn_senders.clone();
-            let stopped = stopped.clone();
-            tokio::spawn(async move {
-                let accept =
-                    grpc::accept(listener, (services, security), slots, &conn_senders, stopped);
-                if let Err(e) = accept.await {
-                    warn!(error = %e, "stopped accepting client connections");
-                }
-            });
-        }
+        spawn_client_accept_loops(listeners, connections, &conn_senders, &stopped);
 
         lifecycle.reached(Phase::Draining).await;
         Ok(())
@@ -573,6 +554,58 @@ pub fn serve(
         thread.join().map_err(|_| Fatal::Internal("a network thread panicked".into()))?;
     }
     result.map_err(failed)
+}
+
+/// Returns the settings of the HTTP endpoints, and initializes profiling.
+fn http_config(config: &Config) -> HttpConfig {
+    HttpConfig {
+        gateway: config.enable_grpc_gateway,
+        cors: config.cors.clone(),
+        host_whitelist: config.host_whitelist.clone(),
+        profiles: init_profiling(config),
+    }
+}
+
+/// Runs `serving` and the other tasks of `runtime` until `serving` ends or the member closes.
+fn run_network_thread(runtime: Runtime, lifecycle: &Lifecycle, serving: impl Future<Output = ()>) {
+    runtime.block_on(async {
+        tokio::select! {
+            biased;
+            () = lifecycle.reached(Phase::Closing) => {}
+            () = serving => {}
+        }
+    });
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+}
+
+/// Spawns a task for each listener that accepts clients and distributes them among the network
+/// threads. `connections` is the limit on open client connections.
+fn spawn_client_accept_loops(
+    listeners: Vec<(String, Protocols, Security, Listener)>,
+    connections: usize,
+    conn_senders: &Arc<[mpsc::UnboundedSender<grpc::Connection>]>,
+    stopped: &watch::Receiver<bool>,
+) {
+    // All listeners share one file descriptor budget.
+    let slots = grpc::ConnectionLimit::shared(connections, listeners.len());
+
+    for ((address, services, security, listener), slots) in listeners.into_iter().zip(slots) {
+        if services == Protocols::Metrics {
+            info!(address, "serving metrics");
+        } else {
+            log_client_listener(&address, services, &security);
+        }
+
+        let conn_senders = conn_senders.clone();
+        let stopped = stopped.clone();
+        tokio::spawn(async move {
+            let accept =
+                grpc::accept(listener, (services, security), slots, &conn_senders, stopped);
+            if let Err(e) = accept.await {
+                warn!(error = %e, "stopped accepting client connections");
+            }
+        });
+    }
 }
 
 #[cfg(test)]

@@ -313,35 +313,17 @@ fn serve_read(shared: &Shared, applied: Arc<Applied>, mut waiters: Vec<Waiter>, 
         return applied.drop_throttled(yield_hook);
     }
 
-    // The read stops once all responders are canceled. `canceled` counts those at the front of the
-    // list, so that they are not checked again.
-    let canceled = Cell::new(0);
-    let keep_going: CancelCheck<'_> = &|bytes| {
-        yield_hook(bytes);
-        let unchecked = &responders[canceled.get()..];
-        let newly_canceled =
-            unchecked.iter().take_while(|responder| responder.is_canceled()).count();
-        canceled.set(canceled.get() + newly_canceled);
-        canceled.get() < responders.len()
-    };
-
     let started = Instant::now();
-    let in_parts = responders
-        .iter()
-        .all(|r| matches!(r, Responder::Unary { reads_ranges_in_parts: true, .. }));
-    let window_bytes = if in_parts { RANGE_WINDOW_BYTES } else { usize::MAX };
-    let outcome = match read::run_encoded(&applied, request.clone(), window_bytes, keep_going) {
-        Ok(response) => Ok(response),
-        Err(Error::Refused(e)) => Err(e),
-        Err(e) => Err(shared.lifecycle.fail(e.into())),
-    };
+    let outcome = read_until_canceled(shared, &applied, request, &responders);
 
+    // If the response is incomplete, keep its revision readable for the remaining parts.
     if let Ok(Response::LargeRange(range)) = &outcome
         && let Some(rest) = &range.rest
     {
         shared.applied.register(rest.pin(), &applied);
     }
 
+    // Respond to each waiter, and charge the scheduler for each copy of the result.
     let outcomes = std::iter::repeat_n(outcome, responders.len());
     for (n, (outcome, responder)) in outcomes.zip(responders).enumerate() {
         if n > 0 {
@@ -352,6 +334,38 @@ fn serve_read(shared: &Shared, applied: Arc<Applied>, mut waiters: Vec<Waiter>, 
     }
 
     applied.drop_throttled(yield_hook);
+}
+
+/// Executes `request`, and stops early once all `responders` are canceled.
+fn read_until_canceled(
+    shared: &Shared,
+    applied: &Arc<Applied>,
+    request: &Request,
+    responders: &[Responder],
+) -> Outcome {
+    // `canceled` counts the canceled responders at the front of the list, so that they are not
+    // checked again.
+    let canceled = Cell::new(0);
+    let keep_going: CancelCheck<'_> = &|bytes| {
+        shared.scheduler.step(bytes);
+        let unchecked = &responders[canceled.get()..];
+        let newly_canceled =
+            unchecked.iter().take_while(|responder| responder.is_canceled()).count();
+        canceled.set(canceled.get() + newly_canceled);
+        canceled.get() < responders.len()
+    };
+
+    // Read only the first part of a large range if every responder can fetch the rest later.
+    let in_parts = responders
+        .iter()
+        .all(|r| matches!(r, Responder::Unary { reads_ranges_in_parts: true, .. }));
+    let window_bytes = if in_parts { RANGE_WINDOW_BYTES } else { usize::MAX };
+
+    match read::run_encoded(applied, request.clone(), window_bytes, keep_going) {
+        Ok(response) => Ok(response),
+        Err(Error::Refused(e)) => Err(e),
+        Err(e) => Err(shared.lifecycle.fail(e.into())),
+    }
 }
 
 /// Records the metrics of a finished read, and logs it if it was slow.

@@ -68,15 +68,17 @@ pub fn run(
     let pause = Duration::from_millis(boot.member.tick_ms * boot.member.election_ticks);
 
     let mut peers = Peers::new();
-    let mut actions = Vec::new();
-    let mut logged = String::new();
+    let mut actions_taken = Vec::new();
+    let mut logged_obstacle = String::new();
     loop {
+        // Find out which peers are running.
         let query = query_all(&client, repair.peer_urls(&peers));
         let Some(responses) = runtime.block_on(lifecycle.unless_stopped(query)) else {
             return Ok(Outcome::Stopped);
         };
         peers = responses;
 
+        // Take the next step. It yields the action taken, or the obstacle that prevented one.
         let progress = match repair.next_step(clock.now_ms(), &error, &peers)? {
             RepairStep::Rejoin => return Ok(Outcome::SetAside),
             RepairStep::Restart => Ok(Action::RepairWal),
@@ -90,32 +92,31 @@ pub fn run(
             }
         };
 
+        // Record the action, or wait for the obstacle to clear.
         match progress {
             // A disk that damages each new file must not be filled with copies.
-            Ok(action) if actions.contains(&action) => return Err(error),
-            Ok(action) => actions.push(action),
+            Ok(action) if actions_taken.contains(&action) => return Err(error),
+            Ok(action) => actions_taken.push(action),
             Err(obstacle) if repair.is_overdue(clock.now_ms()) => {
                 return Err(repair.give_up(&error, &obstacle));
             }
             Err(obstacle) => {
-                if obstacle != logged {
+                if obstacle != logged_obstacle {
                     warn!(status = obstacle, "waiting to repair this member");
-                    logged = obstacle;
+                    logged_obstacle = obstacle;
                 }
 
-                if !lifecycle.sleep(pause) {
+                let is_running = lifecycle.sleep(pause);
+                if !is_running {
                     return Ok(Outcome::Stopped);
                 }
             }
         }
 
-        // The member's clock continues from the time of this attempt.
-        let elapsed_ms = clock.now_ms() - boot.now_ms;
-        let now_ms = boot.now_ms + elapsed_ms;
-        let wall_ms = boot.wall_ms + elapsed_ms;
-        error = match Member::boot(BootConfig { now_ms, wall_ms, ..boot.clone() }) {
+        // Try to start again. A failure that can be repaired begins the next round.
+        error = match Member::boot(at_current_time(boot, clock)) {
             Ok((mut member, wal, warnings)) => {
-                for action in actions {
+                for action in actions_taken {
                     member.record_action(action);
                 }
                 return Ok(Outcome::Booted(Box::new((member, wal, warnings))));
@@ -124,6 +125,14 @@ pub fn run(
             Err(e) => return Err(e),
         };
     }
+}
+
+/// Returns `boot` with its times advanced to now, from which the member's clock continues.
+fn at_current_time(boot: &BootConfig, clock: Clock) -> BootConfig {
+    let elapsed_ms = clock.now_ms() - boot.now_ms;
+    let now_ms = boot.now_ms + elapsed_ms;
+    let wall_ms = boot.wall_ms + elapsed_ms;
+    BootConfig { now_ms, wall_ms, ..boot.clone() }
 }
 
 /// Returns the running members at `urls`.

@@ -70,6 +70,7 @@ impl Collector {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|e| failed(e.to_string()))?;
 
+        // Create the exporter, whose connection belongs to `runtime`.
         let exporter = {
             let _entered = runtime.enter();
             let endpoint = Endpoint::from_shared(format!("http://{address}"))
@@ -85,19 +86,19 @@ impl Collector {
             failing: AtomicBool::new(false),
         };
 
+        // Drive that runtime on a thread, which exits when the shutdown sender is dropped.
         let (shutdown, shutdown_rx) = oneshot::channel::<()>();
-        // The thread exits when the shutdown sender is dropped.
         let thread = super::threads::spawn("spans", move || {
             runtime.block_on(async {
                 let _ = shutdown_rx.await;
             })
         })?;
 
+        // Create the tracer, which samples spans and exports them in batches.
+        let root_sampler = sampler(config.distributed_tracing_sampling_rate);
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(exporter)
-            .with_sampler(Sampler::ParentBased(Box::new(sampler(
-                config.distributed_tracing_sampling_rate,
-            ))))
+            .with_sampler(Sampler::ParentBased(Box::new(root_sampler)))
             .with_resource(resource(config))
             .build();
         let tracer = provider.tracer("oxetcd");

@@ -116,6 +116,7 @@ pub fn run(
         exit => return Ok(exit),
     };
 
+    // A recovery is not a failure. Save its order, which is carried out after a restart.
     if let Fatal::Recovering(order, last) = fatal {
         warn!(reason = %fatal, "stopping member to recover the cluster");
         let accepted =
@@ -132,12 +133,13 @@ pub fn run(
         .with_str("backend-path", &layout.db.display().to_string())
         .log();
 
+    // If the member was running, quarantine its data if the error calls for that.
     if let Some(shared) = running.lock().take() {
         let applied = shared.applied.load_full();
         let disk = disk::RealDisk::shared();
         match member::repair::quarantine(&disk, &layout, &fatal, &applied, autopilot) {
-            Ok(true) => return Ok(ExitReason::NeedsRepair(fatal)),
-            Ok(false) => {}
+            Ok(can_repair) if can_repair => return Ok(ExitReason::NeedsRepair(fatal)),
+            Ok(_) => {}
             Err(error) => warn!(%error, "failed to quarantine the member"),
         }
     }
@@ -521,6 +523,7 @@ fn start_member(
     let connector = &credentials.connector;
     let is_stopping = || super::threads::lifecycle().phase() != Phase::Running;
 
+    // Find the cluster. A failure is passed on to the boot, which may not need the result.
     let resolved = resolve_cluster(config, credentials, peer_listeners, has_wal)?;
     if is_stopping() {
         return Ok(None);
@@ -536,16 +539,20 @@ fn start_member(
     super::summary::log(config, has_wal);
     let boot = BootConfig { joined: start.joined, ..boot_config(config, initial, clock)? };
 
+    // Open the member's files. With `--autopilot`, try to repair them if that fails.
     let booting = Instant::now();
     let (mut member, wal, warnings) = match Member::boot(boot.clone()) {
         Err(error) if config.autopilot && has_wal && Repair::applies_to(&error) => {
             let plan = repair::begin(config, &boot, clock)?;
             let server = Arc::new(StartupServer::new(plan.status().encode().into(), true));
             let run = || repair::run(&plan, &boot, connector, clock, error);
-            let server = Some(&server);
-            match net::reject_peers_during(config, credentials, peer_listeners, server, run)?? {
+            let outcome =
+                net::reject_peers_during(config, credentials, peer_listeners, Some(&server), run)?;
+
+            match outcome? {
                 repair::Outcome::Booted(booted) => *booted,
                 repair::Outcome::Stopped => return Ok(None),
+                // The member has no data any more, so start over without a WAL.
                 repair::Outcome::SetAside => {
                     drop(collector);
                     return start_member(config, credentials, peer_listeners, clock, false);
@@ -630,6 +637,7 @@ fn wall_ms() -> Result<u64, Fatal> {
     elapsed.map(millis).map_err(|e| Fatal::Io(format!("the system clock is set before 1970: {e}")))
 }
 
+/// Translates the configuration into the settings with which the member opens its files.
 fn boot_config(
     config: &Config,
     initial: Result<InitialCluster, String>,
@@ -638,76 +646,17 @@ fn boot_config(
     let data_dir = config.data_path();
     let layout = Layout::new(&data_dir, None);
     let wall_ms = wall_ms()?;
-    let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
 
-    // As in Go etcd, 0 selects the default for `--snapshot-count` and `--snapshot-catchup-entries`.
-    let defaults = Config::default();
-    let or_default = |given: u64, default: u64| if given == 0 { default } else { given };
-    let snapshot_count = or_default(config.snapshot_count, defaults.snapshot_count);
-
-    let random = || {
-        getrandom::u64()
-            .map_err(|e| Fatal::Io(format!("failed to get a random seed from the OS: {e}")))
-    };
     // Without syncs, nothing is known to be durable.
-    let sync_tag = if config.unsafe_no_fsync { None } else { Some(random()? as u32) };
+    let sync_tag = if config.unsafe_no_fsync { None } else { Some(random_seed()? as u32) };
 
     Ok(BootConfig {
         disk: measured(!config.unsafe_no_fsync)?,
         data_dir,
         wal_dir: config.wal_path(),
         wal: wal::WalOptions { sync_tag, ..wal::WalOptions::default() },
-        store: store::Options {
-            cache_bytes: PAGE_CACHE_BYTES,
-            // Use the OS page size, as bbolt does, so that pages align with file system blocks.
-            page_size: u32::try_from(rustix::param::page_size()).ok(),
-            quota_bytes: config.quota_bytes(),
-            min_lease_ttl: config.min_lease_ttl(),
-            max_learners: usize::try_from(config.max_learners).unwrap_or(0),
-            lease_checkpoint_persist: config.enabled(Gate::LeaseCheckpointPersist),
-            hash_stored_records: config.enabled(Gate::CompactHashCheck),
-            checksums: Some(layout.checksums()),
-            capture_writes: !config.backup_url.is_empty(),
-            checkpoint: Some(store::CheckpointOptions {
-                path: layout.checkpoint(),
-                min_db_bytes: CHECKPOINT_MIN_DB_BYTES,
-                slice_bytes: FLUSH_BYTES,
-                min_free_bytes: CHECKPOINT_MIN_FREE_BYTES,
-            }),
-        },
-        member: member::Config {
-            name: config.name.clone(),
-            client_urls: config.advertise_client_urls.iter().map(ToString::to_string).collect(),
-            tick_ms: config.heartbeat_interval,
-            election_ticks: config.election_timeout / config.heartbeat_interval,
-            pre_vote: config.pre_vote,
-            seed: random()?,
-            snapshot_count,
-            catchup_entries: or_default(
-                config.snapshot_catchup_entries,
-                defaults.snapshot_catchup_entries,
-            ),
-            // Compact the in-memory raft log at least every `snapshot_count` entries, because Go
-            // etcd compacts it with every raft snapshot that it writes to disk.
-            release_entries: member::RELEASE_ENTRIES.min(snapshot_count),
-            release_delay_ms: member::RELEASE_DELAY_MS,
-            max_snapshots: size(config.max_snapshots),
-            max_wals: size(config.max_wals),
-            max_request_bytes: size(config.max_request_bytes),
-            max_txn_ops: size(config.max_txn_ops),
-            quota_bytes: config.quota_bytes(),
-            auto_compaction: config.auto_compaction().map_err(Fatal::Config)?,
-            compaction_batch: config.compaction_batch(),
-            compaction_sleep_ms: millis(config.compaction_sleep()),
-            strict_reconfig_check: config.strict_reconfig_check,
-            lease_checkpoint_ms: config
-                .enabled(Gate::LeaseCheckpoint)
-                .then_some(store::lessor::CHECKPOINT_MS),
-            tuning: tuning(config),
-            flush_bytes: FLUSH_BYTES,
-            flush_interval_ms: flush_interval_ms(config),
-            max_unwritten_bytes: MAX_UNWRITTEN_BYTES,
-        },
+        store: store_options(config, &layout),
+        member: member_config(config)?,
         initial,
         joined: Joined::default(),
         force_new_cluster: config
@@ -715,6 +664,76 @@ fn boot_config(
             .then(|| join::url_strings(&config.initial_advertise_peer_urls)),
         now_ms: clock.now_ms(),
         wall_ms,
+    })
+}
+
+/// Returns a random number from the operating system.
+fn random_seed() -> Result<u64, Fatal> {
+    getrandom::u64().map_err(|e| Fatal::Io(format!("failed to get a random seed from the OS: {e}")))
+}
+
+/// Returns the settings of the store and its backend.
+fn store_options(config: &Config, layout: &Layout) -> store::Options {
+    store::Options {
+        cache_bytes: PAGE_CACHE_BYTES,
+        // Use the OS page size, as bbolt does, so that pages align with file system blocks.
+        page_size: u32::try_from(rustix::param::page_size()).ok(),
+        quota_bytes: config.quota_bytes(),
+        min_lease_ttl: config.min_lease_ttl(),
+        max_learners: usize::try_from(config.max_learners).unwrap_or(0),
+        lease_checkpoint_persist: config.enabled(Gate::LeaseCheckpointPersist),
+        hash_stored_records: config.enabled(Gate::CompactHashCheck),
+        checksums: Some(layout.checksums()),
+        capture_writes: !config.backup_url.is_empty(),
+        checkpoint: Some(store::CheckpointOptions {
+            path: layout.checkpoint(),
+            min_db_bytes: CHECKPOINT_MIN_DB_BYTES,
+            slice_bytes: FLUSH_BYTES,
+            min_free_bytes: CHECKPOINT_MIN_FREE_BYTES,
+        }),
+    }
+}
+
+/// Returns the settings of the member, with a new random seed.
+fn member_config(config: &Config) -> Result<member::Config, Fatal> {
+    let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
+
+    // As in Go etcd, 0 selects the default for `--snapshot-count` and `--snapshot-catchup-entries`.
+    let defaults = Config::default();
+    let or_default = |given: u64, default: u64| if given == 0 { default } else { given };
+    let snapshot_count = or_default(config.snapshot_count, defaults.snapshot_count);
+    let catchup_entries =
+        or_default(config.snapshot_catchup_entries, defaults.snapshot_catchup_entries);
+
+    Ok(member::Config {
+        name: config.name.clone(),
+        client_urls: config.advertise_client_urls.iter().map(ToString::to_string).collect(),
+        tick_ms: config.heartbeat_interval,
+        election_ticks: config.election_timeout / config.heartbeat_interval,
+        pre_vote: config.pre_vote,
+        seed: random_seed()?,
+        snapshot_count,
+        catchup_entries,
+        // Compact the in-memory raft log at least every `snapshot_count` entries, because Go etcd
+        // compacts it with every raft snapshot that it writes to disk.
+        release_entries: member::RELEASE_ENTRIES.min(snapshot_count),
+        release_delay_ms: member::RELEASE_DELAY_MS,
+        max_snapshots: size(config.max_snapshots),
+        max_wals: size(config.max_wals),
+        max_request_bytes: size(config.max_request_bytes),
+        max_txn_ops: size(config.max_txn_ops),
+        quota_bytes: config.quota_bytes(),
+        auto_compaction: config.auto_compaction().map_err(Fatal::Config)?,
+        compaction_batch: config.compaction_batch(),
+        compaction_sleep_ms: millis(config.compaction_sleep()),
+        strict_reconfig_check: config.strict_reconfig_check,
+        lease_checkpoint_ms: config
+            .enabled(Gate::LeaseCheckpoint)
+            .then_some(store::lessor::CHECKPOINT_MS),
+        tuning: tuning(config),
+        flush_bytes: FLUSH_BYTES,
+        flush_interval_ms: flush_interval_ms(config),
+        max_unwritten_bytes: MAX_UNWRITTEN_BYTES,
     })
 }
 

@@ -45,11 +45,10 @@ impl MetricsRecorder {
     /// equally among them. More than `limit` per entry is logged as slow.
     pub fn record_apply<T>(&mut self, member: &Member<T>, took: Duration, limit: Duration) {
         let counts = member.stats().counts;
-        let counters =
-            counts.applied.iter().flatten().zip(self.previous_counts.applied.iter().flatten());
-        let entries: u64 = counters.map(|(now, before)| now - before).sum();
+        let entries = entries_applied_since(&self.previous_counts, counts);
         let took = took.as_secs_f64();
 
+        // The time spent on a partially applied entry is recorded once that entry is complete.
         if entries == 0 {
             if member.is_mid_apply() {
                 self.partial_apply_seconds += took;
@@ -59,20 +58,9 @@ impl MetricsRecorder {
 
         let earlier_seconds = std::mem::take(&mut self.partial_apply_seconds);
         let per_entry = (took + earlier_seconds) / entries as f64;
-        for (kind, (now, before)) in
-            counts.applied.iter().zip(&self.previous_counts.applied).enumerate()
-        {
-            for (outcome, (now, before)) in now.iter().zip(before).enumerate() {
-                if let Some(histogram) = metrics::APPLY.get_by_index(kind, outcome)
-                    && now > before
-                {
-                    histogram.observe_many(per_entry, now - before);
-                }
-            }
-        }
+        observe_entries(&self.previous_counts, counts, per_entry);
 
-        let compact_requests = |counts: &Counts| counts.applied[Kind::Compaction as usize][0];
-        if compact_requests(counts) > compact_requests(&self.previous_counts) {
+        if accepted_compactions(counts) > accepted_compactions(&self.previous_counts) {
             self.compaction_started.get_or_insert_with(Instant::now);
         }
 
@@ -144,6 +132,25 @@ impl MetricsRecorder {
     /// Publishes the member's counters and status at the end of an event loop iteration.
     pub fn publish_status<T>(&mut self, member: &Member<T>, shared: &Mutex<CoreStatus>) {
         let stats = member.stats();
+        self.record_member_stats(&stats);
+        self.count_compactions(&stats, member.applied().compaction_hashes());
+
+        let status = member.raft().basic_status();
+        if status.leader != MemberId::NONE && status.leader != self.leader {
+            metrics::LEADER_CHANGES.inc();
+        }
+        self.leader = status.leader;
+
+        let mut shared_status = shared.lock();
+        shared_status.db_size = stats.db_size;
+        shared_status.db_in_use = stats.db_in_use;
+        shared_status.pending = stats.pending;
+
+        copy_raft_status(member, &status, &mut shared_status.raft);
+    }
+
+    /// Updates the metrics that mirror the member's own counters and flags.
+    fn record_member_stats(&mut self, stats: &MemberStats<'_>) {
         let counters = stats.counters;
         metrics::LEASE_EXPIRED.set(counters.leases_expired);
         metrics::LEASE_RENEWED.set(counters.leases_renewed);
@@ -168,39 +175,54 @@ impl MetricsRecorder {
                 metrics::AUTOMATIC_ACTIONS.with(&[action]).set(count);
             }
         }
+    }
+}
 
-        self.count_compactions(&stats, member.applied().compaction_hashes());
+/// Returns the number of entries, of any kind and outcome, applied between two counter readings.
+fn entries_applied_since(previous: &Counts, current: &Counts) -> u64 {
+    let counters = current.applied.iter().flatten().zip(previous.applied.iter().flatten());
+    counters.map(|(now, before)| now - before).sum()
+}
 
-        let status = member.raft().basic_status();
-        if status.leader != MemberId::NONE && status.leader != self.leader {
-            metrics::LEADER_CHANGES.inc();
+/// Records a duration of `seconds` for each entry applied between two counter readings, in the
+/// histogram for its kind and outcome.
+fn observe_entries(previous: &Counts, current: &Counts, seconds: f64) {
+    for (kind, (now, before)) in current.applied.iter().zip(&previous.applied).enumerate() {
+        for (outcome, (now, before)) in now.iter().zip(before).enumerate() {
+            if let Some(histogram) = metrics::APPLY.get_by_index(kind, outcome)
+                && now > before
+            {
+                histogram.observe_many(seconds, now - before);
+            }
         }
-        self.leader = status.leader;
+    }
+}
 
-        let mut shared_status = shared.lock();
-        shared_status.db_size = stats.db_size;
-        shared_status.db_in_use = stats.db_in_use;
-        shared_status.pending = stats.pending;
+/// Returns the number of compaction requests that were applied successfully.
+fn accepted_compactions(counts: &Counts) -> u64 {
+    let [succeeded, _failed] = counts.applied[Kind::Compaction as usize];
+    succeeded
+}
 
-        let raft = &mut shared_status.raft;
-        raft.id = member.raft().id().0;
-        raft.term = status.hard_state.term.0;
-        raft.vote = status.hard_state.vote.0;
-        raft.commit = status.hard_state.commit.0;
-        raft.applied = status.applied.0;
-        raft.lead = status.leader.0;
-        raft.transferee = status.transferee.0;
-        raft.state = role(status.role);
+/// Copies the member's raft `status`, and on a leader the members' progress, into `raft`.
+fn copy_raft_status<T>(member: &Member<T>, status: &raft::BasicStatus, raft: &mut RaftStats) {
+    raft.id = member.raft().id().0;
+    raft.term = status.hard_state.term.0;
+    raft.vote = status.hard_state.vote.0;
+    raft.commit = status.hard_state.commit.0;
+    raft.applied = status.applied.0;
+    raft.lead = status.leader.0;
+    raft.transferee = status.transferee.0;
+    raft.state = role(status.role);
 
-        raft.progress.clear();
-        if status.role == raft::Role::Leader {
-            raft.progress.extend(member.raft().progress().map(|(id, progress)| Progress {
-                id: id.0,
-                match_index: progress.match_index.0,
-                next: progress.next.0,
-                state: state(progress.state),
-            }));
-        }
+    raft.progress.clear();
+    if status.role == raft::Role::Leader {
+        raft.progress.extend(member.raft().progress().map(|(id, progress)| Progress {
+            id: id.0,
+            match_index: progress.match_index.0,
+            next: progress.next.0,
+            state: state(progress.state),
+        }));
     }
 }
 

@@ -46,6 +46,7 @@ pub fn range(
     flow: Flow,
 ) -> ChunkStream<pb::RangeStreamResponse> {
     let start = async move {
+        // Wait for admission, then open a cursor and check the caller's permissions.
         let principal = admitted.await.unwrap_or(Err(api::Error::Stopped))?;
         let applied = shared.applied.load();
         let mut cursor = applied
@@ -54,43 +55,56 @@ pub fn range(
         let request = Request::Range(request);
         access::check_read(&principal, &request, &applied)?;
 
+        // Read the first message on this thread if that is cheap.
         failpoint::point!("beforeRangeStreamChunk");
         let first = cursor
             .try_next_chunk_inline(&applied)
             .transpose()
             .map_err(|e| client_error(&shared, e))?;
 
-        let rest = if cursor.is_done() {
+        // Leave the other messages to the reader threads.
+        let reader = if cursor.is_done() {
             None
         } else {
             let principal = principal.without_auth_revision();
             Some(RangeReader { shared, principal, request, cursor, owner, flow })
         };
-        let rest =
-            stream::try_unfold((readers, rest, None), |(readers, reader, unsent)| async move {
-                // The stream is polled again, so the transport has taken the previously read
-                // messages. Stop counting their bytes as unsent.
-                drop::<Option<Unsent>>(unsent);
-                let Some(reader) = reader else { return Ok(None) };
-
-                // Spawn the read in a `JoinSet`, so that it is canceled if the stream is dropped.
-                let mut task = JoinSet::new();
-                task.spawn(reader.step_when_memory_allows(readers.clone()));
-                let Some(Ok(step)) = task.join_next().await else {
-                    return Err(api::Error::Stopped);
-                };
-
-                let (chunks, reader, unsent) = step?;
-                let chunks = stream::iter(chunks.into_iter().map(Ok));
-                Ok(Some((chunks, (readers, reader, Some(unsent)))))
-            });
+        let rest = remaining_chunks(readers, reader);
 
         let first = stream::iter(first.map(Ok));
-        Ok(futures_util::StreamExt::chain(first, rest.try_flatten()))
+        Ok(futures_util::StreamExt::chain(first, rest))
     };
 
     let chunks = start.try_flatten_stream();
     Box::pin(chunks.map_ok(|chunk| pb::RangeStreamResponse { range_response: Some(chunk) }))
+}
+
+/// Returns the messages that `reader` has yet to read. Each step runs on a reader thread, once the
+/// transport has taken the messages of the step before it.
+fn remaining_chunks(
+    readers: Readers,
+    reader: Option<RangeReader>,
+) -> impl stream::Stream<Item = Result<pb::RangeResponse, api::Error>> {
+    let steps =
+        stream::try_unfold((readers, reader, None), |(readers, reader, unsent)| async move {
+            // The stream is polled again, so the transport has taken the previously read messages.
+            // Stop counting their bytes as unsent.
+            drop::<Option<Unsent>>(unsent);
+            let Some(reader) = reader else { return Ok(None) };
+
+            // Spawn the read in a `JoinSet`, so that it is canceled if the stream is dropped.
+            let mut task = JoinSet::new();
+            task.spawn(reader.step_when_memory_allows(readers.clone()));
+            let Some(Ok(step)) = task.join_next().await else {
+                return Err(api::Error::Stopped);
+            };
+
+            let (chunks, reader, unsent) = step?;
+            let chunks = stream::iter(chunks.into_iter().map(Ok));
+            Ok(Some((chunks, (readers, reader, Some(unsent)))))
+        });
+
+    steps.try_flatten()
 }
 
 /// The part of a RangeStream that is still to be read.
@@ -163,17 +177,19 @@ pub fn range_rest(
     tokio::spawn(async move {
         let mut compactions = shared.applied.compactions();
         let revision = cursor.pin().revision();
+
+        // After a compaction, the remaining parts are buffered if their memory can be reserved.
         let mut buffered = Vec::new();
-        let mut unsent = None;
+        let mut reservation = None;
         let mut is_compacted = false;
 
         while cursor.bytes_left() > 0 && !sender.is_closed() {
             // Wait until the client can take a part, unless memory for all parts is reserved.
-            if unsent.is_none() {
+            if reservation.is_none() {
                 tokio::select! {
                     biased;
                     _ = compactions.wait_for(|compacted| *compacted > revision), if !is_compacted => {
-                        unsent = Unsent::try_new(&owner, cursor.bytes_left());
+                        reservation = Unsent::try_new(&owner, cursor.bytes_left());
                         is_compacted = true;
                         continue;
                     }
@@ -181,16 +197,7 @@ pub fn range_rest(
                 }
             }
 
-            let shared = shared.clone();
-            let read = readers.range_step(flow, move |yield_hook| {
-                let part = cursor.next_window(&shared.applied.load_full(), &|bytes| {
-                    yield_hook(bytes);
-                    true
-                });
-                let part = part.map_err(|e| client_error(&shared, e))?;
-                Ok((part, cursor))
-            });
-            let (part, advanced) = match read.await {
+            let (part, advanced) = match read_part(shared.clone(), &readers, flow, cursor).await {
                 Ok(read) => read,
                 Err(e) => {
                     let _ = sender.send(Err(e)).await;
@@ -199,13 +206,14 @@ pub fn range_rest(
             };
             cursor = advanced;
 
-            if unsent.is_some() {
+            if reservation.is_some() {
                 buffered.push(part);
             } else {
                 let _ = sender.send(Ok(part)).await;
             }
         }
 
+        // Release the pinned pages before waiting for the client to take the buffered parts.
         drop(cursor);
         for part in buffered {
             let _ = sender.send(Ok(part)).await;
@@ -213,6 +221,25 @@ pub fn range_rest(
     });
 
     Box::pin(stream::poll_fn(move |cx| parts.poll_recv(cx)))
+}
+
+/// Reads the next part of a large Range response on a reader thread, and returns it with the
+/// advanced cursor.
+async fn read_part(
+    shared: Arc<Shared>,
+    readers: &Readers,
+    flow: Flow,
+    mut cursor: RangeCursor,
+) -> Result<(Bytes, RangeCursor), api::Error> {
+    let read = readers.range_step(flow, move |yield_hook| {
+        let part = cursor.next_window(&shared.applied.load_full(), &|bytes| {
+            yield_hook(bytes);
+            true
+        });
+        let part = part.map_err(|e| client_error(&shared, e))?;
+        Ok((part, cursor))
+    });
+    read.await
 }
 
 /// Returns the error for the client, or stops the member if the backend has failed.

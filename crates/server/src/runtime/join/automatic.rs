@@ -80,26 +80,18 @@ impl AutomaticJoin {
         let mut is_compatible = false;
         let mut log = StatusLog::default();
         loop {
-            let mut urls = configured.clone();
-            urls.extend(joiner.former_members.iter().flatten().cloned());
-            if let Some(initial) = &joiner.initial {
-                // The ID of a restored cluster does not follow from the flags.
-                let cluster_id = if joiner.restores { None } else { Some(initial.cluster_id) };
-                urls.extend(server.callers(cluster_id));
-            }
-
+            // Ask all known peers for their state, and let the joiner decide.
+            let urls = urls_to_query(&configured, &joiner, &server);
             let states = remote.block_on(query_all(&client, urls));
             let step = joiner.next_step(&states);
 
+            // Check the cluster's version once, before joining it.
             if !is_compatible && let Some(view) = cluster_to_check(&joiner, &step) {
-                let mut members = peers::infos(view.members.clone());
-                members.retain(|m| m.peer_urls != joiner.peer_urls);
-                let cluster = RemoteCluster { id: view.cluster_id, members };
-
-                remote.check_versions(&cluster, joiner.new_id)?;
+                check_versions(&remote, &joiner, view)?;
                 is_compatible = true;
             }
 
+            // Carry out the step. Unless it yields a cluster, try again after a delay.
             match step {
                 Step::Bootstrap(_) if joiner.restores && !config.restore_allow_empty => {
                     return Err("a peer without --restore-url has started an empty cluster; stop \
@@ -155,6 +147,37 @@ impl AutomaticJoin {
             sleep(RETRY_INTERVAL)?;
         }
     }
+}
+
+/// Returns the `configured` peer URLs, those of former members, and for an initial member those of
+/// the members that have dialed `server`.
+fn urls_to_query(
+    configured: &BTreeSet<String>,
+    joiner: &Joiner,
+    server: &StartupServer,
+) -> BTreeSet<String> {
+    let mut urls = configured.clone();
+    urls.extend(joiner.former_members.iter().flatten().cloned());
+
+    if let Some(initial) = &joiner.initial {
+        // The ID of a restored cluster does not follow from the flags.
+        let cluster_id = if joiner.restores { None } else { Some(initial.cluster_id) };
+        urls.extend(server.callers(cluster_id));
+    }
+    urls
+}
+
+/// Checks that the versions which the other members of `view` report are compatible with this one.
+fn check_versions(
+    remote: &RemotePeers<'_>,
+    joiner: &Joiner,
+    view: &ClusterView,
+) -> Result<(), String> {
+    let mut members = peers::infos(view.members.clone());
+    members.retain(|member| member.peer_urls != joiner.peer_urls);
+
+    let cluster = RemoteCluster { id: view.cluster_id, members };
+    remote.check_versions(&cluster, joiner.new_id)
 }
 
 /// Returns whether a member of the cluster has yet to start for the first time, as it does after a

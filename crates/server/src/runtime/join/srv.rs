@@ -76,12 +76,15 @@ pub fn initial_cluster(config: &Config, lookup: &dyn Lookup) -> Result<String, S
     Ok(found.join(","))
 }
 
+/// Returns a `name=URL` entry for each usable SRV record of `service`. If none is usable, the last
+/// error is returned.
 fn members(
     config: &Config,
     lookup: &dyn Lookup,
     scheme: &str,
     service: &str,
 ) -> Result<Vec<String>, String> {
+    // Resolve this member's own URLs, so that its record can be recognized by address.
     let mut own_addresses = Vec::new();
     for url in &config.initial_advertise_peer_urls {
         let address = lookup.address(&url.host, url.port)?;
@@ -102,6 +105,7 @@ fn members(
             }
         };
 
+        // This member keeps its name, and the others are numbered.
         let own_url = own_addresses
             .iter()
             .find(|(own_address, _)| *own_address == address)
@@ -115,6 +119,7 @@ fn members(
             }
         };
 
+        // Skip this member's own record if it is for another scheme than the advertised one.
         let host = gocompat::join_host_port(target.trim_end_matches('.'), port);
         match own_url {
             Some(url) if url.scheme_text() != scheme => {
