@@ -88,6 +88,7 @@ fn load_index(call: &Call) -> Result<usize, Exit> {
 
 /// Runs `check perf`.
 pub fn perf(call: &mut Call) -> Result<(), Exit> {
+    // Requests per second and number of clients, for each `--load`.
     const LOADS: [(u64, usize); 4] = [(150, 50), (1000, 200), (8000, 500), (15_000, 1000)];
 
     let (rate, clients) = LOADS[load_index(call)?];
@@ -114,9 +115,22 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
         Err(e) => print_line(format!("FAIL: Cleanup failed during key deletion: ERROR({e})"))?,
     }
 
+    let passed = show_perf_results(&outcome, rate)?;
+    print_line(if passed { "PASS" } else { "FAIL" })?;
+    if passed { Ok(()) } else { Err(Exit::code(1)) }
+}
+
+/// Prints the errors, throughput and latencies of a run that aimed at `rate` requests per second.
+/// Returns whether all of them are acceptable.
+fn show_perf_results(outcome: &Outcome, rate: u64) -> Result<bool, Exit> {
+    const RATE_SHARE_MIN: f64 = 0.9;
+    const SLOWEST_MAX_S: f64 = 0.5;
+    const STDDEV_MAX_S: f64 = 0.1;
+
     let mut passed = show_errors(&outcome.errors)?;
+
     let throughput = outcome.latencies.len() as f64 / outcome.seconds.max(f64::MIN_POSITIVE);
-    if throughput / rate as f64 <= 0.9 {
+    if throughput / rate as f64 <= RATE_SHARE_MIN {
         print_line(format!("FAIL: Throughput too low: {} writes/s", throughput as u64 + 1))?;
         passed = false;
     } else {
@@ -124,26 +138,26 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
     }
 
     let (slowest, deviation) = max_and_stddev(&outcome.latencies);
-    if slowest > 0.5 {
+    if slowest > SLOWEST_MAX_S {
         print_line(format!("Slowest request took too long: {slowest:.6}s"))?;
         passed = false;
     } else {
         print_line(format!("PASS: Slowest request took {slowest:.6}s"))?;
     }
 
-    if deviation > 0.1 {
+    if deviation > STDDEV_MAX_S {
         print_line(format!("Stddev too high: {deviation:.6}s"))?;
         passed = false;
     } else {
         print_line(format!("PASS: Stddev is {deviation:.6}s"))?;
     }
 
-    print_line(if passed { "PASS" } else { "FAIL" })?;
-    if passed { Ok(()) } else { Err(Exit::code(1)) }
+    Ok(passed)
 }
 
 /// Runs `check datascale`.
 pub fn datascale(call: &mut Call) -> Result<(), Exit> {
+    // Number of key-value pairs and of clients, for each `--load`.
     const LOADS: [(u64, usize); 4] =
         [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)];
 

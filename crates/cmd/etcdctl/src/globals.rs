@@ -231,6 +231,7 @@ impl Ctl {
         apply_environment(call);
         apply_aliases(call, &mut old_names, env_var_name);
 
+        // Turn the flags into the client's configuration.
         let parsed = &call.parsed;
         if parsed.is_true("debug") {
             debug_dump(call);

@@ -72,6 +72,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         started: Instant::now(),
     };
 
+    // Find the survivors, and check that none of them objects to a recovery.
     eprint_line("Checking which members are running");
     let survivors = find_survivors(recovery.assess_all()?).map_err(Exit::error)?;
     let view = &survivors[0].assessment;
@@ -80,18 +81,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::error(format!("cannot recover: {}", blocked.assessment.obstacle)));
     }
 
-    let chosen = survivors.iter().find(|survivor| survivor.member_id() == view.chosen);
-    let chosen = match (view.successor, chosen) {
-        (0, Some(chosen)) => Some(chosen),
-        (0, None) => {
-            return Err(Exit::error(format!(
-                "{} is the most complete survivor, but does not respond at its client URLs; add \
-                 it to --endpoints",
-                name(view, view.chosen)
-            )));
-        }
-        _ => None,
-    };
+    // Show the plan, and have it confirmed.
+    let chosen = chosen_survivor(&survivors, view)?;
     let plan = match chosen {
         Some(chosen) => describe_loss(&chosen.assessment),
         None => describe_rejoin(view),
@@ -105,11 +96,13 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         confirm()?;
     }
 
+    // Start the new cluster if there is none yet, and have all other survivors join it.
     if let Some(chosen) = chosen {
         recovery.start_new_cluster(chosen)?;
     }
     for survivor in &survivors {
-        if chosen.is_none_or(|chosen| chosen.member_id() != survivor.member_id()) {
+        let is_chosen = chosen.is_some_and(|chosen| chosen.member_id() == survivor.member_id());
+        if !is_chosen {
             recovery.rejoin(survivor)?;
         }
     }
@@ -118,6 +111,27 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         "Start each other member with an empty data directory, and with --autopilot or --join. \
          Follow the progress with etcdctl member list.",
     )
+}
+
+/// Returns the survivor that `view` has chosen to start the new cluster, or `None` if the cluster
+/// has already been recovered. Fails if that survivor has not responded.
+fn chosen_survivor<'a>(
+    survivors: &'a [Respondent],
+    view: &Assessment,
+) -> Result<Option<&'a Respondent>, Exit> {
+    let is_recovered = view.successor != 0;
+    if is_recovered {
+        return Ok(None);
+    }
+
+    match survivors.iter().find(|survivor| survivor.member_id() == view.chosen) {
+        Some(chosen) => Ok(Some(chosen)),
+        None => Err(Exit::error(format!(
+            "{} is the most complete survivor, but does not respond at its client URLs; add it to \
+             --endpoints",
+            name(view, view.chosen)
+        ))),
+    }
 }
 
 /// Returns the `respondents` that have no leader, of which there is at least one. Fails if they are

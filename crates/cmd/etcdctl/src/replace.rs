@@ -88,6 +88,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let urls = gocompat::MemberUrl::parse_all(&urls).map_err(Exit::error)?;
     let urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
 
+    // Find the old member, which an earlier run may have removed already.
     let ctl = Ctl::open_quiet(call)?;
     let members = ctl.block_on(list(&ctl.timed())).map_err(rpc_error)?;
     let old = find_old(&members, &target, &urls).map_err(Exit::error)?;
@@ -104,6 +105,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         }
     }
 
+    // The new member's name is `--name`, or else the old member's, or else the argument.
     let names = [call.parsed.text("name"), old.map_or("", |old| &old.name), &target];
     let new_name = names.into_iter().find(|name| !name.is_empty()).unwrap_or_default();
     let mut replacement = Replacement {
@@ -116,28 +118,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         has_printed_settings: false,
     };
 
-    let started = Instant::now();
-    let mut last_reason = String::new();
-    loop {
-        match ctl.block_on_quietly(replacement.step()) {
-            Ok(true) => return Ok(()),
-            Ok(false) => {}
-            Err(Blocked::Fail(exit)) => return Err(exit),
-            Err(Blocked::Wait(reason)) => {
-                if ctl.is_timeout_given() && started.elapsed() >= ctl.timeout() {
-                    return Err(Exit::error(format!(
-                        "timed out ({reason}); run the same command again to resume"
-                    )));
-                }
-
-                if reason != last_reason {
-                    eprint_line(format!("Waiting: {reason}"));
-                    last_reason = reason;
-                }
-                std::thread::sleep(RETRY_INTERVAL);
-            }
-        }
-    }
+    replacement.run_to_completion()
 }
 
 async fn list(client: &Client) -> Result<Vec<pb::Member>, Error> {
@@ -166,18 +147,18 @@ fn find_old<'a>(
     // The API cannot tell an interrupted replacement from a mistyped argument. Clusters normally
     // have an odd number of voters, so an even number is taken as a replacement in progress.
     let voters = members.iter().filter(|m| !m.is_learner).count();
-    let is_even = voters.is_multiple_of(2);
+    let is_in_progress = voters.is_multiple_of(2);
 
     match (&found[..], occupant) {
-        ([old], Some(other)) if !other.is_learner && other.name != old.name && !is_even => {
+        ([old], Some(other)) if !other.is_learner && other.name != old.name && !is_in_progress => {
             Err(format!(
                 "--peer-urls belong to voting member {:x}; if it is the replacement, finish with \
-             etcdctl member remove {:x}",
+                 etcdctl member remove {:x}",
                 other.id, old.id
             ))
         }
         ([old], _) => Ok(Some(old)),
-        ([], None) if !is_even => Err(format!(
+        ([], None) if !is_in_progress => Err(format!(
             "no member has the name or ID {target}; if it was already removed, start the new \
              member with --join"
         )),
@@ -187,32 +168,78 @@ fn find_old<'a>(
 }
 
 impl Replacement<'_> {
+    /// Takes steps until the replacement is complete. Retries a blocked step, without a time limit
+    /// unless `--command-timeout` is given.
+    fn run_to_completion(&mut self) -> Result<(), Exit> {
+        let ctl = self.ctl;
+        let started = Instant::now();
+        let mut last_reason = String::new();
+
+        loop {
+            let reason = match ctl.block_on_quietly(self.step()) {
+                Ok(true) => return Ok(()),
+                Ok(false) => continue,
+                Err(Blocked::Fail(exit)) => return Err(exit),
+                Err(Blocked::Wait(reason)) => reason,
+            };
+
+            if ctl.is_timeout_given() && started.elapsed() >= ctl.timeout() {
+                return Err(Exit::error(format!(
+                    "timed out ({reason}); run the same command again to resume"
+                )));
+            }
+
+            if reason != last_reason {
+                eprint_line(format!("Waiting: {reason}"));
+                last_reason = reason;
+            }
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+    }
+
     /// Takes the next step. Returns whether the replacement is complete.
     async fn step(&mut self) -> Result<bool, Blocked> {
         let members = list(&self.timed()).await?;
         let old = members.iter().find(|m| Some(m.id) == self.old);
         let new = members.iter().find(|m| has_any_peer_url(m, &self.urls));
 
-        match (old, new) {
-            (Some(old), Some(new)) if old.id == new.id => self.free_urls(old).await?,
-            (Some(old), _) if old.is_learner || !self.is_up(old).await => self.remove(old).await?,
-            (_, None) => self.add().await?,
-            (_, Some(new)) if new.is_learner => self.promote(new, &members).await?,
-            (_, Some(new)) if !self.is_up(new).await => {
-                return Err(Blocked::Wait(format!("member {:x} is not running", new.id)));
+        // The old member goes first if it occupies the new URLs, or adds no fault tolerance.
+        if let Some(old) = old {
+            if new.is_some_and(|new| new.id == old.id) {
+                self.free_urls(old).await?;
+                return Ok(false);
             }
-            (Some(old), Some(new)) => {
-                self.switch_over(old, new).await?;
+
+            let is_running_voter = !old.is_learner && self.is_up(old).await;
+            if !is_running_voter {
                 self.remove(old).await?;
-            }
-            (None, Some(new)) => {
-                let urls = self.urls.join(",");
-                print_line(format!("Member {:x} is a running voter at {urls}", new.id))?;
-                return Ok(true);
+                return Ok(false);
             }
         }
 
-        Ok(false)
+        // Make the new member a running voter.
+        let Some(new) = new else {
+            self.add().await?;
+            return Ok(false);
+        };
+        if new.is_learner {
+            self.promote(new, &members).await?;
+            return Ok(false);
+        }
+        if !self.is_up(new).await {
+            return Err(Blocked::Wait(format!("member {:x} is not running", new.id)));
+        }
+
+        // Only now can an old member that is a running voter be removed.
+        if let Some(old) = old {
+            self.switch_over(old, new).await?;
+            self.remove(old).await?;
+            return Ok(false);
+        }
+
+        let urls = self.urls.join(",");
+        print_line(format!("Member {:x} is a running voter at {urls}", new.id))?;
+        Ok(true)
     }
 
     fn timed(&self) -> Client {

@@ -5,9 +5,10 @@ use crate::globals::Ctl;
 use crate::log;
 use cli::progress::Progress;
 use cli::{Call, Exit, eprint_line, print};
-use client::SaveError;
 use client::snapshot::{self, SavedSnapshot};
+use client::{Client, SaveError};
 use gocompat::log_string;
+use std::fs::File;
 use std::path::Path;
 use std::time::Instant;
 
@@ -55,6 +56,7 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
     print(text)
 }
 
+/// Creates the file `part`, downloads a snapshot into it and syncs it.
 fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<SavedSnapshot, Exit> {
     let part_name = part.display();
     let mut file = snapshot::create(part).map_err(|e| {
@@ -69,53 +71,7 @@ fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved
     );
 
     let client = ctl.timed_if_set();
-    let saved = ctl.block_on(async {
-        let stream = client.snapshot().await.map_err(|e| {
-            let error = [("error", log_string(&e.to_string()))];
-            log::line(
-                "error",
-                "client",
-                "v3@v3.7.5/retry_interceptor.go:134",
-                "streamer failed to create ClientStream",
-                &error,
-            );
-            Exit::with(5, e.to_string())
-        })?;
-        log::info(
-            "client",
-            "v3@v3.7.5/maintenance.go:236",
-            "opened snapshot stream; downloading",
-            &[],
-        );
-        log::info(
-            "",
-            "snapshot/v3_snapshot.go:96",
-            "fetching snapshot",
-            &[("endpoint", log_string(endpoint))],
-        );
-
-        let mut progress = None;
-        let on_progress = |saved: u64, left| {
-            let bar = progress
-                .get_or_insert_with(|| Progress::bytes("saved", saved.saturating_add(left)));
-            bar.set(saved)
-        };
-        let outcome = snapshot::receive(stream, &mut file, on_progress).await;
-        drop(progress);
-
-        if !matches!(outcome, Err(SaveError::Rpc(_) | SaveError::Io(_))) {
-            log::info(
-                "client",
-                "v3@v3.7.5/maintenance.go:302",
-                "completed snapshot read; closing",
-                &[],
-            );
-        }
-        outcome.map_err(|e| match e {
-            SaveError::Io(_) => Exit::with(5, format!("write {part_name}: {e}")),
-            _ => Exit::with(5, e.to_string()),
-        })
-    })?;
+    let saved = ctl.block_on(download(&client, endpoint, &mut file, part))?;
 
     file.sync_all().map_err(|e| {
         Exit::with(5, format!("sync {part_name}: {}", gocompat::format_os_error(&e)))
@@ -133,6 +89,58 @@ fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved
     );
 
     Ok(saved)
+}
+
+/// Streams a snapshot from `endpoint` into `file`, whose path is `part`, and shows the progress.
+async fn download(
+    client: &Client,
+    endpoint: &str,
+    file: &mut File,
+    part: &Path,
+) -> Result<SavedSnapshot, Exit> {
+    // Open the stream.
+    let stream = client.snapshot().await.map_err(|e| {
+        let error = [("error", log_string(&e.to_string()))];
+        log::line(
+            "error",
+            "client",
+            "v3@v3.7.5/retry_interceptor.go:134",
+            "streamer failed to create ClientStream",
+            &error,
+        );
+        Exit::with(5, e.to_string())
+    })?;
+    log::info("client", "v3@v3.7.5/maintenance.go:236", "opened snapshot stream; downloading", &[]);
+    log::info(
+        "",
+        "snapshot/v3_snapshot.go:96",
+        "fetching snapshot",
+        &[("endpoint", log_string(endpoint))],
+    );
+
+    // Receive it. The progress bar starts with the first chunk, which tells the total size.
+    let mut progress = None;
+    let on_progress = |saved: u64, left| {
+        let bar =
+            progress.get_or_insert_with(|| Progress::bytes("saved", saved.saturating_add(left)));
+        bar.set(saved)
+    };
+    let outcome = snapshot::receive(stream, file, on_progress).await;
+    drop(progress);
+
+    let was_cut_short = matches!(outcome, Err(SaveError::Rpc(_) | SaveError::Io(_)));
+    if !was_cut_short {
+        log::info(
+            "client",
+            "v3@v3.7.5/maintenance.go:302",
+            "completed snapshot read; closing",
+            &[],
+        );
+    }
+    outcome.map_err(|e| match e {
+        SaveError::Io(_) => Exit::with(5, format!("write {}: {e}", part.display())),
+        _ => Exit::with(5, e.to_string()),
+    })
 }
 
 /// Runs the deprecated `snapshot status FILE`.

@@ -137,67 +137,71 @@ async fn largest_prefixes(ctl: &Ctl, sample: &Sample) -> Vec<PrefixSize> {
 
 /// Renders the tables of the Usage service. Empty ones are left out.
 fn usage_tables(sample: &Sample, sizes: &[PrefixSize]) -> String {
-    fn table<T>(header: &str, rows: &[T], cells: impl Fn(&T) -> Vec<String>) -> String {
-        let mut lines = vec![header.split('|').map(str::to_owned).collect()];
-        lines.extend(rows.iter().take(USAGE_ROWS).map(cells));
-        if rows.is_empty() { String::new() } else { format!("\n{}", aligned(&lines)) }
-    }
-
     let Usage { clients, prefixes, watchers, slow, missing } = match usage::merge(&sample.members) {
         Some(Ok(usage)) => usage,
         Some(Err(denied)) => return format!("\n{denied}\n"),
         None => return String::new(),
     };
 
-    // Clients choose these names, so they must not reach the terminal as control sequences.
-    let name = |name: &[u8]| -> String {
-        String::from_utf8_lossy(name)
-            .chars()
-            .map(|c| if c.is_control() { '?' } else { c })
-            .take(NAME_WIDTH)
-            .collect()
-    };
     let size = |bytes: u64| gocompat::format_bytes(bytes).replace(' ', "");
-    let traffic = |(key, rates): &(&bytes::Bytes, Rates)| {
+    let traffic = |(name, rates): &(&bytes::Bytes, Rates)| {
         vec![
-            name(key),
+            printable(name),
             format!("{:.1}", rates.requests),
             size(rates.received_bytes as u64),
             size(rates.sent_bytes as u64),
         ]
     };
 
-    let missing = if missing.is_empty() {
-        String::new()
-    } else {
-        format!("\nTraffic is not available from {}.\n", missing.join(", "))
-    };
-    [
-        missing,
-        table("BUSIEST CLIENT|REQ/S|RECEIVED/S|SENT/S", &clients, traffic),
-        table("BUSIEST PREFIX|REQ/S|RECEIVED/S|SENT/S", &prefixes, traffic),
-        table("LARGEST PREFIX|KEYS|CURRENT|HISTORY", sizes, |row| {
-            vec![name(&row.name), row.keys.to_string(), size(row.bytes), size(row.history_bytes)]
-        }),
-        table("LAGGING WATCHER|MEMBER|KEY|REVISIONS BEHIND", &watchers, |(member, row)| {
+    let mut text = String::new();
+    if !missing.is_empty() {
+        text += &format!("\nTraffic is not available from {}.\n", missing.join(", "));
+    }
+    text += &usage_table("BUSIEST CLIENT|REQ/S|RECEIVED/S|SENT/S", &clients, traffic);
+    text += &usage_table("BUSIEST PREFIX|REQ/S|RECEIVED/S|SENT/S", &prefixes, traffic);
+
+    text += &usage_table("LARGEST PREFIX|KEYS|CURRENT|HISTORY", sizes, |row| {
+        vec![printable(&row.name), row.keys.to_string(), size(row.bytes), size(row.history_bytes)]
+    });
+
+    text +=
+        &usage_table("LAGGING WATCHER|MEMBER|KEY|REVISIONS BEHIND", &watchers, |(member, row)| {
             vec![
-                name(row.client.as_bytes()),
+                printable(row.client.as_bytes()),
                 member.clone(),
-                name(&row.key),
+                printable(&row.key),
                 row.revisions_behind.to_string(),
             ]
-        }),
-        table("SLOW REQUEST|MEMBER|CLIENT|DURATION|AGE", &slow, |(member, row)| {
-            vec![
-                name(format!("{} {}", row.method, row.request).as_bytes()),
-                member.clone(),
-                name(row.client.as_bytes()),
-                format!("{}ms", row.duration_ms),
-                format!("{}s", row.age_ms / 1000),
-            ]
-        }),
-    ]
-    .concat()
+        });
+
+    text += &usage_table("SLOW REQUEST|MEMBER|CLIENT|DURATION|AGE", &slow, |(member, row)| {
+        vec![
+            printable(format!("{} {}", row.method, row.request).as_bytes()),
+            member.clone(),
+            printable(row.client.as_bytes()),
+            format!("{}ms", row.duration_ms),
+            format!("{}s", row.age_ms / 1000),
+        ]
+    });
+    text
+}
+
+/// Renders the first [`USAGE_ROWS`] of `rows` under `header`, whose titles are separated by `|`.
+/// Returns an empty string if there are no rows.
+fn usage_table<T>(header: &str, rows: &[T], cells: impl Fn(&T) -> Vec<String>) -> String {
+    let mut lines = vec![header.split('|').map(str::to_owned).collect()];
+    lines.extend(rows.iter().take(USAGE_ROWS).map(cells));
+    if rows.is_empty() { String::new() } else { format!("\n{}", aligned(&lines)) }
+}
+
+/// Shortens a name and masks its control characters. Clients choose these names, so they must not
+/// reach the terminal as control sequences.
+fn printable(name: &[u8]) -> String {
+    String::from_utf8_lossy(name)
+        .chars()
+        .map(|c| if c.is_control() { '?' } else { c })
+        .take(NAME_WIDTH)
+        .collect()
 }
 
 /// Redraws the overview until the user presses `q` or a signal arrives.

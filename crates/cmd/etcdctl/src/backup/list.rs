@@ -42,44 +42,50 @@ struct Summary {
     windows: Vec<Window>,
     /// The newest object, if it lies beyond all windows.
     stranded: Option<Object>,
-    /// How many of the objects that the newest state needs are encrypted, and their number.
-    encrypted: (usize, usize),
+    /// Number of objects that a restore of the newest state needs.
+    needed: usize,
+    /// How many of the needed objects are encrypted.
+    encrypted: usize,
     /// Number of different sets of keys among the objects.
     key_sets: usize,
 }
 
 impl Summary {
     fn of(inventory: &Inventory, timeline: Timeline, role: Role) -> Summary {
-        let own = inventory.catalogs.get(&timeline).cloned().unwrap_or_default();
+        let catalog = inventory.catalogs.get(&timeline).cloned().unwrap_or_default();
         let (history, _) = inventory.history(timeline);
 
+        // Find what can be restored, and what lies beyond that.
         let mut windows = history.windows();
         windows.retain(|window| window.last.timeline == timeline);
-        let reached = windows.last().map(|window| window.last.end.position);
+        let last_restorable = windows.last().map(|window| window.last.end.position);
+        let stranded = catalog.tip().filter(|tip| Some(tip.end.position) > last_restorable);
 
+        // Find what is encrypted, and with how many sets of keys.
         let needed = history.newest_plan().map(|plan| plan.objects()).unwrap_or_default();
-        let mut key_ids =
-            Vec::from_iter(own.objects.iter().filter(|o| o.size > 0).map(|o| o.key_id));
+        let encrypted = needed.iter().filter(|object| object.is_encrypted).count();
+        let nonempty = catalog.objects.iter().filter(|object| object.size > 0);
+        let mut key_ids = Vec::from_iter(nonempty.map(|object| object.key_id));
         key_ids.sort_unstable();
         key_ids.dedup();
 
         Summary {
             timeline,
             role,
-            snapshots: own.snapshots().collect(),
-            change_files: own.objects.iter().filter_map(Object::start).count(),
-            bytes: own.objects.iter().fold(0, |sum, object| sum.saturating_add(object.size)),
-            stranded: own.tip().filter(|tip| Some(tip.end.position) > reached),
+            snapshots: catalog.snapshots().collect(),
+            change_files: catalog.objects.iter().filter_map(Object::start).count(),
+            bytes: catalog.objects.iter().fold(0, |sum, object| sum.saturating_add(object.size)),
             windows,
-            encrypted: (needed.iter().filter(|object| object.is_encrypted).count(), needed.len()),
+            stranded,
+            needed: needed.len(),
+            encrypted,
             key_sets: key_ids.len(),
         }
     }
 
     /// Returns whether all objects that the newest state needs are encrypted.
     fn is_encrypted(&self) -> bool {
-        let (encrypted, needed) = self.encrypted;
-        encrypted == needed && needed > 0
+        self.encrypted == self.needed && self.needed > 0
     }
 
     /// Returns the name of the role, and what it means for a restore.
@@ -100,10 +106,12 @@ impl Summary {
         let (role, meaning) = self.role();
         let mut text = format!("Timeline {} ({role}: {meaning})\n", names::timeline(self.timeline));
 
-        let encryption = match self.encrypted {
-            _ if self.is_encrypted() => ", encrypted",
-            (0, _) => "",
-            _ => ", partly encrypted",
+        let encryption = if self.is_encrypted() {
+            ", encrypted"
+        } else if self.encrypted > 0 {
+            ", partly encrypted"
+        } else {
+            ""
         };
         let _ = writeln!(
             text,

@@ -81,6 +81,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     let is_json = super::is_json(call)?;
     let flags = &call.parsed;
 
+    // Drop the prefixes that a shorter one covers. An empty prefix sorts first.
     let mut prefixes = call.args()[1..].to_vec();
     prefixes.sort();
     prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
@@ -90,10 +91,12 @@ fn run(call: &mut Call) -> Result<(), Exit> {
         ));
     }
 
+    // Read the cluster's ID from the header of any response.
     let probe = pb::RangeRequest { count_only: true, ..range(&prefixes[0]) };
     let header = ctl.block_on(ctl.timed().send(probe)).map_err(rpc_error)?.header;
     let cluster_id = api::ClusterId(header.unwrap_or_default().cluster_id);
 
+    // Select the backup, which must be from this cluster unless the user has named its timeline.
     let steps = Steps::cancelable()?;
     let selection = Selection::from_flags(call, &steps).map_err(Exit::error)?;
     let timeline = selection.choice.timeline;
@@ -105,6 +108,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
         )));
     }
 
+    // Restore the whole backup to a temporary database.
     let dir = backup::temp_dir(&super::temp_parent(call)).map_err(Exit::error)?;
     let restored = selection.restore(dir.path(), &steps).map_err(Exit::error)?;
     let (state, _) = restored.open(&steps).map_err(Exit::error)?.publish();
@@ -115,13 +119,15 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     for prefix in prefixes {
         differences.extend(ctl.block_on(restore.compare(prefix.into()))?);
     }
-    differences.retain(|d| d.action == Action::Create || !flags.is_true("only-missing"));
-    let expired = restore.find_expired_leases(&mut differences, flags.is_true("regrant-leases"))?;
+    if flags.is_true("only-missing") {
+        differences.retain(|difference| difference.action == Action::Create);
+    }
+    let grants = restore.find_expired_leases(&mut differences, flags.is_true("regrant-leases"))?;
     steps.clear();
 
     let is_dry_run = flags.is_true("dry-run");
     if !is_dry_run {
-        restore.write_all(&mut differences, expired).map_err(|exit| {
+        restore.write_all(&mut differences, grants).map_err(|exit| {
             let cause = exit.error.unwrap_or_default();
             Exit::error(format!(
                 "{cause}; some keys may have been restored, so run the command again"
@@ -188,10 +194,12 @@ impl Restore<'_> {
 
     /// Returns the differences under `prefix` in key order. Only keys are kept in memory.
     async fn compare(&self, prefix: Bytes) -> Result<Vec<Difference>, Exit> {
-        let stored = self.backup.range(&pb::RangeRequest { keys_only: true, ..range(&prefix) });
-        let stored = stored.map_err(Exit::error)?.kvs.into_iter();
-        let mut found: BTreeMap<_, _> = stored.map(|kv| (kv.key, (Action::Create, 0))).collect();
-        if found.is_empty() {
+        // Start by assuming that the cluster lacks every key of the backup.
+        let request = pb::RangeRequest { keys_only: true, ..range(&prefix) };
+        let stored = self.backup.range(&request).map_err(Exit::error)?.kvs;
+        let mut differences: BTreeMap<_, _> =
+            stored.into_iter().map(|kv| (kv.key, (Action::Create, 0))).collect();
+        if differences.is_empty() {
             self.steps.clear();
             cli::eprint_line(format!(
                 "Warning: the backup has no keys under {}",
@@ -199,6 +207,7 @@ impl Restore<'_> {
             ));
         }
 
+        // Correct that for each key that the cluster has.
         let mut pages = self.ctl.client.mirror(prefix);
         while let Some(page) = self.ctl.with_timeout(pages.next_page()).await.map_err(rpc_error)? {
             for live in page.kvs {
@@ -206,16 +215,16 @@ impl Restore<'_> {
                 let key = Bytes::copy_from_slice(&live.key);
                 match self.stored(&key)? {
                     Some(old) if (&old.value, old.lease) == (&live.value, live.lease) => {
-                        found.remove(&key)
+                        differences.remove(&key)
                     }
-                    Some(_) => found.insert(key, (Action::Update, live.mod_revision)),
-                    None => found.insert(key, (Action::Delete, live.mod_revision)),
+                    Some(_) => differences.insert(key, (Action::Update, live.mod_revision)),
+                    None => differences.insert(key, (Action::Delete, live.mod_revision)),
                 };
             }
         }
 
-        let found = found.into_iter();
-        Ok(found
+        Ok(differences
+            .into_iter()
             .map(|(key, (action, mod_revision))| Difference { key, action, mod_revision })
             .collect())
     }
@@ -265,6 +274,36 @@ impl Restore<'_> {
     /// Writes `batch` in one transaction. Splits it if it is too large, or to isolate a key that
     /// has changed or whose lease has just expired.
     fn write(&self, batch: &mut [&mut Difference]) -> Result<(), Exit> {
+        let txn = self.build_txn(batch)?;
+        let is_single_key = batch.len() == 1;
+
+        if is_single_key || txn.encoded_len() <= TXN_BYTES {
+            let is_too_large = |e: &client::Error| {
+                e.is(&api::Error::TooManyOps) || e.is(&api::Error::RequestTooLarge)
+            };
+            let obstacle = match self.ctl.block_on(self.ctl.timed().send(txn)) {
+                Ok(response) if response.succeeded => return Ok(()),
+                Ok(_) => Some(Action::Conflict),
+                Err(e) if e.is(&api::Error::LeaseNotFound) => Some(Action::Skip),
+                Err(e) if is_too_large(&e) && batch.len() > 1 => None,
+                Err(e) => return Err(rpc_error(e)),
+            };
+
+            // Only a batch of one key shows which key the obstacle belongs to.
+            if is_single_key && let Some(action) = obstacle {
+                batch[0].action = action;
+                return Ok(());
+            }
+        }
+
+        let (first, second) = batch.split_at_mut(batch.len() / 2);
+        self.write(first)?;
+        self.write(second)
+    }
+
+    /// Returns a transaction that restores the keys of `batch`, if none of them has changed since
+    /// it was compared.
+    fn build_txn(&self, batch: &[&mut Difference]) -> Result<pb::TxnRequest, Exit> {
         let mut txn = pb::TxnRequest::default();
         for Difference { key, mod_revision, .. } in batch.iter().map(|d| &**d) {
             txn.compare.push(pb::Compare {
@@ -273,6 +312,7 @@ impl Restore<'_> {
                 target_union: Some(pb::compare::TargetUnion::ModRevision(*mod_revision)),
                 ..Default::default()
             });
+
             let request = match self.stored(key)? {
                 Some(KeyValue { key, value, lease, .. }) => {
                     Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
@@ -285,25 +325,6 @@ impl Restore<'_> {
             txn.success.push(pb::RequestOp { request: Some(request) });
         }
 
-        if batch.len() == 1 || txn.encoded_len() <= TXN_BYTES {
-            let is_too_large = |e: &client::Error| {
-                e.is(&api::Error::TooManyOps) || e.is(&api::Error::RequestTooLarge)
-            };
-            let obstacle = match self.ctl.block_on(self.ctl.timed().send(txn)) {
-                Ok(response) if response.succeeded => return Ok(()),
-                Ok(_) => Some(Action::Conflict),
-                Err(e) if e.is(&api::Error::LeaseNotFound) => Some(Action::Skip),
-                Err(e) if is_too_large(&e) && batch.len() > 1 => None,
-                Err(e) => return Err(rpc_error(e)),
-            };
-            if let ([only], Some(action)) = (&mut *batch, obstacle) {
-                only.action = action;
-                return Ok(());
-            }
-        }
-
-        let (first, second) = batch.split_at_mut(batch.len() / 2);
-        self.write(first)?;
-        self.write(second)
+        Ok(txn)
     }
 }

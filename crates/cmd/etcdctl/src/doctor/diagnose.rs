@@ -2,7 +2,7 @@
 //! can be tested without a cluster.
 
 use super::Severity::{self, Critical, Note, Warning};
-use super::{Diagnostics, Finding, Member, State};
+use super::{Diagnostics, Finding, Member, Scrape, State};
 use crate::hints;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -218,14 +218,16 @@ fn check_backup(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let age = |member: &Member| metric(member, "oxetcd_backup_age_seconds");
     let revision = |member: &Member| metric(member, "oxetcd_backup_restorable_revision");
     let members = || diagnostics.members.iter();
-    let Some(newest) = members().filter_map(revision).reduce(f64::max) else { return };
+    let Some(newest_revision) = members().filter_map(revision).reduce(f64::max) else { return };
 
     // A member that is cut off, or has just started, knows of an older restore point than the rest.
     // Only the leader learns of damaged objects.
     let is_leader = |member: &Member| metric(member, "etcd_server_is_leader") == Some(1.0);
-    let informed = members().filter(|member| revision(member) == Some(newest) || is_leader(member));
+    let informed =
+        members().filter(|member| revision(member) == Some(newest_revision) || is_leader(member));
     let lag = informed.filter_map(age).fold(0.0, f64::max);
 
+    // Report at most one problem of the backup as a whole. Revision 0 means no restore point.
     let has_conflict =
         members().any(|member| metric(member, "oxetcd_backup_conflict") == Some(1.0));
     if has_conflict {
@@ -234,9 +236,9 @@ fn check_backup(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         let remedy = "compare the timelines with etcdctl backup list; then run etcdctl backup \
                       promote, or give this cluster its own --backup-url";
         findings.push(cluster_finding(Critical, "backup", problem.to_owned(), remedy));
-    } else if lag > BACKUP_WARNING_S || newest == 0.0 {
-        let problem = if newest > 0.0 {
-            format!("the backup is {lag:.0} s behind: it ends at revision {newest}")
+    } else if lag > BACKUP_WARNING_S || newest_revision == 0.0 {
+        let problem = if newest_revision > 0.0 {
+            format!("the backup is {lag:.0} s behind: it ends at revision {newest_revision}")
         } else {
             format!("no restore point is known, and none was in the last {lag:.0} s")
         };
@@ -246,6 +248,7 @@ fn check_backup(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         findings.push(cluster_finding(severity, "backup", problem, remedy));
     }
 
+    // Report each member that has metrics, but none about the backup.
     for member in members().filter(|member| member.scrape.is_ok() && age(member).is_none()) {
         let problem = "it has no --backup-url, so the backup is incomplete while it leads";
         let remedy =
@@ -320,16 +323,8 @@ fn is_leaderless_by_metrics(member: &Member) -> bool {
     member.state.is_err() && has_leader() == Some(0.0)
 }
 
-/// Checks that the cluster has a quorum and a leader. Unreachable voters do not count as a lost
-/// quorum if the Alarm RPC, which needs consensus, succeeded, because they may be unreachable only
-/// from this host.
+/// Checks that the cluster has a quorum and a leader, and that no member is cut off from it.
 fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    let all = voters(diagnostics).count();
-    let up = voters(diagnostics).filter(|member| member.state.is_ok()).count();
-    let quorum = all / 2 + 1;
-    let is_quorum_unreachable = all > 0 && up < quorum;
-    let has_no_status = states(diagnostics).next().is_none();
-
     let current =
         || states(diagnostics).filter(|(member, _)| member.is_listed || !diagnostics.is_listed);
     // Ignore the leader that a learner reports. A learner never campaigns, so it still names its
@@ -339,50 +334,12 @@ fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         .map(|(_, state)| state.leader)
         .filter(|leader| *leader != 0)
         .collect();
-    let leaderless: Vec<String> = diagnostics
-        .members
-        .iter()
-        .filter(|member| is_leaderless_by_metrics(member))
-        .map(Member::display_name)
-        .collect();
 
     // Report at most one problem of the cluster as a whole.
-    if has_no_status && !leaderless.is_empty() {
-        let problem = format!(
-            "{} is running but has no leader: a majority of the voters is down or unreachable. No \
-             further details are available, because logging in requires a leader",
-            leaderless.join(", ")
-        );
-        findings.push(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY));
-    } else if !diagnostics.is_listed && has_no_status {
-        let remedy = "fix the endpoint errors below, or pass other --endpoints";
-        findings.push(cluster_finding(Critical, "unreachable", "no endpoint is reachable", remedy));
-    } else if !diagnostics.is_listed && states(diagnostics).all(|(member, _)| member.is_learner) {
-        let problem =
-            "only learners responded, and a learner cannot show whether the cluster has a quorum";
-        let remedy = "pass the voters' client URLs in --endpoints";
-        findings.push(cluster_finding(Critical, "unreachable", problem, remedy));
-    } else if is_quorum_unreachable && diagnostics.alarms.is_some() {
-        let problem = format!(
-            "only {up} of {all} voters are reachable from this host, but the cluster still has a \
-             quorum"
-        );
-        let remedy = "set --advertise-client-urls to addresses that this host can reach, or run \
-                      the check from another host";
-        findings.push(cluster_finding(Warning, "reach", problem, remedy));
-    } else if is_quorum_unreachable {
-        let problem =
-            format!("quorum is lost: {up} of {all} voters responded, {quorum} are needed");
-        findings.push(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY));
-    } else if leaders.is_empty() {
-        let remedy = "check the members' logs for elections and the network between their peer \
-                      URLs, then run the check again";
-        findings.push(cluster_finding(Critical, "leader", "no member has a leader", remedy));
-    } else if leaders.len() > 1 && clusters(diagnostics).len() == 1 {
-        let problem = "members report different leaders: an election is in progress";
-        let remedy = "run the check again; if this persists, check the network between the members";
-        findings.push(cluster_finding(Warning, "leader", problem, remedy));
-    }
+    let finding = no_voter_responded(diagnostics)
+        .or_else(|| quorum_unreachable(diagnostics))
+        .or_else(|| no_single_leader(diagnostics, &leaders));
+    findings.extend(finding);
 
     // Report each member that is cut off from an existing leader.
     for (member, _) in current().filter(|(_, state)| state.leader == 0 && !leaders.is_empty()) {
@@ -391,6 +348,77 @@ fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         let remedy =
             "run the check again; if this persists, check its log and the network to its peer URLs";
         findings.push(member.finding(Critical, "leader", problem, remedy));
+    }
+}
+
+/// Explains why no voter has returned its status, if the metrics or the lack of a member list show
+/// the reason.
+fn no_voter_responded(diagnostics: &Diagnostics) -> Option<Finding> {
+    let has_no_status = states(diagnostics).next().is_none();
+    let leaderless: Vec<String> = diagnostics
+        .members
+        .iter()
+        .filter(|member| is_leaderless_by_metrics(member))
+        .map(Member::display_name)
+        .collect();
+
+    if has_no_status && !leaderless.is_empty() {
+        let problem = format!(
+            "{} is running but has no leader: a majority of the voters is down or unreachable. No \
+             further details are available, because logging in requires a leader",
+            leaderless.join(", ")
+        );
+        Some(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY))
+    } else if !diagnostics.is_listed && has_no_status {
+        let remedy = "fix the endpoint errors below, or pass other --endpoints";
+        Some(cluster_finding(Critical, "unreachable", "no endpoint is reachable", remedy))
+    } else if !diagnostics.is_listed && states(diagnostics).all(|(member, _)| member.is_learner) {
+        let problem =
+            "only learners responded, and a learner cannot show whether the cluster has a quorum";
+        let remedy = "pass the voters' client URLs in --endpoints";
+        Some(cluster_finding(Critical, "unreachable", problem, remedy))
+    } else {
+        None
+    }
+}
+
+/// Returns a finding if fewer than a quorum of the listed voters responded.
+fn quorum_unreachable(diagnostics: &Diagnostics) -> Option<Finding> {
+    let all = voters(diagnostics).count();
+    let up = voters(diagnostics).filter(|member| member.state.is_ok()).count();
+    let quorum = all / 2 + 1;
+    if all == 0 || up >= quorum {
+        return None;
+    }
+
+    // The Alarm RPC needs consensus. If it succeeded, the voters are unreachable only from this
+    // host.
+    if diagnostics.alarms.is_some() {
+        let problem = format!(
+            "only {up} of {all} voters are reachable from this host, but the cluster still has a \
+             quorum"
+        );
+        let remedy = "set --advertise-client-urls to addresses that this host can reach, or run \
+                      the check from another host";
+        return Some(cluster_finding(Warning, "reach", problem, remedy));
+    }
+
+    let problem = format!("quorum is lost: {up} of {all} voters responded, {quorum} are needed");
+    Some(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY))
+}
+
+/// Returns a finding if the voters report no leader, or several `leaders` of one cluster.
+fn no_single_leader(diagnostics: &Diagnostics, leaders: &BTreeSet<u64>) -> Option<Finding> {
+    if leaders.is_empty() {
+        let remedy = "check the members' logs for elections and the network between their peer \
+                      URLs, then run the check again";
+        Some(cluster_finding(Critical, "leader", "no member has a leader", remedy))
+    } else if leaders.len() > 1 && clusters(diagnostics).len() == 1 {
+        let problem = "members report different leaders: an election is in progress";
+        let remedy = "run the check again; if this persists, check the network between the members";
+        Some(cluster_finding(Warning, "leader", problem, remedy))
+    } else {
+        None
     }
 }
 
@@ -556,7 +584,7 @@ fn check_status(
     }
 }
 
-/// Checks a member's clock, certificate expiry and latency metrics.
+/// Runs the checks that need a member's `/metrics` page, or reports that it is unavailable.
 fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
     let scrape = match &member.scrape {
         Ok(scrape) => scrape,
@@ -573,6 +601,13 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
         }
     };
 
+    check_fault_gauges(member, scrape, findings);
+    check_clock_and_certificate(member, scrape, findings);
+    check_latencies(member, scrape, findings);
+}
+
+/// Reports the faults that an oxetcd member has detected itself.
+fn check_fault_gauges(member: &Member, scrape: &Scrape, findings: &mut Vec<Finding>) {
     if scrape.metrics.sum("oxetcd_disk_full") == Some(1.0) {
         let problem = "its disk is full, so it rejects some or all puts";
         let remedy = "free disk space, or delete unneeded keys and compact";
@@ -600,7 +635,10 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
                       --peer-cert-allowed-cn";
         findings.push(member.finding(Warning, "peer-access", problem.to_owned(), remedy));
     }
+}
 
+/// Checks a member's clock against this host's, and the expiry of its server certificate.
+fn check_clock_and_certificate(member: &Member, scrape: &Scrape, findings: &mut Vec<Finding>) {
     if let Some(offset) = scrape.clock_offset.filter(|offset| offset.abs() > CLOCK_SKEW_MAX_S) {
         let direction = if offset > 0.0 { "ahead of" } else { "behind" };
         let problem =
@@ -616,10 +654,14 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
                       without a restart";
         findings.push(member.finding(severity, "certificate", problem, remedy));
     }
+}
 
+/// Checks a member's p99 disk and network latencies.
+fn check_latencies(member: &Member, scrape: &Scrape, findings: &mut Vec<Finding>) {
     let disk = "move the data directory to a faster or dedicated disk";
     let network = "reduce the latency between members, or raise --heartbeat-interval and \
                    --election-timeout on all of them";
+
     for (check, label, took, limit, remedy) in [
         ("disk", "WAL fsync latency", scrape.wal_fsync, WAL_FSYNC_S, disk),
         ("disk", "backend commit latency", scrape.backend_commit, BACKEND_COMMIT_S, disk),
@@ -675,6 +717,9 @@ fn check_versions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     }
 }
 
+/// Members with the same compact revision, grouped by the hash of their data.
+type MembersByHash<'a> = BTreeMap<u32, Vec<&'a Member>>;
+
 /// Compares the voters' hashes, and blames a member only if a quorum of the others agrees.
 fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     if clusters(diagnostics).len() > 1 {
@@ -683,7 +728,7 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
 
     // Group the hashes by compact revision. A hash covers only the revisions after the last
     // compaction, so hashes from different groups are not comparable.
-    let mut groups: BTreeMap<i64, BTreeMap<u32, Vec<&Member>>> = BTreeMap::new();
+    let mut groups: BTreeMap<i64, MembersByHash<'_>> = BTreeMap::new();
     for member in &diagnostics.members {
         let Some(hash) = member.hash else { continue };
         let by_hash = groups.entry(hash.compacted).or_default();
@@ -698,41 +743,19 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let is_disputed =
         scrapes.any(|scrape| scrape.metrics.sum("oxetcd_state_disputed") == Some(1.0));
 
+    // Compare the hashes within each group.
     for by_hash in groups.values().filter(|by_hash| by_hash.len() > 1) {
         let agreed = by_hash.iter().find(|(_, members)| members.len() >= quorum && !is_disputed);
-        let Some((good, majority)) = agreed else {
-            let sides: Vec<String> = by_hash
-                .iter()
-                .map(|(hash, members)| format!("{hash} on {}", names(members.clone())))
-                .collect();
-            let problem = format!(
-                "members hold different data, and no quorum agrees independently: hash {}",
-                sides.join("; hash ")
-            );
-            let remedy = "save a snapshot of each member and compare their keys before you \
-                          replace any of them";
-            findings.push(cluster_finding(Critical, "hash", problem, remedy));
-            continue;
-        };
-
-        for (hash, members) in by_hash.iter().filter(|(hash, _)| *hash != good) {
-            for member in members {
-                let problem = format!(
-                    "this member's data differs from that of {} (hash {hash}, not {good})",
-                    names(majority.clone())
-                );
-                let remedy = format!(
-                    "etcdctl member remove {:x}, clear its data directory, and add it again",
-                    member.id
-                );
-                findings.push(member.finding(Critical, "hash", problem, remedy));
-            }
+        match agreed {
+            Some((good, _)) => blame_minority(by_hash, *good, findings),
+            None => findings.push(undecided_mismatch(by_hash)),
         }
     }
 
+    // Report what could not be compared.
     let mut skipped = diagnostics.unhashed.clone();
     if groups.len() > 1 {
-        let group = |(revision, by_hash): (&i64, &BTreeMap<u32, Vec<&Member>>)| {
+        let group = |(revision, by_hash): (&i64, &MembersByHash<'_>)| {
             format!("{revision} on {}", names(by_hash.values().flatten().copied()))
         };
         let sides: Vec<_> = groups.iter().map(group).collect();
@@ -745,6 +768,40 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
                       --command-timeout if hashing timed out";
         findings.push(cluster_finding(Warning, "hash", problem, remedy));
     }
+}
+
+/// Reports each member whose hash is not `good`, the hash that a quorum agrees on.
+fn blame_minority(by_hash: &MembersByHash<'_>, good: u32, findings: &mut Vec<Finding>) {
+    let majority = names(by_hash[&good].iter().copied());
+
+    for (hash, members) in by_hash.iter().filter(|(hash, _)| **hash != good) {
+        for member in members {
+            let problem = format!(
+                "this member's data differs from that of {majority} (hash {hash}, not {good})"
+            );
+            let remedy = format!(
+                "etcdctl member remove {:x}, clear its data directory, and add it again",
+                member.id
+            );
+            findings.push(member.finding(Critical, "hash", problem, remedy));
+        }
+    }
+}
+
+/// Returns the finding for different hashes of which none is known to be right.
+fn undecided_mismatch(by_hash: &MembersByHash<'_>) -> Finding {
+    let sides: Vec<String> = by_hash
+        .iter()
+        .map(|(hash, members)| format!("{hash} on {}", names(members.clone())))
+        .collect();
+
+    let problem = format!(
+        "members hold different data, and no quorum agrees independently: hash {}",
+        sides.join("; hash ")
+    );
+    let remedy =
+        "save a snapshot of each member and compare their keys before you replace any of them";
+    cluster_finding(Critical, "hash", problem, remedy)
 }
 
 /// Checks the number of voters.

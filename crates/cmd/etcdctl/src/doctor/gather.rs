@@ -248,6 +248,7 @@ async fn query_member(
         };
     }
 
+    // Fetch the status and the metrics concurrently.
     let timeout = share * 3;
     let endpoint = [member.endpoint.clone()];
     let page = tokio::time::timeout(timeout, metrics(&member.endpoint, context));
@@ -258,6 +259,7 @@ async fn query_member(
         Err(format!("no response within {}", gocompat::format_duration(timeout)))
     });
 
+    // Without a status, find out why the member did not respond.
     let Some(response) = response.flatten() else {
         let explained =
             tokio::time::timeout(share * 2, hints::explain(context, &member.endpoint)).await;
@@ -271,6 +273,7 @@ async fn query_member(
         return member;
     }
 
+    // Fetch the activity report, which only oxetcd serves.
     let request = api::pb::oxetcdpb::ActivityRequest {};
     member.activity = match client.with_timeout(share * 2).send(request).await {
         Ok(activity) => Some(Ok(activity)),

@@ -38,8 +38,9 @@ pub async fn overview(console: &Console) -> Value {
     }
 
     let (members, ()) = tokio::join!(doctor::members(&console.ctl), select_endpoints(console));
-    let at = Instant::now();
+    let now = Instant::now();
 
+    // Derive the doctor's input from the members' statuses alone.
     let is_listed = members.iter().any(|member| member.is_listed);
     let errors = states(&members).flat_map(|(_, state)| &state.errors);
     let alarms: Vec<_> = errors.filter_map(|error| doctor::parse_alarm(error)).collect();
@@ -52,16 +53,8 @@ pub async fn overview(console: &Console) -> Value {
         unhashed: Vec::new(),
     };
 
+    // Summarize the cluster for the page.
     let members = &diagnostics.members;
-
-    // A deposed leader may not know it yet, so take the one with the highest term.
-    let leader = states(members)
-        .filter(|(member, state)| state.leader == member.id)
-        .max_by_key(|(_, state)| state.term)
-        .map(|(member, _)| member.id);
-    // The leader may be unreachable from this machine alone.
-    let leader = leader.or(states(members).map(|(_, state)| state.leader).find(|id| *id != 0));
-
     let name = |id| {
         members
             .iter()
@@ -78,18 +71,18 @@ pub async fn overview(console: &Console) -> Value {
         "writable": console.is_writable,
         "isStale": console.is_leaderless.load(Ordering::Relaxed),
         "id": states(members).next().map(|(_, state)| format!("{:x}", state.cluster)),
-        "leader": leader.map(name),
+        "leader": leader(members).map(name),
         "voters": members.iter().filter(|member| is_voter(member)).count(),
         "healthyVoters": healthy.count(),
         "alarms": BTreeSet::from_iter(alarms.iter().map(|(kind, _)| kind)),
         "backupAge": backup_ages.reduce(f64::min),
         "members": Vec::from_iter(members.iter().map(|member| describe(member, committed))),
-        "load": last.as_ref().map(|last| load(members, last, at)),
+        "load": last.as_ref().map(|last| load(members, last, now)),
         "findings": findings(&diagnostics),
         "usage": usage_report(members),
     });
 
-    let sample = last.insert(Sample { at, members: diagnostics.members, overview });
+    let sample = last.insert(Sample { at: now, members: diagnostics.members, overview });
     sample.overview.clone()
 }
 
@@ -118,6 +111,19 @@ async fn select_endpoints(console: &Console) {
 
 fn states(members: &[Member]) -> impl Iterator<Item = (&Member, &State)> {
     members.iter().filter_map(|member| Some((member, member.state.as_ref().ok()?)))
+}
+
+/// Returns the ID of the leader, if any member knows of one.
+fn leader(members: &[Member]) -> Option<u64> {
+    // A deposed leader may not know it yet, so take the one with the highest term.
+    let self_declared = states(members)
+        .filter(|(member, state)| state.leader == member.id)
+        .max_by_key(|(_, state)| state.term)
+        .map(|(member, _)| member.id);
+
+    // The leader may be unreachable from this machine alone.
+    let reported = states(members).map(|(_, state)| state.leader).find(|id| *id != 0);
+    self_declared.or(reported)
 }
 
 fn describe(member: &Member, committed: u64) -> Value {

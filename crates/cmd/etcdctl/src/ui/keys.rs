@@ -90,36 +90,11 @@ fn next_key(page: &RangeResponse) -> Option<Vec<u8>> {
 /// two reads however many keys it has.
 pub async fn children(console: &Console, mut scan: Scan) -> Result<Value, Failure> {
     let started = Instant::now();
-    let prefix_len = scan.prefix.0.len();
-    let in_same_directory = |a: &KeyValue, b: &KeyValue| {
-        directory(&a.key, prefix_len).is_some_and(|name| b.key.starts_with(name))
-    };
 
     let mut items = Vec::new();
     loop {
         let page = read_page(console, &scan).keys_only().await?;
-        let mut next = next_key(&page);
-        let mut remaining = page.count;
-
-        // Each group is one key or one directory, and becomes one item.
-        let mut groups = page.kvs.chunk_by(in_same_directory).peekable();
-        while let Some(group) = groups.next() {
-            let mut keys = group.len() as i64;
-            let item = match directory(&group[0].key, prefix_len) {
-                Some(name) => {
-                    let may_continue = page.more && groups.peek().is_none();
-                    if may_continue {
-                        let request = console.read(name).prefix().count_only();
-                        keys = request.revision(page.revision()).await?.count;
-                        next = (remaining > keys).then(|| prefix_end(name).into());
-                    }
-                    json!({"name": base64(name), "keys": keys})
-                }
-                None => json!({"name": base64(&group[0].key)}),
-            };
-            items.push(item);
-            remaining -= keys;
-        }
+        let next = list_page(console, &page, scan.prefix.0.len(), &mut items).await?;
 
         match next {
             Some(next) if items.len() < PAGE && started.elapsed() < LIST_TIME => {
@@ -128,6 +103,44 @@ pub async fn children(console: &Console, mut scan: Scan) -> Result<Value, Failur
             _ => return Ok(json!({"items": items, "next": next.map(base64)})),
         }
     }
+}
+
+/// Adds an item to `items` for each key and directory of `page` that is directly under the prefix.
+/// Returns the key at which the listing continues, or `None` if it is complete.
+async fn list_page(
+    console: &Console,
+    page: &RangeResponse,
+    prefix_len: usize,
+    items: &mut Vec<Value>,
+) -> Result<Option<Vec<u8>>, Failure> {
+    let in_same_directory = |a: &KeyValue, b: &KeyValue| {
+        directory(&a.key, prefix_len).is_some_and(|name| b.key.starts_with(name))
+    };
+
+    let mut next = next_key(page);
+    // The count includes the keys on later pages.
+    let mut unlisted_keys = page.count;
+
+    // Each group is one key or one directory, and becomes one item.
+    let mut groups = page.kvs.chunk_by(in_same_directory).peekable();
+    while let Some(group) = groups.next() {
+        let mut keys = group.len() as i64;
+        if let Some(name) = directory(&group[0].key, prefix_len) {
+            // Have the server count a directory that the page may cut off, and continue after it.
+            let may_continue = page.more && groups.peek().is_none();
+            if may_continue {
+                let request = console.read(name).prefix().count_only();
+                keys = request.revision(page.revision()).await?.count;
+                next = (unlisted_keys > keys).then(|| prefix_end(name).into());
+            }
+            items.push(json!({"name": base64(name), "keys": keys}));
+        } else {
+            items.push(json!({"name": base64(&group[0].key)}));
+        }
+        unlisted_keys -= keys;
+    }
+
+    Ok(next)
 }
 
 /// Searches the next key names for `text`, ignoring ASCII case.
