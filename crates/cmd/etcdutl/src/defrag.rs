@@ -52,41 +52,7 @@ fn defragment(path: &Path, lock_timeout: Duration) -> Result<(), Exit> {
     let fields: Vec<_> = [path_field.clone()].into_iter().chain(sizes(&db)).collect();
     log::info("backend/backend.go:537", "defragmenting", &fields);
 
-    let temporary = temporary(path);
-    // Remove any `db.tmp.<pid>` left by a killed defrag, which can have the same PID in a
-    // container. No other process is using it, because this one holds the database lock.
-    if let Err(e) = std::fs::remove_file(&temporary)
-        && e.kind() != std::io::ErrorKind::NotFound
-    {
-        return Err(Exit::error(format!(
-            "remove {}: {}",
-            temporary.display(),
-            gocompat::format_os_error(&e)
-        )));
-    }
-
-    let progress = cli::progress::Progress::bytes("defragmenting", used_before);
-    let copied = db.compact_to(RealDisk::shared(), &temporary, &|bytes| progress.advance(bytes));
-    let outcome = match copied {
-        Ok(()) => rename_durably(&temporary, path).map_err(|e| {
-            Exit::error(format!(
-                "rename {}: {}",
-                temporary.display(),
-                gocompat::format_os_error(&e)
-            ))
-        }),
-        Err(e) => {
-            Err(Exit::error(format!("copy {} to {}: {e}", path.display(), temporary.display())))
-        }
-    };
-    drop(progress);
-
-    if outcome.is_err() {
-        // The original file is intact. If the removal fails, the server deletes the temporary file
-        // on its next start.
-        let _ = std::fs::remove_file(&temporary);
-    }
-    outcome?;
+    replace_with_compacted(&db, path)?;
 
     // Reopen the database for its new sizes, because `db` still refers to the replaced file.
     drop(db);
@@ -107,6 +73,40 @@ fn defragment(path: &Path, lock_timeout: Duration) -> Result<(), Exit> {
     ];
     log::info("backend/backend.go:612", "finished defragmenting directory", &fields);
     Ok(())
+}
+
+/// Writes a copy of `db` without its free pages, and renames it to `path`, the file of `db`.
+fn replace_with_compacted(db: &bolt::Db, path: &Path) -> Result<(), Exit> {
+    let temporary = temporary(path);
+    let failed = |operation: &str, e: std::io::Error| {
+        let reason = gocompat::format_os_error(&e);
+        Exit::error(format!("{operation} {}: {reason}", temporary.display()))
+    };
+
+    // Remove any `db.tmp.<pid>` left by a killed defrag, which can have the same PID in a
+    // container. No other process is using it, because this one holds the database lock.
+    if let Err(e) = std::fs::remove_file(&temporary)
+        && e.kind() != std::io::ErrorKind::NotFound
+    {
+        return Err(failed("remove", e));
+    }
+
+    let progress = cli::progress::Progress::bytes("defragmenting", db.in_use_bytes());
+    let copied = db.compact_to(RealDisk::shared(), &temporary, &|bytes| progress.advance(bytes));
+    let outcome = match copied {
+        Ok(()) => rename_durably(&temporary, path).map_err(|e| failed("rename", e)),
+        Err(e) => {
+            Err(Exit::error(format!("copy {} to {}: {e}", path.display(), temporary.display())))
+        }
+    };
+    drop(progress);
+
+    if outcome.is_err() {
+        // The original file is intact. If the removal fails, the server deletes the temporary file
+        // on its next start.
+        let _ = std::fs::remove_file(&temporary);
+    }
+    outcome
 }
 
 /// Renames `from` to `to`, and syncs the directory of `to` so that the rename survives a crash.

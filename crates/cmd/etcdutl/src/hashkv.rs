@@ -62,8 +62,9 @@ pub fn hash_by_rev(view: &View, revision: i64) -> Result<KvHash, Exit> {
     let compacted =
         store::offline::compact_revision(view).map_err(file::db_error_at(view.path()))?.0;
 
+    // First pass: find the newest revision, and the latest revision of each key that is live at
+    // `revision`.
     let mut newest = 1.max(compacted);
-    // The latest revision of each key that is live at `revision`.
     let mut kept: HashMap<Bytes, (i64, i64)> = HashMap::new();
     for record in records(view)? {
         let record = record?;
@@ -87,6 +88,7 @@ pub fn hash_by_rev(view: &View, revision: i64) -> Result<KvHash, Exit> {
         return Err(Exit::error("mvcc: required revision is a future revision"));
     }
 
+    // Second pass: hash the records.
     let hash_revision = if revision == 0 { newest } else { revision };
     let mut crc = crc32c::crc32c(crate::status::KEY_BUCKET);
     for record in records(view)? {

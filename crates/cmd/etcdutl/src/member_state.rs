@@ -6,7 +6,7 @@ use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState};
 use api::{ClusterId, Identity, LogIndex, LogPosition, MemberId, Revision, Term};
 use bolt::{Db, View};
 use cli::Exit;
-use disk::RealDisk;
+use disk::{RealDisk, SharedDisk};
 use member::repair::{Quarantine, QuarantineCause};
 use member::{Layout, Provenance};
 use prost::Message as _;
@@ -60,20 +60,12 @@ impl MemberState {
         file::must_exist(&layout.db)?;
 
         let disk = RealDisk::shared();
-        let quarantine =
-            Quarantine::load(&disk, &layout).map_err(|e| Exit::error(e.to_string()))?;
-        // The checks below settle any other doubt about the files.
-        if let Some(Quarantine { cause: QuarantineCause::Diverged(_), .. }) = quarantine {
-            return Err(Exit::error(format!(
-                "{} marks this member's data as wrong; use another member's directory, or delete \
-                 that file to use the data anyway",
-                layout.quarantine().display()
-            )));
-        }
+        let quarantine = load_quarantine(&disk, &layout)?;
 
         let db = file::open(&layout.db, true, lock_timeout)?;
         db.check().map_err(file::db_error_at(&layout.db))?;
 
+        // Read the WAL from its newest raft snapshot on.
         let failed = |e| Exit::error(file::wal_error_text(e, MISSING_WAL_HINT));
         let snapshots = wal::valid_snapshots(&disk, &layout.wal).map_err(failed)?;
         let snapshot =
@@ -84,6 +76,7 @@ impl MemberState {
             Exit::error(format!("{}: failed to decode the WAL metadata: {e}", layout.wal.display()))
         })?;
 
+        // Read how far the database has applied it.
         let view = db.view();
         let applied = LogIndex(read_meta_u64(&view, b"consistent_index")?);
         let revision =
@@ -95,6 +88,7 @@ impl MemberState {
             apply_conf_change(&mut members, entry)?;
         }
 
+        // Ignore a provenance that was stored for another member or cluster.
         let identity = Identity {
             member_id: MemberId(metadata.node_id()),
             cluster_id: ClusterId(metadata.cluster_id()),
@@ -104,6 +98,7 @@ impl MemberState {
         let provenance =
             provenance.filter(|stored| stored.identity == identity).unwrap_or_default();
 
+        // The WAL, the provenance and the quarantine marker can each show that entries were lost.
         let has_lost_records =
             Wal::has_lost_records(&disk, &layout.wal, &snapshot).map_err(failed)?;
         let has_lost_entries = has_lost_records
@@ -250,6 +245,20 @@ fn members(view: &View) -> Result<BTreeMap<MemberId, Member>, Exit> {
 /// Fails if `json` is not a valid member.
 pub fn parse_member(json: &[u8]) -> Result<Member, String> {
     serde_json::from_slice(json).map_err(|e| format!("failed to decode a member record: {e}"))
+}
+
+/// Loads the member's quarantine marker, if it has one. Fails if it marks the data as wrong. The
+/// checks in [`MemberState::load`] settle any other doubt about the files.
+fn load_quarantine(disk: &SharedDisk, layout: &Layout) -> Result<Option<Quarantine>, Exit> {
+    let quarantine = Quarantine::load(disk, layout).map_err(|e| Exit::error(e.to_string()))?;
+    if let Some(Quarantine { cause: QuarantineCause::Diverged(_), .. }) = quarantine {
+        return Err(Exit::error(format!(
+            "{} marks this member's data as wrong; use another member's directory, or delete that \
+             file to use the data anyway",
+            layout.quarantine().display()
+        )));
+    }
+    Ok(quarantine)
 }
 
 /// Applies `entry` to `members` if it is a conf change.

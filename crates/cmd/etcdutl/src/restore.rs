@@ -353,13 +353,21 @@ fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
         store::offline::bump_revision(&mut tx, bumped).map_err(file::db_error_at(path))?;
     }
 
-    for member in &plan.cluster.members {
+    log_added_members(&plan.cluster);
+
+    tx.commit().map_err(file::db_error_at(path))?;
+    Ok(newest)
+}
+
+/// Logs each member of the new cluster, as Go's etcdutl does.
+fn log_added_members(cluster: &Cluster) {
+    for member in &cluster.members {
         let urls: Vec<String> = member.peer_urls.iter().map(|url| log_string(url)).collect();
         log::info(
             "membership/cluster.go:408",
             "added member",
             &[
-                ("cluster-id", log_string(&format!("{:x}", plan.cluster.id))),
+                ("cluster-id", log_string(&format!("{:x}", cluster.id))),
                 ("local-member-id", log_string("0")),
                 ("added-peer-id", log_string(&format!("{:x}", member.id))),
                 ("added-peer-peer-urls", format!("[{}]", urls.join(", "))),
@@ -367,9 +375,6 @@ fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
             ],
         );
     }
-
-    tx.commit().map_err(file::db_error_at(path))?;
-    Ok(newest)
 }
 
 fn bump_revision(newest: i64, bump: u64) -> Result<i64, Exit> {

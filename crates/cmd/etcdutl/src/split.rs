@@ -38,6 +38,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     let staging = backup::temp_dir(disk::parent_dir(Path::new(path))).map_err(Exit::error)?;
     let copy = staging.path().join("db");
 
+    // Copy the keys to a temporary database. The copy reports about twice the source's size.
     let to = open_db(&disk, &copy, false).map_err(file::db_error_at(&copy))?;
     steps.begin("copying keys", 2 * from.size());
     let prefixes = &call.args()[1..];
@@ -47,6 +48,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     let revision = offline::revision(&to.view()).map_err(file::db_error_at(&copy))?;
     drop(to);
 
+    // Turn that database into the snapshot file.
     output::write_snapshot_file(&disk, &copy, Path::new(path), &steps).map_err(Exit::error)?;
     steps.clear();
 

@@ -25,7 +25,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let failed = |e: member::Fatal| Exit::error(e.to_string());
 
     let _lock = lock_backend(&disk, &layout)?;
-    if repair::resume(&disk, &layout).map_err(failed)? != Resumed::Nothing {
+    let resumed = repair::resume(&disk, &layout).map_err(failed)?;
+    if resumed != Resumed::Nothing {
         eprint_line("Finished an interrupted replacement of the files, and changed nothing else.");
         return crate::file::restore_owner(&layout);
     }
@@ -45,6 +46,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         )));
     }
 
+    // Without a number, only list the repairs.
     if call.args().is_empty() {
         for kept in &repairs {
             print(kept)?;
@@ -53,15 +55,24 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         return Ok(());
     }
 
-    let number = call.arg(0);
+    undo(&disk, &layout, &repairs, &call.arg(0))
+}
+
+/// Puts back the files of the one of `repairs` that has the given `number`.
+fn undo(
+    disk: &SharedDisk,
+    layout: &Layout,
+    repairs: &[KeptFiles],
+    number: &str,
+) -> Result<(), Exit> {
     let Some(kept) = repairs.iter().find(|kept| kept.number.to_string() == number) else {
         return Err(Exit::arguments(format!(
             "there is no repair {number}; run undo-repair without a number to list them"
         )));
     };
 
-    let replaced = repair::undo(&disk, &layout, kept).map_err(failed)?;
-    crate::file::restore_owner(&layout)?;
+    let replaced = repair::undo(disk, layout, kept).map_err(|e| Exit::error(e.to_string()))?;
+    crate::file::restore_owner(layout)?;
 
     eprint_line(format!(
         "Put back the files of repair {number}. The files that were in use are now in {}.",

@@ -66,36 +66,41 @@ pub fn page(call: &mut Call) -> Result<(), Exit> {
     let format = call.parsed.text("format-value");
     let mut out = Out::new();
 
-    let mut requested = ids.into_iter();
-    let mut next = if all { Some(0) } else { requested.next() };
-    let mut is_first = true;
-    while let Some(id) = next {
-        if !is_first {
+    if all {
+        let mut id = 0;
+        loop {
+            let overflow = read_and_print_page(&raw, id, format, &mut out)?;
+            id += 1 + overflow;
+            if id >= raw.walk_end() {
+                break;
+            }
             out.line(SEPARATOR)?;
         }
-        is_first = false;
-
-        let overflow = match raw.page(id) {
-            Ok(page) => {
-                let is_complete = print_page(&page, format, &mut out)?;
-                // Do not trust the overflow count of a page that cannot be fully decoded.
-                if is_complete { page.overflow() } else { 0 }
+    } else {
+        for (index, id) in ids.into_iter().enumerate() {
+            if index > 0 {
+                out.line(SEPARATOR)?;
             }
-            Err(reason) => {
-                out.line(format!("Printing page {id} failed: {reason}. Continuing..."))?;
-                0
-            }
-        };
-
-        next = if all {
-            let following = id + 1 + overflow;
-            (following < raw.walk_end()).then_some(following)
-        } else {
-            requested.next()
-        };
+            read_and_print_page(&raw, id, format, &mut out)?;
+        }
     }
 
     out.flush()
+}
+
+/// Prints page `id`, or why it cannot be read. Returns the number of overflow pages to skip.
+fn read_and_print_page(raw: &RawDb, id: u64, format: &str, out: &mut Out) -> Result<u64, Exit> {
+    let page = match raw.page(id) {
+        Ok(page) => page,
+        Err(reason) => {
+            out.line(format!("Printing page {id} failed: {reason}. Continuing..."))?;
+            return Ok(0);
+        }
+    };
+
+    // Do not trust the overflow count of a page that cannot be fully decoded.
+    let is_complete = print_page(&page, format, out)?;
+    Ok(if is_complete { page.overflow() } else { 0 })
 }
 
 /// Prints a page up to the first decoding error, and returns whether it was printed completely.

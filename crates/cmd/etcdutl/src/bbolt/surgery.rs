@@ -244,9 +244,12 @@ fn newer_meta(raw: &RawDb) -> Result<Meta, String> {
     Ok(if first.txid > second.txid { first } else { second })
 }
 
+/// The value of `--to-index` that means all remaining elements.
+const END_OF_PAGE: i64 = -1;
+
 fn clear_page(call: &mut Call) -> Result<(), Exit> {
     let id = page_id_to_clear(call)?;
-    clear(call, "clear-page", "clear-page", id, 0, -1)?;
+    clear(call, "clear-page", "clear-page", id, 0, END_OF_PAGE)?;
     print([format!("The page ({id}) was cleared")])
 }
 
@@ -266,6 +269,8 @@ fn page_id_to_clear(call: &Call) -> Result<u64, Exit> {
     }
 }
 
+/// Writes a copy of the database without the elements `[from, to)` of page `id`. Errors name the
+/// command as `copy_label` while the file is copied, and as `name` afterward.
 fn clear(
     call: &Call,
     copy_label: &str,
@@ -317,17 +322,17 @@ fn remaining_elements(page: &Page, from: i64, to: i64) -> Result<Option<Vec<usiz
     if !(0..count).contains(&from) {
         return Err(format!("the start index ({from}) is out of range [0, {count})"));
     }
-    if to != -1 && !(0..=count).contains(&to) {
+    if to != END_OF_PAGE && !(0..=count).contains(&to) {
         return Err(format!("the end index ({to}) is out of range [0, {count}]"));
     }
-    if to != -1 && from > to {
+    if to != END_OF_PAGE && from > to {
         return Err(format!("the start index ({from}) is bigger than the end index ({to})"));
     }
     if from == to {
         return Err(format!("invalid: the start index ({from}) is equal to the end index ({to})"));
     }
 
-    let end = if to == -1 { count } else { to };
+    let end = if to == END_OF_PAGE { count } else { to };
     let cleared = from..end;
     let kept = (0..count).filter(|index| !cleared.contains(index));
     Ok(Some(kept.map(|index| index as usize).collect()))
@@ -335,6 +340,11 @@ fn remaining_elements(page: &Page, from: i64, to: i64) -> Result<Option<Vec<usiz
 
 const HEADER: usize = 16;
 const ELEMENT: usize = 16;
+/// Size of the meta fields that follow the page header, in bytes.
+const META_BYTES: usize = 64;
+/// Page types, as stored in the low byte of a page header's flags.
+const META_FLAG: u8 = 0x04;
+const FREELIST_FLAG: u8 = 0x10;
 
 /// Repacks the page with only the `kept` elements and drops the overflow pages that are no longer
 /// needed.
@@ -355,6 +365,7 @@ fn shrink(page: &mut Page, kept: &[usize], page_size: u64) -> Result<(), String>
         let pos = (data_offset - header_offset) as u32;
         page.bytes[pos_offset..pos_offset + 4].copy_from_slice(&pos.to_le_bytes());
 
+        // Copy its key and value to that location.
         let key_end = data_offset + element.key.len();
         let value_end = key_end + element.value.len();
         let overlaps = "page elements overlap";
@@ -363,6 +374,7 @@ fn shrink(page: &mut Page, kept: &[usize], page_size: u64) -> Result<(), String>
         data_offset = value_end;
     }
 
+    // Fit the page's header and length to the new contents.
     page.set_count(u16::try_from(kept.len()).map_err(|e| e.to_string())?);
     let pages = (data_offset as u64).div_ceil(page_size);
     page.set_overflow(u32::try_from(pages - 1).map_err(|e| e.to_string())?);
@@ -439,24 +451,9 @@ fn write_freelist(
     meta_id: u64,
     free: &[u64],
 ) -> Result<(), String> {
-    const COUNT_OVERFLOW: usize = 0xffff;
     let page_size = u64::from(meta.page_size);
-
-    // A count that does not fit in the page header is stored before the page IDs.
-    let long_count = (free.len() >= COUNT_OVERFLOW).then_some(free.len() as u64);
-    let header_count = free.len().min(COUNT_OVERFLOW) as u16;
-    let numbers: Vec<u8> = long_count.iter().chain(free).flat_map(|id| id.to_le_bytes()).collect();
-    let pages = ((HEADER + numbers.len()) as u64).div_ceil(page_size);
-    let overflow = u32::try_from(pages - 1).map_err(|e| e.to_string())?;
-
-    // The page header has the page ID, the freelist flag, the count and the overflow.
-    let mut list = vec![0; HEADER];
-    list[..8].copy_from_slice(&meta.high_water_mark.to_le_bytes());
-    list[8] = 0x10;
-    list[10..12].copy_from_slice(&header_count.to_le_bytes());
-    list[12..16].copy_from_slice(&overflow.to_le_bytes());
-    list.extend(numbers);
-    list.resize(usize::try_from(pages * page_size).map_err(|e| e.to_string())?, 0);
+    let list = encode_freelist(meta.high_water_mark, free, page_size)?;
+    let pages = list.len() as u64 / page_size;
 
     // The freelist must be durable before a meta page points to it.
     output.write(meta.high_water_mark * page_size, &list)?;
@@ -470,13 +467,36 @@ fn write_freelist(
         ..*meta
     }
     .repaired();
-    let mut page = vec![0; HEADER + 64];
+    let mut page = vec![0; HEADER + META_BYTES];
     page[..8].copy_from_slice(&older_meta_id.to_le_bytes());
-    page[8] = 4;
+    page[8] = META_FLAG;
     next_meta.write_to(&mut page);
 
     output.write(older_meta_id * page_size, &page)?;
     output.sync()
+}
+
+/// Encodes `free` as the freelist page `id`, padded to whole pages.
+fn encode_freelist(id: u64, free: &[u64], page_size: u64) -> Result<Vec<u8>, String> {
+    const COUNT_OVERFLOW: usize = 0xffff;
+
+    // A count that does not fit in the page header is stored before the page IDs.
+    let long_count = (free.len() >= COUNT_OVERFLOW).then_some(free.len() as u64);
+    let header_count = free.len().min(COUNT_OVERFLOW) as u16;
+    let numbers: Vec<u8> = long_count.iter().chain(free).flat_map(|id| id.to_le_bytes()).collect();
+    let pages = ((HEADER + numbers.len()) as u64).div_ceil(page_size);
+    let overflow = u32::try_from(pages - 1).map_err(|e| e.to_string())?;
+
+    // The page header has the page ID, the freelist flag, the count and the overflow.
+    let mut list = vec![0; HEADER];
+    list[..8].copy_from_slice(&id.to_le_bytes());
+    list[8] = FREELIST_FLAG;
+    list[10..12].copy_from_slice(&header_count.to_le_bytes());
+    list[12..16].copy_from_slice(&overflow.to_le_bytes());
+
+    list.extend(numbers);
+    list.resize(usize::try_from(pages * page_size).map_err(|e| e.to_string())?, 0);
+    Ok(list)
 }
 
 fn validate(call: &mut Call) -> Result<(), Exit> {
@@ -529,6 +549,23 @@ fn fields(call: &Call) -> Result<Vec<(String, u64)>, Exit> {
     call.parsed.list("fields").iter().map(parse_field).collect()
 }
 
+/// Returns `meta` with the values of `--fields`, which [`fields`] has validated.
+fn with_fields(mut meta: Meta, fields: &[(String, u64)]) -> Meta {
+    for (name, value) in fields {
+        match name.as_str() {
+            "pageSize" => meta.page_size = *value as u32,
+            "root" => {
+                meta.root = *value;
+                meta.sequence = 0;
+            }
+            "freelist" => meta.freelist = *value,
+            // The only other name is "pgid".
+            _ => meta.high_water_mark = *value,
+        }
+    }
+    meta
+}
+
 fn update(call: &mut Call) -> Result<(), Exit> {
     let meta_id = call.parsed.uint("meta-page");
     if meta_id > 1 {
@@ -539,6 +576,7 @@ fn update(call: &mut Call) -> Result<(), Exit> {
     let output = OutputDb::new(call, "meta update")?;
     let raw = RawDb::open_unvalidated(&output.source)?;
 
+    // The first meta page is always needed, because its page size locates the second.
     let first = raw
         .meta(0)
         .map_err(|reason| Exit::error(format!("read the first meta page failed: {reason}")))?;
@@ -546,24 +584,13 @@ fn update(call: &mut Call) -> Result<(), Exit> {
         .meta(meta_id)
         .map_err(|reason| Exit::error(format!("read meta page {meta_id} failed: {reason}")))?;
 
-    let mut meta = old;
-    for (name, value) in &fields {
-        match name.as_str() {
-            "pageSize" => meta.page_size = *value as u32,
-            "root" => {
-                meta.root = *value;
-                meta.sequence = 0;
-            }
-            "freelist" => meta.freelist = *value,
-            _ => meta.high_water_mark = *value,
-        }
-    }
-    meta = meta.repaired();
+    let meta = with_fields(old, &fields).repaired();
 
+    // Overwrite the meta fields, and leave the page header as it is.
     let is_changed = !fields.is_empty() || meta != old;
     if is_changed {
         let offset = meta_id * u64::from(first.page_size);
-        let mut page = vec![0; HEADER + 64];
+        let mut page = vec![0; HEADER + META_BYTES];
         meta.write_to(&mut page);
 
         let written =

@@ -454,24 +454,11 @@ fn columns(response: &[u8]) -> String {
 
 /// Prints the WAL record by record, for `-raw`.
 fn raw(wal: &Path, first: LogIndex) -> Result<(), Exit> {
-    let names = std::fs::read_dir(wal).map_err(|e| {
-        let reason = gocompat::format_os_error(&e);
-        fatal(format!(
-            "Error: Failed to read directory '{0}' error:open {0}: {reason}",
-            wal.display()
-        ))
-    })?;
-
-    let mut others: Vec<String> =
-        names.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
-    others.retain(|name| !name.ends_with(".wal"));
-    others.sort();
-    for name in &others {
-        log(format!("Warning: Ignoring not .wal file: {name}"));
-    }
+    warn_about_other_files(wal)?;
 
     let mut out = Out::new();
     let mut crc_error_reported = false;
+    // The callback cannot fail, so it keeps the first error and then stops printing.
     let mut print_error = None;
     let ending = wal::inspect(&RealDisk::shared(), wal, &mut |wal_record| {
         // Report only the first CRC error until the next CRC record.
@@ -508,6 +495,27 @@ fn raw(wal: &Path, first: LogIndex) -> Result<(), Exit> {
         WalEnd::Unreadable(reason) => log(format!("Error: Reading failed: {reason}")),
     }
     out.flush()
+}
+
+/// Logs a warning for each file in the directory `wal` that is not a WAL segment.
+fn warn_about_other_files(wal: &Path) -> Result<(), Exit> {
+    let names = std::fs::read_dir(wal).map_err(|e| {
+        let reason = gocompat::format_os_error(&e);
+        fatal(format!(
+            "Error: Failed to read directory '{0}' error:open {0}: {reason}",
+            wal.display()
+        ))
+    })?;
+
+    let mut others: Vec<String> =
+        names.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    others.retain(|name| !name.ends_with(".wal"));
+    others.sort();
+
+    for name in &others {
+        log(format!("Warning: Ignoring not .wal file: {name}"));
+    }
+    Ok(())
 }
 
 /// Formats a WAL record, or returns `None` if its index is before `first`.

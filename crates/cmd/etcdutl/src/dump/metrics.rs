@@ -103,8 +103,8 @@ struct Metric {
     series: Vec<String>,
 }
 
-/// Converts Prometheus text to the listing that this tool prints.
-pub fn listing(text: &str) -> String {
+/// Parses Prometheus text. Each `# HELP` line starts a metric family.
+fn parse_families(text: &str) -> Vec<Metric> {
     let mut metrics: Vec<Metric> = Vec::new();
     for line in text.lines() {
         if let Some(rest) = line.strip_prefix("# HELP ") {
@@ -129,7 +129,12 @@ pub fn listing(text: &str) -> String {
             metric.series.push(series.to_owned());
         }
     }
+    metrics
+}
 
+/// Converts Prometheus text to the listing that this tool prints.
+pub fn listing(text: &str) -> String {
+    let mut metrics = parse_families(text);
     for metric in &mut metrics {
         normalize(metric);
     }
@@ -266,27 +271,29 @@ fn dump_temp_cluster(debug: bool) -> Result<(), Exit> {
     outcome
 }
 
+/// Returns `count` distinct URLs with loopback ports that are free at the moment.
+fn free_urls(count: usize) -> std::io::Result<Vec<String>> {
+    // Binding all ports at once keeps them distinct. Returning frees them again.
+    let listeners: Vec<TcpListener> =
+        (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
+    listeners.iter().map(|listener| Ok(format!("http://{}", listener.local_addr()?))).collect()
+}
+
+/// Starts two etcd members. Returns them and the client address of the first.
 fn start(debug: bool) -> Result<(TempCluster, web::Origin), String> {
     let text = |e: std::io::Error| gocompat::format_os_error(&e);
     let program = std::env::current_exe().map_err(text)?.with_file_name("etcd");
     let program = if program.exists() { program } else { PathBuf::from("etcd") };
 
-    // Find a free client port and peer port for each of the two members. Binding all four at once
-    // keeps them distinct.
-    let listeners: Result<Vec<TcpListener>, _> =
-        (0..4).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
-    let port_of = |listener: &TcpListener| listener.local_addr().map(|address| address.port());
-    // This statement drops the listeners, which frees their ports for the members.
-    let ports: Result<Vec<u16>, _> = listeners.map_err(text)?.iter().map(port_of).collect();
-    let urls: Vec<String> =
-        ports.map_err(text)?.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
+    let urls = free_urls(4).map_err(text)?;
+    let (client_urls, peer_urls) = urls.split_at(2);
+    let cluster = format!("s1={},s2={}", peer_urls[0], peer_urls[1]);
 
     let dir = std::env::temp_dir().join(format!("etcd-dump-metrics-{}", std::process::id()));
-    let cluster = format!("s1={},s2={}", urls[1], urls[3]);
     let mut members = TempCluster { processes: Vec::new(), dir };
-    for (name, urls) in [("s1", &urls[0..2]), ("s2", &urls[2..4])] {
-        let client_url = &urls[0];
-        let peer_url = &urls[1];
+    for (index, name) in ["s1", "s2"].into_iter().enumerate() {
+        let client_url = &client_urls[index];
+        let peer_url = &peer_urls[index];
 
         let mut command = Command::new(&program);
         command.args([
@@ -309,7 +316,7 @@ fn start(debug: bool) -> Result<(TempCluster, web::Origin), String> {
         members.processes.push(started);
     }
 
-    let address = web::origin(&urls[0])?;
+    let address = web::origin(&client_urls[0])?;
     Ok((members, address))
 }
 

@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const ERRORS_MAX: usize = 10_000;
 /// Maximum bucket nesting and tree depth that the check descends into.
 const NESTED_MAX: usize = 64;
+/// IDs of the two meta pages, which nothing references.
+const META_PAGES: [u64; 2] = [0, 1];
 
 /// Function that formats keys in error messages.
 pub type KeyFormatter = fn(&[u8]) -> String;
@@ -38,20 +40,21 @@ pub fn check(
         high_water_mark: meta.high_water_mark,
         format_key,
         free: BTreeSet::new(),
-        reached: BTreeSet::from([0, 1]),
+        reached: BTreeSet::from(META_PAGES),
         errors: Vec::new(),
     };
 
+    // Find the free pages.
     if meta.has_freelist() {
         check.check_freelist(meta.freelist);
     } else if let (Some(_), Ok(used)) = (from, raw.reachable_pages()) {
         // No freelist is stored, so treat the pages unreachable from the root bucket as free. Only
         // a check that starts at `from` needs this, because a full check visits only reachable
         // pages.
-        let scan_end = meta.high_water_mark.min(raw.file_len / raw.page_size);
-        check.free = (2..scan_end).filter(|id| !used.contains(id)).collect();
+        check.free = (2..check.scan_end()).filter(|id| !used.contains(id)).collect();
     }
 
+    // Walk the subtree, or the whole database.
     let root_bucket = Bucket { root: Root::Page(meta.root), sequence: meta.sequence };
     match from {
         Some(page) if !(2..meta.high_water_mark).contains(&page) => {
@@ -68,12 +71,7 @@ pub fn check(
 
             // Without a stored freelist, unreachable pages are free by definition.
             if meta.has_freelist() {
-                let scan_end = meta.high_water_mark.min(raw.file_len / raw.page_size);
-                let is_lost = |id: &u64| !check.reached.contains(id) && !check.free.contains(id);
-                let lost: Vec<u64> = (0..scan_end).filter(is_lost).take(ERRORS_MAX).collect();
-                for id in lost {
-                    check.report(format!("page {id}: unreachable unfreed"));
-                }
+                check.report_lost_pages();
             }
         }
     }
@@ -90,6 +88,20 @@ impl Check<'_> {
     fn report(&mut self, text: String) {
         if self.errors.len() < ERRORS_MAX {
             self.errors.push(text);
+        }
+    }
+
+    /// Returns the ID after the last page that is both allocated and within the file.
+    fn scan_end(&self) -> u64 {
+        self.high_water_mark.min(self.raw.file_len / self.raw.page_size)
+    }
+
+    /// Reports the pages that are neither reachable nor free.
+    fn report_lost_pages(&mut self) {
+        let is_lost = |id: &u64| !self.reached.contains(id) && !self.free.contains(id);
+        let lost: Vec<u64> = (0..self.scan_end()).filter(is_lost).take(ERRORS_MAX).collect();
+        for id in lost {
+            self.report(format!("page {id}: unreachable unfreed"));
         }
     }
 
@@ -205,34 +217,31 @@ impl Check<'_> {
         let elements: BTreeMap<usize, _> = (0..page.count())
             .filter_map(|index| Some((index, page.element(index).ok()?)))
             .collect();
-        let mut last = low.map(<[u8]>::to_vec);
+        let is_branch = page.kind() == Kind::Branch;
 
+        // The first key is compared with the parent's lower bound, and each other one with the last
+        // key under the element before it.
+        let mut previous = low.map(<[u8]>::to_vec);
         for (index, element) in &elements {
-            let before = last.clone();
-            let (page_id, kind) =
-                if page.kind() == Kind::Branch { (element.child, "branch") } else { (id, "leaf") };
-            self.check_key_position(
-                (page_id, kind, *index),
-                element.key,
-                before.as_deref(),
-                high,
-                ancestors,
-            );
+            let at =
+                if is_branch { (element.child, "branch", *index) } else { (id, "leaf", *index) };
+            self.check_key_position(at, element.key, previous.as_deref(), high, ancestors);
 
-            last = match page.kind() {
-                Kind::Branch => {
-                    // A child's keys are bounded by the key of the next element.
-                    let child_high = elements.get(&(index + 1)).map(|next| next.key).or(high);
-                    self.check_key_order(element.child, Some(element.key), child_high, ancestors)
-                }
-                _ => Some(element.key.to_vec()),
+            previous = if is_branch {
+                // A child's keys are bounded by the key of the next element.
+                let child_high = elements.get(&(index + 1)).map(|next| next.key).or(high);
+                self.check_key_order(element.child, Some(element.key), child_high, ancestors)
+            } else {
+                Some(element.key.to_vec())
             };
         }
 
         ancestors.pop();
-        if elements.is_empty() { None } else { last }
+        if elements.is_empty() { None } else { previous }
     }
 
+    /// Checks that `key` lies between `before` and `high`. `at` has the page ID, page type and
+    /// element index for the error messages.
     fn check_key_position(
         &mut self,
         at: (u64, &str, usize),

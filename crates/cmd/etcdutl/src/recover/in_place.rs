@@ -48,12 +48,14 @@ pub fn run(old: &MemberState, layout: &Layout) -> Result<(), Exit> {
         ));
     };
 
+    // Describe the new cluster, which has only this member.
     let peer_urls = own.peer_urls.clone().unwrap_or_default();
     let member = Member { id: old.member_id, name: own.name.clone(), peer_urls };
     let identity = Identity { cluster_id: old.cluster_id, member_id: old.member_id };
     let cluster_id = repair::successor_id(identity);
     let cluster = Cluster { id: cluster_id, members: vec![member] };
 
+    // Build its files in a staging directory.
     let disk = RealDisk::shared();
     let revision =
         repair::revision_after_recovery(&disk, layout, old.revision).map_err(Exit::error)?;
@@ -66,6 +68,7 @@ pub fn run(old: &MemberState, layout: &Layout) -> Result<(), Exit> {
         return Err(error);
     }
 
+    // Replace the old files with them.
     let (term, index) = old.last();
     let point = RecoveryPoint { cluster_id, last: LogPosition { term, index } };
     let reason = "an operator has run etcdutl recover --in-place".to_owned();

@@ -151,6 +151,7 @@ fn describe_loss(assessment: &Assessment) -> String {
     let Assessment { voters, present, .. } = assessment;
     let (term, index) = best.last();
 
+    // Say whether acknowledged writes can be missing.
     let missing = voters.saturating_sub(*present);
     let damages = describe_damage(assessment);
     let (intact, absent) = if damages.is_empty() {
@@ -171,6 +172,7 @@ fn describe_loss(assessment: &Assessment) -> String {
     };
     text += &damages;
 
+    // List the entries that only other directories have.
     let reason = match assessment.is_quorum() {
         true => ": they were never committed.",
         false => ": a later leader replaced them, so they were never committed.",
@@ -184,6 +186,7 @@ fn describe_loss(assessment: &Assessment) -> String {
         );
     }
 
+    // Mention the entries that are kept although they may be uncommitted.
     let commit = best.hard_state.commit;
     if present < voters && best.entries.iter().any(|entry| entry.index > commit) {
         let unknown = index - commit;
