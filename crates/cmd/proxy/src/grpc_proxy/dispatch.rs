@@ -10,7 +10,7 @@ use super::metrics::{CallLog, instrument_request, instrument_response};
 use super::watch::{self, WatchProxy};
 use super::web::HttpService;
 use api::pb::etcdserverpb as pb;
-use client::Client;
+use client::{Client, Namespace};
 use grpc::RelayFuture;
 use http::header::{CONTENT_TYPE, HOST};
 use http::{Request, Response, Version};
@@ -18,6 +18,7 @@ use hyper::body::Incoming;
 use metrics::CallRecorder;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 use tonic::body::Body;
@@ -211,31 +212,11 @@ impl Services {
         let namespace = self.kv.namespace.clone();
 
         let chunks = move |mut requests: tonic::Streaming<pb::RangeRequest>| {
-            let (out, chunks) = tokio::sync::mpsc::channel(1);
+            let (out, chunks) = mpsc::channel(1);
             tokio::spawn(async move {
-                let result = async {
-                    let missing = || Status::internal("RangeStream requires a request message");
-                    let mut request = requests.next().await.unwrap_or_else(|| Err(missing()))?;
-                    if let Some(namespace) = &namespace {
-                        namespace.prefix_range(&mut request)?;
-                    }
-
-                    let mut stream = client.range_stream(request).await?;
-                    while let Some(mut chunk) = stream.next().await? {
-                        if let Some(namespace) = &namespace
-                            && let Some(range) = &mut chunk.range_response
-                        {
-                            namespace.unprefix_range(range);
-                        }
-                        if out.send(Ok(chunk)).await.is_err() {
-                            break;
-                        }
-                    }
-                    Ok(())
-                };
-
+                let relaying = relay_range_stream(&client, namespace.as_ref(), &mut requests, &out);
                 tokio::select! {
-                    result = result => if let Err(status) = result {
+                    result = relaying => if let Err(status) = result {
                         // Ignore a send error: it only means that the client has disconnected.
                         let _ = out.send(Err(status)).await;
                     },
@@ -278,4 +259,32 @@ impl Services {
             Err(status) => status.into_http(),
         }
     }
+}
+
+/// Sends the client's one `RangeStream` request to the cluster, and passes the chunks of the
+/// response to `out` until they end or the client disconnects.
+async fn relay_range_stream(
+    client: &Client,
+    namespace: Option<&Namespace>,
+    requests: &mut tonic::Streaming<pb::RangeRequest>,
+    out: &mpsc::Sender<Result<pb::RangeStreamResponse, Status>>,
+) -> Result<(), Status> {
+    let missing = || Status::internal("RangeStream requires a request message");
+    let mut request = requests.next().await.unwrap_or_else(|| Err(missing()))?;
+    if let Some(namespace) = namespace {
+        namespace.prefix_range(&mut request)?;
+    }
+
+    let mut stream = client.range_stream(request).await?;
+    while let Some(mut chunk) = stream.next().await? {
+        if let Some(namespace) = namespace
+            && let Some(range) = &mut chunk.range_response
+        {
+            namespace.unprefix_range(range);
+        }
+        if out.send(Ok(chunk)).await.is_err() {
+            break;
+        }
+    }
+    Ok(())
 }

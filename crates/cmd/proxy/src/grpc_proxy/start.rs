@@ -195,6 +195,7 @@ fn spawn_workers(
     Ok(threads)
 }
 
+/// Connects to the cluster, starts the optional features and returns the proxy's services.
 async fn services(
     args: &Parsed,
     listener_tls: &Option<tls::Settings>,
@@ -222,13 +223,9 @@ async fn services(
     let view = ClusterView::new(args.text("advertise-client-url").to_owned());
     register(args, &cluster, &namespace, &view);
 
-    if args.is_true("enable-pprof") {
-        LogRecord::new(Level::Info, "gRPC proxy enabled pprof")
-            .with_str("path", "/debug/pprof")
-            .log();
-        if let Err(reason) = oxetcd_pprof::heap::start() {
-            tracing::warn!(error = reason, "failed to enable heap profiling");
-        }
+    let has_pprof = args.is_true("enable-pprof");
+    if has_pprof {
+        start_profiling();
     }
 
     let web = HttpService {
@@ -236,7 +233,7 @@ async fn services(
         self_client: self_client(&view.address, listener_tls).await?,
         endpoint,
         metrics_tls: metrics_tls.map(https).transpose()?,
-        profiles: args.is_true("enable-pprof"),
+        profiles: has_pprof,
     };
 
     Ok(Arc::new(Services {
@@ -248,6 +245,14 @@ async fn services(
         web,
         logs_calls: args.is_true("experimental-enable-grpc-logging"),
     }))
+}
+
+/// Starts heap profiling for `--enable-pprof`. A failure is only logged.
+fn start_profiling() {
+    LogRecord::new(Level::Info, "gRPC proxy enabled pprof").with_str("path", "/debug/pprof").log();
+    if let Err(reason) = oxetcd_pprof::heap::start() {
+        tracing::warn!(error = reason, "failed to enable heap profiling");
+    }
 }
 
 /// If `--experimental-leasing-prefix` is set, starts the cache that takes ownership of keys to
@@ -423,6 +428,29 @@ fn register(
     tokio::spawn(view.clone().watch_registrations(registration));
 }
 
+/// Listens at the first URL in `address`, the value of `--metrics-addr`.
+async fn bind_metrics(
+    address: &str,
+    listener_tls: &Option<tls::Settings>,
+) -> Result<(TcpListener, Security), Exit> {
+    let failed =
+        |reason: String| fail(format!("cannot parse {}: {reason}", gocompat::quote(address)));
+    let url = Url::parse_list(address).map_err(failed)?.into_iter().next();
+    let url = url.ok_or_else(|| fail(format!("cannot parse {}", gocompat::quote(address))))?;
+
+    let security = if url.is_tls() {
+        security(&Some(listener_tls.clone().unwrap_or_default()))?
+    } else {
+        Security::Plain
+    };
+
+    let listener = listen_at(url.authority()).await?;
+    LogRecord::new(Level::Info, "gRPC proxy listening for metrics")
+        .with_str("address", address)
+        .log();
+    Ok((listener, security))
+}
+
 /// Binds `--metrics-addr` and returns a future that serves it on this thread. The future stays
 /// pending if the flag is unset.
 async fn serve_metrics(
@@ -431,27 +459,9 @@ async fn serve_metrics(
     services: Arc<Services>,
     stop: watch::Receiver<bool>,
 ) -> Result<impl Future<Output = std::io::Result<()>> + use<>, Exit> {
-    let address = args.text("metrics-addr");
-    let bound = match address {
+    let bound = match args.text("metrics-addr") {
         "" => None,
-        text => {
-            let failed =
-                |reason: String| fail(format!("cannot parse {}: {reason}", gocompat::quote(text)));
-            let url = Url::parse_list(text).map_err(failed)?.into_iter().next();
-            let url = url.ok_or_else(|| fail(format!("cannot parse {}", gocompat::quote(text))))?;
-
-            let security = if url.is_tls() {
-                security(&Some(listener_tls.clone().unwrap_or_default()))?
-            } else {
-                Security::Plain
-            };
-
-            let listener = listen_at(url.authority()).await?;
-            LogRecord::new(Level::Info, "gRPC proxy listening for metrics")
-                .with_str("address", text)
-                .log();
-            Some((listener, security))
-        }
+        address => Some(bind_metrics(address, listener_tls).await?),
     };
 
     let limits = limits(args);

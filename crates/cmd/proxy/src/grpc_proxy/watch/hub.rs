@@ -254,7 +254,9 @@ impl WatchProxy {
             state.groups.remove(&group_id);
             return false;
         }
-        state.coalesce(group_id)
+
+        let was_merged = state.coalesce(group_id);
+        !was_merged
     }
 
     /// Handles the failure of a watch on the cluster. If it fed one watcher, that client's stream
@@ -278,10 +280,10 @@ impl WatchProxy {
 impl State {
     /// Moves the watchers of `group_id` into another group on the same range, so that they share
     /// its watch on the cluster. Picks the largest group that has finished replaying history and is
-    /// not ahead of them, so that no event is missed. Returns `true` if no merge happened.
+    /// not ahead of them, so that no event is missed. Returns whether the group was merged.
     fn coalesce(&mut self, group_id: u64) -> bool {
         let Some(group) = self.groups.get(&group_id).filter(|group| group.created) else {
-            return true;
+            return false;
         };
 
         let next_revision = group.next_revision;
@@ -293,20 +295,21 @@ impl State {
             .iter()
             .filter(|(id, candidate)| **id != group_id && can_join(candidate))
             .max_by_key(|(_, candidate)| candidate.watchers.len());
-        let Some((&target_id, _)) = largest else { return true };
+        let Some((&target_id, _)) = largest else { return false };
 
-        let Some(mut source) = self.groups.remove(&group_id) else { return false };
+        let Some(mut source) = self.groups.remove(&group_id) else { return true };
         let watchers = std::mem::take(&mut source.watchers);
         drop(source);
 
-        let Some(target) = self.groups.get_mut(&target_id) else { return false };
+        let Some(target) = self.groups.get_mut(&target_id) else { return true };
         let is_progress_pending =
             watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
         target.watchers.extend(watchers);
+
         if is_progress_pending {
             target.progress_request.notify_one();
         }
-        false
+        true
     }
 }
 
@@ -317,22 +320,9 @@ impl Group {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let is_progress = !response.created && response.events.is_empty();
 
-        if response.created {
-            self.created = true;
-            if self.next_revision == 0 {
-                self.next_revision = revision + 1;
-            }
-        } else if is_progress {
-            self.is_synced = true;
-            self.next_revision = self.next_revision.max(revision + 1);
-        } else if let Some(last) = last_revision(&response.events) {
-            self.next_revision = self.next_revision.max(last + 1);
-            // The header holds the store's current revision. If the last event has that revision,
-            // the watch has no past events left to replay.
-            self.is_synced |= last == revision;
-            crate::grpc_proxy::metrics::events_coalesced(self.watchers.len().saturating_sub(1));
-        }
+        self.advance(response, revision, is_progress);
 
+        // Keep only the watchers that have accepted the response.
         let mut lagging = Vec::new();
         self.watchers.retain_mut(|watcher| {
             let result = watcher.deliver(response, revision, is_progress);
@@ -351,6 +341,25 @@ impl Group {
             self.progress_request.notify_one();
         }
         lagging
+    }
+
+    /// Records how far the upstream watch has come. `revision` is that of the response's header.
+    fn advance(&mut self, response: &pb::WatchResponse, revision: i64, is_progress: bool) {
+        if response.created {
+            self.created = true;
+            if self.next_revision == 0 {
+                self.next_revision = revision + 1;
+            }
+        } else if is_progress {
+            self.is_synced = true;
+            self.next_revision = self.next_revision.max(revision + 1);
+        } else if let Some(last) = last_revision(&response.events) {
+            self.next_revision = self.next_revision.max(last + 1);
+            // The header holds the store's current revision. If the last event has that revision,
+            // the watch has no past events left to replay.
+            self.is_synced |= last == revision;
+            crate::grpc_proxy::metrics::events_coalesced(self.watchers.len().saturating_sub(1));
+        }
     }
 }
 
