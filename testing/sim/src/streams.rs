@@ -29,6 +29,8 @@ const CHANNEL_CAPACITY: usize = OUTBOX_MAX + 64;
 const MAX_TICK_INTERVAL_MS: u64 = 2000;
 /// Maximum number of watchers per client.
 const WATCHERS_MAX: usize = 6;
+/// The watch ID in a response that concerns no single watcher.
+const NO_WATCH_ID: i64 = -1;
 
 /// The model's permission check for a watch create request, and the auth state when the watch hub
 /// handled the request.
@@ -549,19 +551,9 @@ impl Streams {
         response: pb::WatchResponse,
         model: &Model,
     ) -> Result<(), String> {
-        let client = &mut self.clients[client_index];
-        let id = response.watch_id;
-
         if response.created {
-            self.forbidden += u64::from(client.is_forbidden());
-            if !response.canceled
-                && let Some((spec, _)) = client.creating.front()
-            {
-                for (count, (_, uses_option)) in self.option_counts.iter_mut().zip(WATCH_OPTIONS) {
-                    *count += u64::from(uses_option(&spec.request));
-                }
-            }
-            return client.created(response, model);
+            self.count_creation(client_index, &response);
+            return self.clients[client_index].created(response, model);
         }
 
         if response.canceled {
@@ -572,6 +564,9 @@ impl Streams {
         self.progress_notifications += u64::from(response.events.is_empty());
         self.fragments += u64::from(response.fragment);
 
+        // A response without events is a progress notification.
+        let client = &mut self.clients[client_index];
+        let id = response.watch_id;
         let revision = response.header.as_ref().map_or(0, |h| h.revision);
         match client.watchers.get_mut(&id) {
             Some(watcher) if response.events.is_empty() => {
@@ -580,7 +575,7 @@ impl Streams {
             }
             Some(watcher) => watcher.deliver(response, model),
             // The response to a progress request applies to every watcher of the stream.
-            None if id == -1 && response.events.is_empty() => {
+            None if id == NO_WATCH_ID && response.events.is_empty() => {
                 if let Some(has_arrived) = &mut client.progress {
                     *has_arrived = true;
                 }
@@ -593,6 +588,21 @@ impl Streams {
         }
     }
 
+    /// Updates the statistics for the `response` to the client's oldest create request.
+    fn count_creation(&mut self, client_index: usize, response: &pb::WatchResponse) {
+        let client = &self.clients[client_index];
+        self.forbidden += u64::from(client.is_forbidden());
+
+        if !response.canceled
+            && let Some((spec, _)) = client.creating.front()
+        {
+            for (count, (_, uses_option)) in self.option_counts.iter_mut().zip(WATCH_OPTIONS) {
+                *count += u64::from(uses_option(&spec.request));
+            }
+        }
+    }
+
+    /// Checks a cancellation. If the client did not request it, recreates the watcher.
     fn canceled(
         &mut self,
         client_index: usize,
@@ -602,57 +612,30 @@ impl Streams {
         let client = &mut self.clients[client_index];
         let id = response.watch_id;
 
-        if response.cancel_reason.ends_with(api::Error::PermissionDenied.message()) {
-            // The watcher was canceled because its user lost read permission. Recreate it to check
-            // that the new request is denied too, unless the permission has been granted again.
-            let watcher = client
-                .watchers
-                .remove(&id)
-                .ok_or(format!("{response:?} for an unknown watcher"))?;
-
-            let request = pb::WatchCreateRequest {
-                start_revision: watcher.cursor,
-                watch_id: 0,
-                ..watcher.spec.request
-            };
-            self.create(client_index, Spec { request });
-            return Ok(());
+        // The server cancels a watcher on its own for only two reasons.
+        let is_denied = response.cancel_reason.ends_with(api::Error::PermissionDenied.message());
+        let is_compacted = response.compact_revision != 0;
+        if !is_denied && !is_compacted {
+            return client.confirm_cancel(response);
         }
 
-        // Without a compact revision, this must be the response to a cancel request.
-        if response.compact_revision == 0 {
-            let position = client.canceling.iter().position(|pending| *pending == id);
-            let position = position.ok_or(format!("unrequested cancellation: {response:?}"))?;
-            client.canceling.remove(position);
-
-            let was_active = client.watchers.remove(&id).is_some();
-            if was_active {
-                return Ok(());
-            }
-
-            // The server may already have canceled this watcher.
-            let had_ended = client.ended.remove(&id);
-            if had_ended {
-                return Ok(());
-            }
-
-            return Err(format!("{response:?} for an unknown watcher"));
-        }
-
-        // The watcher's next revision was compacted. Resume it from the compact revision.
         let watcher =
             client.watchers.remove(&id).ok_or(format!("{response:?} for an unknown watcher"))?;
-        watcher.compacted(response, model)?;
-        client.ended.insert(id);
+        let start_revision = if is_denied {
+            // The watcher's user lost read permission. The new request must be denied too, unless
+            // the permission has been granted again.
+            watcher.cursor
+        } else {
+            watcher.compacted(response, model)?;
+            client.ended.insert(id);
 
-        // Do not count watchers whose start revision was already compacted when they were created.
-        self.compacted += u64::from(response.compact_revision > watcher.compacted_at_creation);
-
-        let request = pb::WatchCreateRequest {
-            start_revision: response.compact_revision,
-            watch_id: 0,
-            ..watcher.spec.request
+            // Do not count watchers whose start revision was already compacted at their creation.
+            self.compacted += u64::from(response.compact_revision > watcher.compacted_at_creation);
+            response.compact_revision
         };
+
+        let request =
+            pb::WatchCreateRequest { start_revision, watch_id: 0, ..watcher.spec.request };
         self.create(client_index, Spec { request });
         Ok(())
     }
@@ -759,6 +742,28 @@ impl Client {
         self.permissions.front().is_some_and(|permission| permission.expected.is_err())
     }
 
+    /// Checks the `response` to a cancel request, and forgets the watcher.
+    fn confirm_cancel(&mut self, response: &pb::WatchResponse) -> Result<(), String> {
+        let id = response.watch_id;
+        let position = self.canceling.iter().position(|pending| *pending == id);
+        let position = position.ok_or(format!("unrequested cancellation: {response:?}"))?;
+        self.canceling.remove(position);
+
+        let was_active = self.watchers.remove(&id).is_some();
+        if was_active {
+            return Ok(());
+        }
+
+        // The server may already have canceled this watcher.
+        let had_ended = self.ended.remove(&id);
+        if had_ended {
+            return Ok(());
+        }
+
+        Err(format!("{response:?} for an unknown watcher"))
+    }
+
+    /// Checks the `response` to the oldest create request, and adds the watcher if it was accepted.
     fn created(&mut self, response: pb::WatchResponse, model: &Model) -> Result<(), String> {
         let Some((spec, published)) = self.creating.pop_front() else {
             return Err(format!("unrequested create response: {response:?}"));
@@ -767,17 +772,18 @@ impl Client {
             return Err(format!("{response:?} arrived before the request was authorized"));
         };
 
+        // A refusal has a reason and no watch ID. An acceptance has an ID that is not in use.
         let id = response.watch_id;
-        let refused = permission.expected.is_err()
-            || spec.is_refused(|id| self.watchers.contains_key(&id) || self.ended.contains(&id));
+        let is_id_taken = |id| self.watchers.contains_key(&id) || self.ended.contains(&id);
+        let must_refuse = permission.expected.is_err() || spec.is_refused(is_id_taken);
         let is_expected = if response.canceled {
-            refused && id == -1 && !response.cancel_reason.is_empty()
+            must_refuse && id == NO_WATCH_ID && !response.cancel_reason.is_empty()
         } else {
-            !refused && !self.watchers.contains_key(&id)
+            !must_refuse && !self.watchers.contains_key(&id)
         };
         if !is_expected {
             return Err(format!(
-                "unexpected response to {spec:?}: {response:?} (rejection expected: {refused})"
+                "unexpected response to {spec:?}: {response:?} (rejection expected: {must_refuse})"
             ));
         }
 

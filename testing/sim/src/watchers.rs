@@ -120,27 +120,42 @@ impl Watcher {
         }
         let events = std::mem::take(&mut self.fragment_events);
 
-        let header = response.header.as_ref().map_or(0, |header| header.revision);
-        let last =
+        // The events must be new, and no newer than the header, which the model must have reached.
+        let header_revision = response.header.as_ref().map_or(0, |header| header.revision);
+        let last_revision =
             events.last().and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
-        if last < self.cursor || header < last || header > model.revision {
+        let is_in_order = (self.cursor..=header_revision).contains(&last_revision);
+        if !is_in_order || header_revision > model.revision {
             return Err(format!(
-                "got events up to revision {last} with header revision {header}; next expected is \
-                 {}",
+                "got events up to revision {last_revision} with header revision \
+                 {header_revision}; next expected is {}",
                 self.cursor
             ));
         }
 
+        self.check_events(&events, last_revision, model)?;
+        self.cursor = last_revision + 1;
+        Ok(())
+    }
+
+    /// Checks that `events` are the watched events from the cursor up to revision `last`. Only
+    /// those that compaction may have removed can be missing.
+    fn check_events(
+        &self,
+        events: &[mvccpb::Event],
+        last: i64,
+        model: &Model,
+    ) -> Result<(), String> {
         // Match in reverse, because compaction never removes the later of two identical events.
         let history = (self.cursor..=last).flat_map(|revision| model.events(revision));
         let mut remaining =
             history.filter(|event| self.spec.wants(event.delete, &event.kv.key)).rev();
         for event in events.iter().rev() {
             // Skip expected events only if compaction may have removed them.
-            let is_match = |expected: &&KeyEvent| {
+            let cannot_skip = |expected: &&KeyEvent| {
                 event.kv.as_ref() == Some(&expected.kv) || !model.may_be_compacted(expected)
             };
-            let Some(expected) = remaining.find(is_match) else {
+            let Some(expected) = remaining.find(cannot_skip) else {
                 return Err(format!("unexpected or out-of-order event {event:?}"));
             };
 
@@ -152,8 +167,6 @@ impl Watcher {
         if let Some(missing) = remaining.find(|event| !model.may_be_compacted(event)) {
             return Err(format!("{missing:?} is missing in a response up to revision {last}"));
         }
-
-        self.cursor = last + 1;
         Ok(())
     }
 

@@ -36,6 +36,10 @@ const COMPACTION_PAUSE_MS: u64 = 10;
 const ELECTION_TICKS: u64 = 10;
 /// The member's request timeout: 5 seconds plus two election timeouts.
 const TIMEOUT_MS: u64 = 5000 + 2 * TICK_MS * ELECTION_TICKS;
+/// Minimum number of rounds in the liveness phase, even if the member is idle earlier.
+const LIVENESS_ROUNDS_MIN: u64 = 20;
+/// Number of rounds of the liveness phase within which the member must become idle.
+const LIVENESS_ROUNDS_MAX: u64 = 4000;
 
 /// Statistics of one single-member run. The same seed always produces the same report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -523,29 +527,31 @@ impl World {
             let is_busy = self.is_busy();
             self.now_ms += if is_busy { COMPACTION_PAUSE_MS } else { 230 };
 
+            // Give every component a turn.
             self.step_member()?;
             self.advance_job()?;
             self.poll_snapshots_and_pins()?;
             self.read_history()?;
-
-            let quiet = match (self.published_state(), &mut self.streams) {
+            let are_watches_idle = match (self.published_state(), &mut self.streams) {
                 (Some(state), Some(streams)) => streams.drain(&self.model, self.now_ms, &state)?,
                 (_, streams) => streams.is_none(),
             };
             self.capture_prev();
 
+            // Stop once none of them has work left.
             let are_requests_done =
                 self.pending.is_empty() && self.calls.is_empty() && self.db_snapshots.is_empty();
             let is_backend_idle = self.flush_job.is_none() && self.flush_done.is_none();
-            let is_idle = !is_busy && quiet && are_requests_done && is_backend_idle;
-            if round >= 20 && is_idle {
+            let is_idle = !is_busy && are_watches_idle && are_requests_done && is_backend_idle;
+            if round >= LIVENESS_ROUNDS_MIN && is_idle {
                 break;
             }
 
-            if round > 4000 {
+            if round > LIVENESS_ROUNDS_MAX {
                 let waiting = self.calls.values().next();
                 return Err(format!(
-                    "the member did not become idle; watches idle: {quiet}, pending: {waiting:?}"
+                    "the member did not become idle; watches idle: {are_watches_idle}, pending: \
+                     {waiting:?}"
                 ));
             }
         }

@@ -36,6 +36,15 @@ fn covers(inventory: &Inventory, revision: Revision) -> bool {
     windows.any(|window| (window.first.end.revision..=window.last.end.revision).contains(&revision))
 }
 
+/// Returns the name of the variant of `target`, for the report.
+fn target_kind(target: Target) -> &'static str {
+    match target {
+        Target::Latest => "latest",
+        Target::Revision(_) => "revision",
+        Target::Time(_) => "time",
+    }
+}
+
 impl World {
     fn request(&self, target: Target) -> Request {
         Request { target, timeline: String::new(), keys: self.flags.keys.for_reading() }
@@ -75,7 +84,9 @@ impl World {
         if self.is_captured || is_unknowable {
             return Ok(false);
         }
-        let is_promised = target == Target::Latest
+
+        // A restore may refuse, unless the leader has reported the latest state as restorable.
+        let must_succeed = target == Target::Latest
             && self.is_healthy()
             && self.true_ms >= self.unchecked_until_ms;
 
@@ -86,10 +97,10 @@ impl World {
             .choose(&request)
             .and_then(|choice| backup.restore(&request, choice, &disk, Path::new("/"), &Quiet));
 
-        let kind = format!("{target:?}").split('(').next().unwrap_or_default().to_lowercase();
+        let kind = target_kind(target);
         let restored = match restored {
             Ok(restored) => restored,
-            Err(error) if is_promised => {
+            Err(error) if must_succeed => {
                 return Err(format!("a healthy backup cannot be restored: {error}"));
             }
             Err(error) => {
@@ -98,11 +109,14 @@ impl World {
                 return Ok(false);
             }
         };
-
         self.count(&format!("restores by {kind}"));
+
+        // The result must be one of the states that production had at the target.
         let (revision, state) = load(&disk, &restored.path)?;
-        let expected = self.expected(target, is_promised);
-        if !expected.iter().any(|entry| entry.revision == revision && self.is_same(&state, entry)) {
+        let expected = self.expected(target, must_succeed);
+        let is_restored_state =
+            |entry: &&LogEntry| entry.revision == revision && self.is_same(&state, entry);
+        if !expected.iter().any(is_restored_state) {
             let revisions = Vec::from_iter(expected.iter().map(|entry| entry.revision.0));
             let target = match target {
                 Target::Time(unix_ms) => names::time(unix_ms),

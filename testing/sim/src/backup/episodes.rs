@@ -291,6 +291,7 @@ impl World {
         let mut production = self.production.take().expect("production is running");
         let image = production.image();
 
+        // The copy takes over the backup, and sometimes stops again.
         self.is_captured = true;
         let mut copy = self.start(&image);
         copy.put(&mut self.rng, "k0".into(), 0);
@@ -309,9 +310,11 @@ impl World {
         let mut production = Cluster::open(&image, self.flags.clone(), self.true_ms);
         production.start(&mut self.rng, &saved);
         self.production = Some(production);
+
         self.run_until("a conflict", |world| world.production().status().has_conflict)?;
         self.run_for(3000)?;
 
+        // Now that production has met the copy, a restore must return production's state.
         self.is_captured = false;
         self.check_restore(Target::Latest)?;
         self.promote_production()
@@ -328,11 +331,13 @@ impl World {
         let mut production = self.production.take().expect("production is running");
         let image = production.image();
 
+        // The rehearsal starts while production is down.
         self.is_captured = true;
         let rehearsal = self.start(&restored);
         self.others.push(rehearsal);
         self.run_for(20_000)?;
 
+        // Production returns on the same machines, and writes.
         let saved = production.saved();
         let mut production = Cluster::open(&image, self.flags.clone(), self.true_ms);
         production.start(&mut self.rng, &saved);
@@ -341,6 +346,8 @@ impl World {
         self.run_for(20_000)?;
         self.is_captured = false;
 
+        // Production goes down again. The rehearsal reboots and writes, but a restore must still
+        // return production's state.
         let image = self.production.take().expect("production is running").image();
         let rebooted = self.others.pop().expect("the rehearsal is running").image();
         let mut rehearsal = self.start(&rebooted);
@@ -427,47 +434,71 @@ impl World {
         });
 
         for _ in 0..=self.rng.below(3) {
-            let mut pick = || &paths[self.rng.below(paths.len() as u64) as usize];
-            let path = pick();
-            let other = pick();
-            let Some(mut contents) = self.store.read(path) else { continue };
-            let offset = self.rng.below(contents.len() as u64) as usize;
-
-            let damaged = match self.rng.below(4) {
-                0 => self.store.read(other),
-                1 => Some(contents[..offset].to_vec()),
-                2 if !contents.is_empty() => {
-                    contents[offset] ^= 1 << self.rng.below(8);
-                    Some(contents)
-                }
-                _ => None,
-            };
-            self.trace(|| format!("damaging {path}"));
-            self.store.write(path, damaged);
+            self.damage_one_of(&paths);
         }
 
+        // Until the leader has checked its objects, a restore may refuse, but must not be wrong.
         self.unchecked_until_ms = self.true_ms + CHECKED_WITHIN_MS;
         for _ in 0..5 {
             self.check_random_restore()?;
         }
+
+        // After that, the backup must become restorable again.
         self.run_for(CHECKED_WITHIN_MS)?;
         self.wait_for_health()?;
         self.check_restore(Target::Latest)?;
         Ok(())
     }
 
+    /// Damages the object at one of `paths`, unless it is already deleted.
+    fn damage_one_of(&mut self, paths: &[String]) {
+        let path = self.rng.pick(paths);
+        let other_path = self.rng.pick(paths);
+        let Some(mut contents) = self.store.read(path) else { return };
+        let offset = self.rng.below(contents.len() as u64) as usize;
+
+        // Replace the object with another, truncate it, flip a bit, or delete it.
+        let damaged = match self.rng.below(4) {
+            0 => self.store.read(other_path),
+            1 => Some(contents[..offset].to_vec()),
+            2 if !contents.is_empty() => {
+                contents[offset] ^= 1 << self.rng.below(8);
+                Some(contents)
+            }
+            _ => None,
+        };
+
+        self.trace(|| format!("damaging {path}"));
+        self.store.write(path, damaged);
+    }
+
     /// Appends a change that grants a lease, without knowing a secret key.
     fn forgery(&mut self) -> Result<(), String> {
-        // Without authentication, anyone who has the public key can encrypt.
+        // Without authentication, anyone who has the public key can encrypt, so only a plaintext
+        // forgery can be detected. Without any keys, none can.
         let Keys { encryption, is_authenticated } = self.flags.keys;
         let forged_keys = match (encryption, is_authenticated) {
             (0, false) => return Ok(()),
             (_, false) => Keys::default(),
             (_, true) => Keys { encryption, is_authenticated: false },
         };
+
         self.wait_until_complete()?;
         let tip = self.production().status().restorable.ok_or("nothing is restorable")?;
+        let path = self.write_forged_change(tip, forged_keys)?;
 
+        // A restore of the latest state must refuse. The forged change creates no revision.
+        self.unchecked_until_ms = self.true_ms + 1;
+        let is_restored = self.check_restore(Target::Latest)?;
+        self.check_restore(Target::Revision(tip.end.revision))?;
+
+        // Delete the forgery.
+        self.store.write(&path, None);
+        if is_restored { Err("a forged change was restored".to_owned()) } else { Ok(()) }
+    }
+
+    /// Writes a change file that follows `tip` and is sealed with `forged_keys`. Returns its path.
+    fn write_forged_change(&self, tip: Object, forged_keys: Keys) -> Result<String, String> {
         let end = Point { position: tip.end.position + 1, fingerprint: 1, ..tip.end };
         let writes = vec![Write::lease(99, Some(99))];
         let forged = Delta { point: end, writes };
@@ -485,13 +516,8 @@ impl World {
             format::write_changes(tip.end, [(&forged, tip.time)].into_iter(), out, &|_| ())
         });
         sealed.map_err(|e| e.to_string())?;
+
         self.store.write(&path, Some(contents));
-
-        self.unchecked_until_ms = self.true_ms + 1;
-        let is_restored = self.check_restore(Target::Latest)?;
-        self.check_restore(Target::Revision(end.revision))?;
-        self.store.write(&path, None);
-
-        if is_restored { Err("a forged change was restored".to_owned()) } else { Ok(()) }
+        Ok(path)
     }
 }

@@ -21,8 +21,8 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use store::Store;
 use store::capture::Delta;
+use store::{Applied, Store};
 
 /// Interval at which the uploaders run, in milliseconds.
 const STEP_MS: u64 = 100;
@@ -167,25 +167,12 @@ impl World {
         Ok(())
     }
 
+    /// Runs a task of the uploader on member `id`, and queues the result for its next step.
     fn run_backup_task(&mut self, id: u64, task: Task) -> Result<(), String> {
         let now = self.backup_now();
         let kind = task.kind();
         let applied = self.visible(id)?;
-
-        let mut database = None;
-        if kind == TaskKind::Snapshot {
-            let period = Period { start: None, end: now };
-            let point = applied.db_snapshot_point();
-            database =
-                source::read_database(&applied).map(|db| source::database(db, point, period));
-        }
-
-        let source = Instant {
-            now,
-            confirmation: Confirmation { point: applied.point(), at: Some(now) },
-            provenance: Some(self.process(id).member.provenance().clone()),
-            database: Cell::new(database),
-        };
+        let source = self.backup_source(id, &applied, kind);
 
         // This stands in for the linearizable read, which has its own checks.
         if kind == TaskKind::List && applied.index().0 < self.history.last_index() {
@@ -193,12 +180,14 @@ impl World {
             return Ok(());
         }
 
+        // Run the task against a store that may be down or lose its responses.
         let Backups { store, rng, down_until_ms, .. } = &mut self.backups;
         store.set_down(now.unix_ms < *down_until_ms);
         store.set_loses_responses(rng.one_in(20));
         let keys = WriteKeys::default();
         let result = Worker { store: &**store, source: &source, keys: &keys }.run(task);
 
+        // Occasionally restore a recent revision.
         if kind == TaskKind::Changes && self.backups.rng.one_in(30) {
             let back = self.backups.rng.below(20) as i64;
             let target = Target::Revision(Revision(applied.revision().0 - back));
@@ -209,6 +198,26 @@ impl World {
 
         self.backup_process(id).finished.push((kind, result));
         Ok(())
+    }
+
+    /// Returns the cluster as a task of this `kind` sees it on member `id`, whose state is
+    /// `applied`.
+    fn backup_source(&mut self, id: u64, applied: &Arc<Applied>, kind: TaskKind) -> Instant {
+        let now = self.backup_now();
+
+        let mut database = None;
+        if kind == TaskKind::Snapshot {
+            let period = Period { start: None, end: now };
+            let point = applied.db_snapshot_point();
+            database = source::read_database(applied).map(|db| source::database(db, point, period));
+        }
+
+        Instant {
+            now,
+            confirmation: Confirmation { point: applied.point(), at: Some(now) },
+            provenance: Some(self.process(id).member.provenance().clone()),
+            database: Cell::new(database),
+        }
     }
 
     /// Restores `target`, and compares the result with the model. Returns its position, or the

@@ -102,7 +102,7 @@ impl World {
         }
     }
 
-    fn random_running_member(&mut self) -> Option<u64> {
+    pub(super) fn random_running_member(&mut self) -> Option<u64> {
         let running: Vec<u64> =
             self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
         if running.is_empty() {
@@ -388,12 +388,14 @@ impl World {
             return Ok(false);
         }
 
+        // The member checked permissions in some state between the request and the response.
         let states = pending.applied_index..=self.visible(node)?.index().0;
         let window = Window { history: &self.history, states };
         let is_forbidden =
             window.check_admission(&pending.principal, &pending.request, result.as_ref().err())?;
         self.report.forbidden_at_admission += u64::from(is_forbidden);
 
+        // A permitted downgrade may still fail its validation, which also precedes the proposal.
         match &pending.request {
             Request::Downgrade(request) if !is_forbidden && !request.version.is_empty() => {
                 self.check_downgrade(node, pending, request, result)

@@ -1,7 +1,7 @@
 //! Fault injection for processes, machines, network links and disks.
 
 use super::checks::{durability, index};
-use super::node::{Input, Node};
+use super::node::{Effects, Input, Node, Process};
 use super::plan::Fault;
 use super::world::{Event, World};
 use crate::files;
@@ -147,6 +147,7 @@ impl World {
     /// Corrupts a few checksummed bytes in one file, whether or not the member is running. All
     /// corruption goes to the same member until it is replaced.
     fn corrupt_file(&mut self, id: u64) {
+        // Choose the member.
         let corrupted =
             self.nodes.values().find(|node| node.has_injected_corruption).map(|node| node.id);
         let id = corrupted.unwrap_or(id);
@@ -190,9 +191,14 @@ impl World {
             node.has_injected_corruption |= node.disk.corrupt(path, *offset as u64, xor);
         }
 
-        let is_snap_file = path.extension().is_some_and(|ext| ext == "snap");
-        let kind = if is_database { 2 } else { usize::from(is_snap_file) };
-        self.report.corrupted_files[kind] += 1;
+        let [in_wal, in_snap_file, in_database] = &mut self.report.corrupted_files;
+        if is_database {
+            *in_database += 1;
+        } else if path.extension().is_some_and(|ext| ext == "snap") {
+            *in_snap_file += 1;
+        } else {
+            *in_wal += 1;
+        }
         self.log_event(|| format!("{id:x}: corrupted bytes {offsets:?} of {}", path.display()));
     }
 
@@ -361,42 +367,10 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let Some(mut process) = node.process.take() else { return };
 
-        // A backend job normally runs within a single event. Run part of it now to simulate a crash
-        // in the middle.
-        if let Some(job) = process.flush_job.take()
-            && !node.disk.crashed()
-        {
-            node.disk.crash_after(self.rng.below(JOB_OPERATIONS));
-            let failure = job.run(&|_| ()).err();
+        self.interrupt_job(id, &mut process);
+        self.count_interrupted_work(id, &process);
 
-            let is_interrupted = failure.is_some() && node.disk.crashed();
-            let has_fault = is_interrupted
-                || node.is_disk_fault_armed
-                || node.has_injected_corruption
-                || node.may_need_repair;
-            assert!(
-                failure.is_none() || has_fault,
-                "{id:x}: job failed without a fault: {failure:?}"
-            );
-
-            let is_defrag = process.job_kind == Some(JobKind::Defragment);
-            self.report.interrupted_jobs += u64::from(is_interrupted);
-            self.report.crashes_in_defrag += u64::from(is_interrupted && is_defrag);
-        }
-
-        // Count the situations that the crash interrupts.
-        let is_compacting = process.member.is_compacting();
-        let model = self.history.model(process.visible.index().0);
-        let latest_events = model.map(|model| model.events(model.revision));
-        let is_deletion =
-            latest_events.is_some_and(|events| events.iter().any(|event| event.delete));
-        self.report.crashes_before_apply += u64::from(process.has_unapplied());
-        self.report.crashes_in_compaction += u64::from(is_compacting);
-        self.report.crashes_compacting_deletes += u64::from(is_compacting && is_deletion);
-        self.report.crashes_with_alarm += u64::from(!self.history.newest().alarms.is_empty());
-        self.report.crashes_before_sync += u64::from(node.shadow.synced() < node.shadow.last());
-        self.report.crashes_in_install += u64::from(node.install_pending);
-
+        let node = self.nodes.get_mut(&id).expect("the node exists");
         node.install_pending = false;
         node.disk.crash_now();
         self.calls.retain(|_, pending| pending.node != id);
@@ -407,30 +381,59 @@ impl World {
         self.report.crashes += 1;
     }
 
+    /// Runs part of the pending backend job of a crashing `process`, to simulate a crash in the
+    /// middle. A job normally runs within a single event.
+    fn interrupt_job(&mut self, id: u64, process: &mut Process) {
+        let node = &self.nodes[&id];
+        let Some(job) = process.flush_job.take() else { return };
+        if node.disk.crashed() {
+            return;
+        }
+
+        node.disk.crash_after(self.rng.below(JOB_OPERATIONS));
+        let failure = job.run(&|_| ()).err();
+
+        let is_interrupted = failure.is_some() && node.disk.crashed();
+        let has_fault = is_interrupted
+            || node.is_disk_fault_armed
+            || node.has_injected_corruption
+            || node.may_need_repair;
+        assert!(failure.is_none() || has_fault, "{id:x}: job failed without a fault: {failure:?}");
+
+        let is_defrag = process.job_kind == Some(JobKind::Defragment);
+        self.report.interrupted_jobs += u64::from(is_interrupted);
+        self.report.crashes_in_defrag += u64::from(is_interrupted && is_defrag);
+    }
+
+    /// Counts the situations that the crash of `process` interrupts.
+    fn count_interrupted_work(&mut self, id: u64, process: &Process) {
+        let node = &self.nodes[&id];
+        let is_compacting = process.member.is_compacting();
+        let model = self.history.model(process.visible.index().0);
+        let latest_events = model.map(|model| model.events(model.revision));
+        let is_deletion =
+            latest_events.is_some_and(|events| events.iter().any(|event| event.delete));
+
+        self.report.crashes_before_apply += u64::from(process.has_unapplied());
+        self.report.crashes_in_compaction += u64::from(is_compacting);
+        self.report.crashes_compacting_deletes += u64::from(is_compacting && is_deletion);
+        self.report.crashes_with_alarm += u64::from(!self.history.newest().alarms.is_empty());
+        self.report.crashes_before_sync += u64::from(node.shadow.synced() < node.shadow.last());
+        self.report.crashes_in_install += u64::from(node.install_pending);
+    }
+
     /// Boots the machine, checks what survived on its disk, and starts the member.
     pub(super) fn restart(&mut self, id: u64, crash: Crash) -> Result<(), String> {
         let now_us = self.queue.now_us();
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_none()) else {
+        let is_down = self.nodes.get(&id).is_some_and(|node| node.process.is_none());
+        if !is_down {
             return Ok(());
-        };
-
-        node.disk.reboot(crash);
-        node.disk.inject(disk::Fault::Heal);
-        self.report.stranded_wals += u64::from(durability::check_wal(&node.disk).is_err());
-
-        // Skip the file checks for members with injected corruption: if the latest meta page is
-        // damaged, the backend falls back to the previous commit, so its consistent index may
-        // decrease.
-        let mut stored_index = 0;
-        if !node.has_injected_corruption && !node.may_need_repair {
-            let known_index = node.flushed_index.max(node.startup_index);
-            stored_index = check_files(node, known_index)?;
-
-            self.report.crashes_after_unconfirmed_flush +=
-                u64::from(node.unconfirmed_flush && crash != Crash::Keep);
-            node.unconfirmed_flush = crash == Crash::Keep && stored_index > known_index;
         }
 
+        let stored_index = self.reboot_machine(id, crash)?;
+
+        // A bad disk usually crashes again during startup.
+        let node = self.nodes.get_mut(&id).expect("the node exists");
         node.is_disk_fault_armed = false;
         let has_bad_disks = !self.liveness_phase && self.plan.faults.contains(&Fault::BadDisk);
         if has_bad_disks && self.rng.below(CLEAN_BOOT_ONE_IN) > 0 {
@@ -438,25 +441,14 @@ impl World {
             node.disk.crash_after(self.rng.below(40));
         }
 
+        // Start the member. Only an injected fault excuses a failure.
         match node.boot(now_us, &mut self.rng, &self.plan) {
             Ok(effects) => {
                 node.startup_index = stored_index;
                 node.repair = None;
                 node.download = None;
-
-                self.leases_reset_us = self.queue.now_us();
-                self.log_event(|| format!("{id:x}: started"));
-
-                self.report.corruptions_survived +=
-                    u64::from(self.nodes[&id].has_injected_corruption);
-
-                let incarnation = self.nodes[&id].incarnation;
-                self.on_started(id)?;
-                if self.is_running(id, incarnation) {
-                    self.finish_step(id, effects)
-                } else {
-                    Ok(())
-                }
+                self.report.corruptions_survived += u64::from(node.has_injected_corruption);
+                self.finish_startup(id, effects)
             }
             Err(e) if node.disk.crashed() => {
                 self.log_event(|| format!("{id:x}: crashed during startup: {e}"));
@@ -478,6 +470,42 @@ impl World {
             }
             Err(e) => Err(format!("{id:x} failed to restart: {e}")),
         }
+    }
+
+    /// Reboots the machine of member `id` and checks its files. Returns the consistent index in its
+    /// backend, or 0 if the files may be damaged.
+    fn reboot_machine(&mut self, id: u64, crash: Crash) -> Result<u64, String> {
+        let node = self.nodes.get_mut(&id).expect("the node exists");
+        node.disk.reboot(crash);
+        node.disk.inject(disk::Fault::Heal);
+        self.report.stranded_wals += u64::from(durability::check_wal(&node.disk).is_err());
+
+        // Skip the file checks for members with injected corruption: if the latest meta page is
+        // damaged, the backend falls back to the previous commit, so its consistent index may
+        // decrease.
+        if node.has_injected_corruption || node.may_need_repair {
+            return Ok(0);
+        }
+
+        let known_index = node.flushed_index.max(node.startup_index);
+        let stored_index = check_files(node, known_index)?;
+
+        self.report.crashes_after_unconfirmed_flush +=
+            u64::from(node.unconfirmed_flush && crash != Crash::Keep);
+        node.unconfirmed_flush = crash == Crash::Keep && stored_index > known_index;
+        Ok(stored_index)
+    }
+
+    /// Checks a member that has just started, and releases the `effects` of its startup.
+    fn finish_startup(&mut self, id: u64, effects: Effects) -> Result<(), String> {
+        self.leases_reset_us = self.queue.now_us();
+        self.log_event(|| format!("{id:x}: started"));
+
+        let incarnation = self.nodes[&id].incarnation;
+        self.on_started(id)?;
+
+        // The checks read the disk, which can trigger a fault that stops the member.
+        if self.is_running(id, incarnation) { self.finish_step(id, effects) } else { Ok(()) }
     }
 
     /// Checks that a restarted member kept its durable entries and that its state matches the

@@ -94,6 +94,18 @@ impl Default for History {
     }
 }
 
+/// Adds the version and auth changes between two consecutive states to `report`.
+fn count_state_changes(before: &Model, after: &Model, report: &mut Report) {
+    let is_version_raised =
+        before.cluster_version.is_some() && after.cluster_version > before.cluster_version;
+    report.versions_lowered += u64::from(after.cluster_version < before.cluster_version);
+    report.versions_raised += u64::from(is_version_raised);
+    report.downgrades += u64::from(after.downgrade.is_some() && before.downgrade.is_none());
+
+    report.auth_changes += u64::from(after.auth.revision > before.auth.revision);
+    report.auth_enabled += u64::from(after.auth.enabled && !before.auth.enabled);
+}
+
 impl History {
     pub fn last_index(&self) -> u64 {
         self.log.len() as u64
@@ -124,6 +136,7 @@ impl History {
     /// Fails if another member applied a different entry at this index, or the request was already
     /// applied.
     pub fn record_applied(&mut self, entry: &Entry) -> Result<bool, String> {
+        // The entry must either equal a known one, or be the next in the log.
         if let Some(known) = self.at(entry.index.0) {
             if known.entry != *entry {
                 return Err(format!(
@@ -140,6 +153,7 @@ impl History {
             ));
         }
 
+        // Track the request, which must be applied at most once. Entries without one have ID 0.
         let Decoded { id, auth_info, op, cluster_version, lease_checkpoints } = decode(entry)?;
         self.lease_checkpoints += lease_checkpoints;
         if id != 0 {
@@ -188,52 +202,56 @@ impl History {
         report.lease_checkpoints = self.lease_checkpoints;
 
         let transitions = self.models.iter().zip(&self.models[1..]);
-        for (committed, (before, model)) in self.log.iter().zip(transitions) {
-            let is_version_raised =
-                before.cluster_version.is_some() && model.cluster_version > before.cluster_version;
-            report.versions_lowered += u64::from(model.cluster_version < before.cluster_version);
-            report.versions_raised += u64::from(is_version_raised);
-            report.downgrades += u64::from(model.downgrade.is_some() && before.downgrade.is_none());
-            report.auth_changes += u64::from(model.auth.revision > before.auth.revision);
-            report.auth_enabled += u64::from(model.auth.enabled && !before.auth.enabled);
+        for (committed, (before, after)) in self.log.iter().zip(transitions) {
+            count_state_changes(before, after, report);
+            self.count_request(committed, before, after, report);
+        }
+    }
 
-            match committed.outcome {
-                Some(Err(api::Error::PermissionDenied | api::Error::UserEmpty)) => {
-                    report.forbidden_at_apply += 1
-                }
-                Some(Err(api::Error::AuthOldRevision)) => report.old_auth_revisions += 1,
-                Some(Err(api::Error::Corrupt)) => report.refused_as_corrupt += 1,
-                _ => {}
+    /// Adds a `committed` request, which led from the state `before` to `after`, to `report`.
+    fn count_request(
+        &self,
+        committed: &Committed,
+        before: &Model,
+        after: &Model,
+        report: &mut Report,
+    ) {
+        // Count it by its error.
+        match committed.outcome {
+            Some(Err(api::Error::PermissionDenied | api::Error::UserEmpty)) => {
+                report.forbidden_at_apply += 1
             }
+            Some(Err(api::Error::AuthOldRevision)) => report.old_auth_revisions += 1,
+            Some(Err(api::Error::Corrupt)) => report.refused_as_corrupt += 1,
+            _ => {}
+        }
 
-            let is_ok = committed.outcome.as_ref().is_some_and(Result::is_ok);
-            match &committed.op {
-                Some(Op::Txn(txn)) => {
-                    report.failed_txns += u64::from(!is_ok);
-                    report.compacted_txns +=
-                        u64::from(committed.outcome == Some(Err(api::Error::Compacted)));
-                    report.future_txns +=
-                        u64::from(committed.outcome == Some(Err(api::Error::FutureRev)));
-                    report.swaps += u64::from(has_swapped(txn, committed.outcome.as_ref()));
-                    report.rewritten +=
-                        u64::from(model.revision > before.revision && rewrites(model));
-                    report.nested_txns += u64::from(ops::is_nested(txn));
-                }
-                Some(Op::Compact(compaction)) if is_ok => {
-                    let is_requested = self.compactions.contains(&compaction.revision);
-                    let is_deletion =
-                        model.events(compaction.revision).iter().any(|event| event.delete);
-                    report.compactions += 1;
-                    report.auto_compactions += u64::from(!is_requested);
-                    report.compacted_deletes += u64::from(is_deletion);
-                }
-                Some(Op::Alarm(alarm))
-                    if alarm.action == pb::alarm_request::AlarmAction::Activate as i32 =>
-                {
-                    report.alarms += 1
-                }
-                _ => {}
+        // Count it by its kind.
+        let is_ok = committed.outcome.as_ref().is_some_and(Result::is_ok);
+        let failed_with = |error| committed.outcome == Some(Err(error));
+        match &committed.op {
+            Some(Op::Txn(txn)) => {
+                report.failed_txns += u64::from(!is_ok);
+                report.compacted_txns += u64::from(failed_with(api::Error::Compacted));
+                report.future_txns += u64::from(failed_with(api::Error::FutureRev));
+                report.swaps += u64::from(has_swapped(txn, committed.outcome.as_ref()));
+                report.rewritten += u64::from(after.revision > before.revision && rewrites(after));
+                report.nested_txns += u64::from(ops::is_nested(txn));
             }
+            Some(Op::Compact(compaction)) if is_ok => {
+                let is_requested = self.compactions.contains(&compaction.revision);
+                let is_deletion =
+                    after.events(compaction.revision).iter().any(|event| event.delete);
+                report.compactions += 1;
+                report.auto_compactions += u64::from(!is_requested);
+                report.compacted_deletes += u64::from(is_deletion);
+            }
+            Some(Op::Alarm(alarm))
+                if alarm.action == pb::alarm_request::AlarmAction::Activate as i32 =>
+            {
+                report.alarms += 1
+            }
+            _ => {}
         }
     }
 

@@ -95,6 +95,7 @@ impl World {
     /// Destroys the data of as many members as the cluster tolerates, or fewer. Some of their
     /// machines restart with unchanged flags.
     fn lose_member(&mut self) {
+        // Wait until the membership is complete, and every member has flushed it.
         let knows_members = |node: &Node| node.flushed_index >= self.joiners.changed_index;
         if !self.is_membership_complete() || !self.nodes.values().all(knows_members) {
             return;
@@ -110,16 +111,22 @@ impl World {
             self.crash(member.id, Crash::Lose);
             self.joiners.lost.insert(member.id);
 
-            if !self.rng.one_in(3) {
-                let cluster_id = ClusterId(CLUSTER_ID);
-                let id = MemberId(member.id);
-                let members = self.nodes[&member.id].initial_members.clone();
-                let initial =
-                    (!members.is_empty()).then_some(InitialCluster { cluster_id, id, members });
-                self.joiners.replaced.insert(member.id);
-                self.start_joiner(member.peer_ur_ls, initial);
+            let restarts = !self.rng.one_in(3);
+            if restarts {
+                self.restart_without_data(member);
             }
         }
+    }
+
+    /// Starts a joiner with the peer URLs and the flags of a `member` that has lost its data.
+    fn restart_without_data(&mut self, member: pb::Member) {
+        let cluster_id = ClusterId(CLUSTER_ID);
+        let id = MemberId(member.id);
+        let members = self.nodes[&member.id].initial_members.clone();
+        let initial = (!members.is_empty()).then_some(InitialCluster { cluster_id, id, members });
+
+        self.joiners.replaced.insert(member.id);
+        self.start_joiner(member.peer_ur_ls, initial);
     }
 
     fn start_joiner(&mut self, peer_urls: Vec<String>, initial: Option<InitialCluster>) {
@@ -212,6 +219,7 @@ impl World {
             self.joiners.added_us.entry(learner.id).or_insert(now_us);
         }
 
+        // Every promotion and removal must be justified.
         let voters = after.iter().filter(|m| !m.is_learner).count();
         for old in &self.members.1 {
             let id = old.id;
@@ -219,6 +227,7 @@ impl World {
                 self.plan.faults.is_empty() && has_started(old) && !self.joiners.lost.contains(&id);
 
             match after.iter().find(|m| m.id == id) {
+                // The member was promoted.
                 Some(new) if old.is_learner && !new.is_learner => {
                     let age_us = now_us - self.joiners.added_us[&id];
                     let is_leader_too_early = !promotes_itself(id) && age_us < STABLE_US;
@@ -228,6 +237,8 @@ impl World {
                     self.report.promoted_automatically += 1;
                 }
                 Some(_) => {}
+
+                // The member was removed.
                 None if self.joiners.replaced.contains(&id) => self.report.rejoined += 1,
                 None if !old.is_learner && voters < Autopilot::default().min_voters => {
                     return Err(format!("removing dead member {id:x} left {voters} voters"));

@@ -27,16 +27,47 @@ const OLD_HASHES: u64 = 3;
 /// Maximum duration of the fault phase. It ends earlier once all planned requests have been sent.
 const FAULT_PHASE_US: u64 = 120 * SECOND_US;
 
+/// The probe round that grants leases.
+const GRANT_ROUND: usize = 0;
+/// The probe round that deletes a key, reads it and renews a lease.
+const SERVE_ROUND: usize = 1;
+/// The probe round that puts a key, which needs free space.
+const PUT_ROUND: usize = 2;
+
 /// Progress of the probe requests that verify that every voter serves clients in the liveness
 /// phase.
 #[derive(Debug, Default)]
 pub(super) struct Probes {
-    /// Number of completed rounds of probe requests. Round one grants leases; round two renews a
-    /// lease, writes and reads; round three puts a key.
+    /// The current round of probe requests. All are complete once it exceeds [`PUT_ROUND`].
     round: usize,
-    /// Values that the run's counters of acknowledged writes, reads and lease renewals must reach
-    /// for the current probe round to be complete.
-    wanted: Option<[u64; 3]>,
+    /// Values that the run's counters must reach for the current round to be complete.
+    wanted: Option<Successes>,
+}
+
+/// Numbers of successful requests.
+#[derive(Clone, Copy, Debug, Default)]
+struct Successes {
+    writes: u64,
+    reads: u64,
+    renewals: u64,
+}
+
+impl Successes {
+    /// Returns whether every number is at least that in `wanted`.
+    fn reaches(self, wanted: Successes) -> bool {
+        self.writes >= wanted.writes
+            && self.reads >= wanted.reads
+            && self.renewals >= wanted.renewals
+    }
+
+    /// Returns these numbers after each of `voters` voters has added `per_voter`.
+    fn plus(self, per_voter: Successes, voters: u64) -> Successes {
+        Successes {
+            writes: self.writes + per_voter.writes * voters,
+            reads: self.reads + per_voter.reads * voters,
+            renewals: self.renewals + per_voter.renewals * voters,
+        }
+    }
 }
 
 impl World {
@@ -161,27 +192,31 @@ impl World {
         let voters: Vec<u64> =
             self.members.1.iter().filter(|m| !m.is_learner).map(|m| m.id).collect();
 
-        let completed = [self.report.acknowledged, self.report.reads, self.report.renewed];
-        if let Some(wanted) = self.probes.wanted
-            && completed.iter().zip(wanted).all(|(count, wanted)| *count >= wanted)
-        {
+        // Advance to the next round if enough requests have succeeded.
+        let completed = Successes {
+            writes: self.report.acknowledged,
+            reads: self.report.reads,
+            renewals: self.report.renewed,
+        };
+        if self.probes.wanted.is_some_and(|wanted| completed.reaches(wanted)) {
             self.probes.round += 1;
         }
 
         // There may be no lease if the grants failed for lack of space.
         let lease = self.history.newest().long_lease(MINUTE_S as i64);
+
+        // Decide what this round must achieve.
         let per_voter = match self.probes.round {
-            0 => [0; 3],
-            1 => [1, 1, u64::from(lease.is_some())],
-            2 if self.disk_may_be_full() => {
+            GRANT_ROUND => Successes::default(),
+            SERVE_ROUND => Successes { writes: 1, reads: 1, renewals: u64::from(lease.is_some()) },
+            PUT_ROUND if self.disk_may_be_full() => {
                 self.probes.wanted = None;
                 return Ok(false);
             }
-            2 => [1, 0, 0],
+            PUT_ROUND => Successes { writes: 1, reads: 0, renewals: 0 },
             _ => return Ok(true),
         };
-        let wanted = std::array::from_fn(|n| completed[n] + per_voter[n] * voters.len() as u64);
-        self.probes.wanted = Some(wanted);
+        self.probes.wanted = Some(completed.plus(per_voter, voters.len() as u64));
 
         for id in voters {
             let is_running = self.nodes.get(&id).is_some_and(|node| node.process.is_some());
@@ -201,14 +236,16 @@ impl World {
         was_full && self.plan.faults.contains(&Fault::FullDisk)
     }
 
+    /// Sends the requests of the current probe round to member `id`.
     fn probe(&mut self, id: u64, lease: Option<i64>) -> Result<(), String> {
-        if self.probes.round == 0 {
+        if self.probes.round == GRANT_ROUND {
             let op = crate::ops::Op::Grant { id: 0, ttl: PROBE_TTL_S };
             return self.call(id, CallKind::Write(op.clone()), op.request());
         }
 
         // A put needs space, so it must succeed only if neither a quota nor an alarm can reject it.
-        if self.probes.round == 2 && self.plan.quota == 0 && !self.plan.toggles_corrupt_alarm {
+        let may_reject_puts = self.plan.quota != 0 || self.plan.toggles_corrupt_alarm;
+        if self.probes.round == PUT_ROUND && !may_reject_puts {
             // Use a unique value, so that this put is not mistaken for one that another member
             // rejected.
             let value = format!("{id:x} has room at {}", self.queue.now_us());

@@ -31,13 +31,14 @@ impl World {
             self.reconcile()?;
         }
 
-        let running: Vec<u64> =
-            self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
-        if running.is_empty() {
-            return Ok(());
-        }
-        let receiver = running[self.rng.below(running.len() as u64) as usize];
+        let Some(receiver) = self.random_running_member() else { return Ok(()) };
+        let Some(request) = self.random_membership_change() else { return Ok(()) };
+        self.call(receiver, CallKind::Member, request)
+    }
 
+    /// Returns a request to promote, add or remove a member, or `None` if the cluster is too small
+    /// for the removal that was drawn.
+    fn random_membership_change(&mut self) -> Option<Request> {
         let (_, members) = &self.members;
         let learner = members.iter().find(|m| m.is_learner).map(|m| m.id);
         // Limit a cluster that may shrink to one voter to two members, so that removals often leave
@@ -45,11 +46,12 @@ impl World {
         let members_max = if self.plan.shrink_to_one { 2 } else { MEMBERS_MAX };
         let can_shrink = members.len() > 2 || (members.len() == 2 && self.plan.shrink_to_one);
 
-        let request = match (self.rng.below(3), learner) {
-            (0, Some(id)) => Request::MemberPromote(pb::MemberPromoteRequest { id }),
-            (0..=1, _) if members.len() < members_max => self.member_add_request(),
+        // A change that is not possible falls through to the next one.
+        match (self.rng.below(3), learner) {
+            (0, Some(id)) => Some(Request::MemberPromote(pb::MemberPromoteRequest { id })),
+            (0..=1, _) if members.len() < members_max => Some(self.member_add_request()),
             _ if can_shrink => {
-                let target = &members[self.rng.below(members.len() as u64) as usize];
+                let target = self.rng.pick(members);
 
                 // Do not normally remove one of two voters. If the remaining voter crashes before
                 // it learns that the removal is committed, it needs the removed member's vote
@@ -57,15 +59,13 @@ impl World {
                 let voters = members.iter().filter(|m| !m.is_learner).count();
                 let voters_min = if self.plan.shrink_to_one { 1 } else { 2 };
                 if voters <= voters_min && !target.is_learner {
-                    return Ok(());
+                    return None;
                 }
 
-                Request::MemberRemove(pb::MemberRemoveRequest { id: target.id })
+                Some(Request::MemberRemove(pb::MemberRemoveRequest { id: target.id }))
             }
-            _ => return Ok(()),
-        };
-
-        self.call(receiver, CallKind::Member, request)
+            _ => None,
+        }
     }
 
     /// Sends a MemberUpdate request to member `at`. Some requests deliberately use an unknown
@@ -93,15 +93,12 @@ impl World {
             self.report.replaced += 1;
             return self.reconcile();
         }
+
+        // Come back until both steps have taken effect.
         self.queue.schedule(2_000_000, Event::Replace(id));
+        let Some(receiver) = self.random_running_member() else { return Ok(()) };
 
-        let running: Vec<u64> =
-            self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
-        if running.is_empty() {
-            return Ok(());
-        }
-        let receiver = running[self.rng.below(running.len() as u64) as usize];
-
+        // First remove the member.
         if is_member {
             let request = Request::MemberRemove(pb::MemberRemoveRequest { id });
             return self.call(receiver, CallKind::Member, request);
@@ -114,6 +111,7 @@ impl World {
             return Ok(());
         }
 
+        // Then add a voter in its place.
         let mut request = self.member_add_request();
         if let Request::MemberAdd(add) = &mut request {
             add.is_learner = false;

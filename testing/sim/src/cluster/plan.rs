@@ -165,12 +165,12 @@ impl Plan {
         }
 
         let mut plan = Plan {
-            members: [1, 3, 3, 3, 4, 5, 5][rng.below(7) as usize],
+            members: *rng.pick(&[1, 3, 3, 3, 4, 5, 5]),
             faults,
-            fault_every_us: [300_000, 1_000_000, 5_000_000][rng.below(3) as usize],
+            fault_every_us: *rng.pick(&[300_000, 1_000_000, 5_000_000]),
             target_leaders: rng.one_in(3),
-            max_fault_us: [500_000, 3_000_000, 12_000_000][rng.below(3) as usize],
-            request_every_us: [3_000, 10_000, 40_000][rng.below(3) as usize],
+            max_fault_us: *rng.pick(&[500_000, 3_000_000, 12_000_000]),
+            request_every_us: *rng.pick(&[3_000, 10_000, 40_000]),
             requests: 1000 + rng.below(1000),
             reconfigure: rng.one_in(3),
             self_managed: false,
@@ -178,26 +178,26 @@ impl Plan {
             move_leader: rng.one_in(3),
             defragments: 1,
             db_snapshots: rng.below(2),
-            delay_us: [(50, 200), (100, 5_000), (1_000, 40_000)][rng.below(3) as usize],
+            delay_us: *rng.pick(&[(50, 200), (100, 5_000), (1_000, 40_000)]),
             lost: if rng.one_in(3) { rng.below(100) } else { 0 },
             duplicated: if rng.one_in(3) { rng.below(100) } else { 0 },
             reorder: rng.one_in(2),
-            sync_us: [(50, 300), (200, 3_000), (1_000, 60_000)][rng.below(3) as usize],
+            sync_us: *rng.pick(&[(50, 300), (200, 3_000), (1_000, 60_000)]),
             drift_ppm: if rng.one_in(2) { rng.below(20_000) } else { 0 },
             pre_vote: !rng.one_in(4),
             // Keep lease checkpoints infrequent, because each adds a raft entry and the convergence
             // check needs a moment when all members are at the same index.
             lease_checkpoint_ms: rng.one_in(2).then(|| 10_000 + extra_rng.below(20_000)),
             streams: rng.below(4),
-            ttl: [(1, 6), (2, 60), (500, 4000)][rng.below(3) as usize],
+            ttl: *rng.pick(&[(1, 6), (2, 60), (500, 4000)]),
             big_values: rng.one_in(4),
             snapshot_count: 5 << rng.below(7),
             catchup_entries: 1 + rng.below(30),
             release_entries: 1 + rng.below(100),
-            release_delay_ms: [500, 5_000, 30_000][rng.below(3) as usize],
+            release_delay_ms: *rng.pick(&[500, 5_000, 30_000]),
             flush_bytes: 1 << (10 + rng.below(6)),
             flush_ms: 200 + rng.below(2000),
-            job_delay_us: [10_000, 100_000, 1_000_000][rng.below(3) as usize],
+            job_delay_us: *rng.pick(&[10_000, 100_000, 1_000_000]),
             compaction_batch: 1 + rng.below(8) as usize,
             keys_per_step: usize::MAX,
             auto_compaction_ms: 0,
@@ -221,68 +221,75 @@ impl Plan {
             backups: false,
         };
 
+        plan.draw_newer_options(&mut extra_rng);
+        plan.draw_autopilot(&mut extra_rng);
+        plan
+    }
+
+    /// Draws the newer faults and settings. Reordering the draws changes every seed's plan.
+    fn draw_newer_options(&mut self, rng: &mut Rng) {
         // A corrupted member gets replaced, which could lose the quorum if other membership changes
         // ran concurrently.
-        if extra_rng.one_in(4) && plan.members >= 3 && !plan.reconfigure {
-            plan.faults.push(Fault::Rot);
+        if rng.one_in(4) && self.members >= 3 && !self.reconfigure {
+            self.faults.push(Fault::Rot);
         }
-        if extra_rng.one_in(6) {
-            plan.faults.push(Fault::Jump);
+        if rng.one_in(6) {
+            self.faults.push(Fault::Jump);
         }
 
-        plan.wall_clock_skew_ms = [0, 0, 0, 3_600_000][extra_rng.below(4) as usize];
-        if extra_rng.one_in(6) {
-            plan.unflushed_bytes = plan.flush_bytes * (1 + extra_rng.below(4) as usize);
+        self.wall_clock_skew_ms = *rng.pick(&[0, 0, 0, 3_600_000]);
+        if rng.one_in(6) {
+            self.unflushed_bytes = self.flush_bytes * (1 + rng.below(4) as usize);
         }
-        plan.update_peer_urls = extra_rng.one_in(4);
-        plan.page_size = [4096, 4096, 1024, 16_384][extra_rng.below(4) as usize];
-        plan.outbox = [OUTBOX_MAX, OUTBOX_MAX, 1, 10][extra_rng.below(4) as usize];
-        plan.slow_link = if extra_rng.one_in(4) { 10 } else { 1 };
+        self.update_peer_urls = rng.one_in(4);
+        self.page_size = *rng.pick(&[4096, 4096, 1024, 16_384]);
+        self.outbox = *rng.pick(&[OUTBOX_MAX, OUTBOX_MAX, 1, 10]);
+        self.slow_link = if rng.one_in(4) { 10 } else { 1 };
 
-        plan.auto_compaction_ms =
-            if extra_rng.one_in(4) { 1000 + extra_rng.below(9000) } else { 0 };
+        self.auto_compaction_ms = if rng.one_in(4) { 1000 + rng.below(9000) } else { 0 };
         // Never combine the CORRUPT alarm with auto-compaction. As in Go etcd, a compaction that
         // the alarm rejects is retried forever, so the cluster would never become idle.
-        plan.toggles_corrupt_alarm =
-            extra_rng.one_in(3) && plan.ttl.0 >= 500 && plan.auto_compaction_ms == 0;
+        self.toggles_corrupt_alarm =
+            rng.one_in(3) && self.ttl.0 >= 500 && self.auto_compaction_ms == 0;
 
-        plan.late = if extra_rng.one_in(2) && plan.reorder { 1 + extra_rng.below(20) } else { 0 };
-        if extra_rng.one_in(4) {
-            plan.faults.push(Fault::FullDisk);
+        self.late = if rng.one_in(2) && self.reorder { 1 + rng.below(20) } else { 0 };
+        if rng.one_in(4) {
+            self.faults.push(Fault::FullDisk);
         }
-        plan.keys_per_step = [usize::MAX, 1, 2, 5][extra_rng.below(4) as usize];
-        plan.misdelivered = if extra_rng.one_in(8) { 1 + extra_rng.below(50) } else { 0 };
-        plan.segment_bytes = [8 << 10, 16 << 10, 16 << 10, 64 << 10][extra_rng.below(4) as usize];
+        self.keys_per_step = *rng.pick(&[usize::MAX, 1, 2, 5]);
+        self.misdelivered = if rng.one_in(8) { 1 + rng.below(50) } else { 0 };
+        self.segment_bytes = *rng.pick(&[8 << 10, 16 << 10, 16 << 10, 64 << 10]);
 
-        if extra_rng.one_in(25) {
-            plan.allow_shrinking_to_one();
+        if rng.one_in(25) {
+            self.allow_shrinking_to_one();
         }
-        if extra_rng.one_in(4) {
-            plan.stall = (plan.flush_bytes, 1 + extra_rng.below(8));
+        if rng.one_in(4) {
+            self.stall = (self.flush_bytes, 1 + rng.below(8));
         }
-        plan.slow_apply_us = [1_000, 30_000, 30_000, 2_500_000][extra_rng.below(4) as usize];
+        self.slow_apply_us = *rng.pick(&[1_000, 30_000, 30_000, 2_500_000]);
+    }
 
+    /// Lets autopilot manage the membership or repair damage, if the rest of the plan allows it.
+    fn draw_autopilot(&mut self, rng: &mut Rng) {
         let has_operator =
-            plan.reconfigure || plan.update_peer_urls || plan.faults.contains(&Fault::Rot);
-        plan.self_managed = extra_rng.one_in(2) && plan.members >= 3 && !has_operator;
+            self.reconfigure || self.update_peer_urls || self.faults.contains(&Fault::Rot);
+        self.self_managed = rng.one_in(2) && self.members >= 3 && !has_operator;
 
         // A member that cannot write its checksums, and is then damaged and restarted, has two
         // faults. Checksums are only meant to detect one.
         let breaks_files =
             |fault: &Fault| matches!(fault, Fault::BadDisk | Fault::FullDisk | Fault::Rot);
-        let can_self_heal = plan.members >= 3
-            && !plan.reconfigure
-            && !plan.self_managed
-            && !plan.faults.iter().any(breaks_files);
+        let can_self_heal = self.members >= 3
+            && !self.reconfigure
+            && !self.self_managed
+            && !self.faults.iter().any(breaks_files);
         if can_self_heal {
-            plan.self_healing = true;
-            plan.faults.push(Fault::Flip);
-            if extra_rng.one_in(3) {
-                plan.quota = 100_000 + extra_rng.below(200_000) as i64;
+            self.self_healing = true;
+            self.faults.push(Fault::Flip);
+            if rng.one_in(3) {
+                self.quota = 100_000 + rng.below(200_000) as i64;
             }
         }
-
-        plan
     }
 
     /// Starts with two voters and lets the operator remove either, on a network that loses nothing.

@@ -103,6 +103,7 @@ impl World {
                 .map_err(|e| format!("{id:x}: {e}"))?;
         }
 
+        // Some lists wait for a reader thread, or share the read of an identical list that does.
         let waiter = ((call, pending), principal.clone());
         if let Request::Range(range) = request
             && coalesce::is_list(range)
@@ -116,6 +117,7 @@ impl World {
             return Ok(());
         }
 
+        // Every other read starts now.
         let state = self.visible(id)?;
         let read = RunningRead { waiters: vec![waiter], request: request.clone(), state };
         self.run_read(id, call, read)

@@ -4,7 +4,7 @@
 //! serves fails the ordinary checks, and so does a false alarm on any other member.
 
 use super::node::{Input, Node, Responder};
-use super::world::{Event, Packet, World};
+use super::world::{ANY_INCARNATION, Event, Packet, World};
 use api::{LogIndex, MemberId};
 use member::repair::{Peers, Repair, RepairStep};
 use member::status::{MemberStatus, PeerStatus};
@@ -18,6 +18,8 @@ const DAMAGE: &str = "database file is corrupt";
 const REPAIR_OPERATIONS: u64 = 90;
 /// Number of bytes of a meta page that the checksum file repeats.
 const META_BYTES: usize = 88;
+/// Distance between the copies of the two meta pages in the checksum file, in bytes.
+const META_SLOT_BYTES: usize = 512;
 
 /// A peer's database that has arrived for a repair.
 pub struct Download {
@@ -56,16 +58,18 @@ impl World {
 
         // A database from the leader has no checksum file before its first commit, so damage and a
         // crash at that time would be found only by the comparison with peers.
-        let is_saved = |slot: usize| {
-            let saved_meta = checksums.get(512 * slot..512 * slot + META_BYTES);
-            saved_meta == Some(&db[page_size * slot..][..META_BYTES])
+        let is_meta_saved = |page: usize| {
+            let meta = &db[page_size * page..][..META_BYTES];
+            let slot_start = META_SLOT_BYTES * page;
+            checksums.get(slot_start..slot_start + META_BYTES) == Some(meta)
         };
-        if !(is_saved(0) && is_saved(1)) {
+        if !(is_meta_saved(0) && is_meta_saved(1)) {
             return;
         }
 
+        // Flip a bit in a nonzero byte after the two meta pages.
         let used: Vec<usize> = (2 * page_size..db.len()).filter(|at| db[*at] != 0).collect();
-        let offset = used[self.rng.below(used.len() as u64) as usize];
+        let offset = *self.rng.pick(&used);
         let xor = 1 << self.rng.below(8);
         node.may_need_repair |= node.disk.corrupt(&layout().db, offset as u64, xor);
     }
@@ -150,7 +154,7 @@ impl World {
             Ok(RepairStep::Download(request, sources)) => {
                 let (_, source) = &sources[0];
                 let input = Input::DatabaseRequest { responder, request };
-                self.send_once(id, source.id().0, Packet::Local(0, input));
+                self.send_once(id, source.id().0, Packet::Local(ANY_INCARNATION, input));
             }
             Ok(RepairStep::Wait(obstacle)) => self.log_event(|| format!("{id:x}: {obstacle}")),
             Err(_) if node.disk.crashed() => {}
@@ -230,6 +234,7 @@ impl World {
     /// Checks that member `wrong`, which has just started with a modified value, stops at its next
     /// comparison and is repaired, and that no other member stops.
     pub(super) fn check_divergence(&mut self, wrong: u64) -> Result<(), String> {
+        // The comparison needs an index for which all members have a digest.
         let own_digests = self.visible(wrong)?.digests();
         let peers = self.peer_statuses(wrong).into_values().filter_map(PeerStatus::into_running);
         let peers = Vec::from_iter(peers);
@@ -238,6 +243,7 @@ impl World {
             return Ok(());
         }
 
+        // Let each member compare its digests with those of its peers.
         let mut stopped = Vec::new();
         for id in Vec::from_iter(self.nodes.keys().copied()) {
             let input = Input::Statuses(self.peer_statuses(id));
@@ -255,6 +261,7 @@ impl World {
             }
         }
 
+        // The member must be repaired by the end of another liveness phase.
         self.nodes.get_mut(&wrong).expect("the node exists").may_need_repair = true;
         self.report.divergences += 1;
         self.run_liveness_phase()

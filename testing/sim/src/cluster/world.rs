@@ -86,9 +86,13 @@ pub enum Packet {
     /// A forwarded request that only the leader can serve.
     Request(Responder, Request),
     /// An input from the member's own transport, such as an unreachable peer. It is dropped unless
-    /// the first field is the incarnation (start count) of the running process, or 0.
+    /// the first field is the incarnation (start count) of the running process, or
+    /// [`ANY_INCARNATION`].
     Local(u64, Input),
 }
+
+/// Addresses a [`Packet::Local`] to whichever process is running when it arrives.
+pub(super) const ANY_INCARNATION: u64 = 0;
 
 /// Upper bound on the duration of a member's step, including the wait before it starts.
 pub(super) const MAX_STEP_US: u64 = 50_000;
@@ -521,8 +525,10 @@ impl World {
         // Proposals are sent on a stream, which never duplicates messages.
         let once = message.kind == MessageType::MsgProp;
         let arrivals = self.net.transmit(&mut self.rng, now_us, (from, to), once);
+
+        // The sender notices half of the lost messages.
         if arrivals.is_empty() && self.rng.one_in(2) {
-            let unreachable = Packet::Local(0, Input::Unreachable(MemberId(to)));
+            let unreachable = Packet::Local(ANY_INCARNATION, Input::Unreachable(MemberId(to)));
             self.schedule_arrival(1000, from, unreachable);
         }
 
@@ -560,21 +566,22 @@ impl World {
         };
 
         match packet {
-            Packet::Raft(ref message, sent_us)
-                if self.net.record_if_lost((message.from.0, id), sent_us) => {}
-            Packet::Raft(..) if process.inbox.len() >= INBOX_MAX => {}
-            Packet::Raft(message, _) => self.enqueue(id, Input::raft(message)),
+            Packet::Raft(message, sent_us) => {
+                let is_lost = self.net.record_if_lost((message.from.0, id), sent_us);
+                if !is_lost && process.inbox.len() < INBOX_MAX {
+                    self.enqueue(id, Input::raft(message));
+                }
+            }
             // The forwarding member has already authorized the client.
             Packet::Request(responder, request) => {
                 let call = Call::new(responder, Principal::Member, request, TXN_OPS_MAX);
                 self.enqueue(id, Input::Call(call));
             }
-            Packet::Local(incarnation, input)
-                if incarnation == 0 || incarnation == node.incarnation =>
-            {
-                self.enqueue(id, input)
+            Packet::Local(incarnation, input) => {
+                if incarnation == ANY_INCARNATION || incarnation == node.incarnation {
+                    self.enqueue(id, input);
+                }
             }
-            Packet::Local(..) => {}
             Packet::DbSnapshot(message, db_snapshot) => {
                 return self.receive_db_snapshot(id, message, db_snapshot.into());
             }
@@ -587,7 +594,7 @@ impl World {
     fn undeliverable(&mut self, id: u64, packet: Packet) -> Result<(), String> {
         match packet {
             Packet::Raft(message, _) if self.rng.one_in(2) => {
-                let unreachable = Packet::Local(0, Input::Unreachable(MemberId(id)));
+                let unreachable = Packet::Local(ANY_INCARNATION, Input::Unreachable(MemberId(id)));
                 self.schedule_arrival(1000, message.from.0, unreachable);
             }
             Packet::DbSnapshot(message, _) => self.report_snapshot_status(&message, false),
@@ -599,7 +606,7 @@ impl World {
     pub(super) fn report_snapshot_status(&mut self, message: &Message, arrived: bool) {
         let status = Input::SnapshotStatus { to: message.to, arrived };
         let delay_us = 1 + self.rng.below(5000);
-        self.schedule_arrival(delay_us, message.from.0, Packet::Local(0, status));
+        self.schedule_arrival(delay_us, message.from.0, Packet::Local(ANY_INCARNATION, status));
     }
 
     // ---- WAL writer and flush thread ----
@@ -810,16 +817,19 @@ impl World {
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let process = node.process.as_mut().expect("the member is running");
 
-        let first = process.visible.index() + 1;
-        index::check_order((first - 1).0, applied.index().0).map_err(|e| format!("{id:x}: {e}"))?;
+        let previous_index = process.visible.index();
+        index::check_order(previous_index.0, applied.index().0)
+            .map_err(|e| format!("{id:x}: {e}"))?;
         process.visible = applied.clone();
 
-        self.record_applied(id, first.0)?;
+        // Add the newly applied entries to the history, and compare the state with the model.
+        self.record_applied(id, previous_index.0 + 1)?;
         self.report.states += 1;
         if let Err(e) = state::check(applied, &mut self.history) {
             return self.on_state_error(id, e);
         }
 
+        // Track the member list of the most advanced member.
         let index = applied.index();
         let (members_index, _) = self.members;
         if index > LogIndex(members_index) {
@@ -998,6 +1008,8 @@ impl World {
 
     // ---- watch streams ----
 
+    /// Performs one random action of the member's watch hub, its history reader or its clients, and
+    /// schedules the next one.
     fn watch(&mut self, id: u64) -> Result<(), String> {
         let now_us = self.queue.now_us();
         let model = self.history.newest().clone();
@@ -1029,8 +1041,8 @@ impl World {
             1..=2 => streams.read(&mut self.rng, &model).map_err(|e| format!("{id:x}: {e}"))?,
             3 => self.read_history(id)?,
             _ => {
-                let n = 1 + self.rng.below(8) as usize;
-                streams.pump(n, now_ms, &state);
+                let max_inputs = 1 + self.rng.below(8) as usize;
+                streams.pump(max_inputs, now_ms, &state);
             }
         }
 

@@ -4,6 +4,7 @@ use super::Report;
 use super::ledger::{self, Contents};
 use super::machine::{self, MACHINES, Machine, State, layout};
 use super::world::{World, read_database};
+use api::Identity;
 use disk::{Crash, Fault, SimDisk};
 use member::Input;
 use member::repair::{Order, OrderKind};
@@ -54,6 +55,13 @@ const MISHAPS: [Mishap; 7] = [
     Mishap::Tamper,
 ];
 
+/// A member that is still running when the operator recovers the cluster.
+#[derive(Clone, Copy)]
+struct Survivor {
+    machine: usize,
+    identity: Identity,
+}
+
 /// Injects faults. `order` has the machines in a random order.
 type Episode = fn(&mut World, order: [usize; 3]) -> Result<Expectation, String>;
 
@@ -86,33 +94,37 @@ impl World {
         Ok(self.report)
     }
 
+    /// Injects the faults of a random episode, checks the outcome, and leaves a healthy cluster.
     fn run_episode(&mut self) -> Result<(), String> {
-        let (name, episode) = EPISODE_KINDS[self.rng.below(EPISODE_KINDS.len() as u64) as usize];
-        let first = self.rng.below(3) as usize;
-        let step = 1 + self.rng.below(2) as usize;
-        let order = [0, 1, 2].map(|n| (first + n * step) % MACHINES);
+        let (name, episode) = *self.rng.pick(EPISODE_KINDS);
+        let order = self.shuffle_machines();
 
+        // Inject the faults.
         self.count(format!("episodes: {name}"));
         let expectation = episode(self, order)?;
         self.count(format!("expected: {expectation:?}"));
         self.ledger.is_loss_excused |= expectation == Expectation::Preservation;
-        let copies = self.intact_copies();
+        let copies_before = self.intact_copies();
 
         // A power failure may also interrupt whatever the machines do about the faults.
         if expectation == Expectation::Recovery && self.rng.one_in(3) {
             self.machines[order[0]].disk.crash_after(self.rng.below(150));
         }
+
+        // Let the machines react.
         match expectation {
             Expectation::Recovery => self.recover(name)?,
             Expectation::Safety | Expectation::Preservation => self.run_for(OBSERVATION_MS)?,
         }
 
+        // Whatever the expectation, no write may lose its last copy.
         self.check_states()?;
-        let destroyed = copies.difference(&self.intact_copies()).count();
+        let destroyed = copies_before.difference(&self.intact_copies()).count();
         if destroyed > 0 {
             return Err(format!("the last copies of {destroyed} writes were destroyed: {name}"));
         }
 
+        // Prepare for the next episode, with the operator's help if necessary.
         self.protected.clear();
         self.forbids_repairs = false;
         if expectation != Expectation::Recovery && !self.is_healthy() {
@@ -121,6 +133,13 @@ impl World {
         self.reset_ledger();
         self.unmounted.clear();
         Ok(())
+    }
+
+    /// Returns the numbers of the machines in a random order.
+    fn shuffle_machines(&mut self) -> [usize; 3] {
+        let first = self.rng.below(3) as usize;
+        let step = 1 + self.rng.below(2) as usize;
+        [0, 1, 2].map(|n| (first + n * step) % MACHINES)
     }
 
     // ---- Checks ----
@@ -235,95 +254,140 @@ impl World {
     /// data, or else from the backup.
     fn follow_advice(&mut self) -> Result<(), String> {
         self.count("recoveries by the operator");
-        if self.rng.one_in(2) && self.recover_in_one_command()? {
-            return self.recover("etcdctl cluster recover");
-        }
-        self.stop_all();
-
-        let mut survivors = Vec::new();
-        for (m, machine) in self.machines.iter().enumerate() {
-            let Some(member) = ledger::open_copy(machine, &machine.disk, &layout()) else {
-                continue;
-            };
-            let is_right = Contents::of(member.applied()).is_ok_and(|c| c.wrong.is_empty());
-            let is_member =
-                member.applied().conf_state().voters.contains(&member.identity().member_id);
-            if is_right && is_member {
-                survivors.push((member.raft().last_position(), m));
+        let tries_one_command = self.rng.one_in(2);
+        if tries_one_command {
+            let has_recovered = self.recover_in_one_command()?;
+            if has_recovered {
+                return self.recover("etcdctl cluster recover");
             }
         }
 
-        match survivors.into_iter().max() {
-            Some((_, m)) => self.force_new_cluster(m),
+        self.stop_all();
+        match self.most_complete_machine() {
+            Some(m) => self.force_new_cluster(m),
             None => {
                 self.restore_backup_on(0);
-                (0..MACHINES).for_each(|m| self.start_within(m, 3000));
+                for m in 0..MACHINES {
+                    self.start_within(m, 3000);
+                }
             }
         }
         self.recover("the operator's recovery")
     }
 
+    /// Returns the machine with the most advanced log, among those whose disk holds a voter with
+    /// the right values.
+    fn most_complete_machine(&self) -> Option<usize> {
+        let mut candidates = Vec::new();
+        for (m, machine) in self.machines.iter().enumerate() {
+            let Some(member) = ledger::open_copy(machine, &machine.disk, &layout()) else {
+                continue;
+            };
+
+            let applied = member.applied();
+            let has_right_values = Contents::of(applied).is_ok_and(|c| c.wrong.is_empty());
+            let is_voter = applied.conf_state().voters.contains(&member.identity().member_id);
+            if has_right_values && is_voter {
+                candidates.push((member.raft().last_position(), m));
+            }
+        }
+
+        candidates.into_iter().max().map(|(_, m)| m)
+    }
+
     /// Runs `etcdctl cluster recover`, and wipes the machines that it leaves out. Returns `false`
     /// if the members refuse, or a survivor has a wrong value that only the operator knows of.
     fn recover_in_one_command(&mut self) -> Result<bool, String> {
-        let mut survivors = Vec::new();
-        for (m, machine) in self.machines.iter().enumerate() {
-            let Some(process) = machine.process() else { continue };
-            let assessment = process.member.assess_recovery();
-            let is_right = Contents::of(process.member.applied()).is_ok_and(|c| c.wrong.is_empty());
-            if !assessment.obstacle.is_empty() || !is_right || self.ledger.tampered.is_some() {
-                return Ok(false);
-            }
-            survivors.push((m, process.member.identity(), assessment));
-        }
+        let Some((chosen, survivors)) = self.assess_survivors() else { return Ok(false) };
 
-        // The command refuses members that do not see each other as survivors of one cluster.
-        let Some((_, _, view)) = survivors.first() else { return Ok(false) };
-        let seen = view.members.iter().filter(|report| report.problem.is_empty()).count();
-        if seen != survivors.len() {
-            return Ok(false);
-        }
-
-        let chosen = survivors.iter().find(|(_, identity, _)| identity.member_id.0 == view.chosen);
-        let Some(&(chosen, identity, _)) = chosen else {
-            return Ok(false);
-        };
-
-        let writes = |m: usize| {
-            let machine = &self.machines[m];
-            let mut writes = ledger::recoverable_writes(machine, &machine.disk, &layout());
-            writes.retain(|serial| self.ledger.required.contains(serial));
-            writes
-        };
-        let kept = writes(chosen);
         // A member with a damaged WAL runs, but cannot be recovered.
+        let kept = self.required_writes_on(chosen.machine);
         if kept.is_empty() {
             return Ok(false);
         }
-        if survivors.iter().any(|(m, ..)| !writes(*m).is_subset(&kept)) {
-            return Err(format!("m{chosen} was chosen, but is not the most complete survivor"));
+
+        // Check the choice.
+        let has_other_writes =
+            |survivor: &Survivor| !self.required_writes_on(survivor.machine).is_subset(&kept);
+        if survivors.iter().any(has_other_writes) {
+            let m = chosen.machine;
+            return Err(format!("m{m} was chosen, but is not the most complete survivor"));
         }
 
+        // From now on, only the writes of the chosen member are required.
         self.count("recoveries in one command");
         self.cancel_calls();
         self.ledger.required.retain(|serial| kept.contains(serial));
         self.ledger.is_loss_excused = false;
-        for m in (0..MACHINES).filter(|m| survivors.iter().all(|(survivor, ..)| survivor != m)) {
+
+        // The chosen member becomes a new cluster, which all other machines join.
+        self.wipe_all_except(&survivors);
+        self.give_order(chosen, OrderKind::NewCluster)?;
+        for survivor in survivors {
+            if survivor.machine != chosen.machine {
+                self.give_order(survivor, OrderKind::Rejoin)?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Asks the running members to assess a recovery. Returns the survivor that they choose, and
+    /// all survivors including that one, or `None` if the recovery must not go ahead.
+    fn assess_survivors(&self) -> Option<(Survivor, Vec<Survivor>)> {
+        let mut survivors = Vec::new();
+        let mut assessments = Vec::new();
+        for (m, machine) in self.machines.iter().enumerate() {
+            let Some(process) = machine.process() else { continue };
+            let member = &process.member;
+
+            let assessment = member.assess_recovery();
+            let has_right_values = Contents::of(member.applied()).is_ok_and(|c| c.wrong.is_empty());
+            let has_obstacle = !assessment.obstacle.is_empty();
+            if has_obstacle || !has_right_values || self.ledger.tampered.is_some() {
+                return None;
+            }
+
+            survivors.push(Survivor { machine: m, identity: member.identity() });
+            assessments.push(assessment);
+        }
+
+        // The command refuses members that do not see each other as survivors of one cluster.
+        let view = assessments.first()?;
+        let seen = view.members.iter().filter(|report| report.problem.is_empty()).count();
+        if seen != survivors.len() {
+            return None;
+        }
+
+        let chosen = *survivors.iter().find(|s| s.identity.member_id.0 == view.chosen)?;
+        Some((chosen, survivors))
+    }
+
+    /// Returns the required writes that can be recovered from the disk of machine `m`.
+    fn required_writes_on(&self, m: usize) -> BTreeSet<u64> {
+        let machine = &self.machines[m];
+        let mut writes = ledger::recoverable_writes(machine, &machine.disk, &layout());
+        writes.retain(|serial| self.ledger.required.contains(serial));
+        writes
+    }
+
+    /// Restarts every machine other than the `survivors` with an empty disk and `--join`.
+    fn wipe_all_except(&mut self, survivors: &[Survivor]) {
+        for m in 0..MACHINES {
+            if survivors.iter().any(|survivor| survivor.machine == m) {
+                continue;
+            }
+
             self.stop(m, Crash::Keep, self.now_ms);
             self.wipe(m);
             self.machines[m].flags.initial = None;
             self.machines[m].flags.force_new_cluster = false;
         }
-
-        self.give_order(chosen, Order { member: identity, kind: OrderKind::NewCluster })?;
-        for (m, member, _) in survivors.into_iter().filter(|(m, ..)| *m != chosen) {
-            self.give_order(m, Order { member, kind: OrderKind::Rejoin })?;
-        }
-        Ok(true)
     }
 
-    fn give_order(&mut self, m: usize, order: Order) -> Result<(), String> {
-        let process = self.machines[m].process_mut().ok_or("a survivor has stopped")?;
+    fn give_order(&mut self, survivor: Survivor, kind: OrderKind) -> Result<(), String> {
+        let order = Order { member: survivor.identity, kind };
+        let process =
+            self.machines[survivor.machine].process_mut().ok_or("a survivor has stopped")?;
         process.inbox.push(Input::Recovery { responder: 0, order: Some(order) });
         self.run_for(2000)
     }
@@ -383,31 +447,30 @@ impl World {
 
     /// Stops some machines, possibly by a power failure, and lets each suffer a random mishap.
     fn random_mishaps(&mut self, order: [usize; 3]) -> Result<Expectation, String> {
-        let old_disks: Vec<SimDisk> = self.machines.iter().map(|m| m.disk.fork()).collect();
-        let victims = &order[..[1, 1, 2, 2, 3][self.rng.below(5) as usize]];
+        let victim_count = *self.rng.pick(&[1, 1, 2, 2, 3]);
+        let victims = &order[..victim_count];
+
+        // Copy the disks and keep running, so that a rollback to a copy loses writes.
+        let old_disks: Vec<SimDisk> =
+            self.machines.iter().map(|machine| machine.disk.fork()).collect();
         let is_one_lagging = self.rng.one_in(3);
-        match is_one_lagging {
-            true => self.let_lag(order[2])?,
-            false => self.run_for(3000)?,
+        if is_one_lagging {
+            self.let_lag(order[2])?;
+        } else {
+            self.run_for(3000)?;
         }
 
-        let crash =
-            [Crash::Keep, Crash::Keep, Crash::Random, Crash::Lose][self.rng.below(4) as usize];
-        let stops_all = self.rng.one_in(2);
-        for m in order {
-            if !victims.contains(&m) {
-                self.protect(m);
-            }
-            if stops_all || victims.contains(&m) {
-                self.stop(m, crash, NEVER);
-            }
-        }
-
+        // Each victim suffers a mishap while it is down.
+        let crash = *self.rng.pick(&[Crash::Keep, Crash::Keep, Crash::Random, Crash::Lose]);
+        self.stop_victims(order, victims, crash);
         let mut mishaps = Vec::new();
         for &m in victims {
-            let mishap = MISHAPS[self.rng.below(MISHAPS.len() as u64) as usize];
-            mishaps.push(self.inflict(m, mishap, crash, &old_disks[m]));
+            let mishap = *self.rng.pick(&MISHAPS);
+            let inflicted = self.inflict(m, mishap, crash, &old_disks[m]);
+            mishaps.push(inflicted);
         }
+
+        // Restart every machine that is down.
         for m in order {
             if self.machines[m].process().is_none() {
                 self.start_within(m, 8000);
@@ -416,16 +479,43 @@ impl World {
 
         let expectation = self.expect(&mishaps, is_one_lagging);
         self.ledger.is_loss_excused = expectation == Expectation::Preservation;
+
+        // Unmounted volumes sometimes come back.
         if mishaps.contains(&Mishap::Unmount) && self.rng.one_in(2) {
-            let delay_ms = self.rng.below(15_000);
-            self.run_for(delay_ms)?;
-            for (&m, _) in victims.iter().zip(&mishaps).filter(|(_, m)| **m == Mishap::Unmount) {
+            self.remount_later(victims, &mishaps)?;
+        }
+        Ok(expectation)
+    }
+
+    /// Stops the `victims`, and half of the time the other machines too. The members on those
+    /// others must not be removed.
+    fn stop_victims(&mut self, order: [usize; 3], victims: &[usize], crash: Crash) {
+        let stops_all = self.rng.one_in(2);
+        for m in order {
+            let is_victim = victims.contains(&m);
+            if !is_victim {
+                self.protect(m);
+            }
+            if is_victim || stops_all {
+                self.stop(m, crash, NEVER);
+            }
+        }
+    }
+
+    /// Runs for a random time, and then restarts each victim of [`Mishap::Unmount`] with its
+    /// volume. `mishaps` has the mishap of each of the `victims`.
+    fn remount_later(&mut self, victims: &[usize], mishaps: &[Mishap]) -> Result<(), String> {
+        let delay_ms = self.rng.below(15_000);
+        self.run_for(delay_ms)?;
+
+        for (&m, &mishap) in victims.iter().zip(mishaps) {
+            if mishap == Mishap::Unmount {
                 self.count("volumes mounted again");
                 self.stop(m, Crash::Keep, self.now_ms);
                 self.mount(m);
             }
         }
-        Ok(expectation)
+        Ok(())
     }
 
     /// Inflicts `mishap` on machine `m`, or a similar one if it cannot apply. Returns the one that
@@ -459,7 +549,8 @@ impl World {
 
     /// Returns what `mishaps`, each on another machine, must lead to.
     fn expect(&self, mishaps: &[Mishap], is_one_lagging: bool) -> Expectation {
-        let count = |kinds: &[Mishap]| mishaps.iter().filter(|m| kinds.contains(m)).count();
+        let count =
+            |kinds: &[Mishap]| mishaps.iter().filter(|mishap| kinds.contains(mishap)).count();
         let emptied = count(&[Mishap::Wipe, Mishap::Unmount]);
         let rolled_back = count(&[Mishap::Rollback]);
 
@@ -468,19 +559,25 @@ impl World {
         let is_unaware_quorum = rolled_back > 0 && rolled_back + usize::from(is_one_lagging) > 1;
         // A machine whose flags name no peer cannot know that it had any.
         let starts_alone = self.machines.iter().any(|machine| machine.flags.restores);
-        if is_unaware_quorum || emptied == MACHINES || emptied > 1 && starts_alone {
+        let may_bootstrap_again = emptied == MACHINES || (emptied > 1 && starts_alone);
+        if is_unaware_quorum || may_bootstrap_again {
             return Expectation::Preservation;
         }
 
-        // A lagging member may need a copy of the wrong value before it can witness against it.
-        let may_stay_disputed = count(&[Mishap::Tamper]) > 0;
-        let is_one_database_intact =
-            count(&[Mishap::DamageDatabase]) == mishaps.len() && mishaps.len() < MACHINES;
-        if mishaps.len() == 1 && !(may_stay_disputed && is_one_lagging)
-            || is_one_database_intact && !is_one_lagging
-        {
+        // The cluster recovers from a single mishap, with one exception: a lagging member may need
+        // a copy of a wrong value before it can witness against it.
+        let may_stay_disputed = count(&[Mishap::Tamper]) > 0 && is_one_lagging;
+        if mishaps.len() == 1 && !may_stay_disputed {
             return Expectation::Recovery;
         }
+
+        // It also recovers from damaged databases, if one is intact and no member lags.
+        let are_only_databases_damaged = count(&[Mishap::DamageDatabase]) == mishaps.len();
+        let is_one_intact = mishaps.len() < MACHINES;
+        if are_only_databases_damaged && is_one_intact && !is_one_lagging {
+            return Expectation::Recovery;
+        }
+
         Expectation::Safety
     }
 
@@ -621,26 +718,37 @@ impl World {
             self.restore(second, &backup, &machine::initial_cluster(second, MACHINES));
         }
 
-        if self.rng.one_in(2) {
-            (0..MACHINES).for_each(|m| self.start_within(m, 6000));
-            return Ok(Expectation::Recovery);
+        let has_autopilot = self.rng.one_in(2);
+        if !has_autopilot {
+            return self.start_without_autopilot(restored);
         }
 
+        for m in 0..MACHINES {
+            self.start_within(m, 6000);
+        }
+        Ok(Expectation::Recovery)
+    }
+
+    /// Starts machine `restored` long before or long after the others, all without autopilot, and
+    /// checks that its data survives.
+    fn start_without_autopilot(&mut self, restored: usize) -> Result<Expectation, String> {
         // Without autopilot, empty members do not wait for one that is down.
         let is_restored_first = self.rng.one_in(2);
         self.ledger.is_loss_excused = !is_restored_first;
         for m in 0..MACHINES {
             self.machines[m].flags.autopilot = false;
-            let is_first = (m == restored) == is_restored_first;
+            let is_first = if m == restored { is_restored_first } else { !is_restored_first };
             let until_ms = self.now_ms + if is_first { 0 } else { 8000 };
             self.machines[m].state = State::Down { until_ms };
         }
+
         let copies = self.intact_copies();
         self.run_for(15_000)?;
         if !copies.is_subset(&self.intact_copies()) {
             return Err("an empty cluster has overwritten the restored member".into());
         }
 
+        // Restart all machines with autopilot.
         for m in 0..MACHINES {
             self.machines[m].flags.autopilot = true;
             self.stop(m, Crash::Keep, self.now_ms);

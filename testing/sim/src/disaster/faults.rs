@@ -12,6 +12,19 @@ const SECTOR_BYTES: usize = 512;
 /// The first bytes of a CRC record in the WAL. One begins each batch of records.
 const CRC_RECORD: [u8; 3] = [0x08, 4, 0x10];
 
+/// Returns the offset before which a WAL `segment` may be damaged: its last nonzero byte, or with
+/// `spares_last_batch`, a sector before the start of its last batch.
+fn damageable_end(segment: &[u8], spares_last_batch: bool) -> usize {
+    if !spares_last_batch {
+        return segment.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+    }
+
+    // Records are aligned to 8 bytes, and each follows an 8-byte length.
+    let crc_word = segment.chunks(8).rposition(|word| word.starts_with(&CRC_RECORD));
+    let crc_offset = crc_word.unwrap_or(0) * 8;
+    crc_offset.saturating_sub(8 + SECTOR_BYTES)
+}
+
 impl World {
     /// Gives machine `m` a new, empty disk, and discards the old one.
     pub fn wipe(&mut self, m: usize) {
@@ -69,6 +82,7 @@ impl World {
     /// Zeroes a sector or flips a byte in the WAL of machine `m`, usually near its end. With
     /// `spares_last_batch`, leaves alone the records that a power failure could have torn anyway.
     pub fn damage_wal(&mut self, m: usize, spares_last_batch: bool) {
+        // Choose the last segment, or sometimes the one before it.
         let mut segments = self.segments(m);
         if self.rng.one_in(4) && segments.len() > 1 {
             segments.pop();
@@ -77,23 +91,24 @@ impl World {
         let disk = &self.machines[m].disk;
         let bytes = disk.read_whole(&path).expect("the segment exists");
 
-        let mut end = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
-        if spares_last_batch {
-            let last_batch = bytes.chunks(8).rposition(|word| word.starts_with(&CRC_RECORD));
-            end = (last_batch.unwrap_or(0) * 8).saturating_sub(8 + SECTOR_BYTES);
-        }
+        // Choose an offset.
+        let end = damageable_end(&bytes, spares_last_batch);
         if end == 0 {
             return;
         }
-        let reach = if self.rng.one_in(4) { end } else { end.min(4 * SECTOR_BYTES) };
-        let at = end - 1 - self.rng.below(reach as u64) as usize;
+        let max_distance = if self.rng.one_in(4) { end } else { end.min(4 * SECTOR_BYTES) };
+        let target = end - 1 - self.rng.below(max_distance as u64) as usize;
 
+        // Flip one of the bits there.
         if self.rng.one_in(3) {
-            disk.corrupt(&path, at as u64, 1 << self.rng.below(8));
+            let bit = 1 << self.rng.below(8);
+            disk.corrupt(&path, target as u64, bit);
             return;
         }
-        let start = at - at % SECTOR_BYTES;
-        for (offset, byte) in bytes.iter().enumerate().skip(start).take(SECTOR_BYTES) {
+
+        // Or zero the sector, by XORing each byte with itself.
+        let sector_start = target - target % SECTOR_BYTES;
+        for (offset, byte) in bytes.iter().enumerate().skip(sector_start).take(SECTOR_BYTES) {
             disk.corrupt(&path, offset as u64, *byte);
         }
     }

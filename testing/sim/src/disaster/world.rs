@@ -9,7 +9,7 @@ use super::machine::{
 use crate::rng::Rng;
 use api::pb::etcdserverpb as pb;
 use api::raft::Message;
-use api::{Identity, LogIndex, MemberId, Revision};
+use api::{ClusterId, Identity, LogIndex, MemberId, Revision};
 use disk::{Crash, SimDisk};
 use member::incoming::SnapshotReceiver;
 use member::join::{ClusterView, Joiner, PeerState, PeerStates, Step};
@@ -158,6 +158,7 @@ impl World {
         };
         self.log(|| format!("m{m}: stopped: {error}"));
 
+        // A power failure explains any error. Without one, an internal error is a bug.
         let machine = &self.machines[m];
         if machine.disk.crashed() {
             self.stop(m, Crash::Random, self.now_ms + RESTART_DELAY_MS);
@@ -167,27 +168,16 @@ impl World {
             return Err(format!("m{m}: {error}"));
         }
 
-        let mut delay_ms = RESTART_DELAY_MS;
-        if let Some(process) = machine.process() {
-            let applied = process.member.applied();
-            if matches!(error, Fatal::Diverged(..))
-                && Contents::of(applied).is_ok_and(|contents| contents.wrong.is_empty())
-            {
-                return Err(format!("m{m} has the right data, but was outvoted"));
-            }
-
-            let disk = machine.disk.shared();
-            if let Fatal::Recovering(order, last) = error {
-                let wall_ms = machine::wall_ms(self.now_ms);
-                let _ = AcceptedOrder { order, last, wall_ms, process_id: PROCESS_ID }
-                    .save(&disk, &layout());
-                delay_ms = 0;
-            } else if let Ok(true) =
-                repair::quarantine(&disk, &layout(), &error, applied, machine.flags.autopilot)
-            {
-                delay_ms = 0;
-            }
+        if matches!(error, Fatal::Diverged(..))
+            && let Some(process) = machine.process()
+            && Contents::of(process.member.applied())
+                .is_ok_and(|contents| contents.wrong.is_empty())
+        {
+            return Err(format!("m{m} has the right data, but was outvoted"));
         }
+
+        let restarts_at_once = self.prepare_restart(machine, &error);
+        let delay_ms = if restarts_at_once { 0 } else { RESTART_DELAY_MS };
 
         // A scheduled power failure must still strike the next process.
         self.machines[m].advice = error.to_string();
@@ -195,9 +185,30 @@ impl World {
         Ok(())
     }
 
+    /// Saves the recovery order or the quarantine that `error` calls for, if the member on
+    /// `machine` was running. Returns whether the process restarts at once to act on it.
+    fn prepare_restart(&self, machine: &Machine, error: &Fatal) -> bool {
+        let Some(process) = machine.process() else { return false };
+        let disk = machine.disk.shared();
+
+        if let Fatal::Recovering(order, last) = *error {
+            let wall_ms = machine::wall_ms(self.now_ms);
+            let accepted = AcceptedOrder { order, last, wall_ms, process_id: PROCESS_ID };
+            let _ = accepted.save(&disk, &layout());
+            return true;
+        }
+
+        let applied = process.member.applied();
+        repair::quarantine(&disk, &layout(), error, applied, machine.flags.autopilot)
+            .unwrap_or(false)
+    }
+
+    /// Starts the process of machine `m`, as a member or as a joiner.
     fn start(&mut self, m: usize) -> Result<(), Failure> {
         let machine = &self.machines[m];
         let disk = machine.disk.shared();
+
+        // Finish what the previous process has left: a repair, or a recovery order.
         repair::resume(&disk, &layout())?;
         if let Some(order) = AcceptedOrder::take(&disk, &layout(), PROCESS_ID)? {
             let before = machine.disk.fork();
@@ -207,6 +218,7 @@ impl World {
             }
         }
 
+        // A machine with a WAL is already a member.
         if wal::exists(&disk, &layout().wal).map_err(Fatal::from)? {
             let boot = machine.boot_config(self.now_ms, &mut self.rng);
             return self.boot(m, boot, Vec::new());
@@ -215,16 +227,10 @@ impl World {
         if !machine.flags.autopilot
             && let Some(initial) = machine.flags.initial.clone()
         {
-            let urls = (0..MACHINES).map(url).collect();
-            let statuses = Vec::from_iter(self.running_at(m, urls).into_values());
-            return match member::join::join_restored_peers(&initial, &statuses) {
-                Some(joined) => {
-                    self.join(m, InitialCluster { members: Vec::new(), ..initial }, joined)
-                }
-                None => self.join(m, initial, Joined::default()),
-            };
+            return self.join_without_autopilot(m, initial);
         }
 
+        // Any other machine first asks its peers what to do, in `step_joiner`.
         self.machines[m].state = State::Joining(Box::new(Joiner {
             new_id: MemberId(self.rng.next_u64() >> 1 | 1 << 16),
             name: Some(format!("m{}", machine.number)),
@@ -236,6 +242,17 @@ impl World {
             max_learners: 1,
         }));
         Ok(())
+    }
+
+    /// Starts machine `m` as a member of its `initial` cluster, which peers may have restored.
+    fn join_without_autopilot(&mut self, m: usize, initial: InitialCluster) -> Result<(), Failure> {
+        let urls = (0..MACHINES).map(url).collect();
+        let statuses = Vec::from_iter(self.running_at(m, urls).into_values());
+
+        match member::join::join_restored_peers(&initial, &statuses) {
+            Some(joined) => self.join(m, InitialCluster { members: Vec::new(), ..initial }, joined),
+            None => self.join(m, initial, Joined::default()),
+        }
     }
 
     /// Creates the WAL of machine `m`, and starts its member.
@@ -342,6 +359,7 @@ impl World {
 
     /// Returns the responses to the joiner on machine `m`, from all URLs that it can learn of.
     fn query_peers(&self, m: usize, joiner: &Joiner) -> PeerStates {
+        // Begin with the URLs in the joiner's flags and files.
         let mut urls: Vec<String> = match &joiner.initial {
             Some(initial) => initial.members.iter().flat_map(|m| m.peer_urls.clone()).collect(),
             None => (0..MACHINES).map(url).collect(),
@@ -357,6 +375,7 @@ impl World {
             }
         }
 
+        // Query each URL, and follow the member lists in the responses.
         let mut states = PeerStates::new();
         while let Some(url) = urls.pop() {
             let state = self.peer_state(self.resolve(m, &url));
@@ -416,12 +435,14 @@ impl World {
         self.machines[m].state = State::Repairing(Box::new(repairing));
     }
 
+    /// Runs a round of the repair on machine `m`, if one is due.
     fn step_repair(&mut self, m: usize) -> Result<(), Failure> {
         let State::Repairing(state) = &self.machines[m].state else { return Ok(()) };
         if self.now_ms < state.next_round_ms {
             return Ok(());
         }
 
+        // The repair either completes in this round, or reports an obstacle.
         let before = self.machines[m].disk.fork();
         let peers = self.running_at(m, state.repair.peer_urls(&state.peers));
         let obstacle = match state.repair.next_step(self.now_ms, &state.error, &peers)? {
@@ -435,13 +456,14 @@ impl World {
                 return self.start(m);
             }
             RepairStep::Download(request, sources) => {
-                let (url, source) = sources[self.rng.below(sources.len() as u64) as usize];
+                let (url, source) = *self.rng.pick(&sources);
                 self.request_database(m, url, source, request);
                 "the download has not finished".into()
             }
             RepairStep::Wait(obstacle) => obstacle,
         };
 
+        // Give up, or schedule the next round.
         let State::Repairing(state) = &mut self.machines[m].state else { return Ok(()) };
         if state.repair.is_overdue(self.now_ms) {
             return Err(state.repair.give_up(&state.error, &obstacle).into());
@@ -449,6 +471,8 @@ impl World {
         state.peers = peers;
         state.next_round_ms = self.now_ms + REPAIR_ROUND_MS;
         self.advise(m, obstacle);
+
+        // The error may have passed. If not, the repair continues where it is.
         self.start(m)
     }
 
@@ -567,21 +591,23 @@ impl World {
 
     // ---- Running members ----
 
+    /// Runs the member on machine `m` until its inbox is empty.
     fn step_member(&mut self, m: usize) -> Result<(), Failure> {
         let now_ms = self.now_ms;
         let own = self.process(m).member.identity();
-        let mut active = BTreeMap::new();
-        for peer in self.machines.iter().filter_map(Machine::process) {
-            let Identity { member_id, cluster_id } = peer.member.identity();
-            if cluster_id == own.cluster_id && peer.member.applied().is_removed(own.member_id) {
-                return self.on_removed(m);
-            }
-            if cluster_id == own.cluster_id && member_id != own.member_id {
-                active.insert(member_id, peer.started_ms);
-            }
-        }
-        self.process(m).inbox.push(Input::ActivePeers(active));
 
+        // Any running member of the cluster can tell this one that it was removed.
+        let is_removed = self
+            .processes_in(own.cluster_id)
+            .any(|peer| peer.member.applied().is_removed(own.member_id));
+        if is_removed {
+            return self.on_removed(m);
+        }
+
+        let active_peers = self.active_peers(own);
+        self.process(m).inbox.push(Input::ActivePeers(active_peers));
+
+        // Carrying out the effects of a step may yield inputs for another step.
         while !self.process(m).inbox.is_empty() {
             let process = self.process(m);
             let before = process.member.applied().clone();
@@ -591,9 +617,13 @@ impl World {
             let effects = process.member.step(now_ms)?;
 
             if !effects.wal_tasks.is_empty() {
-                effects.wal_tasks.into_iter().try_for_each(|task| process.wal.execute(task))?;
-                process.inbox.push(Input::WalSynced(Box::new(process.wal.sync()?)));
+                for task in effects.wal_tasks {
+                    process.wal.execute(task)?;
+                }
+                let synced = process.wal.sync()?;
+                process.inbox.push(Input::WalSynced(Box::new(synced)));
             }
+
             for message in effects.messages {
                 self.send(Identity { member_id: message.to, ..own }, message);
             }
@@ -605,6 +635,20 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Returns the running members of a cluster.
+    fn processes_in(&self, cluster_id: ClusterId) -> impl Iterator<Item = &Process> {
+        let processes = self.machines.iter().filter_map(Machine::process);
+        processes.filter(move |process| process.member.identity().cluster_id == cluster_id)
+    }
+
+    /// Returns the start time of each running peer of member `own`.
+    fn active_peers(&self, own: Identity) -> BTreeMap<MemberId, u64> {
+        self.processes_in(own.cluster_id)
+            .map(|process| (process.member.identity().member_id, process.started_ms))
+            .filter(|(id, _)| *id != own.member_id)
+            .collect()
     }
 
     fn process(&mut self, m: usize) -> &mut Process {

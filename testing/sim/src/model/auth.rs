@@ -345,26 +345,13 @@ impl Model {
 
         let response = match request {
             Request::AssignToken(r) => {
-                if !auth.enabled {
-                    return Err(Error::AuthNotEnabled);
-                }
-                if auth.users.get(&r.name).is_none_or(|user| user.no_password) {
-                    return Err(Error::AuthFailed);
-                }
-
+                auth.check_login(&r.name)?;
                 let token = format!("{}.{}", r.simple_token, index - 1);
                 let response = pb::AuthenticateResponse { header, token };
                 return Ok(Response::TokenAssigned { response, auth_revision: auth.revision });
             }
             Request::AuthEnable(_) => {
-                if !auth.enabled {
-                    let root = auth.users.get("root").ok_or(Error::RootUserNotExist)?;
-                    if !root.roles.contains("root") {
-                        return Err(Error::RootRoleNotExist);
-                    }
-                    auth.enabled = true;
-                }
-
+                auth.enable()?;
                 return Ok(Response::AuthEnable(pb::AuthEnableResponse { header }));
             }
             Request::AuthDisable(_) => {
@@ -390,20 +377,11 @@ impl Model {
                 Response::UserList(pb::AuthUserListResponse { header, users })
             }
             Request::UserDelete(r) => {
-                if auth.enabled && r.name == "root" {
-                    return Err(Error::InvalidAuthMgmt);
-                }
-
-                auth.users.remove(&r.name).ok_or(Error::UserNotFound)?;
+                auth.delete_user(&r.name)?;
                 Response::UserDelete(pb::AuthUserDeleteResponse { header })
             }
             Request::UserChangePassword(r) => {
-                let user = auth.user(&r.name)?;
-                user.password = if user.no_password {
-                    Bytes::new()
-                } else {
-                    stored_password(&r.hashed_password)
-                };
+                auth.change_password(r)?;
 
                 // The auth revision advances even if the password is unchanged.
                 auth.revision += 1;
@@ -412,51 +390,19 @@ impl Model {
                 }));
             }
             Request::UserGrantRole(r) => {
-                let role_exists = r.role == "root" || auth.roles.contains_key(&r.role);
-                let user = auth.user(&r.user)?;
-                if !role_exists {
-                    return Err(Error::RoleNotFound);
-                }
-
-                user.roles.insert(r.role.clone());
+                auth.grant_role(r)?;
                 Response::UserGrantRole(pb::AuthUserGrantRoleResponse { header })
             }
             Request::UserRevokeRole(r) => {
-                if auth.enabled && r.name == "root" && r.role == "root" {
-                    return Err(Error::InvalidAuthMgmt);
-                }
-
-                let user = auth.user(&r.name)?;
-                let was_granted = user.roles.remove(&r.role);
-                if !was_granted {
-                    return Err(Error::RoleNotGranted);
-                }
-
+                auth.revoke_role(r)?;
                 Response::UserRevokeRole(pb::AuthUserRevokeRoleResponse { header })
             }
             Request::RoleAdd(r) => {
-                if r.name.is_empty() {
-                    return Err(Error::RoleEmpty);
-                }
-                if auth.roles.contains_key(&r.name) {
-                    return Err(Error::RoleAlreadyExist);
-                }
-
-                auth.roles.insert(r.name.clone(), Vec::new());
+                auth.add_role(&r.name)?;
                 Response::RoleAdd(pb::AuthRoleAddResponse { header })
             }
             Request::RoleGet(r) => {
-                let caller = auth.users.get(&auth_info.user);
-                let holds_role = caller.is_some_and(|user| user.roles.contains(&r.role));
-                auth.check_admin_or_own(auth_info, holds_role)?;
-
-                let granted = auth.roles.get(&r.role).ok_or(Error::RoleNotFound)?;
-                let all = Permission {
-                    perm_type: Type::Readwrite as i32,
-                    key: Bytes::new(),
-                    range_end: Bytes::from_static(&[0]),
-                };
-                let perm = if r.role == "root" { vec![all] } else { granted.clone() };
+                let perm = auth.permissions_of(&r.role, auth_info)?;
                 Response::RoleGet(pb::AuthRoleGetResponse { header, perm })
             }
             Request::RoleList(_) => {
@@ -464,14 +410,7 @@ impl Model {
                 Response::RoleList(pb::AuthRoleListResponse { header, roles })
             }
             Request::RoleDelete(r) => {
-                if auth.enabled && r.role == "root" {
-                    return Err(Error::InvalidAuthMgmt);
-                }
-
-                auth.roles.remove(&r.role).ok_or(Error::RoleNotFound)?;
-                for user in auth.users.values_mut() {
-                    user.roles.retain(|role| *role != r.role);
-                }
+                auth.delete_role(&r.role)?;
                 Response::RoleDelete(pb::AuthRoleDeleteResponse { header })
             }
             Request::RoleGrantPermission(r) => {
@@ -484,13 +423,7 @@ impl Model {
                 }));
             }
             Request::RoleRevokePermission(r) => {
-                let granted = auth.roles.get_mut(&r.role).ok_or(Error::RoleNotFound)?;
-                let position = granted
-                    .iter()
-                    .position(|p| p.key == r.key && p.range_end == r.range_end)
-                    .ok_or(Error::PermissionNotGranted)?;
-
-                granted.remove(position);
+                auth.revoke(r)?;
                 Response::RoleRevokePermission(pb::AuthRoleRevokePermissionResponse { header })
             }
             other => unreachable!("{other:?} is not an auth request"),
@@ -506,6 +439,31 @@ impl Model {
 }
 
 impl Auth {
+    /// Checks that user `name` can log in with a password.
+    fn check_login(&self, name: &str) -> AuthResult {
+        if !self.enabled {
+            return Err(Error::AuthNotEnabled);
+        }
+        if self.users.get(name).is_none_or(|user| user.no_password) {
+            return Err(Error::AuthFailed);
+        }
+        Ok(())
+    }
+
+    fn enable(&mut self) -> AuthResult {
+        if self.enabled {
+            return Ok(());
+        }
+
+        let root = self.users.get("root").ok_or(Error::RootUserNotExist)?;
+        if !root.roles.contains("root") {
+            return Err(Error::RootRoleNotExist);
+        }
+
+        self.enabled = true;
+        Ok(())
+    }
+
     fn add_user(&mut self, r: &pb::AuthUserAddRequest) -> AuthResult {
         if r.name.is_empty() {
             return Err(Error::UserEmpty);
@@ -517,6 +475,86 @@ impl Auth {
         let no_password = r.options.is_some_and(|options| options.no_password);
         let password = if no_password { Bytes::new() } else { stored_password(&r.hashed_password) };
         self.users.insert(r.name.clone(), User { password, no_password, roles: BTreeSet::new() });
+        Ok(())
+    }
+
+    fn delete_user(&mut self, name: &str) -> AuthResult {
+        if self.enabled && name == "root" {
+            return Err(Error::InvalidAuthMgmt);
+        }
+
+        self.users.remove(name).ok_or(Error::UserNotFound)?;
+        Ok(())
+    }
+
+    fn change_password(&mut self, r: &pb::AuthUserChangePasswordRequest) -> AuthResult {
+        let user = self.user(&r.name)?;
+        user.password =
+            if user.no_password { Bytes::new() } else { stored_password(&r.hashed_password) };
+        Ok(())
+    }
+
+    fn grant_role(&mut self, r: &pb::AuthUserGrantRoleRequest) -> AuthResult {
+        let role_exists = r.role == "root" || self.roles.contains_key(&r.role);
+        let user = self.user(&r.user)?;
+        if !role_exists {
+            return Err(Error::RoleNotFound);
+        }
+
+        user.roles.insert(r.role.clone());
+        Ok(())
+    }
+
+    fn revoke_role(&mut self, r: &pb::AuthUserRevokeRoleRequest) -> AuthResult {
+        if self.enabled && r.name == "root" && r.role == "root" {
+            return Err(Error::InvalidAuthMgmt);
+        }
+
+        let user = self.user(&r.name)?;
+        let was_granted = user.roles.remove(&r.role);
+        if !was_granted {
+            return Err(Error::RoleNotGranted);
+        }
+        Ok(())
+    }
+
+    fn add_role(&mut self, name: &str) -> AuthResult {
+        if name.is_empty() {
+            return Err(Error::RoleEmpty);
+        }
+        if self.roles.contains_key(name) {
+            return Err(Error::RoleAlreadyExist);
+        }
+
+        self.roles.insert(name.to_owned(), Vec::new());
+        Ok(())
+    }
+
+    /// Returns the permissions of `role`, if the caller in `auth_info` may see them.
+    fn permissions_of(&self, role: &str, auth_info: &AuthInfo) -> Result<Vec<Permission>, Error> {
+        let caller = self.users.get(&auth_info.user);
+        let holds_role = caller.is_some_and(|user| user.roles.contains(role));
+        self.check_admin_or_own(auth_info, holds_role)?;
+
+        let granted = self.roles.get(role).ok_or(Error::RoleNotFound)?;
+        let all = Permission {
+            perm_type: Type::Readwrite as i32,
+            key: Bytes::new(),
+            range_end: Bytes::from_static(&[0]),
+        };
+        Ok(if role == "root" { vec![all] } else { granted.clone() })
+    }
+
+    /// Deletes a role, and revokes it from all users.
+    fn delete_role(&mut self, name: &str) -> AuthResult {
+        if self.enabled && name == "root" {
+            return Err(Error::InvalidAuthMgmt);
+        }
+
+        self.roles.remove(name).ok_or(Error::RoleNotFound)?;
+        for user in self.users.values_mut() {
+            user.roles.retain(|role| role != name);
+        }
         Ok(())
     }
 
@@ -535,6 +573,18 @@ impl Auth {
         let position = granted.partition_point(|p| p.key < new.key);
         granted.insert(position, new);
 
+        Ok(())
+    }
+
+    /// Revokes a permission from a role.
+    fn revoke(&mut self, r: &pb::AuthRoleRevokePermissionRequest) -> AuthResult {
+        let granted = self.roles.get_mut(&r.role).ok_or(Error::RoleNotFound)?;
+        let position = granted
+            .iter()
+            .position(|p| p.key == r.key && p.range_end == r.range_end)
+            .ok_or(Error::PermissionNotGranted)?;
+
+        granted.remove(position);
         Ok(())
     }
 }

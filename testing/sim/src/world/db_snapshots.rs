@@ -72,13 +72,23 @@ impl World {
     /// unchanged.
     pub(super) fn poll_snapshots_and_pins(&mut self) -> Result<(), String> {
         if let Some(mut transfer) = self.db_snapshots.pop() {
-            match self.stream(&mut transfer) {
+            let is_complete = match self.stream(&mut transfer) {
+                Ok(is_complete) => is_complete,
                 Err(e) => return self.on_fatal_error(&Fatal::Io(e)),
-                Ok(false) => self.db_snapshots.push(transfer),
-                Ok(true) => self.check_db_snapshot(transfer)?,
+            };
+
+            if is_complete {
+                self.check_db_snapshot(transfer)?;
+            } else {
+                self.db_snapshots.push(transfer);
             }
         }
 
+        self.check_oldest_pin()
+    }
+
+    /// Compares a random range of the oldest pinned state with its model.
+    fn check_oldest_pin(&mut self) -> Result<(), String> {
         let range = self.generator().range_request();
         let Some(pin) = self.pins.first() else { return Ok(()) };
         let seen = match pin.applied.range(&range) {
@@ -148,9 +158,10 @@ impl World {
             ));
         }
 
-        if hash.compact_revision < compacted {
-            // At exactly the compaction revision, HashKV returns the hash stored by that
-            // compaction.
+        // At exactly the compaction revision, HashKV returns the hash stored by that compaction.
+        // It has the previous compact revision, and is not compared with the model.
+        let is_stored_hash = hash.compact_revision < compacted;
+        if is_stored_hash {
             if hash.revision != compacted {
                 return Err(format!(
                     "HashKV returned {hash:?}, but the compact revision is {}",

@@ -1,8 +1,7 @@
 //! Crashes and restarts the single member, and checks the recovered state.
 
 use super::{
-    CLUSTER_ID, COMPACTION_PAUSE_MS, ELECTION_TICKS, MEMBER_ID, SEGMENT_BYTES, TICK_MS, TIMEOUT_MS,
-    World,
+    CLUSTER_ID, COMPACTION_PAUSE_MS, ELECTION_TICKS, MEMBER_ID, SEGMENT_BYTES, TICK_MS, World,
 };
 use crate::files;
 use crate::model::MIN_LEASE_TTL;
@@ -15,8 +14,8 @@ use member::{
     BootConfig, Config, Effects, InitialCluster, InitialMember, Member, Output, RELEASE_DELAY_MS,
     RELEASE_ENTRIES, Tuning,
 };
-use store::History as _;
 use store::lessor::CHECKPOINT_MS;
+use store::{Applied, History as _};
 
 /// Maximum number of consecutive crashes during startup.
 const BOOT_CRASHES_MAX: u64 = 4;
@@ -59,6 +58,7 @@ impl World {
         self.reboot(crash)
     }
 
+    /// Reboots the machine after `crash` until the member starts, and checks the recovered state.
     fn reboot(&mut self, mut crash: Crash) -> Result<(), String> {
         let boot_crashes = if self.plan.faults && self.rng.one_in(3) {
             self.rng.below(BOOT_CRASHES_MAX + 1)
@@ -76,6 +76,7 @@ impl World {
             self.disk.inject(Fault::Heal);
             files::check_go_compatible(&self.disk.shared())?;
 
+            // The first attempts are set to crash during startup.
             if attempt < boot_crashes {
                 self.disk.crash_after(self.rng.below(30));
                 self.is_disk_fault_armed = true;
@@ -146,19 +147,8 @@ impl World {
         };
 
         // Find out which of the pending operations survived.
-        let observed = Observation {
-            applied: &applied,
-            changes,
-            clocks: &self.clocks,
-            now_ms: self.now_ms,
-            quota: self.plan.quota > 0,
-            disk_full: self.disk_full,
-            backpressure: self.plan.unflushed_bytes < usize::MAX,
-            crashed: true,
-            member_id: MEMBER_ID,
-            timeout_ms: TIMEOUT_MS,
-        };
         let pending: Vec<_> = self.pending.drain(..).collect();
+        let observed = Observation { crashed: true, ..self.observe(&applied, changes) };
         let (model, survived) = match verify::find_execution(&self.model, &pending, &observed) {
             Ok(explained) => explained,
             // The disk crashed again before the state could be read.
@@ -182,19 +172,8 @@ impl World {
         self.model = model;
         self.log_event(|| format!("{survived} of {} pending operations survived", pending.len()));
 
-        // The restarted member elects itself, which extends the leases.
-        self.clocks.update(&self.model, self.now_ms);
-        let checkpointed_ms = self.plan.lease_checkpoint.then_some(self.last_step_ms);
-        self.clocks.elected(self.now_ms, TICK_MS * ELECTION_TICKS, checkpointed_ms);
-        self.last_step_ms = self.now_ms;
-
-        match &mut self.streams {
-            Some(streams) => streams.restart(&applied),
-            None => {
-                let streams = Streams::new(&mut self.rng, self.plan.streams, OUTBOX_MAX, &applied);
-                self.streams = Some(streams);
-            }
-        }
+        self.extend_lease_clocks();
+        self.restart_streams(&applied);
 
         for output in outputs {
             if !matches!(output, Output::Reply { .. }) {
@@ -205,6 +184,26 @@ impl World {
         self.check_hash(false)?;
         self.now_ms += 1;
         self.step_member()
+    }
+
+    /// Accounts for the election of the restarted member, which extends the leases.
+    fn extend_lease_clocks(&mut self) {
+        self.clocks.update(&self.model, self.now_ms);
+
+        let checkpointed_ms = self.plan.lease_checkpoint.then_some(self.last_step_ms);
+        self.clocks.elected(self.now_ms, TICK_MS * ELECTION_TICKS, checkpointed_ms);
+        self.last_step_ms = self.now_ms;
+    }
+
+    /// Restarts the watch hub and its clients, or creates them at the first start.
+    fn restart_streams(&mut self, applied: &Applied) {
+        match &mut self.streams {
+            Some(streams) => streams.restart(applied),
+            None => {
+                let streams = Streams::new(&mut self.rng, self.plan.streams, OUTBOX_MAX, applied);
+                self.streams = Some(streams);
+            }
+        }
     }
 
     pub(super) fn store_options(&self) -> store::Options {

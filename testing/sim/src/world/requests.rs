@@ -192,57 +192,24 @@ impl World {
         Ok(())
     }
 
+    /// Checks the `result` of a request that is not a write.
     pub(super) fn check_call(&mut self, call: &Call, result: &Outcome) -> Result<(), String> {
         match (call, result) {
-            (Call::Read { sent_ms }, Err(api::Error::Timeout))
-                if self.now_ms >= sent_ms + TIMEOUT_MS =>
-            {
-                Ok(())
-            }
+            (
+                Call::Read { sent_ms }
+                | Call::KeepAlive { sent_ms, .. }
+                | Call::TimeToLive { sent_ms, .. },
+                Err(api::Error::Timeout),
+            ) if self.now_ms >= sent_ms + TIMEOUT_MS => Ok(()),
 
             (Call::KeepAlive { id, grant, sent_ms }, Ok(Response::LeaseKeepAlive(r))) => {
                 self.check_keep_alive(*id, *grant, *sent_ms, r)
             }
-            (Call::KeepAlive { sent_ms, .. }, Err(api::Error::Timeout))
-                if self.now_ms >= sent_ms + TIMEOUT_MS =>
-            {
-                Ok(())
-            }
 
-            // Like a linearizable read, a LeaseTimeToLive response may reflect the state at request
-            // time or a newer one.
             (
                 Call::TimeToLive { id, keys, before, left, sent_ms },
                 Ok(Response::LeaseTimeToLive(r)),
-            ) => {
-                let exists = r.ttl >= 0 || r.granted_ttl > 0;
-                let seen = (exists.then_some(r.granted_ttl), r.keys.clone());
-                let is_known_state = seen == *before || seen == self.lease_and_keys(*id, *keys);
-
-                // A renewal that is still pending may have just taken effect.
-                let is_renewal = |call: &Call| match call {
-                    Call::KeepAlive { id: renewed, .. } => renewed == id,
-                    _ => false,
-                };
-                if self.calls.values().any(is_renewal) {
-                    self.clocks.renewal_requested(*id, self.now_ms);
-                }
-
-                let elapsed_seconds = (self.now_ms - sent_ms).div_ceil(1000) as i64;
-                let bounds_then = left.map(|(low, high)| low - elapsed_seconds..=high);
-                let bounds_now =
-                    self.clocks.ttl_bounds(*id, self.now_ms).map(|(low, high)| low..=high);
-                let is_ttl_in_bounds =
-                    bounds_then.iter().chain(&bounds_now).any(|bounds| bounds.contains(&r.ttl));
-
-                let is_valid = is_known_state && (!exists || is_ttl_in_bounds);
-                ensure(is_valid, "the lease's TTL or keys do not match the model")
-            }
-            (Call::TimeToLive { sent_ms, .. }, Err(api::Error::Timeout))
-                if self.now_ms >= sent_ms + TIMEOUT_MS =>
-            {
-                Ok(())
-            }
+            ) => self.check_time_to_live(*id, *keys, before, *left, *sent_ms, r),
 
             (Call::Leases { ids }, Ok(Response::LeaseLeases(r))) => {
                 let mut seen: Vec<i64> = r.leases.iter().map(|lease| lease.id).collect();
@@ -277,6 +244,40 @@ impl World {
 
             _ => Err("unexpected response for this request".into()),
         }
+    }
+
+    /// Checks the response to a [`Call::TimeToLive`] with these fields. Like a linearizable read,
+    /// it may reflect the state at request time or a newer one.
+    fn check_time_to_live(
+        &mut self,
+        id: i64,
+        keys: bool,
+        before: &(Option<i64>, Vec<Bytes>),
+        left: Option<(i64, i64)>,
+        sent_ms: u64,
+        r: &pb::LeaseTimeToLiveResponse,
+    ) -> Result<(), String> {
+        // The granted TTL and the keys must be those of then or now.
+        let exists = r.ttl >= 0 || r.granted_ttl > 0;
+        let seen = (exists.then_some(r.granted_ttl), r.keys.clone());
+        let is_known_state = seen == *before || seen == self.lease_and_keys(id, keys);
+
+        // A renewal that is still pending may have just taken effect.
+        let is_renewal =
+            |call: &Call| matches!(call, Call::KeepAlive { id: renewed, .. } if *renewed == id);
+        if self.calls.values().any(is_renewal) {
+            self.clocks.renewal_requested(id, self.now_ms);
+        }
+
+        // The remaining TTL must be within the bounds of then or now.
+        let elapsed_seconds = (self.now_ms - sent_ms).div_ceil(1000) as i64;
+        let bounds_then = left.map(|(low, high)| low - elapsed_seconds..=high);
+        let bounds_now = self.clocks.ttl_bounds(id, self.now_ms).map(|(low, high)| low..=high);
+        let is_ttl_in_bounds =
+            bounds_then.iter().chain(&bounds_now).any(|bounds| bounds.contains(&r.ttl));
+
+        let is_valid = is_known_state && (!exists || is_ttl_in_bounds);
+        ensure(is_valid, "the lease's TTL or keys do not match the model")
     }
 
     fn check_keep_alive(

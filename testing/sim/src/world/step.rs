@@ -6,7 +6,7 @@ use crate::ops::Op;
 use crate::verify::{self, Observation, Outcome};
 use member::{Fatal, Input, Member, Output, Response, WalWriter};
 use std::collections::BTreeMap;
-use store::Change;
+use store::{Applied, Change};
 
 impl World {
     /// Runs one step of the member and checks its outputs. A fatal error is treated as a process
@@ -27,14 +27,15 @@ impl World {
         }
     }
 
-    fn check_outputs(&mut self, mut outputs: Vec<Output<u64>>) -> Result<(), String> {
-        let Some(member) = &mut self.member else { return Err("the member is not running".into()) };
-        let newest = member.applied().clone();
-        let changes = self.match_responses(&mut outputs)?;
-
-        // Advance the model by an execution that explains the responses and the member's state.
-        let observed = Observation {
-            applied: &newest,
+    /// Returns the observation of a running member that has published `changes` and is now in the
+    /// state `applied`.
+    pub(super) fn observe<'a>(
+        &'a self,
+        applied: &'a Applied,
+        changes: BTreeMap<i64, Change>,
+    ) -> Observation<'a> {
+        Observation {
+            applied,
             changes,
             clocks: &self.clocks,
             now_ms: self.now_ms,
@@ -44,8 +45,18 @@ impl World {
             crashed: false,
             member_id: MEMBER_ID,
             timeout_ms: TIMEOUT_MS,
-        };
+        }
+    }
+
+    /// Checks the `outputs` of one step against the model, and delivers them.
+    fn check_outputs(&mut self, mut outputs: Vec<Output<u64>>) -> Result<(), String> {
+        let Some(member) = &mut self.member else { return Err("the member is not running".into()) };
+        let newest = member.applied().clone();
+        let changes = self.match_responses(&mut outputs)?;
+
+        // Advance the model by an execution that explains the responses and the member's state.
         let pending: Vec<_> = self.pending.drain(..).collect();
+        let observed = self.observe(&newest, changes);
         let leases_before = self.model.lease_ids();
         self.model = match verify::find_execution(&self.model, &pending, &observed) {
             Ok((model, _)) => model,
@@ -59,6 +70,7 @@ impl World {
             Err(e) => return Err(e),
         };
 
+        // Account for the leases that have ended, and check that no other should have.
         let ended_leases = leases_before.iter().filter(|id| self.model.lease(**id).is_none());
         self.report.expired += ended_leases.count() as u64;
 

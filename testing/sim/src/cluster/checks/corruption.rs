@@ -52,9 +52,11 @@ pub fn check(
     nth: usize,
 ) -> Result<(), String> {
     let MemberHashes { revision, hash, compaction } = members[&own];
-    let others = || members.iter().filter(|(id, _)| **id != own);
+    let others = members.iter().filter(|(id, _)| **id != own);
     let mut peers: BTreeMap<MemberId, PeerHash> =
-        others().map(|(id, member)| (*id, peer_hash(member.hash, member.revision))).collect();
+        others.map(|(id, member)| (*id, peer_hash(member.hash, member.revision))).collect();
+
+    // Returns the members that `own` reports as a leader, and when it starts.
     let suspects = |peers: &BTreeMap<MemberId, PeerHash>| {
         let by_leader =
             find_corrupt_member(own, hash, (hash, Revision(revision)), peers).map(|(id, _)| id);
@@ -81,14 +83,29 @@ pub fn check(
         ));
     }
 
-    // Repeat both checks with the hashes that the latest compaction recorded.
-    let Some(compaction) = compaction else { return Ok(()) };
+    match compaction {
+        Some(compaction) => check_compaction_hashes(own, compaction, members, wrong),
+        None => Ok(()),
+    }
+}
+
+/// Like [`check`], but compares the hashes that the members recorded for `compaction`, the latest
+/// compaction of `own`. The hash of peer `wrong` is the one that is altered.
+fn check_compaction_hashes(
+    own: MemberId,
+    compaction: KvHash,
+    members: &BTreeMap<MemberId, MemberHashes>,
+    wrong: MemberId,
+) -> Result<(), String> {
     let hash_of_compaction = |member: &MemberHashes| {
         let recorded = member.compaction.filter(|hash| hash.revision == compaction.revision)?;
         Some(peer_hash(recorded, member.revision))
     };
+    let others = members.iter().filter(|(id, _)| **id != own);
     let mut peers: BTreeMap<MemberId, Option<PeerHash>> =
-        others().map(|(id, member)| (*id, hash_of_compaction(member))).collect();
+        others.map(|(id, member)| (*id, hash_of_compaction(member))).collect();
+
+    // With the real hashes, no member is reported.
     if let HashComparison::Corrupt(found) = compare_compaction(own, compaction, &peers) {
         return Err(format!(
             "compaction hash check on {own:x} wrongly reports {found:x?} as corrupt: {members:?}"
@@ -97,11 +114,12 @@ pub fn check(
 
     check_incomparable(own, compaction, peers.clone(), wrong)?;
 
-    let all_responded = peers.values().all(Option::is_some) && peers.len() > 1;
+    // With one hash altered, only that peer is reported, provided that the others outvote it.
+    let is_decidable = peers.values().all(Option::is_some) && peers.len() > 1;
     if let Some(Some(peer)) = peers.get_mut(&wrong) {
         peer.hash ^= 1;
         let found = compare_compaction(own, compaction, &peers);
-        if all_responded && found != HashComparison::Corrupt(vec![wrong]) {
+        if is_decidable && found != HashComparison::Corrupt(vec![wrong]) {
             return Err(format!(
                 "compaction hash check on {own:x} returned {found:x?}, expected {wrong:x}: \
                  {peers:?}"
@@ -110,6 +128,21 @@ pub fn check(
     }
 
     Ok(())
+}
+
+/// Returns the offset of the last byte of every copy of one value of `model` in `file`. The value
+/// is the first that occurs in the file, counting from value number `first` and wrapping around.
+fn find_value(file: &[u8], model: &Model, first: u64) -> Option<Vec<usize>> {
+    let values = model.range_all().kvs.into_iter().map(|kv| kv.value);
+    let mut values: Vec<Bytes> = values.filter(|value| value.len() >= VALUE_BYTES_MIN).collect();
+    let first = (first % values.len().max(1) as u64) as usize;
+    values.rotate_left(first);
+
+    let last_bytes = |value: &Bytes| -> Vec<usize> {
+        let copies = file.windows(value.len()).enumerate().filter(|(_, window)| window == value);
+        copies.map(|(start, _)| start + value.len() - 1).collect()
+    };
+    values.iter().map(last_bytes).find(|offsets| !offsets.is_empty())
 }
 
 /// Checks that the compaction hash check is inconclusive if peer `other` returns no hash, or a hash
@@ -208,29 +241,16 @@ impl World {
     ) -> Result<Option<Arc<Applied>>, String> {
         let now_us = self.queue.now_us();
         let node = self.nodes.get_mut(&id).expect("the node exists");
+
+        // Kill the process.
         node.process = None;
         node.disk.crash_now();
         node.disk.reboot(Crash::Keep);
 
+        // Change the last byte of every copy of one value.
         let path = Path::new(DATABASE);
         let content = node.disk.read_whole(path).unwrap_or_default();
-
-        let values = model.range_all().kvs.into_iter().map(|kv| kv.value);
-        let mut values: Vec<Bytes> =
-            values.filter(|value| value.len() >= VALUE_BYTES_MIN).collect();
-        let from = (first % values.len().max(1) as u64) as usize;
-        values.rotate_left(from);
-
-        // Change the last byte of every copy of the first value that is found in the file.
-        let last_bytes = |value: &Bytes| -> Vec<usize> {
-            let starts =
-                content.windows(value.len()).enumerate().filter(|(_, window)| window == value);
-            starts.map(|(start, _)| start + value.len() - 1).collect()
-        };
-        let Some(offsets) = values.iter().map(last_bytes).find(|offsets| !offsets.is_empty())
-        else {
-            return Ok(None);
-        };
+        let Some(offsets) = find_value(&content, model, first) else { return Ok(None) };
         for offset in &offsets {
             node.disk.corrupt(path, *offset as u64, 1);
         }

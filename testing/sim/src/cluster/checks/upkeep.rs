@@ -22,11 +22,13 @@ impl World {
         })
     }
 
+    /// Describes the first task that the member on `node` has yet to do, if it is running.
     fn upkeep_of(&self, node: &Node) -> Option<String> {
         let member = &node.process.as_ref()?.member;
         let applied = member.applied();
         let in_use = member.stats().db_in_use;
 
+        // It must clear the alarms of removed members, and its own NOSPACE alarm once it has space.
         let has_space = self.plan.quota == 0 || in_use < self.plan.quota * 3 / 4;
         let stale = applied.alarms().into_iter().find(|alarm| {
             let is_own_nospace = alarm.member_id == node.id && alarm.alarm() == AlarmType::Nospace;
@@ -36,6 +38,7 @@ impl World {
             return Some(format!("{alarm:x?} is not cleared"));
         }
 
+        // It must keep its backend file somewhat larger than the contents, but not much larger.
         let len = applied.file_len();
         let in_use = in_use as u64;
         let min_len = in_use + in_use / 8;
@@ -44,6 +47,7 @@ impl World {
             return Some(format!("the backend file has {len} bytes for {in_use} in use"));
         }
 
+        // It must find and repair injected damage.
         if !node.may_need_repair {
             return None;
         }
