@@ -215,6 +215,26 @@ impl Snapshot {
 /// peer.
 pub use pb::MessageType;
 
+impl MessageType {
+    /// Returns whether messages of this type are internal to a member, and never sent to a peer.
+    pub fn is_local(self) -> bool {
+        use MessageType as T;
+        matches!(
+            self,
+            T::MsgHup
+                | T::MsgBeat
+                | T::MsgUnreachable
+                | T::MsgSnapStatus
+                | T::MsgCheckQuorum
+                | T::MsgStorageAppend
+                | T::MsgStorageAppendResp
+                | T::MsgStorageApply
+                | T::MsgStorageApplyResp
+                | T::MsgForgetLeader
+        )
+    }
+}
+
 /// A raft protocol message. A zero value means that the field is absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Message {

@@ -33,7 +33,7 @@ impl Raft {
             T::MsgStorageApplyResp => m.from == LOCAL_APPLY_THREAD,
             _ => false,
         };
-        if is_local(m.kind) && !is_storage_response {
+        if m.kind.is_local() && !is_storage_response {
             return Err(Error::LocalMessage);
         }
 
@@ -245,24 +245,6 @@ impl Raft {
 /// Maximum term or index accepted in a message. Real values never get this high, and the limit
 /// prevents arithmetic overflow.
 const TERM_OR_INDEX_MAX: u64 = u64::MAX >> 2;
-
-/// Returns whether messages of this type never travel between nodes.
-fn is_local(kind: MessageType) -> bool {
-    use MessageType as T;
-    matches!(
-        kind,
-        T::MsgHup
-            | T::MsgBeat
-            | T::MsgUnreachable
-            | T::MsgSnapStatus
-            | T::MsgCheckQuorum
-            | T::MsgForgetLeader
-            | T::MsgStorageAppend
-            | T::MsgStorageAppendResp
-            | T::MsgStorageApply
-            | T::MsgStorageApplyResp
-    )
-}
 
 /// Returns whether messages of this type are a peer's response to a request.
 fn is_peer_response(kind: MessageType) -> bool {

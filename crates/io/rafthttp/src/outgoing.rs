@@ -41,7 +41,7 @@ fn covers(later: &[(MemberId, Term, LogIndex)], m: &Message) -> bool {
 
 /// Returns whether `m` may be sent to a peer.
 fn is_sendable(m: &Message) -> bool {
-    if m.to == MemberId::NONE || is_local(m.kind) {
+    if m.to == MemberId::NONE || m.kind.is_local() {
         return false;
     }
 
@@ -51,24 +51,6 @@ fn is_sendable(m: &Message) -> bool {
         tracing::error!(message_type = ?m.kind, "dropped Raft message with a ConfChangeV2 entry, because Go etcd members would panic on it");
     }
     !has_conf_change_v2
-}
-
-/// Returns whether messages of this type are internal to a member and never sent.
-fn is_local(kind: MessageType) -> bool {
-    use MessageType as T;
-    matches!(
-        kind,
-        T::MsgHup
-            | T::MsgBeat
-            | T::MsgUnreachable
-            | T::MsgSnapStatus
-            | T::MsgCheckQuorum
-            | T::MsgStorageAppend
-            | T::MsgStorageAppendResp
-            | T::MsgStorageApply
-            | T::MsgStorageApplyResp
-            | T::MsgForgetLeader
-    )
 }
 
 #[cfg(test)]
