@@ -455,6 +455,23 @@ mod tests {
     }
 
     #[test]
+    fn only_abandoned_partial_files_go_with_a_snapshot() {
+        let directory = tempfile::tempdir().unwrap();
+        let repository = idle_timeline(directory.path());
+
+        let recent = directory.path().join(format!("{SNAPSHOT}#1"));
+        let abandoned = directory.path().join(format!("{SNAPSHOT}#2"));
+        std::fs::File::create(&recent).unwrap();
+        let long_ago = std::time::SystemTime::now() - 2 * ABANDONED_AFTER;
+        std::fs::File::create(&abandoned).unwrap().set_modified(long_ago).unwrap();
+
+        repository.delete(vec![SNAPSHOT.into()]).unwrap();
+
+        assert!(recent.exists());
+        assert!(!abandoned.exists());
+    }
+
+    #[test]
     fn timeline_with_a_snapshot_keeps_its_directories() {
         let directory = tempfile::tempdir().unwrap();
         let repository = idle_timeline(directory.path());
