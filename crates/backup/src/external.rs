@@ -251,8 +251,8 @@ fn watch_all(start: Revision) -> pb::WatchCreateRequest {
     }
 }
 
-/// Returns a request that every etcd rejects at once, because its range is empty. Current versions
-/// reject its revision first, before they check an auth token that may have expired.
+/// Returns a request that etcd rejects at once, because its range is empty. Its revision is invalid
+/// too, because Go etcd checks that before an auth token that may have expired.
 ///
 /// A progress request is no substitute, because Go etcd ignores it while the watch starts in the
 /// future.
@@ -342,7 +342,7 @@ impl Session {
 
         let mut is_created = false;
         while let Ok(Some(response)) = responses.next().await {
-            // Only the first creation is that of the real watch.
+            // The first `created` response confirms the watch. Each later one answers a ping.
             if response.created && is_created {
                 self.pings.send_modify(|pings| pings.answered += 1);
                 continue;

@@ -121,7 +121,7 @@ fn fingerprint(writes: &[Write]) -> u64 {
 /// The cluster is at `revision`. `events` are the first ones of a watch from the stored revision,
 /// or empty if those are unavailable.
 pub fn contradicts(stored: Point, revision: Revision, events: &[Event]) -> bool {
-    // The claim of a timeline comes too late to show this, because the cluster keeps writing.
+    // Check this now, because the cluster may pass the stored revision before it claims a timeline.
     if revision < stored.revision {
         return true;
     }
