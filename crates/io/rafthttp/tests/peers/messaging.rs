@@ -1,11 +1,12 @@
 //! Tests of message delivery between transports: routing, reconnection, stream replacement and full
 //! queues.
 
-use crate::node::{CLUSTER, Event, Node, cluster, wait_for_stream};
+use crate::node::{CLUSTER, Event, Node, TIMEOUT, cluster, wait_for_stream};
 use crate::raw;
 use api::raft::{Entry, EntryKind, Message, MessageType as T};
 use api::{LogIndex, MemberId, Term};
-use std::net::TcpListener;
+use std::io::{ErrorKind, Read};
+use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -367,5 +368,13 @@ fn stop_closes_listener_and_later_calls_are_ignored() {
     nodes[0].send(nodes[0].message(T::MsgApp, 2, 1));
     nodes[0].add_peer(&nodes[1]);
     nodes[0].transport.remove_peer(MemberId(2));
-    assert!(std::net::TcpStream::connect(nodes[0].address).is_err());
+
+    // A process that another test is starting holds a copy of the listener until its `exec`. A
+    // connection that the kernel queues in the meantime is reset when that copy is closed.
+    let refusal = TcpStream::connect(nodes[0].address).and_then(|mut connection| {
+        connection.set_read_timeout(Some(TIMEOUT))?;
+        connection.read(&mut [0])
+    });
+    let kind = refusal.unwrap_err().kind();
+    assert!(matches!(kind, ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset), "{kind}");
 }
