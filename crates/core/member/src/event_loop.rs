@@ -5,6 +5,7 @@
 //! 3. Call [`Member::step`] and carry out the [`Effects`] in order.
 
 use crate::consensus::peers::PeerMessage;
+use crate::context::context;
 use crate::lifecycle::phase::Phase;
 use crate::repair::Order;
 use crate::status::{DatabaseRequest, PeerStatus};
@@ -154,7 +155,7 @@ impl<T: Responder> Member<T> {
             Input::Raft(_) => {}
             Input::Unreachable(peer) => self.raft.report_unreachable(peer),
             Input::SnapshotStatus { to, arrived } => self.report_snapshot(to, arrived),
-            Input::ActivePeers(since_ms) => self.set_active(since_ms),
+            Input::ActivePeers(since_ms) => self.active_since = since_ms,
             Input::WalSynced(done) => self.on_wal_synced(*done),
             Input::ApplyDone(done) => self.on_applied(*done),
             Input::FlushDone(done) => {
@@ -223,7 +224,7 @@ impl<T: Responder> Member<T> {
 
     fn run_stages(&mut self) -> Result<(), Fatal> {
         // Drop canceled requests first, so that this step does not propose them.
-        let releases_held = self.proposals.held_bytes() > 0 && !self.is_between_leaders();
+        let releases_held = self.proposals.held_bytes() > 0 && !context!(self).is_between_leaders();
         let is_tick_due = self.next_tick_ms <= self.now_ms;
         if releases_held || is_tick_due {
             self.drop_canceled(T::is_canceled);

@@ -16,10 +16,12 @@
 //! becomes a member ([`join`]), and how one with bad data is repaired ([`repair`]).
 //!
 //! The source is grouped by subject. Each directory has the components of `Member` for that
-//! subject, and the methods of `Member` that connect them to the others.
+//! subject, and the methods of `Member` that connect them to the others. `context.rs` defines what
+//! a component may read of the member.
 
 mod config;
 mod consensus;
+mod context;
 mod event_loop;
 mod fatal;
 mod integrity;

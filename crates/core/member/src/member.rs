@@ -17,7 +17,7 @@ use crate::config::request_timeout_ms;
 use crate::consensus::{apply, install, leadership, outgoing_snapshots, wal_sync};
 use crate::integrity::{comparison, lineage, snapshot_check};
 use crate::lifecycle::phase::Phase;
-use crate::membership::{changes, versions};
+use crate::membership::{automatic, changes, versions};
 use crate::reads::read_index;
 use crate::requests::proposals::{Internal, Proposals, Waiter};
 use crate::requests::{backpressure, forward, leases};
@@ -27,6 +27,7 @@ use crate::telemetry::events;
 use crate::{Config, Counters, Effects, IdGenerator, Outcome, Output, Principal, Request, WalTask};
 use api::{ClusterId, Identity, LogIndex, MemberId, Term};
 use raft::RawNode;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use store::Applied;
 
@@ -53,7 +54,10 @@ pub struct Member<T> {
     pub(crate) lost_commit: Option<(Term, LogIndex)>,
     pub(crate) provenance_state: lineage::ProvenanceState,
     pub(crate) leadership: leadership::Leadership,
+    /// Time at which each connected peer became active, in milliseconds of the runtime's clock.
+    pub(crate) active_since: BTreeMap<MemberId, u64>,
     pub(crate) membership: changes::Membership<T>,
+    pub(crate) auto_membership: automatic::AutoMembership,
     pub(crate) versions: versions::Versions,
 
     // Requests in progress.
@@ -157,6 +161,7 @@ impl<T> Member<T> {
         self.tick_quota();
         self.tick_disk_monitor();
 
+        self.tick_auto_membership();
         self.tick_membership();
         self.complete_transfers();
         self.tick_leases();

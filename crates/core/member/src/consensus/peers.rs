@@ -4,6 +4,7 @@
 //! appends that are not yet synced locally. Messages that require durability (votes and
 //! acknowledgments) appear there only after the WAL writer has synced.
 
+use crate::context::context;
 use crate::lifecycle::phase::Phase;
 use crate::storage::wal_writer;
 use crate::{Member, Output};
@@ -135,7 +136,7 @@ impl<T> Member<T> {
         }
 
         // A foreign peer is alive too, and only an operator may remove it.
-        self.membership.auto.on_message(message.from);
+        self.auto_membership.on_message(message.from);
         if !self.admit_history(&message) || self.awaits_snapshot_check(&message) {
             return;
         }
@@ -177,7 +178,7 @@ impl<T> Member<T> {
     /// dropped proposal times out.
     pub(crate) fn admit_entries(&mut self, message: &Message) -> bool {
         let is_proposal = message.kind == MessageType::MsgProp;
-        if is_proposal && !self.admit_automatic_changes(message) {
+        if is_proposal && !self.auto_membership.admits(context!(self), message) {
             return false;
         }
 
@@ -243,13 +244,12 @@ impl<T> Member<T> {
 
     /// Returns whether the cluster has other members, as of the last applied entry.
     pub fn has_peers(&self) -> bool {
-        let conf = self.applied.conf_state();
-        conf.voters.iter().chain(&conf.learners).any(|id| *id != self.member_id)
+        context!(self).has_peers()
     }
 
     /// Returns whether this member is a learner, as of the last applied entry.
     pub fn is_learner(&self) -> bool {
-        self.applied.conf_state().learners.contains(&self.member_id)
+        context!(self).is_learner()
     }
 
     /// Returns whether the published state can serve linearizable reads without ReadIndex: this
@@ -282,9 +282,7 @@ impl<T> Member<T> {
 
     /// Returns whether this member has known no leader for an election timeout.
     pub fn is_leaderless(&self) -> bool {
-        let timeout_ms = self.config.election_timeout_ms();
-        self.raft.leader() == MemberId::NONE
-            && self.leadership.leaderless_ms(self.now_ms) >= timeout_ms
+        context!(self).is_leaderless()
     }
 
     /// Emits raft's log lines, then any leader change in the wording of etcd-io/raft's `node.go`.
@@ -311,9 +309,9 @@ impl<T> Member<T> {
             MemberId::NONE => true,
             local_id if local_id == self.member_id => {
                 let members = self.applied.members();
-                self.count_connected(&members, since_ms) > members.len() / 2
+                context!(self).count_connected(&members, since_ms) > members.len() / 2
             }
-            leader => self.is_connected(leader, since_ms),
+            leader => context!(self).is_connected(leader, since_ms),
         };
         if is_connected { api::Error::Timeout } else { api::Error::TimeoutDueToConnectionLost }
     }

@@ -246,7 +246,9 @@ impl<T> Member<T> {
     /// Reacts to a conf change that is applied and published, and responds to its client.
     fn on_conf_change_applied(&mut self, entry: &Entry, done: store::ConfChangeResult) {
         if let Some(change) = &done.change {
-            self.complete_automatic(change);
+            if let Some(action) = self.auto_membership.on_applied(change) {
+                self.record_action(action);
+            }
             self.members_changed();
         }
         if done.request_id != 0 {

@@ -9,6 +9,7 @@
 //! Go etcd members have no status, and count as neither agreeing nor disagreeing.
 
 use super::lineage::Difference;
+use crate::context::context;
 use crate::repair::Divergence;
 use crate::status::{self, DatabaseRequest, MemberStatus, PeerStatus};
 use crate::telemetry::events::hex;
@@ -152,13 +153,13 @@ impl<T> Member<T> {
     pub fn peer_status(&self) -> MemberStatus {
         MemberStatus {
             provenance: self.provenance().clone(),
-            applied: self.applied_position(),
+            applied: context!(self).applied_position(),
             last: self.raft.last_position(),
             leader: self.raft.leader(),
             voters: self.applied.conf_state().voters.iter().copied().collect(),
             digests: self.applied.digests(),
             autopilot: self.config.tuning.autopilot.is_some(),
-            joinable_urls: self.joinable_urls().cloned(),
+            joinable_urls: self.auto_membership.joinable_urls(context!(self)).cloned(),
             recovered_from: self.recovered_from,
         }
     }

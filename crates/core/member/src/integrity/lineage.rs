@@ -254,11 +254,6 @@ impl<T> Member<T> {
             .any(|position| self.raft.term(position.index).is_some_and(|own| own != position.term))
     }
 
-    /// Returns the position of the last applied entry.
-    pub(crate) fn applied_position(&self) -> LogPosition {
-        LogPosition { term: self.applied.term(), index: self.applied.index() }
-    }
-
     /// Records that `peer` has another history, and logs it unless that is already known.
     pub(crate) fn note_foreign(&mut self, peer: MemberId, difference: Difference) {
         let foreign = &mut self.provenance_state.foreign;

@@ -11,6 +11,7 @@
 
 use super::lineage::Difference;
 use crate::consensus::install::Files;
+use crate::context::context;
 use crate::status::PeerStatus;
 use crate::telemetry::events::hex;
 use crate::{Fatal, Member, Provenance, repair};
@@ -233,7 +234,7 @@ impl<T> Member<T> {
             return None;
         }
 
-        if self.provenance().has_forked_from(self.applied_position(), &source, snapshot) {
+        if self.provenance().has_forked_from(context!(self).applied_position(), &source, snapshot) {
             self.note_foreign(message.from, Difference::Fork);
             return None;
         }

@@ -192,7 +192,7 @@ impl<T> Member<T> {
         if !self.has_peers()
             && let Some(former) = Provenance::load(disk, &layout.kept(kept.number))?
         {
-            self.membership.auto.vacated_urls.extend(former.members.into_values().flatten());
+            self.auto_membership.vacate(former.members.into_values().flatten());
         }
         Ok(())
     }
@@ -863,7 +863,9 @@ fn assemble<T>(
         lost_commit: None,
         provenance_state: ProvenanceState::new(provenance),
         leadership: Default::default(),
+        active_since: Default::default(),
         membership: Default::default(),
+        auto_membership: Default::default(),
         versions: Default::default(),
         ids: IdGenerator::new(member_id, boot.wall_ms),
         backpressure: Backpressure::new(&config.tuning, config.max_unwritten_bytes),

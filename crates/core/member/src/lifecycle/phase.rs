@@ -54,7 +54,7 @@ impl<T> Member<T> {
     /// Starts a shutdown. A leader first transfers leadership to the voter that has been connected
     /// for longest (etcd `TransferLeadership`).
     pub(crate) fn begin_shutdown(&mut self) {
-        let active = self.membership.active_since();
+        let active = &self.active_since;
         let peers = self.applied.conf_state().voters.iter().filter(|id| **id != self.member_id);
         let longest_connected = peers.filter_map(|id| Some((*active.get(id)?, *id))).min();
 
@@ -73,7 +73,7 @@ impl<T> Member<T> {
 
     /// Moves on to the next phase if the current one is over.
     pub(crate) fn advance_phase(&mut self) {
-        let connected = self.membership.active_since().len();
+        let connected = self.active_since.len();
         let election_ms = self.config.election_timeout_ms();
         let has_successor = ![MemberId::NONE, self.member_id].contains(&self.leader());
 

@@ -12,11 +12,14 @@
 //! ticks instead of reading the clock, so that its own pause does not make its peers look dead.
 
 use super::changes::conf_change;
+use super::checks;
 use crate::config::request_timeout_ms;
+use crate::context::{Context, context};
+use crate::integrity::comparison::Comparison;
 use crate::join::has_started;
 use crate::status::PeerStatus;
 use crate::telemetry::events::{duration_text, hex};
-use crate::{Action, Autopilot, Member, Output};
+use crate::{Action, Autopilot, Member, Output, Provenance};
 use api::raft::{ConfChange, ConfChangeKind, EntryKind, Message};
 use api::{LogIndex, MemberId, Term};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,11 +41,12 @@ pub struct AutoMembership {
     proposed: Option<Proposed>,
     /// The peer URLs of the wiped members that a leader has removed, and of those that a recovery
     /// has left out, until they have rejoined.
-    pub(crate) vacated_urls: BTreeSet<String>,
+    vacated_urls: BTreeSet<String>,
 }
 
+/// An automatic conf change, with the reason to log once it is applied.
 #[derive(Debug)]
-struct Proposed {
+pub(super) struct Proposed {
     change: ConfChange,
     action: Action,
     reason: String,
@@ -74,6 +78,15 @@ struct OwnPromotion {
     next_probe_ms: u64,
 }
 
+/// What a learner must do next for its own promotion.
+enum PromotionStep {
+    /// Publish its attributes again.
+    Probe,
+    Propose(Proposed),
+    /// Report that it is serving, because it has become a voter.
+    Serve,
+}
+
 impl AutoMembership {
     /// Records that a raft message arrived from `peer`.
     pub(crate) fn on_message(&mut self, peer: MemberId) {
@@ -86,57 +99,47 @@ impl AutoMembership {
     pub(crate) fn awaits_promotion(&self) -> bool {
         self.own_promotion.is_some()
     }
-}
 
-impl<T> Member<T> {
-    /// Makes a learner propose its own promotion once it has caught up, and report that it is
-    /// serving only after that. Call it before the first step. It does nothing on a voter.
-    pub fn promote_when_caught_up(&mut self) {
-        if !self.applied.conf_state().voters.contains(&self.member_id) {
-            self.membership.auto.own_promotion = Some(OwnPromotion::default());
-        }
-    }
-
-    pub(crate) fn tick_auto_membership(&mut self) {
-        self.tick_own_promotion();
-        let Some(autopilot) = self.config.tuning.autopilot else { return };
+    /// Advances the leader's round by one tick. Returns the change to propose at its end, if any.
+    fn tick_round(
+        &mut self,
+        cx: Context,
+        provenance: &Provenance,
+        comparison: &Comparison,
+    ) -> Option<Proposed> {
+        let autopilot = cx.config.tuning.autopilot?;
 
         // Observations count only within one leader term.
-        let monitor = &mut self.membership.auto.monitor;
-        if monitor.term != self.leader_term {
-            *monitor = PeerMonitor { term: self.leader_term, ..PeerMonitor::default() };
+        let monitor = &mut self.monitor;
+        if monitor.term != cx.leader_term {
+            *monitor = PeerMonitor { term: cx.leader_term, ..PeerMonitor::default() };
         }
         monitor.ticks += 1;
 
         let is_round_over =
-            self.leader_term.is_some() && monitor.ticks.is_multiple_of(self.config.election_ticks);
+            cx.is_leader() && monitor.ticks.is_multiple_of(cx.config.election_ticks);
         if !is_round_over {
-            return;
+            return None;
         }
-        self.end_round();
+        self.end_round(cx);
 
         // Raft drops a conf change while an earlier one is unapplied, so an accepted one was
         // decided on the latest configuration.
-        if !self.accepts_conf_changes() {
-            return;
+        if !cx.accepts_conf_changes() {
+            return None;
         }
 
-        let removal = self.find_wiped().or_else(|| self.find_dead(autopilot));
-        if let Some(proposed) = removal.or_else(|| self.find_stable_learner()) {
-            self.propose_automatic(proposed);
-        }
+        self.find_wiped(cx, provenance, comparison)
+            .or_else(|| self.find_dead(cx, provenance, comparison, autopilot))
+            .or_else(|| self.find_stable_learner(cx))
     }
 
-    fn round_ms(&self) -> u64 {
-        self.config.election_timeout_ms()
-    }
-
-    fn end_round(&mut self) {
-        let round_ms = self.round_ms();
-        let monitor = &mut self.membership.auto.monitor;
+    fn end_round(&mut self, cx: Context) {
+        let round_ms = round_ms(cx);
+        let monitor = &mut self.monitor;
         let before = std::mem::take(&mut monitor.peers);
 
-        for (id, progress) in self.raft.progress().filter(|(id, _)| *id != self.member_id) {
+        for (id, progress) in cx.raft.progress().filter(|(id, _)| *id != cx.member_id) {
             let mut health = PeerHealth::default();
             match before.get(&id) {
                 Some(old) if !old.responded => health.silent_ms = old.silent_ms + round_ms,
@@ -148,34 +151,31 @@ impl<T> Member<T> {
             monitor.peers.insert(id, health);
         }
 
-        monitor.commit = self.raft.basic_status().hard_state.commit;
+        monitor.commit = cx.raft.basic_status().hard_state.commit;
     }
 
-    fn find_stable_learner(&self) -> Option<Proposed> {
+    fn find_stable_learner(&self, cx: Context) -> Option<Proposed> {
         let stable_ms = if failpoint::mutant!("unstableLearnerPromoted") { 0 } else { STABLE_MS };
-        let peers = &self.membership.auto.monitor.peers;
-        let learners = self.applied.members().into_iter().filter(|m| m.is_learner);
+        let peers = &self.monitor.peers;
+        let learners = cx.applied.members().into_iter().filter(|m| m.is_learner);
         let mut ids = learners.filter(has_started).map(|m| MemberId(m.id));
         let is_stable = |id| peers.get(&id).is_some_and(|peer| peer.caught_up_ms >= stable_ms);
 
-        let id = ids.find(|id| is_stable(*id) && self.may_promote(*id))?;
+        let id = ids.find(|id| is_stable(*id) && may_promote(cx, *id))?;
         let reason = format!("it has been caught up for {}", duration_text(stable_ms));
         Some(promotion(id, reason))
     }
 
-    /// Returns whether learner `id` may become a voter without an operator.
-    fn may_promote(&self, id: MemberId) -> bool {
-        if failpoint::mutant!("joinerPromotedAtOnce") {
-            return true;
-        }
-        self.check_promote(id).is_ok()
-    }
-
     /// Returns the members that have been silent for `silent_ms`, and that an operator could
     /// remove.
-    fn removable(&self, silent_ms: u64) -> Vec<(MemberId, &PeerHealth)> {
-        let peers = &self.membership.auto.monitor.peers;
-        let voters = &self.applied.conf_state().voters;
+    fn removable(
+        &self,
+        cx: Context,
+        provenance: &Provenance,
+        silent_ms: u64,
+    ) -> Vec<(MemberId, &PeerHealth)> {
+        let peers = &self.monitor.peers;
+        let voters = &cx.applied.conf_state().voters;
 
         // If the healthy voters are no majority, this leader may be the member that is cut off.
         let healthy =
@@ -185,26 +185,31 @@ impl<T> Member<T> {
         }
 
         // Removing a party would end a dispute without any evidence.
-        let disputed = &self.provenance().disputed;
+        let disputed = &provenance.disputed;
         let silent = peers.iter().filter(|(_, peer)| peer.silent_ms >= silent_ms);
         silent
             .map(|(id, peer)| (*id, peer))
-            .filter(|(id, _)| !disputed.contains_key(id) && self.check_remove(*id).is_ok())
+            .filter(|(id, _)| !disputed.contains_key(id) && checks::check_remove(cx, *id).is_ok())
             .collect()
     }
 
     /// Finds a silent member at whose peer URL this leader has found a machine without data.
-    fn find_wiped(&self) -> Option<Proposed> {
-        let candidates = self.removable(WIPED_SILENT_ROUNDS * self.round_ms());
+    fn find_wiped(
+        &self,
+        cx: Context,
+        provenance: &Provenance,
+        comparison: &Comparison,
+    ) -> Option<Proposed> {
+        let candidates = self.removable(cx, provenance, WIPED_SILENT_ROUNDS * round_ms(cx));
         let is_candidate = |id: u64| candidates.iter().any(|(candidate, _)| candidate.0 == id);
-        let is_wiped = |id, peer_urls: &[String]| match self.comparison.response(MemberId(id)) {
+        let is_wiped = |id, peer_urls: &[String]| match comparison.response(MemberId(id)) {
             Some(PeerStatus::Joining { replaces }) => {
                 replaces.iter().any(|url| peer_urls.contains(url))
             }
             _ => false,
         };
 
-        let mut started = self.applied.members().into_iter().filter(has_started);
+        let mut started = cx.applied.members().into_iter().filter(has_started);
         let member = started.find(|m| is_candidate(m.id) && is_wiped(m.id, &m.peer_ur_ls))?;
 
         // The context, which Go etcd ignores, tells all members that this URL may rejoin.
@@ -217,21 +222,27 @@ impl<T> Member<T> {
         })
     }
 
-    fn find_dead(&self, autopilot: Autopilot) -> Option<Proposed> {
-        let voters = &self.applied.conf_state().voters;
+    fn find_dead(
+        &self,
+        cx: Context,
+        provenance: &Provenance,
+        comparison: &Comparison,
+        autopilot: Autopilot,
+    ) -> Option<Proposed> {
+        let voters = &cx.applied.conf_state().voters;
         let mut may_shrink = voters.len() > autopilot.min_voters;
         if failpoint::mutant!("minVotersIgnored") {
             may_shrink = true;
         }
 
         // A member that is being repaired, or that has another history, is silent but has data.
-        let has_data = |id: MemberId| match self.comparison.response(id) {
+        let has_data = |id: MemberId| match comparison.response(id) {
             Some(PeerStatus::Running(status)) => status.id() == id,
             Some(PeerStatus::Repairing { .. }) => true,
             Some(PeerStatus::Joining { .. }) | None => false,
         };
 
-        let candidates = self.removable(autopilot.remove_dead_after_ms?);
+        let candidates = self.removable(cx, provenance, autopilot.remove_dead_after_ms?);
         let (id, peer) = candidates
             .into_iter()
             .filter(|(id, _)| !has_data(*id) && (may_shrink || !voters.contains(id)))
@@ -244,89 +255,86 @@ impl<T> Member<T> {
         })
     }
 
-    fn tick_own_promotion(&mut self) {
-        let Some(own) = &mut self.membership.auto.own_promotion else { return };
-        if !self.versions.published {
+    /// Returns what a learner that promotes itself must do next, if anything. `is_published` is
+    /// whether its attributes have been applied.
+    fn tick_own_promotion(&mut self, cx: Context, is_published: bool) -> Option<PromotionStep> {
+        let own = self.own_promotion.as_mut()?;
+        if !is_published {
             if failpoint::mutant!("joinerPromotedAtOnce") {
-                self.propose_automatic(promotion(self.member_id, String::new()));
+                return Some(PromotionStep::Propose(promotion(cx.member_id, String::new())));
             }
-            return;
+            return None;
         }
 
-        if self.applied.conf_state().voters.contains(&self.member_id) {
-            self.membership.auto.own_promotion = None;
-            self.out.push(Output::Serving);
-        } else if self.now_ms >= own.next_probe_ms {
-            // Let a probe time out before sending the next, so that they cannot be confused.
-            own.next_probe_ms = self.now_ms + request_timeout_ms(&self.config);
-            own.probe_sent_ms = Some(self.now_ms);
-            self.publish_attributes();
+        if cx.applied.conf_state().voters.contains(&cx.member_id) {
+            self.own_promotion = None;
+            return Some(PromotionStep::Serve);
         }
+        if cx.now_ms < own.next_probe_ms {
+            return None;
+        }
+
+        // Let a probe time out before sending the next, so that they cannot be confused.
+        own.next_probe_ms = cx.now_ms + request_timeout_ms(cx.config);
+        own.probe_sent_ms = Some(cx.now_ms);
+        Some(PromotionStep::Probe)
     }
 
-    /// Proposes this learner's promotion if it applied its probe within an election timeout.
-    pub(crate) fn on_probe_applied(&mut self) {
-        let round_ms = self.round_ms();
-        let Some(own) = &mut self.membership.auto.own_promotion else { return };
-        let Some(sent_ms) = own.probe_sent_ms.take() else { return };
+    /// Returns this learner's promotion if it applied its probe within an election timeout.
+    pub(super) fn on_probe_applied(&mut self, cx: Context) -> Option<Proposed> {
+        let own = self.own_promotion.as_mut()?;
+        let sent_ms = own.probe_sent_ms.take()?;
+        own.next_probe_ms = cx.now_ms + round_ms(cx);
 
-        own.next_probe_ms = self.now_ms + round_ms;
-        let lag_ms = self.now_ms - sent_ms;
-
-        if lag_ms > round_ms {
+        let lag_ms = cx.now_ms - sent_ms;
+        if lag_ms > round_ms(cx) {
             let lag = duration_text(lag_ms);
             tracing::info!(lag, "postponing promotion until the lag is below the election timeout");
-        } else if self.is_learner() {
-            self.propose_automatic(promotion(self.member_id, "it joined and caught up".into()));
+            return None;
         }
+
+        cx.is_learner().then(|| promotion(cx.member_id, "it joined and caught up".into()))
     }
 
     /// Returns the only peer URLs with which a machine may add itself, or `None` if any may.
-    pub(crate) fn joinable_urls(&self) -> Option<&BTreeSet<String>> {
+    pub(crate) fn joinable_urls(&self, cx: Context) -> Option<&BTreeSet<String>> {
         let is_exposed =
-            self.applied.auth().is_enabled() && !self.config.tuning.is_peer_port_restricted;
-        is_exposed.then_some(&self.membership.auto.vacated_urls)
+            cx.applied.auth().is_enabled() && !cx.config.tuning.is_peer_port_restricted;
+        is_exposed.then_some(&self.vacated_urls)
     }
 
     /// Returns whether a peer may propose the automatic conf changes in `proposal`, if it has any.
     /// Conf changes that clients have requested have an ID, and were checked by their proposer.
-    pub(crate) fn admit_automatic_changes(&self, proposal: &Message) -> bool {
+    pub(crate) fn admits(&self, cx: Context, proposal: &Message) -> bool {
         let entries = proposal.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
         let changes = entries.filter_map(|entry| ConfChange::decode(entry.data.clone()).ok());
         // `leader_term` lags behind an election that an earlier message of this batch has won.
-        let is_leader = self.raft.leader() == self.member_id;
+        let is_leader = cx.raft.leader() == cx.member_id;
 
         changes.filter(|change| change.id == 0).all(|change| {
             let context = change_context(&change);
             match change.kind {
                 // A follower forwards the proposal, because only the leader may know of the URL.
                 ConfChangeKind::AddLearnerNode if !is_leader => true,
-                ConfChangeKind::AddLearnerNode => self.joinable_urls().is_none_or(|joinable| {
+                ConfChangeKind::AddLearnerNode => self.joinable_urls(cx).is_none_or(|joinable| {
                     let urls = context.member.peer_urls.unwrap_or_default();
                     !urls.is_empty() && urls.iter().all(|url| joinable.contains(url))
                 }),
                 // A follower forwards the promotion, and the leader decides.
                 ConfChangeKind::AddNode if context.is_promote => {
-                    !is_leader || self.may_promote(change.node_id)
+                    !is_leader || may_promote(cx, change.node_id)
                 }
                 _ => failpoint::mutant!("joinerRemovesMember"),
             }
         })
     }
 
-    fn propose_automatic(&mut self, proposed: Proposed) {
-        // A dropped change is proposed again in a later round, if its reason still holds.
-        if self.raft.propose_conf_change(&proposed.change).is_ok() {
-            self.membership.auto.proposed = Some(proposed);
-        }
-    }
-
-    /// Logs and counts `applied` if this member proposed it automatically. Changes that clients
-    /// requested never match, because they have a request ID.
-    pub(crate) fn complete_automatic(&mut self, applied: &ConfChange) {
+    /// Logs `applied` and returns its action if this member proposed it automatically. Changes that
+    /// clients requested never match, because they have a request ID.
+    pub(crate) fn on_applied(&mut self, applied: &ConfChange) -> Option<Action> {
         // A rejected change has no member ID.
         if applied.node_id != MemberId::NONE {
-            let vacated_urls = &mut self.membership.auto.vacated_urls;
+            let vacated_urls = &mut self.vacated_urls;
             let urls = change_context(applied).member.peer_urls.unwrap_or_default();
             for url in urls {
                 match applied.kind {
@@ -336,17 +344,65 @@ impl<T> Member<T> {
             }
         }
 
-        let proposed =
-            self.membership.auto.proposed.take_if(|proposed| proposed.change == *applied);
-        let Some(Proposed { change, action, reason }) = proposed else { return };
+        let proposed = self.proposed.take_if(|proposed| proposed.change == *applied);
+        let Proposed { change, action, reason } = proposed?;
 
         let member_id = hex(change.node_id);
         match action {
             Action::Promote => tracing::info!(member_id, reason, "automatically promoted learner"),
             _ => tracing::warn!(member_id, reason, "automatically removed member"),
         }
-        self.record_action(action);
+        Some(action)
     }
+
+    /// Lets the machines at `peer_urls` add themselves, even if the peer port is exposed.
+    pub(crate) fn vacate(&mut self, peer_urls: impl IntoIterator<Item = String>) {
+        self.vacated_urls.extend(peer_urls);
+    }
+}
+
+impl<T> Member<T> {
+    /// Makes a learner propose its own promotion once it has caught up, and report that it is
+    /// serving only after that. Call it before the first step. It does nothing on a voter.
+    pub fn promote_when_caught_up(&mut self) {
+        if !self.applied.conf_state().voters.contains(&self.member_id) {
+            self.auto_membership.own_promotion = Some(OwnPromotion::default());
+        }
+    }
+
+    pub(crate) fn tick_auto_membership(&mut self) {
+        match self.auto_membership.tick_own_promotion(context!(self), self.versions.published) {
+            Some(PromotionStep::Probe) => self.publish_attributes(),
+            Some(PromotionStep::Propose(proposed)) => self.propose_automatic(proposed),
+            Some(PromotionStep::Serve) => self.out.push(Output::Serving),
+            None => {}
+        }
+
+        let provenance = &self.provenance_state.provenance;
+        let change = self.auto_membership.tick_round(context!(self), provenance, &self.comparison);
+        if let Some(proposed) = change {
+            self.propose_automatic(proposed);
+        }
+    }
+
+    pub(super) fn propose_automatic(&mut self, proposed: Proposed) {
+        // A dropped change is proposed again in a later round, if its reason still holds.
+        if self.raft.propose_conf_change(&proposed.change).is_ok() {
+            self.auto_membership.proposed = Some(proposed);
+        }
+    }
+}
+
+fn round_ms(cx: Context) -> u64 {
+    cx.config.election_timeout_ms()
+}
+
+/// Returns whether learner `id` may become a voter without an operator.
+fn may_promote(cx: Context, id: MemberId) -> bool {
+    if failpoint::mutant!("joinerPromotedAtOnce") {
+        return true;
+    }
+    checks::check_promote(cx, id).is_ok()
 }
 
 /// Returns the member that a conf change describes, or an empty one if it describes none.

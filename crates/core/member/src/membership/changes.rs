@@ -1,11 +1,11 @@
 //! Membership changes (add, remove, update and promote) and leadership transfer requests.
 //!
-//! The checks here run before a change is proposed and protect the quorum
-//! (`--strict-reconfig-check`). Every member validates the change itself, deterministically, when
-//! it is applied.
+//! A change is proposed if it passes the quorum checks of `checks.rs`. Every member validates the
+//! change itself, deterministically, when it is applied.
 
-use super::automatic::AutoMembership;
+use super::checks;
 use crate::config::request_timeout_ms;
+use crate::context::{Context, context};
 use crate::requests::proposals::Held;
 use crate::telemetry::events::hex;
 use crate::{Member, Principal, Request, Response};
@@ -16,11 +16,6 @@ use api::{LogIndex, MemberId};
 use raft::Role;
 use std::collections::BTreeMap;
 
-/// How long a peer must have been connected to count as healthy (etcd `HealthInterval`).
-const HEALTHY_MS: u64 = 5000;
-/// Percentage of the leader's log that a learner must have before it can be promoted (etcd
-/// `readyPercentThreshold`).
-pub(crate) const READY_PERCENT: u64 = 90;
 /// Timeout for membership changes. Go etcd has no server-side timeout for them, so a client would
 /// wait forever for a change that raft dropped.
 const CHANGE_TIMEOUT_MS: u64 = 60_000;
@@ -47,12 +42,10 @@ enum ChangeKind {
     Promote,
 }
 
-/// Peer connectivity, and the pending membership and leadership transfer requests.
+/// The pending membership and leadership transfer requests.
 #[derive(Debug)]
 pub struct Membership<T> {
     waiting: BTreeMap<u64, PendingChange<T>>,
-    /// Time at which each connected peer became active, in milliseconds of the runtime's clock.
-    active_since: BTreeMap<MemberId, u64>,
     /// MoveLeader requests that wait for their target to become the leader.
     transfers: Vec<PendingTransfer<T>>,
     /// MemberPromote requests whose learner was still behind the leader's log. They are retried on
@@ -60,7 +53,6 @@ pub struct Membership<T> {
     promotions: Vec<PendingPromotion<T>>,
     /// Number of failed learner promotions by reason. The set of reasons is small.
     pub(crate) promote_failures: BTreeMap<String, u64>,
-    pub(crate) auto: AutoMembership,
 }
 
 #[derive(Debug)]
@@ -83,21 +75,14 @@ impl<T> Default for Membership<T> {
     fn default() -> Self {
         Membership {
             waiting: BTreeMap::new(),
-            active_since: BTreeMap::new(),
             transfers: Vec::new(),
             promotions: Vec::new(),
             promote_failures: BTreeMap::new(),
-            auto: AutoMembership::default(),
         }
     }
 }
 
 impl<T> Membership<T> {
-    /// Returns the time at which each connected peer became active.
-    pub(crate) fn active_since(&self) -> &BTreeMap<MemberId, u64> {
-        &self.active_since
-    }
-
     /// Returns whether a client waits for conf change `id`, and its deadline has passed.
     pub(crate) fn is_overdue(&self, id: u64, now_ms: u64) -> bool {
         self.waiting.get(&id).is_some_and(|pending| pending.deadline_ms <= now_ms)
@@ -133,20 +118,9 @@ impl<T> Membership<T> {
     }
 }
 
-/// Returns the size of a majority of `voters`.
-fn quorum(voters: usize) -> usize {
-    voters / 2 + 1
-}
-
 type Rejected<T> = (T, api::Error);
 
 impl<T> Member<T> {
-    /// Sets the time at which each connected peer became active, in milliseconds of the runtime's
-    /// clock. Disconnected peers are omitted. The runtime calls this on every tick.
-    pub(crate) fn set_active(&mut self, since_ms: BTreeMap<MemberId, u64>) {
-        self.membership.active_since = since_ms;
-    }
-
     /// Admits a membership change request. Its URLs must already be validated and sorted.
     pub(crate) fn change_membership(
         &mut self,
@@ -155,9 +129,9 @@ impl<T> Member<T> {
         request: Request,
     ) -> Result<(), Rejected<T>> {
         let outcome = match &request {
-            Request::MemberAdd(r) => self.plan_add(r),
-            Request::MemberRemove(r) => self.plan_remove(MemberId(r.id)),
-            Request::MemberUpdate(r) => self.plan_update(r),
+            Request::MemberAdd(r) => plan_add(context!(self), r, self.wall_ms()),
+            Request::MemberRemove(r) => plan_remove(context!(self), MemberId(r.id)),
+            Request::MemberUpdate(r) => plan_update(r),
             Request::MemberPromote(r) => {
                 let deadline_ms = self.now_ms + self.config.election_timeout_ms();
                 return self.promote(PendingPromotion {
@@ -176,7 +150,7 @@ impl<T> Member<T> {
         match outcome {
             Ok((kind, change)) => self.propose_change(responder, kind, change),
             Err(e) => {
-                self.log_rejected_change(&request, &e);
+                checks::log_rejected_change(context!(self), &request, &e);
                 Err((responder, e))
             }
         }
@@ -187,7 +161,7 @@ impl<T> Member<T> {
     ///
     /// A learner reports that it is ready once it has applied the log, which can be before its
     /// acknowledgment reaches the leader. In a short log, one unacknowledged entry can put it below
-    /// [`READY_PERCENT`]. A learner that has started therefore gets an election timeout to catch up
+    /// the threshold. A learner that has started therefore gets an election timeout to catch up
     /// before the request is refused.
     fn promote(&mut self, promotion: PendingPromotion<T>) -> Result<(), Rejected<T>> {
         let id = promotion.id;
@@ -204,7 +178,7 @@ impl<T> Member<T> {
         let has_started = has_acknowledged
             || self.applied.members().iter().any(|m| MemberId(m.id) == id && !m.name.is_empty());
 
-        match self.plan_promote(id) {
+        match plan_promote(context!(self), id) {
             Ok((kind, change)) => self.propose_change(promotion.responder, kind, change),
             Err(api::Error::LearnerNotReady)
                 if has_started && self.now_ms < promotion.deadline_ms =>
@@ -214,7 +188,7 @@ impl<T> Member<T> {
             }
             Err(error) => {
                 let request = Request::MemberPromote(pb::MemberPromoteRequest { id: id.0 });
-                self.log_rejected_change(&request, &error);
+                checks::log_rejected_change(context!(self), &request, &error);
                 self.membership.count_promote_failure(&error);
                 Err((promotion.responder, error))
             }
@@ -240,14 +214,6 @@ impl<T> Member<T> {
         Ok(())
     }
 
-    /// Returns whether the leader accepts conf changes. A new leader silently drops them until it
-    /// has applied all entries from earlier terms, which is certain once an entry of its own term
-    /// is applied.
-    pub(crate) fn accepts_conf_changes(&self) -> bool {
-        let status = self.raft.basic_status();
-        !self.is_between_leaders() && self.raft.term(status.applied) == Some(status.hard_state.term)
-    }
-
     /// Proposes a conf change if its client is still waiting. During a leader change, holds it for
     /// the new leader.
     pub(crate) fn submit_change(&mut self, change: ConfChange) {
@@ -255,7 +221,7 @@ impl<T> Member<T> {
             return;
         }
 
-        let accepted = match self.accepts_conf_changes() {
+        let accepted = match context!(self).accepts_conf_changes() {
             true => self.raft.propose_conf_change(&change).is_ok(),
             // Queue the conf change for the next leader. `hold` refuses a second one, because raft
             // accepts only one at a time, and the quorum checks did not consider their combined
@@ -272,147 +238,6 @@ impl<T> Member<T> {
         if let Some(pending) = self.membership.waiting.remove(&id) {
             self.reply(pending.responder, Err(error));
         }
-    }
-
-    fn plan_add(
-        &mut self,
-        r: &pb::MemberAddRequest,
-    ) -> Result<(ChangeKind, ConfChange), api::Error> {
-        self.check_add(r.is_learner)?;
-
-        let id = member_id(&r.peer_ur_ls, "", Some(self.wall_ms() / 1000));
-        let kind =
-            if r.is_learner { ConfChangeKind::AddLearnerNode } else { ConfChangeKind::AddNode };
-        let context = store::Member { id, is_learner: r.is_learner, ..with_urls(&r.peer_ur_ls) };
-        Ok((ChangeKind::Add(id), conf_change(kind, id, context.json())))
-    }
-
-    fn plan_remove(&self, id: MemberId) -> Result<(ChangeKind, ConfChange), api::Error> {
-        self.check_remove(id)?;
-
-        // Never remove the last voter, even without `--strict-reconfig-check`, because the cluster
-        // could not continue.
-        let is_last_voter = self.voters().iter().map(|m| MemberId(m.id)).eq([id]);
-        if is_last_voter {
-            return Err(api::Error::MemberNotEnoughStarted);
-        }
-
-        Ok((ChangeKind::Remove, conf_change(ConfChangeKind::RemoveNode, id, String::new())))
-    }
-
-    fn plan_update(
-        &self,
-        r: &pb::MemberUpdateRequest,
-    ) -> Result<(ChangeKind, ConfChange), api::Error> {
-        let id = MemberId(r.id);
-        let context = store::Member { id, ..with_urls(&r.peer_ur_ls) };
-        Ok((ChangeKind::Update, conf_change(ConfChangeKind::UpdateNode, id, context.json())))
-    }
-
-    fn plan_promote(&self, id: MemberId) -> Result<(ChangeKind, ConfChange), api::Error> {
-        self.check_promote(id)?;
-        Ok((
-            ChangeKind::Promote,
-            conf_change(ConfChangeKind::AddNode, id, store::promotion_json(id)),
-        ))
-    }
-
-    pub(crate) fn check_promote(&self, id: MemberId) -> Result<(), api::Error> {
-        self.check_learner_ready(id)?;
-
-        let voters = self.voters();
-        let started = voters.iter().filter(|m| !m.name.is_empty()).count();
-        // Count the learner as a started voter in the new configuration.
-        if self.config.strict_reconfig_check && started + 1 < quorum(voters.len() + 1) {
-            return Err(api::Error::MemberNotEnoughStarted);
-        }
-        Ok(())
-    }
-
-    pub(crate) fn voters(&self) -> Vec<pb::Member> {
-        self.applied.members().into_iter().filter(|m| !m.is_learner).collect()
-    }
-
-    /// Counts the voters that have been connected for at least `HEALTHY_MS`, including this member.
-    pub(crate) fn count_healthy(&self, voters: &[pb::Member]) -> usize {
-        self.count_connected(voters, self.now_ms.saturating_sub(HEALTHY_MS))
-    }
-
-    /// Counts the members that have been connected since `since_ms`, including this member.
-    pub(crate) fn count_connected(&self, members: &[pb::Member], since_ms: u64) -> usize {
-        let is_reachable = |id| id == self.member_id || self.is_connected(id, since_ms);
-        members.iter().filter(|member| is_reachable(MemberId(member.id))).count()
-    }
-
-    /// Returns whether `peer` has been connected continuously since `since_ms`.
-    pub(crate) fn is_connected(&self, peer: MemberId, since_ms: u64) -> bool {
-        self.membership.active_since.get(&peer).is_some_and(|active_ms| *active_ms <= since_ms)
-    }
-
-    fn check_add(&self, learner: bool) -> Result<(), api::Error> {
-        if !self.config.strict_reconfig_check {
-            return Ok(());
-        }
-
-        let voters = self.voters();
-        let started = voters.iter().filter(|m| !m.name.is_empty()).count();
-        let new_quorum = quorum(voters.len() + 1);
-
-        // Exempt a single-voter cluster, such as a restored one, from the quorum check below.
-        // Otherwise it could never add a second voter.
-        let is_single_voter = started == 1 && voters.len() == 1;
-        if !learner && !is_single_voter && started < new_quorum {
-            return Err(api::Error::MemberNotEnoughStarted);
-        }
-
-        if voters.len() > 1 && self.count_healthy(&voters) < new_quorum {
-            return Err(api::Error::Unhealthy);
-        }
-        Ok(())
-    }
-
-    pub(crate) fn check_remove(&self, id: MemberId) -> Result<(), api::Error> {
-        let voters = self.voters();
-        let is_voter = |id| voters.iter().any(|m| MemberId(m.id) == id);
-        if !self.config.strict_reconfig_check || !is_voter(id) {
-            return Ok(());
-        }
-
-        let remaining: Vec<_> = voters.iter().filter(|m| MemberId(m.id) != id).collect();
-        let new_quorum = quorum(remaining.len());
-        let started = remaining.iter().filter(|m| !m.name.is_empty()).count();
-        if started < new_quorum {
-            return Err(api::Error::MemberNotEnoughStarted);
-        }
-
-        // Removing a member that is down cannot break the active quorum.
-        if id != self.member_id && !self.membership.active_since.contains_key(&id) {
-            return Ok(());
-        }
-
-        let healthy_after_removal = self.count_healthy(&voters).saturating_sub(1);
-        if healthy_after_removal < new_quorum {
-            return Err(api::Error::Unhealthy);
-        }
-        Ok(())
-    }
-
-    /// Checks that the learner has caught up enough to be promoted. Only the leader has this
-    /// information.
-    fn check_learner_ready(&self, id: MemberId) -> Result<(), api::Error> {
-        let matched = |peer: MemberId| {
-            self.raft
-                .progress()
-                .find(|(id, _)| *id == peer)
-                .map(|(_, progress)| progress.match_index)
-        };
-        let Some(learner) = matched(id) else { return Err(api::Error::MemberNotFound) };
-        let leader = matched(self.member_id).unwrap_or(LogIndex(0));
-
-        if u128::from(learner.0) * 100 < u128::from(leader.0) * u128::from(READY_PERCENT) {
-            return Err(api::Error::LearnerNotReady);
-        }
-        Ok(())
     }
 
     /// Responds to the client whose conf change was applied, or was rejected at apply time.
@@ -467,8 +292,6 @@ impl<T> Member<T> {
     }
 
     pub(crate) fn tick_membership(&mut self) {
-        self.tick_auto_membership();
-
         // `promote` queues a promotion again if its learner is still behind and has time left.
         for promotion in std::mem::take(&mut self.membership.promotions) {
             if let Err((responder, error)) = self.promote(promotion) {
@@ -498,7 +321,7 @@ impl<T> Member<T> {
         if self.raft.leader() != self.member_id {
             return Err((responder, api::Error::NotLeader));
         }
-        if !self.voters().iter().any(|m| MemberId(m.id) == target) {
+        if !context!(self).voters().iter().any(|m| MemberId(m.id) == target) {
             return Err((responder, api::Error::BadLeaderTransferee));
         }
 
@@ -533,6 +356,43 @@ impl<T> Member<T> {
             self.reply(responder, result);
         }
     }
+}
+
+fn plan_add(
+    cx: Context,
+    r: &pb::MemberAddRequest,
+    wall_ms: u64,
+) -> Result<(ChangeKind, ConfChange), api::Error> {
+    checks::check_add(cx, r.is_learner)?;
+
+    let id = member_id(&r.peer_ur_ls, "", Some(wall_ms / 1000));
+    let kind = if r.is_learner { ConfChangeKind::AddLearnerNode } else { ConfChangeKind::AddNode };
+    let context = store::Member { id, is_learner: r.is_learner, ..with_urls(&r.peer_ur_ls) };
+    Ok((ChangeKind::Add(id), conf_change(kind, id, context.json())))
+}
+
+fn plan_remove(cx: Context, id: MemberId) -> Result<(ChangeKind, ConfChange), api::Error> {
+    checks::check_remove(cx, id)?;
+
+    // Never remove the last voter, even without `--strict-reconfig-check`, because the cluster
+    // could not continue.
+    let is_last_voter = cx.voters().iter().map(|m| MemberId(m.id)).eq([id]);
+    if is_last_voter {
+        return Err(api::Error::MemberNotEnoughStarted);
+    }
+
+    Ok((ChangeKind::Remove, conf_change(ConfChangeKind::RemoveNode, id, String::new())))
+}
+
+fn plan_update(r: &pb::MemberUpdateRequest) -> Result<(ChangeKind, ConfChange), api::Error> {
+    let id = MemberId(r.id);
+    let context = store::Member { id, ..with_urls(&r.peer_ur_ls) };
+    Ok((ChangeKind::Update, conf_change(ConfChangeKind::UpdateNode, id, context.json())))
+}
+
+fn plan_promote(cx: Context, id: MemberId) -> Result<(ChangeKind, ConfChange), api::Error> {
+    checks::check_promote(cx, id)?;
+    Ok((ChangeKind::Promote, conf_change(ConfChangeKind::AddNode, id, store::promotion_json(id))))
 }
 
 /// Returns a conf change without a request ID.

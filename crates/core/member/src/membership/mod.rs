@@ -2,6 +2,7 @@
 
 pub mod automatic;
 pub mod changes;
+mod checks;
 pub mod join;
 pub mod member_set;
 pub mod v2;

@@ -3,6 +3,7 @@
 
 use crate::config::request_timeout_ms;
 use crate::consensus::apply::Publication;
+use crate::context::context;
 use crate::requests::proposals::Internal;
 use crate::telemetry::events::minor_text;
 use crate::{Member, Output, Principal, Request, Response};
@@ -95,12 +96,14 @@ impl<T> Member<T> {
         if !self.versions.published {
             self.versions.published = true;
             self.log_published();
-            if !self.membership.auto.awaits_promotion() {
+            if !self.auto_membership.awaits_promotion() {
                 self.out.push(Output::Serving);
             }
         }
 
-        self.on_probe_applied();
+        if let Some(promotion) = self.auto_membership.on_probe_applied(context!(self)) {
+            self.propose_automatic(promotion);
+        }
     }
 
     /// Handles the peers' server versions requested by [`Output::FetchVersions`]. A peer that did

@@ -4,6 +4,7 @@
 //! member checks everything that it can see, once when it is asked and again with the next statuses
 //! of its peers. It then stops with an [`Order`], which its next start carries out.
 
+use crate::context::context;
 use crate::repair::{Order, OrderKind, successor_id};
 use crate::status::{MemberStatus, PeerStatus};
 use crate::{Fatal, Member, Response};
@@ -129,7 +130,7 @@ impl<T> Member<T> {
                      stop that member",
                 );
             }
-            None if self.is_connected(id, self.now_ms) => {
+            None if context!(self).is_connected(id, self.now_ms) => {
                 return PeerCondition::Incomparable(
                     "is connected but reports no status; if it runs Go etcd, stop the survivors \
                      and run etcdutl recover",

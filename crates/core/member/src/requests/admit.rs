@@ -4,6 +4,7 @@
 use super::proposals::{Held, Internal, Waiter};
 use crate::call::{Body, Call};
 use crate::config::request_timeout_ms;
+use crate::context::context;
 use crate::fair::Class;
 use crate::lifecycle::phase::Phase;
 use crate::reads::read_index::PendingRead;
@@ -333,7 +334,7 @@ impl<T> Member<T> {
             return Err((responder, api::Error::NoSpace));
         }
 
-        self.submit(id, data, wrap(responder), self.is_between_leaders());
+        self.submit(id, data, wrap(responder), context!(self).is_between_leaders());
         Ok(())
     }
 
@@ -381,7 +382,7 @@ impl<T> Member<T> {
         // transfer, only the NOSPACE alarm is queued, because a client waits for it. Other internal
         // proposals may be dropped, because the next leader makes them again.
         let hold = match waiter {
-            Waiter::NoSpace(_) => self.is_between_leaders(),
+            Waiter::NoSpace(_) => context!(self).is_between_leaders(),
             _ => self.raft.leader() == MemberId::NONE,
         };
         self.submit(id, data, waiter, hold);

@@ -2,24 +2,15 @@
 
 use super::proposals::{Held, Waiter};
 use crate::Member;
-use api::MemberId;
+use crate::context::context;
 use api::raft::{Message, MessageType};
-use raft::Role;
 
 impl<T> Member<T> {
-    /// Returns whether raft would drop proposals, because no leader is known or this leader is
-    /// transferring leadership.
-    pub(crate) fn is_between_leaders(&self) -> bool {
-        let status = self.raft.basic_status();
-        status.leader == MemberId::NONE
-            || status.role == Role::Leader && status.transferee != MemberId::NONE
-    }
-
     /// Queues a peer's `MsgProp` until there is a leader, if raft would drop it during a leader
     /// change. Returns the message if it was not queued.
     pub(crate) fn hold_peer_proposal(&mut self, message: Message) -> Option<Message> {
         if message.kind != MessageType::MsgProp
-            || !self.is_between_leaders()
+            || !context!(self).is_between_leaders()
             || self.is_leaderless()
         {
             return Some(message);
@@ -32,7 +23,7 @@ impl<T> Member<T> {
     /// Submits to raft the proposals that were queued for lack of a leader, if there is a leader
     /// again.
     pub(crate) fn submit_held(&mut self) {
-        if self.is_between_leaders() {
+        if context!(self).is_between_leaders() {
             return;
         }
 

@@ -1,6 +1,7 @@
 //! Reacts to a stalled or full disk. A leader transfers its leadership, because other members may
 //! still be able to write.
 
+use crate::context::context;
 use crate::{Member, Output};
 use api::{LogIndex, MemberId};
 
@@ -93,7 +94,7 @@ impl<T> Member<T> {
             .raft
             .progress()
             .filter(|(id, progress)| *id != self.member_id && !progress.is_learner);
-        let reachable = voters.filter(|(id, _)| self.is_connected(*id, self.now_ms));
+        let reachable = voters.filter(|(id, _)| context!(self).is_connected(*id, self.now_ms));
 
         // Prefer a different target after a failed attempt. A follower that is installing a
         // snapshot looks up to date but cannot lead yet.

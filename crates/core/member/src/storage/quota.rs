@@ -5,6 +5,7 @@
 //! in the same way.
 
 use crate::config::request_timeout_ms;
+use crate::context::{Context, context};
 use crate::requests::proposals::Internal;
 use crate::telemetry::events::{duration_text, hex, size_text};
 use crate::{Action, Member};
@@ -84,6 +85,14 @@ impl RevisionSamples {
     }
 }
 
+/// The state of the backend and its disk, on which an early compaction depends.
+#[derive(Clone, Copy, Debug)]
+struct StorageStatus {
+    bytes_in_use: u64,
+    has_disk_space: bool,
+    is_compacting: bool,
+}
+
 /// What the member remembers about the recent size of its database.
 #[derive(Debug, Default)]
 pub struct QuotaMonitor {
@@ -103,66 +112,51 @@ impl QuotaMonitor {
     pub fn growth_bytes(&self) -> u64 {
         self.growth.previous_window.max(self.growth.current_window)
     }
-}
 
-impl<T> Member<T> {
-    pub(crate) fn tick_quota(&mut self) {
-        let bytes_in_use = self.apply.status().size_in_use as u64;
-        self.quota.growth.record(self.now_ms, bytes_in_use, self.config.tuning.space_window_ms);
-
-        self.warn_near_quota(bytes_in_use);
-        self.clear_stale_alarm(bytes_in_use);
-        self.compact_early(bytes_in_use);
+    /// Records the size in use at this tick, and warns if it is close to the quota.
+    fn observe(&mut self, cx: Context, bytes_in_use: u64) {
+        self.growth.record(cx.now_ms, bytes_in_use, cx.config.tuning.space_window_ms);
+        self.warn_near_quota(cx, bytes_in_use);
     }
 
-    /// Returns `bytes` as a percentage of the quota, or 0 if there is no quota.
-    fn quota_percent(&self, bytes: u64) -> u64 {
-        let quota_bytes = self.config.quota_bytes.max(0) as u64;
-        (100 * bytes).checked_div(quota_bytes).unwrap_or(0)
-    }
-
-    fn has_alarm(&self, kind: AlarmType) -> bool {
-        self.applied.alarms().iter().any(|alarm| alarm.alarm() == kind)
-    }
-
-    fn warn_near_quota(&mut self, bytes: u64) {
-        let percent = self.quota_percent(bytes);
+    fn warn_near_quota(&mut self, cx: Context, bytes: u64) {
+        let percent = quota_percent(cx, bytes);
         let level = WARNING_PERCENTS.into_iter().find(|level| percent >= *level).unwrap_or(0);
 
-        let is_new_level = level > self.quota.warned_percent;
+        let is_new_level = level > self.warned_percent;
         if is_new_level {
             warn!(
                 current_db_size_in_use = size_text(bytes as i64),
-                quota_size = size_text(self.config.quota_bytes),
+                quota_size = size_text(cx.config.quota_bytes),
                 "database uses over {level}% of its quota; delete keys and compact, or raise \
                  --quota-backend-bytes"
             );
         }
 
-        let has_receded = percent + WARNING_HYSTERESIS < self.quota.warned_percent;
+        let has_receded = percent + WARNING_HYSTERESIS < self.warned_percent;
         if is_new_level || has_receded {
-            self.quota.warned_percent = level;
+            self.warned_percent = level;
         }
     }
 
-    /// Proposes to deactivate one alarm whose cause is gone.
+    /// Returns the request that deactivates one alarm whose cause is gone.
     ///
     /// Each member clears its own NOSPACE alarm, because only it knows its size in use and quota.
     /// The leader acts for a member that is unreachable, which raises the alarm again if it needs
     /// to.
-    fn clear_stale_alarm(&mut self, bytes: u64) {
-        let is_low = self.quota_percent(bytes) < LOW_WATER_PERCENT;
-        if is_low && self.has_alarm(AlarmType::Nospace) {
-            self.quota.relieved_since_ms.get_or_insert(self.now_ms);
+    fn clear_stale_alarm(&mut self, cx: Context, bytes: u64) -> Option<pb::AlarmRequest> {
+        let is_low = quota_percent(cx, bytes) < LOW_WATER_PERCENT;
+        if is_low && cx.has_alarm(AlarmType::Nospace) {
+            self.relieved_since_ms.get_or_insert(cx.now_ms);
         } else {
-            self.quota.relieved_since_ms = None;
+            self.relieved_since_ms = None;
         }
 
-        if self.now_ms < self.quota.clearing_until_ms || self.is_between_leaders() {
-            return;
+        if cx.now_ms < self.clearing_until_ms || cx.is_between_leaders() {
+            return None;
         }
 
-        let Some((alarm, reason)) = self.find_stale_alarm() else { return };
+        let (alarm, reason) = self.find_stale_alarm(cx)?;
         info!(
             alarm = alarm.alarm().as_str_name(),
             from = hex(alarm.member_id),
@@ -171,35 +165,34 @@ impl<T> Member<T> {
             "clearing alarm"
         );
 
-        self.quota.clearing_until_ms = self.now_ms + request_timeout_ms(&self.config);
-        let request = pb::AlarmRequest {
+        self.clearing_until_ms = cx.now_ms + request_timeout_ms(cx.config);
+        Some(pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Deactivate as i32,
             member_id: alarm.member_id,
             alarm: alarm.alarm,
-        };
-        self.propose_internal(Internal::Automatic(Action::ClearAlarm), |q| q.alarm = Some(request));
+        })
     }
 
     /// Returns the first alarm that this member must clear, and the reason to log.
-    fn find_stale_alarm(&self) -> Option<(pb::AlarmMember, &'static str)> {
-        let wait_ms = self.config.tuning.nospace_clear_ms;
-        let relieved_for_ms = self.quota.relieved_since_ms.map(|since_ms| self.now_ms - since_ms);
+    fn find_stale_alarm(&self, cx: Context) -> Option<(pb::AlarmMember, &'static str)> {
+        let wait_ms = cx.config.tuning.nospace_clear_ms;
+        let relieved_for_ms = self.relieved_since_ms.map(|since_ms| cx.now_ms - since_ms);
         let mut is_relieved = relieved_for_ms.is_some_and(|ms| ms >= wait_ms);
         if failpoint::mutant!("nospaceNeverCleared") {
             is_relieved = false;
         }
 
-        let is_leader = self.leader_term.is_some();
-        let conf = self.applied.conf_state();
+        let is_leader = cx.is_leader();
+        let conf = cx.applied.conf_state();
         let is_unreachable = |id| {
             let is_member = conf.voters.contains(&id) || conf.learners.contains(&id);
-            is_member && !self.is_connected(id, self.now_ms)
+            is_member && !cx.is_connected(id, cx.now_ms)
         };
 
-        for alarm in self.applied.alarms() {
+        for alarm in cx.applied.alarms() {
             let id = MemberId(alarm.member_id);
 
-            let mut is_orphaned = is_leader && self.applied.is_removed(id);
+            let mut is_orphaned = is_leader && cx.applied.is_removed(id);
             if failpoint::mutant!("alarmOutlivesMember") {
                 is_orphaned = false;
             }
@@ -207,7 +200,7 @@ impl<T> Member<T> {
                 return Some((alarm, "its member was removed"));
             }
 
-            let is_responsible = id == self.member_id || (is_leader && is_unreachable(id));
+            let is_responsible = id == cx.member_id || (is_leader && is_unreachable(id));
             if alarm.alarm() == AlarmType::Nospace && is_relieved && is_responsible {
                 return Some((alarm, "the database is well below its quota again"));
             }
@@ -216,44 +209,72 @@ impl<T> Member<T> {
         None
     }
 
-    /// Compacts down to the minimum history if the database is about to run out of space. Followers
-    /// only sample revisions, so that they can act as soon as they lead.
-    fn compact_early(&mut self, bytes: u64) {
-        let Some(autopilot) = self.config.tuning.autopilot else { return };
-        let history_ms = autopilot.min_history_ms;
+    /// Returns a compaction down to the minimum history if the database is about to run out of
+    /// space. Followers only sample revisions, so that they can act as soon as they lead.
+    fn compact_early(
+        &mut self,
+        cx: Context,
+        storage: StorageStatus,
+    ) -> Option<pb::CompactionRequest> {
+        let history_ms = cx.config.tuning.autopilot?.min_history_ms;
 
-        self.quota.revisions.record(self.now_ms, self.applied.revision(), history_ms);
-        let Some(revision) = self.quota.revisions.take_old(self.now_ms, history_ms) else { return };
+        self.revisions.record(cx.now_ms, cx.applied.revision(), history_ms);
+        let revision = self.revisions.take_old(cx.now_ms, history_ms)?;
 
-        let forecast_bytes = bytes + self.quota.growth_bytes() * FORECAST_WINDOWS;
-        let reason = if self.quota_percent(forecast_bytes) >= LOW_WATER_PERCENT {
+        let forecast_bytes = storage.bytes_in_use + self.growth_bytes() * FORECAST_WINDOWS;
+        let reason = if quota_percent(cx, forecast_bytes) >= LOW_WATER_PERCENT {
             "the database is approaching its quota"
-        } else if !self.space.has_space() {
+        } else if !storage.has_disk_space {
             "the disk is full"
         } else {
-            return;
+            return None;
         };
 
-        if self.leader_term.is_none() {
-            return;
+        if !cx.is_leader() {
+            return None;
         }
-        let has_old_history = revision > self.applied.compact_revision().max(Revision(1));
-        let awaits_compaction = self.is_compacting() && self.space.has_space();
-        if !has_old_history || awaits_compaction || self.has_alarm(AlarmType::Corrupt) {
-            return;
+        let has_old_history = revision > cx.applied.compact_revision().max(Revision(1));
+        let awaits_compaction = storage.is_compacting && storage.has_disk_space;
+        if !has_old_history || awaits_compaction || cx.has_alarm(AlarmType::Corrupt) {
+            return None;
         }
 
         info!(
             revision = revision.0,
             kept_history = duration_text(history_ms),
-            current_db_size_in_use = size_text(bytes as i64),
+            current_db_size_in_use = size_text(storage.bytes_in_use as i64),
             reason,
             "starting early compaction"
         );
 
-        let request = pb::CompactionRequest { revision: revision.0, physical: false };
-        self.propose_internal(Internal::Automatic(Action::Compact), |q| {
-            q.compaction = Some(request)
-        });
+        Some(pb::CompactionRequest { revision: revision.0, physical: false })
+    }
+}
+
+/// Returns `bytes` as a percentage of the quota, or 0 if there is no quota.
+fn quota_percent(cx: Context, bytes: u64) -> u64 {
+    let quota_bytes = cx.config.quota_bytes.max(0) as u64;
+    (100 * bytes).checked_div(quota_bytes).unwrap_or(0)
+}
+
+impl<T> Member<T> {
+    pub(crate) fn tick_quota(&mut self) {
+        let bytes_in_use = self.apply.status().size_in_use as u64;
+        self.quota.observe(context!(self), bytes_in_use);
+
+        if let Some(request) = self.quota.clear_stale_alarm(context!(self), bytes_in_use) {
+            let kind = Internal::Automatic(Action::ClearAlarm);
+            self.propose_internal(kind, |q| q.alarm = Some(request));
+        }
+
+        let storage = StorageStatus {
+            bytes_in_use,
+            has_disk_space: self.space.has_space(),
+            is_compacting: self.is_compacting(),
+        };
+        if let Some(request) = self.quota.compact_early(context!(self), storage) {
+            let kind = Internal::Automatic(Action::Compact);
+            self.propose_internal(kind, |q| q.compaction = Some(request));
+        }
     }
 }

@@ -9,11 +9,11 @@ use crate::{Member, Output, Policy};
 use api::pb::etcdserverpb::AlarmType;
 use api::raft::SnapshotMetadata;
 use api::version::Version;
-use api::{ClusterId, LogIndex, MemberId, Revision};
+use api::{ClusterId, MemberId, Revision};
 use std::path::Path;
 use std::time::Duration;
 use store::Store;
-use tracing::{error, info, warn};
+use tracing::{info, warn};
 
 /// Start times and previous states that later log lines refer to. Times are milliseconds of the
 /// runtime's clock.
@@ -402,73 +402,6 @@ impl<T> Member<T> {
                 server_version = api::version::SERVER,
                 "The server is ready to downgrade"
             );
-        }
-    }
-
-    /// Logs why `--strict-reconfig-check` refused a membership request.
-    pub(crate) fn log_rejected_change(&self, request: &crate::Request, error: &api::Error) {
-        use crate::Request::{MemberAdd, MemberPromote, MemberRemove};
-        use api::Error::{LearnerNotReady, MemberNotEnoughStarted, Unhealthy};
-
-        let local_member_id = hex(self.member_id);
-        let added = |r: &api::pb::etcdserverpb::MemberAddRequest| {
-            format!("{{PeerURLs:[{}] IsLearner:{}}}", r.peer_ur_ls.join(" "), r.is_learner)
-        };
-
-        match (request, error) {
-            (MemberAdd(r), MemberNotEnoughStarted) => warn!(
-                local_member_id,
-                requested_member_add = added(r),
-                %error,
-                "rejecting member add request; not enough healthy members"
-            ),
-            (MemberAdd(r), Unhealthy) => warn!(
-                local_member_id,
-                requested_member_add = added(r),
-                %error,
-                "rejecting member add request; local member has not been connected to majority peers, reconfigure \
-                 breaks active quorum"
-            ),
-            (MemberRemove(r), MemberNotEnoughStarted) => warn!(
-                local_member_id,
-                requested_member_remove_id = hex(MemberId(r.id)),
-                %error,
-                "rejecting member remove request; not enough healthy members"
-            ),
-            (MemberRemove(r), Unhealthy) => warn!(
-                local_member_id,
-                requested_member_remove = hex(MemberId(r.id)),
-                active_peers = self.count_healthy(&self.voters()),
-                %error,
-                "rejecting member remove request; local member has not been connected to all peers, reconfigure breaks \
-                 active quorum"
-            ),
-            // The log field is named `requested_member_remove_id` even for a promotion, to match Go
-            // etcd.
-            (MemberPromote(r), MemberNotEnoughStarted) => warn!(
-                local_member_id,
-                requested_member_remove_id = hex(MemberId(r.id)),
-                %error,
-                "rejecting member promote request; not enough healthy members"
-            ),
-            (MemberPromote(r), LearnerNotReady) => {
-                let matched = |id| {
-                    self.raft
-                        .progress()
-                        .find(|(peer, _)| *peer == id)
-                        .map_or(LogIndex(0), |(_, progress)| progress.match_index)
-                };
-                let learner_index = matched(MemberId(r.id));
-                let leader_index = matched(self.member_id).max(LogIndex(1));
-
-                error!(
-                    learner_ready_percent = learner_index.0 as f64 / leader_index.0 as f64,
-                    ready_percent_threshold =
-                        crate::membership::changes::READY_PERCENT as f64 / 100.0,
-                    "rejecting promote learner: learner is not ready"
-                );
-            }
-            _ => {}
         }
     }
 }

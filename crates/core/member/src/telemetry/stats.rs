@@ -1,5 +1,6 @@
 //! Counters and gauges for metrics and for the runtime. They do not affect the member's behavior.
 
+use crate::context::context;
 use crate::{ActionCounts, Member};
 use std::collections::BTreeMap;
 use store::Counts;
@@ -72,7 +73,7 @@ impl<T> Member<T> {
             confirmed_index: self.comparison.confirmed,
             is_disputed: !self.provenance().disputed.is_empty(),
             foreign_peers: self.provenance_state.foreign_peers(),
-            is_peer_port_exposed: self.joinable_urls().is_some(),
+            is_peer_port_exposed: self.auto_membership.joinable_urls(context!(self)).is_some(),
             is_disk_full: !self.space.has_space() || !self.backend_fits(max_write_bytes),
             pending: self.proposals.len(),
             overlay_bytes: status.overlay_bytes,
