@@ -15,6 +15,7 @@
 
 use crate::config::request_timeout_ms;
 use crate::consensus::{apply, install, leadership, outgoing_snapshots, wal_sync};
+use crate::context::context;
 use crate::integrity::{comparison, lineage, snapshot_check};
 use crate::lifecycle::phase::Phase;
 use crate::membership::{automatic, changes, versions};
@@ -155,9 +156,10 @@ impl<T> Member<T> {
         self.expire_waiters();
         self.leadership.observe(self.now_ms, self.raft.leader());
 
-        // The first two also react to a request that did not fit. The disk monitor forgets that
-        // request when it measures the disk again.
-        self.tick_events();
+        // The disk's log line and the quota also react to a request that did not fit. The disk
+        // monitor forgets that request when it measures the disk again.
+        self.events.warn_if_unpublished(context!(self), self.versions.published);
+        self.events.log_disk_space_change(!self.space.has_space(), &self.files.layout);
         self.tick_quota();
         self.tick_disk_monitor();
 
@@ -245,7 +247,7 @@ impl<T> Member<T> {
             self.leases.revoke_done();
         }
         if let Waiter::Internal(Internal::Compaction(revision)) = waiter {
-            self.log_auto_compaction_ended(revision, Some(&e));
+            self.events.log_auto_compaction_ended(context!(self), revision, Some(&e));
         }
 
         // A client that waits for the NOSPACE alarm gets `NoSpace` even if the alarm proposal

@@ -10,7 +10,9 @@
 //! that needs this member for quorum stays available. Only acknowledgments to the local raft node,
 //! and therefore apply, wait for the new backend. Reads use the old one until then.
 
+use crate::context::context;
 use crate::storage::flush_job::{FlushJob, Work};
+use crate::telemetry::events;
 use crate::{Fatal, Layout, Member, Output, TokenChange};
 use api::raft::SnapshotMetadata;
 use api::{Identity, LogIndex};
@@ -165,7 +167,12 @@ impl<T> Member<T> {
     /// Starts the job that installs the leader's database snapshot. No other job may be running,
     /// because it could write to the old backend.
     pub(crate) fn start_install(&mut self, metadata: SnapshotMetadata) {
-        self.log_incoming_snapshot(&metadata, "applying snapshot");
+        events::log_incoming_snapshot(
+            context!(self),
+            &self.raft_snapshots,
+            &metadata,
+            "applying snapshot",
+        );
 
         let install = Install { files: self.files.clone(), metadata };
         let job = FlushJob { work: Work::Install(Box::new(install)), purge: None };
@@ -176,7 +183,12 @@ impl<T> Member<T> {
     pub(crate) fn finish_install(&mut self, metadata: &SnapshotMetadata, applied: Arc<Applied>) {
         assert_eq!(applied.index(), metadata.index, "the database must match its raft snapshot");
 
-        self.log_incoming_snapshot(metadata, "applied snapshot");
+        events::log_incoming_snapshot(
+            context!(self),
+            &self.raft_snapshots,
+            metadata,
+            "applied snapshot",
+        );
 
         if !failpoint::mutant!("retriedAfterSnapshot") {
             self.proposals.on_entries_skipped();

@@ -17,9 +17,6 @@ use store::validate;
 /// URLs is accepted even when the WAL is reported full.
 const ATTRIBUTES_MAX: usize = 64 << 10;
 
-/// Minimum time between two warnings about invalid entries from peers, in milliseconds.
-const INVALID_ENTRY_WARNING_INTERVAL_MS: u64 = 5000;
-
 /// A raft message from a peer, with the result of checking that its entries can be applied.
 #[derive(Debug)]
 pub struct PeerMessage {
@@ -97,7 +94,7 @@ impl<T> Member<T> {
         // is then lost. An append is sent again, which repairs corruption in transit; if the
         // leader's own copy is invalid, this member does not help to commit it.
         if let Some(e) = invalid {
-            return self.log_invalid_entry(&message, &e);
+            return self.events.log_invalid_entry(context!(self), &message, &e);
         }
 
         match &message.snapshot {
@@ -157,20 +154,6 @@ impl<T> Member<T> {
         // Ignore errors such as stale terms or proposals without a leader, because raft tolerates
         // message loss.
         let _refused = self.raft.step(message);
-    }
-
-    fn log_invalid_entry(&mut self, message: &Message, e: &store::InvalidEntry) {
-        if self.now_ms >= self.events.next_invalid_entry_warning_ms {
-            self.events.next_invalid_entry_warning_ms =
-                self.now_ms + INVALID_ENTRY_WARNING_INTERVAL_MS;
-            tracing::warn!(
-                "local-member-id" = format!("{:x}", self.member_id),
-                "remote-peer-id" = format!("{:x}", message.from),
-                "message-type" = message.kind.as_str_name(),
-                error = %e,
-                "dropped Raft message with an invalid entry; check the sender's version and the network"
-            );
-        }
     }
 
     /// Returns whether the entries of a peer's message fit in the WAL and, during a snapshot
@@ -287,7 +270,16 @@ impl<T> Member<T> {
 
     /// Emits raft's log lines, then any leader change in the wording of etcd-io/raft's `node.go`.
     pub(crate) fn log_elections(&mut self) {
-        self.log_raft();
+        for line in self.raft.take_logs() {
+            // Drop raft's "entry at ...; ignoring" lines. They are routine here, because
+            // asynchronous storage writes acknowledge some entries twice. Go etcd writes
+            // synchronously and never logs them.
+            let is_routine =
+                line.text.starts_with("entry at ") && line.text.ends_with("; ignoring");
+            if !is_routine {
+                self.out.push(Output::RaftLog(line));
+            }
+        }
 
         let status = self.raft.basic_status();
         let Some(change) = self.leadership.take_change(status.leader) else { return };

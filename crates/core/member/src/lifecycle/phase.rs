@@ -1,6 +1,8 @@
 //! The beginning and end of a member's run: the shortened first election, and graceful shutdown.
 
+use crate::context::context;
 use crate::requests::proposals::Waiter;
+use crate::telemetry::events;
 use crate::{Config, Fatal, Member, Output, WalWriter};
 use api::MemberId;
 
@@ -60,12 +62,12 @@ impl<T> Member<T> {
 
         self.phase = match longest_connected {
             Some((_, target)) if self.leader() == self.member_id => {
-                self.log_transfer_started(target);
+                events::log_transfer_started(context!(self), target);
                 self.raft.transfer_leader(target);
                 Phase::Transferring { target, started_ms: self.now_ms }
             }
             _ => {
-                self.log_transfer_skipped();
+                events::log_transfer_skipped(context!(self));
                 Phase::Stopping
             }
         };
@@ -91,7 +93,7 @@ impl<T> Member<T> {
             Phase::Transferring { target, started_ms }
                 if has_successor || self.now_ms >= started_ms + election_ms =>
             {
-                self.log_transfer_ended(target, started_ms);
+                events::log_transfer_ended(context!(self), target, started_ms);
                 // Keep forwarding proposals for one network round trip, which etcd requires to be
                 // at most a tenth of the election timeout.
                 Phase::Draining { until_ms: self.now_ms + election_ms / 10 }

@@ -7,7 +7,7 @@ use super::checks;
 use crate::config::request_timeout_ms;
 use crate::context::{Context, context};
 use crate::requests::proposals::Held;
-use crate::telemetry::events::hex;
+use crate::telemetry::events::{self, hex};
 use crate::{Member, Principal, Request, Response};
 use api::identity::member_id;
 use api::pb::etcdserverpb as pb;
@@ -325,7 +325,7 @@ impl<T> Member<T> {
             return Err((responder, api::Error::BadLeaderTransferee));
         }
 
-        self.log_transfer_started(target);
+        events::log_transfer_started(context!(self), target);
         if target != self.member_id {
             self.raft.transfer_leader(target);
         }
@@ -347,7 +347,7 @@ impl<T> Member<T> {
 
         for PendingTransfer { responder, target, deadline_ms } in done {
             let started_ms = deadline_ms - request_timeout_ms(&self.config);
-            self.log_transfer_ended(target, started_ms);
+            events::log_transfer_ended(context!(self), target, started_ms);
 
             let result = match target == leader {
                 true => Ok(Response::MoveLeader(pb::MoveLeaderResponse::default())),

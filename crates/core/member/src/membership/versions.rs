@@ -3,14 +3,14 @@
 
 use crate::config::request_timeout_ms;
 use crate::consensus::apply::Publication;
-use crate::context::context;
+use crate::context::{Context, context};
 use crate::requests::proposals::Internal;
-use crate::telemetry::events::minor_text;
+use crate::telemetry::events::{self, hex, minor_text};
 use crate::{Member, Output, Principal, Request, Response};
-use api::MemberId;
 use api::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use api::pb::{etcdserverpb as pb, membershippb};
 use api::version::{self, Version};
+use api::{LogIndex, MemberId};
 use std::collections::BTreeMap;
 
 /// Interval at which the leader reevaluates the cluster version (etcd `monitorVersionInterval`).
@@ -34,47 +34,153 @@ pub struct Versions {
     storage_check_due: bool,
     /// Index of the last v2-format entry written by an etcd 3.5 member. Entries up to it are
     /// dropped from the raft log so that peers do not receive them.
-    pub(crate) last_v2_index: api::LogIndex,
+    pub(crate) last_v2_index: LogIndex,
+}
+
+/// What [`Versions`] wants the member to do.
+enum VersionTask {
+    PublishAttributes,
+    FetchPeerVersions,
+    SetClusterVersion(Version),
+    EndDowngrade,
+}
+
+impl Versions {
+    /// Runs the timers. They wait while no leader is known.
+    fn tick(&mut self, cx: Context) -> Vec<VersionTask> {
+        let mut tasks = Vec::new();
+        if cx.raft.leader() == MemberId::NONE {
+            return tasks;
+        }
+
+        if !self.published && cx.now_ms >= self.next_publish_ms {
+            self.next_publish_ms = cx.now_ms + request_timeout_ms(cx.config);
+            tasks.push(VersionTask::PublishAttributes);
+        }
+
+        if cx.is_leader() && cx.now_ms >= self.next_version_check_ms {
+            self.next_version_check_ms = cx.now_ms + VERSION_INTERVAL_MS;
+            if cx.has_peers() {
+                tasks.push(VersionTask::FetchPeerVersions);
+            } else if let Some(version) = decide_cluster_version(cx, Some(own_version())) {
+                tasks.push(VersionTask::SetClusterVersion(version));
+            }
+        }
+
+        // Look for the end of a downgrade (etcd `monitorDowngrade`). That of a single member ends
+        // only when the older binary takes over.
+        let interval_ms = cx.config.tuning.downgrade_check_ms;
+        let monitors_downgrade =
+            interval_ms > 0 && cx.is_leader() && cx.has_peers() && downgrade_target(cx).is_some();
+        if monitors_downgrade && cx.now_ms >= self.next_downgrade_check_ms {
+            self.next_downgrade_check_ms = cx.now_ms + interval_ms;
+            self.downgrade_check_pending = true;
+            tasks.push(VersionTask::FetchPeerVersions);
+        }
+
+        self.storage_check_due = true;
+        tasks
+    }
+
+    /// Handles the peers' server versions. A peer that did not respond maps to `None`.
+    fn on_peer_versions(
+        &mut self,
+        cx: Context,
+        versions: &BTreeMap<MemberId, Option<String>>,
+    ) -> Vec<VersionTask> {
+        let mut tasks = Vec::new();
+        if !cx.is_leader() {
+            return tasks;
+        }
+
+        // One unknown version makes the whole list empty.
+        let version_of = |id: MemberId| match id == cx.member_id {
+            true => Some(own_version()),
+            false => versions.get(&id)?.as_deref().and_then(Version::parse).map(without_patch),
+        };
+        let members = cx.applied.members().into_iter().map(|member| MemberId(member.id));
+        let all_versions: Option<Vec<_>> = members.chain([cx.member_id]).map(version_of).collect();
+        let all_versions = all_versions.unwrap_or_default();
+
+        let lowest = all_versions.iter().copied().min();
+        if let Some(version) = decide_cluster_version(cx, lowest) {
+            tasks.push(VersionTask::SetClusterVersion(version));
+        }
+
+        let checks_downgrade = std::mem::take(&mut self.downgrade_check_pending);
+        if checks_downgrade && is_downgrade_finished(cx, &all_versions) {
+            tasks.push(VersionTask::EndDowngrade);
+        }
+        tasks
+    }
+
+    /// Returns the cluster version if the storage version must change to match it. The storage
+    /// version is never lowered to one that cannot read the WAL entries after `snapshot_index`.
+    fn check_storage(&mut self, cx: Context, snapshot_index: LogIndex) -> Option<Version> {
+        self.storage_check_due = false;
+
+        // Leave the storage version alone while the cluster version is unset or `MIN_CLUSTER`, the
+        // placeholder used until all members' versions are known. The next tick checks again.
+        let cluster = cx.applied.cluster_version().and_then(Version::parse)?;
+        if Version::parse(version::MIN_CLUSTER) == Some(cluster) {
+            return None;
+        }
+
+        let current = cx.applied.storage_version();
+        if current == storage_version(cluster).as_deref() {
+            return None;
+        }
+
+        let is_downgrade =
+            current.and_then(Version::parse).is_some_and(|current| cluster < current);
+        let needed = if is_downgrade { min_wal_version(cx, snapshot_index) } else { cluster };
+        if needed > cluster {
+            self.log_downgrade_blocked(cx, cluster, needed);
+            return None;
+        }
+        Some(cluster)
+    }
+
+    fn log_downgrade_blocked(&mut self, cx: Context, cluster: Version, needed: Version) {
+        if cx.now_ms >= self.next_warning_ms {
+            self.next_warning_ms = cx.now_ms + VERSION_INTERVAL_MS;
+            let error = format!(
+                "cannot downgrade storage, WAL contains newer entries (version {needed}); \
+                 retrying after the next snapshot"
+            );
+            tracing::error!(cluster_version = %cluster, error, "failed to update storage version");
+        }
+    }
 }
 
 impl<T> Member<T> {
     pub(crate) fn tick_versions(&mut self) {
-        if self.raft.leader() == MemberId::NONE {
-            return;
+        for task in self.versions.tick(context!(self)) {
+            self.run_version_task(task);
         }
-
-        if !self.versions.published && self.now_ms >= self.versions.next_publish_ms {
-            self.versions.next_publish_ms = self.now_ms + request_timeout_ms(&self.config);
-            self.publish_attributes();
-        }
-
-        if self.leader_term.is_some() && self.now_ms >= self.versions.next_version_check_ms {
-            self.versions.next_version_check_ms = self.now_ms + VERSION_INTERVAL_MS;
-            if self.has_peers() {
-                self.out.push(Output::FetchVersions);
-            } else {
-                self.decide_cluster_version(Some(own_version()));
-            }
-        }
-
-        self.monitor_downgrade();
-        self.versions.storage_check_due = true;
     }
 
-    /// Periodically fetches peer versions to detect a finished downgrade (etcd `monitorDowngrade`).
-    /// A single-member cluster skips this, because its downgrade finishes only when the older
-    /// binary takes over.
-    fn monitor_downgrade(&mut self) {
-        let interval_ms = self.config.tuning.downgrade_check_ms;
-        let is_enabled = interval_ms > 0
-            && self.leader_term.is_some()
-            && self.has_peers()
-            && self.downgrade_target().is_some();
+    /// Handles the response to [`Output::FetchVersions`].
+    pub(crate) fn peer_versions(&mut self, versions: &BTreeMap<MemberId, Option<String>>) {
+        for task in self.versions.on_peer_versions(context!(self), versions) {
+            self.run_version_task(task);
+        }
+    }
 
-        if is_enabled && self.now_ms >= self.versions.next_downgrade_check_ms {
-            self.versions.next_downgrade_check_ms = self.now_ms + interval_ms;
-            self.versions.downgrade_check_pending = true;
-            self.out.push(Output::FetchVersions);
+    fn run_version_task(&mut self, task: VersionTask) {
+        let kind = Internal::ClusterVersion;
+        match task {
+            VersionTask::PublishAttributes => self.publish_attributes(),
+            VersionTask::FetchPeerVersions => self.out.push(Output::FetchVersions),
+            VersionTask::SetClusterVersion(version) => {
+                let request = membershippb::ClusterVersionSetRequest { ver: version.to_string() };
+                self.propose_internal(kind, |q| q.cluster_version_set = Some(request));
+            }
+            VersionTask::EndDowngrade => {
+                let request =
+                    membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
+                self.propose_internal(kind, |q| q.downgrade_info_set = Some(request));
+            }
         }
     }
 
@@ -95,7 +201,7 @@ impl<T> Member<T> {
     pub(crate) fn on_attributes_published(&mut self) {
         if !self.versions.published {
             self.versions.published = true;
-            self.log_published();
+            events::log_published(context!(self));
             if !self.auto_membership.awaits_promotion() {
                 self.out.push(Output::Serving);
             }
@@ -106,163 +212,29 @@ impl<T> Member<T> {
         }
     }
 
-    /// Handles the peers' server versions requested by [`Output::FetchVersions`]. A peer that did
-    /// not respond maps to `None`.
-    pub(crate) fn peer_versions(&mut self, versions: &BTreeMap<MemberId, Option<String>>) {
-        let members = self.applied.members().into_iter().map(|member| MemberId(member.id));
-        let peers = members.filter(|id| *id != self.member_id);
-        let version_of = |id: MemberId| {
-            versions.get(&id)?.as_deref().and_then(Version::parse).map(without_patch)
-        };
-
-        // One unknown version makes the whole list `None`.
-        let mut all_versions: Option<Vec<Version>> = peers.map(version_of).collect();
-        if let Some(all_versions) = &mut all_versions {
-            all_versions.push(own_version());
-        }
-
-        if self.leader_term.is_none() {
-            return;
-        }
-
-        let lowest = all_versions.iter().flatten().copied().min();
-        self.decide_cluster_version(lowest);
-
-        if self.versions.downgrade_check_pending {
-            self.versions.downgrade_check_pending = false;
-            self.end_downgrade(&all_versions.unwrap_or_default());
-        }
-    }
-
-    /// Ends the downgrade if every member runs the target version (etcd `CancelDowngradeIfNeeded`).
-    fn end_downgrade(&mut self, versions: &[Version]) {
-        let Some(target) = self.downgrade_target() else { return };
-        let is_finished = !versions.is_empty() && versions.iter().all(|version| *version == target);
-        if !is_finished {
-            return;
-        }
-
-        tracing::info!(cluster_version = %target, "the cluster has been downgraded");
-        let request = membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
-        self.propose_internal(Internal::ClusterVersion, |q| q.downgrade_info_set = Some(request));
-    }
-
-    /// Returns the target version if a downgrade is in progress.
-    fn downgrade_target(&self) -> Option<Version> {
-        let downgrade = self.applied.downgrade();
-        if !downgrade.enabled {
-            return None;
-        }
-
-        Version::parse(&downgrade.target_version).map(without_patch)
-    }
-
-    /// Proposes a new cluster version if needed (etcd `decideClusterVersion`). `lowest` is the
-    /// lowest member version, or `None` if any is unknown.
-    ///
-    /// A new cluster starts at `lowest`, or else at the minimum supported version. After that, the
-    /// version changes only when all member versions are known, and decreases only during a
-    /// downgrade.
-    fn decide_cluster_version(&mut self, lowest: Option<Version>) {
-        let current = self.applied.cluster_version().and_then(Version::parse);
-        let target = match (current, lowest, self.downgrade_target()) {
-            (None, lowest, _) => lowest.or_else(|| Version::parse(version::MIN_CLUSTER)),
-            (Some(current), Some(lowest), Some(downgrade_target)) => {
-                let is_valid = is_valid_downgrade(downgrade_target, current)
-                    && is_valid_downgrade(downgrade_target, lowest);
-                is_valid.then_some(downgrade_target)
-            }
-            (Some(current), Some(lowest), None) => (lowest > current).then_some(lowest),
-            (Some(_), None, _) => None,
-        };
-        let Some(target) = target else { return };
-
-        match current.map(minor_text) {
-            Some(from) => tracing::info!(
-                from,
-                to = minor_text(target),
-                "updating cluster version using v3 API"
-            ),
-            None => tracing::info!(
-                cluster_version = minor_text(target),
-                "setting up initial cluster version using v3 API"
-            ),
-        }
-
-        let request = membershippb::ClusterVersionSetRequest { ver: target.to_string() };
-        self.propose_internal(Internal::ClusterVersion, |q| q.cluster_version_set = Some(request));
-    }
-
-    /// Updates the storage version to match the cluster version, and publishes the change. It is
-    /// never lowered to a version that cannot read the WAL entries after the last raft snapshot.
+    /// Updates the storage version to match the cluster version, and publishes the change.
     pub(crate) fn monitor_storage_version(&mut self) {
         if !self.versions.storage_check_due || !self.apply.is_idle() {
             return;
         }
-        self.versions.storage_check_due = false;
-
-        // Leave the storage version alone while the cluster version is unset or `MIN_CLUSTER`, the
-        // placeholder used until all members' versions are known. The next tick checks again.
-        let Some(cluster) = self.applied.cluster_version().and_then(Version::parse) else { return };
-        if Version::parse(version::MIN_CLUSTER) == Some(cluster) {
+        let snapshot_index = self.raft_snapshots.index();
+        let Some(cluster) = self.versions.check_storage(context!(self), snapshot_index) else {
             return;
-        }
-
-        let target = storage_version(cluster);
-        let current = self.applied.storage_version();
-        if current == target.as_deref() {
-            return;
-        }
-
-        let is_downgrade =
-            current.and_then(Version::parse).is_some_and(|current| cluster < current);
-        let needed = if is_downgrade { self.min_wal_version() } else { cluster };
-        if needed > cluster {
-            return self.log_downgrade_blocked(cluster, needed);
-        }
+        };
 
         let Some(store) = self.apply.idle_store_mut() else { return };
-        store.set_storage_version(target.as_deref());
+        store.set_storage_version(storage_version(cluster).as_deref());
         let publication = Publication::of(store);
 
-        self.log_storage_version(cluster.min(own_version()));
+        log_storage_version(context!(self), cluster.min(own_version()));
         self.publish(publication);
-    }
-
-    fn log_downgrade_blocked(&mut self, cluster: Version, needed: Version) {
-        if self.now_ms >= self.versions.next_warning_ms {
-            self.versions.next_warning_ms = self.now_ms + VERSION_INTERVAL_MS;
-            let error = format!(
-                "cannot downgrade storage, WAL contains newer entries (version {needed}); \
-                 retrying after the next snapshot"
-            );
-            tracing::error!(cluster_version = %cluster, error, "failed to update storage version");
-        }
-    }
-
-    /// Returns the oldest etcd version that can replay the entries after the newest raft snapshot.
-    /// If some are no longer in memory, conservatively returns the current version until the next
-    /// snapshot covers them.
-    fn min_wal_version(&self) -> Version {
-        let storage = self.raft.storage();
-        let from = self.raft_snapshots.index() + 1;
-        if storage.first_index() > from {
-            return own_version();
-        }
-
-        let entries = storage.entries(from, storage.last_index() + 1, u64::MAX);
-        let oldest = Version { major: 3, minor: 5, patch: 0 };
-        entries
-            .iter()
-            .map(|entry| store::min_etcd_version(entry).unwrap_or_else(own_version))
-            .fold(oldest, Version::max)
     }
 
     pub(crate) fn cluster_version_changed(&mut self, from: Option<&str>, to: &str) {
         let Some(to) = Version::parse(to) else { return };
         let from = from.and_then(Version::parse);
 
-        self.log_cluster_version(from, to);
+        log_cluster_version(context!(self), from, to);
         self.versions.storage_check_due = true;
 
         let Some(from) = from else { return };
@@ -326,7 +298,7 @@ impl<T> Member<T> {
         principal: &Principal,
         request: &pb::DowngradeRequest,
     ) {
-        let outcome = match self.check_downgrade(&request.version) {
+        let outcome = match check_downgrade(context!(self), &request.version) {
             Err(e) => {
                 if request.action() == DowngradeAction::Enable {
                     tracing::warn!(error = %e, "reject downgrade request");
@@ -364,24 +336,135 @@ impl<T> Member<T> {
         let version = current.map(|v| format!("{}.{}", v.major, v.minor)).unwrap_or_default();
         pb::DowngradeResponse { header: Some(self.applied.header()), version }
     }
+}
 
-    fn check_downgrade(&self, text: &str) -> Result<Version, api::Error> {
-        let target = Version::parse(text).ok_or(api::Error::WrongDowngradeVersionFormat)?;
-        let target = without_patch(target);
+/// Returns whether a downgrade is in progress, and every member runs its target version (etcd
+/// `CancelDowngradeIfNeeded`).
+fn is_downgrade_finished(cx: Context, versions: &[Version]) -> bool {
+    let Some(target) = downgrade_target(cx) else { return false };
 
-        let current = self.applied.cluster_version().and_then(Version::parse);
-        let current = current.ok_or(api::Error::ClusterVersionUnavailable)?;
+    let is_finished = !versions.is_empty() && versions.iter().all(|version| *version == target);
+    if is_finished {
+        tracing::info!(cluster_version = %target, "the cluster has been downgraded");
+    }
+    is_finished
+}
 
-        let allowed = Version { minor: current.minor.saturating_sub(1), ..current };
-        if current.minor == 0 || target != allowed {
-            return Err(api::Error::InvalidDowngradeTargetVersion);
+/// Returns the target version if a downgrade is in progress.
+fn downgrade_target(cx: Context) -> Option<Version> {
+    let downgrade = cx.applied.downgrade();
+    if !downgrade.enabled {
+        return None;
+    }
+
+    Version::parse(&downgrade.target_version).map(without_patch)
+}
+
+/// Returns the new cluster version if one is needed (etcd `decideClusterVersion`). `lowest` is the
+/// lowest member version, or `None` if any is unknown.
+///
+/// A new cluster starts at `lowest`, or else at the minimum supported version. After that, the
+/// version changes only when all member versions are known, and decreases only during a
+/// downgrade.
+fn decide_cluster_version(cx: Context, lowest: Option<Version>) -> Option<Version> {
+    let current = cx.applied.cluster_version().and_then(Version::parse);
+    let target = match (current, lowest, downgrade_target(cx)) {
+        (None, lowest, _) => lowest.or_else(|| Version::parse(version::MIN_CLUSTER)),
+        (Some(current), Some(lowest), Some(downgrade_target)) => {
+            let is_valid = is_valid_downgrade(downgrade_target, current)
+                && is_valid_downgrade(downgrade_target, lowest);
+            is_valid.then_some(downgrade_target)
         }
+        (Some(current), Some(lowest), None) => (lowest > current).then_some(lowest),
+        (Some(_), None, _) => None,
+    }?;
 
-        if self.applied.downgrade().enabled {
-            return Err(api::Error::DowngradeInProcess);
+    match current.map(minor_text) {
+        Some(from) => {
+            tracing::info!(from, to = minor_text(target), "updating cluster version using v3 API")
         }
+        None => tracing::info!(
+            cluster_version = minor_text(target),
+            "setting up initial cluster version using v3 API"
+        ),
+    }
 
-        Ok(target)
+    Some(target)
+}
+
+/// Returns the oldest etcd version that can replay the entries after the raft snapshot at
+/// `snapshot_index`. If some are no longer in memory, conservatively returns the current version
+/// until the next snapshot covers them.
+fn min_wal_version(cx: Context, snapshot_index: LogIndex) -> Version {
+    let storage = cx.raft.storage();
+    let from = snapshot_index + 1;
+    if storage.first_index() > from {
+        return own_version();
+    }
+
+    let entries = storage.entries(from, storage.last_index() + 1, u64::MAX);
+    let oldest = Version { major: 3, minor: 5, patch: 0 };
+    entries
+        .iter()
+        .map(|entry| store::min_etcd_version(entry).unwrap_or_else(own_version))
+        .fold(oldest, Version::max)
+}
+
+fn check_downgrade(cx: Context, text: &str) -> Result<Version, api::Error> {
+    let target = Version::parse(text).ok_or(api::Error::WrongDowngradeVersionFormat)?;
+    let target = without_patch(target);
+
+    let current = cx.applied.cluster_version().and_then(Version::parse);
+    let current = current.ok_or(api::Error::ClusterVersionUnavailable)?;
+
+    let allowed = Version { minor: current.minor.saturating_sub(1), ..current };
+    if current.minor == 0 || target != allowed {
+        return Err(api::Error::InvalidDowngradeTargetVersion);
+    }
+
+    if cx.applied.downgrade().enabled {
+        return Err(api::Error::DowngradeInProcess);
+    }
+
+    Ok(target)
+}
+
+fn log_cluster_version(cx: Context, from: Option<Version>, to: Version) {
+    let cluster_id = hex(cx.cluster_id);
+    let local_member_id = hex(cx.member_id);
+    let cluster_version = minor_text(to);
+
+    match from.map(minor_text) {
+        Some(from) => tracing::info!(
+            cluster_id,
+            local_member_id,
+            from,
+            to = cluster_version,
+            "updated cluster version"
+        ),
+        None => {
+            tracing::info!(
+                cluster_id,
+                local_member_id,
+                cluster_version,
+                "set initial cluster version"
+            )
+        }
+    }
+
+    tracing::info!(cluster_version, "enabled capabilities for version");
+}
+
+fn log_storage_version(cx: Context, version: Version) {
+    tracing::info!(new_storage_version = %version, "updated storage version");
+
+    let downgrade = cx.applied.downgrade();
+    if downgrade.enabled {
+        tracing::info!(
+            target_version = downgrade.target_version,
+            server_version = api::version::SERVER,
+            "The server is ready to downgrade"
+        );
     }
 }
 

@@ -8,6 +8,7 @@ use crate::context::context;
 use crate::fair::Class;
 use crate::lifecycle::phase::Phase;
 use crate::reads::read_index::PendingRead;
+use crate::telemetry::events;
 use crate::{Member, Output, Principal, Request, Response, access};
 use api::MemberId;
 use api::pb::etcdserverpb as pb;
@@ -248,7 +249,7 @@ impl<T> Member<T> {
 
     /// Proposes the NOSPACE alarm, and fails the request once the alarm is active.
     pub(crate) fn reject_over_quota(&mut self, responder: T) {
-        self.log_quota_exceeded();
+        events::log_quota_exceeded(context!(self), self.apply.status());
         let alarm = self.nospace_alarm();
         self.propose_as(Waiter::NoSpace(responder), |q| q.alarm = Some(alarm));
     }

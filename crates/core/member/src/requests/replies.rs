@@ -3,6 +3,7 @@
 
 use super::proposals::{Internal, Waiter};
 use crate::consensus::apply::EntryResult;
+use crate::context::context;
 use crate::telemetry::events;
 use crate::{Member, Response};
 use api::pb::etcdserverpb as pb;
@@ -51,7 +52,7 @@ impl<T> Member<T> {
             // between them. That must not stop the writes of the whole cluster.
             None if self.is_compacting() => {}
             None => {
-                self.log_quota_exceeded();
+                events::log_quota_exceeded(context!(self), self.apply.status());
                 let alarm = self.nospace_alarm();
                 self.propose_internal(Internal::Alarm, |q| q.alarm = Some(alarm));
             }
@@ -137,7 +138,7 @@ impl<T> Member<T> {
                 }
 
                 let error = if is_done { None } else { reply.as_ref().err() };
-                self.log_auto_compaction_ended(revision, error);
+                self.events.log_auto_compaction_ended(context!(self), revision, error);
             }
             Internal::ClusterVersion => {
                 let version = self.applied.cluster_version().and_then(Version::parse);
@@ -198,7 +199,7 @@ impl<T> Member<T> {
         let is_leader = self.leader_term.is_some();
         let Some(target) = compactor.poll(self.now_ms, revision, is_leader) else { return };
 
-        self.log_auto_compaction_started(target);
+        self.events.log_auto_compaction_started(context!(self), target);
         let request = pb::CompactionRequest { revision: target.0, physical: false };
         self.propose_internal(Internal::Compaction(target), |q| q.compaction = Some(request));
     }

@@ -12,7 +12,8 @@ use super::flush_job::{FollowUp, RaftSnapshotOutcome, Work};
 use super::raft_snapshots::raft_snapshot;
 use super::upkeep::UpkeepResult;
 use crate::consensus::apply::Publication;
-use crate::telemetry::events::BackendSize;
+use crate::context::context;
+use crate::telemetry::events::{self, BackendSize};
 use crate::{Fatal, Member, Output, Response, WalTask};
 use api::Revision;
 use api::pb::etcdserverpb as pb;
@@ -97,7 +98,7 @@ impl<T> Member<T> {
         let mut snapshot_file = None;
         if self.raft_snapshots.is_due(self.now_ms, &self.config, index) {
             if index > self.raft_snapshots.index() {
-                self.log_snapshot_triggered();
+                events::log_snapshot_triggered(context!(self), &self.raft_snapshots);
             }
             snapshot_file = self.raft_snapshots.take(&self.applied);
         }
@@ -176,7 +177,11 @@ impl<T> Member<T> {
 
         self.record_upkeep(outcome.upkeep);
         if outcome.defragmented == Some(Ok(())) {
-            self.log_defragment_finished();
+            self.events.log_defragment_finished(
+                self.now_ms,
+                &self.files.layout.db,
+                self.apply.status(),
+            );
         }
 
         match outcome.raft_snapshot {

@@ -5,15 +5,21 @@
 //! the member decides depends on this module.
 
 use crate::config::request_timeout_ms;
-use crate::{Member, Output, Policy};
+use crate::consensus::apply::StoreStatus;
+use crate::context::Context;
+use crate::storage::raft_snapshots::RaftSnapshots;
+use crate::{Layout, Policy};
 use api::pb::etcdserverpb::AlarmType;
-use api::raft::SnapshotMetadata;
+use api::raft::{Message, SnapshotMetadata};
 use api::version::Version;
 use api::{ClusterId, MemberId, Revision};
 use std::path::Path;
 use std::time::Duration;
 use store::Store;
 use tracing::{info, warn};
+
+/// Minimum time between two warnings about invalid entries from peers, in milliseconds.
+const INVALID_ENTRY_WARNING_INTERVAL_MS: u64 = 5000;
 
 /// Start times and previous states that later log lines refer to. Times are milliseconds of the
 /// runtime's clock.
@@ -26,7 +32,7 @@ pub struct EventLog {
     publish_warning_ms: Option<u64>,
     disk_full: bool,
     /// The earliest time at which an invalid entry from a peer is logged again.
-    pub next_invalid_entry_warning_ms: u64,
+    next_invalid_entry_warning_ms: u64,
 }
 
 impl EventLog {
@@ -34,6 +40,119 @@ impl EventLog {
     pub(crate) fn log_defragment_started(&mut self, now_ms: u64, path: &Path, size: BackendSize) {
         self.defragment = Some((now_ms, size));
         defragmenting(path, size);
+    }
+
+    pub(crate) fn log_defragment_finished(
+        &mut self,
+        now_ms: u64,
+        path: &Path,
+        status: StoreStatus,
+    ) {
+        let Some((started_ms, before)) = self.defragment.take() else { return };
+
+        let after = BackendSize { total: status.size, in_use: status.size_in_use };
+        let took_ms = now_ms - started_ms;
+        defragmented(path, before, after, Some(took_ms));
+    }
+
+    /// Warns once per request timeout while this member's attributes are not published.
+    pub(crate) fn warn_if_unpublished(&mut self, cx: Context, is_published: bool) {
+        let timeout_ms = request_timeout_ms(cx.config);
+        let due_ms = *self.publish_warning_ms.get_or_insert(cx.now_ms + timeout_ms);
+
+        if !is_published && cx.now_ms >= due_ms {
+            self.publish_warning_ms = Some(cx.now_ms + timeout_ms);
+            let error = if cx.raft.leader() == MemberId::NONE {
+                api::Error::NoLeader
+            } else {
+                api::Error::Timeout
+            };
+            warn!(
+                local_member_id = hex(cx.member_id),
+                local_member_attributes = attributes_text(cx),
+                publish_timeout = duration_text(timeout_ms),
+                %error,
+                "failed to publish local member to cluster through raft"
+            );
+        }
+    }
+
+    /// Logs when the disk becomes full, and when it has space again.
+    pub(crate) fn log_disk_space_change(&mut self, is_disk_full: bool, layout: &Layout) {
+        if is_disk_full != self.disk_full {
+            self.disk_full = is_disk_full;
+
+            let wal_dir = layout.wal.display();
+            let path = layout.db.display();
+            if is_disk_full {
+                warn!(
+                    %wal_dir,
+                    %path,
+                    "disk is full; rejecting writes that add data until space is freed"
+                );
+            } else {
+                info!(%wal_dir, %path, "disk has free space again; accepting writes");
+            }
+        }
+    }
+
+    pub(crate) fn log_auto_compaction_started(&mut self, cx: Context, revision: Revision) {
+        self.auto_compaction_ms = cx.now_ms;
+        let (mode, compact_period, revision_compaction_retention) = auto_compaction_fields(cx);
+        info!(
+            revision = revision.0,
+            compact_period, revision_compaction_retention, "starting auto {mode} compaction"
+        );
+    }
+
+    pub(crate) fn log_auto_compaction_ended(
+        &self,
+        cx: Context,
+        revision: Revision,
+        failure: Option<&api::Error>,
+    ) {
+        let (mode, compact_period, revision_compaction_retention) = auto_compaction_fields(cx);
+        let took = duration_text(cx.now_ms - self.auto_compaction_ms);
+
+        match failure {
+            None => {
+                info!(
+                    revision = revision.0,
+                    compact_period,
+                    revision_compaction_retention,
+                    took,
+                    "completed auto {mode} compaction"
+                )
+            }
+            Some(error) => {
+                warn!(
+                    revision = revision.0,
+                    compact_period,
+                    revision_compaction_retention,
+                    %error,
+                    "failed auto {mode} compaction"
+                );
+            }
+        }
+    }
+
+    /// Logs that `message` was dropped, at most once per [`INVALID_ENTRY_WARNING_INTERVAL_MS`].
+    pub(crate) fn log_invalid_entry(
+        &mut self,
+        cx: Context,
+        message: &Message,
+        e: &store::InvalidEntry,
+    ) {
+        if cx.now_ms >= self.next_invalid_entry_warning_ms {
+            self.next_invalid_entry_warning_ms = cx.now_ms + INVALID_ENTRY_WARNING_INTERVAL_MS;
+            warn!(
+                "local-member-id" = format!("{:x}", cx.member_id),
+                "remote-peer-id" = format!("{:x}", message.from),
+                "message-type" = message.kind.as_str_name(),
+                error = %e,
+                "dropped Raft message with an invalid entry; check the sender's version and the network"
+            );
+        }
     }
 }
 
@@ -142,266 +261,121 @@ pub(crate) fn recovered(store: &Store, member_id: MemberId, cluster_id: ClusterI
     }
 }
 
-impl<T> Member<T> {
-    /// Logs conditions that are detected by polling. Called once per tick.
-    pub(crate) fn tick_events(&mut self) {
-        self.warn_if_unpublished();
-        self.log_disk_space_change();
-    }
+/// Logs why a member that is shutting down does not transfer leadership.
+pub(crate) fn log_transfer_skipped(cx: Context) {
+    let leader = cx.raft.leader();
+    let local_member_id = hex(cx.member_id);
+    let current_leader_member_id = hex(leader);
 
-    /// Warns once per request timeout while this member's attributes are not published.
-    fn warn_if_unpublished(&mut self) {
-        let timeout_ms = request_timeout_ms(&self.config);
-        let due_ms = *self.events.publish_warning_ms.get_or_insert(self.now_ms + timeout_ms);
-
-        if !self.versions.published && self.now_ms >= due_ms {
-            self.events.publish_warning_ms = Some(self.now_ms + timeout_ms);
-            let error = if self.raft.leader() == MemberId::NONE {
-                api::Error::NoLeader
-            } else {
-                api::Error::Timeout
-            };
-            warn!(
-                local_member_id = hex(self.member_id),
-                local_member_attributes = self.attributes_text(),
-                publish_timeout = duration_text(timeout_ms),
-                %error,
-                "failed to publish local member to cluster through raft"
-            );
-        }
-    }
-
-    /// Logs when the disk becomes full, and when it has space again.
-    fn log_disk_space_change(&mut self) {
-        let is_disk_full = !self.space.has_space();
-        if is_disk_full != self.events.disk_full {
-            self.events.disk_full = is_disk_full;
-
-            let wal_dir = self.files.layout.wal.display();
-            let path = self.files.layout.db.display();
-            if is_disk_full {
-                warn!(
-                    %wal_dir,
-                    %path,
-                    "disk is full; rejecting writes that add data until space is freed"
-                );
-            } else {
-                info!(%wal_dir, %path, "disk has free space again; accepting writes");
-            }
-        }
-    }
-
-    /// Passes the raft library's log lines to the runtime as `Output::RaftLog`.
-    pub(crate) fn log_raft(&mut self) {
-        for line in self.raft.take_logs() {
-            // Drop raft's "entry at ...; ignoring" lines. They are routine here, because
-            // asynchronous storage writes acknowledge some entries twice. Go etcd writes
-            // synchronously and never logs them.
-            let is_routine =
-                line.text.starts_with("entry at ") && line.text.ends_with("; ignoring");
-            if !is_routine {
-                self.out.push(Output::RaftLog(line));
-            }
-        }
-    }
-
-    /// Logs why a member that is shutting down does not transfer leadership.
-    pub(crate) fn log_transfer_skipped(&self) {
-        let leader = self.leader();
-        let local_member_id = hex(self.member_id);
-        let current_leader_member_id = hex(leader);
-
-        if leader != self.member_id {
-            info!(
-                local_member_id,
-                current_leader_member_id, "skipped leadership transfer; local server is not leader"
-            );
-        } else if self.applied.conf_state().voters.len() <= 1 {
-            info!(
-                local_member_id,
-                current_leader_member_id,
-                "skipped leadership transfer for single voting member cluster"
-            );
-        } else {
-            warn!(local_member_id, error = %api::Error::Unhealthy, "leadership transfer failed");
-        }
-    }
-
-    pub(crate) fn log_transfer_started(&self, target: MemberId) {
+    if leader != cx.member_id {
         info!(
-            local_member_id = hex(self.member_id),
-            current_leader_member_id = hex(self.member_id),
-            transferee_member_id = hex(target),
-            "leadership transfer starting"
+            local_member_id,
+            current_leader_member_id, "skipped leadership transfer; local server is not leader"
         );
-    }
-
-    /// Logs whether `target` has become the leader.
-    pub(crate) fn log_transfer_ended(&self, target: MemberId, started_ms: u64) {
-        let local_member_id = hex(self.member_id);
-        if self.raft.leader() == target {
-            info!(
-                local_member_id,
-                old_leader_member_id = local_member_id,
-                new_leader_member_id = hex(target),
-                took = duration_text(self.now_ms - started_ms),
-                "leadership transfer finished"
-            );
-        } else {
-            warn!(
-                local_member_id,
-                error = crate::membership::changes::TRANSFER_TIMED_OUT,
-                "leadership transfer failed"
-            );
-        }
-    }
-
-    fn attributes_text(&self) -> String {
-        format!("{{Name:{} ClientURLs:[{}]}}", self.config.name, self.config.client_urls.join(" "))
-    }
-
-    pub(crate) fn log_published(&self) {
+    } else if cx.applied.conf_state().voters.len() <= 1 {
         info!(
-            local_member_id = hex(self.member_id),
-            local_member_attributes = self.attributes_text(),
-            cluster_id = hex(self.cluster_id),
-            publish_timeout = duration_text(request_timeout_ms(&self.config)),
-            "published local member to cluster through raft"
+            local_member_id,
+            current_leader_member_id,
+            "skipped leadership transfer for single voting member cluster"
         );
+    } else {
+        warn!(local_member_id, error = %api::Error::Unhealthy, "leadership transfer failed");
     }
+}
 
-    /// Logs that a request exceeded the quota, unless NOSPACE is already active: clients keep
-    /// retrying under the alarm.
-    pub(crate) fn log_quota_exceeded(&self) {
-        let has_alarm =
-            self.applied.alarms().iter().any(|alarm| alarm.alarm() == AlarmType::Nospace);
-        if has_alarm {
-            return;
-        }
+pub(crate) fn log_transfer_started(cx: Context, target: MemberId) {
+    info!(
+        local_member_id = hex(cx.member_id),
+        current_leader_member_id = hex(cx.member_id),
+        transferee_member_id = hex(target),
+        "leadership transfer starting"
+    );
+}
 
+/// Logs whether `target` has become the leader.
+pub(crate) fn log_transfer_ended(cx: Context, target: MemberId, started_ms: u64) {
+    let local_member_id = hex(cx.member_id);
+    if cx.raft.leader() == target {
+        info!(
+            local_member_id,
+            old_leader_member_id = local_member_id,
+            new_leader_member_id = hex(target),
+            took = duration_text(cx.now_ms - started_ms),
+            "leadership transfer finished"
+        );
+    } else {
         warn!(
-            quota_size_bytes = self.config.quota_bytes,
-            quota_size = size_text(self.config.quota_bytes),
-            current_db_size_bytes = self.apply.status().size,
-            current_db_size_in_use_bytes = self.apply.status().size_in_use,
-            error = "etcdserver: no space",
-            "message exceeded backend quota; raising alarm"
+            local_member_id,
+            error = crate::membership::changes::TRANSFER_TIMED_OUT,
+            "leadership transfer failed"
         );
     }
+}
 
-    pub(crate) fn log_defragment_finished(&mut self) {
-        let Some((started_ms, before)) = self.events.defragment.take() else { return };
+fn attributes_text(cx: Context) -> String {
+    format!("{{Name:{} ClientURLs:[{}]}}", cx.config.name, cx.config.client_urls.join(" "))
+}
 
-        let status = self.apply.status();
-        let after = BackendSize { total: status.size, in_use: status.size_in_use };
-        let took_ms = self.now_ms - started_ms;
-        defragmented(&self.files.layout.db, before, after, Some(took_ms));
+pub(crate) fn log_published(cx: Context) {
+    info!(
+        local_member_id = hex(cx.member_id),
+        local_member_attributes = attributes_text(cx),
+        cluster_id = hex(cx.cluster_id),
+        publish_timeout = duration_text(request_timeout_ms(cx.config)),
+        "published local member to cluster through raft"
+    );
+}
+
+/// Returns the name of the auto-compaction mode, and its period or revision retention.
+fn auto_compaction_fields(cx: Context) -> (&'static str, Option<String>, Option<i64>) {
+    match cx.config.auto_compaction {
+        Some(Policy::Revision { retention }) => ("revision", None, Some(retention)),
+        Some(Policy::Periodic { period_ms }) => ("periodic", Some(duration_text(period_ms)), None),
+        None => ("periodic", None, None),
+    }
+}
+
+pub(crate) fn log_snapshot_triggered(cx: Context, raft_snapshots: &RaftSnapshots) {
+    info!(
+        local_member_id = hex(cx.member_id),
+        local_member_applied_index = cx.applied.index().0,
+        local_member_snapshot_index = raft_snapshots.index().0,
+        local_member_snapshot_count = cx.config.snapshot_count,
+        snapshot_forced = raft_snapshots.is_forced(),
+        "triggering snapshot"
+    );
+}
+
+/// Logs a step in installing the leader's database snapshot. Call before the snapshot replaces
+/// the applied state.
+pub(crate) fn log_incoming_snapshot(
+    cx: Context,
+    raft_snapshots: &RaftSnapshots,
+    snapshot: &SnapshotMetadata,
+    message: &str,
+) {
+    info!(
+        current_snapshot_index = raft_snapshots.index().0,
+        current_applied_index = cx.applied.index().0,
+        incoming_leader_snapshot_index = snapshot.index.0,
+        incoming_leader_snapshot_term = snapshot.term.0,
+        "{message}"
+    );
+}
+
+/// Logs that a request exceeded the quota, unless NOSPACE is already active: clients keep
+/// retrying under the alarm.
+pub(crate) fn log_quota_exceeded(cx: Context, status: StoreStatus) {
+    if cx.has_alarm(AlarmType::Nospace) {
+        return;
     }
 
-    pub(crate) fn log_snapshot_triggered(&self) {
-        info!(
-            local_member_id = hex(self.member_id),
-            local_member_applied_index = self.applied.index().0,
-            local_member_snapshot_index = self.raft_snapshots.index().0,
-            local_member_snapshot_count = self.config.snapshot_count,
-            snapshot_forced = self.raft_snapshots.is_forced(),
-            "triggering snapshot"
-        );
-    }
-
-    /// Logs a step in installing the leader's database snapshot. Call before the snapshot replaces
-    /// the applied state.
-    pub(crate) fn log_incoming_snapshot(&self, snapshot: &SnapshotMetadata, message: &str) {
-        info!(
-            current_snapshot_index = self.raft_snapshots.index().0,
-            current_applied_index = self.applied.index().0,
-            incoming_leader_snapshot_index = snapshot.index.0,
-            incoming_leader_snapshot_term = snapshot.term.0,
-            "{message}"
-        );
-    }
-
-    pub(crate) fn log_auto_compaction_started(&mut self, revision: Revision) {
-        self.events.auto_compaction_ms = self.now_ms;
-        let (mode, compact_period, revision_compaction_retention) = self.auto_compaction_fields();
-        info!(
-            revision = revision.0,
-            compact_period, revision_compaction_retention, "starting auto {mode} compaction"
-        );
-    }
-
-    pub(crate) fn log_auto_compaction_ended(
-        &self,
-        revision: Revision,
-        failure: Option<&api::Error>,
-    ) {
-        let (mode, compact_period, revision_compaction_retention) = self.auto_compaction_fields();
-        let took = duration_text(self.now_ms - self.events.auto_compaction_ms);
-
-        match failure {
-            None => {
-                info!(
-                    revision = revision.0,
-                    compact_period,
-                    revision_compaction_retention,
-                    took,
-                    "completed auto {mode} compaction"
-                )
-            }
-            Some(error) => {
-                warn!(
-                    revision = revision.0,
-                    compact_period,
-                    revision_compaction_retention,
-                    %error,
-                    "failed auto {mode} compaction"
-                );
-            }
-        }
-    }
-
-    /// Returns the name of the auto-compaction mode, and its period or revision retention.
-    fn auto_compaction_fields(&self) -> (&'static str, Option<String>, Option<i64>) {
-        match self.config.auto_compaction {
-            Some(Policy::Revision { retention }) => ("revision", None, Some(retention)),
-            Some(Policy::Periodic { period_ms }) => {
-                ("periodic", Some(duration_text(period_ms)), None)
-            }
-            None => ("periodic", None, None),
-        }
-    }
-
-    pub(crate) fn log_cluster_version(&self, from: Option<Version>, to: Version) {
-        let cluster_id = hex(self.cluster_id);
-        let local_member_id = hex(self.member_id);
-        let cluster_version = minor_text(to);
-
-        match from.map(minor_text) {
-            Some(from) => info!(
-                cluster_id,
-                local_member_id,
-                from,
-                to = cluster_version,
-                "updated cluster version"
-            ),
-            None => {
-                info!(cluster_id, local_member_id, cluster_version, "set initial cluster version")
-            }
-        }
-
-        info!(cluster_version, "enabled capabilities for version");
-    }
-
-    pub(crate) fn log_storage_version(&self, version: Version) {
-        info!(new_storage_version = %version, "updated storage version");
-
-        let downgrade = self.applied.downgrade();
-        if downgrade.enabled {
-            info!(
-                target_version = downgrade.target_version,
-                server_version = api::version::SERVER,
-                "The server is ready to downgrade"
-            );
-        }
-    }
+    warn!(
+        quota_size_bytes = cx.config.quota_bytes,
+        quota_size = size_text(cx.config.quota_bytes),
+        current_db_size_bytes = status.size,
+        current_db_size_in_use_bytes = status.size_in_use,
+        error = "etcdserver: no space",
+        "message exceeded backend quota; raising alarm"
+    );
 }
