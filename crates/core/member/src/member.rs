@@ -179,9 +179,11 @@ impl<T> Member<T> {
         self.tick_reclaim();
         self.tick_wal_repair();
 
-        self.tick_comparison();
-        self.tick_foreign_peers();
-        self.save_term_starts();
+        if self.comparison.poll_fetch(context!(self)) {
+            self.out.push(Output::FetchStatuses);
+        }
+        self.provenance_state.expire_foreign_peers(self.now_ms);
+        self.provenance_state.save_term_starts(&mut self.out.wal_tasks);
 
         // The WAL writer measures its space after the purge that was queued above.
         if self.space.is_wal_full() {

@@ -134,7 +134,9 @@ impl<T> Member<T> {
 
         // A foreign peer is alive too, and only an operator may remove it.
         self.auto_membership.on_message(message.from);
-        if !self.admit_history(&message) || self.awaits_snapshot_check(&message) {
+        let is_same_history =
+            self.provenance_state.admit_history(context!(self), &message, &mut self.out.wal_tasks);
+        if !is_same_history || self.awaits_snapshot_check(&message) {
             return;
         }
 
@@ -312,7 +314,7 @@ impl<T> Member<T> {
     /// member if it was removed.
     pub(crate) fn members_changed(&mut self) {
         self.drop_snapshots_for_removed();
-        self.record_members();
+        self.provenance_state.record_members(context!(self), &mut self.out.wal_tasks);
 
         if self.applied.is_removed(self.member_id) {
             self.out.push(Output::Removed);

@@ -6,6 +6,7 @@
 //! ```
 
 use super::apply::{AppliedBatch, ApplyDone, ApplyJob, Publication};
+use crate::context::context;
 use crate::reads::read_index::PendingRead;
 use crate::storage::wal_writer;
 use crate::{Fatal, Member, Output, Request, TokenChange, WalTask, WalWriter};
@@ -144,7 +145,11 @@ impl<T> Member<T> {
                         self.out.wal_tasks.push(WalTask::Append(message));
                     }
                     (MessageType::MsgStorageApply, LOCAL_APPLY_THREAD) => {
-                        self.record_committed(&message.entries);
+                        self.provenance_state.record_committed(
+                            context!(self),
+                            &message.entries,
+                            &mut self.out.wal_tasks,
+                        );
                         self.apply.push(message);
                     }
                     _ => self.send(message),

@@ -8,12 +8,12 @@
 //!
 //! Go etcd members have no status, and count as neither agreeing nor disagreeing.
 
-use super::lineage::Difference;
-use crate::context::context;
+use super::lineage::{Difference, ProvenanceState};
+use crate::context::{Context, context};
 use crate::repair::Divergence;
 use crate::status::{self, DatabaseRequest, MemberStatus, PeerStatus};
 use crate::telemetry::events::hex;
-use crate::{Fatal, Member, Output};
+use crate::{Fatal, Member, Provenance};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,6 +50,177 @@ impl Comparison {
     /// Returns what the process at the URL of `peer` reported in the last fetch.
     pub fn response(&self, peer: MemberId) -> Option<&PeerStatus> {
         self.responses.get(&peer)
+    }
+
+    /// Returns whether a fetch of the peers' statuses must start now.
+    pub fn poll_fetch(&mut self, cx: Context) -> bool {
+        let mut pause_ms = cx.config.tuning.compare_interval_ms;
+        if cx.raft.leader() == MemberId::NONE {
+            pause_ms = pause_ms.min(LEADERLESS_FETCH_TICKS * cx.config.tick_ms);
+        }
+
+        let is_due = self.fetched_ms.is_none_or(|ms| cx.now_ms >= ms + pause_ms);
+        let starts = is_due && !self.is_fetching && cx.has_peers();
+        self.is_fetching |= starts;
+        starts
+    }
+
+    fn end_fetch(&mut self, now_ms: u64) {
+        self.is_fetching = false;
+        self.fetched_ms = Some(now_ms);
+    }
+
+    /// Returns the newest position that a peer of the same lineage has applied, and remembers it.
+    fn learn_commits(
+        &mut self,
+        own: &MemberStatus,
+        peers: &[&MemberStatus],
+    ) -> Option<LogPosition> {
+        if failpoint::mutant!("knownCommitIgnored") {
+            return None;
+        }
+        if !own.lineage().is_complete() {
+            return None;
+        }
+
+        let related = peers.iter().filter(|peer| peer.lineage() == own.lineage());
+        let newest = related.max_by_key(|peer| peer.applied)?;
+
+        self.known_commit = self.known_commit.max(newest.applied);
+        Some(newest.applied)
+    }
+
+    /// Explains why a member that lacks entries has no leader.
+    fn log_wait_for_newer_data(
+        &mut self,
+        cx: Context,
+        own: &MemberStatus,
+        peers: &[&MemberStatus],
+    ) {
+        // Give no advice if the peers have removed this member, because it is about to stop.
+        if !peers.iter().all(|peer| peer.provenance.members.contains_key(&cx.member_id)) {
+            return;
+        }
+
+        let floor = self.known_commit.max(own.provenance.vote_floor);
+        let is_waiting = own.last < floor && cx.is_leaderless();
+
+        if is_waiting && !self.has_logged_wait {
+            tracing::warn!(
+                log_ends_at = %own.last,
+                needed = %floor,
+                "this member lacks entries that may have been acknowledged, and votes only for \
+                 members that have them; start those members. If they are lost, run etcdctl \
+                 cluster recover"
+            );
+        }
+        self.has_logged_wait = is_waiting;
+    }
+
+    /// Compares this member's state with that of its `peers`, and records the disputes in
+    /// `provenance`.
+    ///
+    /// # Errors
+    /// A quorum has another state than this member.
+    fn compare_digests(
+        &mut self,
+        cx: Context,
+        provenance: &mut Provenance,
+        own: &MemberStatus,
+        peers: &[&MemberStatus],
+    ) -> Result<(), Fatal> {
+        let voter_ids = &cx.applied.conf_state().voters;
+        let quorum = voter_ids.len() / 2 + 1;
+        let members = peers.iter().copied().chain([own]);
+        let voters: Vec<_> = members.filter(|member| voter_ids.contains(&member.id())).collect();
+
+        // Stop if this member is outvoted.
+        let mut divergence = find_divergence(own, &voters, quorum)
+            .or_else(|| find_lost_dispute(own, &voters, quorum));
+        if failpoint::mutant!("divergenceIgnored") {
+            divergence = None;
+        }
+        if let Some(divergence) = divergence {
+            let reason = format!(
+                "the data of member {:x} differs from the majority's at raft index {}",
+                cx.member_id,
+                divergence.index.min(own.applied.index)
+            );
+            return Err(Fatal::Diverged(reason, Box::new(divergence)));
+        }
+
+        for peer in peers {
+            self.compare_with_peer(cx, provenance, own, peer, &voters, quorum);
+        }
+
+        if provenance.disputed.is_empty()
+            && let Some(index) = find_confirmation(own, &voters, quorum)
+        {
+            self.confirmed = index;
+        }
+        Ok(())
+    }
+
+    /// Records whether `peer` agrees with this member, is outvoted by a `quorum` of `voters`, or
+    /// differs without a majority on either side.
+    fn compare_with_peer(
+        &mut self,
+        cx: Context,
+        provenance: &mut Provenance,
+        own: &MemberStatus,
+        peer: &MemberStatus,
+        voters: &[&MemberStatus],
+        quorum: usize,
+    ) {
+        // Only a lagging peer can have found a difference in this member's database snapshot.
+        if let Some(since) = unresolved_dispute(peer, own) {
+            match find_lost_dispute(peer, voters, quorum) {
+                Some(_) => self.on_peer_outvoted(provenance, peer.id(), since),
+                None => record_difference(cx, provenance, peer.id(), since),
+            }
+            return;
+        }
+
+        let Some((index, is_equal)) = compare(own, peer) else { return };
+        if is_equal {
+            self.on_agreement(provenance, peer, index);
+        } else if find_divergence(peer, voters, quorum).is_some() {
+            self.on_peer_outvoted(provenance, peer.id(), index);
+        } else {
+            record_difference(cx, provenance, peer.id(), index);
+        }
+    }
+
+    /// Records that `peer` had this member's state at `index`.
+    fn on_agreement(&mut self, provenance: &mut Provenance, peer: &MemberStatus, index: LogIndex) {
+        // While a member installs a copy, it still reports the digests of its old backend.
+        let copied_at = peer.provenance.copied_at;
+        if copied_at > LogIndex(0) && index >= copied_at {
+            provenance.vetted.insert(peer.id(), copied_at);
+        }
+
+        self.outvoted.remove(&peer.id());
+
+        // Agreement from before two states diverged says nothing about them.
+        if provenance.disputed.get(&peer.id()).is_some_and(|since| index >= *since) {
+            provenance.disputed.remove(&peer.id());
+            tracing::info!(remote_peer_id = hex(peer.id()), "data matches that of the peer again");
+        }
+    }
+
+    /// Records that a majority has proved `peer` wrong at `index`. The peer finds the same evidence
+    /// and stops, unless its comparison is turned off.
+    fn on_peer_outvoted(&mut self, provenance: &mut Provenance, peer: MemberId, index: LogIndex) {
+        provenance.disputed.remove(&peer);
+
+        let is_newly_outvoted = self.outvoted.insert(peer);
+        if is_newly_outvoted {
+            tracing::error!(
+                remote_peer_id = hex(peer),
+                index = index.0,
+                "the data of a peer differs from the majority's; if it keeps running, replace it"
+            );
+        }
     }
 }
 
@@ -148,6 +319,84 @@ fn find_confirmation(
     own.digests.iter().rev().find(is_confirmed).map(|(index, _)| *index)
 }
 
+/// Returns whether `peer` is the member `id` of this cluster, and may have the same history.
+fn shares_history(
+    cx: Context,
+    state: &mut ProvenanceState,
+    own: &MemberStatus,
+    id: MemberId,
+    peer: &MemberStatus,
+) -> bool {
+    let expected = Identity { member_id: id, cluster_id: cx.cluster_id };
+    if peer.provenance.identity != expected || !own.provenance.members.contains_key(&id) {
+        return false;
+    }
+
+    let mut conflicts = peer.lineage().conflicts_with(own.lineage());
+    if failpoint::mutant!("lineageIgnored") {
+        conflicts = false;
+    }
+    if conflicts {
+        state.note_foreign(cx, id, Difference::Lineage(peer.lineage()));
+        return false;
+    }
+
+    if own.provenance.has_forked_from(own.applied, &peer.provenance, peer.applied) {
+        state.note_foreign(cx, id, Difference::Fork);
+        return false;
+    }
+    true
+}
+
+/// Returns the lineage of a peer that has the same state. In a cluster that Go etcd has created,
+/// no member has one, and the member with the lowest ID chooses it.
+fn find_lineage(cx: Context, own: &MemberStatus, peers: &[&MemberStatus]) -> Option<Lineage> {
+    // The digests do not cover membership, so two clusters without any data have equal ones.
+    let agrees = |peer: &&&MemberStatus| {
+        peer.provenance.members == own.provenance.members
+            && compare(own, peer).is_some_and(|(_, is_equal)| is_equal)
+    };
+    let agreeing: Vec<_> = peers.iter().filter(agrees).collect();
+
+    if let Some(peer) = agreeing.iter().find(|peer| peer.lineage().is_complete()) {
+        return Some(peer.lineage());
+    }
+
+    // A member that does not respond may have a lineage already.
+    let members = &own.provenance.members;
+    let has_none = |peer: &&MemberStatus| {
+        peer.lineage() == Lineage::UNKNOWN && peer.provenance.members == *members
+    };
+    let all_have_none = peers.len() + 1 == members.len() && peers.iter().all(has_none);
+    let is_lowest = members.keys().next() == Some(&cx.member_id);
+    let has_majority = agreeing.len() + 1 > members.len() / 2;
+    if all_have_none && is_lowest && has_majority && own.leader != MemberId::NONE {
+        return Some(Lineage::from_random(cx.config.seed));
+    }
+    None
+}
+
+/// Records that `peer` had another state at `index`, and that no majority decides.
+pub(crate) fn record_difference(
+    cx: Context,
+    provenance: &mut Provenance,
+    peer: MemberId,
+    index: LogIndex,
+) {
+    let disputed = &mut provenance.disputed;
+    if disputed.contains_key(&peer) {
+        return;
+    }
+
+    disputed.insert(peer, index);
+    tracing::error!(
+        local_member_id = hex(cx.member_id),
+        peer_ids = ?Vec::from_iter(disputed.keys().map(hex)),
+        "data differs from that of peers, and no majority shows which is correct; start any \
+         stopped members, or compare the data and replace the member that is wrong"
+    );
+}
+
 impl<T> Member<T> {
     /// Returns what this member reports to its peers.
     pub fn peer_status(&self) -> MemberStatus {
@@ -164,257 +413,46 @@ impl<T> Member<T> {
         }
     }
 
-    pub(crate) fn tick_comparison(&mut self) {
-        let mut pause_ms = self.config.tuning.compare_interval_ms;
-        if self.raft.leader() == MemberId::NONE {
-            pause_ms = pause_ms.min(LEADERLESS_FETCH_TICKS * self.config.tick_ms);
-        }
-
-        let is_due = self.comparison.fetched_ms.is_none_or(|ms| self.now_ms >= ms + pause_ms);
-        if is_due && !self.comparison.is_fetching && self.has_peers() {
-            self.comparison.is_fetching = true;
-            self.out.push(Output::FetchStatuses);
-        }
-    }
-
     /// Handles the `responses` from the peers' URLs.
     pub(crate) fn on_statuses(
         &mut self,
         responses: BTreeMap<MemberId, PeerStatus>,
     ) -> Result<(), Fatal> {
-        self.comparison.is_fetching = false;
-        self.comparison.fetched_ms = Some(self.now_ms);
+        self.comparison.end_fetch(self.now_ms);
 
         let own = self.peer_status();
         let mut peers = Vec::new();
         for (id, response) in &responses {
             if let PeerStatus::Running(peer) = response
-                && self.shares_history(&own, *id, peer)
+                && shares_history(context!(self), &mut self.provenance_state, &own, *id, peer)
             {
                 peers.push(&**peer);
             }
         }
 
-        self.learn_commits(&own, &peers);
-        // Give no advice if the peers have removed this member, because it is about to stop.
-        if peers.iter().all(|peer| peer.provenance.members.contains_key(&self.member_id)) {
-            self.log_wait_for_newer_data(&own);
+        // Stop voting for logs that lack what a peer has applied. Raft guarantees that anyway,
+        // unless a majority has restarted from old copies of its disks.
+        if let Some(committed) = self.comparison.learn_commits(&own, &peers) {
+            self.raft.raise_vote_floor(committed);
+        }
+        self.comparison.log_wait_for_newer_data(context!(self), &own, &peers);
+
+        if own.lineage() == Lineage::UNKNOWN
+            && let Some(lineage) = find_lineage(context!(self), &own, &peers)
+        {
+            self.provenance_state.adopt_lineage(lineage, &mut self.out.wal_tasks);
         }
 
-        if own.lineage() == Lineage::UNKNOWN {
-            self.find_lineage(&own, &peers);
-        }
         if self.config.tuning.compares_digests {
-            self.compare_digests(&own, &peers)?;
+            let provenance = &mut self.provenance_state.provenance;
+            self.comparison.compare_digests(context!(self), provenance, &own, &peers)?;
+            if *provenance != own.provenance {
+                self.provenance_state.save(&mut self.out.wal_tasks);
+            }
         }
 
         self.comparison.responses = responses;
         self.act_on_recovery_order()
-    }
-
-    /// Returns whether `peer` is the member `id` of this cluster, and may have the same history.
-    fn shares_history(&mut self, own: &MemberStatus, id: MemberId, peer: &MemberStatus) -> bool {
-        let expected = Identity { member_id: id, cluster_id: self.cluster_id };
-        if peer.provenance.identity != expected || !own.provenance.members.contains_key(&id) {
-            return false;
-        }
-
-        let mut conflicts = peer.lineage().conflicts_with(own.lineage());
-        if failpoint::mutant!("lineageIgnored") {
-            conflicts = false;
-        }
-        if conflicts {
-            self.note_foreign(id, Difference::Lineage(peer.lineage()));
-            return false;
-        }
-
-        if own.provenance.has_forked_from(own.applied, &peer.provenance, peer.applied) {
-            self.note_foreign(id, Difference::Fork);
-            return false;
-        }
-        true
-    }
-
-    /// Stops voting for logs that lack what a peer has applied. Raft guarantees that anyway, unless
-    /// a majority has restarted from old copies of its disks.
-    fn learn_commits(&mut self, own: &MemberStatus, peers: &[&MemberStatus]) {
-        if failpoint::mutant!("knownCommitIgnored") {
-            return;
-        }
-        if !own.lineage().is_complete() {
-            return;
-        }
-
-        let related = peers.iter().filter(|peer| peer.lineage() == own.lineage());
-        let Some(newest) = related.max_by_key(|peer| peer.applied) else { return };
-
-        self.comparison.known_commit = self.comparison.known_commit.max(newest.applied);
-        self.raft.raise_vote_floor(newest.applied);
-    }
-
-    /// Explains why a member that lacks entries has no leader.
-    fn log_wait_for_newer_data(&mut self, own: &MemberStatus) {
-        let floor = self.comparison.known_commit.max(own.provenance.vote_floor);
-        let is_waiting = own.last < floor && self.is_leaderless();
-
-        if is_waiting && !self.comparison.has_logged_wait {
-            tracing::warn!(
-                log_ends_at = %own.last,
-                needed = %floor,
-                "this member lacks entries that may have been acknowledged, and votes only for \
-                 members that have them; start those members. If they are lost, run etcdctl \
-                 cluster recover"
-            );
-        }
-        self.comparison.has_logged_wait = is_waiting;
-    }
-
-    /// Takes the lineage of a peer that has the same state. In a cluster that Go etcd has created,
-    /// no member has one, and the member with the lowest ID chooses it.
-    fn find_lineage(&mut self, own: &MemberStatus, peers: &[&MemberStatus]) {
-        // The digests do not cover membership, so two clusters without any data have equal ones.
-        let agrees = |peer: &&&MemberStatus| {
-            peer.provenance.members == own.provenance.members
-                && compare(own, peer).is_some_and(|(_, is_equal)| is_equal)
-        };
-        let agreeing: Vec<_> = peers.iter().filter(agrees).collect();
-
-        if let Some(peer) = agreeing.iter().find(|peer| peer.lineage().is_complete()) {
-            return self.adopt_lineage(peer.lineage());
-        }
-
-        // A member that does not respond may have a lineage already.
-        let members = &own.provenance.members;
-        let has_none = |peer: &&MemberStatus| {
-            peer.lineage() == Lineage::UNKNOWN && peer.provenance.members == *members
-        };
-        let all_have_none = peers.len() + 1 == members.len() && peers.iter().all(has_none);
-        let is_lowest = members.keys().next() == Some(&self.member_id);
-        let has_majority = agreeing.len() + 1 > members.len() / 2;
-        if all_have_none && is_lowest && has_majority && own.leader != MemberId::NONE {
-            self.adopt_lineage(Lineage::from_random(self.config.seed));
-        }
-    }
-
-    /// Compares this member's state with that of its `peers`, and records the disputes.
-    ///
-    /// # Errors
-    /// A quorum has another state than this member.
-    fn compare_digests(
-        &mut self,
-        own: &MemberStatus,
-        peers: &[&MemberStatus],
-    ) -> Result<(), Fatal> {
-        let voter_ids = &self.applied.conf_state().voters;
-        let quorum = voter_ids.len() / 2 + 1;
-        let members = peers.iter().copied().chain([own]);
-        let voters: Vec<_> = members.filter(|member| voter_ids.contains(&member.id())).collect();
-
-        // Stop if this member is outvoted.
-        let mut divergence = find_divergence(own, &voters, quorum)
-            .or_else(|| find_lost_dispute(own, &voters, quorum));
-        if failpoint::mutant!("divergenceIgnored") {
-            divergence = None;
-        }
-        if let Some(divergence) = divergence {
-            let reason = format!(
-                "the data of member {:x} differs from the majority's at raft index {}",
-                self.member_id,
-                divergence.index.min(own.applied.index)
-            );
-            return Err(Fatal::Diverged(reason, Box::new(divergence)));
-        }
-
-        for peer in peers {
-            self.compare_with_peer(own, peer, &voters, quorum);
-        }
-        if self.provenance_state.provenance != own.provenance {
-            self.save_provenance();
-        }
-
-        if self.provenance().disputed.is_empty()
-            && let Some(index) = find_confirmation(own, &voters, quorum)
-        {
-            self.comparison.confirmed = index;
-        }
-        Ok(())
-    }
-
-    /// Records whether `peer` agrees with this member, is outvoted by a `quorum` of `voters`, or
-    /// differs without a majority on either side.
-    fn compare_with_peer(
-        &mut self,
-        own: &MemberStatus,
-        peer: &MemberStatus,
-        voters: &[&MemberStatus],
-        quorum: usize,
-    ) {
-        // Only a lagging peer can have found a difference in this member's database snapshot.
-        if let Some(since) = unresolved_dispute(peer, own) {
-            match find_lost_dispute(peer, voters, quorum) {
-                Some(_) => self.on_peer_outvoted(peer.id(), since),
-                None => self.on_difference(peer.id(), since),
-            }
-            return;
-        }
-
-        let Some((index, is_equal)) = compare(own, peer) else { return };
-        if is_equal {
-            self.on_agreement(peer, index);
-        } else if find_divergence(peer, voters, quorum).is_some() {
-            self.on_peer_outvoted(peer.id(), index);
-        } else {
-            self.on_difference(peer.id(), index);
-        }
-    }
-
-    /// Records that `peer` had this member's state at `index`.
-    fn on_agreement(&mut self, peer: &MemberStatus, index: LogIndex) {
-        // While a member installs a copy, it still reports the digests of its old backend.
-        let provenance = &mut self.provenance_state.provenance;
-        let copied_at = peer.provenance.copied_at;
-        if copied_at > LogIndex(0) && index >= copied_at {
-            provenance.vetted.insert(peer.id(), copied_at);
-        }
-
-        self.comparison.outvoted.remove(&peer.id());
-
-        // Agreement from before two states diverged says nothing about them.
-        if provenance.disputed.get(&peer.id()).is_some_and(|since| index >= *since) {
-            provenance.disputed.remove(&peer.id());
-            tracing::info!(remote_peer_id = hex(peer.id()), "data matches that of the peer again");
-        }
-    }
-
-    /// Records that a majority has proved `peer` wrong at `index`. The peer finds the same evidence
-    /// and stops, unless its comparison is turned off.
-    fn on_peer_outvoted(&mut self, peer: MemberId, index: LogIndex) {
-        self.provenance_state.provenance.disputed.remove(&peer);
-
-        let is_newly_outvoted = self.comparison.outvoted.insert(peer);
-        if is_newly_outvoted {
-            tracing::error!(
-                remote_peer_id = hex(peer),
-                index = index.0,
-                "the data of a peer differs from the majority's; if it keeps running, replace it"
-            );
-        }
-    }
-
-    /// Records that `peer` had another state at `index`, and that no majority decides.
-    pub(crate) fn on_difference(&mut self, peer: MemberId, index: LogIndex) {
-        let disputed = &mut self.provenance_state.provenance.disputed;
-        if disputed.contains_key(&peer) {
-            return;
-        }
-
-        disputed.insert(peer, index);
-        tracing::error!(
-            local_member_id = hex(self.member_id),
-            peer_ids = ?Vec::from_iter(disputed.keys().map(hex)),
-            "data differs from that of peers, and no majority shows which is correct; start any \
-             stopped members, or compare the data and replace the member that is wrong"
-        );
     }
 
     /// Handles the request of a damaged peer for a copy of the database.
@@ -447,7 +485,6 @@ impl<T> Member<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Provenance;
 
     /// Returns the status of member `id` with these `(index, digest)` pairs.
     fn member(id: u64, digests: &[(u64, u64)]) -> MemberStatus {

@@ -9,6 +9,7 @@
 //!                                          └─different─► dispute
 //! ```
 
+use super::comparison::record_difference;
 use super::lineage::Difference;
 use crate::consensus::install::Files;
 use crate::context::context;
@@ -168,8 +169,9 @@ impl<T> Member<T> {
                      data; keep the other members running, and see \"Settle a dispute\" in the \
                      documentation"
                 );
-                self.on_difference(message.from, self.applied.index());
-                self.save_provenance();
+                let provenance = &mut self.provenance_state.provenance;
+                record_difference(context!(self), provenance, message.from, self.applied.index());
+                self.provenance_state.save(&mut self.out.wal_tasks);
             }
             SnapshotChecked::Unusable(error) => tracing::warn!(
                 remote_peer_id,
@@ -211,7 +213,7 @@ impl<T> Member<T> {
         self.step_message(message);
         if self.raft.last_position() == position {
             self.provenance_state.provenance.record_copy(&source, position.index);
-            self.save_provenance();
+            self.provenance_state.save(&mut self.out.wal_tasks);
         }
     }
 
@@ -227,7 +229,11 @@ impl<T> Member<T> {
         let source = source.unwrap_or_else(|| Provenance::unknown(sender, LogIndex::MAX));
 
         if source.lineage.conflicts_with(self.provenance().lineage) {
-            self.note_foreign(message.from, Difference::Lineage(source.lineage));
+            self.provenance_state.note_foreign(
+                context!(self),
+                message.from,
+                Difference::Lineage(source.lineage),
+            );
             if failpoint::mutant!("lineageIgnored") {
                 return Some(source);
             }
@@ -235,7 +241,7 @@ impl<T> Member<T> {
         }
 
         if self.provenance().has_forked_from(context!(self).applied_position(), &source, snapshot) {
-            self.note_foreign(message.from, Difference::Fork);
+            self.provenance_state.note_foreign(context!(self), message.from, Difference::Fork);
             return None;
         }
 

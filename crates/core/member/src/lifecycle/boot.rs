@@ -10,6 +10,7 @@
 use super::phase::Phase;
 use crate::consensus::apply::ApplyQueue;
 use crate::consensus::install;
+use crate::context::context;
 use crate::event_loop::Effects;
 use crate::integrity::lineage::{self, ProvenanceState};
 use crate::membership::member_set;
@@ -903,9 +904,9 @@ fn assemble<T>(
         member.snapshot_v2_entries(cluster);
     }
     if is_provenance_new {
-        member.save_provenance();
+        member.provenance_state.save(&mut member.out.wal_tasks);
     }
-    member.record_members();
+    member.provenance_state.record_members(context!(member), &mut member.out.wal_tasks);
     member.recover(&mut wal_writer)?;
     Ok((member, wal_writer))
 }
@@ -933,7 +934,8 @@ impl<T> Member<T> {
 
         // No peer can have a lineage that this one would conflict with.
         if self.provenance().lineage == Lineage::UNKNOWN && !self.has_peers() {
-            self.adopt_lineage(Lineage::from_random(self.config.seed));
+            let lineage = Lineage::from_random(self.config.seed);
+            self.provenance_state.adopt_lineage(lineage, &mut self.out.wal_tasks);
         }
 
         self.raft.campaign();

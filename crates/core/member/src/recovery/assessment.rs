@@ -4,7 +4,8 @@
 //! member checks everything that it can see, once when it is asked and again with the next statuses
 //! of its peers. It then stops with an [`Order`], which its next start carries out.
 
-use crate::context::context;
+use crate::context::{Context, context};
+use crate::integrity::comparison::Comparison;
 use crate::repair::{Order, OrderKind, successor_id};
 use crate::status::{MemberStatus, PeerStatus};
 use crate::{Fatal, Member, Response};
@@ -55,6 +56,120 @@ fn describe_newer_entries(survivor: &MemberStatus, recovered_from: LogPosition) 
     ))
 }
 
+fn classify_peer<'a>(
+    cx: Context,
+    comparison: &'a Comparison,
+    own: &'a MemberStatus,
+    member: &MemberInfo,
+) -> PeerCondition<'a> {
+    let id = MemberId(member.id);
+    if id == cx.member_id {
+        return PeerCondition::Survivor(own);
+    }
+
+    let peer = match comparison.response(id) {
+        Some(PeerStatus::Running(peer)) => peer,
+        Some(PeerStatus::Joining { .. }) => return PeerCondition::Absent("has no data"),
+        Some(PeerStatus::Repairing { .. }) => {
+            return PeerCondition::Incomparable(
+                "is being repaired, and may have the newest entries; wait for the repair, or \
+                 stop that member",
+            );
+        }
+        None if cx.is_connected(id, cx.now_ms) => {
+            return PeerCondition::Incomparable(
+                "is connected but reports no status; if it runs Go etcd, stop the survivors \
+                 and run etcdutl recover",
+            );
+        }
+        None => return PeerCondition::Absent("does not respond"),
+    };
+
+    let expected = Identity { member_id: id, ..cx.identity() };
+    let successor = Identity { cluster_id: successor_id(expected), ..expected };
+    let has_other_history = peer.lineage().conflicts_with(own.lineage())
+        || own.provenance.has_forked_from(own.applied, &peer.provenance, peer.applied);
+
+    if peer.provenance.identity == successor {
+        PeerCondition::Successor(peer)
+    } else if peer.provenance.identity != expected {
+        PeerCondition::Absent("has been replaced at its peer URL")
+    } else if has_other_history {
+        PeerCondition::Incomparable(
+            "has a different history; stop the members whose history you do not want to keep",
+        )
+    } else {
+        PeerCondition::Survivor(peer)
+    }
+}
+
+fn find_recovery_obstacle(
+    cx: Context,
+    comparison: &Comparison,
+    assessment: &Assessment,
+    survivors: &[&MemberStatus],
+    incomparable: Option<String>,
+) -> Option<String> {
+    if assessment.leader != 0 {
+        return Some(format!("member {:x} leads the cluster", assessment.leader));
+    }
+    if !cx.is_leaderless() || !comparison.has_fetched() {
+        return Some("an election may still be in progress; try again in a few seconds".into());
+    }
+    if assessment.successor != 0 {
+        return None;
+    }
+    if incomparable.is_some() {
+        return incomparable;
+    }
+
+    if let Some((survivor, opponent)) = find_dispute(survivors) {
+        return Some(format!(
+            "members {survivor:x} and {opponent:x} have different data; compare them, and stop \
+             the one that is wrong"
+        ));
+    }
+
+    let voters = &cx.applied.conf_state().voters;
+    let can_elect = |survivor: &&&MemberStatus| {
+        voters.contains(&survivor.id()) && survivor.last >= survivor.provenance.vote_floor
+    };
+    let has_quorum = survivors.iter().filter(can_elect).count() > voters.len() / 2;
+    if has_quorum && assessment.lost_index == 0 {
+        return Some(
+            "a quorum of the members is running; see their logs for why they elect no leader"
+                .into(),
+        );
+    }
+
+    None
+}
+
+/// Checks that `order` is meant for this member, and that `assessment` allows it.
+fn check_order(cx: Context, assessment: Assessment, order: Order) -> Result<(), String> {
+    if order.member != cx.identity() {
+        return Err("the request is meant for another member or cluster".into());
+    }
+    if !assessment.obstacle.is_empty() {
+        return Err(assessment.obstacle);
+    }
+
+    let is_recovered = assessment.successor != 0;
+    match order.kind {
+        OrderKind::NewCluster if is_recovered => {
+            Err(format!("a peer has already been recovered as {:x}", assessment.successor))
+        }
+        OrderKind::NewCluster if assessment.chosen != cx.member_id.0 => {
+            Err(format!("member {:x} is the most complete survivor", assessment.chosen))
+        }
+        OrderKind::Rejoin if !is_recovered => Err("no peer has been recovered".into()),
+        OrderKind::Rejoin if !assessment.can_rejoin => {
+            Err("this member has neither --autopilot nor --join".into())
+        }
+        OrderKind::NewCluster | OrderKind::Rejoin => Ok(()),
+    }
+}
+
 impl<T> Member<T> {
     /// Reports which members survive, and whether the cluster can be recovered from them.
     pub fn assess_recovery(&self) -> Assessment {
@@ -72,7 +187,7 @@ impl<T> Member<T> {
         let mut recovered_from = None;
         for member in self.applied.members() {
             let mut report = MemberReport::default();
-            match self.classify_peer(&own, &member) {
+            match classify_peer(context!(self), &self.comparison, &own, &member) {
                 PeerCondition::Survivor(status) => {
                     report.last_term = status.last.term.0;
                     report.last_index = status.last.index.0;
@@ -105,103 +220,22 @@ impl<T> Member<T> {
         let leaders = survivors.iter().map(|survivor| survivor.leader);
         assessment.leader = leaders.fold(own.leader, MemberId::max).0;
 
-        let obstacle = self.find_recovery_obstacle(&assessment, &survivors, incomparable);
+        let obstacle = find_recovery_obstacle(
+            context!(self),
+            &self.comparison,
+            &assessment,
+            &survivors,
+            incomparable,
+        );
         let obstacle = obstacle.or_else(|| describe_newer_entries(&own, recovered_from?));
         assessment.obstacle = obstacle.unwrap_or_default();
         assessment
     }
 
-    fn classify_peer<'a>(
-        &'a self,
-        own: &'a MemberStatus,
-        member: &MemberInfo,
-    ) -> PeerCondition<'a> {
-        let id = MemberId(member.id);
-        if id == self.member_id {
-            return PeerCondition::Survivor(own);
-        }
-
-        let peer = match self.comparison.response(id) {
-            Some(PeerStatus::Running(peer)) => peer,
-            Some(PeerStatus::Joining { .. }) => return PeerCondition::Absent("has no data"),
-            Some(PeerStatus::Repairing { .. }) => {
-                return PeerCondition::Incomparable(
-                    "is being repaired, and may have the newest entries; wait for the repair, or \
-                     stop that member",
-                );
-            }
-            None if context!(self).is_connected(id, self.now_ms) => {
-                return PeerCondition::Incomparable(
-                    "is connected but reports no status; if it runs Go etcd, stop the survivors \
-                     and run etcdutl recover",
-                );
-            }
-            None => return PeerCondition::Absent("does not respond"),
-        };
-
-        let expected = Identity { member_id: id, ..self.identity() };
-        let successor = Identity { cluster_id: successor_id(expected), ..expected };
-        let has_other_history = peer.lineage().conflicts_with(own.lineage())
-            || own.provenance.has_forked_from(own.applied, &peer.provenance, peer.applied);
-
-        if peer.provenance.identity == successor {
-            PeerCondition::Successor(peer)
-        } else if peer.provenance.identity != expected {
-            PeerCondition::Absent("has been replaced at its peer URL")
-        } else if has_other_history {
-            PeerCondition::Incomparable(
-                "has a different history; stop the members whose history you do not want to keep",
-            )
-        } else {
-            PeerCondition::Survivor(peer)
-        }
-    }
-
-    fn find_recovery_obstacle(
-        &self,
-        assessment: &Assessment,
-        survivors: &[&MemberStatus],
-        incomparable: Option<String>,
-    ) -> Option<String> {
-        if assessment.leader != 0 {
-            return Some(format!("member {:x} leads the cluster", assessment.leader));
-        }
-        if !self.is_leaderless() || !self.comparison.has_fetched() {
-            return Some("an election may still be in progress; try again in a few seconds".into());
-        }
-        if assessment.successor != 0 {
-            return None;
-        }
-        if incomparable.is_some() {
-            return incomparable;
-        }
-
-        if let Some((survivor, opponent)) = find_dispute(survivors) {
-            return Some(format!(
-                "members {survivor:x} and {opponent:x} have different data; compare them, and stop \
-                 the one that is wrong"
-            ));
-        }
-
-        let voters = &self.applied.conf_state().voters;
-        let can_elect = |survivor: &&&MemberStatus| {
-            voters.contains(&survivor.id()) && survivor.last >= survivor.provenance.vote_floor
-        };
-        let has_quorum = survivors.iter().filter(can_elect).count() > voters.len() / 2;
-        if has_quorum && assessment.lost_index == 0 {
-            return Some(
-                "a quorum of the members is running; see their logs for why they elect no leader"
-                    .into(),
-            );
-        }
-
-        None
-    }
-
     /// Responds with the assessment, after it has accepted the operator's `order` if there is one.
     pub(crate) fn serve_recovery(&mut self, responder: T, order: Option<Order>) {
         if let Some(order) = order {
-            if let Err(reason) = self.check_order(order) {
+            if let Err(reason) = check_order(context!(self), self.assess_recovery(), order) {
                 let error = api::Error::Other(format!("cannot recover: {reason}").into());
                 return self.reply(responder, Err(error));
             }
@@ -216,37 +250,12 @@ impl<T> Member<T> {
     pub(crate) fn act_on_recovery_order(&mut self) -> Result<(), Fatal> {
         let Some(order) = self.recovery_order.take() else { return Ok(()) };
 
-        match self.check_order(order) {
+        match check_order(context!(self), self.assess_recovery(), order) {
             Ok(()) => Err(Fatal::Recovering(order, self.raft.last_position())),
             Err(reason) => {
                 tracing::warn!(reason, "canceled the recovery of the cluster");
                 Ok(())
             }
-        }
-    }
-
-    fn check_order(&self, order: Order) -> Result<(), String> {
-        let assessment = self.assess_recovery();
-        if order.member != self.identity() {
-            return Err("the request is meant for another member or cluster".into());
-        }
-        if !assessment.obstacle.is_empty() {
-            return Err(assessment.obstacle);
-        }
-
-        let is_recovered = assessment.successor != 0;
-        match order.kind {
-            OrderKind::NewCluster if is_recovered => {
-                Err(format!("a peer has already been recovered as {:x}", assessment.successor))
-            }
-            OrderKind::NewCluster if assessment.chosen != self.member_id.0 => {
-                Err(format!("member {:x} is the most complete survivor", assessment.chosen))
-            }
-            OrderKind::Rejoin if !is_recovered => Err("no peer has been recovered".into()),
-            OrderKind::Rejoin if !assessment.can_rejoin => {
-                Err("this member has neither --autopilot nor --join".into())
-            }
-            OrderKind::NewCluster | OrderKind::Rejoin => Ok(()),
         }
     }
 }

@@ -236,7 +236,7 @@ impl<T> Member<T> {
         assert!(index <= frozen_index, "a raft snapshot must not be ahead of the backend");
 
         self.raft_snapshots.on_saved(index);
-        self.save_term_starts();
+        self.provenance_state.save_term_starts(&mut self.out.wal_tasks);
 
         let record = WalSnapshot { index, term, conf_state: Some(conf_state) };
         self.out.wal_tasks.push(WalTask::Snapshot(record));
