@@ -143,30 +143,39 @@ impl Stored {
 
         self.predecessor_end = predecessor_end(timeline, listing);
 
-        let mut listed = listing.inventory.catalogs.get(&timeline).cloned().unwrap_or_default();
-        self.listed_end = listed.tip().map_or(0, |tip| tip.end.position);
-        let resized = listed.objects.iter().filter(|object| self.has_other_size(object));
+        // Note what the store has, before anything is added or left out.
+        let mut catalog = listing.inventory.catalogs.get(&timeline).cloned().unwrap_or_default();
+        self.listed_end = catalog.tip().map_or(0, |tip| tip.end.position);
+        let resized = catalog.objects.iter().filter(|object| self.has_other_size(object));
         let resized = resized.copied().collect();
 
-        // Keep the change files that the listing has skipped.
-        let first_listed = listing.request.first_position(timeline, &listed);
+        let first_listed = listing.request.first_position(timeline, &catalog);
+        self.add_unlisted(&mut catalog, first_listed);
+        self.remove_unusable(&mut catalog, is_leader);
+
+        self.catalog = catalog;
+        self.update_restorable();
+        resized
+    }
+
+    /// Adds the known objects that a listing cannot contain to its `catalog`: the change files
+    /// before position `first_listed`, and the objects that were uploaded while it ran.
+    fn add_unlisted(&mut self, catalog: &mut Catalog, first_listed: u64) {
         let is_skipped = |o: &&Object| o.start().is_some() && o.end.position < first_listed;
-        listed.objects.extend(self.catalog.objects.iter().filter(is_skipped));
-        listed.objects.extend(self.unlisted.drain(..));
+        catalog.objects.extend(self.catalog.objects.iter().filter(is_skipped));
+        catalog.objects.extend(self.unlisted.drain(..));
+    }
 
+    /// Removes the objects that a restore cannot use from `catalog`.
+    fn remove_unusable(&mut self, catalog: &mut Catalog, is_leader: bool) {
         // A restore refuses to pass a fork, so only a later snapshot makes the backup usable again.
-        listed.truncate_at_fork();
+        catalog.truncate_at_fork();
 
-        // Leave out the objects that cannot be used.
-        self.damaged.retain(|object| listed.objects.contains(object));
-        listed.objects.retain(|object| {
+        self.damaged.retain(|object| catalog.objects.contains(object));
+        catalog.objects.retain(|object| {
             let has_usable_key = self.has_own_key(object) || !is_leader;
             has_usable_key && !self.damaged.contains(object)
         });
-
-        self.catalog = listed;
-        self.update_restorable();
-        resized
     }
 
     fn has_own_key(&self, object: &Object) -> bool {
