@@ -40,20 +40,33 @@ pub async fn overview(console: &Console) -> Value {
     let (members, ()) = tokio::join!(doctor::members(&console.ctl), select_endpoints(console));
     let now = Instant::now();
 
-    // Derive the doctor's input from the members' statuses alone.
+    let diagnostics = diagnostics(members);
+    let load = last.as_ref().map(|last| load(&diagnostics.members, last, now));
+    let overview = summarize(console, &diagnostics, load);
+
+    let sample = last.insert(Sample { at: now, members: diagnostics.members, overview });
+    sample.overview.clone()
+}
+
+/// Derives the doctor's input from the members' statuses alone.
+fn diagnostics(members: Vec<Member>) -> Diagnostics {
     let is_listed = members.iter().any(|member| member.is_listed);
-    let errors = states(&members).flat_map(|(_, state)| &state.errors);
-    let alarms: Vec<_> = errors.filter_map(|error| doctor::parse_alarm(error)).collect();
+
     // The doctor takes a list of alarms as proof that the cluster has a quorum.
     let has_quorum = states(&members).any(|(_, state)| state.leader != 0);
-    let diagnostics = Diagnostics {
-        members,
-        is_listed,
-        alarms: has_quorum.then(|| alarms.clone()),
-        unhashed: Vec::new(),
-    };
+    let alarms = has_quorum.then(|| alarms(&members).collect());
 
-    // Summarize the cluster for the page.
+    Diagnostics { members, is_listed, alarms, unhashed: Vec::new() }
+}
+
+/// Returns the type and the member ID of each alarm in the members' statuses.
+fn alarms(members: &[Member]) -> impl Iterator<Item = (String, u64)> {
+    let errors = states(members).flat_map(|(_, state)| &state.errors);
+    errors.filter_map(|error| doctor::parse_alarm(error))
+}
+
+/// Returns the overview as the page displays it. `load` is `None` for the first sample.
+fn summarize(console: &Console, diagnostics: &Diagnostics, load: Option<Value>) -> Value {
     let members = &diagnostics.members;
     let name = |id| {
         members
@@ -61,29 +74,27 @@ pub async fn overview(console: &Console) -> Value {
             .find(|member| member.id == id)
             .map_or(format!("{id:x}"), Member::display_name)
     };
+
     let is_voter = |member: &Member| member.is_listed && !member.is_learner;
     let healthy = states(members).filter(|(member, state)| is_voter(member) && state.leader != 0);
     let committed = states(members).map(|(_, state)| state.index).max().unwrap_or(0);
     let backup_ages =
         members.iter().filter_map(|member| member.metrics()?.sum("oxetcd_backup_age_seconds"));
 
-    let overview = json!({
+    json!({
         "writable": console.is_writable,
         "isStale": console.is_leaderless.load(Ordering::Relaxed),
         "id": states(members).next().map(|(_, state)| format!("{:x}", state.cluster)),
         "leader": leader(members).map(name),
         "voters": members.iter().filter(|member| is_voter(member)).count(),
         "healthyVoters": healthy.count(),
-        "alarms": BTreeSet::from_iter(alarms.iter().map(|(kind, _)| kind)),
+        "alarms": BTreeSet::from_iter(alarms(members).map(|(kind, _)| kind)),
         "backupAge": backup_ages.reduce(f64::min),
         "members": Vec::from_iter(members.iter().map(|member| describe(member, committed))),
-        "load": last.as_ref().map(|last| load(members, last, now)),
-        "findings": findings(&diagnostics),
+        "load": load,
+        "findings": findings(diagnostics),
         "usage": usage_report(members),
-    });
-
-    let sample = last.insert(Sample { at: now, members: diagnostics.members, overview });
-    sample.overview.clone()
+    })
 }
 
 /// Directs the user's actions to those of the given endpoints that have a leader, if there are any.
