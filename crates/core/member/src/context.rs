@@ -1,8 +1,8 @@
 //! What the components of a member may read of it.
 //!
 //! A component such as `QuotaMonitor` or `AutoMembership` owns its state, and has no access to
-//! [`Member`](crate::Member). It receives a [`Context`] with each input, and returns what it wants
-//! done. The member then carries that out.
+//! [`Member`](crate::Member). It reads what it needs from a [`Context`], and returns or queues what
+//! it wants done. The member then carries that out.
 
 use crate::Config;
 use crate::consensus::leadership::Leadership;
@@ -99,7 +99,8 @@ impl Context<'_> {
         self.applied.members().into_iter().filter(|m| !m.is_learner).collect()
     }
 
-    /// Returns whether `peer` has been connected continuously since `since_ms`.
+    /// Returns whether `peer` has been connected continuously since the time `since_ms`. Pass
+    /// `now_ms` to ask whether it is connected now.
     pub fn is_connected(&self, peer: MemberId, since_ms: u64) -> bool {
         self.active_since.get(&peer).is_some_and(|active_ms| *active_ms <= since_ms)
     }

@@ -155,10 +155,10 @@ impl<T> Member<T> {
         self.prune_held();
         self.expire_waiters();
         self.leadership.observe(self.now_ms, self.raft.leader());
+        self.events.warn_if_unpublished(context!(self), self.versions.published);
 
         // The disk's log line and the quota also react to a request that did not fit. The disk
         // monitor forgets that request when it measures the disk again.
-        self.events.warn_if_unpublished(context!(self), self.versions.published);
         self.events.log_disk_space_change(!self.space.has_space(), &self.files.layout);
         self.tick_quota();
         self.tick_disk_monitor();
@@ -220,7 +220,7 @@ impl<T> Member<T> {
 
     /// Returns the member ID and the cluster ID.
     pub fn identity(&self) -> Identity {
-        Identity { member_id: self.member_id, cluster_id: self.cluster_id }
+        context!(self).identity()
     }
 
     /// Returns the number of pending proposals and queued linearizable reads.

@@ -163,7 +163,7 @@ impl<T> Member<T> {
     /// dropped proposal times out.
     pub(crate) fn admit_entries(&mut self, message: &Message) -> bool {
         let is_proposal = message.kind == MessageType::MsgProp;
-        if is_proposal && !self.auto_membership.admits(context!(self), message) {
+        if is_proposal && !self.auto_membership.admits_proposal(context!(self), message) {
             return false;
         }
 
@@ -272,6 +272,18 @@ impl<T> Member<T> {
 
     /// Emits raft's log lines, then any leader change in the wording of etcd-io/raft's `node.go`.
     pub(crate) fn log_elections(&mut self) {
+        self.log_raft();
+
+        let status = self.raft.basic_status();
+        let Some(change) = self.leadership.take_change(status.leader) else { return };
+
+        let term = status.hard_state.term;
+        let text = format!("raft.node: {:x} {change} at term {term}", self.member_id);
+        self.out.push(Output::RaftLog(raft::LogLine { level: raft::LogLevel::Info, text }));
+    }
+
+    /// Passes the raft library's log lines to the runtime as `Output::RaftLog`.
+    fn log_raft(&mut self) {
         for line in self.raft.take_logs() {
             // Drop raft's "entry at ...; ignoring" lines. They are routine here, because
             // asynchronous storage writes acknowledge some entries twice. Go etcd writes
@@ -282,13 +294,6 @@ impl<T> Member<T> {
                 self.out.push(Output::RaftLog(line));
             }
         }
-
-        let status = self.raft.basic_status();
-        let Some(change) = self.leadership.take_change(status.leader) else { return };
-
-        let term = status.hard_state.term;
-        let text = format!("raft.node: {:x} {change} at term {term}", self.member_id);
-        self.out.push(Output::RaftLog(raft::LogLine { level: raft::LogLevel::Info, text }));
     }
 
     /// Returns the error that best explains why a proposal made at `since_ms` timed out (etcd

@@ -145,11 +145,9 @@ impl<T> Member<T> {
                         self.out.wal_tasks.push(WalTask::Append(message));
                     }
                     (MessageType::MsgStorageApply, LOCAL_APPLY_THREAD) => {
-                        self.provenance_state.record_committed(
-                            context!(self),
-                            &message.entries,
-                            &mut self.out.wal_tasks,
-                        );
+                        let cx = context!(self);
+                        let wal_tasks = &mut self.out.wal_tasks;
+                        self.provenance_state.record_committed(cx, &message.entries, wal_tasks);
                         self.apply.push(message);
                     }
                     _ => self.send(message),

@@ -52,7 +52,8 @@ impl Comparison {
         self.responses.get(&peer)
     }
 
-    /// Returns whether a fetch of the peers' statuses must start now.
+    /// Returns whether a fetch of the peers' statuses must start now, and if so marks it as
+    /// running.
     pub fn poll_fetch(&mut self, cx: Context) -> bool {
         let mut pause_ms = cx.config.tuning.compare_interval_ms;
         if cx.raft.leader() == MemberId::NONE {
@@ -60,9 +61,12 @@ impl Comparison {
         }
 
         let is_due = self.fetched_ms.is_none_or(|ms| cx.now_ms >= ms + pause_ms);
-        let starts = is_due && !self.is_fetching && cx.has_peers();
-        self.is_fetching |= starts;
-        starts
+        if !is_due || self.is_fetching || !cx.has_peers() {
+            return false;
+        }
+
+        self.is_fetching = true;
+        true
     }
 
     fn end_fetch(&mut self, now_ms: u64) {
@@ -319,7 +323,8 @@ fn find_confirmation(
     own.digests.iter().rev().find(is_confirmed).map(|(index, _)| *index)
 }
 
-/// Returns whether `peer` is the member `id` of this cluster, and may have the same history.
+/// Returns whether `peer` is the member `id` of this cluster, and may have the same history. A peer
+/// with another history is recorded as foreign in `state`.
 fn shares_history(
     cx: Context,
     state: &mut ProvenanceState,
@@ -349,7 +354,7 @@ fn shares_history(
 }
 
 /// Returns the lineage of a peer that has the same state. In a cluster that Go etcd has created,
-/// no member has one, and the member with the lowest ID chooses it.
+/// no member has one, and the member with the lowest ID returns a new random one.
 fn find_lineage(cx: Context, own: &MemberStatus, peers: &[&MemberStatus]) -> Option<Lineage> {
     // The digests do not cover membership, so two clusters without any data have equal ones.
     let agrees = |peer: &&&MemberStatus| {

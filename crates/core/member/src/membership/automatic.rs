@@ -82,6 +82,7 @@ struct OwnPromotion {
 enum PromotionStep {
     /// Publish its attributes again.
     Probe,
+    /// Propose without a probe. Only a mutant does that; see `on_probe_applied`.
     Propose(Proposed),
     /// Report that it is serving, because it has become a voter.
     Serve,
@@ -305,10 +306,10 @@ impl AutoMembership {
 
     /// Returns whether a peer may propose the automatic conf changes in `proposal`, if it has any.
     /// Conf changes that clients have requested have an ID, and were checked by their proposer.
-    pub(crate) fn admits(&self, cx: Context, proposal: &Message) -> bool {
+    pub(crate) fn admits_proposal(&self, cx: Context, proposal: &Message) -> bool {
         let entries = proposal.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
         let changes = entries.filter_map(|entry| ConfChange::decode(entry.data.clone()).ok());
-        // `leader_term` lags behind an election that an earlier message of this batch has won.
+        // `cx.is_leader()` lags behind an election that an earlier message of this batch has won.
         let is_leader = cx.raft.leader() == cx.member_id;
 
         changes.filter(|change| change.id == 0).all(|change| {
@@ -329,8 +330,9 @@ impl AutoMembership {
         })
     }
 
-    /// Logs `applied` and returns its action if this member proposed it automatically. Changes that
-    /// clients requested never match, because they have a request ID.
+    /// Records the peer URLs that `applied` vacates or takes. If this member proposed it
+    /// automatically, also logs it and returns its action. Changes that clients requested never
+    /// match, because they have a request ID.
     pub(crate) fn on_applied(&mut self, applied: &ConfChange) -> Option<Action> {
         // A rejected change has no member ID.
         if applied.node_id != MemberId::NONE {

@@ -161,8 +161,8 @@ impl<T> Member<T> {
     ///
     /// A learner reports that it is ready once it has applied the log, which can be before its
     /// acknowledgment reaches the leader. In a short log, one unacknowledged entry can put it below
-    /// the threshold. A learner that has started therefore gets an election timeout to catch up
-    /// before the request is refused.
+    /// `READY_PERCENT` (see `checks.rs`). A learner that has started therefore gets an election
+    /// timeout to catch up before the request is refused.
     fn promote(&mut self, promotion: PendingPromotion<T>) -> Result<(), Rejected<T>> {
         let id = promotion.id;
         if self.raft.basic_status().role != Role::Leader {
@@ -358,6 +358,7 @@ impl<T> Member<T> {
     }
 }
 
+/// Returns the conf change that adds a member. Its ID derives from the URLs and from `wall_ms`.
 fn plan_add(
     cx: Context,
     r: &pb::MemberAddRequest,

@@ -1,5 +1,7 @@
-//! The checks that protect the quorum before a membership change is proposed
-//! (`--strict-reconfig-check`). They apply to operators and to automatic changes alike.
+//! The checks that protect the quorum before a membership change is proposed. They apply to
+//! operators and to automatic changes alike.
+//!
+//! Without `--strict-reconfig-check`, only the progress of a learner is checked.
 
 use crate::Request;
 use crate::context::Context;
@@ -16,7 +18,8 @@ fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Checks that a quorum is running and healthy with one more voter.
+/// Checks that a quorum is running and healthy with one more voter. A learner only needs the
+/// healthy part.
 pub(super) fn check_add(cx: Context, learner: bool) -> Result<(), api::Error> {
     if !cx.config.strict_reconfig_check {
         return Ok(());
@@ -94,7 +97,7 @@ fn check_learner_ready(cx: Context, id: MemberId) -> Result<(), api::Error> {
     Ok(())
 }
 
-/// Logs why `--strict-reconfig-check` refused a membership request.
+/// Logs why a check refused a membership request, in Go etcd's words, on which its tests match.
 pub(super) fn log_rejected_change(cx: Context, request: &Request, error: &api::Error) {
     use crate::Request::{MemberAdd, MemberPromote, MemberRemove};
     use api::Error::{LearnerNotReady, MemberNotEnoughStarted, Unhealthy};

@@ -67,8 +67,8 @@ impl Versions {
             }
         }
 
-        // Look for the end of a downgrade (etcd `monitorDowngrade`). That of a single member ends
-        // only when the older binary takes over.
+        // Look for the end of a downgrade (etcd `monitorDowngrade`). A single-member cluster skips
+        // this, because its downgrade ends only when the older binary takes over.
         let interval_ms = cx.config.tuning.downgrade_check_ms;
         let monitors_downgrade =
             interval_ms > 0 && cx.is_leader() && cx.has_peers() && downgrade_target(cx).is_some();
@@ -93,22 +93,15 @@ impl Versions {
             return tasks;
         }
 
-        // One unknown version makes the whole list empty.
-        let version_of = |id: MemberId| match id == cx.member_id {
-            true => Some(own_version()),
-            false => versions.get(&id)?.as_deref().and_then(Version::parse).map(without_patch),
-        };
-        let members = cx.applied.members().into_iter().map(|member| MemberId(member.id));
-        let all_versions: Option<Vec<_>> = members.chain([cx.member_id]).map(version_of).collect();
-        let all_versions = all_versions.unwrap_or_default();
-
+        let all_versions = member_versions(cx, versions).unwrap_or_default();
         let lowest = all_versions.iter().copied().min();
         if let Some(version) = decide_cluster_version(cx, lowest) {
             tasks.push(VersionTask::SetClusterVersion(version));
         }
 
         let checks_downgrade = std::mem::take(&mut self.downgrade_check_pending);
-        if checks_downgrade && is_downgrade_finished(cx, &all_versions) {
+        if checks_downgrade && let Some(target) = reached_downgrade_target(cx, &all_versions) {
+            tracing::info!(cluster_version = %target, "the cluster has been downgraded");
             tasks.push(VersionTask::EndDowngrade);
         }
         tasks
@@ -117,7 +110,9 @@ impl Versions {
     /// Returns the cluster version if the storage version must change to match it. The storage
     /// version is never lowered to one that cannot read the WAL entries after `snapshot_index`.
     fn check_storage(&mut self, cx: Context, snapshot_index: LogIndex) -> Option<Version> {
-        self.storage_check_due = false;
+        if !std::mem::take(&mut self.storage_check_due) {
+            return None;
+        }
 
         // Leave the storage version alone while the cluster version is unset or `MIN_CLUSTER`, the
         // placeholder used until all members' versions are known. The next tick checks again.
@@ -168,18 +163,21 @@ impl<T> Member<T> {
     }
 
     fn run_version_task(&mut self, task: VersionTask) {
-        let kind = Internal::ClusterVersion;
         match task {
             VersionTask::PublishAttributes => self.publish_attributes(),
             VersionTask::FetchPeerVersions => self.out.push(Output::FetchVersions),
             VersionTask::SetClusterVersion(version) => {
                 let request = membershippb::ClusterVersionSetRequest { ver: version.to_string() };
-                self.propose_internal(kind, |q| q.cluster_version_set = Some(request));
+                self.propose_internal(Internal::ClusterVersion, |q| {
+                    q.cluster_version_set = Some(request)
+                });
             }
             VersionTask::EndDowngrade => {
                 let request =
                     membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
-                self.propose_internal(kind, |q| q.downgrade_info_set = Some(request));
+                self.propose_internal(Internal::ClusterVersion, |q| {
+                    q.downgrade_info_set = Some(request)
+                });
             }
         }
     }
@@ -214,7 +212,7 @@ impl<T> Member<T> {
 
     /// Updates the storage version to match the cluster version, and publishes the change.
     pub(crate) fn monitor_storage_version(&mut self) {
-        if !self.versions.storage_check_due || !self.apply.is_idle() {
+        if !self.apply.is_idle() {
             return;
         }
         let snapshot_index = self.raft_snapshots.index();
@@ -338,16 +336,27 @@ impl<T> Member<T> {
     }
 }
 
-/// Returns whether a downgrade is in progress, and every member runs its target version (etcd
-/// `CancelDowngradeIfNeeded`).
-fn is_downgrade_finished(cx: Context, versions: &[Version]) -> bool {
-    let Some(target) = downgrade_target(cx) else { return false };
+/// Returns the versions of all members, or `None` if that of a peer is unknown.
+fn member_versions(
+    cx: Context,
+    peer_versions: &BTreeMap<MemberId, Option<String>>,
+) -> Option<Vec<Version>> {
+    let members = cx.applied.members().into_iter().map(|member| MemberId(member.id));
 
-    let is_finished = !versions.is_empty() && versions.iter().all(|version| *version == target);
-    if is_finished {
-        tracing::info!(cluster_version = %target, "the cluster has been downgraded");
+    let mut versions = vec![own_version()];
+    for peer in members.filter(|id| *id != cx.member_id) {
+        let text = peer_versions.get(&peer)?.as_deref()?;
+        versions.push(without_patch(Version::parse(text)?));
     }
-    is_finished
+    Some(versions)
+}
+
+/// Returns the target of the downgrade in progress if every member runs that version (etcd
+/// `CancelDowngradeIfNeeded`).
+fn reached_downgrade_target(cx: Context, versions: &[Version]) -> Option<Version> {
+    let target = downgrade_target(cx)?;
+    let is_reached = !versions.is_empty() && versions.iter().all(|version| *version == target);
+    is_reached.then_some(target)
 }
 
 /// Returns the target version if a downgrade is in progress.
@@ -360,8 +369,8 @@ fn downgrade_target(cx: Context) -> Option<Version> {
     Version::parse(&downgrade.target_version).map(without_patch)
 }
 
-/// Returns the new cluster version if one is needed (etcd `decideClusterVersion`). `lowest` is the
-/// lowest member version, or `None` if any is unknown.
+/// Logs and returns the new cluster version if one is needed (etcd `decideClusterVersion`).
+/// `lowest` is the lowest member version, or `None` if any is unknown.
 ///
 /// A new cluster starts at `lowest`, or else at the minimum supported version. After that, the
 /// version changes only when all member versions are known, and decreases only during a
@@ -377,7 +386,8 @@ fn decide_cluster_version(cx: Context, lowest: Option<Version>) -> Option<Versio
         }
         (Some(current), Some(lowest), None) => (lowest > current).then_some(lowest),
         (Some(_), None, _) => None,
-    }?;
+    };
+    let target = target?;
 
     match current.map(minor_text) {
         Some(from) => {
@@ -410,6 +420,7 @@ fn min_wal_version(cx: Context, snapshot_index: LogIndex) -> Version {
         .fold(oldest, Version::max)
 }
 
+/// Returns the version in `text` if the cluster can be downgraded to it now.
 fn check_downgrade(cx: Context, text: &str) -> Result<Version, api::Error> {
     let target = Version::parse(text).ok_or(api::Error::WrongDowngradeVersionFormat)?;
     let target = without_patch(target);
@@ -429,6 +440,7 @@ fn check_downgrade(cx: Context, text: &str) -> Result<Version, api::Error> {
     Ok(target)
 }
 
+/// Logs a new cluster version in Go etcd's words, on which its tests match.
 fn log_cluster_version(cx: Context, from: Option<Version>, to: Version) {
     let cluster_id = hex(cx.cluster_id);
     let local_member_id = hex(cx.member_id);
@@ -455,6 +467,7 @@ fn log_cluster_version(cx: Context, from: Option<Version>, to: Version) {
     tracing::info!(cluster_version, "enabled capabilities for version");
 }
 
+/// Logs a new storage version in Go etcd's words, on which its tests match.
 fn log_storage_version(cx: Context, version: Version) {
     tracing::info!(new_storage_version = %version, "updated storage version");
 

@@ -56,6 +56,7 @@ fn describe_newer_entries(survivor: &MemberStatus, recovered_from: LogPosition) 
     ))
 }
 
+/// Returns what runs at the peer URL of `member`, according to the last fetch of statuses.
 fn classify_peer<'a>(
     cx: Context,
     comparison: &'a Comparison,
@@ -103,6 +104,8 @@ fn classify_peer<'a>(
     }
 }
 
+/// Returns why the cluster must not be recovered now. `incomparable` describes a peer whose data
+/// cannot be ranked, if there is one.
 fn find_recovery_obstacle(
     cx: Context,
     comparison: &Comparison,

@@ -144,7 +144,7 @@ impl QuotaMonitor {
     /// Each member clears its own NOSPACE alarm, because only it knows its size in use and quota.
     /// The leader acts for a member that is unreachable, which raises the alarm again if it needs
     /// to.
-    fn clear_stale_alarm(&mut self, cx: Context, bytes: u64) -> Option<pb::AlarmRequest> {
+    fn poll_alarm_to_clear(&mut self, cx: Context, bytes: u64) -> Option<pb::AlarmRequest> {
         let is_low = quota_percent(cx, bytes) < LOW_WATER_PERCENT;
         if is_low && cx.has_alarm(AlarmType::Nospace) {
             self.relieved_since_ms.get_or_insert(cx.now_ms);
@@ -211,7 +211,7 @@ impl QuotaMonitor {
 
     /// Returns a compaction down to the minimum history if the database is about to run out of
     /// space. Followers only sample revisions, so that they can act as soon as they lead.
-    fn compact_early(
+    fn poll_early_compaction(
         &mut self,
         cx: Context,
         storage: StorageStatus,
@@ -262,7 +262,7 @@ impl<T> Member<T> {
         let bytes_in_use = self.apply.status().size_in_use as u64;
         self.quota.observe(context!(self), bytes_in_use);
 
-        if let Some(request) = self.quota.clear_stale_alarm(context!(self), bytes_in_use) {
+        if let Some(request) = self.quota.poll_alarm_to_clear(context!(self), bytes_in_use) {
             let kind = Internal::Automatic(Action::ClearAlarm);
             self.propose_internal(kind, |q| q.alarm = Some(request));
         }
@@ -272,7 +272,7 @@ impl<T> Member<T> {
             has_disk_space: self.space.has_space(),
             is_compacting: self.is_compacting(),
         };
-        if let Some(request) = self.quota.compact_early(context!(self), storage) {
+        if let Some(request) = self.quota.poll_early_compaction(context!(self), storage) {
             let kind = Internal::Automatic(Action::Compact);
             self.propose_internal(kind, |q| q.compaction = Some(request));
         }

@@ -1,8 +1,8 @@
 //! Log lines for the events that operators search for and alert on.
 //!
-//! Messages, levels and field names are those of Go etcd, because log pipelines and etcd's own
-//! tests match on them. The logger turns the underscores of field names into hyphens. Nothing that
-//! the member decides depends on this module.
+//! Where Go etcd logs the same event, the message, level and field names are Go's, because log
+//! pipelines and etcd's own tests match on them. The logger turns the underscores of field names
+//! into hyphens. Nothing that the member decides depends on this module.
 
 use crate::config::request_timeout_ms;
 use crate::consensus::apply::StoreStatus;
