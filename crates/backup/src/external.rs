@@ -105,7 +105,8 @@ impl Cluster {
                 Ok(End::Stopped) => return Ok(()),
                 Ok(End::Silenced) => {
                     return Err(Error::Config(format!(
-                        "another cluster or uploader backs up to {}; stop it, or use another URL",
+                        "another cluster or uploader backs up to {}, or its timeline was promoted; \
+                         see etcdctl backup list, or use another URL",
                         self.url
                     )));
                 }

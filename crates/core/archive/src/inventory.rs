@@ -26,6 +26,9 @@ pub struct Claim {
     pub lineage: Lineage,
     /// Unix time in milliseconds.
     pub time_ms: u64,
+    /// Whether a standalone uploader has found that the cluster contradicts the current timeline.
+    /// A later uploader cannot check that again once the cluster has been compacted.
+    pub has_forked: bool,
 }
 
 /// A cluster's statement that it has taken the place of one that no longer runs.

@@ -160,11 +160,12 @@ pub fn parse_object(timeline: Timeline, name: &str, size: u64) -> Option<Object>
 pub fn record(record: &Record) -> String {
     let name = match *record {
         Record::Claim(claim) => format!(
-            "{}_claim_{}-{}-{}",
+            "{}_claim_{}-{}-{}{}",
             timeline(claim.timeline),
             point(claim.point, claim.term_hash),
             claim.lineage,
             compact_time(claim.time_ms),
+            if claim.has_forked { "-forked" } else { "" },
         ),
         Record::Succession(Succession { successor, predecessor, position, is_same_history }) => {
             let verb = if is_same_history { "continues" } else { "replaces" };
@@ -218,8 +219,10 @@ fn parse_claim(timeline: &str, details: &str) -> Option<Claim> {
     let (point, term_hash) = parse_point(&mut fields)?;
     let lineage = Lineage(parse_hex(fields.next()?)?);
     let time_ms = parse_time(fields.next()?)?;
+    let has_forked = fields.next().is_some();
 
-    Some(Claim { timeline: parse_timeline(timeline)?, point, term_hash, lineage, time_ms })
+    let timeline = parse_timeline(timeline)?;
+    Some(Claim { timeline, point, term_hash, lineage, time_ms, has_forked })
 }
 
 /// Parses `latest`, a revision, or an RFC 3339 time.

@@ -251,6 +251,7 @@ impl Ownership {
             term_hash: provenance.map_or(0, |provenance| provenance.term_hash(point.term)),
             lineage: history.lineage(),
             time_ms: now.unix_ms,
+            has_forked: history.config.contradicted.is_some(),
         })
     }
 }
@@ -518,7 +519,7 @@ impl History<'_> {
         let has_same_lineage = self.lineage_of(predecessor) == self.lineage();
 
         let has_forked = if self.config.is_external {
-            self.config.contradicted == Some(predecessor)
+            self.config.contradicted == Some(predecessor) || self.has_known_fork(predecessor)
         } else {
             self.has_own_id(predecessor)
                 && has_same_lineage
@@ -535,5 +536,22 @@ impl History<'_> {
         predecessor.is_related_to(self.config.cluster_id)
             && claim.point.revision >= end.revision
             && !(has_forked || began_empty || has_succeeded_before)
+    }
+
+    /// Returns whether a cluster with this ID has been found to differ from `timeline` since that
+    /// was claimed. A standalone uploader must assume that it is the cluster that it reads.
+    fn has_known_fork(&self, timeline: Timeline) -> bool {
+        let roles = self.inventory().roles();
+        let is_fork = |claim: &Claim| match roles.get(&claim.timeline) {
+            // An operator has decided against it.
+            Some(Role::Retired) => true,
+            // It ran beside the cluster of `timeline`, which is more likely to be this one.
+            Some(Role::Refused) => false,
+            _ => claim.has_forked,
+        };
+
+        self.inventory().claims().any(|claim| {
+            claim.timeline > timeline && self.has_own_id(claim.timeline) && is_fork(&claim)
+        })
     }
 }

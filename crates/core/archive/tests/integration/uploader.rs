@@ -4,7 +4,7 @@ use api::{ClusterId, Revision, Term};
 use archive::format::WriteKeys;
 use archive::upload::{Config, Confirmation, Database, Notice, Source, Task, TaskKind};
 use archive::upload::{Uploader, Worker};
-use archive::{Catalog, Error, Inventory, Now, Period, Record, SimStore, Timeline, names};
+use archive::{Catalog, Error, Inventory, Now, Period, Record, Role, SimStore, Timeline, names};
 use std::collections::BTreeMap;
 use store::capture::{Delta, Point};
 
@@ -36,9 +36,26 @@ impl Source for At {
     }
 }
 
+fn config(nonce: u32) -> Config {
+    Config {
+        cluster_id: ClusterId(1),
+        is_external: false,
+        contradicted: None,
+        nonce,
+        key_id: 0,
+        interval_ms: 1000,
+        snapshot_interval_ms: 1_000_000,
+        check_interval_ms: 0,
+        retention_ms: 0,
+        buffer_bytes: 250_000,
+    }
+}
+
 /// Three uploaders whose cluster applies one write per step.
 #[derive(Default)]
 struct Cluster {
+    /// Whether there is one standalone uploader instead.
+    is_external: bool,
     position: u64,
     term: Term,
     leader: usize,
@@ -70,20 +87,31 @@ impl Cluster {
         At(Point { position, revision, term: self.term, fingerprint: position })
     }
 
-    fn restart(&mut self, n: usize) {
-        let config = Config {
-            cluster_id: ClusterId(1),
-            is_external: false,
-            contradicted: None,
-            nonce: n as u32,
-            key_id: 0,
-            interval_ms: 1000,
-            snapshot_interval_ms: 1_000_000,
-            check_interval_ms: 0,
-            retention_ms: 0,
-            buffer_bytes: 250_000,
-        };
+    /// Returns a cluster that a standalone uploader has backed up, and the backup's timeline.
+    fn standalone() -> (Cluster, Timeline) {
+        let mut cluster = Cluster { is_external: true, ..Cluster::default() };
+        cluster.reconnect(None);
+        cluster.run(60);
 
+        let timeline = cluster.saved[&0];
+        (cluster, timeline)
+    }
+
+    /// Starts a new session of the standalone uploader.
+    fn reconnect(&mut self, contradicted: Option<Timeline>) {
+        let nonce = self.position as u32;
+        let config = Config { is_external: true, contradicted, ..config(nonce) };
+
+        self.members.insert(0, Uploader::new(config, self.at().0, None));
+        self.tasks.clear();
+    }
+
+    fn roles(&self) -> Vec<Role> {
+        Inventory::load(&self.store).unwrap().roles().into_values().collect()
+    }
+
+    fn restart(&mut self, n: usize) {
+        let config = config(n as u32);
         self.members.insert(n, Uploader::new(config, self.at().0, self.saved.get(&n).copied()));
         self.tasks.retain(|(member, ..)| *member != n);
     }
@@ -98,7 +126,7 @@ impl Cluster {
         self.store.set_down(false);
         let mut catalogs = Inventory::load(&self.store).unwrap().catalogs;
 
-        assert!(catalogs.len() <= 1, "{:?}", catalogs.keys());
+        assert!(catalogs.len() <= 1 || self.is_external, "{:?}", catalogs.keys());
         catalogs.pop_first().map(|(_, catalog)| catalog).unwrap_or_default()
     }
 
@@ -235,4 +263,41 @@ fn emptied_store_gets_a_new_timeline() {
     cluster.run(55);
 
     assert!(cluster.run(5) < 2000);
+}
+
+#[test]
+fn standalone_uploader_takes_over_after_an_interrupted_claim() {
+    let (mut cluster, _) = Cluster::standalone();
+
+    cluster.reconnect(None);
+    cluster.run(2);
+    cluster.reconnect(None);
+    cluster.run(60);
+
+    assert_eq!(cluster.roles(), [Role::Superseded, Role::Pending, Role::Current]);
+}
+
+#[test]
+fn rollback_is_remembered_after_a_compaction_has_removed_its_evidence() {
+    let (mut cluster, good) = Cluster::standalone();
+
+    cluster.reconnect(Some(good));
+    cluster.run(2);
+    cluster.reconnect(None);
+    cluster.run(60);
+
+    assert_eq!(cluster.roles(), [Role::Rival, Role::Pending, Role::Rival]);
+}
+
+#[test]
+fn restarted_standalone_uploader_does_not_undo_a_promotion() {
+    let (mut cluster, good) = Cluster::standalone();
+    cluster.reconnect(None);
+    cluster.run(60);
+    Inventory::load(&cluster.store).unwrap().promote(good).put(&cluster.store).unwrap();
+
+    cluster.reconnect(None);
+    cluster.run(60);
+
+    assert_eq!(cluster.roles(), [Role::Rival, Role::Retired, Role::Rival]);
 }
