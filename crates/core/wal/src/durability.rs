@@ -133,6 +133,11 @@ impl WatermarkFile {
         file.write_at(&watermark.encode(), 0).map_err(io_at(&path, "write to"))?;
         file.set_len(WATERMARK_BYTES as u64).map_err(io_at(&path, "truncate"))?;
         file.sync_data().map_err(io_at(&path, "sync"))?;
+
+        // This sync also covers the name of a new WAL's first segment.
+        if failpoint::mutant!("newLogNameSyncSkipped") {
+            return Ok(WatermarkFile { file, tag: watermark.tag });
+        }
         if is_new {
             disk.sync_dir(dir).map_err(io_at(dir, "sync"))?;
         }
