@@ -74,7 +74,11 @@ impl World {
     /// Waits without writes until production reports health.
     fn wait_for_health(&mut self) -> Result<(), String> {
         let write_every = std::mem::take(&mut self.write_every);
-        self.run_until("health", |world| world.is_healthy())?;
+        self.run_until("health", |world| world.is_healthy() || world.is_taken_for_a_rollback())?;
+        if !self.is_healthy() {
+            self.count("promotions after a copy that production has not met");
+            self.promote_production()?;
+        }
 
         self.write_every = write_every;
         Ok(())
@@ -109,6 +113,22 @@ impl World {
             self.start_standalone(&mut production);
         }
         self.production = Some(production);
+    }
+
+    /// Returns whether production is a rival because a copy's standalone uploader has claimed a
+    /// timeline, and production's has stopped before it could object. The backup then looks as if
+    /// production had been rolled back, so an operator must decide.
+    fn is_taken_for_a_rollback(&mut self) -> bool {
+        if !self.is_standalone || !self.production().status().has_conflict {
+            return false;
+        }
+
+        let inventory = self.inventory();
+        let roles = inventory.roles();
+        inventory.records.iter().any(|record| match record {
+            Record::Claim(claim) => claim.has_forked && roles[&claim.timeline] == Role::Pending,
+            _ => false,
+        })
     }
 
     /// Does what the leader's log advises: promotes production's timeline.
