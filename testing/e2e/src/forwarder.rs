@@ -1,7 +1,7 @@
 //! A TCP proxy that can simulate an outage by closing existing connections and immediately closing
 //! new ones.
 
-use std::io;
+use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -18,6 +18,8 @@ struct State {
     shut_down: bool,
     /// The client-side and server-side sockets of all forwarded connections.
     streams: Vec<TcpStream>,
+    /// See [`Forwarder::drop_response_to`].
+    last_request: Option<Vec<u8>>,
 }
 
 fn with<T>(state: &Mutex<State>, change: impl FnOnce(&mut State) -> T) -> T {
@@ -62,6 +64,12 @@ impl Forwarder {
         });
     }
 
+    /// Makes each later connection close as soon as its client has sent these bytes in one write.
+    /// The server still receives them.
+    pub fn drop_response_to(&self, request: Vec<u8>) {
+        with(&self.state, |state| state.last_request = Some(request));
+    }
+
     /// Resumes forwarding new connections.
     pub fn open(&self) {
         with(&self.state, |state| state.cut = false);
@@ -84,6 +92,9 @@ fn forward(client: TcpStream, to: &str, state: &Mutex<State>) -> io::Result<()> 
         state.streams.extend(if state.cut { None } else { Some(both) }.into_iter().flatten());
         state.cut
     });
+    if let Some(request) = with(state, |state| state.last_request.clone()) {
+        return forward_until(client, server, request);
+    }
     if !is_cut {
         for (mut from, mut to) in [(client.try_clone()?, server.try_clone()?), (server, client)] {
             std::thread::spawn(move || {
@@ -95,5 +106,29 @@ fn forward(client: TcpStream, to: &str, state: &Mutex<State>) -> io::Result<()> 
             });
         }
     }
+    Ok(())
+}
+
+/// Forwards a connection until the client sends `request`, and then closes only the client's side.
+fn forward_until(mut client: TcpStream, mut server: TcpStream, request: Vec<u8>) -> io::Result<()> {
+    let mut responses = server.try_clone()?;
+    let mut to_client = client.try_clone()?;
+    std::thread::spawn(move || {
+        let _ = io::copy(&mut responses, &mut to_client);
+        let _ = to_client.shutdown(Shutdown::Both);
+
+        // Keep the server's side open, or the server would cancel the request.
+        let _ = io::copy(&mut responses, &mut io::sink());
+    });
+
+    std::thread::spawn(move || {
+        let mut buffer = [0; 16 << 10];
+        while let Ok(len @ 1..) = client.read(&mut buffer) {
+            if buffer[..len].windows(request.len()).any(|bytes| bytes == request) {
+                let _ = client.shutdown(Shutdown::Both);
+            }
+            let _ = server.write_all(&buffer[..len]);
+        }
+    });
     Ok(())
 }

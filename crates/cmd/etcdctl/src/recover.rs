@@ -24,6 +24,8 @@ pub static FLAGS: &[Flag] = &[
 
 /// Pause between two checks of a member that is restarting.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the order for a new cluster is sent if its connection breaks.
+const ORDER_ATTEMPTS: u32 = 3;
 /// Maximum time for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -315,14 +317,25 @@ impl Recovery<'_> {
 
     fn start_new_cluster(&self, chosen: &Respondent) -> Result<(), Exit> {
         let name = name(&chosen.assessment, chosen.member_id());
-        self.send_recover_request(chosen, false)?;
-        eprint_line(format!("Waiting for {name} to copy its database and restart"));
+        let is_old_cluster = |current: &Assessment| cluster_id(current) == chosen.cluster_id();
 
-        let outcome = self.wait_for(chosen, |current| {
-            let is_old_cluster = cluster_id(current) == chosen.cluster_id();
-            if is_old_cluster { !current.is_pending } else { current.leader != 0 }
-        })?;
-        if cluster_id(&outcome) == chosen.cluster_id() {
+        // An order without a response may not have arrived. Sending it again is harmless.
+        let mut attempts = 0;
+        let outcome = loop {
+            attempts += 1;
+            let has_response =
+                self.send_recover_request(chosen, false, attempts < ORDER_ATTEMPTS)?;
+            eprint_line(format!("Waiting for {name} to copy its database and restart"));
+
+            let outcome = self.wait_for(chosen, |current| {
+                if is_old_cluster(current) { !current.is_pending } else { current.leader != 0 }
+            })?;
+            if has_response || !is_old_cluster(&outcome) {
+                break outcome;
+            }
+        };
+
+        if is_old_cluster(&outcome) {
             return Err(Exit::error(format!(
                 "{name} has not been recovered, and still has its old files; see its log"
             )));
@@ -345,11 +358,18 @@ impl Recovery<'_> {
         }
 
         self.wait_for(survivor, |current| current.successor != 0)?;
-        self.send_recover_request(survivor, true)?;
+        self.send_recover_request(survivor, true, false)?;
         print_line(format!("{name} sets its files aside and rejoins."))
     }
 
-    fn send_recover_request(&self, to: &Respondent, rejoin: bool) -> Result<(), Exit> {
+    /// Sends an order, and returns whether it got a response. A lost connection is an error unless
+    /// the caller `may_retry`.
+    fn send_recover_request(
+        &self,
+        to: &Respondent,
+        rejoin: bool,
+        may_retry: bool,
+    ) -> Result<bool, Exit> {
         let request = RecoverRequest {
             login: self.login.clone(),
             cluster_id: to.cluster_id(),
@@ -359,10 +379,12 @@ impl Recovery<'_> {
 
         let call = async { self.client(&to.endpoint).send(request).await };
         match self.ctl.block_on_quietly(call) {
-            Ok(_) => Ok(()),
+            Ok(_) => Ok(true),
             Err(error) if error.message().starts_with("cannot recover") => {
                 Err(Exit::error(error.message()))
             }
+            // The member restarts soon after it accepts the order, and its response may be lost.
+            Err(error) if may_retry && error.code() == Some(Code::Unavailable) => Ok(false),
             Err(error) => Err(Exit::error(format!(
                 "{} may or may not have accepted the order ({error}); run the command again",
                 to.endpoint

@@ -3,12 +3,15 @@
 
 use super::repair::{REPAIRED, assert_fails_with, assert_serves_value, flip, start};
 use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::RecoverRequest;
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster};
+use oxetcd_e2e::forwarder::Forwarder;
 use oxetcd_e2e::inject::Injection;
 use oxetcd_e2e::paths::{oxetcd_binary, programs_dir};
 use oxetcd_e2e::process::{Launch, Server, free_ports, run, run_with_input, stdout_of, text};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::{http, request};
+use prost::Message as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Output};
@@ -486,6 +489,26 @@ async fn second_recovery_after_an_undo_reuses_no_revision() {
 }
 
 #[tokio::test]
+async fn recovery_succeeds_although_the_response_to_its_order_is_lost() {
+    let dir = TempDir::for_cluster("recover-lost-response");
+    let mut cluster = start(&dir, AUTOPILOT).await;
+    let member_id = cluster.id(0).await;
+    (1..3).for_each(|n| wipe(&mut cluster, n));
+    wait_for_lost_quorum(&cluster, 0, &[]).await;
+
+    // Only the order names the member.
+    let forwarder = Forwarder::start(&cluster.server(0).client_address());
+    let order = RecoverRequest { member_id, ..RecoverRequest::default() };
+    forwarder.drop_response_to(order.encode_to_vec());
+
+    let output =
+        run(tool("etcdctl").args(["--endpoints", &forwarder.url(), "cluster", "recover", "--yes"]));
+
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    assert!(text(&output.stdout).contains("now serves cluster"));
+}
+
+#[tokio::test]
 async fn recovery_needs_the_root_password_although_nobody_can_log_in() {
     const ROOT: &str = "--user=root:secret";
     let dir = TempDir::for_cluster("recover-auth");
@@ -507,7 +530,10 @@ async fn recovery_needs_the_root_password_although_nobody_can_log_in() {
         let refused = text(&recover(&cluster, 0, &["--yes", user], "").stderr);
         assert!(refused.contains(error), "{user}: {refused}");
     }
-    assert!(recover(&cluster, 0, &["--yes", ROOT], "").status.success());
+
+    // Each request verifies the password, which is slow in a debug build.
+    let recovered = recover(&cluster, 0, &["--yes", "--command-timeout=2m", ROOT], "");
+    assert!(recovered.status.success(), "{}", text(&recovered.stderr));
 
     // The peer port is open to anyone, but admits the machines of the old cluster.
     cluster.start_members(&[1, 2]);
