@@ -104,7 +104,14 @@ fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
                 }
                 flags += " --user=root:secret";
             }
-            let report = assert_findings(dir.path(), &flags, &[]);
+
+            // Only oxetcd reports that its peer port has no TLS although auth is enabled.
+            let is_exposed = auth_enabled && *program == oxetcd_binary();
+            let exposed =
+                ["warning peer-access m1", "warning peer-access m2", "warning peer-access m3"];
+            let exposed_among = |running| &exposed[..if is_exposed { running } else { 0 }];
+
+            let report = assert_findings(dir.path(), &flags, exposed_among(3));
             let members = report["members"].as_array().expect("expected a JSON array");
             assert_eq!(members.len(), 3);
             for member in members {
@@ -122,7 +129,8 @@ fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
             assert_eq!(output.out.matches(": follower, version 3.7.5").count(), 2, "{output:?}");
 
             cluster.kill(2);
-            let report = assert_findings(dir.path(), &flags, &["critical unreachable m3"]);
+            let expected = [&["critical unreachable m3"], exposed_among(2)].concat();
+            let report = assert_findings(dir.path(), &flags, &expected);
             let dead = cluster.url(2);
             let found = report["findings"]
                 .as_array()
@@ -138,7 +146,13 @@ fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
             let all = ["critical quorum ", "critical unreachable m2", "critical unreachable m3"];
             // With auth enabled, only the lost quorum is reported: listing members requires a
             // login, and a login requires a leader.
-            assert_findings(dir.path(), &flags, &all[..if auth_enabled { 1 } else { 3 }]);
+            let mut expected = all[..if auth_enabled { 1 } else { 3 }].to_vec();
+            let survivor = format!("warning peer-access {}", cluster.url(0));
+            if is_exposed {
+                expected.push(&survivor);
+            }
+            assert_findings(dir.path(), &flags, &expected);
+
             let all = flags.replace(&cluster.url(0), &cluster.urls().join(","));
             let report = run_doctor(dir.path(), &all).0;
             assert!(findings(&report).contains(&"critical quorum ".to_owned()), "{report:#}");
