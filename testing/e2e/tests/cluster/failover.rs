@@ -83,6 +83,7 @@ async fn a_leader_that_is_killed_is_replaced() {
     let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
     let load = load(&cluster);
     let mut times = Vec::new();
+    let mut logs = String::new();
     for _ in 0..env_count("OXETCD_FAILOVERS", 3) {
         load.wait_for_writes(20, BOUND).await.expect("the workload stalled on a healthy cluster");
         let leader = cluster.leader().await;
@@ -93,9 +94,11 @@ async fn a_leader_that_is_killed_is_replaced() {
             .await
             .unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
         times.push(served - start);
+
+        // A member's log starts again when it is killed in a later round.
+        logs += &cluster.logs();
         cluster.start(leader);
     }
-    let logs = cluster.logs();
     let logged =
         [PRE_CANDIDATE_LOG, "became leader at term", "raft.node: "].map(|text| logs.contains(text));
     assert_eq!(logged, [true; 3], "elections should be logged:\n{logs}");
