@@ -18,3 +18,8 @@ impl Collector {
         match *self {}
     }
 }
+
+/// Exists so that an explicit `drop` means the same with and without the feature.
+impl Drop for Collector {
+    fn drop(&mut self) {}
+}
