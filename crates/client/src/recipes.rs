@@ -6,7 +6,7 @@ use crate::call::Client;
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb;
-use api::recipes::{self, QueuePosition};
+use api::recipes::{self, Contender, QueueStatus, Release, revision_of};
 use bytes::Bytes;
 use parking_lot::Mutex as Lock;
 use pb::request_op::Request as Op;
@@ -124,62 +124,57 @@ impl Session {
         recipes::session_key(name.as_bytes(), self.lease)
     }
 
-    /// Deletes the session's key from the queue of the lock or election `name`.
-    async fn leave(&self, name: &str) -> Result<(), Error> {
-        let request = pb::DeleteRangeRequest { key: self.queue_key(name), ..Default::default() };
-        self.client.send(request).await.map(drop)
+    /// Deletes the session's key from the queue of the lock or election `name`. `mod_revision` is
+    /// that of the key as far as it is known, or 0.
+    async fn leave(&self, name: &str, mod_revision: i64) -> Result<(), Error> {
+        let key = self.queue_key(name);
+        let mut release = Release { key, create_revision: None, mod_revision };
+
+        loop {
+            let response = self.client.send(release.txn()).await?;
+            if release.on_response(response) {
+                return Ok(());
+            }
+        }
     }
 }
 
-/// Joins the queue for `name` by creating the session's key if it does not exist, and reads the
-/// head of the queue.
-async fn enqueue(session: &Session, name: &str, value: Bytes) -> Result<QueuePosition, Error> {
+/// Joins the queue for `name`; see [`recipes::enqueue_txn`].
+async fn enqueue(session: &Session, name: &str, value: Option<Bytes>) -> Result<Contender, Error> {
     let request = recipes::enqueue_txn(name.as_bytes(), session.lease, value);
     let response = session.client.send(request).await?;
-    Ok(QueuePosition::from_response(response))
+    Ok(Contender::new(name.as_bytes(), session.lease, response))
 }
 
-/// Waits until the session's key, created at `revision`, is the oldest in the queue of the lock or
-/// election `name`, and returns the revision of the read that confirmed it. Returns `None` as soon
-/// as that key is deleted, even if it has been created again.
-async fn wait_until_first(
-    session: &Session,
-    name: &str,
-    revision: i64,
-) -> Result<Option<i64>, Error> {
-    let client = &session.client;
-    let key = session.queue_key(name);
-    let read_older = recipes::newest_before(&recipes::key_prefix(name.as_bytes()), revision);
+/// Waits until the key of `contender` is the oldest in its queue, and returns a revision at which
+/// it was. Returns `None` as soon as that key is deleted, even if it has been created again.
+async fn wait_until_first(client: &Client, contender: &Contender) -> Result<Option<i64>, Error> {
+    if contender.is_first {
+        return Ok(Some(contender.mod_revision()));
+    }
 
     loop {
-        let older = client.send(read_older.clone()).await?;
+        let response = client.repeatable_txn(contender.check_txn()).await?;
+        let [ahead, own] = match contender.status(response) {
+            QueueStatus::First(header) => return Ok(Some(revision_of(header))),
+            QueueStatus::Removed => return Ok(None),
+            QueueStatus::Waiting(watches) => *watches,
+        };
 
-        // Read the session's own key after the older waiters' keys. The lock or election is won
-        // only if that key still exists at a time when no older one does.
-        let own = client.send(pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
-        if own.kvs.first().is_none_or(|kv| kv.create_revision != revision) {
-            return Ok(None);
-        }
-
-        let older_at = older.header.map_or(0, |header| header.revision);
-        let own_at = own.header.map_or(0, |header| header.revision);
-        let Some(ahead) = older.kvs.first() else { return Ok(Some(own_at)) };
-
-        // Check again once the waiter just ahead, or the session's own key, is deleted.
         tokio::select! {
-            deleted = wait_for_deletion(client, ahead.key.clone(), older_at) => deleted?,
-            deleted = wait_for_deletion(client, key.clone(), own_at) => deleted?,
+            deleted = wait_for_deletion(client, ahead.key, ahead.start_revision) => deleted?,
+            deleted = wait_for_deletion(client, own.key, own.start_revision) => deleted?,
         }
     }
 }
 
 /// Like [`wait_until_first`], but leaves the queue if the wait fails.
-async fn wait_or_leave(session: &Session, name: &str, revision: i64) -> Result<Option<i64>, Error> {
-    let result = wait_until_first(session, name, revision).await;
+async fn wait_or_leave(client: &Client, contender: &Contender) -> Result<Option<i64>, Error> {
+    let result = wait_until_first(client, contender).await;
     if result.is_err() {
         // Report the original error. If the delete fails too, the key is removed when the lease
         // expires.
-        let _ = session.leave(name).await;
+        let _ = client.repeatable_txn(contender.withdraw_txn()).await;
     }
     result
 }
@@ -227,6 +222,8 @@ pub struct Mutex<'a> {
     name: String,
     /// Create revision of this session's lock key.
     create_revision: AtomicI64,
+    /// The mod revision that the last attempt to lock gave that key, or 0.
+    mod_revision: AtomicI64,
 }
 
 impl<'a> Mutex<'a> {
@@ -241,7 +238,12 @@ impl<'a> Mutex<'a> {
     /// # Ok(()) });
     /// ```
     pub fn new(session: &'a Session, name: &str) -> Mutex<'a> {
-        Mutex { session, name: name.to_owned(), create_revision: AtomicI64::new(NO_REVISION) }
+        Mutex {
+            session,
+            name: name.to_owned(),
+            create_revision: AtomicI64::new(NO_REVISION),
+            mod_revision: AtomicI64::new(0),
+        }
     }
 
     /// Returns the key that represents this session's hold on the lock.
@@ -275,10 +277,11 @@ impl<'a> Mutex<'a> {
         recipes::created_at(&self.key(), self.create_revision.load(Ordering::Relaxed))
     }
 
-    async fn enqueue(&self) -> Result<QueuePosition, Error> {
-        let position = enqueue(self.session, &self.name, Bytes::new()).await?;
-        self.create_revision.store(position.revision, Ordering::Relaxed);
-        Ok(position)
+    async fn enqueue(&self) -> Result<Contender, Error> {
+        let contender = enqueue(self.session, &self.name, None).await?;
+        self.create_revision.store(contender.create_revision, Ordering::Relaxed);
+        self.mod_revision.store(contender.mod_revision(), Ordering::Relaxed);
+        Ok(contender)
     }
 
     /// Waits for the lock and returns a revision at which it was held.
@@ -298,12 +301,8 @@ impl<'a> Mutex<'a> {
     /// lease expired. After any other error the key is deleted if possible. If even the first
     /// request failed, the key may exist: lock again or close the session.
     pub async fn lock(&self) -> Result<i64, Error> {
-        let position = self.enqueue().await?;
-        if position.is_first() {
-            return Ok(position.header.map_or(0, |h| h.revision));
-        }
-
-        let held_at = wait_or_leave(self.session, &self.name, position.revision).await?;
+        let contender = self.enqueue().await?;
+        let held_at = wait_or_leave(&self.session.client, &contender).await?;
         held_at.ok_or(Error::SessionExpired)
     }
 
@@ -324,9 +323,9 @@ impl<'a> Mutex<'a> {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn try_lock(&self) -> Result<Option<i64>, Error> {
-        let position = self.enqueue().await?;
-        if position.is_first() {
-            return Ok(position.header.map(|h| h.revision));
+        let contender = self.enqueue().await?;
+        if contender.is_first {
+            return Ok(Some(contender.mod_revision()));
         }
 
         self.unlock().await?;
@@ -350,7 +349,7 @@ impl<'a> Mutex<'a> {
     /// Fails if the server returns an error or the deadline expires.
     pub async fn unlock(&self) -> Result<(), Error> {
         self.create_revision.store(NO_REVISION, Ordering::Relaxed);
-        self.session.leave(&self.name).await
+        self.session.leave(&self.name, self.mod_revision.swap(0, Ordering::Relaxed)).await
     }
 }
 
@@ -365,6 +364,8 @@ pub struct Election<'a> {
     /// Create revision of this candidate's key once it is elected, or `NO_REVISION` before that and
     /// after it resigns.
     elected_revision: AtomicI64,
+    /// The mod revision of this candidate's last write to that key, or 0.
+    mod_revision: AtomicI64,
 }
 
 impl<'a> Election<'a> {
@@ -379,7 +380,12 @@ impl<'a> Election<'a> {
     /// # Ok(()) });
     /// ```
     pub fn new(session: &'a Session, name: &str) -> Election<'a> {
-        Election { session, name: name.to_owned(), elected_revision: AtomicI64::new(NO_REVISION) }
+        Election {
+            session,
+            name: name.to_owned(),
+            elected_revision: AtomicI64::new(NO_REVISION),
+            mod_revision: AtomicI64::new(0),
+        }
     }
 
     /// Returns this candidate's key.
@@ -412,23 +418,15 @@ impl<'a> Election<'a> {
     /// [`Error::NotLeader`] as soon as the candidate's key is deleted, for example because its
     /// lease expired. If the wait fails for another reason, the key is deleted if possible.
     pub async fn campaign(&self, value: Bytes) -> Result<(), Error> {
-        let position = enqueue(self.session, &self.name, value.clone()).await?;
+        let contender = enqueue(self.session, &self.name, Some(value)).await?;
+        self.mod_revision.store(contender.mod_revision(), Ordering::Relaxed);
 
-        // The session may already be a candidate, with another value.
-        let has_other_value = position.existing.is_some_and(|old| old.value != value);
-        if has_other_value {
-            let is_updated = self.set_value(position.revision, value).await?;
-            if !is_updated {
-                return Err(Error::NotLeader);
-            }
-        }
-
-        let elected_at = wait_or_leave(self.session, &self.name, position.revision).await?;
+        let elected_at = wait_or_leave(&self.session.client, &contender).await?;
         if elected_at.is_none() {
             return Err(Error::NotLeader);
         }
 
-        self.elected_revision.store(position.revision, Ordering::Relaxed);
+        self.elected_revision.store(contender.create_revision, Ordering::Relaxed);
         Ok(())
     }
 
@@ -447,7 +445,11 @@ impl<'a> Election<'a> {
             failure: Vec::new(),
         };
 
-        Ok(self.session.client.send(request).await?.succeeded)
+        let response = self.session.client.send(request).await?;
+        if response.succeeded {
+            self.mod_revision.store(revision_of(response.header), Ordering::Relaxed);
+        }
+        Ok(response.succeeded)
     }
 
     /// Updates the leader's value without a new election.
@@ -497,7 +499,7 @@ impl<'a> Election<'a> {
     /// Fails if the server returns an error or the deadline expires.
     pub async fn resign(&self) -> Result<(), Error> {
         self.elected_revision.store(NO_REVISION, Ordering::Relaxed);
-        self.session.leave(&self.name).await
+        self.session.leave(&self.name, self.mod_revision.swap(0, Ordering::Relaxed)).await
     }
 
     /// Returns the current leader's key and value.

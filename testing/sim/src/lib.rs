@@ -18,6 +18,7 @@
 //! | `cluster` | multi-member simulation, including the network |
 //! | `disaster` | operator mistakes and correlated faults, in a cluster with autopilot |
 //! | `backup` | copies, rehearsals, wrong clocks and damaged objects, in the life of a backup |
+//! | `locks` | mutual exclusion of locks and elections, with canceled calls and delayed requests |
 //! | `parallel` | running seeds on several threads |
 
 pub mod backup;
@@ -26,6 +27,7 @@ mod db_snapshot;
 pub mod disaster;
 mod files;
 mod lease_clocks;
+pub mod locks;
 pub mod model;
 pub mod ops;
 pub mod parallel;

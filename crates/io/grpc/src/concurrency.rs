@@ -1,8 +1,6 @@
 //! The Lock and Election services, implemented on top of the local member's KV and Watch services.
 //!
-//! Each waiter holds a key below the name, and the oldest key wins. A wait succeeds only if a
-//! linearizable read finds no older key and a later one finds the waiter's own key with its
-//! original create revision.
+//! [`api::recipes`] decides who wins and which keys are deleted. This module sends its requests.
 //!
 //! * A wait fails as soon as the waiter's key is deleted or its access is revoked.
 //! * A wait survives compactions, leader changes and the expiry of the token that started it.
@@ -17,14 +15,15 @@ use crate::response_body::{Body, StreamEncoder, StreamOptions};
 use crate::services::Services;
 use api::Error;
 use api::pb::{etcdserverpb as pb, mvccpb, v3electionpb as elect, v3lockpb as lock};
-use api::recipes::{self, QueuePosition, created_at, oldest, op, prefix_end};
+use api::recipes::{self, Contender, QueueStatus, Release};
+use api::recipes::{created_at, oldest, op, prefix_end, revision_of, watch_after};
 use bytes::Bytes;
 use member::{Principal, Request, Response};
 use mvccpb::event::EventType;
 use pb::request_op::Request as Op;
 use pb::watch_create_request::FilterType;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -35,6 +34,9 @@ const SESSION_TTL: i64 = 60;
 /// Delay before repeating a request that failed because there is no leader or the member is
 /// overloaded.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long after its start an Unlock or Resign may still follow a change of the key. After a
+/// longer delay, the client may have given up unnoticed, and acquired the lock again.
+const RELEASE_RETRY_MAX: Duration = Duration::from_secs(1);
 
 const SESSION_EXPIRED: &str = "mutex: session is expired";
 const NOT_LEADER: &str = "election: not leader";
@@ -58,27 +60,17 @@ fn is_transient(error: &Error) -> bool {
     is_rejected || (error.code() == api::Code::Unavailable && *error != Error::Stopped)
 }
 
-fn revision_of(header: Option<pb::ResponseHeader>) -> i64 {
-    header.map_or(0, |header| header.revision)
-}
-
-/// Returns a transaction that runs `request` if `key` still has this create revision.
-fn if_created(key: &Bytes, revision: i64, request: Op) -> pb::TxnRequest {
-    pb::TxnRequest {
-        compare: vec![created_at(key, revision)],
-        success: vec![op(request)],
-        failure: Vec::new(),
+/// Repeats `request` through elections and overload, for as long as the client keeps its call open.
+async fn with_retry<T, F>(request: impl Fn() -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    loop {
+        match request().await {
+            Err(error) if is_transient(&error) => tokio::time::sleep(RETRY_DELAY).await,
+            result => return result,
+        }
     }
-}
-
-fn delete_if_created(key: &Bytes, revision: i64) -> pb::TxnRequest {
-    let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
-    if_created(key, revision, Op::RequestDeleteRange(delete))
-}
-
-/// Returns a watch on `key` that starts after `revision`.
-fn watch_after(key: &Bytes, revision: i64) -> pb::WatchCreateRequest {
-    pb::WatchCreateRequest { key: key.clone(), start_revision: revision + 1, ..Default::default() }
 }
 
 /// Waits for the next response with events. Returns `None` if a watcher was canceled: the caller
@@ -112,11 +104,7 @@ async fn next_events(stream: &mut WatchStream) -> Result<Option<pb::WatchRespons
 /// [won](Waiter::win).
 struct Waiter<M: MemberApi> {
     services: Services<M>,
-    name: Bytes,
-    key: Bytes,
-    position: QueuePosition,
-    /// The older key that was last seen ahead of this one.
-    ahead: Option<mvccpb::KeyValue>,
+    contender: Contender,
     delete_on_drop: bool,
 }
 
@@ -130,12 +118,13 @@ impl<M: MemberApi> Waiter<M> {
         caller: &Caller,
         deleted_message: &'static str,
     ) -> Result<Option<pb::ResponseHeader>, Error> {
-        let mut header = self.position.header;
+        let mut header = self.contender.header;
 
-        if !self.position.is_first() {
+        if !self.contender.is_first {
             let principal =
                 self.services.member.authenticate(caller.clone()).await.without_auth_revision();
-            let revoked = self.services.member.write_revoked(principal.clone(), self.key.clone());
+            let key = self.contender.key.clone();
+            let revoked = self.services.member.write_revoked(principal.clone(), key);
             let caller = Caller::authenticated(principal);
             header = tokio::select! {
                 biased;
@@ -153,29 +142,21 @@ impl<M: MemberApi> Waiter<M> {
         caller: &Caller,
         deleted_message: &'static str,
     ) -> Result<Option<pb::ResponseHeader>, Error> {
-        let older_request =
-            recipes::newest_before(&recipes::key_prefix(&self.name), self.position.revision);
-        let own_request = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
-
         loop {
-            let older = self.services.read_with_retry(caller, &older_request).await?;
-            let own = self.services.read_with_retry(caller, &own_request).await?;
-            if own.kvs.first().is_none_or(|kv| kv.create_revision != self.position.revision) {
-                self.delete_on_drop = false;
-                return Err(Error::Other(deleted_message.into()));
+            let check = || self.services.txn(caller, self.contender.check_txn());
+            let response = with_retry(check).await?;
+
+            match self.contender.status(response) {
+                QueueStatus::First(header) => return Ok(header),
+                QueueStatus::Waiting(watches) => {
+                    let mut stream = self.services.open_watch(caller, *watches).await?;
+                    next_events(&mut stream).await?;
+                }
+                QueueStatus::Removed => {
+                    self.delete_on_drop = false;
+                    return Err(Error::Other(deleted_message.into()));
+                }
             }
-
-            let Some(ahead) = older.kvs.into_iter().next() else { return Ok(own.header) };
-
-            // Read again once the key ahead or the waiter's own key has been deleted.
-            let deletion = |key, header| pb::WatchCreateRequest {
-                filters: vec![FilterType::Noput as i32],
-                ..watch_after(key, revision_of(header))
-            };
-            let watches = [deletion(&ahead.key, older.header), deletion(&self.key, own.header)];
-            self.ahead = Some(ahead);
-            let mut stream = self.services.open_watch(caller, watches).await?;
-            next_events(&mut stream).await?;
         }
     }
 }
@@ -189,8 +170,7 @@ impl<M: MemberApi> Drop for Waiter<M> {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
 
         let services = self.services.clone();
-        let ahead = self.ahead.take();
-        let mut delete = delete_if_created(&self.key, self.position.revision);
+        let withdraw = self.contender.withdraw_txn();
 
         runtime.spawn(async move {
             // The member deletes the key itself, because the caller may have lost the permission
@@ -200,16 +180,7 @@ impl<M: MemberApi> Drop for Waiter<M> {
                 result.is_err_and(|error| is_transient(&error) || error == Error::AuthOldRevision)
             };
 
-            if !should_retry(services.txn(&member, delete.clone()).await) {
-                return;
-            }
-            let Some(ahead) = ahead else { return };
-
-            // By now the client may be waiting on the same key at another member. Retry the delete
-            // only while the older key `ahead` exists, because until then the client cannot hold
-            // the lock.
-            delete.compare.push(created_at(&ahead.key, ahead.create_revision));
-            while should_retry(services.txn(&member, delete.clone()).await) {
+            while should_retry(services.txn(&member, withdraw.clone()).await) {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         });
@@ -231,18 +202,12 @@ impl<M: MemberApi> Services<M> {
         }
     }
 
-    /// Reads, waiting out elections and overload for as long as the client keeps its call open.
     async fn read_with_retry(
         &self,
         caller: &Caller,
         r: &pb::RangeRequest,
     ) -> Result<pb::RangeResponse, Error> {
-        loop {
-            match self.read(caller, r.clone()).await {
-                Err(error) if is_transient(&error) => tokio::time::sleep(RETRY_DELAY).await,
-                result => return result,
-            }
-        }
+        with_retry(|| self.read(caller, r.clone())).await
     }
 
     async fn open_watch<const N: usize>(
@@ -274,14 +239,13 @@ impl<M: MemberApi> Services<M> {
         }
     }
 
-    /// Joins the queue of the lock or election `name` by creating the lease's key under it, unless
-    /// that key exists.
+    /// Joins the queue of the lock or election `name`; see [`recipes::enqueue_txn`].
     async fn enqueue(
         &self,
         caller: &Caller,
         name: &Bytes,
         lease: i64,
-        value: Bytes,
+        value: Option<Bytes>,
     ) -> Result<Waiter<M>, Error> {
         let services = self.clone();
         let caller = caller.clone();
@@ -292,12 +256,9 @@ impl<M: MemberApi> Services<M> {
         // transaction is in flight.
         tokio::spawn(async move {
             let response = services.txn(&caller, recipes::enqueue_txn(&name, lease, value)).await;
-            let waiter = response.map(QueuePosition::from_response).map(|position| {
-                // Canceling a repeated call of the current holder must not release the lock.
-                let delete_on_drop = position.existing.is_none() || !position.is_first();
-                let ahead = if position.is_first() { None } else { position.owner.clone() };
-                let key = recipes::session_key(&name, lease);
-                Waiter { services, key, name, position, ahead, delete_on_drop }
+            let waiter = response.map(|response| {
+                let contender = Contender::new(&name, lease, response);
+                Waiter { services, contender, delete_on_drop: true }
             });
 
             let _ = out.send(waiter);
@@ -306,14 +267,41 @@ impl<M: MemberApi> Services<M> {
         waiter.await.unwrap_or(Err(Error::Stopped))
     }
 
+    /// Deletes `key`, unless it has another `create_revision` than the given one.
+    async fn release(
+        &self,
+        caller: &Caller,
+        key: Bytes,
+        create_revision: Option<i64>,
+    ) -> Result<Option<pb::ResponseHeader>, Error> {
+        let started = Instant::now();
+
+        // The local state almost always has the current mod revision, and costs no round trip.
+        let get = pb::RangeRequest { key: key.clone(), serializable: true, ..Default::default() };
+        let local = self.read(caller, get).await?;
+        let mod_revision = local.kvs.first().map_or(0, |kv| kv.mod_revision);
+
+        let mut release = Release { key, create_revision, mod_revision };
+        loop {
+            let response = self.txn(caller, release.txn()).await?;
+            let header = response.header;
+            if release.on_response(response) {
+                return Ok(header);
+            }
+            if started.elapsed() > RELEASE_RETRY_MAX {
+                return Err(Error::Timeout);
+            }
+        }
+    }
+
     pub async fn lock(
         &self,
         caller: &Caller,
         r: lock::LockRequest,
     ) -> Result<lock::LockResponse, Status> {
         let lease = self.session(caller, r.lease).await.map_err(unknown)?;
-        let waiter = self.enqueue(caller, &r.name, lease, Bytes::new()).await.map_err(unknown)?;
-        let key = waiter.key.clone();
+        let waiter = self.enqueue(caller, &r.name, lease, None).await.map_err(unknown)?;
+        let key = waiter.contender.key.clone();
 
         let header = waiter.win(caller, SESSION_EXPIRED).await.map_err(unknown)?;
         Ok(lock::LockResponse { header, key })
@@ -324,6 +312,13 @@ impl<M: MemberApi> Services<M> {
         caller: &Caller,
         r: lock::UnlockRequest,
     ) -> Result<lock::UnlockResponse, Status> {
+        match self.release(caller, r.key.clone(), None).await {
+            Err(Error::PermissionDenied) => {}
+            result => return Ok(lock::UnlockResponse { header: result.map_err(unknown)? }),
+        }
+
+        // The comparison needs read permission. A user without it cannot acquire the lock, and so
+        // has no later win to protect.
         let delete = pb::DeleteRangeRequest { key: r.key, ..Default::default() };
         match self.request(caller.clone(), Request::DeleteRange(delete)).await.map_err(unknown)? {
             Response::DeleteRange(response) => Ok(lock::UnlockResponse { header: response.header }),
@@ -337,22 +332,17 @@ impl<M: MemberApi> Services<M> {
         r: elect::CampaignRequest,
     ) -> Result<elect::CampaignResponse, Status> {
         let lease = self.session(caller, r.lease).await.map_err(unknown)?;
-        let waiter =
-            self.enqueue(caller, &r.name, lease, r.value.clone()).await.map_err(unknown)?;
+        let waiter = self.enqueue(caller, &r.name, lease, Some(r.value)).await.map_err(unknown)?;
 
         let leader = elect::LeaderKey {
             name: r.name,
-            key: waiter.key.clone(),
-            rev: waiter.position.revision,
+            key: waiter.contender.key.clone(),
+            rev: waiter.contender.create_revision,
             lease,
         };
 
-        if waiter.position.existing.as_ref().is_some_and(|kv| kv.value != r.value) {
-            self.set_value(caller, &leader, r.value).await?;
-        }
-
         // Go etcd returns the header of the transaction that queued the candidate.
-        let header = waiter.position.header;
+        let header = waiter.contender.header;
         waiter.win(caller, NOT_LEADER).await.map_err(unknown)?;
         Ok(elect::CampaignResponse { header, leader: Some(leader) })
     }
@@ -363,33 +353,31 @@ impl<M: MemberApi> Services<M> {
         r: elect::ProclaimRequest,
     ) -> Result<elect::ProclaimResponse, Status> {
         let leader = r.leader.ok_or_else(|| Status::unknown(NO_LEADER_FIELD))?;
-        let header = self.set_value(caller, &leader, r.value).await?;
-        Ok(elect::ProclaimResponse { header })
-    }
-
-    async fn set_value(
-        &self,
-        caller: &Caller,
-        leader: &elect::LeaderKey,
-        value: Bytes,
-    ) -> Result<Option<pb::ResponseHeader>, Status> {
         let elect::LeaderKey { key, rev, lease, .. } = leader;
+
         // A put without a lease would detach the key from its lease, and the leader would never
         // expire.
         let put = pb::PutRequest {
             key: key.clone(),
-            value,
-            lease: *lease,
-            ignore_lease: *lease == 0,
+            value: r.value,
+            lease,
+            ignore_lease: lease == 0,
             ..Default::default()
         };
 
         // Create revision 0 would match a missing key, and the put would then create it.
-        let rev = if *rev == 0 { -1 } else { *rev };
+        let rev = if rev == 0 { -1 } else { rev };
+        let txn = pb::TxnRequest {
+            compare: vec![created_at(&key, rev)],
+            success: vec![op(Op::RequestPut(put))],
+            failure: Vec::new(),
+        };
 
-        let txn = if_created(key, rev, Op::RequestPut(put));
         let response = self.txn(caller, txn).await.map_err(unknown)?;
-        if response.succeeded { Ok(response.header) } else { Err(Status::unknown(NOT_LEADER)) }
+        if !response.succeeded {
+            return Err(Status::unknown(NOT_LEADER));
+        }
+        Ok(elect::ProclaimResponse { header: response.header })
     }
 
     pub async fn resign(
@@ -398,9 +386,8 @@ impl<M: MemberApi> Services<M> {
         r: elect::ResignRequest,
     ) -> Result<elect::ResignResponse, Status> {
         let leader = r.leader.ok_or_else(|| Status::unknown(NO_LEADER_FIELD))?;
-        let delete = delete_if_created(&leader.key, leader.rev);
-        let response = self.txn(caller, delete).await.map_err(unknown)?;
-        Ok(elect::ResignResponse { header: response.header })
+        let header = self.release(caller, leader.key, Some(leader.rev)).await.map_err(unknown)?;
+        Ok(elect::ResignResponse { header })
     }
 
     pub async fn leader(

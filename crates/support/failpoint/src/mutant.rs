@@ -194,6 +194,9 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("backupAuthChangeIgnored", "the standalone uploader continues after a change of users"),
     ("backupAcceptsPlaintext", "a restore with a decryption key uses unencrypted objects"),
     ("backupKeyChangeIgnored", "no snapshot is uploaded after the keys have changed"),
+    ("lockCleanupNotFenced", "the cleanup of a canceled Lock deletes the key of a later call"),
+    ("repeatedLockReleasesHolder", "canceling a repeated Lock releases what an earlier one won"),
+    ("unlockNotFenced", "a delayed Unlock releases a lock that was acquired again"),
 ];
 
 /// Deliberately injected bugs that show only under certain thread interleavings, as

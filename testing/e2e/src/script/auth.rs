@@ -186,8 +186,11 @@ async fn set_up_fixture(session: &ScriptSession) {
     .await;
     // Give the `k/election` election a leader, because an authorized Observe call would otherwise
     // block until there is one.
-    let campaign =
-        elect::CampaignRequest { name: bytes("k/election"), lease: CAMPAIGN, value: bytes("v") };
+    let campaign = elect::CampaignRequest {
+        name: bytes("k/election"),
+        lease: CAMPAIGN,
+        value: bytes("first"),
+    };
     setup_call(session, "", "/v3electionpb.Election/Campaign", &campaign).await;
     create_users(session).await;
     setup_call(session, "", ENABLE, &pb::AuthEnableRequest {}).await;

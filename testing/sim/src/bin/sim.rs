@@ -13,6 +13,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
                      [--users]
        sim --disasters --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --backups --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
+       sim --locks --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --repro 'PLAN_SEED RUN_SEED OVERRIDE...' [--verbose]
        sim --scenarios [--seeds FROM..TO] [--only NAME] [--verbose]
        sim --mutants [--seeds FROM..TO] [--only NAME] [--shrink S]      (requires the cargo \
@@ -25,6 +26,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
   --cluster          simulate clusters instead of a single member; one seed in 20 is run twice
   --disasters        simulate operator mistakes and correlated faults; one seed in 20 is run twice
   --backups          simulate backups and restores; one seed in 20 is run twice
+  --locks            simulate locks and elections; one seed in 20 is run twice
   --users            run only the seeds whose clusters have users and roles
   --mutants          enable each deliberate bug in turn; fail if no seed detects it
   --scenarios        run clusters set up to trigger known etcd bugs; fail if a check fails or a \
@@ -60,6 +62,7 @@ struct Args {
     cluster: bool,
     disasters: bool,
     backups: bool,
+    locks: bool,
     mutants: bool,
     scenarios: bool,
     only: Option<String>,
@@ -101,6 +104,7 @@ fn main() -> ExitCode {
         Args { cluster: true, .. } => run_clusters(&args),
         Args { disasters: true, .. } => run_episodes(&args, "--disasters", sim::disaster::run),
         Args { backups: true, .. } => run_episodes(&args, "--backups", sim::backup::run),
+        Args { locks: true, .. } => run_episodes(&args, "--locks", sim::locks::run),
         _ => run_seeds(&args),
     };
 
@@ -174,9 +178,10 @@ fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
         || failpoint::mutant::switch_to(Some(name)).expect("the name comes from MUTANTS");
 
     // Some mutants belong to a simulation other than the cluster simulation.
-    let special: [(&str, &[&str], RunEpisodes); 2] = [
+    let special: [(&str, &[&str], RunEpisodes); 3] = [
         ("disaster", sim::disaster::MUTANTS, sim::disaster::run),
         ("backup", sim::backup::MUTANTS, sim::backup::run),
+        ("lock", sim::locks::MUTANTS, sim::locks::run),
     ];
     if let Some((mode, _, run)) = special.iter().find(|(_, mutants, _)| mutants.contains(&name)) {
         let (seed, error) = parallel::find_map(args.jobs, args.seeds.clone(), |seed| {
@@ -477,6 +482,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
         cluster: false,
         disasters: false,
         backups: false,
+        locks: false,
         mutants: false,
         scenarios: false,
         only: None,
@@ -503,6 +509,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
             "--cluster" => parsed.cluster = true,
             "--disasters" => parsed.disasters = true,
             "--backups" => parsed.backups = true,
+            "--locks" => parsed.locks = true,
             "--sweep" => {
                 parsed.seeds = range(&value()?)?;
                 parsed.sweep = true;

@@ -25,7 +25,7 @@
 mod episodes;
 mod faults;
 mod ledger;
-mod machine;
+pub(crate) mod machine;
 mod world;
 
 use std::collections::BTreeMap;

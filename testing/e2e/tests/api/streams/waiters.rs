@@ -5,6 +5,7 @@ use super::TIMEOUT;
 use api::pb::{etcdserverpb as pb, v3electionpb as elect, v3lockpb as lock};
 use bytes::Bytes;
 use oxetcd_e2e::cluster::TestCluster;
+use oxetcd_e2e::forwarder::Forwarder;
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::Launch;
 use oxetcd_e2e::request::{self, Op as _};
@@ -180,4 +181,40 @@ async fn waits_survive_a_leader_change_and_a_compaction() {
     cluster.server(paused).signal(rustix::process::Signal::CONT);
     assert_eq!(outcome(waiter).await, Ok(()), "{}", cluster.logs());
     assert_eq!(observed().await, "k/q/2");
+}
+
+/// A member that is paused learns late that a call was canceled. By then, the client has won
+/// through another member.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_cleanup_of_a_canceled_call_does_not_release_the_lock() {
+    let dir = TempDir::for_cluster("late-cleanup");
+    let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    let wire = cluster.retrying(leader);
+
+    // Lease 1 holds the lock, and lease 2 waits at the follower.
+    assert_eq!(outcome(enqueue(&wire, &[], LOCK, 1).await).await, Ok(()));
+    call(&wire, request::GRANT, request::grant(2, 600)).await;
+    let request = lock::LockRequest { name: "k/q".into(), lease: 2 };
+    let forwarder = Forwarder::start(&cluster.server(follower).client_address());
+    let at_follower = Wire::connect(&forwarder.url()).await;
+    let mut abandoned = at_follower.stream(LOCK, request.encode_to_vec().into(), &[]);
+    abandoned.half_close();
+    until_exists(&at_follower, &[], "k/q/2", true).await;
+
+    // Lease 2 moves to the leader and wins.
+    cluster.server(follower).pause();
+    forwarder.cut();
+    revoke(&wire, 1).await;
+    call(&wire, LOCK, request).await;
+
+    // The follower returns, and its cleanup or its own win follows.
+    cluster.server(follower).signal(rustix::process::Signal::CONT);
+    for _ in 0..5 {
+        cluster.put_with_retry(follower, "later").await;
+    }
+
+    let held = call(&wire, request::RANGE, request::get("k/q/2")).await;
+    assert_eq!(pb::RangeResponse::decode(held).unwrap().count, 1);
 }
