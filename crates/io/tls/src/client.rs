@@ -41,7 +41,7 @@ impl Client {
         let settings = self.store.settings();
         let provider = self.store.provider();
         let material = self.store.material();
-        let client_cert = material.client_cert.clone();
+        let client_cert = material.client_cert().cloned();
 
         let verifier = Verifier {
             settings: settings.clone(),

@@ -8,7 +8,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `settings` | file paths and TLS options, and their validation |
-//! | `material` · `store` | the files' contents, reloaded as one set when they change |
+//! | `material` · `store` | the files' contents, reloaded when they change |
 //! | `files` · `pem` · `keys` | reading files and pipes; PEM blocks; keys and signatures |
 //! | `x509` | certificate parsing and chain verification, compatible with Go's `crypto/x509` |
 //! | `verify` | authenticating the other side: chain, then allow lists and revocation |
@@ -18,7 +18,7 @@
 //! | `self_signed` | certificates for `--auto-tls` |
 //! | `errors` | Go's error messages, which scripts match on |
 //!
-//! Invariants: a set of files is reloaded completely or not at all. A reload never affects
+//! Invariants: a certificate and its key are replaced only together. A reload never affects
 //! established connections. Session resumption is disabled, so every new connection is verified
 //! against the current files.
 

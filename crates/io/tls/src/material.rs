@@ -1,4 +1,4 @@
-//! The contents of one set of TLS files, loaded and checked together.
+//! The contents of one set of TLS files.
 
 use crate::files::{CRL_MAX, Stamp, read_file, read_limited, stamp};
 use crate::settings::Settings;
@@ -7,6 +7,7 @@ use crate::{keys, pem};
 use rustls::DistinguishedName;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -14,18 +15,43 @@ use std::time::SystemTime;
 /// KiB.
 const HINTS_MAX: usize = 60_000;
 
+/// Files that are loaded together, and independently of the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Part {
+    ServerKeyPair,
+    ClientKeyPair,
+    TrustedCa,
+    Crl,
+}
+
+impl Part {
+    pub const ALL: [Part; 4] =
+        [Part::ServerKeyPair, Part::ClientKeyPair, Part::TrustedCa, Part::Crl];
+
+    /// Returns the metadata that reveals a change of this part's files.
+    pub fn stamps(self, settings: &Settings) -> Vec<Stamp> {
+        let files: &[&String] = match self {
+            Part::ServerKeyPair => &[&settings.cert, &settings.key],
+            Part::ClientKeyPair => &[&settings.client_cert, &settings.client_key],
+            Part::TrustedCa => &[&settings.trusted_ca],
+            Part::Crl => &[&settings.crl],
+        };
+        files.iter().filter(|file| !file.is_empty()).map(|file| stamp(file)).collect()
+    }
+}
+
 /// The loaded files of one [`Settings`].
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Material {
     /// The certificate presented to clients.
     pub server_cert: Option<Arc<CertifiedKey>>,
-    /// The certificate presented to servers.
-    pub client_cert: Option<Arc<CertifiedKey>>,
+    /// The certificate presented to servers, if it is another one.
+    client_cert: Option<Arc<CertifiedKey>>,
     /// The trusted CAs, or `None` if no CA file is configured. The set may be empty.
     pub roots: Option<Arc<Roots>>,
-    pub revoked: Option<Revoked>,
+    pub revoked: Option<Arc<Revoked>>,
     /// The earliest expiry in each certificate file.
-    pub expiries: Vec<(String, SystemTime)>,
+    pub expiries: BTreeMap<Part, (String, SystemTime)>,
 }
 
 /// The trusted certificates.
@@ -44,31 +70,50 @@ impl Material {
     /// names the file.
     pub fn read(settings: &Settings) -> Result<Material, String> {
         let mut material = Material::default();
-        material.server_cert = material.load_key_pair(&settings.cert, &settings.key)?;
-        let client_cert = material.load_key_pair(&settings.client_cert, &settings.client_key)?;
-        material.client_cert = client_cert.or_else(|| material.server_cert.clone());
-
-        let Settings { trusted_ca, crl, .. } = settings;
-        if !trusted_ca.is_empty() {
-            let text = read_file(trusted_ca)?;
-            let roots = Roots::parse(&text).map_err(|e| format!("{trusted_ca}: {e}"))?;
-            material.record_expiry(trusted_ca, roots.pool.certificates());
-            material.roots = Some(Arc::new(roots));
+        for part in Part::ALL {
+            material.load(part, settings)?;
         }
-
-        if !crl.is_empty() {
-            let bytes = read_limited(crl, CRL_MAX)?;
-            let revoked = Revoked::parse(&bytes).map_err(|e| format!("{crl}: {e}"))?;
-            material.revoked = Some(revoked);
-        }
-
         Ok(material)
+    }
+
+    /// Reads the files of one `part`, if `settings` names any.
+    ///
+    /// # Errors
+    /// See [`Material::read`]. Nothing has changed then.
+    pub fn load(&mut self, part: Part, settings: &Settings) -> Result<(), String> {
+        let Settings { cert, key, client_cert, client_key, trusted_ca, crl, .. } = settings;
+
+        match part {
+            Part::ServerKeyPair => self.server_cert = self.load_key_pair(part, cert, key)?,
+            Part::ClientKeyPair => {
+                self.client_cert = self.load_key_pair(part, client_cert, client_key)?;
+            }
+            Part::TrustedCa if !trusted_ca.is_empty() => {
+                let text = read_file(trusted_ca)?;
+                let roots = Roots::parse(&text).map_err(|e| format!("{trusted_ca}: {e}"))?;
+                self.record_expiry(part, trusted_ca, roots.pool.certificates());
+                self.roots = Some(Arc::new(roots));
+            }
+            Part::Crl if !crl.is_empty() => {
+                let bytes = read_limited(crl, CRL_MAX)?;
+                let revoked = Revoked::parse(&bytes).map_err(|e| format!("{crl}: {e}"))?;
+                self.revoked = Some(Arc::new(revoked));
+            }
+            Part::TrustedCa | Part::Crl => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the certificate that is presented to servers.
+    pub fn client_cert(&self) -> Option<&Arc<CertifiedKey>> {
+        self.client_cert.as_ref().or(self.server_cert.as_ref())
     }
 
     /// Loads a certificate chain and its key like Go's `tls.LoadX509KeyPair`. Returns `None` if
     /// `cert` is empty.
     fn load_key_pair(
         &mut self,
+        part: Part,
         cert: &str,
         key: &str,
     ) -> Result<Option<Arc<CertifiedKey>>, String> {
@@ -95,18 +140,19 @@ impl Material {
 
         let issuers: Vec<_> =
             chain[1..].iter().filter_map(|der| Certificate::parse(der).ok()).collect();
-        self.record_expiry(cert, issuers.iter().chain([&leaf]));
+        self.record_expiry(part, cert, issuers.iter().chain([&leaf]));
 
         Ok(Some(Arc::new(CertifiedKey::new(chain, signer))))
     }
 
     fn record_expiry<'a>(
         &mut self,
+        part: Part,
         file: &str,
         certificates: impl Iterator<Item = &'a Certificate>,
     ) {
         if let Some(earliest) = certificates.min_by_key(|certificate| certificate.not_after) {
-            self.expiries.push((file.to_owned(), earliest.summary().not_after));
+            self.expiries.insert(part, (file.to_owned(), earliest.summary().not_after));
         }
     }
 }
@@ -202,11 +248,4 @@ fn read_chain(file: &str) -> Result<(Certificate, Vec<CertificateDer<'static>>),
 pub fn read_cert_summary(file: &str) -> Result<CertSummary, String> {
     let (leaf, _) = read_chain(file)?;
     Ok(leaf.summary())
-}
-
-/// Returns the file metadata used to detect changes, for all TLS files that `settings` names.
-pub(crate) fn stamps(settings: &Settings) -> Vec<Stamp> {
-    let Settings { cert, key, client_cert, client_key, trusted_ca, crl, .. } = settings;
-    let files = [cert, key, client_cert, client_key, trusted_ca, crl];
-    files.iter().filter(|file| !file.is_empty()).map(|file| stamp(file)).collect()
 }

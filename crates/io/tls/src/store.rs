@@ -1,5 +1,6 @@
-//! Hot reloading of TLS files. Every handshake calls `stat` on each file. If any changed, all are
-//! read again and take effect only if they are valid together.
+//! Hot reloading of TLS files. Every handshake calls `stat` on each file, and reads those that have
+//! changed. A certificate and its key take effect only if they match. All other files are
+//! independent, so that a missing CA file, for example, does not hold back a revocation.
 //!
 //! Go etcd reads the certificate and key separately on each handshake, and the CAs only once.
 //! There, replacing a certificate before its key breaks handshakes, and a new CA requires a restart
@@ -7,7 +8,7 @@
 
 use crate::errors;
 use crate::files::Stamp;
-use crate::material::{Material, Roots, stamps};
+use crate::material::{Material, Part, Roots};
 use crate::settings::Settings;
 use crate::x509::{CertNames, Certificate};
 use parking_lot::Mutex;
@@ -37,11 +38,29 @@ pub struct CertStore {
 
 #[derive(Debug)]
 struct Current {
-    /// File metadata at the last load attempt, whether or not it succeeded.
-    stamps: Vec<Stamp>,
     material: Arc<Material>,
-    /// The error and time of the last reload, if it failed.
-    reload_error: Option<(String, Instant)>,
+    attempts: [Attempt; Part::ALL.len()],
+}
+
+/// The last attempt to load one part of the files.
+#[derive(Debug)]
+struct Attempt {
+    part: Part,
+    /// The files' metadata. It is taken before they are read, so that a concurrent write is
+    /// detected next time.
+    stamps: Vec<Stamp>,
+    /// The error and its time, if the attempt failed.
+    failure: Option<(String, Instant)>,
+}
+
+impl Attempt {
+    fn error(&self) -> Option<&String> {
+        self.failure.as_ref().map(|(error, _)| error)
+    }
+
+    fn is_retry_due(&self) -> bool {
+        self.failure.as_ref().is_some_and(|(_, at)| at.elapsed() >= RELOAD_RETRY_INTERVAL)
+    }
 }
 
 /// The time left until a certificate file expires.
@@ -61,11 +80,12 @@ impl CertStore {
         settings.check()?;
         let provider = Arc::new(settings.provider()?);
 
-        let stamps = stamps(&settings);
+        let attempts =
+            Part::ALL.map(|part| Attempt { part, stamps: part.stamps(&settings), failure: None });
         let material = Material::read(&settings)?;
         warn_if_expiring(&material);
 
-        let current = Current { stamps, material: Arc::new(material), reload_error: None };
+        let current = Current { material: Arc::new(material), attempts };
         Ok(Arc::new(CertStore {
             settings,
             provider,
@@ -84,60 +104,71 @@ impl CertStore {
         &self.provider
     }
 
-    /// Returns the latest valid set of files, reloading it first if needed.
+    /// Returns the latest valid contents of each file, after reloading those that have changed.
     pub(crate) fn material(&self) -> Arc<Material> {
         let mut current = self.current.lock();
+        let Current { material, attempts } = &mut *current;
 
-        // Record the files' metadata before reading them, so that a concurrent write is detected
-        // next time.
-        let stamps = stamps(&self.settings);
-        let has_changed = stamps != current.stamps;
-
-        let is_retry_due =
-            |(_, failed_at): &(String, Instant)| failed_at.elapsed() >= RELOAD_RETRY_INTERVAL;
-        if has_changed || current.reload_error.as_ref().is_some_and(is_retry_due) {
-            current.stamps = stamps;
-            self.reload(&mut current, has_changed);
+        let mut has_reloaded = false;
+        for attempt in attempts {
+            has_reloaded |= self.reload_if_needed(attempt, material);
         }
 
-        current.material.clone()
+        if has_reloaded {
+            warn_if_expiring(material);
+            self.reloads.fetch_add(1, Ordering::Relaxed);
+            tracing::info!(
+                "cert-file" = self.settings.cert,
+                "trusted-ca-file" = self.settings.trusted_ca,
+                "crl-file" = self.settings.crl,
+                "reloaded TLS files; new connections will use them"
+            );
+        }
+        material.clone()
     }
 
-    fn reload(&self, current: &mut Current, has_changed: bool) {
-        // Treat an empty CA file as a failed reload and keep the previous CAs, because a file that
-        // is being rewritten is empty for a moment.
-        let loaded = Material::read(&self.settings)
-            .and_then(|material| self.check_roots(&material).map(|()| material));
-
-        match loaded {
-            Ok(material) => {
-                warn_if_expiring(&material);
-                current.material = Arc::new(material);
-                current.reload_error = None;
-
-                self.reloads.fetch_add(1, Ordering::Relaxed);
-                tracing::info!(
-                    "cert-file" = self.settings.cert,
-                    "trusted-ca-file" = self.settings.trusted_ca,
-                    "crl-file" = self.settings.crl,
-                    "reloaded TLS files; new connections will use them"
-                );
-            }
-            Err(reason) => {
-                // A retry that fails for the same reason is not counted or logged again.
-                let previous_reason = current.reload_error.as_ref().map(|(reason, _)| reason);
-                if has_changed || previous_reason != Some(&reason) {
-                    self.failed_reloads.fetch_add(1, Ordering::Relaxed);
-                    tracing::warn!(
-                        error = reason,
-                        "cert-file" = self.settings.cert,
-                        "failed to reload TLS files; keeping the previous ones"
-                    );
-                }
-
-                current.reload_error = Some((reason, Instant::now()));
-            }
+    /// Loads one part into `material` if its files have changed or a retry is due. Returns whether
+    /// it has been replaced.
+    fn reload_if_needed(&self, attempt: &mut Attempt, material: &mut Arc<Material>) -> bool {
+        let stamps = attempt.part.stamps(&self.settings);
+        let has_changed = stamps != attempt.stamps;
+        if !has_changed && !attempt.is_retry_due() {
+            return false;
         }
+        attempt.stamps = stamps;
+
+        let error = match self.with_reloaded(attempt.part, material) {
+            Ok(reloaded) => {
+                *material = Arc::new(reloaded);
+                attempt.failure = None;
+                return true;
+            }
+            Err(error) => error,
+        };
+
+        // A retry that fails for the same reason is not counted or logged again.
+        if has_changed || attempt.error() != Some(&error) {
+            self.failed_reloads.fetch_add(1, Ordering::Relaxed);
+            tracing::warn!(
+                error,
+                "cert-file" = self.settings.cert,
+                "failed to reload TLS files; keeping the previous ones"
+            );
+        }
+        attempt.failure = Some((error, Instant::now()));
+        false
+    }
+
+    /// Returns a copy of `material` in which `part` has been read again.
+    fn with_reloaded(&self, part: Part, material: &Material) -> Result<Material, String> {
+        let mut reloaded = material.clone();
+        reloaded.load(part, &self.settings)?;
+
+        // Keep the previous CAs if the file is empty, as it is for a moment while it is rewritten.
+        if part == Part::TrustedCa {
+            self.check_roots(&reloaded)?;
+        }
+        Ok(reloaded)
     }
 
     /// Returns the trusted certificates: those of the CA file, or the operating system's if no file
@@ -168,7 +199,7 @@ impl CertStore {
     /// Returns the names in the client certificate, if one is configured.
     pub fn client_cert_names(&self) -> Option<CertNames> {
         let material = self.material();
-        let leaf = material.client_cert.as_ref()?.cert.first()?;
+        let leaf = material.client_cert()?.cert.first()?;
         Certificate::parse(leaf).ok().map(|leaf| leaf.names())
     }
 
@@ -182,9 +213,9 @@ impl CertStore {
         self.failed_reloads.load(Ordering::Relaxed)
     }
 
-    /// Returns the error of the last reload, or `None` if the files on disk are the ones in use.
+    /// Returns the error of a failed reload, or `None` if the files on disk are the ones in use.
     pub fn reload_error(&self) -> Option<String> {
-        self.current.lock().reload_error.as_ref().map(|(reason, _)| reason.clone())
+        self.current.lock().attempts.iter().find_map(Attempt::error).cloned()
     }
 
     /// Returns the expiry of each certificate file in use, after reloading any changes.
@@ -192,7 +223,7 @@ impl CertStore {
         let material = self.material();
         material
             .expiries
-            .iter()
+            .values()
             .map(|(file, not_after)| Expiry { file: file.clone(), days: days_to(*not_after) })
             .collect()
     }
@@ -207,7 +238,7 @@ fn days_to(not_after: SystemTime) -> i64 {
 }
 
 fn warn_if_expiring(material: &Material) {
-    for (file, not_after) in &material.expiries {
+    for (file, not_after) in material.expiries.values() {
         let days = days_to(*not_after);
         if days < EXPIRY_WARNING_DAYS {
             let when = errors::format_time(*not_after);

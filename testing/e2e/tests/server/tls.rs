@@ -424,6 +424,32 @@ fn etcdctl_refuses_wrong_files_with_code_128() {
 }
 
 #[test]
+fn revocation_takes_effect_while_other_tls_files_are_broken() {
+    let pki = Pki::new("tls-broken-files");
+    let other = pki.ca.issue(&CertSpec::client("other", "other"));
+    let crl = format!("--client-crl-file={}", pki.ca.revoke("clients", &[]).display());
+    let flags = [pki.server_flags(), vec![crl]].concat();
+    let server = pki.launch(&oxetcd_binary(), "data", &flags).start();
+
+    // The clients get their own copy of the CA file.
+    let ca_copy = pki.dir.join("ca-copy.crt");
+    std::fs::copy(pki.ca.file(), &ca_copy).unwrap();
+    let client_flags = |client| {
+        [pki.client_flags(client), vec![format!("--cacert={}", ca_copy.display())]].concat()
+    };
+
+    pki.ca.revoke("clients", &[&other]);
+    std::fs::remove_file(pki.ca.file()).unwrap();
+    std::fs::write(&pki.server.key, "").unwrap();
+
+    let dir = pki.dir.path();
+    let url = server.client_url();
+    assert_eq!(ctl_ok(&our_etcdctl(), dir, &url, &client_flags(&pki.client), "put a b"), "OK\n");
+    assert_connection_fails(&our_etcdctl(), dir, &url, &client_flags(&other), "get a");
+    assert_logged(&server, &format!("transport: certificate serial {:04x} revoked", other.serial));
+}
+
+#[test]
 fn crl_and_allowed_hostname_reject_clients() {
     oxetcd_e2e::long_test!();
     let pki = Pki::new("tls-revoked");

@@ -317,7 +317,7 @@ async fn an_empty_ca_file_is_an_error_only_where_it_is_needed() {
 }
 
 #[tokio::test]
-async fn files_are_reloaded_only_as_a_consistent_set() {
+async fn certificate_and_key_are_reloaded_only_if_they_match() {
     let dir = TempDir::new();
     let settings = Settings {
         cert: dir.put("server.crt", "cert"),
