@@ -2,8 +2,8 @@
 //! socket.
 //!
 //! * **Keepalive enforcement**, as in grpc-go's `handlePing`. A ping that follows the previous one
-//!   too soon is a strike, and the third strike closes the connection. Without open streams, the
-//!   minimum interval is two hours. DATA and HEADERS from the server reset the strikes.
+//!   too soon is a strike, and the third strike closes the connection. DATA and HEADERS from the
+//!   server reset the strikes. Unlike in Go etcd, pings are also allowed without open streams.
 //! * **Memory accounting.** Open streams, their headers and unfinished header blocks count against
 //!   [`CONNECTIONS`]. A connection is closed if that budget refuses it, or if any budget evicts it.
 //! * **Graceful shutdown.** h2 sends a first GOAWAY and a ping, and the final GOAWAY when the
@@ -34,8 +34,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Minimum interval between pings while no stream is open (grpc-go's `defaultPingTimeout`).
-const IDLE_MIN_TIME: Duration = Duration::from_secs(2 * 60 * 60);
 /// How long a client may take to reveal its protocol. hyper's timeouts apply after that. This
 /// exceeds the 90 s for which Go's HTTP client keeps a connection that it dialed in advance.
 pub(crate) const PREFACE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -214,7 +212,6 @@ impl State {
     }
 
     fn on_ping(&mut self, now: Instant, min_time: Duration) {
-        let min_time = if self.open.is_empty() { IDLE_MIN_TIME } else { min_time };
         let is_early = self.last_ping.is_some_and(|last| now < last + min_time);
         self.last_ping = Some(now);
 

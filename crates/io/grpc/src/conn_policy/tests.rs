@@ -77,8 +77,12 @@ impl TestConnection {
     }
 
     fn strikes(&self) -> u32 {
+        self.state().strikes
+    }
+
+    fn state(&self) -> &State {
         match &self.server.phase {
-            Phase::Http2(http2) => http2.state.strikes,
+            Phase::Http2(http2) => &http2.state,
             other => panic!("not HTTP/2: {other:?}"),
         }
     }
@@ -139,36 +143,33 @@ async fn pings_at_min_interval_are_not_strikes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn min_ping_interval_is_two_hours_without_streams() {
+async fn idle_connection_may_ping_at_min_interval() {
     let mut conn = TestConnection::established().await;
+
+    for _ in 0..100 {
+        conn.pings(1).await;
+        advance(MIN_TIME).await;
+    }
+
+    assert_eq!(conn.strikes(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_is_closed_by_its_last_response_frame_or_a_reset() {
+    let mut conn = TestConnection::established().await;
+
     for (stream, end) in [(1, headers(1, true)), (3, frame(0, 1, 3, 2)), (5, frame(3, 0, 5, 4))] {
         conn.client_sends(&headers(stream, true)).await.unwrap();
-        conn.pings(1).await;
-        advance(MIN_TIME).await;
-        conn.pings(1).await;
-        assert_eq!(conn.strikes(), 0, "stream {stream} is open");
+        assert_eq!(conn.state().open.len(), 1, "stream {stream} is open");
 
         conn.server_sends(&end).await;
-        advance(MIN_TIME).await;
-        conn.pings(1).await;
-        advance(MIN_TIME).await;
-        conn.pings(1).await;
-        assert!(conn.strikes() > 0, "stream {stream} has ended");
-
-        advance(IDLE_MIN_TIME).await;
-        let before = conn.strikes();
-        conn.pings(1).await;
-        assert_eq!(conn.strikes(), before);
-        conn.server_sends(&headers(99, false)).await;
+        assert_eq!(conn.state().open.len(), 0, "stream {stream} has ended");
     }
 
     conn.client_sends(&headers(7, false)).await.unwrap();
     conn.client_sends(&headers(7, true)).await.unwrap();
     conn.client_sends(&frame(3, 0, 7, 4)).await.unwrap();
-    conn.pings(1).await;
-    advance(MIN_TIME).await;
-    conn.pings(1).await;
-    assert_eq!(conn.strikes(), 1, "the client ended the stream");
+    assert_eq!(conn.state().open.len(), 0, "the client ended the stream");
 }
 
 #[tokio::test(start_paused = true)]
