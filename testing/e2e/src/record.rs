@@ -170,7 +170,12 @@ impl ScriptSession {
     }
 
     /// Records a request and a response given as plain text.
-    pub fn record_text(&mut self, request: String, response: String, ignored_fields: &[&str]) {
+    pub fn record_text(&mut self, request: String, mut response: String, ignored_fields: &[&str]) {
+        // Go etcd 3.7 leaves out the lease in a keys-only read (see docs/COMPAT.md).
+        if request.contains("keys_only: true") {
+            response = mask_number(&response, "lease").replace(" lease: N", " lease: 0");
+        }
+
         let (request, response) =
             (self.normalize(request, ignored_fields), self.normalize(response, ignored_fields));
         self.entries.push(Entry { request, response });

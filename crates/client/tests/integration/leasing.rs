@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-const PREFIX: &str = "leases/";
+/// It sorts before the keys of the tests, so that their open-ended ranges do not include it.
+const PREFIX: &str = "Leases/";
 /// Lease TTL in seconds, longer than any test runs.
 const TTL: i64 = 600;
 /// Timeout for requests that are expected to get no response.
@@ -89,7 +90,7 @@ async fn owned_key_is_cached_until_another_client_writes() {
     assert_eq!(fixture.cached(&one, "a").await, None, "a write must not acquire the key");
 
     assert_eq!(read(&one, "a").await.unwrap(), "1");
-    assert_eq!(fixture.leased().await, ["leases/a"]);
+    assert_eq!(fixture.leased().await, ["Leases/a"]);
     assert_eq!(fixture.cached(&one, "a").await.flatten().unwrap(), "1");
 
     // A key owned by another client is read from the server.
@@ -193,7 +194,7 @@ async fn lost_session_is_replaced() {
     assert_eq!(read(&one, "a").await.unwrap(), "1");
 
     let owner = || async {
-        fixture.client.send(get("leases/a")).await.unwrap().kvs.pop().map_or(0, |kv| kv.lease)
+        fixture.client.send(get("Leases/a")).await.unwrap().kvs.pop().map_or(0, |kv| kv.lease)
     };
     let first = owner().await;
     assert_ne!(first, 0);
@@ -219,7 +220,7 @@ async fn keys_beyond_limit_are_released() {
     while fixture.leased().await.len() > 2 {
         tokio::task::yield_now().await;
     }
-    assert_eq!(fixture.leased().await, ["leases/b", "leases/c"]);
+    assert_eq!(fixture.leased().await, ["Leases/b", "Leases/c"]);
 }
 
 #[tokio::test]
@@ -228,7 +229,7 @@ async fn write_waiting_for_owner_respects_deadline() {
 
     // Simulate an unresponsive owner with a leasing key that no client watches.
     let lease = fixture.client.send(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
-    let owned = pb::PutRequest { key: "leases/a".into(), lease, ..Default::default() };
+    let owned = pb::PutRequest { key: "Leases/a".into(), lease, ..Default::default() };
     fixture.client.send(owned).await.unwrap();
 
     let one = fixture.leasing().await;
@@ -238,7 +239,7 @@ async fn write_waiting_for_owner_respects_deadline() {
     // Check only the code, because the message depends on whether the client or the server times
     // out first.
     assert_eq!(with_timeout.put(put()).await.unwrap_err().code(), Some(Code::DeadlineExceeded));
-    assert_eq!(fixture.client.send(get("leases/a")).await.unwrap().kvs[0].value, "REVOKE");
+    assert_eq!(fixture.client.send(get("Leases/a")).await.unwrap().kvs[0].value, "REVOKE");
     assert_eq!(read(&one, "a").await, None, "nothing was written");
 
     fixture.client.send(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
@@ -319,7 +320,7 @@ async fn interoperates_with_go_leasing_proxy() {
 
     let fixture = Fixture::new("leasing-go").await;
     let endpoints = format!("--endpoints={}", fixture.server.client_address());
-    let flags = [endpoints.as_str(), "--experimental-leasing-prefix=leases/"];
+    let flags = [endpoints.as_str(), "--experimental-leasing-prefix=Leases/"];
     let go =
         Proxy::start(&reference.program("3.7", "etcd"), "grpc-proxy", &flags, "started gRPC proxy");
     let go_client = client_of(go.address().to_owned()).await;
@@ -339,7 +340,7 @@ async fn interoperates_with_go_leasing_proxy() {
     // A write to a key that the Go proxy owns waits for its release, and the proxy's next read sees
     // the write.
     go_client.send(get("b")).await.expect("the Go proxy acquires the key");
-    assert_eq!(fixture.leased().await, ["leases/b"]);
+    assert_eq!(fixture.leased().await, ["Leases/b"]);
     write(&one, "b", "ours").await;
     assert_eq!(go_client.send(get("b")).await.unwrap().kvs[0].value, "ours");
 }
@@ -356,7 +357,7 @@ async fn leasing_is_scoped_to_namespace() {
     write(&one, "a", "1").await;
     assert_eq!(read(&one, "a").await.unwrap(), "1");
     assert_eq!(fixture.cached(&one, "a").await.flatten().unwrap(), "1");
-    assert_eq!(fixture.leased().await, ["leases/a"]);
+    assert_eq!(fixture.leased().await, ["Leases/a"]);
 
     write(&other, "a", "2").await;
     assert_eq!(read(&one, "a").await.unwrap(), "2");

@@ -94,6 +94,8 @@ pub struct Applied {
     pub(crate) keys: KeyIndex,
     pub(crate) backend: Backend,
     pub(crate) leases: Tree<Vec<LeaseId>, Lease>,
+    /// Maps each key that has a lease to the lease ID. See `attached.rs`.
+    pub(crate) attached: Tree<Strings, LeaseId>,
     pub(crate) auth: crate::auth::Auth,
     pub(crate) alarms: Arc<BTreeSet<(MemberId, i32)>>,
     pub(crate) members: Arc<BTreeMap<MemberId, Member>>,
@@ -272,7 +274,7 @@ impl Applied {
         r: &pb::RangeRequest,
     ) -> Result<pb::RangeResponse, R::Error> {
         let at = self.read_revision(r.revision)?;
-        range(&self.keys, records, r, at, at >= self.revision)
+        range(self, records, r, at, at >= self.revision)
     }
 
     /// Resolves the requested revision, where 0 or less means the current one. Fails if it is
@@ -616,14 +618,14 @@ impl KvHasher {
 /// Executes a range at revision `at`, including the total count. `newest` must be true only if `at`
 /// is the current revision.
 pub(crate) fn range<R: RecordReader>(
-    keys: &KeyIndex,
+    state: &Applied,
     records: &R,
     r: &pb::RangeRequest,
     at: Revision,
     newest: bool,
 ) -> Result<pb::RangeResponse, R::Error> {
-    let mut part = partial_range(keys, records, r, at)?;
-    part.count_all(keys, r, at, newest);
+    let mut part = partial_range(state, records, r, at, newest)?;
+    part.count_all(&state.keys, r, at, newest);
     Ok(part.response)
 }
 
@@ -658,9 +660,24 @@ pub(crate) fn passes_filters(r: &pb::RangeRequest, item: &Item) -> bool {
         && inside(item.created.0, r.min_create_revision, r.max_create_revision)
 }
 
-/// Returns the pair that a keys-only range reports for an index entry.
-pub(crate) fn without_value((key, item): (&[u8], Item)) -> KeyValue {
-    KeyValue { key: Bytes::copy_from_slice(key), ..item.without_value() }
+/// Returns the pair that a keys-only range reports for an index entry, except for its key.
+///
+/// It has the lease, as in etcd 3.6 and earlier. That is in memory for a key's current version, so
+/// only the record of a replaced version is read.
+pub(crate) fn metadata<R: RecordReader>(
+    state: &Applied,
+    records: &R,
+    key: &[u8],
+    item: &Item,
+    newest: bool,
+) -> Result<KeyValue, R::Error> {
+    let is_current = newest || state.keys.get(key).is_some_and(|h| h.last.rev == item.rev);
+    let lease = match is_current {
+        true => state.attached.get(key).map_or(0, |lease| lease.0),
+        false => load(records, item)?.lease,
+    };
+
+    Ok(KeyValue { lease, ..item.without_value() })
 }
 
 /// A range response whose `count` may be incomplete.
@@ -683,13 +700,14 @@ impl PartialRange {
 
 /// Executes a range. The count is complete only if the scan reached the end of the range.
 fn partial_range<R: RecordReader>(
-    keys: &KeyIndex,
+    state: &Applied,
     records: &R,
     r: &pb::RangeRequest,
     at: Revision,
+    newest: bool,
 ) -> Result<PartialRange, R::Error> {
-    let (mut part, found) = find(keys, records, r, at);
-    fill(&mut part.response, records, r, found)?;
+    let (mut part, found) = find(&state.keys, records, r, at);
+    part.response.kvs = load_pairs(state, records, r, found, newest)?;
     Ok(part)
 }
 
@@ -722,7 +740,7 @@ fn find<'a, R: RecordReader>(
     found.retain(|(_, item)| passes_filters(r, item));
     response.more = limit.is_some_and(|limit| found.len() > limit);
 
-    // The index has no values, so `fill` sorts by value after it has loaded them.
+    // The index has no values, so `load_pairs` sorts by value after it has loaded them.
     if !sorts_by_value(r) {
         sort_found(&mut found, r);
         found.truncate(limit.unwrap_or(usize::MAX));
@@ -769,13 +787,14 @@ fn sort_found(found: &mut Found<'_>, r: &pb::RangeRequest) {
     }
 }
 
-/// Loads the key-value pairs for `found` into the response.
-fn fill<R: RecordReader>(
-    response: &mut pb::RangeResponse,
+/// Returns the key-value pairs of the response for `found`.
+fn load_pairs<R: RecordReader>(
+    state: &Applied,
     records: &R,
     r: &pb::RangeRequest,
     found: Found<'_>,
-) -> Result<(), R::Error> {
+    newest: bool,
+) -> Result<Vec<KeyValue>, R::Error> {
     if sorts_by_value(r) {
         let mut kvs = load_all(records, found)?;
         kvs.sort_by(
@@ -788,17 +807,19 @@ fn fill<R: RecordReader>(
                 kv.value = Bytes::new();
             }
         }
-        response.kvs = kvs;
-        return Ok(());
+        return Ok(kvs);
     }
 
     if !r.keys_only {
-        response.kvs = load_all(records, found)?;
-        return Ok(());
+        return load_all(records, found);
     }
 
-    response.kvs = found.into_iter().map(without_value).collect();
-    Ok(())
+    let mut kvs = Vec::with_capacity(found.len());
+    for (key, item) in found {
+        let metadata = metadata(state, records, key, &item, newest)?;
+        kvs.push(KeyValue { key: Bytes::copy_from_slice(key), ..metadata });
+    }
+    Ok(kvs)
 }
 
 /// Checks the revision of a range inside a txn, before any write is applied. A negative revision
@@ -974,7 +995,7 @@ impl RangeStream {
         r: &pb::RangeRequest,
     ) -> Result<pb::RangeResponse, R::Error> {
         let at = applied.read_revision(r.revision)?;
-        let mut part = partial_range(&applied.keys, records, r, at)?;
+        let mut part = partial_range(applied, records, r, at, at >= applied.revision)?;
         self.sent += part.response.kvs.len() as i64;
 
         let has_reached_limit = self.request.limit > 0 && self.sent >= self.request.limit;

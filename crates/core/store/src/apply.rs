@@ -1169,7 +1169,7 @@ impl WriteTxn<'_> {
         let current = self.revision();
         let at = if r.revision <= 0 { current } else { Revision(r.revision) };
         let mut response =
-            range(&self.store.state.keys, &self.store.state.backend, r, at, at >= current)?;
+            range(&self.store.state, &self.store.state.backend, r, at, at >= current)?;
         response.header = Some(self.header());
         Ok(response)
     }

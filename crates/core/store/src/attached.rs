@@ -1,5 +1,6 @@
-//! In-memory map from key to lease, like `itemMap` in Go etcd's lessor. Every put and delete needs
-//! the key's current lease, and reading it from the old value could require disk I/O.
+//! In-memory map from key to lease, like `itemMap` in Go etcd's lessor. Every put, delete and
+//! keys-only read needs the key's current lease, and reading it from the value could require disk
+//! I/O.
 //!
 //! Invariant: `attached` maps a key to a lease if and only if the key is in that lease's key set.
 //! Keys without a lease use no memory here.
@@ -16,7 +17,7 @@ impl Store {
     /// Attaches the key to `lease`, detaching it from any other. If `lease` is 0 or unknown, the
     /// key is only detached.
     pub(crate) fn attach(&mut self, key: &[u8], lease: LeaseId) {
-        if self.attached.get(key).is_some_and(|before| *before == lease) {
+        if self.state.attached.get(key).is_some_and(|before| *before == lease) {
             return;
         }
 
@@ -25,13 +26,13 @@ impl Store {
             self.with_lease(lease, |l| {
                 l.keys.insert(key, Attached);
             });
-            self.attached.insert(key, lease);
+            self.state.attached.insert(key, lease);
         }
     }
 
     /// Detaches the key from its lease, if it has one.
     pub(crate) fn detach(&mut self, key: &[u8]) {
-        if let Some(lease) = self.attached.remove(key) {
+        if let Some(lease) = self.state.attached.remove(key) {
             self.with_lease(lease, |l| {
                 l.keys.remove(key);
             });
@@ -45,7 +46,7 @@ impl Store {
         let mut held: Vec<(&[u8], LeaseId)> = held.collect();
         held.sort_unstable();
 
-        if !self.attached.iter().map(|(key, id)| (key, *id)).eq(held) {
+        if !self.state.attached.iter().map(|(key, id)| (key, *id)).eq(held) {
             return violation("the key-to-lease map does not match the leases' key sets".into());
         }
         Ok(())

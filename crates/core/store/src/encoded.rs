@@ -5,11 +5,12 @@
 //! order is then produced one *window* at a time, as the client reads it. Within a window, records
 //! are read in revision order, which is their order on disk.
 
-use crate::applied::{decode_kv, limit, missing_revision, passes_filters, without_value};
+use crate::applied::{decode_kv, limit, metadata, missing_revision, passes_filters};
 use crate::index::{Item, Rev, Span};
 use crate::{Applied, CancelCheck, Error, StatePin, YieldHook};
 use api::Revision;
 use api::pb::etcdserverpb as pb;
+use api::pb::mvccpb::KeyValue;
 use bytes::Bytes;
 use pb::range_request::{SortOrder, SortTarget};
 use prost::Message as _;
@@ -70,15 +71,15 @@ fn envelope(response: &pb::RangeResponse) -> (Vec<u8>, Vec<u8>) {
     (head.encode_to_vec(), tail.encode_to_vec())
 }
 
-/// Returns the number of bytes that a pair takes in the response to `r`.
-fn pair_bytes(r: &pb::RangeRequest, key: &[u8], item: &Item) -> usize {
-    let field = |len: usize| 1 + prost::length_delimiter_len(len) + len;
-    if !r.keys_only {
-        return field(item.size as usize);
-    }
+/// Returns the encoded size of a field with a small number and `len` bytes of contents.
+fn field_bytes(len: usize) -> usize {
+    1 + prost::length_delimiter_len(len) + len
+}
 
-    let key_bytes = if key.is_empty() { 0 } else { field(key.len()) };
-    field(item.without_value().encoded_len() + key_bytes)
+/// Returns the number of bytes that a pair takes in a keys-only response.
+fn keys_only_bytes(key: &[u8], metadata: &KeyValue) -> usize {
+    let key_bytes = if key.is_empty() { 0 } else { field_bytes(key.len()) };
+    field_bytes(metadata.encoded_len() + key_bytes)
 }
 
 /// Reads records in revision order, and encodes each as a pair at its offset in `out`. `records`
@@ -164,7 +165,7 @@ impl Applied {
 
         let at = self.read_revision(r.revision)?;
         let request = pb::RangeRequest { revision: at.0, ..r.clone() };
-        let Measurement { pairs, bytes, more } = self.measure(&request, cancel_check);
+        let Measurement { pairs, bytes, more } = self.measure(&request, cancel_check)?;
         if bytes <= LARGE.min(window_bytes) {
             return read_at_once();
         }
@@ -191,18 +192,32 @@ impl Applied {
         Ok(RangeOutput::Large(Box::new(EncodedRange { without_pairs, pairs, first, rest })))
     }
 
-    /// Measures the response to `r`, whose revision must be resolved, without reading any record.
-    fn measure(&self, r: &pb::RangeRequest, cancel_check: CancelCheck<'_>) -> Measurement {
+    /// Measures the response to `r`, whose revision must be resolved. It reads no record, except
+    /// for the leases of replaced versions in a keys-only range.
+    fn measure(
+        &self,
+        r: &pb::RangeRequest,
+        cancel_check: CancelCheck<'_>,
+    ) -> Result<Measurement, Error> {
         let mut pairs = 0;
         let mut bytes = 0;
         for (key, item) in self.matching(r, cancel_check) {
             if limit(r) == Some(pairs) {
-                return Measurement { pairs, bytes, more: true };
+                return Ok(Measurement { pairs, bytes, more: true });
             }
+
             pairs += 1;
-            bytes += pair_bytes(r, key, &item);
+            bytes += match r.keys_only {
+                true => keys_only_bytes(key, &self.metadata(r, key, &item)?),
+                false => field_bytes(item.size as usize),
+            };
         }
-        Measurement { pairs, bytes, more: false }
+        Ok(Measurement { pairs, bytes, more: false })
+    }
+
+    /// Returns the [`metadata`] of a key in the response to `r`, whose revision must be resolved.
+    fn metadata(&self, r: &pb::RangeRequest, key: &[u8], item: &Item) -> Result<KeyValue, Error> {
+        metadata(self, &self.backend, key, item, Revision(r.revision) >= self.revision)
     }
 
     /// Iterates over the keys that `r` selects at its revision, ignoring its limit.
@@ -259,11 +274,15 @@ impl RangeCursor {
         // The revision, size and offset in `out` of each record to read.
         let mut records = Vec::new();
         for (key, item) in applied.matching(r, cancel_check).take(self.pairs) {
-            match r.keys_only {
-                true => message::encode(KVS_FIELD, &without_value((key, item)), &mut out),
-                false => records.push((item.rev, item.size as usize, end)),
+            if r.keys_only {
+                let metadata = applied.metadata(r, key, &item)?;
+                let pair = KeyValue { key: Bytes::copy_from_slice(key), ..metadata };
+                message::encode(KVS_FIELD, &pair, &mut out);
+                end = out.len();
+            } else {
+                records.push((item.rev, item.size as usize, end));
+                end += field_bytes(item.size as usize);
             }
-            end += pair_bytes(r, key, &item);
             last_key = key;
             self.pairs -= 1;
 

@@ -17,7 +17,7 @@ use crate::index::{KeyIndex, Rev};
 use crate::members::{ConfStateJson, Downgrade, Member};
 use crate::records::{RecordInfo, RecordTable};
 use crate::restore::{Derived, Restore};
-use crate::tree::{Strings, Tree};
+use crate::tree::Tree;
 use crate::{Change, Error, Event, schema};
 use api::pb::{etcdserverpb as pb, leasepb};
 use api::raft::ConfState;
@@ -100,8 +100,6 @@ impl SharedCheckpointer {
 /// The replicated state machine: keys, leases, auth, alarms and membership.
 pub struct Store {
     pub(crate) state: Applied,
-    /// Maps each key that has a lease to the lease ID. See `attached.rs`.
-    pub(crate) attached: Tree<Strings, LeaseId>,
     /// The records in the backend as of the last finished flush.
     pub(crate) records: RecordTable,
     /// Hash of all records, flushed or not, and of all leases.
@@ -227,6 +225,7 @@ impl Store {
             keys: KeyIndex::default(),
             backend,
             leases: Tree::default(),
+            attached: Tree::default(),
             auth: crate::auth::Auth::default(),
             alarms: Arc::default(),
             members: Arc::default(),
@@ -245,7 +244,6 @@ impl Store {
         let file = FileSize::of(&db);
         let mut store = Store {
             state,
-            attached: Tree::default(),
             records: RecordTable::default(),
             contents: SetHash::default(),
             live_keys: Default::default(),
@@ -455,7 +453,7 @@ impl Store {
         let Derived { keys, records, attached, dropped, revision: last_recorded } = derived;
         self.state.keys = keys;
         self.records = records;
-        self.attached = attached;
+        self.state.attached = attached;
 
         // Count the live keys. A deleted key has version 0.
         for (key, history) in self.state.keys.iter_from(&[]) {
@@ -743,7 +741,7 @@ impl Store {
         let base = needs_base.then(|| Derived {
             keys: self.state.keys.clone(),
             records: RecordTable::default(),
-            attached: self.attached.clone(),
+            attached: self.state.attached.clone(),
             dropped: self.compaction.as_ref().map(|c| c.dropped.clone()).unwrap_or_default(),
             revision,
         });

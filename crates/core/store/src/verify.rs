@@ -407,7 +407,7 @@ mod tests {
                 "leases have 2",
             ),
             (
-                &|s| ignore(s.attached.insert(b"b".as_slice(), LeaseId(8))),
+                &|s| ignore(s.state.attached.insert(b"b".as_slice(), LeaseId(8))),
                 "key-to-lease map does not match",
             ),
             (

@@ -86,3 +86,32 @@ async fn watch_catches_up_in_responses_that_default_clients_accept() {
         }
     }
 }
+
+#[tokio::test]
+async fn keys_only_read_has_the_lease_of_each_version() {
+    let dir = TempDir::new("keys-only");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let client = Wire::connect(&server.client_url()).await;
+
+    // The keys are long, so that the response is large enough to be read in parts.
+    let _: pb::LeaseGrantResponse =
+        client.unary(request::GRANT, &request::grant(7, 600)).await.unwrap();
+    let keys = ["a", "b"].map(|name| name.repeat(50_000));
+    for (key, lease) in [(&keys[0], 7), (&keys[1], 0), (&keys[0], 0), (&keys[1], 7)] {
+        let put = pb::PutRequest { lease, ..request::put(key, "v") };
+        let _: pb::PutResponse = client.unary(request::PUT, &put).await.unwrap();
+    }
+
+    for (revision, expected) in [(0, [0, 7]), (3, [7, 0]), (4, [0, 0])] {
+        for sort_target in [0, 1] {
+            let range =
+                pb::RangeRequest { keys_only: true, revision, sort_target, ..request::all_keys() };
+            let mut response: pb::RangeResponse =
+                client.unary(request::RANGE, &range).await.unwrap();
+
+            response.kvs.sort_by(|a, b| a.key.cmp(&b.key));
+            let leases: Vec<_> = response.kvs.iter().map(|kv| kv.lease).collect();
+            assert_eq!(leases, expected, "revision {revision}, sort target {sort_target}");
+        }
+    }
+}

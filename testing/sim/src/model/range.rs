@@ -49,14 +49,8 @@ impl Model {
         kvs.truncate(limit);
 
         if r.keys_only {
-            // Since etcd 3.7, keys-only ranges are served from the key index, which has no lease
-            // IDs, unless they sort by value.
-            let is_from_index = r.sort_target() != SortTarget::Value;
             for kv in &mut kvs {
                 kv.value = Bytes::new();
-                if is_from_index {
-                    kv.lease = 0;
-                }
             }
         }
 

@@ -18,11 +18,12 @@ fn with_long_histories() -> Arc<Applied> {
     let mut store = Store::open(disk.shared(), Path::new("/db"), Options::default()).unwrap();
 
     for main in 2..2 + KEYS * ROUNDS {
-        store.state.keys.put(
-            format!("{:03}", main % KEYS).as_bytes(),
-            Rev { main: Revision(main), sub: 0 },
-            &mut Default::default(),
-        );
+        let rev = Rev { main: Revision(main), sub: 0 };
+        let mut kv = KeyValue { key: format!("{:03}", main % KEYS).into(), ..KeyValue::default() };
+        store.state.keys.put(&kv.key.clone(), rev, &mut kv);
+
+        let value = kv.encode_to_vec().into();
+        store.set_record(rev, crate::backend::Record { tombstone: false, value });
         store.state.revision = Revision(main);
     }
 
@@ -33,7 +34,6 @@ fn with_long_histories() -> Arc<Applied> {
 fn range_stream_at_past_revision_has_linear_cost() {
     let applied = with_long_histories();
     let all = Bytes::from_static(&[0]);
-    // Request only keys, because this test store has index entries but no stored values.
     let r = pb::RangeRequest {
         key: all.clone(),
         range_end: all,
