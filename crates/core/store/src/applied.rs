@@ -7,6 +7,7 @@ use crate::backend::{
 use crate::index::{Item, KeyIndex, Rev, Span};
 use crate::members::{Downgrade, Member};
 use crate::records::RecordInfo;
+use crate::response_limit::ResponseSize;
 use crate::tree::{Strings, Tree, Weighted};
 use crate::{Error, Event, EventVisitor, History, Prev};
 use api::pb::etcdserverpb as pb;
@@ -187,7 +188,8 @@ impl Applied {
         r: &pb::RangeRequest,
         cancel_check: CancelCheck<'_>,
     ) -> Result<pb::RangeResponse, Error> {
-        let mut response = self.range_from(&self.throttled_reader(cancel_check), r)?;
+        let mut response =
+            self.range_from(&self.throttled_reader(cancel_check), r, &mut ResponseSize::default())?;
         response.header = Some(self.header());
         Ok(response)
     }
@@ -229,7 +231,8 @@ impl Applied {
             return None;
         }
 
-        let range = self.range_from(&InlineReader::new(&self.backend), r);
+        let range =
+            self.range_from(&InlineReader::new(&self.backend), r, &mut ResponseSize::default());
         inline_result(range.map(|range| pb::RangeResponse { header: Some(self.header()), ..range }))
     }
 
@@ -272,9 +275,10 @@ impl Applied {
         &self,
         records: &R,
         r: &pb::RangeRequest,
+        size: &mut ResponseSize,
     ) -> Result<pb::RangeResponse, R::Error> {
         let at = self.read_revision(r.revision)?;
-        range(self, records, r, at, at >= self.revision)
+        range(self, records, r, at, at >= self.revision, size)
     }
 
     /// Resolves the requested revision, where 0 or less means the current one. Fails if it is
@@ -349,12 +353,13 @@ impl Applied {
         }
 
         let mut responses = Vec::with_capacity(ops.len());
+        let mut size = ResponseSize::default();
         for op in ops {
             let Some(pb::request_op::Request::RequestRange(r)) = &op.request else {
                 return Err(Error::Fatal("a read-only txn contains a write".into()).into());
             };
 
-            let mut range = self.range_from(records, r)?;
+            let mut range = self.range_from(records, r, &mut size)?;
             range.header =
                 Some(pb::ResponseHeader { revision: self.revision.0, ..Default::default() });
             responses.push(pb::ResponseOp {
@@ -616,15 +621,16 @@ impl KvHasher {
 }
 
 /// Executes a range at revision `at`, including the total count. `newest` must be true only if `at`
-/// is the current revision.
+/// is the current revision. The result is added to `size`, that of the whole response.
 pub(crate) fn range<R: RecordReader>(
     state: &Applied,
     records: &R,
     r: &pb::RangeRequest,
     at: Revision,
     newest: bool,
+    size: &mut ResponseSize,
 ) -> Result<pb::RangeResponse, R::Error> {
-    let mut part = partial_range(state, records, r, at, newest)?;
+    let mut part = partial_range(state, records, r, at, newest, size)?;
     part.count_all(&state.keys, r, at, newest);
     Ok(part.response)
 }
@@ -705,8 +711,15 @@ fn partial_range<R: RecordReader>(
     r: &pb::RangeRequest,
     at: Revision,
     newest: bool,
+    size: &mut ResponseSize,
 ) -> Result<PartialRange, R::Error> {
     let (mut part, found) = find(&state.keys, records, r, at);
+
+    // A sort by value holds all values, whatever it returns. See `metadata` for old revisions.
+    let keys_only = r.keys_only && !sorts_by_value(r);
+    let loads_records = !keys_only || !newest;
+    size.add(&found, keys_only, loads_records).map_err(Error::from)?;
+
     part.response.kvs = load_pairs(state, records, r, found, newest)?;
     Ok(part)
 }
@@ -995,7 +1008,9 @@ impl RangeStream {
         r: &pb::RangeRequest,
     ) -> Result<pb::RangeResponse, R::Error> {
         let at = applied.read_revision(r.revision)?;
-        let mut part = partial_range(applied, records, r, at, at >= applied.revision)?;
+        let newest = at >= applied.revision;
+        let mut size = ResponseSize::default();
+        let mut part = partial_range(applied, records, r, at, newest, &mut size)?;
         self.sent += part.response.kvs.len() as i64;
 
         let has_reached_limit = self.request.limit > 0 && self.sent >= self.request.limit;
@@ -1003,7 +1018,7 @@ impl RangeStream {
             self.done = true;
             part.response.header = Some(self.header);
             // Like Go etcd, compute the total `count` only for the stream's last response.
-            part.count_all(&applied.keys, r, at, at >= applied.revision);
+            part.count_all(&applied.keys, r, at, newest);
             part.response.count += self.sent - part.response.kvs.len() as i64;
             return Ok(part.response);
         }

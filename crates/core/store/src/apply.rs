@@ -7,6 +7,7 @@ use crate::backend::{InlineError, InlineReader, Record};
 use crate::counts::Kind;
 use crate::index::{Rev, Span};
 use crate::members::{ChangeContext, Downgrade, Member};
+use crate::response_limit::{self, ResponseSize};
 use crate::spans::{End, Spans};
 use crate::store::Store;
 use crate::tree::Tree;
@@ -211,6 +212,8 @@ struct WriteTxn<'a> {
     events: Vec<Event>,
     /// Remaining budget for looking up previous values for watchers, in bytes.
     prev_budget: usize,
+    /// The size of the results of the transaction's ranges.
+    response_size: ResponseSize,
 }
 
 impl Store {
@@ -316,6 +319,11 @@ impl Store {
         self.state.fingerprint = fingerprint;
         self.advance(entry, false);
         Ok(Some(ApplyResult { deleted: 0, request_id: Some(id), reply, effects }))
+    }
+
+    /// Returns how many bytes of key-value pairs the ranges of applied transactions have read.
+    pub fn response_bytes(&self) -> u64 {
+        self.response_bytes
     }
 
     /// Returns whether an entry is partially applied.
@@ -529,7 +537,14 @@ impl Store {
 
     fn write_txn(&mut self) -> WriteTxn<'_> {
         let main = self.state.revision + 1;
-        WriteTxn { store: self, main, sub: 0, events: Vec::new(), prev_budget: PREV_BYTES }
+        WriteTxn {
+            store: self,
+            main,
+            sub: 0,
+            events: Vec::new(),
+            prev_budget: PREV_BYTES,
+            response_size: ResponseSize::default(),
+        }
     }
 
     /// Deletes the next batch of keys and returns whether the deletion is complete.
@@ -623,7 +638,18 @@ impl Store {
 
         let mut txn = self.write_txn();
         let mut response = txn.txn(r, &path)?;
+        let has_written = txn.sub > 0;
+        let size = std::mem::take(&mut txn.response_size);
         txn.finish();
+
+        self.response_bytes += size.bytes() as u64;
+        if size.is_exceeded() {
+            let error = match has_written {
+                true => response_limit::APPLIED_BUT_TOO_LARGE,
+                false => response_limit::TOO_LARGE,
+            };
+            return Err(error.into());
+        }
 
         response.header = Some(self.state.header());
         Ok(response)
@@ -1162,16 +1188,19 @@ impl WriteTxn<'_> {
 
     fn range(&mut self, r: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.store.counts.ranges += 1;
-        if !self.store.is_awaited {
+        if !self.store.is_awaited || self.response_size.is_exceeded() {
             return Ok(pb::RangeResponse::default());
         }
 
         let current = self.revision();
         let at = if r.revision <= 0 { current } else { Revision(r.revision) };
-        let mut response =
-            range(&self.store.state, &self.store.state.backend, r, at, at >= current)?;
-        response.header = Some(self.header());
-        Ok(response)
+        let state = &self.store.state;
+        match range(state, &state.backend, r, at, at >= current, &mut self.response_size) {
+            Ok(response) => Ok(pb::RangeResponse { header: Some(self.header()), ..response }),
+            // The writes that follow must still be made, as they are on the other members.
+            Err(_) if self.response_size.is_exceeded() => Ok(pb::RangeResponse::default()),
+            Err(error) => Err(error),
+        }
     }
 
     fn finish(self) {

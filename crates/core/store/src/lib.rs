@@ -37,6 +37,7 @@ mod packed;
 mod pins;
 mod published;
 mod records;
+mod response_limit;
 mod restore;
 mod schema;
 mod sizes;

@@ -100,6 +100,8 @@ impl SharedCheckpointer {
 /// The replicated state machine: keys, leases, auth, alarms and membership.
 pub struct Store {
     pub(crate) state: Applied,
+    /// See [`Store::response_bytes`].
+    pub(crate) response_bytes: u64,
     /// The records in the backend as of the last finished flush.
     pub(crate) records: RecordTable,
     /// Hash of all records, flushed or not, and of all leases.
@@ -244,6 +246,7 @@ impl Store {
         let file = FileSize::of(&db);
         let mut store = Store {
             state,
+            response_bytes: 0,
             records: RecordTable::default(),
             contents: SetHash::default(),
             live_keys: Default::default(),

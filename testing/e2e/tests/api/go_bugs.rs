@@ -115,3 +115,33 @@ async fn keys_only_read_has_the_lease_of_each_version() {
         }
     }
 }
+
+#[tokio::test]
+async fn txn_that_repeats_a_large_read_fails_but_still_writes() {
+    let dir = TempDir::new("repeated-reads");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let client = Wire::connect(&server.client_url()).await;
+    let put = request::put("k", &"x".repeat(1_000_000));
+    let _: pb::PutResponse = client.unary(request::PUT, &put).await.unwrap();
+
+    let reads = |count| vec![request::get("k").op(); count];
+    let nested = vec![request::txn(vec![], reads(64), vec![]).op(); 63];
+    let with_write = [nested.clone(), vec![request::put("written", "v").op()]].concat();
+
+    for (ops, expected) in [
+        (reads(128), "etcdserver: the response is too large"),
+        (nested, "etcdserver: the response is too large"),
+        (with_write, "etcdserver: the transaction was applied, but"),
+    ] {
+        let txn = request::txn(vec![], ops, vec![]);
+        let error = client.unary::<_, ()>(request::TXN, &txn).await.unwrap_err();
+
+        assert_eq!(error.code(), tonic::Code::ResourceExhausted);
+        assert!(error.message().starts_with(expected), "{error}");
+    }
+
+    let written: pb::RangeResponse =
+        client.unary(request::RANGE, &request::get("written")).await.unwrap();
+    assert_eq!(written.count, 1);
+    assert!(server.memory_peak_kib() < 500 << 10, "{} KiB", server.memory_peak_kib());
+}

@@ -297,6 +297,7 @@ impl ApplyJob {
             && bytes < MAX_JOB_BYTES
             && let Some(entry) = self.entries.pop_front_if(|entry| entry.kind == EntryKind::Normal)
         {
+            let read_before = self.store.response_bytes();
             let Some(result) = self.apply(&entry)? else {
                 self.entries.push_front(entry);
                 break;
@@ -304,6 +305,8 @@ impl ApplyJob {
 
             cost += 1 + result.deleted / KEYS_PER_ENTRY;
             bytes += entry.data.len();
+            // Responses count against their clients' memory only once the job has ended.
+            bytes += (self.store.response_bytes() - read_before) as usize;
 
             let needs_alarm = matches!(result.reply, Err(api::Error::NoSpace))
                 && !self.store.has_alarm(AlarmType::Nospace);
