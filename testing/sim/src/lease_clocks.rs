@@ -84,7 +84,7 @@ impl LeaseClocks {
     /// seconds.
     pub fn ttl_bounds(&self, id: i64, now_ms: u64) -> Option<(i64, i64)> {
         let clock = self.0.get(&id)?;
-        let seconds_until = |time_ms: u64| (time_ms as i64 - now_ms as i64) / 1000;
+        let seconds_until = |time_ms: u64| (time_ms as i64 - now_ms as i64 - 1) / 1000;
         Some((seconds_until(clock.earliest_ms), seconds_until(clock.latest_ms)))
     }
 }

@@ -217,7 +217,8 @@ impl Lessor {
     pub fn time_to_live(&self, id: LeaseId, now_ms: u64) -> Option<i64> {
         let lease = self.leases.get(&id)?;
         Some(match lease.expires_ms {
-            Some(at) => ((i128::from(at) - i128::from(now_ms)) / 1000) as i64,
+            // The current millisecond has begun, so a new lease does not have its whole TTL left.
+            Some(at) => ((i128::from(at) - i128::from(now_ms) - 1) / 1000) as i64,
             None => lease.ttl,
         })
     }
@@ -315,7 +316,7 @@ mod tests {
         assert!(l.expired(10_000, 9).is_empty());
 
         l.promote(10_000, 1_000);
-        assert_eq!(l.time_to_live(LeaseId(1), 10_000), Some(3));
+        assert_eq!(l.time_to_live(LeaseId(1), 10_000), Some(2));
         assert!(l.expired(12_999, 9).is_empty());
 
         assert_eq!(l.expired(13_000, 9), [LeaseId(1)]);
@@ -497,7 +498,7 @@ mod tests {
                 let mut l = Lessor::new(Some(checkpoint_ms));
                 l.restore(LeaseId(1), ttl, ttl);
                 l.promote(10_000, 0);
-                assert!(l.time_to_live(LeaseId(1), 20_000) >= Some(i64::MAX / 1000 - 10), "{ttl}");
+                assert!(l.time_to_live(LeaseId(1), 20_000) >= Some(i64::MAX / 1000 - 11), "{ttl}");
                 assert!(l.expired(20_000, 9).is_empty());
             }
         }
