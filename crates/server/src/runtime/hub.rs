@@ -307,6 +307,11 @@ impl Outbox {
     }
 }
 
+/// Converts a count to the value of a gauge.
+fn gauge(count: usize) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
+}
+
 /// The state of the watch hub thread.
 pub struct Runner {
     service: WatchService<OwnedSemaphorePermit>,
@@ -386,7 +391,7 @@ impl Runner {
             if now_ms >= self.last_tick_ms + POLL_INTERVAL_MS || self.outboxes.is_empty() {
                 self.last_tick_ms = now_ms;
                 self.step(now_ms, Input::Tick, &mut effects);
-                self.update_metrics();
+                self.update_pending_events();
             }
         }
     }
@@ -407,15 +412,18 @@ impl Runner {
         Some(message)
     }
 
-    fn update_metrics(&self) {
+    /// Updates the metrics that the hub has counted.
+    fn update_counts(&self) {
         let counts = self.service.hub().counts();
 
-        let gauge = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
         metrics::WATCH_STREAMS.set(gauge(counts.streams));
         metrics::WATCHERS.set(gauge(counts.watchers));
         metrics::SLOW_WATCHERS.set(gauge(counts.slow));
         metrics::EVENTS.set(counts.events);
+    }
 
+    /// Updates the metric that needs a visit of all streams.
+    fn update_pending_events(&self) {
         let pending = self.outboxes.values().map(|outbox| outbox.outstanding).sum();
         metrics::PENDING_EVENTS.set(gauge(pending));
     }
@@ -463,6 +471,9 @@ impl Runner {
 
     fn step(&mut self, now_ms: u64, input: Input, effects: &mut Effects) {
         self.service.step(now_ms, &self.shared.applied.load(), input, effects);
+
+        // A client that has received a response must find its watcher counted or gone.
+        self.update_counts();
         self.execute_effects(effects);
     }
 
