@@ -28,6 +28,7 @@
 //! * Reservations of up to [`EXEMPT_BYTES`] bytes are always granted. They are covered by the cost
 //!   of their stream.
 
+use crate::conn_limit::Activity;
 use crate::services::status;
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
@@ -82,6 +83,8 @@ struct OwnerState {
     delayed_reads: Arc<tokio::sync::Mutex<()>>,
     lease_lists: OnceLock<Arc<Semaphore>>,
     last_user: crate::usage::LastUser,
+    /// Unset if the connection counts against no connection limit.
+    activity: OnceLock<Arc<Activity>>,
 }
 
 impl Owner {
@@ -94,6 +97,25 @@ impl Owner {
     /// Returns the connection on which a [relayed](crate::relay) request arrived.
     pub fn of<B>(request: &http::Request<B>) -> Owner {
         request.extensions().get().cloned().unwrap_or_default()
+    }
+
+    /// Makes [`Owner::set_busy`] and [`Owner::set_idle`] update `activity`.
+    pub(crate) fn track(&self, activity: Arc<Activity>) {
+        self.0.activity.get_or_init(|| activity);
+    }
+
+    /// See [`Activity::set_busy`].
+    pub(crate) fn set_busy(&self) {
+        if let Some(activity) = self.0.activity.get() {
+            activity.set_busy();
+        }
+    }
+
+    /// See [`Activity::set_idle`].
+    pub(crate) fn set_idle(&self) {
+        if let Some(activity) = self.0.activity.get() {
+            activity.set_idle();
+        }
     }
 
     /// Makes the connection close, which releases its memory.

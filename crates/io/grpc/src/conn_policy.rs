@@ -21,6 +21,7 @@
 //! because h2 flushes only between frames and always after it has read.
 
 use crate::budget::{CONNECTIONS, Owner, Reservation};
+use crate::conn_limit::Slot;
 use crate::frames::{self, Frame, GoAway, Kind, PREFACE, Scanner};
 use crate::inbound::Inbound;
 use parking_lot::Mutex;
@@ -309,6 +310,18 @@ pub(crate) fn log_eviction(remote: Option<SocketAddr>) {
     );
 }
 
+/// Logs that an idle connection is closed to admit a new one.
+pub(crate) fn log_idle_closed() {
+    static LIMITER: Mutex<LogLimiter> = Mutex::new(LogLimiter::new());
+    let Some(suppressed) = LIMITER.lock().admit(Instant::now()) else { return };
+
+    tracing::warn!(
+        suppressed,
+        "closing an idle client connection, because the connection limit is reached; raise the \
+         limit of open files if the clients are legitimate"
+    );
+}
+
 /// Formats a client's address as Go does, which prints the peer of a Unix socket as "@".
 fn remote_text(remote: Option<SocketAddr>) -> String {
     remote.map_or_else(|| "@".to_owned(), |address| address.to_string())
@@ -351,9 +364,10 @@ impl<S> PolicyStream<S> {
         }
     }
 
-    /// Holds `slot`, a permit of the listener's connection limit, until the connection is dropped.
-    pub fn with_permit(self, slot: OwnedSemaphorePermit) -> PolicyStream<S> {
-        PolicyStream { _slot: Some(slot), ..self }
+    /// Holds `slot` until the connection is dropped.
+    pub fn with_slot(self, slot: Slot) -> PolicyStream<S> {
+        self.reservation.owner().track(slot.activity);
+        PolicyStream { _slot: Some(slot.permit), ..self }
     }
 
     /// Processes bytes from the client. Returns how many leading bytes hyper may read unchanged.

@@ -113,9 +113,42 @@ fn dispatch<M: MemberApi>(
     };
 
     if request.version() != http::Version::HTTP_2 || !is_grpc {
-        return Call::boxed((server.http)(server.clone(), protocols, conn.clone(), request));
+        return serve_http(server, protocols, conn, request);
     }
     grpc(server, conn, request, RequestBody::Network)
+}
+
+/// Passes a request to the HTTP handler, and tracks whether its connection is idle.
+fn serve_http<M: MemberApi>(
+    server: &Arc<ServerState<M>>,
+    protocols: Protocols,
+    conn: &ConnectionInfo,
+    request: Request<Incoming>,
+) -> Call<M> {
+    // A request with a body is complete once the gateway starts its gRPC call.
+    let owner = conn.owner.clone();
+    if http_body::Body::is_end_stream(request.body()) {
+        owner.set_busy();
+    }
+
+    let is_http1 = request.version() != http::Version::HTTP_2;
+    let pending = (server.http)(server.clone(), protocols, conn.clone(), request);
+
+    Call::boxed(Box::pin(async move {
+        let response = pending.await;
+
+        // A longer response may not fit in the socket's buffer, and must not be cut off.
+        let is_complete = match response.body() {
+            Body::Empty => true,
+            Body::Text(text) => text.len() <= crate::response_body::CHUNK_SIZE,
+            _ => false,
+        };
+        let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+        if is_http1 && is_complete && !is_upgraded {
+            owner.set_idle();
+        }
+        response
+    }))
 }
 
 /// Starts a gRPC call. `requests` converts the HTTP body into the call's request stream.
@@ -125,6 +158,8 @@ pub(crate) fn grpc<M: MemberApi, B>(
     request: Request<B>,
     requests: impl FnOnce(B) -> RequestBody,
 ) -> Call<M> {
+    conn.owner.set_busy();
+
     let fields = GrpcHeaders::parse(request.headers());
     let content_type = match grpc_content_type(fields.content_type) {
         Ok(content_type) => content_type,

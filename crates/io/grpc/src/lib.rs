@@ -24,6 +24,7 @@ mod call;
 mod call_metrics;
 mod cancellation;
 mod concurrency;
+mod conn_limit;
 mod conn_policy;
 #[doc(hidden)]
 pub mod decoders;
@@ -55,6 +56,7 @@ mod usage;
 mod watch_ledger;
 
 pub use budget::{Account, Charge, Owner};
+pub use conn_limit::ConnectionLimit;
 pub use dispatch::{bare_token, parse_grpc_timeout};
 pub use footprint::watcher_footprint;
 pub use member_api::{Caller, ChunkStream, MemberApi, ResponseReceiver, WatchOutput, WatchStream};
@@ -62,9 +64,7 @@ pub use recovery::RecoveryApi;
 pub use relay::{BudgetedBody, Relay, RelayFuture, relay};
 pub use responses::{StreamStep, Unsent};
 pub use secure::{Security, TlsPolicy};
-pub use serve::{
-    Connection, ConnectionLimit, Diagnostics, Limits, Listener, Protocols, accept, serve,
-};
+pub use serve::{Connection, Diagnostics, Limits, Listener, Protocols, accept, serve};
 pub use slow_log::{range_text, txn_text};
 pub use spans::{Attribute, CallTracer, Span, SpanOrigin};
 pub use usage::{UsageApi, UsageRecorder};

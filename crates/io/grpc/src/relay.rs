@@ -2,6 +2,7 @@
 //! enforcement are shared with a member's client port.
 
 use crate::budget::Owner;
+use crate::conn_limit::Slot;
 use crate::conn_policy::PolicyStream;
 use crate::footprint::decoded_footprint;
 use crate::messages::{MessageReader, PREFIX_LEN};
@@ -132,12 +133,13 @@ pub async fn relay(
             relay: relay.clone(),
         };
 
+        let activity = connection.slot.activity.clone();
         let opened = match connection.stream {
             Stream::Tcp(stream) => TcpStream::from_std(stream).map(|stream| {
-                tokio::spawn(server.connect(stream, connection.security, connection.slot));
+                activity.spawn(server.connect(stream, connection.security, connection.slot));
             }),
             Stream::Unix(stream) => UnixStream::from_std(stream).map(|stream| {
-                tokio::spawn(server.connect(stream, connection.security, connection.slot));
+                activity.spawn(server.connect(stream, connection.security, connection.slot));
             }),
         };
 
@@ -155,12 +157,7 @@ struct Server<R> {
 }
 
 impl<R: Relay> Server<R> {
-    async fn connect<S: Socket>(
-        self,
-        stream: S,
-        security: Arc<crate::Security>,
-        slot: tokio::sync::OwnedSemaphorePermit,
-    ) {
+    async fn connect<S: Socket>(self, stream: S, security: Arc<crate::Security>, slot: Slot) {
         let remote = stream.remote();
         match security.accept(stream, &self.handshakes).await {
             Some(Secured::Plain(stream)) => {
@@ -178,17 +175,18 @@ impl<R: Relay> Server<R> {
         stream: S,
         is_encrypted: bool,
         remote: Option<SocketAddr>,
-        slot: tokio::sync::OwnedSemaphorePermit,
+        slot: Slot,
     ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let min_time = Some(self.limits.min_client_ping_interval());
         let (stream, cork) = tls::cork(stream);
-        let stream = PolicyStream::new(stream, min_time, remote).with_permit(slot);
+        let stream = PolicyStream::new(stream, min_time, remote).with_slot(slot);
 
         let relay = self.relay;
         let owner = stream.owner();
         let service = service_fn(move |mut request: Request<Incoming>| {
+            owner.set_busy();
             request.extensions_mut().insert(owner.clone());
             let response = relay.handle(request, is_encrypted);
             async move { Ok::<_, Infallible>(response.await) }

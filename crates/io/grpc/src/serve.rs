@@ -1,5 +1,6 @@
 //! Accepts and serves client connections, with limits and graceful shutdown.
 
+use crate::conn_limit::{ConnectionLimit, Slot};
 use crate::conn_policy::{HTTP1_HEAD_MAX, PolicyStream};
 use crate::dispatch::{ConnectionHandler, ConnectionInfo, ServerState};
 use crate::handler::HttpHandler;
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
 /// Number of bytes by which a message may exceed `--max-request-bytes` (Go etcd's
 /// `grpcOverheadBytes`).
@@ -128,7 +129,7 @@ pub struct Connection {
     pub(crate) stream: Stream,
     protocols: Protocols,
     pub(crate) security: Arc<Security>,
-    pub(crate) slot: OwnedSemaphorePermit,
+    pub(crate) slot: Slot,
 }
 
 /// A socket that is not registered with a tokio runtime yet.
@@ -154,46 +155,6 @@ impl Listener {
     }
 }
 
-/// The connection limit of a listener. Each listener has a few reserved permits, so that it stays
-/// reachable when other listeners exhaust the shared pool.
-#[derive(Clone, Debug)]
-pub struct ConnectionLimit {
-    reserved: Arc<Semaphore>,
-    shared: Arc<Semaphore>,
-}
-
-impl ConnectionLimit {
-    /// Creates a limit of `count` connections for a single listener.
-    pub fn new(count: usize) -> ConnectionLimit {
-        ConnectionLimit {
-            reserved: Arc::new(Semaphore::new(count)),
-            shared: Arc::new(Semaphore::new(0)),
-        }
-    }
-
-    /// Creates one limit for each of `listeners` listeners. They allow `count` connections in
-    /// total, but at least one each.
-    pub fn shared(count: usize, listeners: usize) -> impl Iterator<Item = ConnectionLimit> {
-        const RESERVED_MAX: usize = 8;
-        let reserved = (count / listeners.max(1)).clamp(1, RESERVED_MAX);
-        let shared = Arc::new(Semaphore::new(count.saturating_sub(reserved * listeners)));
-
-        (0..listeners).map(move |_| ConnectionLimit {
-            reserved: Arc::new(Semaphore::new(reserved)),
-            shared: shared.clone(),
-        })
-    }
-
-    async fn acquire(&self) -> io::Result<OwnedSemaphorePermit> {
-        let permit = tokio::select! {
-            biased;
-            permit = self.reserved.clone().acquire_owned() => permit,
-            permit = self.shared.clone().acquire_owned() => permit,
-        };
-        permit.map_err(io::Error::other)
-    }
-}
-
 /// Accepts connections within `limit` and distributes them round-robin to `threads`, until `stop`
 /// becomes true.
 ///
@@ -209,11 +170,6 @@ pub async fn accept(
     let security = Arc::new(security);
 
     for thread in threads.iter().cycle() {
-        let slot = tokio::select! {
-            slot = limit.acquire() => slot?,
-            _ = stop.wait_for(|stop| *stop) => break,
-        };
-
         let stream = loop {
             let stream = tokio::select! {
                 stream = listener.accept() => stream,
@@ -228,6 +184,12 @@ pub async fn accept(
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
+        };
+
+        // Accept first, because an idle connection is closed only for a client that waits.
+        let slot = tokio::select! {
+            slot = limit.acquire() => slot,
+            _ = stop.wait_for(|stop| *stop) => break,
         };
 
         let security = security.clone();
@@ -398,17 +360,19 @@ impl<M: MemberApi> Server<M> {
         stream: S,
         (protocols, security): (Protocols, Arc<Security>),
         watcher: Watcher,
-        slot: OwnedSemaphorePermit,
+        slot: Slot,
     ) {
+        let activity = slot.activity.clone();
+
         if let Security::Plain = *security {
             // Spawn a separate, smaller future that does not include the TLS handshake state.
             let conn = ConnectionInfo::plain(&stream);
-            tokio::spawn(self.clone().serve_connection(stream, protocols, conn, watcher, slot));
+            activity.spawn(self.clone().serve_connection(stream, protocols, conn, watcher, slot));
             return;
         }
 
         let server = self.clone();
-        tokio::spawn(async move {
+        activity.spawn(async move {
             let mut stop = server.state.stop.clone();
             let secured = tokio::select! {
                 secured = security.accept(stream, &server.handshakes) => secured,
@@ -435,7 +399,7 @@ impl<M: MemberApi> Server<M> {
         protocols: Protocols,
         conn: ConnectionInfo,
         watcher: Watcher,
-        slot: OwnedSemaphorePermit,
+        slot: Slot,
     ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -443,7 +407,7 @@ impl<M: MemberApi> Server<M> {
         let min_time = (!conn.is_encrypted).then(|| self.state.limits.min_client_ping_interval());
         let (stream, cork) = tls::cork(stream);
         let stream =
-            PolicyStream::new(stream, min_time, conn.remote.as_deref().copied()).with_permit(slot);
+            PolicyStream::new(stream, min_time, conn.remote.as_deref().copied()).with_slot(slot);
 
         let builder = self.builders.select(protocols, conn.is_encrypted);
         let service = ConnectionHandler {

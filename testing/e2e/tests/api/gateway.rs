@@ -57,6 +57,35 @@ fn upgraded(address: &str, path: &str) -> web::StreamingReply {
     web::open(address, "GET", path, &UPGRADE, "")
 }
 
+#[test]
+fn unfinished_requests_do_not_lock_out_new_clients() {
+    let dir = TempDir::new("unfinished-requests");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
+    launch.wrapper = vec!["sh".into(), "-c".into(), "ulimit -n 200; exec \"$0\" \"$@\"".into()];
+    let server = launch.start();
+
+    let send = |bytes: &str| {
+        let mut stream = std::net::TcpStream::connect(server.client_address()).unwrap();
+        stream.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
+        stream.write_all(bytes.as_bytes()).unwrap();
+        stream
+    };
+    let complete = "GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n";
+
+    for unfinished in [
+        "GET /version HTTP/1.1\r\n",
+        "POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{",
+        &format!("{complete}GET /ver"),
+        "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+    ] {
+        // The limit is 50 connections.
+        let _attackers: Vec<_> = (0..60).map(|_| send(unfinished)).collect();
+
+        let response = send(complete).peek(&mut [0]);
+        assert!(matches!(response, Ok(1)), "{unfinished:?}: {response:?}");
+    }
+}
+
 /// WebSockets count against the connection limit, so that they cannot exhaust the member's file
 /// descriptors.
 #[test]
