@@ -97,8 +97,8 @@ pub fn keep_alive(call: &mut Call) -> Result<(), Exit> {
         ctl.display.print(Output::KeepAlive(&response))?;
     }
 
-    match ctl.display.format {
-        Format::Simple => print_line(format!("lease {id:016x} expired or revoked.")),
-        _ => Ok(()),
+    if let Format::Simple = ctl.display.format {
+        print_line(format!("lease {id:016x} expired or revoked."))?;
     }
+    Err(Exit::with(2, api::Error::LeaseNotFound.message()))
 }

@@ -290,7 +290,6 @@ fn leases() {
         "lease timetolive zz",
         "lease keep-alive --once 1234",
         "lease keep-alive",
-        "lease keep-alive 1234",
         "lease grant -- -5",
     ]);
     // Grant one lease with Go's etcdctl and one with oxetcd's. Each has its own server, so the IDs

@@ -10,4 +10,5 @@ mod etcdutl;
 mod etcdutl_bbolt;
 mod etcdutl_cluster;
 mod etcdutl_rescue;
+mod exit_status;
 mod hints;
