@@ -7,7 +7,8 @@ use api::pb::etcdserverpb as pb;
 use sha2::{Digest as _, Sha256};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 /// Size of the SHA-256 checksum at the end of the stream, in bytes.
@@ -86,8 +87,12 @@ impl Client {
     ///
     /// # Errors
     /// Fails on a server error, an I/O error or a bad checksum. An incomplete download never
-    /// creates or replaces the file at `path`.
+    /// creates or replaces the file at `path`. A pipe or a device is written to directly.
     pub async fn save_snapshot(&self, path: &Path) -> Result<SavedSnapshot, SaveError> {
+        if let Some(mut pipe) = open_in_place(path)? {
+            return receive(self.snapshot().await?, &mut pipe, |_, _| ()).await;
+        }
+
         let mut part = path.as_os_str().to_owned();
         part.push(".part");
         let part = Path::new(&part);
@@ -122,6 +127,37 @@ impl Client {
 /// Fails if the file cannot be created.
 pub fn create(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
+}
+
+/// Opens `path` for writing if it must not be replaced by a file, because it is a pipe, a device,
+/// or a name of an open descriptor such as `/dev/stdout`. Opening a pipe waits for its reader.
+///
+/// # Errors
+/// Fails if it cannot be opened.
+pub fn open_in_place(path: &Path) -> io::Result<Option<File>> {
+    let Ok(target) = std::fs::metadata(path) else { return Ok(None) };
+
+    // Duplicate the descriptor, because a socket cannot be opened by its path.
+    if is_stdout(path) {
+        return Ok(Some(io::stdout().as_fd().try_clone_to_owned()?.into()));
+    }
+
+    let descriptors = ["/dev/fd", "/dev/stderr", "/proc/self/fd"];
+    let is_descriptor = descriptors.iter().any(|name| path.starts_with(name));
+    if target.is_dir() || (target.is_file() && !is_descriptor) {
+        return Ok(None);
+    }
+    OpenOptions::new().write(true).append(target.is_file()).open(path).map(Some)
+}
+
+/// Returns whether `path` leads to the standard output of this process.
+pub fn is_stdout(path: &Path) -> bool {
+    let stdout = io::stdout().as_fd().try_clone_to_owned().and_then(|fd| File::from(fd).metadata());
+
+    match (stdout, std::fs::metadata(path)) {
+        (Ok(stdout), Ok(target)) => (stdout.dev(), stdout.ino()) == (target.dev(), target.ino()),
+        _ => false,
+    }
 }
 
 /// Fsyncs the parent directory of `path`, which makes the file's name durable.

@@ -27,11 +27,36 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::with(5, text));
     };
 
-    // Download to a temporary file, so that `path` never holds a partial snapshot.
+    let in_place = snapshot::open_in_place(Path::new(&path)).map_err(|e| {
+        let reason = gocompat::format_os_error(&e);
+        Exit::with(5, format!("could not open {path} (open {path}: {reason})"))
+    })?;
+    let saved = match in_place {
+        Some(mut pipe) => {
+            let client = ctl.timed_if_set();
+            ctl.block_on(download(&client, endpoint, &mut pipe, Path::new(&path)))?
+        }
+        None => save_file(&ctl, &path, endpoint)?,
+    };
+
+    log::info("", "snapshot/v3_snapshot.go:121", "saved", &[("path", log_string(&path))]);
+    if snapshot::is_stdout(Path::new(&path)) {
+        return Ok(());
+    }
+
+    let mut text = format!("Snapshot saved at {path}\n");
+    if !saved.version.is_empty() {
+        text += &format!("Server version {}\n", saved.version);
+    }
+    print(text)
+}
+
+/// Downloads to a temporary file and renames it, so that `path` never holds a partial snapshot.
+fn save_file(ctl: &Ctl, path: &str, endpoint: &str) -> Result<SavedSnapshot, Exit> {
     let part = format!("{path}.part");
     let start = Instant::now();
-    let outcome = fetch(&ctl, Path::new(&part), endpoint, start).and_then(|saved| {
-        std::fs::rename(&part, &path).map_err(|e| {
+    let outcome = fetch(ctl, Path::new(&part), endpoint, start).and_then(|saved| {
+        std::fs::rename(&part, path).map_err(|e| {
             let reason = gocompat::format_os_error(&e);
             Exit::with(5, format!("could not rename {part} to {path} ({reason})"))
         })?;
@@ -44,16 +69,11 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
     let saved = outcome?;
 
     // Make the rename durable.
-    snapshot::sync_directory_of(Path::new(&path)).map_err(|e| {
+    snapshot::sync_directory_of(Path::new(path)).map_err(|e| {
         Exit::with(5, format!("sync the directory of {path}: {}", gocompat::format_os_error(&e)))
     })?;
 
-    log::info("", "snapshot/v3_snapshot.go:121", "saved", &[("path", log_string(&path))]);
-    let mut text = format!("Snapshot saved at {path}\n");
-    if !saved.version.is_empty() {
-        text += &format!("Server version {}\n", saved.version);
-    }
-    print(text)
+    Ok(saved)
 }
 
 /// Creates the file `part`, downloads a snapshot into it and syncs it.

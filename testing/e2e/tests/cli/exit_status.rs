@@ -22,3 +22,26 @@ fn keep_alive_of_a_dead_lease_fails() {
     assert_eq!(output.status.code(), Some(2));
     assert_eq!(text(&output.stdout), "lease 0000000000001234 expired or revoked.\n");
 }
+
+#[test]
+fn snapshot_is_written_to_a_pipe_instead_of_replacing_it() {
+    let dir = TempDir::new("snapshot-pipe");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let is_snapshot = |bytes: &[u8]| bytes.len() > 4096 && bytes.len() % 512 == 32;
+
+    // Use a link of our own, so that a regression cannot replace `/dev/stdout`.
+    let stdout = dir.join("stdout");
+    std::os::unix::fs::symlink("/dev/stdout", &stdout).unwrap();
+    let output = process::run(etcdctl(&server, &["snapshot", "save"]).arg(&stdout));
+    assert!(output.status.success() && is_snapshot(&output.stdout), "{}", text(&output.stderr));
+
+    let fifo = dir.join("fifo");
+    assert!(process::run(Command::new("mkfifo").arg(&fifo)).status.success());
+    let mut save = etcdctl(&server, &["snapshot", "save"]);
+    save.arg(&fifo);
+    let reader = std::thread::spawn(move || std::fs::read(fifo).unwrap());
+
+    assert!(process::run(&mut save).status.success());
+    assert!(!dir.join("fifo").is_file());
+    assert!(is_snapshot(&reader.join().unwrap()));
+}
