@@ -3,7 +3,7 @@
 //!
 //! Flags are parsed first, and `--version`, `--help` or an unknown flag returns early. If a
 //! configuration file is given, it replaces flags and environment variables. Otherwise each setting
-//! comes from its flag or its environment variable. Setting both is an error.
+//! comes from its flag or its environment variable. Setting them differently is an error.
 
 use super::removed::{REMOVED, Removed, Sources, not_applied};
 use super::table::{Config, FLAGS, Flag, IGNORED};
@@ -204,7 +204,7 @@ fn from_flags_and_env(
     // A conflict between a flag and its variable takes precedence over an invalid variable.
     let mut used: BTreeSet<&'static str> = given.clone();
     let env_result = from_env(config, given, variables, logs, &mut used);
-    check_env(given, variables, &used, logs)?;
+    check_env(config, given, variables, &used, logs)?;
     env_result?;
 
     apply_removed_settings(config, given, &used, removed, variables, logs)?;
@@ -352,19 +352,29 @@ fn from_env(
     }
 }
 
+/// Returns whether the `value` of a variable differs from what `flag` has set in `config`.
+fn contradicts_flag(config: &Config, flag: &str, value: &str) -> bool {
+    let mut with_variable = config.clone();
+    let is_valid =
+        Flag::lookup(flag).is_some_and(|flag| flag.set(&mut with_variable, value).is_ok());
+
+    !is_valid || with_variable != *config
+}
+
 fn check_env(
+    config: &Config,
     given: &BTreeSet<&'static str>,
     variables: &BTreeMap<&str, &str>,
     used: &BTreeSet<&'static str>,
     logs: &mut Vec<LogRecord>,
 ) -> Result<(), LoadError> {
-    let shadowed: BTreeSet<String> = given.iter().map(|f| flag_to_env(f)).collect();
+    let shadowed: BTreeMap<String, &str> = given.iter().map(|f| (flag_to_env(f), *f)).collect();
     let removed = REMOVED.iter().map(|removed| &removed.name);
     let known: BTreeSet<String> =
         used.iter().chain(IGNORED).chain(removed).copied().map(flag_to_env).collect();
 
     for (name, value) in variables {
-        if shadowed.contains(*name) {
+        if shadowed.get(*name).is_some_and(|flag| contradicts_flag(config, flag, value)) {
             return Err(LoadError::Conflict { variable: (*name).to_owned() });
         }
         if !name.starts_with("ETCD_") || known.contains(*name) {

@@ -64,7 +64,7 @@ fn write_introduction(out: &mut String) {
     );
     put!(
         out,
-        "* Otherwise, set either a flag or its variable. Setting both is an error. An empty \
+        "* Otherwise, set either a flag or its variable. Different values are an error. An empty \
          variable is treated as unset."
     );
     put!(
@@ -288,7 +288,7 @@ fn man_page() -> String {
         "{}",
         roff(
             "Settings come either from flags and environment variables or from a configuration \
-             file. Setting both a flag and its variable is an error."
+             file. A flag and its variable must not differ."
         )
     );
 
