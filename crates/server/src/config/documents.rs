@@ -70,7 +70,7 @@ fn write_introduction(out: &mut String) {
     put!(
         out,
         "* Durations use Go's syntax (`300ms`, `1h2m`). In the file they may also be whole \
-         nanoseconds."
+         nanoseconds, from a millisecond up."
     );
     put!(
         out,

@@ -462,10 +462,10 @@ fn yaml_parsing_matches_go() {
 
     let config = read(
         "auto-compaction-retention: ''\nlog-level: ''\nlog-format: ''\nlog-outputs: \
-         []\nauth-token: ''\ncors: ''\nhost-whitelist: ''\ncompact-hash-check-time: 5\n",
+         []\nauth-token: ''\ncors: ''\nhost-whitelist: ''\ncompact-hash-check-time: 5000000\n",
     )
     .unwrap();
-    assert_eq!(config.compact_hash_check_time, 5);
+    assert_eq!(config.compact_hash_check_time, 5_000_000);
     assert_eq!(log_settings(&config), Ok(Settings::default()));
     assert_eq!(validate(&config, &mut Vec::new()), Ok(()));
     assert_eq!(config.cors, ["*"]);

@@ -197,6 +197,10 @@ impl<'a> Reader<'a> {
             return ignored_key_warning(path, successor);
         }
 
+        if successor.is_some_and(|flag| lacks_unit(flag, value)) {
+            return missing_unit_warning(path, value);
+        }
+
         let mut text = flag_text(value).unwrap_or_else(|| value.to_string());
         // The file gives a duration in nanoseconds, but the flag's syntax requires a unit.
         if value.is_number() && successor.is_some_and(Flag::is_duration) {
@@ -226,6 +230,10 @@ impl<'a> Reader<'a> {
         value: &Value,
     ) -> Result<LogRecord, LoadError> {
         let is_security = matches!(flag.section, Section::Security | Section::Auth);
+
+        if lacks_unit(flag, value) {
+            return Ok(missing_unit_warning(path, value));
+        }
 
         // Set the value on a copy, so that it can still be rejected below.
         let mut changed = self.config.clone();
@@ -280,6 +288,22 @@ fn ignored_key_warning(path: &str, similar: Option<&Flag>) -> LogRecord {
     }
 }
 
+/// Returns whether `value` is a number for a duration that cannot be meant as nanoseconds, because
+/// the setting is useless below a millisecond.
+fn lacks_unit(flag: &Flag, value: &Value) -> bool {
+    // For these two, 0 selects a default, so a tiny value is the way to say "no delay".
+    let is_minimum = matches!(flag.name, "grpc-keepalive-min-time" | "compaction-sleep-interval");
+    let is_tiny = signed(value).is_some_and(|number| (1..1_000_000).contains(&number));
+
+    flag.is_duration() && is_tiny && !is_minimum
+}
+
+fn missing_unit_warning(key: &str, value: &Value) -> LogRecord {
+    let message = "ignoring a duration without a unit, which would mean nanoseconds; add a unit, \
+                   such as 20s";
+    LogRecord::new(Level::Warn, message).with_str("key", key).with_str("value", &value.to_string())
+}
+
 /// Sets `flag` from a configuration file value. A value whose type Go etcd would reject is accepted
 /// if it is valid command-line syntax, such as `10m` for a duration, and a warning is returned for
 /// it.
@@ -288,6 +312,10 @@ fn apply_setting_leniently(
     value: &Value,
     config: &mut Config,
 ) -> Result<Option<LogRecord>, LoadError> {
+    if lacks_unit(flag, value) {
+        return Ok(Some(missing_unit_warning(flag.file_key(), value)));
+    }
+
     let Err(failure) = apply_setting(flag, value, config) else { return Ok(None) };
 
     // The YAML parser turns an unquoted `010`, `1.10` or `no` into a number or boolean and loses

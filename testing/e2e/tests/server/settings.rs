@@ -3,6 +3,9 @@
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::Launch;
 use oxetcd_e2e::temp::TempDir;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
 fn variable_may_repeat_the_value_of_its_flag() {
@@ -12,4 +15,25 @@ fn variable_may_repeat_the_value_of_its_flag() {
     launch.env.insert("ETCD_SCRUB_INTERVAL".into(), "120s".into());
 
     launch.with_flags(&["--scrub-interval=2m"]).start();
+}
+
+#[test]
+fn duration_without_a_unit_is_ignored_with_a_warning() {
+    let dir = TempDir::new("duration-unit");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
+    let settings = format!(
+        "data-dir: {data}\nlisten-client-urls: {client}\nadvertise-client-urls: {client}\n\
+         listen-peer-urls: {peer}\nwarning-apply-duration: 20\n",
+        data = launch.data_dir.display(),
+        client = launch.client_url(),
+        peer = launch.peer_url(),
+    );
+    std::fs::write(dir.join("etcd.yml"), settings).unwrap();
+    launch.bare = true;
+    launch.flags = vec![format!("--config-file={}", dir.join("etcd.yml").display())];
+
+    let server = launch.spawn();
+
+    assert!(server.wait_for_log("ready to serve client requests", TIMEOUT), "{}", server.log());
+    assert!(server.log().contains("ignoring a duration without a unit"), "{}", server.log());
 }
