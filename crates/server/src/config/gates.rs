@@ -58,6 +58,9 @@ gates! {
     TxnModeWriteWithSharedBuffer: Beta = true,
 }
 
+/// Gates of later etcd versions for what oxetcd always does. They are accepted, and have no effect.
+const ALWAYS_ON: &[&str] = &["NonBlockingDefrag"];
+
 /// The state of all feature gates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeatureGates {
@@ -174,7 +177,9 @@ impl FeatureGates {
 }
 
 fn is_known(name: &str) -> bool {
-    matches!(name, "AllAlpha" | "AllBeta") || GATES.iter().any(|(_, known, _, _)| *known == name)
+    matches!(name, "AllAlpha" | "AllBeta")
+        || ALWAYS_ON.contains(&name)
+        || GATES.iter().any(|(_, known, _, _)| *known == name)
 }
 
 /// Returns one `--help` line per feature gate.
@@ -214,6 +219,14 @@ mod tests {
         for (gate, _, _, default) in GATES {
             assert_eq!(FeatureGates::default().enabled(*gate), *default);
         }
+    }
+
+    #[test]
+    fn gate_of_a_later_version_is_accepted() {
+        let mut gates = FeatureGates::default();
+        gates.set("NonBlockingDefrag=true").unwrap();
+
+        assert_eq!(gates, FeatureGates::default());
     }
 
     #[test]
