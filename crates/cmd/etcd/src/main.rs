@@ -16,9 +16,10 @@ use server::arch;
 use server::config::{self, Config, Invocation, LoadError, LoadedConfig};
 use server::logging::{self, Level, LogRecord, Settings};
 use server::runtime::{ExitReason, Host, Lifecycle};
+use server::systemd::{self, Startup};
 use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, mpsc};
 
 #[cfg(target_os = "linux")]
 #[global_allocator]
@@ -147,10 +148,23 @@ struct Process {
     lifecycle: Lifecycle,
     /// The signal that stopped the member.
     signal: Arc<OnceLock<i32>>,
+    /// Receives the stages of the start, if systemd supervises the process.
+    systemd: Option<mpsc::Sender<Startup>>,
+}
+
+impl Process {
+    fn report(&self, stage: Startup) {
+        if let Some(systemd) = &self.systemd {
+            // The receiver is gone once the member has been ready.
+            let _ = systemd.send(stage);
+        }
+    }
 }
 
 impl Host for Process {
     fn before_serving(&self) -> std::io::Result<()> {
+        self.report(Startup::AwaitingCluster);
+
         let termination = signals::termination()?;
         let process = self.clone();
         tokio::spawn(async move {
@@ -162,9 +176,7 @@ impl Host for Process {
     }
 
     fn on_ready(&self) {
-        if let Err(e) = server::systemd::ready() {
-            tracing::warn!(error = %e, "failed to notify systemd for readiness");
-        }
+        self.report(Startup::Ready);
     }
 }
 
@@ -192,7 +204,7 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
     }
 
     LogRecord::new(Level::Info, "Running: ").with("args", cli::command_line()).log();
-    let process = Process::default();
+    let process = Process { systemd: systemd::report_startup(), ..Process::default() };
     let host = Arc::new(process.clone());
     match server::runtime::run(config, verify, &process.lifecycle, host) {
         Ok(ExitReason::Failed(_)) => ExitCode::FAILURE,

@@ -340,10 +340,13 @@ fn server_notifies_systemd_when_ready() {
     let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
     launch.env.insert("NOTIFY_SOCKET".into(), dir.join("notify").display().to_string());
     let server = launch.start();
-    let mut message = [0; 64];
-    let length =
+
+    // A slow start is preceded by progress reports.
+    let mut message = [0; 256];
+    while !message.starts_with(b"READY=1\n") {
         socket.recv(&mut message).unwrap_or_else(|e| panic!("{e}; log:\n{}", server.log()));
-    assert_eq!(text(&message[..length]), "READY=1");
+    }
+
     assert_eq!(mode(&dir.join("data")), 0o700);
 }
 

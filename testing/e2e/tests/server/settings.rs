@@ -1,8 +1,10 @@
 //! Tests settings that Go etcd 3.7 refuses or misreads, and what a starting member tells systemd.
 
+use oxetcd_e2e::cluster;
 use oxetcd_e2e::paths::oxetcd_binary;
-use oxetcd_e2e::process::Launch;
+use oxetcd_e2e::process::{Launch, text};
 use oxetcd_e2e::temp::TempDir;
+use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -36,4 +38,29 @@ fn duration_without_a_unit_is_ignored_with_a_warning() {
 
     assert!(server.wait_for_log("ready to serve client requests", TIMEOUT), "{}", server.log());
     assert!(server.log().contains("ignoring a duration without a unit"), "{}", server.log());
+}
+
+#[test]
+fn member_that_waits_for_a_quorum_tells_systemd() {
+    let dir = TempDir::new("notify-waiting");
+    let socket = UnixDatagram::bind(dir.join("notify")).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let wait_for = |prefix: &str| loop {
+        let mut buffer = [0; 256];
+        let length = socket.recv(&mut buffer).unwrap();
+        let message = text(&buffer[..length]);
+        if message.starts_with(prefix) {
+            break message;
+        }
+        assert!(!message.starts_with("READY=1"), "the member is ready without a quorum");
+    };
+
+    let mut launches = cluster::plan(&oxetcd_binary(), dir.path(), 2);
+    launches[0].env.insert("NOTIFY_SOCKET".into(), dir.join("notify").display().to_string());
+
+    let _first = launches[0].spawn();
+    assert!(wait_for("STATUS=Waiting for a quorum").contains("\nEXTEND_TIMEOUT_USEC="));
+
+    let _second = launches[1].spawn();
+    wait_for("READY=1");
 }
