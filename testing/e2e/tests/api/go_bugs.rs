@@ -7,6 +7,7 @@ use oxetcd_e2e::process::Launch;
 use oxetcd_e2e::request::{self, Op};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
+use prost::Message as _;
 use tonic::Status;
 
 #[tokio::test]
@@ -113,4 +114,34 @@ async fn txn_that_repeats_a_large_read_fails_but_still_writes() {
         client.unary(request::RANGE, &request::get("written")).await.unwrap();
     assert_eq!(written.count, 1);
     assert!(server.memory_peak_kib() < 500 << 10, "{} KiB", server.memory_peak_kib());
+}
+
+#[tokio::test]
+async fn watch_catches_up_in_responses_that_default_clients_accept() {
+    let dir = TempDir::new("catch-up");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let client = Wire::connect(&server.client_url()).await;
+
+    // Four revisions of 1.2 MB.
+    let value = "x".repeat(100_000);
+    let puts: Vec<_> = (0..12).map(|n| request::put(&format!("k{n}"), &value).op()).collect();
+    for _ in 0..4 {
+        let txn = request::txn(vec![], puts.clone(), vec![]);
+        let _: pb::TxnResponse = client.unary(request::TXN, &txn).await.unwrap();
+    }
+
+    for prev_kv in [false, true] {
+        let create =
+            pb::WatchCreateRequest { start_revision: 1, prev_kv, ..request::watch("k", "l") };
+        let mut watch =
+            client.stream(request::WATCH, request::create(create).encode_to_vec().into(), &[]);
+
+        let mut events = 0;
+        while events < 4 * 12 {
+            let response: pb::WatchResponse = watch.next().await.unwrap().unwrap();
+            assert!(response.encoded_len() <= 4 << 20, "{} bytes", response.encoded_len());
+            assert_eq!(response.events.len() % 12, 0, "a revision was split");
+            events += response.events.len();
+        }
+    }
 }

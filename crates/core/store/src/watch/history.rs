@@ -6,11 +6,17 @@ use super::stream::WatchFilter;
 use super::{BYTES_PER_READ, Events, REVISIONS_PER_READ};
 use crate::{Change, Error, Event, History, Prev, YieldHook};
 use api::Revision;
+use prost::Message as _;
 use std::sync::Arc;
 
 /// Amount of work reported to the yield hook for looking up an event's `prev_kv`, expressed in
 /// bytes: the size of one backend page.
 const PREV_LOOKUP_COST: usize = 4 << 10;
+/// Maximum encoded size of the events of several revisions in one response. With its header, the
+/// response stays below the 4 MiB that gRPC clients accept by default.
+const RESPONSE_BYTES_MAX: usize = (4 << 20) - 1024;
+/// Maximum number of bytes that the tags, lengths and type of an event add to its key-value pairs.
+const EVENT_OVERHEAD: usize = 20;
 
 /// A history read for a group of unsynced watchers, to be run on a background thread.
 #[derive(Clone, Debug, PartialEq)]
@@ -67,42 +73,87 @@ impl HistoryJob {
         let compact_revision = history.compact_revision();
         let from = self.from.max(compact_revision);
 
-        // Encode the events that match the filter. Unless all watchers need exactly those, also
-        // keep every event, so that the hub can serve the other watchers.
-        let mut events = Encoder::default();
-        let mut unfiltered = Vec::new();
+        // Previous values usually double the size of the events.
+        let scan_bytes = if self.needs_prev_kv { BYTES_PER_READ / 2 } else { BYTES_PER_READ };
+
+        let mut batch = Batch::default();
         let mut visit = |event: Event| {
             yield_hook(event.kv().key.len() + event.kv().value.len());
 
-            let is_match = self.filter.matches(&event);
-            if self.uniform && !is_match {
+            let is_needed = !self.uniform || self.filter.matches(&event);
+            if !is_needed || batch.cut_before.is_some() {
                 return Ok(());
             }
 
             let event =
                 if self.needs_prev_kv { with_prev(history, event, yield_hook)? } else { event };
-            if is_match {
-                let message = self
-                    .filter
-                    .event_to_pb(&event)
-                    .expect("previous values are loaded if the filter requests them");
-                events.push(&message);
-            }
-            if !self.uniform {
-                unfiltered.push(event);
-            }
+            batch.push(event, &self);
             Ok(())
         };
 
-        let covered = match from <= revision {
-            true => history.scan(from, revision, REVISIONS_PER_READ, BYTES_PER_READ, &mut visit)?,
+        let scanned = match from <= revision {
+            true => history.scan(from, revision, REVISIONS_PER_READ, scan_bytes, &mut visit)?,
             false => revision,
         };
+        batch.end_revision(&self);
 
-        let changes = Change::group_by_revision(&unfiltered, yield_hook);
-        let events = events.finish();
+        let covered = batch.cut_before.map_or(scanned, |first_omitted| first_omitted - 1);
+        let changes = Change::group_by_revision(&batch.unfiltered, yield_hook);
+        let events = batch.matching.finish();
         let HistoryJob { watchers, filter, .. } = self;
         Ok(HistoryResult { watchers, changes, events, filter, covered, revision, compact_revision })
+    }
+}
+
+/// The events of a history read. They fit in one response, unless they are of a single revision.
+#[derive(Default)]
+struct Batch {
+    /// The events that match the job's filter.
+    matching: Encoder,
+    /// Every event, so that the hub can serve watchers with other filters. Empty for a uniform job.
+    unfiltered: Vec<Event>,
+    /// The events of the revision that is being read. They are not in the fields above yet.
+    current: Vec<Event>,
+    /// An upper bound of the encoded size of all these events.
+    bytes: usize,
+    has_complete_revision: bool,
+    /// The first revision that did not fit.
+    cut_before: Option<Revision>,
+}
+
+impl Batch {
+    fn push(&mut self, event: Event, job: &HistoryJob) {
+        let revision = event.kv().mod_revision;
+        if self.current.last().is_some_and(|last| last.kv().mod_revision != revision) {
+            self.end_revision(job);
+        }
+
+        self.bytes += EVENT_OVERHEAD + event.kv().encoded_len();
+        if let Prev::Some(prev) = event.prev() {
+            self.bytes += prev.encoded_len();
+        }
+
+        if self.bytes > RESPONSE_BYTES_MAX && self.has_complete_revision {
+            self.cut_before = Some(Revision(revision));
+            self.current.clear();
+        } else {
+            self.current.push(event);
+        }
+    }
+
+    fn end_revision(&mut self, job: &HistoryJob) {
+        self.has_complete_revision = true;
+
+        for event in self.current.drain(..) {
+            if job.filter.matches(&event) {
+                let message = job.filter.event_to_pb(&event);
+                self.matching
+                    .push(&message.expect("previous values are loaded if they are needed"));
+            }
+            if !job.uniform {
+                self.unfiltered.push(event);
+            }
+        }
     }
 }
 
