@@ -50,7 +50,7 @@ impl Encoder {
 }
 
 /// Returns the memory used by the events, including keys and values, in bytes.
-pub(super) fn memory_bytes(events: &[mvccpb::Event]) -> usize {
+fn memory_bytes(events: &[mvccpb::Event]) -> usize {
     let kv = |kv: &mvccpb::KeyValue| kv.key.len() + kv.value.len();
     let event = |e: &mvccpb::Event| {
         size_of::<mvccpb::Event>() + e.kv.as_ref().map_or(0, kv) + e.prev_kv.as_ref().map_or(0, kv)
@@ -86,6 +86,11 @@ impl Events {
     /// shared.
     pub(super) fn list_bytes(&self) -> usize {
         self.len * size_of::<mvccpb::Event>()
+    }
+
+    /// Returns about the size of the keys and values: [`Events::bytes`] without the list.
+    pub(super) fn data_bytes(&self) -> usize {
+        self.bytes.saturating_sub(self.list_bytes())
     }
 
     pub(super) fn len(&self) -> usize {

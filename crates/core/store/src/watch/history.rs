@@ -40,6 +40,8 @@ pub struct HistoryResult {
     /// All changes that were read, from which the hub selects events for watchers with other
     /// filters or start revisions. Empty if every watcher needs exactly `events`.
     pub(super) changes: Vec<Change>,
+    /// An upper bound of the size of the keys and values in `changes`, in bytes.
+    pub(super) changes_bytes: usize,
     /// The events that match `filter`, already encoded as protobuf to keep that work off the hub
     /// and the network threads.
     pub(super) events: Arc<Events>,
@@ -98,10 +100,16 @@ impl HistoryJob {
         batch.end_revision(&self);
 
         let covered = batch.cut_before.map_or(scanned, |first_omitted| first_omitted - 1);
-        let changes = Change::group_by_revision(&batch.unfiltered, yield_hook);
-        let events = batch.matching.finish();
-        let HistoryJob { watchers, filter, .. } = self;
-        Ok(HistoryResult { watchers, changes, events, filter, covered, revision, compact_revision })
+        Ok(HistoryResult {
+            watchers: self.watchers,
+            changes: Change::group_by_revision(&batch.unfiltered, yield_hook),
+            changes_bytes: batch.complete_bytes,
+            events: batch.matching.finish(),
+            filter: self.filter,
+            covered,
+            revision,
+            compact_revision,
+        })
     }
 }
 
@@ -116,7 +124,8 @@ struct Batch {
     current: Vec<Event>,
     /// An upper bound of the encoded size of all these events.
     bytes: usize,
-    has_complete_revision: bool,
+    /// The part of `bytes` that belongs to complete revisions.
+    complete_bytes: usize,
     /// The first revision that did not fit.
     cut_before: Option<Revision>,
 }
@@ -133,16 +142,17 @@ impl Batch {
             self.bytes += prev.encoded_len();
         }
 
-        if self.bytes > RESPONSE_BYTES_MAX && self.has_complete_revision {
+        if self.bytes > RESPONSE_BYTES_MAX && self.complete_bytes > 0 {
             self.cut_before = Some(Revision(revision));
             self.current.clear();
+            self.bytes = self.complete_bytes;
         } else {
             self.current.push(event);
         }
     }
 
     fn end_revision(&mut self, job: &HistoryJob) {
-        self.has_complete_revision = true;
+        self.complete_bytes = self.bytes;
 
         for event in self.current.drain(..) {
             if job.filter.matches(&event) {

@@ -1,6 +1,6 @@
 //! The watch hub's state machine: handles watch requests and delivers events.
 
-use super::burst::{Burst, Events, memory_bytes};
+use super::burst::{Burst, Events};
 use super::history::{HistoryJob, HistoryResult};
 use super::index::Index;
 use super::stream::{Stream, WatchFilter, Watcher};
@@ -126,13 +126,35 @@ struct CachedEvents {
 /// State shared between watchers while one history read is delivered.
 #[derive(Default)]
 struct CatchUpState {
-    /// Streams whose outbox already contains events from this history read. The keys and values are
-    /// shared, so their size is charged to each outbox only once.
-    served: BTreeSet<StreamId>,
+    /// The lists, by address, for which each stream's outbox has been charged.
+    charged_lists: BTreeSet<(StreamId, *const Events)>,
+    /// The bytes of `HistoryResult::changes` for which each stream's outbox has been charged.
+    charged_for_changes: BTreeMap<StreamId, usize>,
     /// Event lists built so far, for reuse by other watchers. The key is a watcher's starting
     /// position in `HistoryResult::changes` and its filter. `None` if a required previous value was
     /// not loaded.
     lists: BTreeMap<(usize, WatchFilter), Option<Arc<Events>>>,
+}
+
+impl CatchUpState {
+    /// Returns the bytes of keys and values that `events` adds to the outbox of `stream`.
+    ///
+    /// The job's own list is a copy. All other lists share the keys and values of `read.changes`,
+    /// so together they hold no more than those.
+    fn charge(&mut self, stream: StreamId, events: &Arc<Events>, read: &HistoryResult) -> usize {
+        let is_new_to_stream = self.charged_lists.insert((stream, Arc::as_ptr(events)));
+        if !is_new_to_stream {
+            return 0;
+        }
+        if Arc::ptr_eq(events, &read.events) {
+            return events.data_bytes();
+        }
+
+        let charged = self.charged_for_changes.entry(stream).or_default();
+        let bytes = events.data_bytes().min(read.changes_bytes - *charged);
+        *charged += bytes;
+        bytes
+    }
 }
 
 /// The events to deliver to one watcher.
@@ -588,18 +610,18 @@ impl Hub {
         // reserved slot.
         state.reserved = 0;
         for (id, events) in fragmented {
-            self.deliver((stream, id), events.to_vec(), change.revision, false, out);
+            self.deliver((stream, id), events.to_vec(), change.revision, events.data_bytes(), out);
         }
     }
 
-    /// Sends events to one watcher, fragmenting the response if needed. `shared` means that the
-    /// keys and values are already counted in the stream's outbox for another watcher.
+    /// Sends events to one watcher, fragmenting the response if needed. `data_bytes` is the size
+    /// of the keys and values for which the stream's outbox has not been charged yet.
     fn deliver(
         &mut self,
         (stream, watch_id): WatcherId,
         events: Vec<api::pb::mvccpb::Event>,
         revision: Revision,
-        shared: bool,
+        data_bytes: usize,
         out: &mut Vec<Effect>,
     ) {
         const FRAGMENT_ABOVE: usize = 512 << 10;
@@ -618,11 +640,9 @@ impl Hub {
 
         let limit = self.config.max_request_bytes.saturating_add(FRAGMENT_ABOVE);
         for part in watcher.split(response, limit) {
-            let bytes = if shared {
-                size_of_val(part.events.as_slice())
-            } else {
-                memory_bytes(&part.events)
-            };
+            // The fragments may share one buffer, which only the last of them releases.
+            let held_bytes = if part.fragment { 0 } else { data_bytes };
+            let bytes = size_of_val(part.events.as_slice()) + held_bytes;
             self.send_counted(stream, part, bytes, out);
         }
     }
@@ -748,16 +768,15 @@ impl Hub {
             self.unsynced.insert((watcher.next, watcher_id));
         }
 
-        // Send the events. An outbox counts their keys and values only for its first watcher.
         if events.len() == 0 {
             return;
         }
-        let is_first_of_stream = state.served.insert(stream);
-        let shared = !is_first_of_stream;
+
+        let data_bytes = state.charge(stream, &events, read);
         if watcher.fragment {
-            self.deliver(watcher_id, events.to_vec(), read.revision, shared, out);
+            self.deliver(watcher_id, events.to_vec(), read.revision, data_bytes, out);
         } else {
-            self.deliver_list(watcher_id, events, read.revision, shared, out);
+            self.deliver_list(watcher_id, events, read.revision, data_bytes, out);
         }
     }
 
@@ -768,7 +787,7 @@ impl Hub {
         (stream, id): WatcherId,
         events: Arc<Events>,
         revision: Revision,
-        shared: bool,
+        data_bytes: usize,
         out: &mut Vec<Effect>,
     ) {
         let header = self.header(revision);
@@ -787,7 +806,7 @@ impl Hub {
                 burst.watch_ids.push(id);
             }
             _ => {
-                state.enqueue(if shared { events.list_bytes() } else { events.bytes() });
+                state.enqueue(events.list_bytes() + data_bytes);
                 let burst = Burst { header, watch_ids: vec![id], events };
                 out.push(Effect::SendBurst { stream, burst });
             }

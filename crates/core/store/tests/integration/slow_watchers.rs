@@ -75,6 +75,52 @@ fn put(world: &mut World, n: usize) {
     }
 }
 
+fn new_hub(world: &mut World) -> Hub {
+    let (applied, _) = world.publish();
+    Hub::new(Config {
+        member_id: MemberId(1),
+        cluster_id: ClusterId(2),
+        revision: applied.revision(),
+        term: Term(1),
+        max_request_bytes: 3 << 19,
+        progress_interval_ms: 600_000,
+        outbox_max: OUTBOX_MAX,
+    })
+}
+
+/// The first watchers receive a fiftieth of each history read, and the last one all of it.
+#[test]
+fn narrow_watcher_does_not_hide_the_events_of_a_wide_one() {
+    let mut world = World::new(Options { cache_bytes: 1 << 20, ..Options::default() });
+    for n in 0..PUTS {
+        put(&mut world, n);
+    }
+    let mut hub = new_hub(&mut world);
+
+    let stream = StreamId(0);
+    let mut out = Vec::new();
+    hub.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut out);
+
+    // The first read serves only the first watcher, so the others start after that read.
+    let watches = [vec![("k1", "", 2)], vec![("k2", "", 300); 60], vec![("k", "l", 300)]];
+    for (key, range_end, start_revision) in watches.concat() {
+        let create = pb::WatchCreateRequest {
+            key: key.into(),
+            range_end: range_end.into(),
+            start_revision,
+            ..Default::default()
+        };
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        hub.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut out);
+    }
+
+    let mut transport = Transport::default();
+    transport.run_effects(&mut hub, &mut world, out);
+
+    let held = transport.held();
+    assert!((ONE_READ..OUTBOX_BYTES + ONE_READ).contains(&held), "{held} bytes are buffered");
+}
+
 /// Half of the watchers start at old revisions, and the other half fall behind new writes. Memory
 /// stays bounded while no client reads, and all events arrive once reading resumes.
 #[test]
@@ -83,17 +129,7 @@ fn slow_watchers_stay_within_memory_limit() {
     for n in 0..PUTS / 2 {
         put(&mut world, n);
     }
-    let (applied, _) = world.publish();
-
-    let mut hub = Hub::new(Config {
-        member_id: MemberId(1),
-        cluster_id: ClusterId(2),
-        revision: applied.revision(),
-        term: Term(1),
-        max_request_bytes: 3 << 19,
-        progress_interval_ms: 600_000,
-        outbox_max: OUTBOX_MAX,
-    });
+    let mut hub = new_hub(&mut world);
 
     let mut transport = Transport::default();
     for n in 0..WATCHERS {
