@@ -54,8 +54,9 @@ impl Connector for PeerConnector {
                 (None, Scheme::Http | Scheme::Https) => Box::new(tcp(&url, state.from).await?),
             };
 
-            // The name of a Unix socket may also have the form `host:port`.
-            let host = url.address().map_or(url.host.as_str(), |(host, _)| host);
+            // A Unix socket may also be named `host:port`, with any number as its port.
+            let host =
+                gocompat::split_host_port(&url.host).map_or(url.host.as_str(), |(host, _)| host);
             if url.scheme.is_tls() { state.encrypt(host, raw).await } else { Ok(raw) }
         })
     }
