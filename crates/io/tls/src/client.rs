@@ -48,6 +48,7 @@ impl Client {
             roots: if settings.skip_verify { None } else { Some(self.store.roots(&material)?) },
             material,
             host: Some(host.to_owned()),
+            is_masked: false,
             report: report.clone(),
         };
 

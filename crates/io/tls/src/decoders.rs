@@ -49,6 +49,7 @@ impl ChainVerifier {
                 material: Arc::default(),
                 roots: Some(self.0.clone()),
                 host,
+                is_masked: false,
                 report: Arc::default(),
             };
             verifier.verify(&leaf.into(), &others, now).is_ok()

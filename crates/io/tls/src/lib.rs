@@ -14,6 +14,7 @@
 //! | `verify` | authenticating the other side: chain, then allow lists and revocation |
 //! | `server` · `client` · `limiter` | handshakes, and per-thread limits on them |
 //! | `cork` | coalescing writes into fewer system calls and TLS records |
+//! | `sni` | accepting server names that are not host names |
 //! | `address` | checking a peer's certificate against its source address |
 //! | `self_signed` | certificates for `--auto-tls` |
 //! | `errors` | Go's error messages, which scripts match on |
@@ -37,6 +38,7 @@ pub mod pem;
 mod self_signed;
 mod server;
 mod settings;
+mod sni;
 mod store;
 mod verify;
 mod x509;
@@ -51,6 +53,7 @@ pub use material::read_cert_summary;
 pub use self_signed::{SelfSignedCert, self_signed_cert};
 pub use server::{Rejected, Server, ServerStream, peer_cert_names};
 pub use settings::{Settings, Version};
+pub use sni::MaskedStream;
 pub use store::{CertStore, Expiry};
 pub use tokio_rustls::rustls::pki_types::ServerName;
 pub use x509::{CertNames, CertSummary};

@@ -2,18 +2,19 @@
 
 use crate::errors::format_error;
 use crate::limiter::{Evicted, HandshakeLimiter};
+use crate::sni::{self, MaskedStream};
 use crate::store::CertStore;
 use crate::verify::{Verifier, VerifyReport};
 use crate::x509::{CertNames, Certificate};
 use rustls::ServerConfig;
-use rustls::server::{Acceptor, NoServerSessionStorage};
+use rustls::server::NoServerSessionStorage;
 use rustls::sign::SingleCertAndKey;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
-use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
+use tokio_rustls::StartHandshake;
 
 /// Timeout of the whole handshake, as in Go etcd.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,7 +24,7 @@ const EVICTED_MESSAGE: &str =
     "closed idle connection: too many connections have not started a TLS handshake";
 
 /// An encrypted connection to a client.
-pub type ServerStream<S> = tokio_rustls::server::TlsStream<S>;
+pub type ServerStream<S> = tokio_rustls::server::TlsStream<MaskedStream<S>>;
 
 /// A TLS acceptor that always uses the current certificate files.
 #[derive(Debug)]
@@ -61,18 +62,27 @@ impl Server {
         let server = Server { store, protocols };
 
         // Build a configuration once, so that an error is reported before the first connection.
-        server.config(&Arc::default())?;
+        server.config(&Arc::default(), false)?;
         Ok(server)
     }
 
-    fn config(&self, report: &Arc<VerifyReport>) -> Result<Arc<ServerConfig>, String> {
+    /// Returns the configuration of one handshake. For `is_masked`, see the `sni` module.
+    fn config(
+        &self,
+        report: &Arc<VerifyReport>,
+        is_masked: bool,
+    ) -> Result<Arc<ServerConfig>, String> {
+        let mut provider = self.store.provider().clone();
+        if is_masked {
+            provider = Arc::new(sni::unmasking_provider(&provider));
+        }
+
         let settings = self.store.settings();
-        let provider = self.store.provider();
         let material = self.store.material();
         let server_cert =
             material.server_cert.clone().ok_or("KeyFile and CertFile are not presented")?;
 
-        let builder = ServerConfig::builder_with_provider(provider.clone())
+        let builder = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&settings.versions())
             .map_err(|e| e.to_string())?;
         let builder = if settings.requires_client_cert() {
@@ -82,6 +92,7 @@ impl Server {
                 material,
                 roots,
                 host: None,
+                is_masked,
                 report: report.clone(),
             };
             builder.with_client_cert_verifier(Arc::new(verifier))
@@ -145,14 +156,17 @@ impl Server {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let first =
-            limiter.await_first_message(LazyConfigAcceptor::new(Acceptor::default(), stream)).await;
-        let start: StartHandshake<S> =
-            first.map_err(|Evicted| io::Error::other(EVICTED_MESSAGE))??;
-        *server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
+        let first = limiter.await_first_message(sni::read_hello(stream)).await;
+        let (hello, stream) = first.map_err(|Evicted| io::Error::other(EVICTED_MESSAGE))??;
+        *server_name = hello.client_hello().server_name().unwrap_or_default().to_owned();
 
-        let config = self.config(report).map_err(io::Error::other)?;
-        limiter.run(start.into_stream(config)).await
+        let config = self.config(report, stream.is_masked()).map_err(io::Error::other)?;
+        let start = StartHandshake::from_parts(hello, stream);
+        let mut encrypted = limiter.run(start.into_stream(config)).await?;
+
+        let (stream, _) = encrypted.get_mut();
+        stream.end_handshake();
+        Ok(encrypted)
     }
 }
 

@@ -6,6 +6,7 @@ use crate::client::HandshakeErrorKind;
 use crate::keys::{KeyType, SCHEMES};
 use crate::material::{Material, Roots};
 use crate::settings::Settings;
+use crate::sni;
 use crate::x509::{self, CertSummary, Certificate, Usage, VerifyError};
 use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -61,6 +62,8 @@ pub(crate) struct Verifier {
     pub roots: Option<Arc<Roots>>,
     /// The host that a server's certificate must be valid for. `None` when verifying a client.
     pub host: Option<String>,
+    /// Whether rustls has read a masked ClientHello (see the `sni` module).
+    pub is_masked: bool,
     pub report: Arc<VerifyReport>,
 }
 
@@ -193,6 +196,10 @@ impl ClientCertVerifier for Verifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        // In TLS 1.2, a client signs the handshake messages themselves, not their hash.
+        if self.is_masked {
+            return self.verify_signature(&sni::unmask(message), leaf, signed, false);
+        }
         self.verify_signature(message, leaf, signed, false)
     }
 

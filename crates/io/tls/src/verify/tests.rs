@@ -39,6 +39,7 @@ fn verify_case(roots: &[&str], chain: &[&str], host: &str, allow: &str) -> Strin
         material: Arc::default(),
         roots: Some(Arc::new(roots)),
         host: Some(host.to_owned()).filter(|host| !host.is_empty()),
+        is_masked: false,
         report: Arc::default(),
     };
 

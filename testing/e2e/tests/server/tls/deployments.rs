@@ -229,6 +229,38 @@ fn a_client_may_offer_only_p521_for_key_exchange() {
     }
 }
 
+/// grpcio sends its `grpc.ssl_target_name_override` as the server name, port included.
+#[test]
+fn server_name_need_not_be_a_host_name() {
+    if Command::new("openssl").arg("version").output().is_err() {
+        return oxetcd_e2e::skipped!("openssl is not installed");
+    }
+
+    let pki = Pki::new("tls-sni");
+    let variants = [
+        "-tls1_3",
+        "-tls1_2",
+        // The server lacks the first group, so it asks for a second ClientHello.
+        "-tls1_3 -groups X448:X25519",
+        "-tls1_3 -ciphersuites TLS_AES_128_GCM_SHA256",
+    ];
+
+    for server in servers(&pki, pki.server_flags()) {
+        for name in ["localhost:2379", "[::1]:2379", "a b", "10.0.0.256"] {
+            for variant in variants {
+                let mut command = Command::new("openssl");
+                command.args(["s_client", "-quiet", "-connect", &server.client_address()]);
+                command.args(["-servername", name]).args(variant.split(' '));
+                command.args(pki.client.flags("cert", "key"));
+                let output = run_with_input(&mut command, b"GET /version HTTP/1.0\r\n\r\n");
+
+                let is_served = text(&output.stdout).contains("etcdserver");
+                assert!(is_served, "{name} {variant}: {}", text(&output.stderr));
+            }
+        }
+    }
+}
+
 /// Adds `<octal permissions> <path>` to `modes` for every file and directory under `dir`. Names
 /// that start with a digit, such as WAL segments, vary and are replaced by their extension.
 fn list_modes(dir: &Path, prefix: &str, modes: &mut BTreeSet<String>) {
