@@ -406,6 +406,11 @@ fn extract_image(image: &Path, dir: &TempDir, to: &Path) -> Value {
     let layers = manifest["layers"].as_array().expect("expected a JSON array");
     let docker = &json("manifest.json")[0];
     assert_eq!(docker["Config"], blob(&manifest["config"]));
+
+    // etcd-operator reads the tag as an etcd version.
+    let tag = docker["RepoTags"][0].as_str().expect("expected a JSON string");
+    assert!(tag.starts_with("localhost/etcd:3.7.5-oxetcd."), "{tag}");
+
     for (n, layer) in layers.iter().enumerate() {
         let path = blob(layer);
         assert_eq!(docker["Layers"][n], path);
