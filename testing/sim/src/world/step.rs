@@ -86,8 +86,13 @@ impl World {
         for op in pending {
             self.complete_op(op);
         }
+
+        // A read can crash the member, and the remaining outputs are lost with it.
+        let crashes = self.report.crashes;
         for output in outputs {
-            self.deliver(output)?;
+            if self.report.crashes == crashes {
+                self.deliver(output)?;
+            }
         }
 
         if let (Some(streams), Some(member)) = (&mut self.streams, &self.member) {
