@@ -715,10 +715,14 @@ fn partial_range<R: RecordReader>(
 ) -> Result<PartialRange, R::Error> {
     let (mut part, found) = find(&state.keys, records, r, at);
 
-    // A sort by value holds all values, whatever it returns. See `metadata` for old revisions.
-    let keys_only = r.keys_only && !sorts_by_value(r);
-    let loads_records = !keys_only || !newest;
-    size.add(&found, keys_only, loads_records).map_err(Error::from)?;
+    if sorts_by_value(r) {
+        part.response.kvs = load_sorted_by_value(records, r, &found, size)?;
+        return Ok(part);
+    }
+
+    // See `metadata` for why a keys-only read of an old revision may load records.
+    let loads_records = !r.keys_only || !newest;
+    size.add(&found, r.keys_only, loads_records).map_err(Error::from)?;
 
     part.response.kvs = load_pairs(state, records, r, found, newest)?;
     Ok(part)
@@ -753,7 +757,7 @@ fn find<'a, R: RecordReader>(
     found.retain(|(_, item)| passes_filters(r, item));
     response.more = limit.is_some_and(|limit| found.len() > limit);
 
-    // The index has no values, so `load_pairs` sorts by value after it has loaded them.
+    // The index has no values, so a sort by value must wait until they are loaded.
     if !sorts_by_value(r) {
         sort_found(&mut found, r);
         found.truncate(limit.unwrap_or(usize::MAX));
@@ -800,7 +804,36 @@ fn sort_found(found: &mut Found<'_>, r: &pb::RangeRequest) {
     }
 }
 
-/// Returns the key-value pairs of the response for `found`.
+/// Returns the key-value pairs of a range that sorts by value. `found` must be in key order.
+fn load_sorted_by_value<R: RecordReader>(
+    records: &R,
+    r: &pb::RangeRequest,
+    found: &Found<'_>,
+    size: &mut ResponseSize,
+) -> Result<Vec<KeyValue>, R::Error> {
+    // The sort holds all values at once, but only those within the limit stay in the response.
+    size.add_sorted(found).map_err(Error::from)?;
+
+    let mut kvs = load_all(records, found.clone())?;
+    kvs.sort_by(
+        |a, b| if is_descending(r) { b.value.cmp(&a.value) } else { a.value.cmp(&b.value) },
+    );
+    kvs.truncate(limit(r).unwrap_or(usize::MAX));
+    kvs.shrink_to_fit();
+
+    let position = |kv: &KeyValue| found.partition_point(|(key, _)| *key < kv.key.as_ref());
+    let kept: Found<'_> = kvs.iter().map(|kv| found[position(kv)]).collect();
+    size.add(&kept, r.keys_only, true).map_err(Error::from)?;
+
+    if r.keys_only {
+        for kv in &mut kvs {
+            kv.value = Bytes::new();
+        }
+    }
+    Ok(kvs)
+}
+
+/// Returns the key-value pairs of any other range.
 fn load_pairs<R: RecordReader>(
     state: &Applied,
     records: &R,
@@ -808,21 +841,6 @@ fn load_pairs<R: RecordReader>(
     found: Found<'_>,
     newest: bool,
 ) -> Result<Vec<KeyValue>, R::Error> {
-    if sorts_by_value(r) {
-        let mut kvs = load_all(records, found)?;
-        kvs.sort_by(
-            |a, b| if is_descending(r) { b.value.cmp(&a.value) } else { a.value.cmp(&b.value) },
-        );
-        kvs.truncate(limit(r).unwrap_or(usize::MAX));
-
-        if r.keys_only {
-            for kv in &mut kvs {
-                kv.value = Bytes::new();
-            }
-        }
-        return Ok(kvs);
-    }
-
     if !r.keys_only {
         return load_all(records, found);
     }

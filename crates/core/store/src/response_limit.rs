@@ -39,6 +39,8 @@ const fn exhausted(text: &'static str) -> api::Error {
 pub(crate) struct ResponseSize {
     bytes: usize,
     repeated_bytes: usize,
+    /// Size of the records that were loaded to be sorted by value, whether or not they were kept.
+    sorted_bytes: usize,
     /// Number of ranges that have been added.
     ranges: usize,
     /// Size of the records that were read for the pairs.
@@ -78,8 +80,20 @@ impl ResponseSize {
         if self.is_exceeded() { Err(TOO_LARGE) } else { Ok(()) }
     }
 
+    /// Adds the records that a range is about to load in order to sort them by value. Those that
+    /// it keeps must then be passed to [`ResponseSize::add`].
+    ///
+    /// # Errors
+    /// [`TOO_LARGE`] if all sorts together exceed the size of the largest response.
+    pub fn add_sorted(&mut self, found: &[(&[u8], Item)]) -> Result<(), api::Error> {
+        self.sorted_bytes += found.iter().map(|(_, item)| item.size as usize).sum::<usize>();
+
+        if self.is_exceeded() { Err(TOO_LARGE) } else { Ok(()) }
+    }
+
     pub fn is_exceeded(&self) -> bool {
-        self.bytes > RESPONSE_BYTES_MAX || self.repeated_bytes > REPEATED_BYTES_MAX
+        self.bytes.max(self.sorted_bytes) > RESPONSE_BYTES_MAX
+            || self.repeated_bytes > REPEATED_BYTES_MAX
     }
 
     /// Returns the size of the pairs, in bytes.
@@ -105,6 +119,15 @@ mod tests {
         let admitted = (0..).take_while(|n| size.add(&[record(*n)], false, true).is_ok());
 
         assert_eq!(admitted.count(), 2047);
+    }
+
+    #[test]
+    fn sorted_records_are_limited_even_if_none_is_kept() {
+        let mut size = ResponseSize::default();
+        let admitted = (0..).take_while(|_| size.add_sorted(&[record(1)]).is_ok());
+
+        assert_eq!(admitted.count(), 2047);
+        assert!(size.is_exceeded());
     }
 
     #[test]
