@@ -131,10 +131,9 @@ fn slow_watchers_stay_within_memory_limit() {
     }
     let mut hub = new_hub(&mut world);
 
-    let mut transport = Transport::default();
+    let mut out = Vec::new();
     for n in 0..WATCHERS {
         let stream = StreamId(n % STREAMS);
-        let mut out = Vec::new();
         if n < STREAMS {
             hub.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut out);
         }
@@ -147,15 +146,13 @@ fn slow_watchers_stay_within_memory_limit() {
         };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         hub.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut out);
-        transport.run_effects(&mut hub, &mut world, out);
+
+        // The client reads the `created` response, and no other.
+        out.retain(|effect| !matches!(effect, Effect::Send { .. }));
+        hub.handle(Input::Credit { stream, n: 1 }, &mut out);
     }
 
-    // The clients read the `created` responses and then stop reading.
-    let mut out = Vec::new();
-    for (stream, waiting) in &mut transport.waiting {
-        let created = waiting.extract_if(.., |response| response.created).count();
-        hub.handle(Input::Credit { stream: *stream, n: created }, &mut out);
-    }
+    let mut transport = Transport::default();
     transport.run_effects(&mut hub, &mut world, out);
 
     let limit = STREAMS as usize * (OUTBOX_BYTES + ONE_READ);
