@@ -68,8 +68,8 @@ impl ScriptSession {
         session
     }
 
-    /// Waits until the server reports storage version 3.7.0. Go etcd does so only several seconds
-    /// after startup.
+    /// Waits until the server's storage version is that of its release. In Go etcd, that takes
+    /// several seconds after startup.
     ///
     /// # Panics
     /// Panics on timeout.
@@ -79,10 +79,10 @@ impl ScriptSession {
             let status: Result<pb::StatusResponse, Status> =
                 self.wire.unary(request::STATUS, &pb::StatusRequest {}).await;
             match status {
-                Ok(status) if status.storage_version == "3.7.0" => return,
+                Ok(status) if status.storage_version.get(..3) == status.version.get(..3) => return,
                 other => assert!(
                     Instant::now() < deadline,
-                    "storage version did not reach 3.7.0: {other:?}"
+                    "storage version did not reach the release: {other:?}"
                 ),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -170,12 +170,7 @@ impl ScriptSession {
     }
 
     /// Records a request and a response given as plain text.
-    pub fn record_text(&mut self, request: String, mut response: String, ignored_fields: &[&str]) {
-        // Go etcd 3.7 leaves out the lease in a keys-only read (see docs/COMPAT.md).
-        if request.contains("keys_only: true") {
-            response = mask_number(&response, "lease").replace(" lease: N", " lease: 0");
-        }
-
+    pub fn record_text(&mut self, request: String, response: String, ignored_fields: &[&str]) {
         let (request, response) =
             (self.normalize(request, ignored_fields), self.normalize(response, ignored_fields));
         self.entries.push(Entry { request, response });
@@ -237,7 +232,7 @@ pub fn differences(theirs: &[Entry], ours: &[Entry]) -> String {
             found += 1;
             break;
         }
-        if go.response != own.response {
+        if comparable_with_3_7(go) != comparable_with_3_7(own) {
             found += 1;
             let (go_shown, own_shown) = (truncate(&go.response), truncate(&own.response));
             let _ = writeln!(
@@ -255,6 +250,16 @@ pub fn differences(theirs: &[Entry], ours: &[Entry]) -> String {
         let _ = writeln!(out, "{found} of {} responses differ", theirs.len());
     }
     out
+}
+
+/// Returns the response without the lease of a keys-only read, which Go etcd 3.7 leaves out (see
+/// docs/COMPAT.md).
+fn comparable_with_3_7(entry: &Entry) -> String {
+    if entry.request.contains("keys_only: true") {
+        mask_number(&entry.response, "lease").replace(" lease: N", " lease: 0")
+    } else {
+        entry.response.clone()
+    }
 }
 
 fn truncate(text: &str) -> &str {

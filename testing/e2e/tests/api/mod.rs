@@ -6,5 +6,6 @@ mod gateway;
 mod go_bugs;
 mod go_etcdctl;
 mod health;
+mod previous_release;
 mod streams;
 mod wire_format;
