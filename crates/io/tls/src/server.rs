@@ -63,6 +63,8 @@ impl Server {
 
         // Build a configuration once, so that an error is reported before the first connection.
         server.config(&Arc::default(), false)?;
+
+        server.store.poll_revocations();
         Ok(server)
     }
 

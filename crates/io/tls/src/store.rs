@@ -2,6 +2,9 @@
 //! changed. A certificate and its key take effect only if they match. All other files are
 //! independent, so that a missing CA file, for example, does not hold back a revocation.
 //!
+//! A server with a revocation list also checks its files every second. Otherwise it would miss a
+//! list that is installed and then lost between two handshakes, and go on using an older one.
+//!
 //! Go etcd reads the certificate and key separately on each handshake, and the CAs only once.
 //! There, replacing a certificate before its key breaks handshakes, and a new CA requires a restart
 //! (etcd#11555).
@@ -14,7 +17,7 @@ use crate::x509::{CertNames, Certificate};
 use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 /// A warning is logged when a loaded certificate expires in fewer than this many days.
@@ -23,6 +26,8 @@ const DAY_S: u64 = 86_400;
 /// Interval between retries of a failed reload when the files have not changed, because the read
 /// error may have been transient.
 const RELOAD_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the files are checked without a handshake.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// TLS settings with the current contents of their files, which are reloaded when they change.
 #[derive(Debug)]
@@ -34,6 +39,7 @@ pub struct CertStore {
     current: Mutex<Current>,
     reloads: AtomicU64,
     failed_reloads: AtomicU64,
+    polling: Once,
 }
 
 #[derive(Debug)]
@@ -93,7 +99,31 @@ impl CertStore {
             current: Mutex::new(current),
             reloads: AtomicU64::new(0),
             failed_reloads: AtomicU64::new(0),
+            polling: Once::new(),
         }))
+    }
+
+    /// Starts a thread that reloads changed files until the store is dropped. Does nothing without
+    /// a revocation list, or if called again.
+    pub(crate) fn poll_revocations(self: &Arc<Self>) {
+        if self.settings.crl.is_empty() {
+            return;
+        }
+
+        let store = Arc::downgrade(self);
+        let poll = move || {
+            while let Some(store) = store.upgrade() {
+                store.material();
+                drop(store);
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        };
+
+        self.polling.call_once(|| {
+            if let Err(error) = std::thread::Builder::new().name("tls-reload".into()).spawn(poll) {
+                tracing::warn!(%error, "TLS files will be reloaded only by handshakes");
+            }
+        });
     }
 
     pub(crate) fn settings(&self) -> &Settings {

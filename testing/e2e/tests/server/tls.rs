@@ -450,6 +450,21 @@ fn revocation_takes_effect_while_other_tls_files_are_broken() {
 }
 
 #[test]
+fn revocation_outlives_its_file_without_a_handshake_in_between() {
+    let pki = Pki::new("tls-lost-crl");
+    let list = pki.ca.revoke("clients", &[]);
+    let flags = [pki.server_flags(), vec![format!("--client-crl-file={}", list.display())]];
+    let server = pki.launch(&oxetcd_binary(), "data", &flags.concat()).start();
+
+    pki.ca.revoke("clients", &[&pki.client]);
+    assert_logged(&server, "reloaded TLS files");
+    std::fs::remove_file(list).unwrap();
+
+    let flags = pki.client_flags(&pki.client);
+    assert_connection_fails(&our_etcdctl(), pki.dir.path(), &server.client_url(), &flags, "get a");
+}
+
+#[test]
 fn crl_and_allowed_hostname_reject_clients() {
     oxetcd_e2e::long_test!();
     let pki = Pki::new("tls-revoked");
