@@ -15,8 +15,15 @@ const FILE_MAX: u64 = 8 << 20;
 /// Maximum size in bytes of a revocation list, enough for about a million entries.
 pub(crate) const CRL_MAX: u64 = 64 << 20;
 
-/// The contents of the files that cannot be read twice, by path.
-static STREAMS: Mutex<BTreeMap<String, Vec<u8>>> = Mutex::new(BTreeMap::new());
+/// What each path was when it was first read.
+static SOURCES: Mutex<BTreeMap<String, Source>> = Mutex::new(BTreeMap::new());
+
+#[derive(Clone)]
+enum Source {
+    RegularFile,
+    /// A file that cannot be read twice, with its contents.
+    Stream(Vec<u8>),
+}
 
 /// Returns the contents of a certificate or key file of at most 8 MiB. A pipe returns the same
 /// contents on every call.
@@ -28,8 +35,14 @@ pub fn read_file(path: &str) -> Result<Vec<u8>, String> {
 }
 
 pub(crate) fn read_limited(path: &str, max: u64) -> Result<Vec<u8>, String> {
-    if let Some(bytes) = STREAMS.lock().get(path) {
-        return Ok(bytes.clone());
+    let known = SOURCES.lock().get(path).cloned();
+    match known {
+        Some(Source::Stream(bytes)) => return Ok(bytes),
+        // Opening a FIFO would block the handshake that reloads it, and all later ones.
+        Some(Source::RegularFile) if std::fs::metadata(path).is_ok_and(|m| !m.is_file()) => {
+            return Err(format!("{path} is no longer a regular file"));
+        }
+        Some(Source::RegularFile) | None => {}
     }
 
     let failed = |operation: &str, e: std::io::Error| {
@@ -45,9 +58,8 @@ pub(crate) fn read_limited(path: &str, max: u64) -> Result<Vec<u8>, String> {
         return Err(format!("{path} has more than {max} bytes"));
     }
 
-    if is_stream {
-        STREAMS.lock().insert(path.to_owned(), bytes.clone());
-    }
+    let source = if is_stream { Source::Stream(bytes.clone()) } else { Source::RegularFile };
+    SOURCES.lock().insert(path.to_owned(), source);
     Ok(bytes)
 }
 

@@ -65,6 +65,20 @@ async fn v1_certificate_from_untrusted_ca_is_rejected() {
     );
 }
 
+#[tokio::test]
+async fn file_that_becomes_a_fifo_does_not_block_handshakes() {
+    let dir = TempDir::new();
+    let trusted_ca = dir.put("ca.crt", "ca.crt");
+    let settings = Settings { trusted_ca: trusted_ca.clone(), ..pair("server") };
+    let server = CertStore::open(settings).unwrap();
+
+    std::fs::remove_file(&trusted_ca).unwrap();
+    assert!(std::process::Command::new("mkfifo").arg(&trusted_ca).status().unwrap().success());
+
+    handshake(&server, pair("one")).await.unwrap();
+    assert!(server.reload_error().unwrap().ends_with("is no longer a regular file"));
+}
+
 struct TempDir(PathBuf);
 
 impl TempDir {
