@@ -82,6 +82,7 @@ struct OwnerState {
     sent: AtomicU64,
     delayed_reads: Arc<tokio::sync::Mutex<()>>,
     lease_lists: OnceLock<Arc<Semaphore>>,
+    copying_puts: OnceLock<Arc<tokio::sync::Mutex<()>>>,
     last_user: crate::usage::LastUser,
     /// Unset if the connection counts against no connection limit.
     activity: OnceLock<Arc<Activity>>,
@@ -185,6 +186,11 @@ impl Owner {
     /// before any of them can be counted.
     pub(crate) fn lease_lists(&self) -> Arc<Semaphore> {
         self.0.lease_lists.get_or_init(|| Arc::new(Semaphore::new(32))).clone()
+    }
+
+    /// Returns the lock behind which the connection's [`crate::copying_puts`] wait.
+    pub(crate) fn copying_puts(&self) -> Arc<tokio::sync::Mutex<()>> {
+        self.0.copying_puts.get_or_init(Arc::default).clone()
     }
 
     fn is_evicted(&self) -> bool {

@@ -12,6 +12,7 @@
 
 use crate::call_metrics::CallMetrics;
 use crate::cancellation::Cancellation;
+use crate::copying_puts;
 use crate::dispatch::ServerState;
 use crate::footprint::decoded_footprint;
 use crate::handler::HttpFuture;
@@ -348,6 +349,11 @@ impl<M: MemberApi> ActiveCall<M> {
         match request {
             member::Request::LeaseTimeToLive(r) if r.keys => self.list_leases(caller, request),
             member::Request::LeaseLeases(_) => self.list_leases(caller, request),
+            _ if copying_puts::permits_for(&request) > 0 => {
+                let services = self.server.services.clone();
+                let owner = self.messages.owner();
+                Step::AwaitingMember(copying_puts::call(services, owner, caller, request), None)
+            }
             _ => Step::AwaitingMember(self.server.services.call(caller, request), reader),
         }
     }

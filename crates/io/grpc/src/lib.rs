@@ -26,6 +26,7 @@ mod cancellation;
 mod concurrency;
 mod conn_limit;
 mod conn_policy;
+mod copying_puts;
 #[doc(hidden)]
 pub mod decoders;
 mod dispatch;

@@ -298,13 +298,16 @@ impl ApplyJob {
             && let Some(entry) = self.entries.pop_front_if(|entry| entry.kind == EntryKind::Normal)
         {
             let read_before = self.store.response_bytes();
+            let written_before = self.store.counts().put_bytes;
             let Some(result) = self.apply(&entry)? else {
                 self.entries.push_front(entry);
                 break;
             };
 
             cost += 1 + result.deleted / KEYS_PER_ENTRY;
-            bytes += entry.data.len();
+            // A put with `ignore_value` writes more than its entry holds.
+            let written = self.store.counts().put_bytes - written_before;
+            bytes += entry.data.len().max(written as usize);
             // Responses count against their clients' memory only once the job has ended.
             bytes += (self.store.response_bytes() - read_before) as usize;
 

@@ -10,7 +10,7 @@ use oxetcd_e2e::frames::{
 };
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Server};
-use oxetcd_e2e::request;
+use oxetcd_e2e::request::{self, Op as _};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use prost::Message;
@@ -259,6 +259,34 @@ async fn unread_lists_of_lease_keys_take_bounded_memory() {
     std::iter::from_fn(|| stalled.receive()).filter(|frame| frame.kind == DATA).nth(399);
     let peak_mib = server.memory_peak_kib() >> 10;
     assert!(peak_mib < 2800, "3200 MiB of responses made the member grow to {peak_mib} MiB");
+}
+
+/// Each Txn has 1 KB, and copies 100 values of 100 KB.
+#[tokio::test]
+async fn small_transactions_that_copy_values_stop_at_the_quota() {
+    let dir = TempDir::new("copied-values");
+    let launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
+    let server = launch.with_flags(&["--quota-backend-bytes=32000000"]).start();
+    let client = Wire::connect(&server.client_url()).await;
+
+    let mut copies = Vec::new();
+    for key in (0..100).map(|n| n.to_string()) {
+        let put = request::put(&key, &"v".repeat(100_000));
+        let _: pb::PutResponse = client.unary(request::PUT, &put).await.unwrap();
+        copies.push(pb::PutRequest { ignore_value: true, ..request::put(&key, "") }.op());
+    }
+    let txn = request::txn(vec![], copies, vec![]).encode_to_vec();
+
+    let mut connection = RawConnection::open(&server.client_address());
+    let frames = |id| [call(id, request::TXN, &[]), message_frames(id, false, &txn, true)].concat();
+    connection.send(&(1..100).step_by(2).flat_map(frames).collect::<Vec<u8>>());
+    for _ in 0..50 {
+        connection.until(|frame| frame.ends_stream());
+    }
+
+    let copied: pb::RangeResponse = client.unary(request::RANGE, &request::get("0")).await.unwrap();
+    let applied = copied.kvs[0].version - 1;
+    assert!((1..8).contains(&applied), "{applied} of 50 transactions were applied");
 }
 
 /// Opens 300 streams whose headers each reference a 4,000-byte HPACK dynamic table entry 1,000
