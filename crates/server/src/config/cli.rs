@@ -354,6 +354,11 @@ fn from_env(
 
 /// Returns whether the `value` of a variable differs from what `flag` has set in `config`.
 fn contradicts_flag(config: &Config, flag: &str, value: &str) -> bool {
+    // An empty variable sets nothing.
+    if value.is_empty() {
+        return false;
+    }
+
     let mut with_variable = config.clone();
     let is_valid =
         Flag::lookup(flag).is_some_and(|flag| flag.set(&mut with_variable, value).is_ok());

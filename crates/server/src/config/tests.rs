@@ -102,6 +102,7 @@ fn invalid_flags_return_go_errors() {
 fn flag_conflicts_with_its_env_var() {
     let l = loaded("--name=a", &[("ETCD_NAME", "b")]);
     assert_eq!(l.failure, Some(LoadError::Conflict { variable: "ETCD_NAME".into() }));
+    assert_eq!(loaded("--name=a", &[("ETCD_NAME", "")]).failure, None);
 
     let l =
         loaded("--name=a", &[("ETCD_DATA_DIR", "d"), ("ETCD_WAL_DIR", ""), ("ETCD_NONSENSE", "1")]);
