@@ -105,8 +105,9 @@ impl Owner {
         self.0.activity.get_or_init(|| activity);
     }
 
-    /// See [`Activity::set_busy`].
-    pub(crate) fn set_busy(&self) {
+    /// Records that a request has arrived, so that the connection is not closed as idle at the
+    /// connection limit.
+    pub fn set_busy(&self) {
         if let Some(activity) = self.0.activity.get() {
             activity.set_busy();
         }

@@ -125,7 +125,7 @@ fn serve_http<M: MemberApi>(
     conn: &ConnectionInfo,
     request: Request<Incoming>,
 ) -> Call<M> {
-    // A request with a body is complete once the gateway starts its gRPC call.
+    // A request with a body is complete once its first gRPC message has been read.
     let owner = conn.owner.clone();
     if http_body::Body::is_end_stream(request.body()) {
         owner.set_busy();
@@ -158,8 +158,6 @@ pub(crate) fn grpc<M: MemberApi, B>(
     request: Request<B>,
     requests: impl FnOnce(B) -> RequestBody,
 ) -> Call<M> {
-    conn.owner.set_busy();
-
     let fields = GrpcHeaders::parse(request.headers());
     let content_type = match grpc_content_type(fields.content_type) {
         Ok(content_type) => content_type,

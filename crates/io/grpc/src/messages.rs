@@ -113,6 +113,7 @@ where
             self.reservation.hold(held).map_err(ReadError::Rejected)?;
 
             if let Some(message) = message {
+                self.owner().set_busy();
                 self.reservation.renew();
                 if let Some(meter) = self.meter {
                     meter.received(message.len());

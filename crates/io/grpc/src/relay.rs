@@ -186,7 +186,10 @@ impl<R: Relay> Server<R> {
         let relay = self.relay;
         let owner = stream.owner();
         let service = service_fn(move |mut request: Request<Incoming>| {
-            owner.set_busy();
+            // The handler does the same for other requests, once their body begins.
+            if request.body().is_end_stream() {
+                owner.set_busy();
+            }
             request.extensions_mut().insert(owner.clone());
             let response = relay.handle(request, is_encrypted);
             async move { Ok::<_, Infallible>(response.await) }

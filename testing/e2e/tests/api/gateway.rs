@@ -10,6 +10,7 @@ differential_tests! {
     users_and_tokens_over_http => gateway::authentication,
 }
 
+use oxetcd_e2e::frames;
 use oxetcd_e2e::paths::{go_etcd, oxetcd_binary};
 use oxetcd_e2e::process::Launch;
 use oxetcd_e2e::temp::TempDir;
@@ -64,25 +65,29 @@ fn unfinished_requests_do_not_lock_out_new_clients() {
     launch.wrapper = vec!["sh".into(), "-c".into(), "ulimit -n 200; exec \"$0\" \"$@\"".into()];
     let server = launch.start();
 
-    let send = |bytes: &str| {
+    let send = |bytes: &[u8]| {
         let mut stream = std::net::TcpStream::connect(server.client_address()).unwrap();
         stream.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
-        stream.write_all(bytes.as_bytes()).unwrap();
+        stream.write_all(bytes).unwrap();
         stream
     };
-    let complete = "GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    let complete: &[u8] = b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    let preface: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    let call = frames::call(1, oxetcd_e2e::request::RANGE, &[]);
 
     for unfinished in [
-        "GET /version HTTP/1.1\r\n",
-        "POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{",
-        &format!("{complete}GET /ver"),
-        "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+        b"GET /version HTTP/1.1\r\n",
+        &b"POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{"[..],
+        b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{",
+        &[complete, b"GET /ver"].concat(),
+        preface,
+        &[preface, &frames::stream_window(65_535), &call].concat(),
     ] {
         // The limit is 50 connections.
         let _attackers: Vec<_> = (0..60).map(|_| send(unfinished)).collect();
 
         let response = send(complete).peek(&mut [0]);
-        assert!(matches!(response, Ok(1)), "{unfinished:?}: {response:?}");
+        assert!(matches!(response, Ok(1)), "{}: {response:?}", unfinished.escape_ascii());
     }
 }
 

@@ -59,11 +59,21 @@ impl grpc::Relay for ClientHandler {
             // canceled.
             let call_metrics = CallRecorder::begin_path(&path);
 
-            let request = instrument_request(call_metrics.as_ref(), request);
+            let request = mark_busy_on_data(instrument_request(call_metrics.as_ref(), request));
             let response = services.call(&path, request).await;
             instrument_response(call_metrics, log, response)
         })
     }
+}
+
+/// Returns `request` with a body that marks its connection as busy once the client sends data.
+fn mark_busy_on_data(request: Request<Body>) -> Request<Body> {
+    let owner = grpc::Owner::of(&request);
+    let on_frame = move |frame| {
+        owner.set_busy();
+        frame
+    };
+    request.map(|body| Body::new(http_body_util::BodyExt::map_frame(body, on_frame)))
 }
 
 /// The HTTP-only request handler of the `--metrics-addr` listener.
