@@ -220,15 +220,7 @@ impl Server {
 
     /// Returns the server's peak resident memory, in KiB.
     pub fn memory_peak_kib(&self) -> u64 {
-        let path = format!("/proc/{}/status", self.pid());
-        let status =
-            std::fs::read_to_string(path).expect("failed to read the server's /proc status");
-        let line = status
-            .lines()
-            .find(|line| line.starts_with("VmHWM:"))
-            .expect("/proc status should contain VmHWM");
-        let number = line.split_whitespace().nth(1).expect("VmHWM should have a value");
-        number.parse().expect("VmHWM should be a number")
+        memory_peak_kib(self.pid())
     }
 
     /// Returns the server's stdout and stderr so far.
@@ -307,6 +299,15 @@ pub struct Proxy {
     child: Child,
     log: Log,
     address: String,
+}
+
+/// Returns the peak resident memory of a process, in KiB.
+pub fn memory_peak_kib(pid: u32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("no /proc status");
+    let line = status.lines().find(|line| line.starts_with("VmHWM:")).expect("no VmHWM");
+
+    let number = line.split_whitespace().nth(1).expect("VmHWM should have a value");
+    number.parse().expect("VmHWM should be a number")
 }
 
 impl Proxy {

@@ -6,7 +6,7 @@ use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::frames;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
-use oxetcd_e2e::process::{Launch, Proxy, Server};
+use oxetcd_e2e::process::{Launch, Proxy, Server, memory_peak_kib};
 use oxetcd_e2e::record::{
     Entry, STABLE_LEADER_FLAG, ScriptSession, differences, run_script,
     run_script_via_cluster_proxy, run_script_via_proxy,
@@ -173,6 +173,56 @@ async fn revisions(stream: &mut Stream, count: usize) -> Vec<i64> {
         );
     }
     found
+}
+
+/// A response of 10 MB fills the stream's queue, so all other watchers are paused and restarted.
+#[tokio::test(flavor = "multi_thread")]
+async fn paused_watchers_of_a_stream_share_their_new_upstream_watch() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::new("proxy-paused-watchers");
+    let server = member(&dir);
+    let proxy = proxy(&server.client_address(), &[]);
+    let client = Wire::connect(&proxy.url()).await;
+    for n in 0..10 {
+        put(&client, &format!("k{n}"), &"v".repeat(1_000_000)).await;
+    }
+
+    let create = pb::WatchCreateRequest { prev_kv: true, ..request::watch("k", "l") };
+    let mut stream = watch(&client, create.clone()).await;
+    for _ in 1..60 {
+        stream.send(&request::create(create.clone()));
+        assert!(next(&mut stream).await.created);
+    }
+
+    let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    let _: pb::DeleteRangeResponse = client.unary(request::DELETE, &delete).await.unwrap();
+    assert_eq!(revisions(&mut stream, 60 * 10).await, [12; 60 * 10]);
+
+    let peak_mib = memory_peak_kib(proxy.pid()) >> 10;
+    assert!(peak_mib < 400, "600 MB of events made the proxy grow to {peak_mib} MiB");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_that_does_not_read_large_responses_is_closed() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::new("proxy-unread");
+    let server = member(&dir);
+    let proxy = proxy(&server.client_address(), &[]);
+    let client = Wire::connect(&proxy.url()).await;
+    put(&client, "key", &"v".repeat(1_000_000)).await;
+
+    let range = request::get("key").encode_to_vec();
+    let call = |id| {
+        [frames::call(id, request::RANGE, &[]), frames::message_frames(id, false, &range, true)]
+    };
+    let calls: Vec<_> = (1..6000).step_by(2).flat_map(call).collect();
+    let mut stalled = frames::RawConnection::open(proxy.address());
+    stalled.send(&[frames::stream_window(1), calls.concat()].concat());
+
+    let responses = std::iter::from_fn(|| stalled.receive());
+    let started = responses.filter(|frame| frame.kind == frames::DATA).take(3000).count();
+    assert!((1000..2000).contains(&started), "{started} responses were kept");
+    put(&client, "key", "v").await;
 }
 
 const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";

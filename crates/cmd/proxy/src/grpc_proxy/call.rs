@@ -1,13 +1,16 @@
 //! Per-RPC helpers for the gRPC proxy: request metadata, deadlines and message encoding.
 
 use api::wire::Message;
+use bytes::Bytes;
 use client::Client;
 use client::Codec;
 use grpc::BudgetedBody;
 use http::{HeaderMap, Request, Response};
+use http_body::{Body as _, Frame};
+use http_body_util::{BodyStream, StreamBody};
 use std::pin::Pin;
 use std::time::Duration;
-use tokio_stream::Stream;
+use tokio_stream::{Stream, StreamExt as _};
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tonic::server::Grpc;
@@ -105,12 +108,36 @@ where
     F: FnOnce(Q) -> A + Send,
     A: Future<Output = Result<R, Status>> + Send + 'static,
 {
+    let owner = grpc::Owner::of(&request);
     let request = BudgetedBody::wrap(request, REQUEST_MAX, true);
     // Keep a handle to the body, which charges the request's size to the proxy's memory budget.
     // tonic drops its own handle after decoding, but the charge must last until the response is
     // ready.
     let _counted = request.body().clone();
-    grpc::<Q, R>(request.headers()).unary(Unary(Some(handler)), request).await
+    let response = grpc::<Q, R>(request.headers()).unary(Unary(Some(handler)), request).await;
+
+    count_until_sent(&owner, response).await.unwrap_or_else(Status::into_http)
+}
+
+/// Encodes a unary response now, and counts it against the memory for unsent responses. A
+/// connection that lets too many pile up is closed.
+async fn count_until_sent(
+    owner: &grpc::Owner,
+    response: Response<Body>,
+) -> Result<Response<Body>, Status> {
+    // An error has its status in the headers, and no body.
+    if response.body().is_end_stream() {
+        return Ok(response);
+    }
+
+    let (head, body) = response.into_parts();
+    let collected = http_body_util::BodyExt::collect(body).await?;
+    let trailers = collected.trailers().cloned();
+    let message = grpc::handler::unrepeatable(owner, collected.to_bytes())?;
+
+    let frames = [Some(Frame::data(message)), trailers.map(Frame::trailers)];
+    let frames = tokio_stream::iter(frames.into_iter().flatten().map(Ok::<_, Status>));
+    Ok(Response::from_parts(head, Body::new(StreamBody::new(frames))))
 }
 
 /// Adapts a closure to tonic's `StreamingService`.
@@ -143,6 +170,18 @@ where
     F: FnOnce(Streaming<Q>) -> S + Send,
     S: Stream<Item = Result<R, Status>> + Send + 'static,
 {
+    let owner = grpc::Owner::of(&request);
     let request = BudgetedBody::wrap(request, REQUEST_MAX, false);
-    grpc::<Q, R>(request.headers()).streaming(Streams(Some(handler)), request).await
+    let response = grpc::<Q, R>(request.headers()).streaming(Streams(Some(handler)), request).await;
+
+    if response.body().is_end_stream() {
+        return response;
+    }
+
+    // Each message counts against the memory for unsent responses, as in `count_until_sent`.
+    let count = move |frame: Result<Frame<Bytes>, Status>| match frame?.into_data() {
+        Ok(data) => grpc::handler::unrepeatable(&owner, data).map(Frame::data),
+        Err(trailers) => Ok(trailers),
+    };
+    response.map(|body| Body::new(StreamBody::new(BodyStream::new(body).map(count))))
 }

@@ -95,9 +95,9 @@ impl WatchProxy {
         Arc::new(WatchProxy { client, namespace, hubs: Mutex::default() })
     }
 
-    /// Starts a client's watcher with its own watch on the cluster. Once it has caught up, it may
-    /// be merged with other watchers of the same range.
-    pub fn add(self: &Arc<Self>, range: &WatchKey, watcher: Watcher) {
+    /// Starts `watchers` with one new watch on the cluster. Once that has caught up, it may be
+    /// merged with others of the same range. They must all have the same next revision.
+    pub fn add(self: &Arc<Self>, range: &WatchKey, watchers: Vec<Watcher>) {
         let mut hubs = self.hubs.lock();
         let hub = hubs
             .entry(range.clone())
@@ -109,14 +109,20 @@ impl WatchProxy {
         drop(hubs);
 
         debug_assert!(!state.removed, "a removed hub must not be in the map");
-        self.start_group(&hub, &mut state, watcher);
+        self.start_group(&hub, &mut state, watchers);
     }
 
-    fn start_group(self: &Arc<Self>, hub: &Arc<Hub>, state: &mut State, watcher: Watcher) {
+    fn start_group(
+        self: &Arc<Self>,
+        hub: &Arc<Hub>,
+        state: &mut State,
+        mut watchers: Vec<Watcher>,
+    ) {
         // Do not restart a watcher that was canceled in the meantime.
-        if !watcher.outbox.contains(watcher.id) {
+        watchers.retain(|watcher| watcher.outbox.contains(watcher.id));
+        let Some(next_revision) = watchers.first().map(|watcher| watcher.next_revision) else {
             return;
-        }
+        };
 
         state.last_group_id += 1;
         let group_id = state.last_group_id;
@@ -128,30 +134,23 @@ impl WatchProxy {
             group_id,
             progress_request: progress_request.clone(),
         };
-        let watch = self.watch(&hub.range, &watcher);
+        let watch = self.watch(&hub.range, next_revision);
         let pump = tokio::spawn(pump.run(watch)).abort_handle();
 
-        let next_revision = watcher.next_revision;
         let is_synced = next_revision == 0;
-        let group = Group {
-            watchers: vec![watcher],
-            next_revision,
-            created: false,
-            is_synced,
-            progress_request,
-            pump,
-        };
+        let group =
+            Group { watchers, next_revision, created: false, is_synced, progress_request, pump };
         state.groups.insert(group_id, group);
     }
 
-    fn watch(&self, range: &WatchKey, watcher: &Watcher) -> Watch {
+    fn watch(&self, range: &WatchKey, start_revision: i64) -> Watch {
         let client = self.client.with_token(range.token.clone());
         let client = if range.leader_required { client.with_leader_required() } else { client };
 
         let mut request = pb::WatchCreateRequest {
             key: range.key.clone(),
             range_end: range.end.clone(),
-            start_revision: watcher.next_revision,
+            start_revision,
             progress_notify: true,
             prev_kv: range.prev_kv,
             ..Default::default()
@@ -238,7 +237,7 @@ impl WatchProxy {
                 // apply to all of them, so restart each with its own upstream watch.
                 Err(watchers) => {
                     for watcher in watchers {
-                        self.start_group(hub, &mut state, watcher);
+                        self.start_group(hub, &mut state, vec![watcher]);
                     }
                 }
             }
@@ -270,7 +269,7 @@ impl WatchProxy {
             Ok([only]) => only.outbox.fail(error.into()),
             Err(watchers) => {
                 for watcher in watchers {
-                    self.start_group(hub, &mut state, watcher);
+                    self.start_group(hub, &mut state, vec![watcher]);
                 }
             }
         }

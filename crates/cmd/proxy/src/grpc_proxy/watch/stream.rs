@@ -284,8 +284,19 @@ impl Outbox {
         if let Some(status) = failure {
             self.fail(status);
         }
+        self.restart(victims);
+    }
+
+    /// Restarts paused watchers. Those with the same range and next revision share one watch on the
+    /// cluster, because each would otherwise fetch its own copy of the response that did not fit.
+    fn restart(&self, victims: Vec<(WatchKey, Watcher)>) {
+        let mut groups = HashMap::<(WatchKey, i64), Vec<Watcher>>::new();
         for (range, watcher) in victims {
-            self.watches.add(&range, watcher);
+            groups.entry((range, watcher.next_revision)).or_default().push(watcher);
+        }
+
+        for ((range, _), watchers) in groups {
+            self.watches.add(&range, watchers);
         }
     }
 }
@@ -396,7 +407,7 @@ impl RequestHandler {
             filters: request.filters,
             _charge: Arc::new(charge),
         };
-        self.outbox.watches.add(&range, watcher);
+        self.outbox.watches.add(&range, vec![watcher]);
     }
 
     async fn cancel(&self, id: i64) {
