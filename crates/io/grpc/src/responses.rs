@@ -37,9 +37,9 @@ const STALL_BYTES: u64 = 256 << 10;
 /// A client host with fewer bytes of unsent responses than this is exempt from `HARD_LIMIT`, so
 /// other hosts cannot block its reads.
 const HOST_MIN: usize = 64 << 20;
-/// Size in bytes up to which a response is not counted in [`UNREPEATABLE`]. It equals the send
-/// buffer of a stream.
-const UNREPEATABLE_EXEMPT_BYTES: usize = 128 << 10;
+/// Size in bytes up to which a response is not counted in [`UNREPEATABLE`]. The 100,000 streams
+/// that may be open can hold about as much in such responses as that budget allows.
+const UNREPEATABLE_EXEMPT_BYTES: usize = 16 << 10;
 
 /// Memory budget for unsent responses that cannot be recomputed. It exceeds [`HARD_LIMIT`], because
 /// the chunks of a RangeStream count here too and should be delayed first.
