@@ -34,7 +34,10 @@ fn clusters_survive_random_faults() {
 
 #[test]
 fn clusters_survive_operator_mistakes() {
-    for seed in 0..8 {
+    // A member rejoins and then restarts, with a `--force-new-cluster` that was left in place.
+    let forgotten_flag = [3723, 4684];
+
+    for seed in (0..8).chain(forgotten_flag) {
         if let Err(error) = sim::disaster::run(seed, false) {
             panic!("seed {seed} failed: {error}\nreplay: sim --disasters --seeds {seed} --verbose");
         }

@@ -310,6 +310,8 @@ fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
         provenance.lineage = boot.joined.lineage;
         provenance.vote_floor = boot.joined.vote_floor;
     }
+    // The flag cannot be meant for a member without data, so it has been left in place.
+    provenance.is_forced = boot.force_new_cluster.is_some();
     provenance.save(&boot.disk, layout).map_err(|e| Fatal::writing(&layout.provenance(), &e))?;
     Quarantine::remove(&boot.disk, layout)?;
 
@@ -528,7 +530,7 @@ fn apply_force_flag(
     // A flag that was left in place would split off this member from the cluster that it has grown.
     if provenance.is_forced && boot.member.tuning.autopilot.is_some() {
         tracing::warn!(
-            "ignoring --force-new-cluster, which took effect at an earlier start; remove the flag. \
+            "ignoring --force-new-cluster, which the previous start had too; remove the flag. \
              To force a new cluster again, start once without it"
         );
         return Ok(());
