@@ -20,6 +20,8 @@ const OBSERVATION_MS: u64 = 25_000;
 const PASSING_ERROR_MS: u64 = 9000;
 /// The time at which a machine starts that only an operator will start.
 const NEVER: u64 = u64::MAX;
+/// The start of the error for a cluster that is safe, but still unhealthy after [`RECOVERY_MS`].
+const NO_RECOVERY: &str = "no recovery from";
 
 /// What must happen after the faults of an episode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -101,7 +103,7 @@ impl World {
 
         // Inject the faults.
         self.count(format!("episodes: {name}"));
-        let expectation = episode(self, order)?;
+        let mut expectation = episode(self, order)?;
         self.count(format!("expected: {expectation:?}"));
         self.ledger.is_loss_excused |= expectation == Expectation::Preservation;
         let copies_before = self.intact_copies();
@@ -113,7 +115,12 @@ impl World {
 
         // Let the machines react.
         match expectation {
-            Expectation::Recovery => self.recover(name)?,
+            Expectation::Recovery => match self.recover(name) {
+                Err(e) if e.starts_with(NO_RECOVERY) && self.has_only_a_copy_as_witness() => {
+                    expectation = Expectation::Safety;
+                }
+                result => result?,
+            },
             Expectation::Safety | Expectation::Preservation => self.run_for(OBSERVATION_MS)?,
         }
 
@@ -155,7 +162,7 @@ impl World {
                 break;
             }
             if self.now_ms > deadline_ms {
-                return Err(format!("no recovery from {after}: {:#?}", self.describe_machines()));
+                return Err(format!("{NO_RECOVERY} {after}: {:#?}", self.describe_machines()));
             }
         }
 
@@ -163,6 +170,17 @@ impl World {
             machine.disk.inject(Fault::Heal);
         }
         Ok(())
+    }
+
+    /// Returns whether a member received a database snapshot after its peers had begun a dispute.
+    /// It cannot settle that dispute, because a copy does not confirm its source. A member that
+    /// merely starts late can need such a snapshot.
+    fn has_only_a_copy_as_witness(&self) -> bool {
+        let processes = self.machines.iter().filter_map(Machine::process);
+        let provenances: Vec<_> = processes.map(|process| process.member.provenance()).collect();
+
+        let first_dispute = provenances.iter().flat_map(|p| p.disputed.values()).min();
+        first_dispute.is_some_and(|index| provenances.iter().any(|p| p.copied_at > *index))
     }
 
     fn describe_machines(&self) -> Vec<String> {
