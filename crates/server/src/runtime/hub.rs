@@ -442,7 +442,12 @@ impl Runner {
             |outbox: &Outbox| self.service.hub().has_unsynced() || outbox.outstanding >= OUTBOX_MAX;
         let is_blocked =
             self.waiting.iter().filter_map(|id| self.outboxes.get(id)).any(may_be_full);
-        Duration::from_millis(if is_blocked { self.poll_interval_ms } else { self.idle_ms })
+        if is_blocked {
+            return Duration::from_millis(self.poll_interval_ms);
+        }
+
+        let has_follow_ups = self.service.hub().has_follow_ups();
+        Duration::from_millis(if has_follow_ups { POLL_INTERVAL_MS } else { self.idle_ms })
     }
 
     fn handle(&mut self, message: Message, effects: &mut Effects) {

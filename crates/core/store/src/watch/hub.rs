@@ -176,6 +176,7 @@ pub struct Hub {
     index: Index,
     unsynced: Unsynced,
     reading: bool,
+    has_follow_ups: bool,
     watchers: usize,
     prev_watchers: usize,
     events: u64,
@@ -198,6 +199,7 @@ impl Hub {
             index: Index::default(),
             unsynced: Unsynced::default(),
             reading: false,
+            has_follow_ups: false,
             watchers: 0,
             prev_watchers: 0,
             events: 0,
@@ -213,6 +215,12 @@ impl Hub {
     /// Returns whether any watcher is unsynced and may therefore be waiting for outbox capacity.
     pub fn has_unsynced(&self) -> bool {
         self.unsynced.len() > 0
+    }
+
+    /// Returns whether a stream has just requested progress. Ticks then notify it of new revisions,
+    /// so they should be frequent.
+    pub fn has_follow_ups(&self) -> bool {
+        self.has_follow_ups
     }
 
     /// Returns whether all watchers are unsynced and a history read is running, so that no watcher
@@ -478,13 +486,16 @@ impl Hub {
     /// its outbox is not full.
     fn progress(&mut self, stream: StreamId, out: &mut Vec<Effect>) {
         let revision = self.revision;
-        let Some(state) = self.streams.get(&stream) else { return };
+        let Some(state) = self.streams.get_mut(&stream) else { return };
         if !state.has_capacity() || state.watchers.is_empty() {
             return;
         }
         if !state.watchers.values().all(|watcher| watcher.is_synced_at(revision)) {
             return;
         }
+
+        state.start_follow_up(revision);
+        self.has_follow_ups |= state.has_follow_up();
 
         let response = pb::WatchResponse {
             header: Some(self.header(revision)),
@@ -497,8 +508,10 @@ impl Hub {
     fn tick(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
         let revision = self.revision;
         let mut due = Vec::new();
+        self.has_follow_ups = false;
         for (stream, state) in &mut self.streams {
             let ids = state.tick(now_ms, revision);
+            self.has_follow_ups |= state.has_follow_up();
             due.extend(ids.into_iter().map(|id| (*stream, id)));
         }
 

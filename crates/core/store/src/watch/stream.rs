@@ -191,6 +191,23 @@ pub(super) struct Stream {
     interval_ms: u64,
     /// Idle watchers whose progress notification was delayed because the outbox was full.
     pending_progress: BTreeSet<i64>,
+    follow_up: Option<FollowUp>,
+}
+
+/// How long after a progress request a watcher is notified of new revisions, in milliseconds.
+///
+/// kube-apiserver holds each consistent read until its watch has reached the current revision, but
+/// it requests progress at most every 100 ms. A read in between would wait for the next request.
+const FOLLOW_UP_MS: u64 = 100;
+
+/// The notifications that follow the response to a progress request.
+#[derive(Debug)]
+struct FollowUp {
+    watch_id: i64,
+    /// `None` until the first tick after the request.
+    until_ms: Option<u64>,
+    /// The last revision that the watcher was notified of.
+    revision: Revision,
 }
 
 impl Stream {
@@ -206,6 +223,7 @@ impl Stream {
             tick_ms: now_ms.saturating_add(interval_ms),
             interval_ms,
             pending_progress: BTreeSet::new(),
+            follow_up: None,
         }
     }
 
@@ -258,6 +276,43 @@ impl Stream {
         }
     }
 
+    /// Records that a progress request has been answered with `revision`.
+    ///
+    /// More notifications follow only if the stream is like kube-apiserver's, with one watcher that
+    /// has asked for them. A stream therefore gets at most one per tick.
+    pub fn start_follow_up(&mut self, revision: Revision) {
+        if self.watchers.len() == 1
+            && let Some((&watch_id, watcher)) = self.watchers.first_key_value()
+            && watcher.progress
+        {
+            self.follow_up = Some(FollowUp { watch_id, until_ms: None, revision });
+        }
+    }
+
+    pub fn has_follow_up(&self) -> bool {
+        self.follow_up.is_some()
+    }
+
+    /// Returns the watcher to notify of `revision` after a recent progress request, if any.
+    fn due_follow_up(&mut self, now_ms: u64, revision: Revision) -> Option<i64> {
+        let has_capacity = self.has_capacity();
+        let follow_up = self.follow_up.as_mut()?;
+        if now_ms > *follow_up.until_ms.get_or_insert(now_ms + FOLLOW_UP_MS) {
+            self.follow_up = None;
+            return None;
+        }
+
+        // An event also tells the watcher its revision.
+        let watcher = self.watchers.get(&follow_up.watch_id)?;
+        let is_news = follow_up.revision < revision && watcher.next <= revision;
+        if !is_news || !has_capacity || !watcher.progress || !watcher.is_synced_at(revision) {
+            return None;
+        }
+
+        follow_up.revision = revision;
+        Some(follow_up.watch_id)
+    }
+
     /// Advances the progress timer and returns the watchers to notify now, limited by the free
     /// outbox slots. Later calls return the rest.
     pub fn tick(&mut self, now_ms: u64, revision: Revision) -> Vec<i64> {
@@ -284,6 +339,10 @@ impl Stream {
                 due.push(id);
                 free_slots -= 1;
             }
+        }
+
+        if due.is_empty() {
+            due.extend(self.due_follow_up(now_ms, revision));
         }
         due
     }

@@ -787,3 +787,32 @@ fn watchers_catching_up_together_share_event_list() {
     // the other watchers were created, and one that all the others share.
     assert_eq!((lists.len(), notified as u64), (2, STREAMS));
 }
+
+#[test]
+fn progress_request_is_followed_by_new_revisions_for_100_ms() {
+    for progress_notify in [true, false] {
+        let mut history = FakeHistory::default();
+        let mut hub = hub(1);
+        let create =
+            pb::WatchCreateRequest { key: "a".into(), progress_notify, ..Default::default() };
+        send_request(&mut hub, RequestUnion::CreateRequest(create));
+        send_request(&mut hub, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+
+        // Revisions 2 to 5, of which the watcher receives 3 as an event.
+        let mut notified = Vec::new();
+        for (now_ms, key) in [(10, "b"), (20, "a"), (110, "b"), (120, "b")] {
+            let changes = vec![history.put(key)];
+            let published =
+                Input::Published { revision: history.revision(), term: Term(3), changes };
+            hub.handle(published, &mut Vec::new());
+
+            let mut out = Vec::new();
+            hub.handle(Input::Tick { now_ms }, &mut out);
+            hub.handle(Input::Tick { now_ms }, &mut out);
+            notified.extend(sent(out).iter().map(|response| response.header.unwrap().revision));
+        }
+
+        assert_eq!(notified, if progress_notify { vec![2, 4] } else { vec![] });
+        assert!(!hub.has_follow_ups());
+    }
+}
