@@ -29,8 +29,6 @@ const READ_PERIOD: Duration = Duration::from_secs(20);
 const POD_WRITES: u32 = 8;
 /// Time between the writes of one pod.
 const POD_STEP: Duration = Duration::from_millis(250);
-/// One in this many updates and deletes is first sent with an outdated revision.
-const CONFLICT_ODDS: usize = 100;
 const SCAN_PERIOD: Duration = Duration::from_secs(60);
 const STATUS_PERIOD: Duration = Duration::from_secs(30);
 const PROGRESS_PERIOD: Duration = Duration::from_millis(100);
@@ -135,7 +133,8 @@ async fn write(
         cluster.written.update(|bytes| bytes + value.len() as u64);
         objects::put(key.clone(), value, 0)
     };
-    if revision > 1 && cluster.below(CONFLICT_ODDS) == 0 {
+    // In recorded traffic, almost every pod's delete has a conflict first, and a node lease never.
+    if delete {
         let outdated = objects::guarded(key.clone(), revision - 1, operation.clone());
         let (response, _) = cluster.txn(resource, due, &outdated).await?;
         cluster.model(resource).check_conflict(id, &response)?;
