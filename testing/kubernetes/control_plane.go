@@ -23,8 +23,10 @@ current-context: test
 type controlPlane struct {
 	config *rest.Config
 	client *kubernetes.Clientset
-	// controllers are the controller manager, the scheduler, and kwok, which stands in for the kubelets.
-	controllers []*service
+
+	controllerManager, scheduler *service
+	// kwok stands in for the kubelets.
+	kwok *service
 }
 
 func startControlPlane(etcdEndpoints []string) *controlPlane {
@@ -64,16 +66,17 @@ func startAPIServer(etcdEndpoints []string) {
 }
 
 func (k *controlPlane) startControllers() {
-	controllerManager := supervise(filepath.Join(*kubernetesDir, "kube-controller-manager"),
+	k.controllerManager = supervise(filepath.Join(*kubernetesDir, "kube-controller-manager"),
 		"--kubeconfig=kubeconfig", "--secure-port=0", "--kube-api-qps=50", "--kube-api-burst=100",
+		// A restarted kwok waits for its old node leases to expire. The nodes must stay ready until then, because it
+		// would never mark their pods as ready again.
+		"--node-monitor-grace-period=3m",
 		"--root-ca-file=kubernetes-ca.crt", "--service-account-private-key-file=apiserver.key")
 
-	scheduler := supervise(filepath.Join(*kubernetesDir, "kube-scheduler"),
+	k.scheduler = supervise(filepath.Join(*kubernetesDir, "kube-scheduler"),
 		"--kubeconfig=kubeconfig", "--secure-port=0")
 
-	kwok := supervise(filepath.Join(*kwokDir, "kwok"),
+	k.kwok = supervise(filepath.Join(*kwokDir, "kwok"),
 		"--kubeconfig=kubeconfig", "--config="+filepath.Join(*kwokDir, "stages.yaml"),
 		"--manage-all-nodes", "--node-lease-duration-seconds=40", "--node-ip=192.0.2.2", "--cidr=10.0.0.1/16")
-
-	k.controllers = []*service{controllerManager, scheduler, kwok}
 }

@@ -43,6 +43,8 @@ func (s *scenario) duringRollout(title string, fault func()) {
 	fault()
 	s.verifyMarker(title, true)
 
+	// Unlike a kubelet, kwok does not retry a request that failed during the fault. A restart makes it list its pods.
+	s.kubernetes.kwok.restart()
 	s.workload.awaitConvergence()
 	verifyViews(s.etcd, s.kubernetes, s.workload)
 	s.etcd.verifyHashes()
@@ -116,9 +118,8 @@ func (s *scenario) restore() {
 
 	// As Kubernetes' guide to restoring etcd says. A controller would wait for minutes for pods that it has created
 	// and that no longer exist.
-	for _, controller := range s.kubernetes.controllers {
-		controller.restart()
-	}
+	s.kubernetes.controllerManager.restart()
+	s.kubernetes.scheduler.restart()
 }
 
 // awaitWrites waits until Kubernetes has made 300 more writes.
