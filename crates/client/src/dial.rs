@@ -248,7 +248,10 @@ fn endpoint(address: &Address, config: &Config) -> Endpoint {
     let uri = uri.unwrap_or_else(|_| Uri::from_static("http://localhost"));
     let endpoint = Endpoint::from(uri)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        // Data that was in flight when a call was canceled counts as a stream error. By default, h2
+        // closes a connection after 1,024 of those, which would fail all its other calls.
+        .http2_max_local_error_reset_streams(None);
 
     match keepalive(config) {
         Some((interval, timeout)) => endpoint
