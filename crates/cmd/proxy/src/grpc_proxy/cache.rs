@@ -23,6 +23,9 @@ const BYTES_MAX: usize = 64 << 20;
 /// Maximum number of recent writes remembered to detect whether a read raced with a write to its
 /// keys. If more writes than this happen during a read, its response is not cached.
 const WRITES_MAX: usize = 4096;
+/// Maximum size in bytes of the keys of a remembered write. A larger write is assumed to have raced
+/// with every read in flight.
+const WRITE_BYTES_MAX: usize = 4 << 10;
 
 /// An LRU cache of range responses.
 #[derive(Debug)]
@@ -126,6 +129,12 @@ impl Cache {
         // Only the reads that are in flight need to know about this write.
         state.writes += 1;
         if state.inflight_reads.is_empty() {
+            return;
+        }
+
+        if key.len() + end.len() > WRITE_BYTES_MAX {
+            state.recent_writes.clear();
+            state.last_dropped_write = state.writes;
             return;
         }
 
@@ -332,6 +341,18 @@ mod tests {
         }
         slow.store(&request("k0", "", 0), &response(4));
         assert_eq!(cached(&cache, &request("k0", "", 0)), None);
+    }
+
+    #[test]
+    fn large_key_of_a_racing_write_is_not_kept() {
+        let cache = Cache::default();
+        let read = cache.begin_read();
+
+        cache.invalidate(&"a".repeat(WRITE_BYTES_MAX + 1).into(), &Bytes::new());
+        assert!(cache.state.lock().recent_writes.is_empty());
+
+        read.store(&request("a", "b", 0), &response(1));
+        assert_eq!(cached(&cache, &request("a", "b", 0)), None);
     }
 
     #[test]
