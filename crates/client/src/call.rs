@@ -1,5 +1,6 @@
 //! The `Client` type and call execution: endpoint selection, metadata, deadlines and safe retries.
 
+use crate::admission::{Admission, CheckedBody, CheckedChannel};
 use crate::cause::{Cause, Failure, Failures};
 use crate::codec::Codec;
 use crate::config::{Config, Observer};
@@ -19,7 +20,6 @@ use tokio::time::Instant;
 use tokio_stream::Stream as Items;
 use tonic::client::Grpc;
 use tonic::metadata::MetadataValue;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
 /// Maximum number of attempts per call (clientv3's default).
@@ -66,12 +66,17 @@ pub struct Client {
     require_leader: bool,
     /// Prefix applied to all keys, if any.
     pub(crate) namespace: Option<Namespace>,
+    admission: Option<Arc<dyn Admission>>,
 }
 
 /// A stream of response messages from the server.
 #[derive(Debug)]
 pub struct Stream<R> {
     inner: Streaming<R>,
+    /// The body that `inner` decodes, if the client has an [`Admission`].
+    checked_body: Option<CheckedBody>,
+    /// Maximum size of a message, in bytes.
+    message_max: usize,
     /// Deadline of the client that opened the stream.
     deadline: Option<Instant>,
     conn: Arc<Connection>,
@@ -91,7 +96,7 @@ fn timed_out(status: &Status, deadline: Option<Instant>) -> bool {
         && deadline.is_some_and(|deadline| Instant::now() >= deadline)
 }
 
-impl<R> Stream<R> {
+impl<R: Message> Stream<R> {
     /// Makes the stream strip the prefix of `namespace`, if any, from each message.
     pub(crate) fn with_namespace(
         self,
@@ -133,6 +138,13 @@ impl<R> Stream<R> {
                 return Err(Error::DeadlineExceeded);
             }
         };
+
+        // A decoder keeps the buffer of its largest message, which the admission no longer counts.
+        if let Some(body) = &self.checked_body
+            && message.is_some()
+        {
+            self.inner = body.decoder(self.message_max);
+        }
 
         if let Some((namespace, strip_prefix)) = &self.strip_prefix
             && let Some(message) = &mut message
@@ -205,6 +217,7 @@ impl Client {
             deadline: None,
             require_leader: false,
             namespace: None,
+            admission: None,
         })
     }
 
@@ -289,6 +302,12 @@ impl Client {
         Client { token_source: Arc::new(TokenSource::new(None, token)), ..self.clone() }
     }
 
+    /// Returns a client whose response messages must pass `admission`.
+    #[doc(hidden)]
+    pub fn with_admission(&self, admission: Arc<dyn Admission>) -> Client {
+        Client { admission: Some(admission), ..self.clone() }
+    }
+
     /// Returns a client that uses only `endpoint`.
     ///
     /// ```
@@ -332,7 +351,13 @@ impl Client {
     /// # Ok(()) });
     /// ```
     pub fn with_new_connections(&self) -> Client {
-        Client { pool: Arc::new(Pool::new(self.pool.config())), ..self.clone() }
+        Client { pool: Arc::new(self.pool.unconnected_copy()), ..self.clone() }
+    }
+
+    /// Makes this client and its clones use the endpoints that `other` currently uses.
+    #[doc(hidden)]
+    pub fn copy_endpoints_from(&self, other: &Client) {
+        self.pool.replace(&other.pool.endpoints());
     }
 
     pub(crate) fn dial_timeout(&self) -> Duration {
@@ -669,6 +694,8 @@ impl Client {
                 self.clear_failures();
                 let failures = self.pool.config().failures.clone();
                 Ok(Stream {
+                    checked_body: response.extensions().get().cloned(),
+                    message_max: self.pool.config().recv_bytes_max,
                     inner: response.into_inner(),
                     deadline: self.deadline,
                     conn,
@@ -727,9 +754,11 @@ impl Client {
         })
     }
 
-    fn grpc(&self, conn: &Connection) -> Grpc<Channel> {
+    fn grpc(&self, conn: &Connection) -> Grpc<CheckedChannel> {
         let config = self.pool.config();
-        Grpc::new(conn.channel.clone())
+        let channel =
+            CheckedChannel { channel: conn.channel.clone(), admission: self.admission.clone() };
+        Grpc::new(channel)
             .max_decoding_message_size(config.recv_bytes_max)
             .max_encoding_message_size(usize::MAX)
     }

@@ -4,7 +4,13 @@ use api::wire::{self, Message};
 use bytes::Buf as _;
 use std::marker::PhantomData;
 use tonic::Status;
-use tonic::codec::{DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::{BufferSettings, DecodeBuf, Decoder, EncodeBuf, Encoder};
+
+/// Initial size in bytes of a call's two buffers. It is less than tonic's 8 KiB, because every idle
+/// watch keeps them.
+const BUFFER_BYTES: usize = 512;
+/// Size in bytes at which encoded messages are sent without waiting for more (tonic's default).
+const BATCH_BYTES: usize = 32 << 10;
 
 /// A tonic codec that encodes `E` and decodes `D`.
 ///
@@ -38,6 +44,10 @@ impl<E: Message, D> Encoder for Codec<E, D> {
     type Item = E;
     type Error = Status;
 
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
+    }
+
     fn encode(&mut self, message: E, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         buffer.reserve(message.encoded_len());
         wire::encode(&message, buffer);
@@ -48,6 +58,10 @@ impl<E: Message, D> Encoder for Codec<E, D> {
 impl<E, D: Message> Decoder for Codec<E, D> {
     type Item = D;
     type Error = Status;
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
+    }
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<D>, Status> {
         let bytes = buffer.copy_to_bytes(buffer.remaining());

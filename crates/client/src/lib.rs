@@ -54,6 +54,7 @@
 struct Readme;
 
 mod admin;
+mod admission;
 mod call;
 mod cause;
 mod codec;
@@ -86,6 +87,8 @@ mod token;
 mod txn;
 mod watch;
 
+#[doc(hidden)]
+pub use admission::{Admission, Delay};
 /// Errors returned by etcd servers.
 pub use api::Error as ServerError;
 pub use api::pb;
@@ -112,6 +115,8 @@ pub use mirror::Mirror;
 #[doc(hidden)]
 pub use namespace::Namespace;
 pub use ordering::Ordered;
+#[doc(hidden)]
+pub use ordering::has_writes;
 #[cfg(feature = "tls")]
 #[doc(hidden)]
 pub use probe::{Protocol, probe_protocol};

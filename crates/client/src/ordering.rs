@@ -135,7 +135,7 @@ impl Ordered {
 }
 
 /// Returns whether either branch of a transaction contains a write.
-fn has_writes(request: &pb::TxnRequest) -> bool {
+pub fn has_writes(request: &pb::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|operation| match &operation.request {
         Some(Request::RequestRange(_)) | None => false,
         Some(Request::RequestTxn(txn)) => has_writes(txn),

@@ -95,18 +95,26 @@ enum Readiness {
 
 impl Pool {
     pub fn new(config: &Config) -> Pool {
-        let slots = config.endpoints.iter().map(|endpoint| Slot::new(endpoint)).collect();
-        let slots = RwLock::new(slots);
         let setup = Setup {
             config: config.clone(),
             tls_client: config.tls_client(),
             dial_finished: Notify::new(),
         };
+        Pool::with_setup(Arc::new(setup), &config.endpoints)
+    }
+
+    /// Returns a pool with the same settings and current endpoints, and no connections.
+    pub fn unconnected_copy(&self) -> Pool {
+        Pool::with_setup(self.setup.clone(), &self.endpoints())
+    }
+
+    fn with_setup(setup: Arc<Setup>, endpoints: &[String]) -> Pool {
+        let slots = RwLock::new(endpoints.iter().map(|endpoint| Slot::new(endpoint)).collect());
 
         // Start at a random endpoint, as grpc-go's round robin does. Otherwise every etcdctl
         // command would use the first.
         let first = getrandom::u32().unwrap_or(0) as u16;
-        Pool { slots, next: AtomicUsize::new(first.into()), setup: Arc::new(setup) }
+        Pool { slots, next: AtomicUsize::new(first.into()), setup }
     }
 
     /// Returns the error from loading the TLS configuration, if there was one.
