@@ -100,8 +100,6 @@ pub use bytes::Bytes;
 pub use call::{Attempt, Client, Method, Stream};
 pub use cause::{Cause, Failure, Failures};
 #[doc(hidden)]
-pub use codec::Codec;
-#[doc(hidden)]
 pub use config::{Address, TlsMode};
 pub use config::{Config, Observer};
 #[doc(hidden)]

@@ -89,7 +89,8 @@ struct OwnerState {
 }
 
 impl Owner {
-    pub(crate) fn new(remote: Option<SocketAddr>) -> Owner {
+    /// Creates the owner for a new connection from `remote`, which is `None` for a Unix socket.
+    pub fn new(remote: Option<SocketAddr>) -> Owner {
         static NEXT_ID: AtomicU32 = AtomicU32::new(1);
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         Owner(Arc::new(OwnerState { id, remote, ..OwnerState::default() }))
@@ -121,7 +122,7 @@ impl Owner {
     }
 
     /// Makes the connection close, which releases its memory.
-    pub(crate) fn evict(&self) {
+    pub fn evict(&self) {
         let was_evicted = self.0.is_evicted.swap(true, Ordering::AcqRel);
         if !was_evicted {
             crate::conn_policy::log_eviction(self.0.remote);
@@ -172,7 +173,7 @@ impl Owner {
     }
 
     /// Returns the number of bytes written to the connection so far.
-    pub(crate) fn sent(&self) -> u64 {
+    pub fn sent(&self) -> u64 {
         self.0.sent.load(Ordering::Relaxed)
     }
 

@@ -439,6 +439,18 @@ fn find_indexed<M: MemberApi>(path: &str) -> Result<(usize, &'static Method<M>),
     Ok((methods_before + position, &known.methods[position]))
 }
 
+/// Rejects a `grpc-encoding` that the server cannot decompress.
+pub(crate) fn check_encoding(encoding: Option<&HeaderValue>) -> Result<(), Status> {
+    let Some(encoding) = encoding else { return Ok(()) };
+    if matches!(encoding.as_bytes(), b"gzip" | b"identity" | b"") {
+        return Ok(());
+    }
+
+    let encoding = String::from_utf8_lossy(encoding.as_bytes());
+    let text = format!("grpc: Decompressor is not installed for grpc-encoding \"{encoding}\"");
+    Err(Status::unimplemented(text))
+}
+
 /// Rejects a call with an unknown encoding or an invalid client API version, a call that a learner
 /// does not serve, and a call that requires a leader when there is none.
 fn check<M: MemberApi>(
@@ -446,13 +458,7 @@ fn check<M: MemberApi>(
     method: &Method<M>,
     fields: &GrpcHeaders<'_>,
 ) -> Result<(), Status> {
-    if let Some(encoding) = fields.encoding
-        && !matches!(encoding.as_bytes(), b"gzip" | b"identity" | b"")
-    {
-        let encoding = String::from_utf8_lossy(encoding.as_bytes());
-        let text = format!("grpc: Decompressor is not installed for grpc-encoding \"{encoding}\"");
-        return Err(Status::unimplemented(text));
-    }
+    check_encoding(fields.encoding)?;
 
     if !method.learner_allowed && server.services.member.is_learner() {
         return Err(status(&api::Error::NotSupportedForLearner));

@@ -35,7 +35,7 @@ pub(crate) fn inflate(compressed: &[u8], limit: usize) -> Result<Bytes, Status> 
 }
 
 /// Compresses `plain` and appends the result to `out`.
-pub(crate) fn deflate(plain: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+pub fn deflate(plain: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     let mut zip = GzEncoder::new(out, Compression::new(LEVEL));
     zip.write_all(plain)?;
     zip.finish()?;

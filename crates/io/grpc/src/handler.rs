@@ -9,7 +9,7 @@ pub use crate::dispatch::{ConnectionInfo, ServerState};
 pub use crate::messages::PREFIX_LEN;
 pub use crate::request_body::RequestBody;
 pub use crate::response_body::{Body, StreamingBody};
-pub use crate::responses::unrepeatable;
+pub use crate::responses::{reserve_unrepeatable, unrepeatable};
 
 use crate::methods::Kind;
 use crate::{MemberApi, Protocols, dispatch};

@@ -5,22 +5,22 @@ use crate::budget::Owner;
 use crate::conn_limit::Slot;
 use crate::conn_policy::PolicyStream;
 use crate::footprint::decoded_footprint;
-use crate::messages::{MessageReader, PREFIX_LEN};
+use crate::messages::MessageReader;
 use crate::secure::{Secured, Socket};
 use crate::serve::{Connection, Limits, Stream, builder};
+use crate::streams::{malformed, read_error_status};
+use api::wire::{self, Message};
 use bytes::Bytes;
 use http::{Request, Response};
-use http_body::{Body, Frame};
+use http_body::Body;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
@@ -40,79 +40,93 @@ pub trait Relay: Clone + Send + Sync + 'static {
 /// A boxed future that resolves to an HTTP response.
 pub type RelayFuture<B> = Pin<Box<dyn Future<Output = Response<B>> + Send>>;
 
-/// A gRPC request body that yields whole, uncompressed messages and counts them against the memory
-/// budget for requests.
+/// Reads the request messages of a relayed call.
 ///
-/// A message is counted until the next one is read or all clones of the body are dropped.
-#[derive(Clone)]
-pub struct BudgetedBody(Arc<Mutex<BudgetedBodyState>>);
-
-struct BudgetedBodyState {
+/// A message counts against the memory budget for requests until the next one is read or the reader
+/// is dropped.
+pub struct RequestReader {
     messages: MessageReader<tonic::body::Body>,
     /// The last segment of the request's path.
     method: String,
-    is_unary: bool,
-    is_finished: bool,
-    /// A message whose gRPC length prefix has been yielded. It becomes the next body frame.
-    pending: Option<Bytes>,
+    is_gzip: bool,
 }
 
-impl BudgetedBody {
-    /// Wraps the body of `request`. A message may have `limit` bytes. A unary body ends after its
-    /// first message.
-    pub fn wrap(
-        mut request: Request<tonic::body::Body>,
-        limit: usize,
-        is_unary: bool,
-    ) -> Request<BudgetedBody> {
-        // grpc-go treats an empty encoding as none, but tonic rejects it.
-        if request.headers().get("grpc-encoding").is_some_and(|value| value.is_empty()) {
-            request.headers_mut().remove("grpc-encoding");
-        }
+impl RequestReader {
+    /// Creates a reader for messages of at most `limit` bytes.
+    ///
+    /// # Errors
+    /// Fails if the request has an unknown `grpc-encoding`.
+    pub fn new(request: Request<tonic::body::Body>, limit: usize) -> Result<RequestReader, Status> {
+        let encoding = request.headers().get("grpc-encoding");
+        crate::dispatch::check_encoding(encoding)?;
 
-        let gzip = request.headers().get("grpc-encoding").is_some_and(|value| value == "gzip");
+        let is_gzip = encoding.is_some_and(|value| value == "gzip");
         let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
         let owner = Owner::of(&request);
 
-        request.map(|body| {
-            let messages = MessageReader::new(body, &owner, limit, gzip);
-            let state =
-                BudgetedBodyState { messages, method, is_unary, is_finished: false, pending: None };
-            BudgetedBody(Arc::new(Mutex::new(state)))
-        })
+        let messages = MessageReader::new(request.into_body(), &owner, limit, is_gzip);
+        Ok(RequestReader { messages, method, is_gzip })
     }
-}
 
-impl Body for BudgetedBody {
-    type Data = Bytes;
-    type Error = Status;
+    /// Returns whether the requests are compressed. As in grpc-go, the responses then are too.
+    pub fn is_gzip(&self) -> bool {
+        self.is_gzip
+    }
 
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let state = &mut *self.0.lock();
-        if let Some(message) = state.pending.take() {
-            return Poll::Ready(Some(Ok(Frame::data(message))));
+    /// Returns the next message of a stream, or `None` at its end. The message shares no memory
+    /// with the input, so keeping one field does not keep a whole buffer alive.
+    ///
+    /// # Errors
+    /// Fails if the message is malformed or too large, the budget is exhausted, or the call has
+    /// been canceled.
+    pub async fn next<Q: Message>(&mut self) -> Result<Option<Q>, Status> {
+        let Some(message) = self.next_encoded().await? else { return Ok(None) };
+        wire::decode(&message[..]).map(Some).map_err(|e| malformed(&e))
+    }
+
+    /// Returns the message of a call that has only one, once the client has ended its stream.
+    ///
+    /// # Errors
+    /// Fails as [`RequestReader::next`] does, and if there is no message.
+    pub async fn single<Q: Message>(&mut self) -> Result<Q, Status> {
+        let message = self.single_encoded().await?;
+        wire::decode(&message[..]).map_err(|e| malformed(&e))
+    }
+
+    /// Like [`RequestReader::single`], but only decompresses the message.
+    ///
+    /// # Errors
+    /// As [`RequestReader::single`].
+    pub async fn single_encoded(&mut self) -> Result<Bytes, Status> {
+        let Some(message) = self.next_encoded().await? else {
+            return Err(Status::internal("grpc: the call has no request message"));
+        };
+
+        std::future::poll_fn(|cx| self.messages.poll_end(cx)).await;
+        Ok(message)
+    }
+
+    /// Runs `future`, and meanwhile counts the input that piles up because it is not being read.
+    ///
+    /// # Errors
+    /// Fails if the budget is exhausted or the call has been canceled.
+    pub async fn pause_for<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Status> {
+        tokio::select! {
+            biased;
+            output = future => Ok(output),
+            status = self.messages.stalled() => Err(status),
         }
-        if state.is_finished {
-            return state.messages.poll_end(cx).map(|()| None);
-        }
+    }
 
-        let message =
-            ready!(state.messages.poll_message(cx)).map_err(crate::streams::read_error_status)?;
-        let Some(message) = message else { return Poll::Ready(None) };
+    async fn next_encoded(&mut self) -> Result<Option<Bytes>, Status> {
+        let message = self.messages.message().await.map_err(read_error_status)?;
+        let Some(message) = message else { return Ok(None) };
 
         // Charge for three copies of the message, because the proxy's decoder and its upstream
         // client each copy it.
-        let footprint = 3 * message.len() + 2 * decoded_footprint(&state.method, &message);
-        state.messages.hold(footprint)?;
-
-        let mut prefix = vec![0; PREFIX_LEN];
-        prefix[1..].copy_from_slice(&(message.len() as u32).to_be_bytes());
-        state.pending = Some(message);
-        state.is_finished = state.is_unary;
-        Poll::Ready(Some(Ok(Frame::data(prefix.into()))))
+        let footprint = 3 * message.len() + 2 * decoded_footprint(&self.method, &message);
+        self.messages.hold(footprint)?;
+        Ok(Some(message))
     }
 }
 

@@ -102,12 +102,25 @@ pub fn unrepeatable(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
     }
 
     let mut reservation = Reservation::new(owner);
-    if reservation.hold_in(&UNREPEATABLE, data.len().min(HARD_LIMIT)).is_err() {
-        owner.evict();
-        return Err(status(&api::Error::Timeout));
+    reserve_unrepeatable(&mut reservation, data.len())?;
+    Ok(guarded(data, reservation))
+}
+
+/// Like [`unrepeatable`], for a response of `bytes` bytes that a proxy has yet to receive. It
+/// counts until `reservation` is dropped.
+///
+/// # Errors
+/// As [`unrepeatable`].
+pub fn reserve_unrepeatable(reservation: &mut Reservation, bytes: usize) -> Result<(), Status> {
+    if bytes <= UNREPEATABLE_EXEMPT_BYTES {
+        return Ok(());
     }
 
-    Ok(guarded(data, reservation))
+    if reservation.hold_in(&UNREPEATABLE, bytes.min(HARD_LIMIT)).is_err() {
+        reservation.owner().evict();
+        return Err(status(&api::Error::Timeout));
+    }
+    Ok(())
 }
 
 /// Permission to read the next batch of keys (a step) of a RangeStream from the store.

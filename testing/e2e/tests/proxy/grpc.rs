@@ -11,7 +11,7 @@ use oxetcd_e2e::record::{
     Entry, STABLE_LEADER_FLAG, ScriptSession, differences, run_script,
     run_script_via_cluster_proxy, run_script_via_proxy,
 };
-use oxetcd_e2e::request;
+use oxetcd_e2e::request::{self, Op as _};
 use oxetcd_e2e::scrape;
 use oxetcd_e2e::script;
 use oxetcd_e2e::temp::TempDir;
@@ -25,13 +25,13 @@ use tonic::Status;
 const TIMEOUT: Duration = Duration::from_secs(120);
 const READY: &str = "started gRPC proxy";
 
-fn proxy(endpoints: &str, flags: &[&str]) -> Proxy {
+pub(super) fn proxy(endpoints: &str, flags: &[&str]) -> Proxy {
     let endpoints = format!("--endpoints={endpoints}");
     let flags: Vec<&str> = [endpoints.as_str()].into_iter().chain(flags.iter().copied()).collect();
     Proxy::start(&oxetcd_binary(), "grpc-proxy", &flags, READY)
 }
 
-fn member(dir: &TempDir) -> Server {
+pub(super) fn member(dir: &TempDir) -> Server {
     Launch::new(&oxetcd_binary(), &dir.join("data")).start()
 }
 
@@ -139,14 +139,14 @@ same_as_go_proxy! {
     concurrency_beside_go => script::concurrency::run;
 }
 
-async fn put(client: &Wire, key: &str, value: &str) -> i64 {
+pub(super) async fn put(client: &Wire, key: &str, value: &str) -> i64 {
     let result: Result<pb::PutResponse, _> =
         client.unary(request::PUT, &request::put(key, value)).await;
     let result = result.unwrap_or_else(|e| panic!("put {key}: {e}"));
     result.header.expect("missing response header").revision
 }
 
-async fn watch(client: &Wire, request: pb::WatchCreateRequest) -> Stream {
+pub(super) async fn watch(client: &Wire, request: pb::WatchCreateRequest) -> Stream {
     let mut stream = client.stream(
         request::WATCH,
         prost::Message::encode_to_vec(&request::create(request)).into(),
@@ -163,7 +163,7 @@ async fn next(stream: &mut Stream) -> pb::WatchResponse {
 }
 
 /// Reads at least `count` watch events and returns their revisions.
-async fn revisions(stream: &mut Stream, count: usize) -> Vec<i64> {
+pub(super) async fn revisions(stream: &mut Stream, count: usize) -> Vec<i64> {
     let mut found = Vec::new();
     while found.len() < count {
         let response = next(stream).await;
@@ -203,7 +203,7 @@ async fn paused_watchers_of_a_stream_share_their_new_upstream_watch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connection_that_does_not_read_large_responses_is_closed() {
+async fn connection_that_does_not_read_large_write_results_is_closed() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("proxy-unread");
     let server = member(&dir);
@@ -211,10 +211,10 @@ async fn connection_that_does_not_read_large_responses_is_closed() {
     let client = Wire::connect(&proxy.url()).await;
     put(&client, "key", &"v".repeat(1_000_000)).await;
 
-    let range = request::get("key").encode_to_vec();
-    let call = |id| {
-        [frames::call(id, request::RANGE, &[]), frames::message_frames(id, false, &range, true)]
-    };
+    let operations = vec![request::put("other", "v").op(), request::get("key").op()];
+    let txn = request::txn(Vec::new(), operations, Vec::new()).encode_to_vec();
+    let call =
+        |id| [frames::call(id, request::TXN, &[]), frames::message_frames(id, false, &txn, true)];
     let calls: Vec<_> = (1..6000).step_by(2).flat_map(call).collect();
     let mut stalled = frames::RawConnection::open(proxy.address());
     stalled.send(&[frames::stream_window(1), calls.concat()].concat());

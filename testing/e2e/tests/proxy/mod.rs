@@ -3,4 +3,5 @@
 mod etcdctl;
 mod gateway;
 mod grpc;
+mod memory;
 mod tls;

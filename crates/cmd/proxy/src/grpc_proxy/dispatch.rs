@@ -2,23 +2,25 @@
 //! here. All others are forwarded unchanged, including RangeStream, Snapshot, auth, locks,
 //! elections, health checks and unknown methods.
 
-use super::call::{CallContext, streaming, unary};
+use super::call::{CallContext, REQUEST_MAX, UnaryCall};
 use super::cluster::ClusterView;
+use super::forward;
 use super::kv::Kv;
 use super::lease::{self, LeaseProxy};
 use super::metrics::{CallLog, instrument_request, instrument_response};
+use super::response::{self, Outgoing};
+use super::transfer::Transfers;
 use super::watch::{self, WatchProxy};
 use super::web::HttpService;
 use api::pb::etcdserverpb as pb;
-use client::{Client, Namespace};
-use grpc::RelayFuture;
-use http::header::{CONTENT_TYPE, HOST};
+use client::Client;
+use grpc::{Account, RelayFuture, RequestReader};
+use http::header::CONTENT_TYPE;
 use http::{Request, Response, Version};
 use hyper::body::Incoming;
 use metrics::CallRecorder;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 use tonic::body::Body;
@@ -27,6 +29,7 @@ use tonic::body::Body;
 #[derive(Debug)]
 pub struct Services {
     pub client: Client,
+    pub transfers: Arc<Transfers>,
     pub kv: Arc<Kv>,
     pub watches: Arc<WatchProxy>,
     pub leases: Arc<LeaseProxy>,
@@ -60,8 +63,9 @@ impl grpc::Relay for ClientHandler {
             let call_metrics = CallRecorder::begin_path(&path);
 
             let request = mark_busy_on_data(instrument_request(call_metrics.as_ref(), request));
-            let response = services.call(&path, request).await;
-            instrument_response(call_metrics, log, response)
+            let is_known = call_metrics.is_some();
+            let result = services.call(&path, is_known, request).await;
+            instrument_response(call_metrics, log, result.unwrap_or_else(Status::into_http))
         })
     }
 }
@@ -97,27 +101,27 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 /// member that it just removed. If that read fails, as it does without a quorum, the original
 /// request is forwarded.
 async fn members(
-    client: &Client,
+    client: Client,
     request: pb::MemberListRequest,
-) -> Result<pb::MemberListResponse, client::Error> {
+) -> Result<pb::MemberListResponse, Status> {
     if !request.linearizable {
         let newest = pb::MemberListRequest { linearizable: true };
         if let Ok(list) = client.with_timeout(QUORUM_TIMEOUT).send(newest).await {
             return Ok(list);
         }
     }
-    client.send(request).await
+    Ok(client.send(request).await?)
 }
 
 /// Forwards MoveLeader, retrying on the leader. Only the leader accepts it, and proxy clients
 /// cannot choose a member.
 async fn move_leader(
-    client: &Client,
+    client: Client,
     request: pb::MoveLeaderRequest,
-) -> Result<pb::MoveLeaderResponse, client::Error> {
+) -> Result<pb::MoveLeaderResponse, Status> {
     let not_leader = match client.send(request).await {
         Err(e) if e.is(&api::Error::NotLeader) => e,
-        result => return result,
+        result => return Ok(result?),
     };
 
     let leader_id = client.send(pb::StatusRequest {}).await?.leader;
@@ -125,8 +129,8 @@ async fn move_leader(
     let leader = members.iter().find(|member| member.id == leader_id);
 
     match leader.and_then(|leader| leader.client_ur_ls.first()) {
-        Some(url) => client.with_endpoint(url).send(request).await,
-        None => Err(not_leader),
+        Some(url) => Ok(client.with_endpoint(url).send(request).await?),
+        None => Err(not_leader.into()),
     }
 }
 
@@ -139,104 +143,112 @@ impl Services {
         self.web.handle(request).await
     }
 
-    async fn call(self: Arc<Self>, path: &str, request: Request<Body>) -> Response<Body> {
-        let context = match CallContext::from_headers(request.headers()) {
-            Ok(context) => context,
-            Err(status) => return status.into_http(),
-        };
+    /// Serves the RPC at `path`. `is_known` is true if it is one of etcd's methods.
+    async fn call(
+        &self,
+        path: &str,
+        is_known: bool,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        let context = CallContext::of(&request)?;
+        let kv = &self.kv;
+        let upstream = |context: CallContext| context.upstream_client(&self.client);
 
-        let kv = self.kv.clone();
-        let view = self.view.clone();
         match path {
             "/etcdserverpb.KV/Range" => {
-                unary(request, move |q| async move { kv.range(context, q).await }).await
+                let call = UnaryCall::receive(context, request).await?;
+                call.read(|context, range| kv.range(context, range)).await
             }
             "/etcdserverpb.KV/Put" => {
-                unary(request, move |q| async move { kv.put(context, q).await }).await
+                let call = UnaryCall::receive(context, request).await?;
+                call.write(|context, put| kv.put(context, put)).await
             }
             "/etcdserverpb.KV/DeleteRange" => {
-                unary(request, move |q| async move { kv.delete_range(context, q).await }).await
+                let call = UnaryCall::receive(context, request).await?;
+                call.write(|context, delete| kv.delete_range(context, delete)).await
             }
             "/etcdserverpb.KV/Txn" => {
-                unary(request, move |q| async move { kv.txn(context, q).await }).await
+                let call = UnaryCall::receive(context, request).await?;
+                let handler = |context, txn| kv.txn(context, txn);
+                if client::has_writes(&call.request) {
+                    call.write(handler).await
+                } else {
+                    call.read(handler).await
+                }
             }
             "/etcdserverpb.KV/Compact" => {
-                unary(request, move |q| async move { kv.compact(context, q).await }).await
+                let call = UnaryCall::receive(context, request).await?;
+                call.write(|context, compaction| kv.compact(context, compaction)).await
             }
 
-            "/etcdserverpb.Watch/Watch" => self.watch(context, request).await,
-            "/etcdserverpb.Lease/LeaseKeepAlive" => self.keep_alive(context, request).await,
+            "/etcdserverpb.Watch/Watch" => self.watch(context, request),
+            "/etcdserverpb.Lease/LeaseKeepAlive" => self.keep_alive(context, request),
 
-            "/etcdserverpb.Cluster/MemberList" if !view.address.is_empty() => {
-                let list = move |_: pb::MemberListRequest| async move {
-                    let members = view.members().unwrap_or_default();
-                    Ok(pb::MemberListResponse { members, ..Default::default() })
-                };
-                unary(request, list).await
+            "/etcdserverpb.KV/RangeStream" if let Some(namespace) = &kv.namespace => {
+                self.transfers.range_stream(namespace.clone(), &context, request).await
             }
-
-            "/etcdserverpb.KV/RangeStream" if kv.namespace.is_some() => {
-                self.range_stream(context, request).await
+            "/etcdserverpb.KV/RangeStream" | "/etcdserverpb.Maintenance/Snapshot" => {
+                self.transfers.forward(&context, request).await
             }
             "/etcdserverpb.Lease/LeaseTimeToLive" if kv.namespace.is_some() => {
-                unary(request, move |q| async move { self.time_to_live(context, q).await }).await
+                let call = UnaryCall::receive(context, request).await?;
+                call.read(|context, request| self.time_to_live(context, request)).await
             }
 
+            "/etcdserverpb.Cluster/MemberList" if !self.view.address.is_empty() => {
+                let call = UnaryCall::<pb::MemberListRequest>::receive(context, request).await?;
+                let list_proxies = |_, _| async {
+                    let members = self.view.members().unwrap_or_default();
+                    Ok(pb::MemberListResponse { members, ..Default::default() })
+                };
+                call.read(list_proxies).await
+            }
             "/etcdserverpb.Cluster/MemberList" => {
-                let client = context.upstream_client(&self.client);
-                unary(request, move |q| async move { Ok(members(&client, q).await?) }).await
+                let call = UnaryCall::receive(context, request).await?;
+                call.read(|context, request| members(upstream(context), request)).await
             }
             "/etcdserverpb.Maintenance/MoveLeader" => {
-                let client = context.upstream_client(&self.client);
-                unary(request, move |q| async move { Ok(move_leader(&client, q).await?) }).await
+                let call = UnaryCall::receive(context, request).await?;
+                call.write(|context, request| move_leader(upstream(context), request)).await
             }
 
             "/etcdserverpb.Auth/AuthEnable" => {
-                let response = self.forward(context, request).await;
+                let response = forward::call(&self.client, &context, request).await;
                 kv.reset_auth_probe();
                 response
             }
-            _ => self.forward(context, request).await,
+            _ if is_known => forward::call(&self.client, &context, request).await,
+            _ => forward::pass_through(&self.client, &context, request).await,
         }
     }
 
-    async fn watch(&self, context: CallContext, request: Request<Body>) -> Response<Body> {
-        let watches = self.watches.clone();
+    fn watch(
+        &self,
+        context: CallContext,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        let requests = RequestReader::new(request, REQUEST_MAX)?;
+        let is_gzip = requests.is_gzip();
         let options =
             watch::WatchOptions { token: context.token, leader_required: context.leader_required };
-        let account = grpc::Account::new(&grpc::Owner::of(&request));
-        streaming(request, move |requests| watch::serve(&watches, options, account, requests)).await
+
+        let responses = watch::serve(&self.watches, options, &context.owner, requests);
+        Ok(response::streaming(responses, Account::new(&context.owner), is_gzip))
     }
 
-    async fn keep_alive(&self, context: CallContext, request: Request<Body>) -> Response<Body> {
-        let leases = self.leases.clone();
+    fn keep_alive(
+        &self,
+        context: CallContext,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        let requests = RequestReader::new(request, REQUEST_MAX)?;
+        let is_gzip = requests.is_gzip();
         let options =
             lease::StreamOptions { token: context.token, leader_required: context.leader_required };
-        streaming(request, move |requests| leases.serve(&options, requests)).await
-    }
 
-    /// Serves `RangeStream`, adding the `--namespace` prefix to the requested range and stripping
-    /// it from the keys in each streamed response.
-    async fn range_stream(&self, context: CallContext, request: Request<Body>) -> Response<Body> {
-        let client = context.upstream_client(&self.client);
-        let namespace = self.kv.namespace.clone();
-
-        let chunks = move |mut requests: tonic::Streaming<pb::RangeRequest>| {
-            let (out, chunks) = mpsc::channel(1);
-            tokio::spawn(async move {
-                let relaying = relay_range_stream(&client, namespace.as_ref(), &mut requests, &out);
-                tokio::select! {
-                    result = relaying => if let Err(status) = result {
-                        // Ignore a send error: it only means that the client has disconnected.
-                        let _ = out.send(Err(status)).await;
-                    },
-                    () = out.closed() => {}
-                }
-            });
-            tokio_stream::wrappers::ReceiverStream::new(chunks)
-        };
-
-        streaming::<_, pb::RangeStreamResponse, _, _>(request, chunks).await
+        let renewals = self.leases.serve(&options, requests);
+        let responses = renewals.map(|renewal| renewal.map(Outgoing::from));
+        Ok(response::streaming(responses, Account::new(&context.owner), is_gzip))
     }
 
     async fn time_to_live(
@@ -250,51 +262,4 @@ impl Services {
         }
         Ok(response)
     }
-
-    /// Forwards an RPC to the cluster without decoding it.
-    async fn forward(&self, context: CallContext, request: Request<Body>) -> Response<Body> {
-        let (mut head, body) = request.into_parts();
-        // Drop the client's `Host` header, because the connection to the member sets its own.
-        head.headers.remove(HOST);
-        let request = Request::from_parts(head, body);
-
-        // The relayed headers already carry the caller's token and deadline to the member. The
-        // timeout set here only bounds the proxy's wait for a connection to a member.
-        let client = match context.timeout {
-            Some(timeout) => self.client.with_timeout(timeout),
-            None => self.client.clone(),
-        };
-        match client.relay(request).await {
-            Ok(response) => response,
-            Err(status) => status.into_http(),
-        }
-    }
-}
-
-/// Sends the client's one `RangeStream` request to the cluster, and passes the chunks of the
-/// response to `out` until they end or the client disconnects.
-async fn relay_range_stream(
-    client: &Client,
-    namespace: Option<&Namespace>,
-    requests: &mut tonic::Streaming<pb::RangeRequest>,
-    out: &mpsc::Sender<Result<pb::RangeStreamResponse, Status>>,
-) -> Result<(), Status> {
-    let missing = || Status::internal("RangeStream requires a request message");
-    let mut request = requests.next().await.unwrap_or_else(|| Err(missing()))?;
-    if let Some(namespace) = namespace {
-        namespace.prefix_range(&mut request)?;
-    }
-
-    let mut stream = client.range_stream(request).await?;
-    while let Some(mut chunk) = stream.next().await? {
-        if let Some(namespace) = namespace
-            && let Some(range) = &mut chunk.range_response
-        {
-            namespace.unprefix_range(range);
-        }
-        if out.send(Ok(chunk)).await.is_err() {
-            break;
-        }
-    }
-    Ok(())
 }

@@ -129,6 +129,7 @@ impl Kv {
                 Status::from(client::Error::from_server_error(&e))
             })?;
             if let Some(response) = found {
+                context.admit(&response)?;
                 self.check_auth(&context).await?;
                 metrics::PROXY_HITS.add(1);
                 return Ok(response);

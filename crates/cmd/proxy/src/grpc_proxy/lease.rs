@@ -11,7 +11,6 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::Status;
 
@@ -100,7 +99,7 @@ impl LeaseProxy {
     pub fn serve(
         &self,
         options: &StreamOptions,
-        mut requests: tonic::Streaming<pb::LeaseKeepAliveRequest>,
+        mut requests: grpc::RequestReader,
     ) -> ReceiverStream<RenewalResult> {
         let (out, responses) = mpsc::channel(RESPONSES_MAX);
         let shared = self.shared(options);
@@ -114,11 +113,9 @@ impl LeaseProxy {
             // `send_responses`, in request order.
             let (queue, queued) = mpsc::channel(RESPONSES_MAX);
             let read_requests = async move {
-                while let Some(Ok(request)) = requests.next().await {
+                while let Ok(Some(request)) = requests.next::<pb::LeaseKeepAliveRequest>().await {
                     let renewal = shared.renew(request.id);
-                    if queue.send(renewal).await.is_err() {
-                        return;
-                    }
+                    let Ok(Ok(())) = requests.pause_for(queue.send(renewal)).await else { return };
                 }
             };
 

@@ -7,22 +7,27 @@
 //!                            ├─ watch    one upstream watch for many watchers
 //!                            ├─ lease    shared upstream keepalive streams
 //!                            ├─ cluster  lists proxies instead of members
+//!                            ├─ transfer RangeStream and Snapshot
 //!                            ├─ web      /metrics, /health, /proxy/…
-//!                            └─ other RPCs, unchanged ─► client::Client::relay ─► members
+//!                            └─ forward  other RPCs, unchanged
 //! ```
 //! Invariants: every request is forwarded with the caller's own auth token, and the proxy has no
-//! permissions of its own. A slow client never blocks other clients. See docs/COMPAT.md for
-//! differences from Go etcd's proxy.
+//! permissions of its own. [`memory`] bounds what a slow client can make the proxy hold. See
+//! docs/COMPAT.md for differences from Go etcd's proxy.
 
 mod cache;
 mod call;
 mod cluster;
 mod dispatch;
 mod flags;
+mod forward;
 mod kv;
 mod lease;
+mod memory;
 mod metrics;
+mod response;
 mod start;
+mod transfer;
 mod watch;
 mod web;
 

@@ -5,6 +5,8 @@ use super::dispatch::{ClientHandler, MetricsHandler, Services};
 use super::flags::{self, duration};
 use super::kv::Kv;
 use super::lease::LeaseProxy;
+use super::memory;
+use super::transfer::Transfers;
 use super::watch::WatchProxy;
 use super::web::HttpService;
 use crate::addresses::{format_listen_error, split_host_port};
@@ -77,6 +79,9 @@ async fn serve(args: &Parsed, max_connections: usize) -> Result<(), Exit> {
 
     let services = services(args, &listener_tls).await?;
     let threads = spawn_workers(&ClientHandler(services.clone()), limits(args))?;
+    for pool in [&memory::READS, &memory::EVENTS, &memory::TRANSFERS] {
+        tokio::spawn(pool.evict_stalled());
+    }
 
     let (_running, stop) = watch::channel(false);
     let clients = grpc::accept(
@@ -240,6 +245,7 @@ async fn services(
         kv: Arc::new(Kv::new(cluster.clone(), namespace.clone(), ordered, leasing)),
         watches: WatchProxy::new(cluster.clone(), namespace),
         leases: LeaseProxy::new(cluster.clone()),
+        transfers: Transfers::new(cluster.clone()),
         client: cluster,
         view,
         web,

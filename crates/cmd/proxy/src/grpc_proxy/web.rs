@@ -6,8 +6,8 @@ use bytes::Bytes;
 use client::{Address, Client, TlsMode, http1};
 use http::header::{ALLOW, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
-use std::pin::Pin;
 use std::time::Duration;
 use tonic::body::Body;
 
@@ -37,7 +37,19 @@ pub struct HttpService {
 }
 
 impl HttpService {
+    /// Serves `request`. The response counts against the memory for unsent responses.
     pub async fn handle(&self, request: Request<Incoming>) -> Response<Body> {
+        let owner = grpc::Owner::of(&request);
+        let (head, body) = Box::pin(self.route(request)).await.into_parts();
+
+        let page = body.collect().await;
+        match page.and_then(|page| grpc::handler::unrepeatable(&owner, page.to_bytes())) {
+            Ok(page) => Response::from_parts(head, Body::new(Full::new(page))),
+            Err(status) => error(StatusCode::SERVICE_UNAVAILABLE, status.message()),
+        }
+    }
+
+    async fn route(&self, request: Request<Incoming>) -> Response<Body> {
         let is_get = request.method() == Method::GET;
         match request.uri().path() {
             "/metrics" => self.metrics().await,
@@ -137,32 +149,8 @@ fn text_response(
     content_type: &'static str,
     text: impl Into<Bytes>,
 ) -> Response<Body> {
-    let mut response = Response::new(Body::new(FullBody(Some(text.into()))));
+    let mut response = Response::new(Body::new(Full::new(text.into())));
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
-}
-
-/// An HTTP body that consists of one in-memory chunk.
-struct FullBody(Option<Bytes>);
-
-impl http_body::Body for FullBody {
-    type Data = Bytes;
-    type Error = std::convert::Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<Option<Result<http_body::Frame<Bytes>, Self::Error>>> {
-        let text = self.0.take();
-        std::task::Poll::Ready(text.map(|text| Ok(http_body::Frame::data(text))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.0.is_none()
-    }
-
-    fn size_hint(&self) -> http_body::SizeHint {
-        http_body::SizeHint::with_exact(self.0.as_ref().map_or(0, Bytes::len) as u64)
-    }
 }

@@ -1,20 +1,20 @@
 //! Groups of watchers on the same key range, and the upstream watches that feed them.
 
+use super::events::{Filter, Selection, SharedEvents};
 use super::stream::{OfferResult, Outbox};
+use crate::grpc_proxy::memory::{EVENTS, Pool, READS, ReadAdmission};
 use api::pb::etcdserverpb as pb;
-use api::pb::mvccpb::{Event, event::EventType};
+use api::pb::mvccpb::Event;
 use bytes::Bytes;
 use client::{Client, Error, Namespace, Watch};
 use parking_lot::Mutex;
-use prost::Message as _;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-/// Size in bytes at which responses are fragmented for clients that opt in: etcd's default
-/// `--max-request-bytes` plus gRPC overhead.
-const FRAGMENT_BYTES: usize = 2 << 20;
+/// Estimated bytes that an idle upstream watch holds in its tasks, queues and HTTP/2 stream.
+const UPSTREAM_WATCH_BYTES: usize = 12 << 10;
 
 /// The parameters that must match for watchers to share an upstream watch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -39,7 +39,7 @@ pub struct Watcher {
     pub created: bool,
     pub wants_progress: bool,
     pub takes_fragments: bool,
-    pub filters: Vec<i32>,
+    pub filter: Filter,
     /// Counts this watcher against the memory budget.
     pub _charge: Arc<grpc::Charge>,
 }
@@ -80,7 +80,10 @@ struct Group {
     /// current revision. Other watchers are merged only into such a group.
     is_synced: bool,
     progress_request: Arc<Notify>,
+    admission: Arc<ReadAdmission>,
     pump: AbortHandle,
+    /// Counts the upstream watch against the memory budget of the stream that started it.
+    _charge: grpc::Charge,
 }
 
 impl Drop for Group {
@@ -96,7 +99,7 @@ impl WatchProxy {
     }
 
     /// Starts `watchers` with one new watch on the cluster. Once that has caught up, it may be
-    /// merged with others of the same range. They must all have the same next revision.
+    /// merged with others of the same range. They must have the same stream and next revision.
     pub fn add(self: &Arc<Self>, range: &WatchKey, watchers: Vec<Watcher>) {
         let mut hubs = self.hubs.lock();
         let hub = hubs
@@ -110,6 +113,10 @@ impl WatchProxy {
 
         debug_assert!(!state.removed, "a removed hub must not be in the map");
         self.start_group(&hub, &mut state, watchers);
+        drop(state);
+
+        // No group has started if the watchers were canceled or their stream has failed.
+        self.remove_if_empty(&hub);
     }
 
     fn start_group(
@@ -120,9 +127,15 @@ impl WatchProxy {
     ) {
         // Do not restart a watcher that was canceled in the meantime.
         watchers.retain(|watcher| watcher.outbox.contains(watcher.id));
-        let Some(next_revision) = watchers.first().map(|watcher| watcher.next_revision) else {
-            return;
+        let Some(first) = watchers.first() else { return };
+        let charge = match first.outbox.account.charge(UPSTREAM_WATCH_BYTES) {
+            Ok(charge) => charge,
+            Err(status) => return first.outbox.fail(status),
         };
+
+        let next_revision = first.next_revision;
+        let is_synced = next_revision == 0;
+        let admission = ReadAdmission::new(pool_for(is_synced), &first.outbox.owner, 0);
 
         state.last_group_id += 1;
         let group_id = state.last_group_id;
@@ -133,18 +146,25 @@ impl WatchProxy {
             hub: hub.clone(),
             group_id,
             progress_request: progress_request.clone(),
+            admission: admission.clone(),
         };
-        let watch = self.watch(&hub.range, next_revision);
-        let pump = tokio::spawn(pump.run(watch)).abort_handle();
+        let pump = tokio::spawn(pump.run(next_revision)).abort_handle();
 
-        let is_synced = next_revision == 0;
-        let group =
-            Group { watchers, next_revision, created: false, is_synced, progress_request, pump };
+        let group = Group {
+            watchers,
+            next_revision,
+            created: false,
+            is_synced,
+            progress_request,
+            admission,
+            pump,
+            _charge: charge,
+        };
         state.groups.insert(group_id, group);
     }
 
-    fn watch(&self, range: &WatchKey, start_revision: i64) -> Watch {
-        let client = self.client.with_token(range.token.clone());
+    fn watch(&self, range: &WatchKey, start_revision: i64, admission: Arc<ReadAdmission>) -> Watch {
+        let client = self.client.with_token(range.token.clone()).with_admission(admission);
         let client = if range.leader_required { client.with_leader_required() } else { client };
 
         let mut request = pb::WatchCreateRequest {
@@ -298,12 +318,12 @@ impl State {
 
         let Some(mut source) = self.groups.remove(&group_id) else { return true };
         let watchers = std::mem::take(&mut source.watchers);
-        drop(source);
 
         let Some(target) = self.groups.get_mut(&target_id) else { return true };
         let is_progress_pending =
             watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
         target.watchers.extend(watchers);
+        target.admission.share_with(&source.admission);
 
         if is_progress_pending {
             target.progress_request.notify_one();
@@ -322,14 +342,26 @@ impl Group {
         self.advance(response, revision, is_progress);
 
         // Keep only the watchers that have accepted the response.
+        let mut events = SharedEvents::new(response, &self.admission);
         let mut lagging = Vec::new();
         self.watchers.retain_mut(|watcher| {
-            let result = watcher.deliver(response, revision, is_progress);
+            let result = if response.created {
+                watcher.on_created(response, revision)
+            } else if is_progress {
+                watcher.on_progress(response, revision)
+            } else {
+                watcher.on_events(response, &mut events)
+            };
             if let OfferResult::Full = result {
                 lagging.push(watcher.clone());
             }
             matches!(result, OfferResult::Queued)
         });
+
+        // A reopened watch keeps its reservation, which is for the response after `created`.
+        if !response.created {
+            self.admission.release(pool_for(self.is_synced));
+        }
 
         // Once the upstream watch is created, request progress if a client is waiting for it or the
         // watch has a start revision. On keys without new events, only a progress response shows
@@ -352,7 +384,7 @@ impl Group {
         } else if is_progress {
             self.is_synced = true;
             self.next_revision = self.next_revision.max(revision + 1);
-        } else if let Some(last) = last_revision(&response.events) {
+        } else if let Some(last) = response.events.last().map(revision_of) {
             self.next_revision = self.next_revision.max(last + 1);
             // The header holds the store's current revision. If the last event has that revision,
             // the watch has no past events left to replay.
@@ -362,50 +394,40 @@ impl Group {
     }
 }
 
-fn last_revision(events: &[Event]) -> Option<i64> {
-    events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision).max()
+fn revision_of(event: &Event) -> i64 {
+    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+}
+
+/// Returns the pool from which a group reserves memory for its responses.
+fn pool_for(is_synced: bool) -> &'static Pool {
+    if is_synced { &EVENTS } else { &READS }
 }
 
 impl Watcher {
-    fn deliver(
+    fn on_events(
         &mut self,
         response: &pb::WatchResponse,
-        revision: i64,
-        is_progress: bool,
+        events: &mut SharedEvents,
     ) -> OfferResult {
-        if response.created {
-            return self.on_created(response, revision);
-        }
-        if is_progress {
-            return self.on_progress(response, revision);
-        }
-
         // The group may be behind this watcher, so skip the revisions that it does not need.
-        let is_fresh = |event: &&Event| {
-            event.kv.as_ref().is_some_and(|kv| kv.mod_revision >= self.next_revision)
+        let wanted = Selection {
+            watch_id: self.id,
+            first_revision: self.next_revision,
+            filter: self.filter,
+            takes_fragments: self.takes_fragments,
         };
-        let is_wanted =
-            |event: &&Event| !self.filters.iter().any(|filter| is_filtered(*filter, event));
-        let events: Vec<Event> =
-            response.events.iter().filter(is_fresh).filter(is_wanted).cloned().collect();
-        let next_revision = last_revision(&response.events).map_or(0, |last| last + 1);
+        let result = self.outbox.offer_all(self.id, events.select(&wanted, &self.outbox.owner));
 
-        if !events.is_empty() {
-            let reply = pb::WatchResponse {
-                header: response.header,
-                watch_id: self.id,
-                events,
-                ..Default::default()
-            };
-            let chunks = if self.takes_fragments { fragments(reply) } else { vec![reply] };
-            match self.outbox.offer_all(self.id, chunks) {
-                OfferResult::Queued => {}
-                refused => return refused,
+        // A paused watcher resumes at the first event, because the revisions between that and its
+        // previous event may have been compacted.
+        let next_revision = match result {
+            OfferResult::Queued => response.events.last().map_or(0, revision_of) + 1,
+            OfferResult::Full | OfferResult::Closed => {
+                response.events.first().map_or(0, revision_of)
             }
-        }
-
+        };
         self.next_revision = self.next_revision.max(next_revision);
-        OfferResult::Queued
+        result
     }
 
     /// Handles a `created` response. A reopened upstream watch sends another one, but the client
@@ -486,46 +508,6 @@ impl Watcher {
     }
 }
 
-/// Splits a response into fragments of at most [`FRAGMENT_BYTES`], each with at least one event
-/// (etcd `sendFragments`).
-fn fragments(mut response: pb::WatchResponse) -> Vec<pb::WatchResponse> {
-    if response.encoded_len() < FRAGMENT_BYTES || response.events.len() < 2 {
-        return vec![response];
-    }
-
-    let mut events = std::mem::take(&mut response.events).into_iter().peekable();
-    let mut chunks = Vec::new();
-    while events.peek().is_some() {
-        let mut chunk = pb::WatchResponse { fragment: true, ..response.clone() };
-        let mut size = chunk.encoded_len();
-        while let Some(event) = events.peek() {
-            // An event adds its own length to the response's size, plus a protobuf tag byte and a
-            // length prefix.
-            let length = event.encoded_len();
-            size += 1 + prost::length_delimiter_len(length) + length;
-            if !chunk.events.is_empty() && size >= FRAGMENT_BYTES {
-                break;
-            }
-
-            let Some(event) = events.next() else { break };
-            chunk.events.push(event);
-        }
-
-        chunk.fragment = events.peek().is_some();
-        chunks.push(chunk);
-    }
-    chunks
-}
-
-fn is_filtered(filter: i32, event: &Event) -> bool {
-    use pb::watch_create_request::FilterType;
-    match FilterType::try_from(filter) {
-        Ok(FilterType::Noput) => event.r#type() == EventType::Put,
-        Ok(FilterType::Nodelete) => event.r#type() == EventType::Delete,
-        Err(_) => false,
-    }
-}
-
 /// The task that reads one watch on the cluster and delivers its responses to the client watchers
 /// that share it, until none is left.
 struct Pump {
@@ -533,78 +515,52 @@ struct Pump {
     hub: Arc<Hub>,
     group_id: u64,
     progress_request: Arc<Notify>,
+    admission: Arc<ReadAdmission>,
 }
 
 impl Pump {
-    async fn run(self, mut watch: Watch) {
+    async fn run(self, mut start_revision: i64) {
+        while let Err(error) = self.deliver_from(start_revision).await {
+            if !self.admission.was_refused() {
+                self.watches.fail(&self.hub, self.group_id, error);
+                break;
+            }
+
+            let Some(next_revision) = self.pause() else { break };
+            self.admission.wait_for_memory().await;
+            start_revision = next_revision;
+        }
+
+        self.watches.remove_if_empty(&self.hub);
+    }
+
+    /// Opens an upstream watch, and delivers its responses until it fails or is no longer needed.
+    async fn deliver_from(&self, start_revision: i64) -> Result<(), Error> {
+        let mut watch = self.watches.watch(&self.hub.range, start_revision, self.admission.clone());
         loop {
             let response = tokio::select! {
-                response = watch.next() => response,
+                response = watch.next() => response?,
                 () = self.progress_request.notified() => {
                     watch.request_progress().await;
                     continue;
                 }
             };
 
-            let keep_running = match response {
-                Ok(Some(response)) => self.watches.deliver(&self.hub, self.group_id, response),
-                // The upstream watch was already canceled.
-                Ok(None) => false,
-                Err(error) => {
-                    self.watches.fail(&self.hub, self.group_id, error);
-                    false
-                }
-            };
-
-            if !keep_running {
-                break;
+            let Some(response) = response else { return Ok(()) };
+            let is_needed = self.watches.deliver(&self.hub, self.group_id, response);
+            if !is_needed {
+                return Ok(());
             }
         }
-
-        self.watches.remove_if_empty(&self.hub);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use api::pb::mvccpb::KeyValue;
-
-    fn event(size: usize) -> Event {
-        let kv = KeyValue { key: "k".into(), value: vec![0; size].into(), ..Default::default() };
-        Event { kv: Some(kv), ..Default::default() }
     }
 
-    #[test]
-    fn fragmentation_preserves_all_events() {
-        for sizes in [
-            vec![10, 10],
-            vec![3 << 20],
-            vec![1 << 20; 5],
-            vec![3 << 20, 10, 3 << 20, 1 << 20, 1 << 20],
-        ] {
-            let events: Vec<Event> = sizes.iter().map(|size| event(*size)).collect();
-            let whole =
-                pb::WatchResponse { watch_id: 7, events: events.clone(), ..Default::default() };
-
-            let chunks = fragments(whole);
-            let last = chunks.len() - 1;
-            for (n, chunk) in chunks.iter().enumerate() {
-                assert_eq!((chunk.watch_id, chunk.fragment), (7, n < last));
-                assert!(
-                    chunk.events.len() == 1 || chunk.encoded_len() < FRAGMENT_BYTES,
-                    "{sizes:?}"
-                );
-            }
-
-            let all: Vec<Event> = chunks.into_iter().flat_map(|chunk| chunk.events).collect();
-            assert_eq!(all, events);
-        }
-
-        assert_eq!(
-            fragments(pb::WatchResponse { events: vec![event(1 << 20); 5], ..Default::default() })
-                .len(),
-            5
-        );
+    /// Marks the group as behind, so that no watcher is merged into it while it waits. Returns its
+    /// next revision, or `None` if it has been removed.
+    fn pause(&self) -> Option<i64> {
+        let mut state = self.hub.state.lock();
+        let group = state.groups.get_mut(&self.group_id)?;
+        group.is_synced = false;
+        group.admission.release(pool_for(group.is_synced));
+        Some(group.next_revision)
     }
 }

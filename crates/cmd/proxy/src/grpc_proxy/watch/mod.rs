@@ -13,10 +13,13 @@
 //!   already received. Events are therefore never lost, duplicated or reordered (etcd#9988,
 //!   #21813).
 //! * If a shared upstream watch ends, each of its watchers resumes in its own group.
-//! * A slow client blocks no other client. A watcher with a full outbox leaves its group and
+//! * A slow client never blocks its group. A watcher with a full outbox leaves its group and
 //!   resumes in a new one when the outbox drains. Go etcd's proxy instead closes the client's
 //!   stream after 50 ms.
+//! * If there is no memory for a group's next response, its upstream watch is closed, and reopened
+//!   at the same revision once there is.
 
+mod events;
 mod hub;
 mod stream;
 

@@ -1,18 +1,21 @@
 //! One client's watch stream on the gRPC proxy: its watch IDs and the outbox that its watchers
 //! share.
 
+use super::events::Filter;
 use super::hub::{WatchKey, WatchProxy, Watcher};
+use crate::grpc_proxy::memory::MESSAGE_OVERHEAD;
+use crate::grpc_proxy::response::Outgoing;
 use api::pb::etcdserverpb as pb;
+use grpc::{Account, Charge, Owner, RequestReader};
 use parking_lot::Mutex;
 use pb::watch_request::RequestUnion;
-use prost::Message as _;
 use std::collections::{HashMap, HashSet};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use tokio::sync::{Notify, mpsc};
-use tokio_stream::{Stream, StreamExt as _};
+use tokio_stream::Stream;
 use tonic::Status;
 
 /// Maximum number of responses queued for a client, as in Go etcd. A watcher that finds the queue
@@ -31,12 +34,23 @@ const INVALID_WATCH_ID: i64 = -1;
 #[derive(Debug)]
 pub struct Outbox {
     watches: Arc<WatchProxy>,
-    out: mpsc::Sender<Result<pb::WatchResponse, Status>>,
+    /// The client's connection.
+    pub owner: Owner,
+    /// The memory of the stream's watchers and queue entries. Events are counted in their pool.
+    pub account: Account,
+    out: mpsc::Sender<Result<Box<Entry>, Status>>,
     bytes: AtomicUsize,
     /// Notified whenever a response leaves the queue for the client, to wake the task that waits
     /// for free capacity.
     dequeued: Notify,
     inner: Mutex<Inner>,
+}
+
+/// A queued response. It is boxed because even an empty channel allocates 32 slots.
+#[derive(Debug)]
+struct Entry {
+    response: Outgoing<pb::WatchResponse>,
+    _charge: Charge,
 }
 
 #[derive(Debug, Default)]
@@ -54,7 +68,7 @@ struct Inner {
     is_waiting: bool,
     /// Watch cancellation responses that did not fit in the client's response queue. They are sent
     /// once it has drained.
-    pending_cancels: Vec<pb::WatchResponse>,
+    pending_cancels: Vec<Entry>,
     /// The error with which to close the client's stream, held here until the full response queue
     /// has drained.
     failure: Option<Status>,
@@ -91,11 +105,11 @@ impl Outbox {
 
     /// Queues a watcher's response if the outbox has capacity.
     pub fn offer(&self, response: pb::WatchResponse) -> OfferResult {
-        self.offer_all(response.watch_id, vec![response])
+        self.offer_all(response.watch_id, vec![response.into()])
     }
 
     /// Queues all fragments of a watcher's response, or none of them.
-    pub fn offer_all(&self, id: i64, fragments: Vec<pb::WatchResponse>) -> OfferResult {
+    pub fn offer_all(&self, id: i64, fragments: Vec<Outgoing<pb::WatchResponse>>) -> OfferResult {
         let mut inner = self.inner.lock();
         if !inner.watchers.contains_key(&id) {
             return OfferResult::Closed;
@@ -123,7 +137,7 @@ impl Outbox {
     fn push(
         &self,
         inner: &mut Inner,
-        response: pb::WatchResponse,
+        response: Outgoing<pb::WatchResponse>,
         is_bounded: bool,
     ) -> OfferResult {
         let size = response.encoded_len();
@@ -132,9 +146,11 @@ impl Outbox {
             return OfferResult::Full;
         }
 
-        let header = response.header;
+        let header = response.message.header;
+        let Some(entry) = self.new_entry(response) else { return OfferResult::Closed };
+
         self.bytes.fetch_add(size, Ordering::Relaxed);
-        if let Err(refused) = self.out.try_send(Ok(response)) {
+        if let Err(refused) = self.out.try_send(Ok(Box::new(entry))) {
             self.bytes.fetch_sub(size, Ordering::Relaxed);
             return match refused {
                 mpsc::error::TrySendError::Full(_) => OfferResult::Full,
@@ -150,6 +166,16 @@ impl Outbox {
             inner.header = Some(header);
         }
         OfferResult::Queued
+    }
+
+    /// Charges for a queue entry. If the budget is exhausted, closes the connection and returns
+    /// `None`, because an error would only wait behind the responses that the client does not read.
+    fn new_entry(&self, response: Outgoing<pb::WatchResponse>) -> Option<Entry> {
+        let Ok(charge) = self.account.charge(MESSAGE_OVERHEAD) else {
+            self.owner.evict();
+            return None;
+        };
+        Some(Entry { response, _charge: charge })
     }
 
     /// Parks a watcher that found the outbox full, to restart it once the outbox drains.
@@ -187,13 +213,13 @@ impl Outbox {
     fn push_or_defer(self: &Arc<Self>, inner: &mut Inner, response: pb::WatchResponse) {
         // Push directly only if nothing is deferred, so that the responses stay in order.
         if inner.pending_cancels.is_empty() {
-            let result = self.push(inner, response.clone(), true);
+            let result = self.push(inner, response.clone().into(), false);
             if result != OfferResult::Full {
                 return;
             }
         }
 
-        inner.pending_cancels.push(response);
+        inner.pending_cancels.extend(self.new_entry(response.into()));
         self.schedule_resume(inner);
     }
 
@@ -246,7 +272,7 @@ impl Outbox {
             watch_id: INVALID_WATCH_ID,
             ..Default::default()
         };
-        self.push(inner, response, true);
+        self.push(inner, response.into(), true);
     }
 
     /// Returns whether the client's response queue is at most half full, by both count and bytes,
@@ -256,10 +282,19 @@ impl Outbox {
             && self.bytes.load(Ordering::Relaxed) <= BYTES_MAX / 2
     }
 
-    /// Waits until the client's response queue is half empty or closed. Then queues the
-    /// cancellations and the error that did not fit, and restarts the watchers that were paused
-    /// because it was full.
-    async fn resume(self: Arc<Self>) {
+    fn has_deferred(&self) -> bool {
+        !self.inner.lock().pending_cancels.is_empty()
+    }
+
+    /// Queues as many deferred responses as fit.
+    fn push_deferred(self: &Arc<Self>, inner: &mut Inner) {
+        for entry in std::mem::take(&mut inner.pending_cancels) {
+            self.push_or_defer(inner, entry.response.message);
+        }
+    }
+
+    /// Waits until the client's response queue is half empty or closed.
+    async fn drained(&self) {
         loop {
             // Register for the notification before checking, so that no wakeup is missed.
             let mut dequeued = std::pin::pin!(self.dequeued.notified());
@@ -269,13 +304,16 @@ impl Outbox {
             }
             dequeued.await;
         }
+    }
+
+    /// Waits until the queue has drained. Then queues the cancellations and the error that did not
+    /// fit, and restarts the watchers that were paused.
+    async fn resume(self: Arc<Self>) {
+        self.drained().await;
 
         let mut inner = self.inner.lock();
         inner.is_waiting = false;
-        let pending_cancels = std::mem::take(&mut inner.pending_cancels);
-        for response in pending_cancels {
-            self.push_or_defer(&mut inner, response);
-        }
+        self.push_deferred(&mut inner);
 
         let failure = inner.failure.take();
         let victims = std::mem::take(&mut inner.victims);
@@ -312,12 +350,14 @@ pub struct WatchOptions {
 pub fn serve(
     watches: &Arc<WatchProxy>,
     options: WatchOptions,
-    account: grpc::Account,
-    requests: tonic::Streaming<pb::WatchRequest>,
+    owner: &Owner,
+    requests: RequestReader,
 ) -> Responses {
     let (out, responses) = mpsc::channel(RESPONSES_MAX);
     let outbox = Outbox {
         watches: watches.clone(),
+        owner: owner.clone(),
+        account: Account::new(owner),
         out,
         bytes: AtomicUsize::new(0),
         dequeued: Notify::new(),
@@ -325,7 +365,7 @@ pub fn serve(
     };
     let outbox = Arc::new(outbox);
 
-    let handler = RequestHandler { outbox: outbox.clone(), options, account };
+    let handler = RequestHandler { outbox: outbox.clone(), options };
     let request_task = tokio::spawn(handler.run(requests)).abort_handle();
     Responses { responses, outbox, request_task }
 }
@@ -334,49 +374,41 @@ pub fn serve(
 struct RequestHandler {
     outbox: Arc<Outbox>,
     options: WatchOptions,
-    account: grpc::Account,
 }
 
 impl RequestHandler {
-    async fn run(self, mut requests: tonic::Streaming<pb::WatchRequest>) {
-        loop {
-            let request = match requests.next().await {
-                Some(Ok(request)) => request,
-                Some(Err(status)) => return self.outbox.fail(status),
-                // The client half-closed the stream. Its watchers keep running, as they do on a
-                // member.
-                None => return,
-            };
+    async fn run(self, requests: RequestReader) {
+        if let Err(status) = self.handle_all(requests).await {
+            self.outbox.fail(status);
+        }
+    }
 
+    /// Handles requests until the client half-closes the stream. Its watchers then keep running, as
+    /// they do on a member.
+    async fn handle_all(&self, mut requests: RequestReader) -> Result<(), Status> {
+        while let Some(request) = requests.next::<pb::WatchRequest>().await? {
             match request.request_union {
-                Some(RequestUnion::CreateRequest(request)) => {
-                    // Charge the memory budget for several copies of the watch's keys and auth
-                    // token. The watcher keeps them, and so does the watch that the proxy may open
-                    // on the cluster for it.
-                    let token_bytes = self.options.token.as_ref().map_or(0, String::len);
-                    let footprint = 3 * (grpc::watcher_footprint(&request) + token_bytes);
-                    match self.account.charge(footprint) {
-                        Ok(charge) => self.create(request, charge).await,
-                        Err(status) => return self.outbox.fail(status),
-                    }
-                }
-                Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id).await,
+                Some(RequestUnion::CreateRequest(request)) => self.create(request)?,
+                Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
                 Some(RequestUnion::ProgressRequest(_)) => self.progress(),
                 // Ignore empty requests, as a member does.
                 None => {}
             }
+
+            // Apply backpressure to a client that does not read the responses to its requests.
+            while self.outbox.has_deferred() {
+                requests.pause_for(self.outbox.drained()).await?;
+                self.outbox.push_deferred(&mut self.outbox.inner.lock());
+            }
         }
+        Ok(())
     }
 
-    /// Queues a response, waiting for capacity. This applies backpressure to a client that does not
-    /// read.
-    async fn reply(&self, response: pb::WatchResponse) {
-        self.outbox.bytes.fetch_add(response.encoded_len(), Ordering::Relaxed);
-        // Sending fails only if the client has disconnected.
-        let _ = self.outbox.out.send(Ok(response)).await;
+    fn reply(&self, response: pb::WatchResponse) {
+        self.outbox.push_or_defer(&mut self.outbox.inner.lock(), response);
     }
 
-    async fn reject_create(&self, reason: &str) {
+    fn reject_create(&self, reason: &str) {
         let header = self.outbox.inner.lock().header.unwrap_or_default();
         let response = pb::WatchResponse {
             header: Some(header),
@@ -386,15 +418,21 @@ impl RequestHandler {
             cancel_reason: reason.to_owned(),
             ..Default::default()
         };
-        self.reply(response).await;
+        self.reply(response);
     }
 
-    async fn create(&self, request: pb::WatchCreateRequest, charge: grpc::Charge) {
+    fn create(&self, request: pb::WatchCreateRequest) -> Result<(), Status> {
+        // Charge for several copies of the watch's keys and auth token. The watcher keeps them, and
+        // so does the watch that the proxy may open on the cluster for it.
+        let token_bytes = self.options.token.as_ref().map_or(0, String::len);
+        let footprint = 3 * (grpc::watcher_footprint(&request) + token_bytes);
+        let charge = self.outbox.account.charge(footprint)?;
+
         let range = range_of(&request, &self.options);
         let registered = self.outbox.inner.lock().register(request.watch_id, &range);
         let Some(id) = registered else {
-            let reason = "mvcc: duplicate watch ID provided on the WatchStream";
-            return self.reject_create(reason).await;
+            self.reject_create("mvcc: duplicate watch ID provided on the WatchStream");
+            return Ok(());
         };
 
         let watcher = Watcher {
@@ -404,13 +442,14 @@ impl RequestHandler {
             created: false,
             wants_progress: request.progress_notify,
             takes_fragments: request.fragment,
-            filters: request.filters,
+            filter: Filter::of(&request),
             _charge: Arc::new(charge),
         };
         self.outbox.watches.add(&range, vec![watcher]);
+        Ok(())
     }
 
-    async fn cancel(&self, id: i64) {
+    fn cancel(&self, id: i64) {
         let (range, was_ended, header) = {
             let mut inner = self.outbox.inner.lock();
             let range = inner.watchers.remove(&id);
@@ -432,7 +471,7 @@ impl RequestHandler {
             canceled: true,
             ..Default::default()
         };
-        self.reply(response).await;
+        self.reply(response);
     }
 
     /// Handles a client's progress request by requesting progress for every watcher on its stream.
@@ -492,17 +531,17 @@ impl Inner {
 /// The response side of a watch stream. Dropping it cancels all of the stream's watchers.
 #[derive(Debug)]
 pub struct Responses {
-    responses: mpsc::Receiver<Result<pb::WatchResponse, Status>>,
+    responses: mpsc::Receiver<Result<Box<Entry>, Status>>,
     outbox: Arc<Outbox>,
     request_task: tokio::task::AbortHandle,
 }
 
 impl Stream for Responses {
-    type Item = Result<pb::WatchResponse, Status>;
+    type Item = Result<Outgoing<pb::WatchResponse>, Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        let dequeued = this.responses.poll_recv(cx);
+        let dequeued = this.responses.poll_recv(cx).map_ok(|entry| entry.response);
         if let Poll::Ready(Some(response)) = &dequeued {
             if let Ok(response) = response {
                 this.outbox.bytes.fetch_sub(response.encoded_len(), Ordering::Relaxed);
