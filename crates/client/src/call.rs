@@ -354,12 +354,6 @@ impl Client {
         Client { pool: Arc::new(self.pool.unconnected_copy()), ..self.clone() }
     }
 
-    /// Makes this client and its clones use the endpoints that `other` currently uses.
-    #[doc(hidden)]
-    pub fn copy_endpoints_from(&self, other: &Client) {
-        self.pool.replace(&other.pool.endpoints());
-    }
-
     pub(crate) fn dial_timeout(&self) -> Duration {
         crate::dial::attempt_timeout(self.pool.config(), false)
     }

@@ -4,7 +4,7 @@ use super::grpc::{member, proxy, put, revisions, watch};
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::frames::{self, RawConnection};
 use oxetcd_e2e::process::{Proxy, Server, memory_peak_kib};
-use oxetcd_e2e::request;
+use oxetcd_e2e::request::{self, Op as _};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use prost::Message;
@@ -197,4 +197,23 @@ async fn watches_that_wait_for_memory_miss_no_events() {
 
     let expected = [vec![last - 1; KEYS], vec![last]].concat();
     assert_eq!(watches.join_all().await, vec![expected; 40]);
+}
+
+/// The results exceed the member's budget, so it closes the connection that has asked for them.
+#[tokio::test(flavor = "multi_thread")]
+async fn large_write_results_do_not_disconnect_other_clients() {
+    oxetcd_e2e::long_test!();
+    let setup = Setup::start(&[]).await;
+
+    let operations = vec![request::put("other", "v").op(), request::range("k", "l").op()];
+    let txn = request::txn(Vec::new(), operations, Vec::new());
+    let mut stalled = setup.flood(300, 1, request::TXN, &txn);
+    let flood = std::thread::spawn(move || {
+        let frames = std::iter::from_fn(|| stalled.receive());
+        frames.filter(|frame| frame.kind == frames::HEADERS).take(300).count()
+    });
+
+    while !flood.is_finished() {
+        put(&setup.client, "small", "v").await;
+    }
 }

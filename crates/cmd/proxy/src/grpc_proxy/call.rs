@@ -2,6 +2,7 @@
 
 use super::memory::{READS, ReadAdmission, WriteAdmission};
 use super::response;
+use super::upstreams::{ResponseSize, Route, Upstreams};
 use api::wire::Message;
 use bytes::Bytes;
 use client::{Admission, Client};
@@ -21,13 +22,16 @@ const EXEMPT_BYTES: usize = 4 << 10;
 pub const REQUEST_MAX: usize = 4 << 20;
 
 /// The metadata of a client RPC that is forwarded to the cluster.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct CallContext {
     pub token: Option<String>,
     pub leader_required: bool,
     /// The client's connection.
     pub owner: Owner,
     deadline: Option<Instant>,
+    upstreams: Arc<Upstreams>,
+    /// Set by [`CallContext::routed`].
+    route: Option<Arc<Route>>,
     /// Reserves memory for the call's response, if it is unary.
     admission: Option<Arc<dyn Admission>>,
 }
@@ -37,7 +41,7 @@ impl CallContext {
     ///
     /// # Errors
     /// Fails if `grpc-timeout` is malformed or zero.
-    pub fn of(request: &Request<Body>) -> Result<CallContext, Status> {
+    pub fn of(request: &Request<Body>, upstreams: Arc<Upstreams>) -> Result<CallContext, Status> {
         let headers = request.headers();
         let timeout = grpc::parse_grpc_timeout(headers.get("grpc-timeout"))
             .map_err(|reason| Status::internal(format!("malformed grpc-timeout: {reason}")))?;
@@ -52,12 +56,29 @@ impl CallContext {
         let leader_required = text("hasleader") == Some("true");
 
         let owner = Owner::of(request);
-        Ok(CallContext { token, leader_required, owner, deadline, admission: None })
+        Ok(CallContext {
+            token,
+            leader_required,
+            owner,
+            deadline,
+            upstreams,
+            route: None,
+            admission: None,
+        })
+    }
+
+    /// Chooses the upstream for a response of at most `keys_max` keys. The call counts as in flight
+    /// until all clones of the result are dropped.
+    pub fn routed(self, keys_max: u64) -> CallContext {
+        let route = self.upstreams.route(&self.owner, keys_max);
+        CallContext { route: Some(Arc::new(route)), ..self }
     }
 
     /// Returns a client that uses the caller's token, leader requirement, deadline and memory.
-    pub fn upstream_client(&self, client: &Client) -> Client {
-        let mut client = client.with_token(self.token.clone());
+    pub fn upstream_client(&self) -> Client {
+        let upstream = self.route.as_ref().map_or(&self.upstreams.light, |route| &route.client);
+
+        let mut client = upstream.with_token(self.token.clone());
         if self.leader_required {
             client = client.with_leader_required();
         }
@@ -101,14 +122,15 @@ pub struct UnaryCall<Q> {
     reader: RequestReader,
 }
 
-impl<Q: Message + Clone> UnaryCall<Q> {
+impl<Q: Message + Clone + ResponseSize> UnaryCall<Q> {
     /// Receives and decodes the request.
     ///
     /// # Errors
     /// As [`RequestReader::single`].
     pub async fn receive(context: CallContext, request: Request<Body>) -> Result<Self, Status> {
         let mut reader = RequestReader::new(request, REQUEST_MAX)?;
-        let request = reader.single().await?;
+        let request: Q = reader.single().await?;
+        let context = context.routed(request.keys_max());
         Ok(UnaryCall { request, context, reader })
     }
 

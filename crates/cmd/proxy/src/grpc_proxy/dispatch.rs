@@ -9,7 +9,8 @@ use super::kv::Kv;
 use super::lease::{self, LeaseProxy};
 use super::metrics::{CallLog, instrument_request, instrument_response};
 use super::response::{self, Outgoing};
-use super::transfer::Transfers;
+use super::transfer;
+use super::upstreams::Upstreams;
 use super::watch::{self, WatchProxy};
 use super::web::HttpService;
 use api::pb::etcdserverpb as pb;
@@ -28,8 +29,7 @@ use tonic::body::Body;
 /// The services of the gRPC proxy.
 #[derive(Debug)]
 pub struct Services {
-    pub client: Client,
-    pub transfers: Arc<Transfers>,
+    pub upstreams: Arc<Upstreams>,
     pub kv: Arc<Kv>,
     pub watches: Arc<WatchProxy>,
     pub leases: Arc<LeaseProxy>,
@@ -150,9 +150,8 @@ impl Services {
         is_known: bool,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
-        let context = CallContext::of(&request)?;
+        let context = CallContext::of(&request, self.upstreams.clone())?;
         let kv = &self.kv;
-        let upstream = |context: CallContext| context.upstream_client(&self.client);
 
         match path {
             "/etcdserverpb.KV/Range" => {
@@ -185,10 +184,10 @@ impl Services {
             "/etcdserverpb.Lease/LeaseKeepAlive" => self.keep_alive(context, request),
 
             "/etcdserverpb.KV/RangeStream" if let Some(namespace) = &kv.namespace => {
-                self.transfers.range_stream(namespace.clone(), &context, request).await
+                transfer::range_stream(namespace.clone(), context, request).await
             }
             "/etcdserverpb.KV/RangeStream" | "/etcdserverpb.Maintenance/Snapshot" => {
-                self.transfers.forward(&context, request).await
+                transfer::forward(context, request).await
             }
             "/etcdserverpb.Lease/LeaseTimeToLive" if kv.namespace.is_some() => {
                 let call = UnaryCall::receive(context, request).await?;
@@ -205,20 +204,20 @@ impl Services {
             }
             "/etcdserverpb.Cluster/MemberList" => {
                 let call = UnaryCall::receive(context, request).await?;
-                call.read(|context, request| members(upstream(context), request)).await
+                call.read(|context, request| members(context.upstream_client(), request)).await
             }
             "/etcdserverpb.Maintenance/MoveLeader" => {
                 let call = UnaryCall::receive(context, request).await?;
-                call.write(|context, request| move_leader(upstream(context), request)).await
+                call.write(|context, request| move_leader(context.upstream_client(), request)).await
             }
 
             "/etcdserverpb.Auth/AuthEnable" => {
-                let response = forward::call(&self.client, &context, request).await;
+                let response = forward::call(context, request).await;
                 kv.reset_auth_probe();
                 response
             }
-            _ if is_known => forward::call(&self.client, &context, request).await,
-            _ => forward::pass_through(&self.client, &context, request).await,
+            _ if is_known => forward::call(context, request).await,
+            _ => forward::pass_through(context, request).await,
         }
     }
 
@@ -256,7 +255,7 @@ impl Services {
         context: CallContext,
         request: pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
-        let mut response = context.upstream_client(&self.client).send(request).await?;
+        let mut response = context.upstream_client().send(request).await?;
         if let Some(namespace) = &self.kv.namespace {
             namespace.unprefix_lease_keys(&mut response);
         }

@@ -6,7 +6,6 @@
 use super::call::{CallContext, REQUEST_MAX};
 use super::response::{self, FrameResult};
 use bytes::Bytes;
-use client::Client;
 use grpc::{Account, Owner, RequestReader};
 use http::header::{CONTENT_LENGTH, HOST};
 use http::{Request, Response};
@@ -18,23 +17,19 @@ use tonic::Status;
 use tonic::body::Body;
 
 /// Forwards an RPC that has one request message.
-pub async fn call(
-    client: &Client,
-    context: &CallContext,
-    request: Request<Body>,
-) -> Result<Response<Body>, Status> {
+pub async fn call(context: CallContext, request: Request<Body>) -> Result<Response<Body>, Status> {
     let (request, _reader) = receive(request).await?;
-    pass_through(client, context, request).await
+    pass_through(context, request).await
 }
 
 /// Forwards an RPC and its request body as they arrive.
 pub async fn pass_through(
-    client: &Client,
-    context: &CallContext,
+    context: CallContext,
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
-    let response = send(client, context, request).await?;
-    Ok(response.map(|body| read_ahead(body, context.owner.clone())))
+    let context = context.routed(1);
+    let response = send(&context, request).await?;
+    Ok(response.map(|body| read_ahead(body, context)))
 }
 
 /// Receives the one message of `request`, because a member would charge an unfinished message to
@@ -54,7 +49,6 @@ pub async fn receive(request: Request<Body>) -> Result<(Request<Body>, RequestRe
 
 /// Sends `request` to a member, and returns its response unread.
 pub async fn send(
-    client: &Client,
     context: &CallContext,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
@@ -63,12 +57,12 @@ pub async fn send(
 
     // The headers already carry the caller's token and timeout to the member. The deadline of this
     // client only bounds the wait for a connection.
-    context.upstream_client(client).relay(request).await
+    context.upstream_client().relay(request).await
 }
 
 /// Returns a copy of `upstream` that a task fills as fast as the member sends. If the copy
-/// outgrows the memory budget, the connection of `owner` is closed.
-fn read_ahead(upstream: Body, owner: Owner) -> Body {
+/// outgrows the memory budget, the client's connection is closed.
+fn read_ahead(upstream: Body, context: CallContext) -> Body {
     // An error has its status in the headers, and no body.
     if upstream.is_end_stream() {
         return upstream;
@@ -77,12 +71,15 @@ fn read_ahead(upstream: Body, owner: Owner) -> Body {
     let (queue, frames) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         tokio::select! {
-            result = copy_frames(upstream, &owner, &queue) => if let Err(status) = result {
-                owner.evict();
+            result = copy_frames(upstream, &context.owner, &queue) => if let Err(status) = result {
+                context.owner.evict();
                 let _ = queue.send(Err(status));
             },
             () = queue.closed() => {}
         }
+
+        // The call is in flight until now.
+        drop(context);
     });
 
     Body::new(StreamBody::new(UnboundedReceiverStream::new(frames)))

@@ -4,7 +4,7 @@ use super::cache::Cache;
 use super::call::CallContext;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use client::{Client, Leasing, Namespace, Ordered};
+use client::{Leasing, Namespace, Ordered};
 use parking_lot::Mutex;
 use pb::request_op::Request;
 use std::time::{Duration, Instant};
@@ -21,7 +21,6 @@ const LEASED_AUTH_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// The proxy's implementation of the KV service.
 #[derive(Debug)]
 pub struct Kv {
-    client: Client,
     pub namespace: Option<Namespace>,
     /// Enforces monotonic read revisions, if `--experimental-serializable-ordering` is set.
     ordered: Option<Ordered>,
@@ -39,13 +38,11 @@ pub struct Kv {
 
 impl Kv {
     pub fn new(
-        client: Client,
         namespace: Option<Namespace>,
         ordered: Option<Ordered>,
         leasing: Option<Leasing>,
     ) -> Kv {
         Kv {
-            client,
             namespace,
             ordered,
             leasing,
@@ -78,7 +75,7 @@ impl Kv {
             count_only: true,
             ..Default::default()
         };
-        context.upstream_client(&self.client).send(probe).await?;
+        context.upstream_client().send(probe).await?;
 
         *self.auth_disabled_at.lock() = Some(sent);
         Ok(())
@@ -145,7 +142,7 @@ impl Kv {
         }
 
         self.check_auth_leased(&context).await?;
-        let client = context.upstream_client(&self.client);
+        let client = context.upstream_client();
         let mut response = match (&self.leasing, &self.ordered) {
             // A linearizable read through the key leasing cache is always current, so it skips the
             // check that revisions never go backward.
@@ -180,7 +177,7 @@ impl Kv {
             namespace.prefix_put(&mut request)?;
         }
 
-        let client = context.upstream_client(&self.client);
+        let client = context.upstream_client();
         let mut response = match &self.leasing {
             Some(leasing) => leasing.with_client(client).put(request).await?,
             None => client.send(request).await?,
@@ -204,7 +201,7 @@ impl Kv {
             namespace.prefix_delete_range(&mut request)?;
         }
 
-        let client = context.upstream_client(&self.client);
+        let client = context.upstream_client();
         let mut response = match &self.leasing {
             Some(leasing) => leasing.with_client(client).delete_range(request).await?,
             None => client.send(request).await?,
@@ -230,7 +227,7 @@ impl Kv {
         }
 
         self.check_auth_leased(&context).await?;
-        let client = context.upstream_client(&self.client);
+        let client = context.upstream_client();
         let mut response = match (&self.leasing, &self.ordered) {
             (Some(leasing), _) => leasing.with_client(client).txn(request).await?,
             (None, Some(ordered)) => ordered.with_client(client).txn(request).await?,
@@ -250,7 +247,7 @@ impl Kv {
         request: pb::CompactionRequest,
     ) -> Result<pb::CompactionResponse, Status> {
         let revision = request.revision;
-        let response = context.upstream_client(&self.client).send(request).await?;
+        let response = context.upstream_client().send(request).await?;
         self.cache.compact(revision);
         Ok(response)
     }

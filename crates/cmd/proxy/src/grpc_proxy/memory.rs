@@ -1,6 +1,6 @@
 //! Bounds the memory of responses on their way from the cluster to clients.
 //!
-//! The proxy cannot pass a slow client's backpressure on to the cluster, because all clients share
+//! The proxy cannot pass a slow client's backpressure on to the cluster, because clients share
 //! its connections. Instead, it reserves memory for each message as soon as the size is known. If
 //! there is none, a read or a watch is canceled upstream, waits for memory, and starts again. A
 //! write cannot be repeated, so its connection is closed, as on a member.
@@ -29,22 +29,23 @@ pub static READS: Pool = Pool::new(1 << 30);
 /// Memory for the events of watches that have caught up. It is separate so that a burst of reads
 /// does not interrupt them.
 pub static EVENTS: Pool = Pool::new(512 << 20);
-/// Memory for open RangeStream and Snapshot calls.
-pub static TRANSFERS: Pool = Pool::new(256 << 20);
+/// Memory for open RangeStream and Snapshot calls. Its interval is longer, because a client stops
+/// reading while it processes a chunk.
+pub static TRANSFERS: Pool = Pool::new(1 << 30).with_interval(10);
 
 /// Estimated bytes of bookkeeping for one queued message.
 pub const MESSAGE_OVERHEAD: usize = 256;
 
-/// Interval over which the rate at which a connection reads is measured.
-const STALL_INTERVAL: Duration = Duration::from_secs(2);
-/// A connection is stalled if it has left a response unread for this many intervals, or would do so
+/// A connection is stalled if it has left a response unread for this many seconds, or would do so
 /// at its current rate.
-const STALL_INTERVALS_MAX: u64 = 60;
+const STALL_SECONDS: u64 = 120;
 
 /// A memory limit that client connections share.
 #[derive(Debug)]
 pub struct Pool {
     limit: usize,
+    /// Length of the intervals over which the rate at which a connection reads is measured.
+    interval_seconds: u64,
     state: Mutex<PoolState>,
     released: Notify,
 }
@@ -55,7 +56,7 @@ struct PoolState {
     reserved: usize,
     /// The latest interval in which a reservation was refused.
     last_refusal: Option<u64>,
-    /// Number of the current [`STALL_INTERVAL`].
+    /// Number of the current interval.
     interval: u64,
     /// The connections that have a [`Guard`], by ID.
     connections: BTreeMap<u32, Connection>,
@@ -106,9 +107,12 @@ impl Connection {
         self.queues.entry(bytes.next_power_of_two()).or_default().clone()
     }
 
-    /// Returns the unread bytes that arrived before `interval`.
-    fn unread_before(&self, interval: u64) -> usize {
-        self.unread.range(..interval).map(|(_, bytes)| bytes).sum()
+    /// Returns the bytes that wait for this connection, if it has a response that arrived before
+    /// `interval` and is unread. Its other reservations count too, because the member may hold back
+    /// their responses until that one is read.
+    fn backlog_since(&self, interval: u64) -> usize {
+        let unread: usize = self.unread.range(..interval).map(|(_, bytes)| bytes).sum();
+        if unread == 0 { 0 } else { unread.max(self.reserved) }
     }
 }
 
@@ -120,7 +124,12 @@ impl Pool {
             interval: 0,
             connections: BTreeMap::new(),
         };
-        Pool { limit, state: Mutex::new(state), released: Notify::const_new() }
+        Pool { limit, interval_seconds: 2, state: Mutex::new(state), released: Notify::const_new() }
+    }
+
+    const fn with_interval(mut self, seconds: u64) -> Pool {
+        self.interval_seconds = seconds;
+        self
     }
 
     /// Reserves `bytes`, waiting until `owner` may have them.
@@ -148,7 +157,9 @@ impl Pool {
         let mut state = self.state.lock();
 
         let held = state.connections.get(&owner.id()).map_or(0, |connection| connection.reserved);
-        let free = self.limit.saturating_sub(state.reserved);
+        // Small messages have a reserve, so that they do not wait for large ones.
+        let limit = if bytes <= self.limit / 1024 { self.limit / 8 * 9 } else { self.limit };
+        let free = limit.saturating_sub(state.reserved);
         if held + bytes > free {
             state.last_refusal = Some(state.interval);
             return None;
@@ -189,7 +200,7 @@ impl Pool {
     pub async fn evict_stalled(&self) {
         loop {
             let before = self.sample_if_contended();
-            tokio::time::sleep(STALL_INTERVAL).await;
+            tokio::time::sleep(Duration::from_secs(self.interval_seconds)).await;
             self.state.lock().interval += 1;
             let after = self.sample_if_contended();
 
@@ -211,11 +222,11 @@ impl Pool {
 
         // Shared events are counted for each watcher, so a sum can exceed the whole pool.
         let capped = |bytes: usize| bytes.min(self.limit) as u64;
-        let oldest_allowed = state.interval.saturating_sub(STALL_INTERVALS_MAX);
+        let oldest_allowed = state.interval.saturating_sub(STALL_SECONDS / self.interval_seconds);
         let sample = |connection: &Connection| Sample {
             owner: connection.owner.clone(),
-            unread: capped(connection.unread_before(u64::MAX)),
-            overdue: capped(connection.unread_before(oldest_allowed)),
+            unread: capped(connection.backlog_since(state.interval.saturating_sub(1))),
+            overdue: capped(connection.backlog_since(oldest_allowed)),
             sent: connection.owner.sent(),
         };
         state.connections.iter().map(|(id, connection)| (*id, sample(connection))).collect()
@@ -230,9 +241,9 @@ impl Pool {
         let mut stalled = BTreeMap::new();
         for (id, first) in before {
             let Some(second) = after.get(id) else { continue };
-            let unread = first.unread.min(second.unread);
+            let unread = second.unread;
             let sent = second.sent.saturating_sub(first.sent);
-            if sent * STALL_INTERVALS_MAX < unread {
+            if sent * STALL_SECONDS / self.interval_seconds < unread {
                 stalled.insert(*id, unread);
             } else if second.overdue > 0 {
                 // The connection reads some of its streams, but not all.
@@ -256,8 +267,9 @@ impl Pool {
 /// The counters of a connection at one time, in bytes.
 struct Sample {
     owner: Owner,
+    /// The backlog, if a response has been unread for a whole interval.
     unread: u64,
-    /// The part of `unread` that is older than [`STALL_INTERVALS_MAX`].
+    /// The backlog, if a response has been unread for [`STALL_SECONDS`].
     overdue: u64,
     sent: u64,
 }
@@ -401,8 +413,8 @@ impl client::Admission for ReadAdmission {
     }
 }
 
-/// Waits for memory in the middle of a stream, instead of refusing a message. Only a call with an
-/// upstream connection of its own may do that.
+/// Waits for memory in the middle of a stream, instead of refusing a message. Only transfers do
+/// that, because their number is limited and they do not share a connection with light calls.
 #[derive(Debug)]
 pub struct WaitingAdmission(pub Arc<ReadAdmission>);
 
@@ -492,8 +504,8 @@ mod tests {
             POOL.choose_evictions(&before, &after)
         };
 
-        assert!(evictions_at(STALL_INTERVALS_MAX).is_empty());
-        assert_eq!(evictions_at(STALL_INTERVALS_MAX + 1), [owner.id()]);
+        assert!(evictions_at(60).is_empty());
+        assert_eq!(evictions_at(61), [owner.id()]);
     }
 
     #[test]

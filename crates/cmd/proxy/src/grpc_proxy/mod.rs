@@ -28,6 +28,7 @@ mod metrics;
 mod response;
 mod start;
 mod transfer;
+mod upstreams;
 mod watch;
 mod web;
 

@@ -6,7 +6,7 @@ use super::flags::{self, duration};
 use super::kv::Kv;
 use super::lease::LeaseProxy;
 use super::memory;
-use super::transfer::Transfers;
+use super::upstreams::{self, Upstreams};
 use super::watch::WatchProxy;
 use super::web::HttpService;
 use crate::addresses::{format_listen_error, split_host_port};
@@ -77,7 +77,9 @@ async fn serve(args: &Parsed, max_connections: usize) -> Result<(), Exit> {
         .with_str("address", listen)
         .log();
 
-    let services = services(args, &listener_tls).await?;
+    let private_upstreams = upstreams::private_limit(max_connections);
+    let max_clients = max_connections - private_upstreams * upstreams::DESCRIPTORS_PER_PRIVATE;
+    let services = services(args, &listener_tls, private_upstreams).await?;
     let threads = spawn_workers(&ClientHandler(services.clone()), limits(args))?;
     for pool in [&memory::READS, &memory::EVENTS, &memory::TRANSFERS] {
         tokio::spawn(pool.evict_stalled());
@@ -87,7 +89,7 @@ async fn serve(args: &Parsed, max_connections: usize) -> Result<(), Exit> {
     let clients = grpc::accept(
         Listener::Tcp(listener),
         (Protocols::All, security),
-        ConnectionLimit::new(max_connections),
+        ConnectionLimit::new(max_clients),
         &threads,
         stop.clone(),
     );
@@ -204,12 +206,14 @@ fn spawn_workers(
 async fn services(
     args: &Parsed,
     listener_tls: &Option<tls::Settings>,
+    private_upstreams: usize,
 ) -> Result<Arc<Services>, Exit> {
     let config = cluster_config(args).await?;
     let endpoint = config.endpoints.first().cloned().unwrap_or_default();
     let metrics_tls = config.tls.clone();
     let cluster = connect(config).await?;
-    spawn_auto_sync(args, &cluster);
+    let upstreams = Upstreams::new(&cluster, private_upstreams);
+    spawn_auto_sync(args, &cluster, upstreams.clone());
 
     let ordered = if args.is_true("experimental-serializable-ordering") {
         let ordered = cluster.ordered();
@@ -234,7 +238,7 @@ async fn services(
     }
 
     let web = HttpService {
-        cluster: cluster.clone(),
+        cluster: upstreams.light.clone(),
         self_client: self_client(&view.address, listener_tls).await?,
         endpoint,
         metrics_tls: metrics_tls.map(https).transpose()?,
@@ -242,11 +246,10 @@ async fn services(
     };
 
     Ok(Arc::new(Services {
-        kv: Arc::new(Kv::new(cluster.clone(), namespace.clone(), ordered, leasing)),
-        watches: WatchProxy::new(cluster.clone(), namespace),
-        leases: LeaseProxy::new(cluster.clone()),
-        transfers: Transfers::new(cluster.clone()),
-        client: cluster,
+        kv: Arc::new(Kv::new(namespace.clone(), ordered, leasing)),
+        watches: WatchProxy::new(cluster, namespace),
+        leases: LeaseProxy::new(upstreams.light.clone()),
+        upstreams,
         view,
         web,
         logs_calls: args.is_true("experimental-enable-grpc-logging"),
@@ -374,7 +377,7 @@ async fn self_client(
 }
 
 /// Refreshes the endpoints from the member list every `--endpoints-auto-sync-interval`.
-fn spawn_auto_sync(args: &Parsed, cluster: &Client) {
+fn spawn_auto_sync(args: &Parsed, cluster: &Client, upstreams: Arc<Upstreams>) {
     let interval = duration(args, "endpoints-auto-sync-interval");
     if interval.is_zero() {
         return;
@@ -382,16 +385,17 @@ fn spawn_auto_sync(args: &Parsed, cluster: &Client) {
 
     let cluster = cluster.clone();
     tokio::spawn(async move {
-        let mut logged = Vec::new();
+        let mut current = Vec::new();
         loop {
             tokio::time::sleep(interval).await;
             match cluster.with_timeout(DIAL_TIMEOUT).sync().await {
-                Ok(endpoints) if endpoints != logged => {
+                Ok(endpoints) if endpoints != current => {
+                    upstreams.set_endpoints(&endpoints);
                     tracing::info!(
                         endpoints = endpoints.join(","),
                         "set etcd endpoints by autoSync"
                     );
-                    logged = endpoints;
+                    current = endpoints;
                 }
                 Ok(_) => {}
                 Err(e) => tracing::info!(error = %e, "Auto sync endpoints failed."),
