@@ -11,9 +11,11 @@
 //! The others are read into recently freed memory that is still in the CPU cache.
 
 use crate::page::Page;
+use crate::sync::{Mutex, MutexGuard};
 use fnv::FnvBuildHasher;
 use std::collections::hash_map::IntoValues;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 #[expect(
     clippy::disallowed_types,
@@ -25,9 +27,86 @@ type Pages = std::collections::HashMap<u64, Arc<Page>, FnvBuildHasher>;
 /// random reads do not evict hot pages.
 const ADMISSION_INTERVAL: u64 = 8;
 
+/// Minimum budget of a shard, in bytes. Each of its generations then holds a page with two values
+/// of the default maximum size.
+const SHARD_BYTES_MIN: usize = 6 << 20;
+
+/// A page cache that is split by page ID, so that threads rarely wait for each other.
+#[derive(Debug)]
+pub(crate) struct ShardedCache {
+    shards: Box<[Mutex<Cache>]>,
+    /// Size in bytes of the largest page that goes into `shards`.
+    page_bytes_max: usize,
+    /// Holds the larger pages. A cache can exceed its budget by a page in each generation, and that
+    /// excess must not be multiplied by the number of shards.
+    oversized: Mutex<Cache>,
+    /// Whether `oversized` has ever been used. Until then, no thread needs its lock.
+    has_oversized: AtomicBool,
+}
+
+impl ShardedCache {
+    pub fn new(budget: usize) -> ShardedCache {
+        let count = (budget / SHARD_BYTES_MIN).max(1);
+        let shard_budget = budget / count;
+
+        ShardedCache {
+            shards: (0..count).map(|_| Mutex::new(Cache::new(shard_budget))).collect(),
+            page_bytes_max: if count == 1 { usize::MAX } else { shard_budget / 2 },
+            oversized: Mutex::new(Cache::new(budget / 4)),
+            has_oversized: AtomicBool::new(false),
+        }
+    }
+
+    pub fn find(&self, id: u64) -> Option<Arc<Page>> {
+        let page = self.shard(id).find(id);
+        page.or_else(|| self.oversized_if_used()?.find(id))
+    }
+
+    pub fn insert(&self, page: Arc<Page>) {
+        self.destination(&page).insert(page);
+    }
+
+    /// See [`Cache::offer`].
+    pub fn offer(&self, page: Arc<Page>) {
+        self.destination(&page).offer(page);
+    }
+
+    /// See [`Cache::invalidate`].
+    pub fn invalidate(&self, id: u64) {
+        self.shard(id).invalidate(id);
+        if let Some(mut oversized) = self.oversized_if_used() {
+            oversized.invalidate(id);
+        }
+    }
+
+    fn shard(&self, id: u64) -> MutexGuard<'_, Cache> {
+        // Mix the bits (Fibonacci hashing), because pages of equal size have evenly spaced IDs.
+        let hash = id.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        let index = (hash * self.shards.len() as u64) >> 32;
+        lock(&self.shards[index as usize])
+    }
+
+    fn destination(&self, page: &Page) -> MutexGuard<'_, Cache> {
+        if page.len() <= self.page_bytes_max {
+            return self.shard(page.id);
+        }
+
+        self.has_oversized.store(true, Ordering::SeqCst);
+        lock(&self.oversized)
+    }
+
+    fn oversized_if_used(&self) -> Option<MutexGuard<'_, Cache>> {
+        self.has_oversized.load(Ordering::SeqCst).then(|| lock(&self.oversized))
+    }
+}
+
+fn lock(cache: &Mutex<Cache>) -> MutexGuard<'_, Cache> {
+    cache.lock().expect("page cache mutex poisoned")
+}
+
 /// A cache of pages by page ID, limited by total size in bytes.
 #[derive(Debug)]
-pub(crate) struct Cache {
+struct Cache {
     budget: usize,
     young: Pages,
     old: Pages,
@@ -121,19 +200,61 @@ mod tests {
 
     const SIZE: usize = 512;
 
+    fn leaf(id: u64, size: usize) -> Arc<Page> {
+        let mut bytes = vec![0; size];
+        put_header(&mut bytes, id, LEAF, 0, 0);
+        Arc::new(Page::parse(id, bytes.into()).unwrap())
+    }
+
     /// Simulates a point read of page `id` and returns whether it missed the cache.
     fn misses(cache: &mut Cache, id: u64) -> bool {
         let missed = cache.find(id).is_none();
         if missed {
-            let mut bytes = vec![0; SIZE];
-            put_header(&mut bytes, id, LEAF, 0, 0);
-            cache.offer(Arc::new(Page::parse(id, bytes.into()).unwrap()));
+            cache.offer(leaf(id, SIZE));
         }
         missed
     }
 
     fn count_misses(cache: &mut Cache, ids: std::ops::Range<u64>) -> usize {
         ids.filter(|id| misses(cache, *id)).count()
+    }
+
+    #[test]
+    fn evenly_spaced_pages_use_all_shards() {
+        for stride in [1, 3, 16, 256] {
+            let cache = ShardedCache::new(16 * SHARD_BYTES_MIN);
+            for n in 0..1600 {
+                cache.insert(leaf(n * stride, SIZE));
+            }
+
+            let pages: Vec<_> = cache.shards.iter().map(|shard| lock(shard).young.len()).collect();
+            assert!(pages.iter().all(|count| (80..120).contains(count)), "{stride}: {pages:?}");
+        }
+    }
+
+    #[test]
+    fn page_of_any_size_is_served_until_invalidated() {
+        let cache = ShardedCache::new(16 * SHARD_BYTES_MIN);
+        for size in [SIZE, SHARD_BYTES_MIN, SIZE] {
+            cache.insert(leaf(7, size));
+            assert_eq!(cache.find(7).unwrap().len(), size);
+
+            cache.invalidate(7);
+            assert!(cache.find(7).is_none());
+        }
+    }
+
+    #[test]
+    fn oversized_pages_do_not_accumulate_in_every_shard() {
+        let cache = ShardedCache::new(16 * SHARD_BYTES_MIN);
+        let mut inserted = Vec::new();
+        for id in 0..40 {
+            let page = leaf(id, 20 << 20);
+            inserted.push(Arc::downgrade(&page));
+            cache.insert(page);
+        }
+
+        assert_eq!(inserted.iter().filter(|page| page.strong_count() > 0).count(), 2);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The database handle: opening the file, reading pages and tracking open views.
 
-use crate::cache::Cache;
+use crate::cache::ShardedCache;
 use crate::check::{reachable, reachable_only_from};
 use crate::checksum::{Checksums, PageChecksums};
 use crate::freelist::Freelist;
@@ -66,7 +66,7 @@ pub(crate) struct Inner {
     pub options: Options,
     pub state: Mutex<State>,
     pub checksums: Option<PageChecksums>,
-    cache: Mutex<Cache>,
+    cache: ShardedCache,
 }
 
 /// A positioned read that either fills the whole buffer or fails.
@@ -136,7 +136,7 @@ impl Db {
             writing: false,
             poisoned: false,
         };
-        let cache = Mutex::new(Cache::new(options.cache_bytes));
+        let cache = ShardedCache::new(options.cache_bytes);
         let stamp = read_stamp(&*file, &meta)?;
         let checksums = PageChecksums::open(&disk, &options, &meta, stamp)?;
 
@@ -457,12 +457,8 @@ impl Inner {
         self.state.lock().expect("database state mutex poisoned")
     }
 
-    fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().expect("page cache mutex poisoned")
-    }
-
     pub fn invalidate(&self, page: u64) {
-        self.cache().invalidate(page);
+        self.cache.invalidate(page);
     }
 
     /// Returns a branch or leaf page, including its overflow pages, and caches it. The page must
@@ -504,7 +500,7 @@ impl Inner {
         match bytes {
             Ok(bytes) => {
                 let page = Arc::new(Page::parse(id, bytes)?);
-                self.cache().offer(page.clone());
+                self.cache.offer(page.clone());
                 Ok(page)
             }
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::WouldBlock => {
@@ -515,11 +511,11 @@ impl Inner {
     }
 
     fn cached(&self, id: u64) -> Option<Arc<Page>> {
-        self.cache().find(id)
+        self.cache.find(id)
     }
 
     fn add_to_cache(&self, page: &Arc<Page>) {
-        self.cache().insert(page.clone());
+        self.cache.insert(page.clone());
     }
 
     fn read(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
