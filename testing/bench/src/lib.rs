@@ -63,5 +63,6 @@ pub mod report;
 pub mod runner;
 pub mod samples;
 pub mod skim;
+pub mod stages;
 pub mod wire;
 pub mod workloads;

@@ -324,3 +324,15 @@ fn completion_script_calls_binary_for_candidates() {
     );
     assert_eq!(text(&bench(&["__completeNoDesc", "txn-"])), "txn-mixed\ntxn-put\n:4\n\n");
 }
+
+#[test]
+fn stages_report_names_the_threads_of_a_real_member() {
+    let server = start_server();
+    let pid = server.pids()[0].to_string();
+
+    let run = spawn_bench(&server, &["--stages", "--server-pid", &pid, "put", "--total", "50"]);
+    let report = text(&run.wait_with_output().expect("failed to wait for oxetcd-bench"));
+    for row in ["\n  network ", "\n  core ", "total CPU time\n"] {
+        assert!(report.contains(row), "{report}");
+    }
+}

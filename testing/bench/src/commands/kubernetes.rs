@@ -73,7 +73,7 @@ fn plan(parsed: &ParsedArgs) -> Result<Plan, CommandError> {
             commands.push(command);
         }
     }
-    let Session { target, servers, .. } = Session::start(parsed)?;
+    let Session { target, servers, stages, .. } = Session::start(parsed)?;
     Ok(Plan {
         target,
         nodes: parsed.size("nodes"),
@@ -88,6 +88,7 @@ fn plan(parsed: &ParsedArgs) -> Result<Plan, CommandError> {
         commands,
         fault_grace: parsed.duration("fault-grace"),
         servers,
+        stages,
     })
 }
 

@@ -86,6 +86,18 @@ const GLOBALS: &[Flag] = &[
         "",
         "IDs of server processes whose CPU time and memory are reported (oxetcd only)",
     ),
+    Flag::new(
+        "stages",
+        Kind::Bool,
+        "false",
+        "report the cost of each stage of the --server-pid processes (oxetcd only)",
+    ),
+    Flag::new(
+        "perf-event",
+        Kind::Text,
+        "",
+        "perf event that --stages also counts, such as instructions (oxetcd only)",
+    ),
 ];
 
 /// The usage line, description and flags of a subcommand.

@@ -8,6 +8,7 @@ use crate::procs::Usage;
 use crate::report::Report;
 use crate::runner::{self, Outcome, Plan, Workload};
 use crate::samples::Samples;
+use crate::stages::{self, StagePlan};
 use crate::wire::{Credentials, DIAL_TIMEOUT, Target, address};
 use crate::{affinity, perfdash, progress};
 use std::io;
@@ -22,6 +23,7 @@ pub struct Session<'a> {
     pub target: Target,
     /// IDs of the server processes whose CPU time and memory are reported.
     pub servers: Vec<u32>,
+    pub stages: StagePlan,
 }
 
 impl<'a> Session<'a> {
@@ -37,6 +39,8 @@ impl<'a> Session<'a> {
         });
         let servers = pids.collect::<Result<Vec<_>, _>>()?;
         Usage::of_all(&servers).map_err(|error| format!("--server-pid: {error}"))?;
+        let stages = stage_plan(parsed, &servers)?;
+
         let mut target = target(parsed)?;
         if target.login.is_some() {
             target.token = control::token(&target)?;
@@ -44,7 +48,7 @@ impl<'a> Session<'a> {
         if parsed.is_true("target-leader") {
             target = leader(&target)?;
         }
-        Ok(Session { parsed, target, servers })
+        Ok(Session { parsed, target, servers, stages })
     }
 
     /// Runs `workload` with the numbers of connections and clients given by the flags.
@@ -69,6 +73,7 @@ impl<'a> Session<'a> {
         load: impl FnOnce(&Arc<AtomicU64>) -> io::Result<T>,
         cost: impl FnOnce(&T) -> Cost,
     ) -> Result<T, CommandError> {
+        let measurements = self.stages.start()?;
         let counter = Arc::default();
         let outcome = progress::with_bar(total, &counter, || load(&counter))?;
         let cost = cost(&outcome);
@@ -85,6 +90,8 @@ impl<'a> Session<'a> {
                  unavailable"
             ),
         }
+
+        stages::report(measurements, cost.done, cost.elapsed);
         Ok(outcome)
     }
 
@@ -160,6 +167,18 @@ impl Cost {
             servers: outcome.servers,
         }
     }
+}
+
+fn stage_plan(parsed: &ParsedArgs, servers: &[u32]) -> Result<StagePlan, CommandError> {
+    let perf_event = parsed.text("perf-event").to_owned();
+    if !parsed.is_true("stages") && perf_event.is_empty() {
+        return Ok(StagePlan::default());
+    }
+
+    if servers.is_empty() {
+        return Err(CommandError::Usage("--stages and --perf-event need --server-pid".to_owned()));
+    }
+    Ok(StagePlan { pids: servers.to_vec(), perf_event })
 }
 
 fn target(parsed: &ParsedArgs) -> Result<Target, CommandError> {

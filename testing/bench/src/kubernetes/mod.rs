@@ -33,6 +33,7 @@ pub use list::ListMode;
 pub use report::Report;
 
 use crate::procs::{self, Usage};
+use crate::stages::{self, StagePlan};
 use crate::wire::Target;
 use cluster::{Cluster, POLL_INTERVAL, REQUEST_TIMEOUT};
 use model::Checked;
@@ -74,6 +75,7 @@ pub struct Plan {
     pub fault_grace: Duration,
     /// IDs of the server processes whose resource usage is reported.
     pub servers: Vec<u32>,
+    pub stages: StagePlan,
 }
 
 /// A shell command to run during the measurement.
@@ -122,6 +124,8 @@ pub fn run(plan: Plan) -> Result<Report, String> {
             Some(error) = aborted.recv() => Err(error),
             triggers = prepare(&cluster) => triggers,
         }?;
+
+        let measurements = cluster.plan.stages.start().map_err(|error| error.to_string())?;
         let ids = Resource::BUSY.map(|resource| cluster.model(resource).ids());
         let (cpu, usage) = (procs::own_cpu(), Usage::of_all(&cluster.plan.servers).ok());
         cluster.report.replace(Report::start_now());
@@ -132,7 +136,9 @@ pub fn run(plan: Plan) -> Result<Report, String> {
             Some(error) = aborted.recv() => Err(error),
             result = measure(&cluster) => result,
         };
+
         let mut report = finish(&cluster, cpu, usage);
+        stages::report(measurements, report.transactions(), report.elapsed);
         if let Err(error) = result {
             report.violations.insert(0, format!("aborted: {error}"));
         }

@@ -97,6 +97,11 @@ impl Report {
         self.activities.len() - 1
     }
 
+    /// Returns the number of successful transactions that overlapped no fault.
+    pub fn transactions(&self) -> u64 {
+        self.latencies[Series::Txn as usize].len()
+    }
+
     /// Ends the activity at `index`.
     pub fn end(&mut self, index: usize) {
         let (now, activity) = (Instant::now(), &mut self.activities[index]);
