@@ -91,7 +91,7 @@ pub struct Tuning {
     /// Number of unapplied entries at which backpressure delays writes. It has no flag; simulations
     /// lower it.
     pub stall_entries: u64,
-    /// Number of writes that a member without peers commits with one WAL sync, per millisecond that
+    /// Number of writes that an unpipelined member commits with one WAL sync, per millisecond that
     /// a sync takes. It has no flag; simulations lower it.
     pub batch_entries: u64,
     /// Bytes of entries after which a raft snapshot is taken even before `--snapshot-count`
@@ -118,6 +118,9 @@ pub struct Tuning {
     pub is_peer_port_restricted: bool,
     /// Whether the flags let this machine join a cluster by itself once it has no data.
     pub joins_by_itself: bool,
+    /// Whether the member [is pipelined](crate::Member::is_pipelined) even without peers. That
+    /// raises its throughput if there are enough CPUs, and adds four thread switches to a write.
+    pub pipelines_alone: bool,
     /// Shortens the first election once two peers are connected
     /// (`--initial-election-tick-advance`).
     pub initial_election_tick_advance: bool,
@@ -138,6 +141,7 @@ impl Default for Tuning {
             compares_digests: true,
             is_peer_port_restricted: false,
             joins_by_itself: false,
+            pipelines_alone: false,
             fast_lease_keep_alive: true,
             downgrade_check_ms: 5000,
             flush_entries: None,

@@ -215,8 +215,8 @@ impl<T: Responder> Member<T> {
             self.is_defragmenting(),
         );
         self.backpressure.update_apply_backlog(self.apply_gap());
-        if self.has_peers() || self.out.wal_tasks.is_empty() {
-            self.backpressure.begin_batch(self.has_peers());
+        if self.is_pipelined() || self.out.wal_tasks.is_empty() {
+            self.backpressure.begin_batch(self.is_pipelined());
         }
 
         Ok(self.take_effects())
@@ -232,15 +232,13 @@ impl<T: Responder> Member<T> {
         }
 
         self.tick(self.now_ms);
-        if self.has_peers() {
+        if self.is_pipelined() {
             self.advance_raft()?;
             self.advance_waiters()?;
             if let Some(job) = self.start_apply() {
                 self.out.push(Output::Apply(Box::new(job)));
             }
         } else {
-            // Without peers, a slow apply cannot delay heartbeats. Apply on this thread, because
-            // using the apply thread would only add latency.
             self.advance()?;
         }
 

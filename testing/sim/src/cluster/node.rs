@@ -341,6 +341,7 @@ impl Node {
                 scrub_interval_ms: Some(5000),
                 compare_interval_ms: 1000,
                 is_peer_port_restricted: true,
+                pipelines_alone: plan.pipelines_alone,
                 stall_bytes,
                 stall_entries,
                 snapshot_bytes: 64 << 10,

@@ -148,6 +148,8 @@ pub struct Plan {
     pub self_healing: bool,
     /// Whether the members back up continuously.
     pub backups: bool,
+    /// Whether a member without peers applies on its apply thread.
+    pub pipelines_alone: bool,
 }
 
 impl Plan {
@@ -219,10 +221,12 @@ impl Plan {
             slow_apply_us: 0,
             self_healing: false,
             backups: false,
+            pipelines_alone: false,
         };
 
         plan.draw_newer_options(&mut extra_rng);
         plan.draw_autopilot(&mut extra_rng);
+        plan.pipelines_alone = extra_rng.one_in(2);
         plan
     }
 

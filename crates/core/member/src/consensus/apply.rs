@@ -3,8 +3,8 @@
 //! One entry can take seconds to apply. [`ApplyQueue`] therefore lends the store to an
 //! [`ApplyJob`], which runs on the apply thread while the member keeps exchanging heartbeats. Other
 //! work that changes the store (conf changes, starting and finishing a flush, key index compaction)
-//! is short, and happens between two jobs. A member without peers sends no heartbeats, so it runs
-//! the same jobs on its own thread.
+//! is short, and happens between two jobs. A member without peers sends no heartbeats, so it may
+//! run the same jobs on its own thread.
 
 use crate::{Fatal, Tuning};
 use api::pb::etcdserverpb::AlarmType;

@@ -232,6 +232,12 @@ impl<T> Member<T> {
         context!(self).has_peers()
     }
 
+    /// Returns whether the WAL writer and apply run on their own threads. With peers they must,
+    /// because a slow sync or apply would delay heartbeats.
+    pub fn is_pipelined(&self) -> bool {
+        self.config.tuning.pipelines_alone || self.has_peers()
+    }
+
     /// Returns whether this member is a learner, as of the last applied entry.
     pub fn is_learner(&self) -> bool {
         context!(self).is_learner()

@@ -71,6 +71,9 @@ impl<T> Member<T> {
             Request::Txn(ref r) if validate::is_serializable(r) => {
                 self.read_now(responder, principal, request)
             }
+            Request::Range(_) | Request::Txn(_) if self.disk_monitor.has_timed_out() => {
+                Err((responder, api::Error::Timeout))
+            }
             Request::Range(_) | Request::Txn(_) => self.read(responder, principal, request),
             Request::Put(r) => self.propose(responder, principal, |q| q.put = Some(r)),
             Request::DeleteRange(r) => {

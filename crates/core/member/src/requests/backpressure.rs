@@ -10,7 +10,7 @@
 //! etcd's limit on unapplied entries and fail the next requests, so they are released at the rate
 //! of apply. Likewise, when a cluster commits many entries at once, writes wait here instead of
 //! being rejected. Delayed writes wait in a queue per client, and the clients are served in
-//! rotation. A member without peers syncs and applies on its consensus thread, so it also limits
+//! rotation. An unpipelined member syncs and applies on its consensus thread, so it also limits
 //! the size of a batch. A flood of writes then waits here, where reads and keepalives can pass it.
 //!
 //! The leader does not know how fast its followers' backends are. A follower that reaches its
@@ -116,9 +116,9 @@ impl<C> Backpressure<C> {
         self.sync_ms = duration_ms;
     }
 
-    /// Starts a new batch of writes. Its size is limited unless the member `has_peers`.
-    pub fn begin_batch(&mut self, has_peers: bool) {
-        self.batch_budget = if has_peers {
+    /// Starts a new batch of writes. Its size is limited unless the member `is_pipelined`.
+    pub fn begin_batch(&mut self, is_pipelined: bool) {
+        self.batch_budget = if is_pipelined {
             u64::MAX
         } else {
             self.batch_entries.saturating_mul(self.sync_ms.max(1))

@@ -1,6 +1,7 @@
 //! Reacts to a stalled or full disk. A leader transfers its leadership, because other members may
 //! still be able to write.
 
+use crate::config::request_timeout_ms;
 use crate::context::context;
 use crate::{Member, Output};
 use api::{LogIndex, MemberId};
@@ -17,6 +18,9 @@ pub struct DiskMonitor {
     durable: LogIndex,
     awaited: LogIndex,
     since_ms: u64,
+    /// Whether the WAL had been stalled for a request timeout at the latest tick, with no peer to
+    /// take over.
+    has_timed_out: bool,
     /// Earliest time at which a leader with a full disk may try another leadership transfer.
     next_transfer_ms: u64,
     /// Whether a `.snap` file has been forced in order to release WAL segments.
@@ -26,6 +30,12 @@ pub struct DiskMonitor {
 }
 
 impl DiskMonitor {
+    /// Returns whether linearizable reads must fail. Without peers they need no WAL, but health
+    /// checks rely on them to reveal a hung disk, as they do in Go etcd.
+    pub fn has_timed_out(&self) -> bool {
+        self.has_timed_out
+    }
+
     /// Records that the WAL is durable up to `durable`, and that the log ends at `last`. Returns
     /// for how long the WAL has been stalled, in milliseconds.
     fn observe_wal(&mut self, now_ms: u64, durable: LogIndex, last: LogIndex) -> u64 {
@@ -54,7 +64,11 @@ impl<T> Member<T> {
         let stalled_ms =
             self.disk_monitor.observe_wal(self.now_ms, durable, self.raft.last_index());
 
-        if self.leader_term.is_none() {
+        let is_alone = !self.has_peers();
+        self.disk_monitor.has_timed_out =
+            is_alone && stalled_ms >= request_timeout_ms(&self.config);
+
+        if self.leader_term.is_none() || is_alone {
             self.disk_monitor.target = MemberId::NONE;
             return;
         }

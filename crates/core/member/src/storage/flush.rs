@@ -26,9 +26,9 @@ impl<T> Member<T> {
     pub(crate) fn maybe_start_job(&mut self) {
         let Some(store) = self.apply.idle_store() else { return };
 
-        // A single-member cluster first waits for queued WAL tasks, so that the flush includes the
-        // entries about to be applied. With peers the WAL may never be idle.
-        let is_apply_imminent = self.is_single_member() && !self.out.wal_tasks.is_empty();
+        // An unpipelined member first waits for queued WAL tasks, so that the flush includes the
+        // entries about to be applied. In a pipeline the WAL may never be idle.
+        let is_apply_imminent = !self.is_pipelined() && !self.out.wal_tasks.is_empty();
         if self.writer.is_busy() || is_apply_imminent {
             return;
         }

@@ -498,3 +498,16 @@ fn bystander_overtakes_a_flood_of_writes() {
     assert_eq!(served.len(), FLOOD + 2);
     assert!(served.iter().rposition(|name| *name == "bystander") < Some(FLOOD / 10));
 }
+
+#[test]
+fn pipelined_member_flushes_although_every_step_has_a_write() {
+    let tuning = Tuning { pipelines_alone: true, flush_entries: Some(10), ..Tuning::default() };
+    let mut driver = leader(boot(disk(), tuning));
+    driver.finish_jobs();
+
+    for _ in 0..20 {
+        driver.enqueue("put", put(1));
+        driver.step();
+    }
+    assert_eq!(driver.jobs.len(), 1);
+}
