@@ -23,9 +23,20 @@ impl Injection {
 
     /// Delays each sync by two seconds.
     pub fn slow_syncs(server: &Server) -> Option<Injection> {
-        let mut strace = Command::new("strace");
-        strace.args(["-e", "trace=fdatasync,fsync"]);
-        Injection::attach(server, strace.args(["-e", "inject=fdatasync,fsync:delay_exit=2000000"]))
+        Injection::delayed_syncs(server, 2)
+    }
+
+    /// Blocks each sync for longer than any test waits.
+    pub fn hung_syncs(server: &Server) -> Option<Injection> {
+        Injection::delayed_syncs(server, 1000)
+    }
+
+    fn delayed_syncs(server: &Server, seconds: u64) -> Option<Injection> {
+        let inject = format!("inject=fdatasync,fsync:delay_exit={}", seconds * 1_000_000);
+        Injection::attach(
+            server,
+            Command::new("strace").args(["-e", "trace=fdatasync,fsync", "-e", &inject]),
+        )
     }
 
     fn attach(server: &Server, strace: &mut Command) -> Option<Injection> {

@@ -124,7 +124,7 @@ pub(crate) fn gather(families: &mut Families) {
         vec![version],
     );
 
-    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let cpus = gocompat::max_procs();
     families.gauge(
         "go_sched_gomaxprocs_threads",
         "The current runtime.GOMAXPROCS setting, or the number of operating system threads that \

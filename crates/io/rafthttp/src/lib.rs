@@ -24,7 +24,7 @@
 //! | `secure` | TLS |
 //! | `http`, `io`, `link`, `meters` | connections, deadlines, per-peer state, counters |
 //!
-//! The transport runs on one single-threaded runtime, the peer thread, which must not block. File
+//! The transport runs on its own runtime, the peer threads, which must not block. File
 //! I/O runs on blocking threads. Messages can be dropped at any time, which raft tolerates. Sending
 //! never waits: a full queue drops the message and reports it.
 //!

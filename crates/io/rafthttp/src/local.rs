@@ -68,7 +68,7 @@ pub enum ForwardedLeaseError {
 
 /// The operations of the local member that the peer transport uses.
 ///
-/// Methods are called on the peer thread or from a [`Transport`](super::Transport) method, and
+/// Methods are called on any peer thread or from a [`Transport`](super::Transport) method, and
 /// **must not block**: they enqueue work or read published state. The exception is
 /// [`DbSnapshotSink`], which is used on a blocking thread.
 pub trait LocalMember: Send + Sync + 'static {

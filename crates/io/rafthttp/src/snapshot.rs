@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! * The peer thread never reads a file. Blocking threads read the chunks, up to two ahead of the
+//! * A peer thread never reads a file. Blocking threads read the chunks, up to two ahead of the
 //!   network.
 //! * The body never stalls for 2 s, because the receiver closes the connection after 5 s. To
 //!   achieve this, each chunk is held back until the next has been read, and is sent byte by byte

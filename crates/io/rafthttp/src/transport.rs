@@ -32,7 +32,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
@@ -52,6 +52,8 @@ pub struct Config {
     /// Timeout for connecting to a peer, including the TLS handshake. Go etcd uses one second plus
     /// the election timeout.
     pub dial_timeout: Duration,
+    /// Number of peer threads. A connection uses one of them at a time.
+    pub threads: usize,
     pub timeouts: Timeouts,
 }
 
@@ -72,8 +74,8 @@ impl Default for Timeouts {
 
 /// Exchanges raft messages with the other members.
 ///
-/// The handle is cheap to clone. All work runs on one thread, which exits when [`stop`](Self::stop)
-/// is called or the last handle is dropped.
+/// The handle is cheap to clone. All work runs on the peer threads, which exit when
+/// [`stop`](Self::stop) is called or the last handle is dropped.
 #[derive(Clone)]
 pub struct Transport {
     shared: Arc<Shared>,
@@ -371,10 +373,25 @@ pub(crate) fn identity_headers(identity: &PeerIdentity) -> io::Result<HeaderMap>
         .collect()
 }
 
+/// Creates the runtime of the peer threads. If there is only one, it is the caller of `block_on`.
+fn new_runtime(threads: usize) -> io::Result<Runtime> {
+    let mut builder =
+        if threads > 1 { Builder::new_multi_thread() } else { Builder::new_current_thread() };
+
+    builder
+        .enable_all()
+        .worker_threads(threads.max(1))
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .thread_name("peer-io")
+        // The local member validates raft entries here, and their transactions can nest deeply.
+        .thread_stack_size(api::wire::STACK_BYTES)
+        .build()
+}
+
 // Public handle
 
 impl Transport {
-    /// Starts the peer thread, without any peers or listeners.
+    /// Starts the peer threads, without any peers or listeners.
     ///
     /// # Errors
     /// Fails if the thread cannot be started or the advertised URLs are not a valid header value.
@@ -383,11 +400,7 @@ impl Transport {
         let cluster = HeaderValue::try_from(hex(identity.cluster)).map_err(io::Error::other)?;
         let identity_headers = identity_headers(&identity)?;
 
-        let runtime = Builder::new_current_thread()
-            .enable_all()
-            .max_blocking_threads(BLOCKING_THREADS_MAX)
-            .thread_name("peer-io")
-            .build()?;
+        let runtime = new_runtime(config.threads)?;
         let shared = Shared {
             cluster,
             identity_headers,
@@ -404,8 +417,6 @@ impl Transport {
         };
 
         let (stop, mut stopped) = watch::channel(false);
-        // Use a large stack, because the local member validates received raft entries on this
-        // thread, and their transactions can be deeply nested.
         let builder = std::thread::Builder::new().stack_size(api::wire::STACK_BYTES);
         let handle = builder.name("peer".to_owned()).spawn(move || {
             // An error means that the last `Transport` handle was dropped, which also stops the
@@ -587,7 +598,7 @@ impl Transport {
     }
 
     /// Closes all connections and waits for the peer thread to exit. Later messages are dropped.
-    /// Must not be called on the peer thread.
+    /// Must not be called on a peer thread.
     pub fn stop(&self) {
         let mut table = self.shared.table.write();
         table.stopped = true;

@@ -22,7 +22,7 @@ use tracing::{info, warn};
 /// Maximum number of requests dequeued per event loop iteration: enough for efficient group commit,
 /// but few enough to keep ticks on time.
 const BATCH_MAX: usize = 4096;
-/// Minimum time between two updates of the status that peers fetch. The peer thread serves it from
+/// Minimum time between two updates of the status that peers fetch. A peer thread serves it from
 /// a copy, so that requests for it cannot load the core thread.
 const PEER_STATUS_INTERVAL_MS: u64 = 50;
 /// How long a member keeps running after it is removed from the cluster.
@@ -227,7 +227,7 @@ impl Core {
         self.shared.status.set_learner(self.member.is_learner());
         self.host.on_role(self.member.is_learner());
 
-        if self.member.has_peers()
+        if self.member.is_pipelined()
             && let Err(e) = self.wal.spawn_thread(&self.inbox_sender, &self.shared.lifecycle)
         {
             self.shared.lifecycle.fail(e);
@@ -239,7 +239,7 @@ impl Core {
     fn step(&mut self, now: u64) -> Result<bool, Fatal> {
         let started = Instant::now();
         let compacts = self.member.compacts_at(now);
-        let applies_inline = !self.member.has_peers();
+        let applies_inline = !self.member.is_pipelined();
 
         let effects = self.member.step(now)?;
         let took = started.elapsed();

@@ -1,7 +1,8 @@
-//! The watch hub thread, which runs the [`WatchService`] and moves requests and responses between
-//! it and the network threads.
+//! The watch hub threads. Each runs a [`WatchService`] for a part of the streams, and moves
+//! requests and responses between it and the network threads. A stream stays with one hub, and
+//! every hub that has streams receives all changes, so the hubs are independent of each other.
 //!
-//! The hub thread stores `subscribed` and then loads the published state, while the applier
+//! A hub thread stores `subscribed` and then loads the published state, while the applier
 //! publishes and then loads `subscribed`. A fence on each side preserves that order, on which
 //! [`member::watch`] depends.
 
@@ -12,17 +13,20 @@ use api::pb::oxetcdpb::LaggingWatcher;
 use grpc::{Caller, WatchOutput};
 use member::Principal;
 use member::watch::{self, Effects, StreamRequest, Update, WatchService};
+use parking_lot::Mutex;
 use queue::{Receiver, Sender, queue};
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::mpsc::TrySendError;
 use std::time::{Duration, Instant};
-use store::watch::{Burst, Config, Effect, HistoryJob, HistoryResult, StreamId};
+use store::watch::{Burst, Config, Counts, Effect, HistoryJob, HistoryResult, StreamId};
 use store::{Applied, Change};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
+/// Number of streams that a hub takes before the next one is used. Each hub in use costs the core
+/// thread a wakeup per batch, which a handful of streams does not repay.
+const STREAMS_PER_HUB: usize = 32;
 /// Capacity of the watch hub's input queue.
 const INPUT_MAX: usize = 4096;
 /// Interval at which the hub checks whether slow streams have drained. Go etcd retries victim
@@ -61,10 +65,10 @@ type HistoryReply = Box<dyn FnOnce(HistoryResult) + Send>;
 /// The functions through which the hub thread reaches other threads. They must not block.
 pub struct Hooks {
     /// Starts a history read on a reader thread.
-    pub read_history: Box<dyn Fn(HistoryJob, HistoryReply) + Send>,
+    pub read_history: Box<dyn Fn(HistoryJob, HistoryReply) + Send + Sync>,
     /// Sets whether applying an entry records each key's previous value, which watchers with
     /// `prev_kv` need.
-    pub capture_prev: Box<dyn Fn(bool) + Send>,
+    pub capture_prev: Box<dyn Fn(bool) + Send + Sync>,
 }
 
 /// A message to the watch hub thread.
@@ -72,67 +76,119 @@ pub struct Hooks {
 pub enum Message {
     Open(StreamId, Box<Outbox>),
     Input(Input),
+    /// An update that several hubs may share, so that the core thread need not copy it.
+    Update(Arc<Update>),
     /// Asks for the streams that are furthest behind.
     Lagging(oneshot::Sender<Vec<LaggingWatcher>>),
 }
 
-/// The handle through which the applier sends changes to the watch hub.
-#[derive(Clone, Debug)]
-pub struct Feed {
+/// The sending end of one hub's queue, and the state that the hub shares with other threads.
+#[derive(Debug)]
+struct HubHandle {
     inbox: Sender<Message>,
-    state: RefCell<watch::Feed>,
-    subscribed: Arc<AtomicBool>,
+    subscribed: AtomicBool,
+    /// Number of streams that are assigned to the hub.
+    streams: AtomicUsize,
+}
+
+/// The receiving end of one hub's queue.
+pub struct Queue {
+    inputs: Receiver<Message>,
+    handle: Arc<HubHandle>,
+    /// Number of hubs that have a watcher with `prev_kv`. All hubs of a member share it.
+    hubs_wanting_prev: Arc<Mutex<usize>>,
+}
+
+/// The handle through which the applier sends changes to the watch hubs.
+#[derive(Debug)]
+pub struct Feed(Vec<HubFeed>);
+
+#[derive(Debug)]
+struct HubFeed {
+    hub: Arc<HubHandle>,
+    state: watch::Feed,
 }
 
 impl Feed {
-    /// Sends a batch's changes to the hub if any stream is open. `applied` must already be
-    /// published to all threads.
-    pub fn publish(&self, applied: &Applied, changes: Vec<Change>) {
+    /// Sends a batch's changes to each hub that has streams. `applied` must already be published to
+    /// all threads.
+    pub fn publish(&mut self, applied: &Applied, changes: Vec<Change>) {
+        let update = Arc::new(Update::new(applied, changes));
         fence(Ordering::SeqCst);
-        let subscribed = self.subscribed.load(Ordering::SeqCst);
 
-        let update = self.state.borrow().publish(subscribed, Update::new(applied, changes));
-        self.try_send(update);
+        // The first hub gets the original reference, so it need not copy if only it has streams.
+        let updates = std::iter::repeat_n(update, self.0.len());
+        for (feed, update) in self.0.iter_mut().rev().zip(updates) {
+            let subscribed = feed.hub.subscribed.load(Ordering::SeqCst);
+            let update = feed.state.publish(subscribed, update);
+            feed.try_send(update);
+        }
     }
 
     /// Records that changes were skipped, so watchers must read them from history.
-    pub fn mark_gap(&self) {
-        self.state.borrow_mut().mark_gap();
+    pub fn mark_gap(&mut self) {
+        for feed in &mut self.0 {
+            feed.state.mark_gap();
+        }
     }
 
-    /// If changes were not delivered to the watch hub, tells it to read them from history. If its
-    /// queue is still full, the next call tries again.
-    pub fn report_gap(&self, applied: &Applied) {
-        let update = self.state.borrow_mut().take_gap(applied);
-        self.try_send(update);
-    }
-
-    fn try_send(&self, update: Option<Update>) {
-        let Some(update) = update else { return };
-        if self.inbox.try_send(Message::Input(Input::Update(update))).is_err() {
-            self.mark_gap();
+    /// If changes were not delivered to a hub, tells it to read them from history. If its queue is
+    /// still full, the next call tries again.
+    pub fn report_gap(&mut self, applied: &Applied) {
+        for feed in &mut self.0 {
+            let update = feed.state.take_gap(applied);
+            feed.try_send(update.map(Arc::new));
         }
     }
 }
 
-/// The handle through which network threads open watch streams and send their requests to the hub.
+impl HubFeed {
+    fn try_send(&mut self, update: Option<Arc<Update>>) {
+        let Some(update) = update else { return };
+        if self.hub.inbox.try_send(Message::Update(update)).is_err() {
+            self.state.mark_gap();
+        }
+    }
+}
+
+/// The handle through which network threads open watch streams and send their requests to a hub.
 #[derive(Clone)]
 pub struct Streams {
-    inbox: Sender<Message>,
+    hubs: Arc<[Arc<HubHandle>]>,
     next: Arc<AtomicU64>,
 }
 
 impl Streams {
-    /// Wakes the hub, so that it notices that the member is closing.
-    pub fn wake_hub(&self) {
-        let _ = self.inbox.send(Message::Input(Input::Tick));
+    /// Wakes the hubs, so that they notice that the member is closing.
+    pub fn wake_hubs(&self) {
+        for hub in self.hubs.iter() {
+            let _ = hub.inbox.send(Message::Input(Input::Tick));
+        }
     }
 
     /// Returns the streams that are furthest behind.
     pub async fn lagging(&self) -> Result<Vec<LaggingWatcher>, api::Error> {
-        let (out, response) = oneshot::channel();
-        send_to_hub(&self.inbox, Message::Lagging(out)).await;
-        response.await.map_err(|_| api::Error::Stopped)
+        let mut lagging = Vec::new();
+        for hub in self.hubs.iter() {
+            let (out, response) = oneshot::channel();
+            send_to_hub(&hub.inbox, Message::Lagging(out)).await;
+            lagging.extend(response.await.map_err(|_| api::Error::Stopped)?);
+        }
+
+        lagging.sort_by_key(|watcher| std::cmp::Reverse(watcher.revisions_behind));
+        lagging.truncate(api::usage::ROWS_MAX);
+        Ok(lagging)
+    }
+
+    /// Counts a new stream for the first hub that has few, or else for the one that has the fewest.
+    fn assign_hub(&self) -> Arc<HubHandle> {
+        let streams = |hub: &&Arc<HubHandle>| hub.streams.load(Ordering::Relaxed);
+        let first_with_few = self.hubs.iter().find(|hub| streams(hub) < STREAMS_PER_HUB);
+        let hub = first_with_few.or_else(|| self.hubs.iter().min_by_key(streams));
+        let hub = hub.expect("there is at least one hub");
+
+        hub.streams.fetch_add(1, Ordering::Relaxed);
+        hub.clone()
     }
 
     /// Opens a stream. The task that forwards its requests runs on the caller's runtime and ends
@@ -150,7 +206,12 @@ impl Streams {
         let taken = Arc::<AtomicUsize>::default();
 
         let client = Client { caller, name, shared };
-        runtime.spawn(forward(self.inbox.clone(), stream, client, inputs, outputs, taken.clone()));
+        let hub = self.assign_hub();
+        let consumed = taken.clone();
+        runtime.spawn(async move {
+            forward(&hub.inbox, stream, client, inputs, outputs, consumed).await;
+            hub.streams.fetch_sub(1, Ordering::Relaxed);
+        });
         grpc::WatchStream { requests, responses, taken }
     }
 }
@@ -178,7 +239,7 @@ impl Client {
 /// Opens a watch stream in the hub, and forwards the client's requests to it until either side ends
 /// the stream.
 async fn forward(
-    inbox: Sender<Message>,
+    inbox: &Sender<Message>,
     stream: StreamId,
     client: Client,
     mut requests: mpsc::Receiver<pb::WatchRequest>,
@@ -200,7 +261,7 @@ async fn forward(
         overflow: VecDeque::new(),
         _alive: alive,
     };
-    let is_open = send_to_hub(&inbox, Message::Open(stream, Box::new(outbox))).await;
+    let is_open = send_to_hub(inbox, Message::Open(stream, Box::new(outbox))).await;
     if !is_open {
         return;
     }
@@ -228,13 +289,13 @@ async fn forward(
         };
 
         let request = Box::new(StreamRequest { stream, principal, request, permit });
-        let is_sent = send_to_hub(&inbox, Message::Input(Input::Request(request))).await;
+        let is_sent = send_to_hub(inbox, Message::Input(Input::Request(request))).await;
         if !is_sent {
             return;
         }
     }
 
-    send_to_hub(&inbox, Message::Input(Input::Close(stream))).await;
+    send_to_hub(inbox, Message::Input(Input::Close(stream))).await;
 }
 
 /// Waits until the client has read enough responses, then returns a request permit, or `None` if
@@ -307,15 +368,15 @@ impl Outbox {
     }
 }
 
-/// Converts a count to the value of a gauge.
-fn gauge(count: usize) -> i64 {
-    i64::try_from(count).unwrap_or(i64::MAX)
+/// Returns what to add to a gauge when one hub's part of it changes from `before` to `after`.
+fn change(before: usize, after: usize) -> i64 {
+    after as i64 - before as i64
 }
 
-/// The state of the watch hub thread.
+/// The state of one watch hub thread.
 pub struct Runner {
     service: WatchService<OwnedSemaphorePermit>,
-    inputs: Receiver<Message>,
+    queue: Queue,
     outboxes: BTreeMap<u64, Outbox>,
     /// IDs of the streams that may have unconsumed responses.
     waiting: BTreeSet<u64>,
@@ -329,26 +390,35 @@ pub struct Runner {
     idle_ms: u64,
     /// Time of the last hub tick, which visits all streams.
     last_tick_ms: u64,
-    hooks: Hooks,
-    feed: Feed,
+    /// This hub's part of the metrics, which are sums over all hubs.
+    reported: Counts,
+    reported_pending: usize,
+    hooks: Arc<Hooks>,
     shared: Arc<Shared>,
     clock: Clock,
 }
 
-/// Creates the watch hub's input queue, and returns its two sending handles and its receiver.
-pub fn channel() -> (Feed, Streams, Receiver<Message>) {
-    let (inbox, inputs) = queue(INPUT_MAX);
-    let feed = Feed { inbox: inbox.clone(), state: RefCell::default(), subscribed: Arc::default() };
-    let streams = Streams { inbox, next: Arc::new(AtomicU64::new(1)) };
-    (feed, streams, inputs)
+/// Creates the input queues of `count` hubs. Returns their two sending handles and their receivers.
+pub fn channels(count: usize) -> (Feed, Streams, Vec<Queue>) {
+    let hubs_wanting_prev = Arc::<Mutex<usize>>::default();
+    let mut queues = Vec::new();
+    for _ in 0..count {
+        let (inbox, inputs) = queue(INPUT_MAX);
+        let handle = Arc::new(HubHandle { inbox, subscribed: false.into(), streams: 0.into() });
+        queues.push(Queue { inputs, handle, hubs_wanting_prev: hubs_wanting_prev.clone() });
+    }
+
+    let hubs = || queues.iter().map(|queue| queue.handle.clone());
+    let feed = Feed(hubs().map(|hub| HubFeed { hub, state: watch::Feed::default() }).collect());
+    let streams = Streams { hubs: hubs().collect(), next: Arc::new(AtomicU64::new(1)) };
+    (feed, streams, queues)
 }
 
 impl Runner {
     pub fn new(
         config: Config,
-        inputs: Receiver<Message>,
-        hooks: Hooks,
-        feed: Feed,
+        queue: Queue,
+        hooks: Arc<Hooks>,
         shared: Arc<Shared>,
         clock: Clock,
     ) -> Runner {
@@ -357,14 +427,15 @@ impl Runner {
 
         Runner {
             service: WatchService::new(config),
-            inputs,
+            queue,
             outboxes: BTreeMap::new(),
             waiting: BTreeSet::new(),
             poll_interval_ms: POLL_INTERVAL_MS,
             idle_ms,
             last_tick_ms: 0,
+            reported: Counts::default(),
+            reported_pending: 0,
             hooks,
-            feed,
             shared,
             clock,
         }
@@ -374,12 +445,12 @@ impl Runner {
     pub fn run(mut self) {
         let mut effects = Effects::default();
         while self.shared.lifecycle.phase() < super::Phase::Closing {
-            let message = self.inputs.try_iter().next().or_else(|| self.wait_for_message());
+            let message = self.queue.inputs.try_iter().next().or_else(|| self.wait_for_message());
 
             // Account for consumed responses first. An outbox that only appears full would make its
             // watchers unsynced.
             let has_consumed = self.give_credit(&mut effects);
-            for message in message.into_iter().chain(self.inputs.try_iter().take(BATCH_MAX)) {
+            for message in message.into_iter().chain(self.queue.inputs.try_iter().take(BATCH_MAX)) {
                 self.handle(message, &mut effects);
             }
 
@@ -394,13 +465,18 @@ impl Runner {
                 self.update_pending_events();
             }
         }
+
+        // The process may outlive an embedded member, so take this hub out of the gauges.
+        self.update_counts(Counts { events: self.reported.events, ..Counts::default() });
+        self.outboxes.clear();
+        self.update_pending_events();
     }
 
     /// Waits for the next message. Returns `None` when it is time to poll the streams.
     fn wait_for_message(&self) -> Option<Message> {
-        let message = self.inputs.recv_timeout(self.poll_timeout()).ok()?;
+        let message = self.queue.inputs.recv_timeout(self.poll_timeout()).ok()?;
 
-        if let Message::Input(Input::Update(_)) = message {
+        if let Message::Update(_) = message {
             if self.service.hub().only_waits_for_history() {
                 std::thread::sleep(BATCH_DELAY);
             } else {
@@ -413,19 +489,20 @@ impl Runner {
     }
 
     /// Updates the metrics that the hub has counted.
-    fn update_counts(&self) {
-        let counts = self.service.hub().counts();
+    fn update_counts(&mut self, counts: Counts) {
+        let before = std::mem::replace(&mut self.reported, counts);
 
-        metrics::WATCH_STREAMS.set(gauge(counts.streams));
-        metrics::WATCHERS.set(gauge(counts.watchers));
-        metrics::SLOW_WATCHERS.set(gauge(counts.slow));
-        metrics::EVENTS.set(counts.events);
+        metrics::WATCH_STREAMS.add(change(before.streams, counts.streams));
+        metrics::WATCHERS.add(change(before.watchers, counts.watchers));
+        metrics::SLOW_WATCHERS.add(change(before.slow, counts.slow));
+        metrics::EVENTS.add(counts.events - before.events);
     }
 
     /// Updates the metric that needs a visit of all streams.
-    fn update_pending_events(&self) {
+    fn update_pending_events(&mut self) {
         let pending = self.outboxes.values().map(|outbox| outbox.outstanding).sum();
-        metrics::PENDING_EVENTS.set(gauge(pending));
+        metrics::PENDING_EVENTS.add(change(self.reported_pending, pending));
+        self.reported_pending = pending;
     }
 
     /// Returns how long to wait for input: briefly if an outbox may be full, and otherwise until
@@ -466,6 +543,7 @@ impl Runner {
                 Input::Open(stream)
             }
             Message::Input(input) => input,
+            Message::Update(update) => Input::Update(Arc::unwrap_or_clone(update)),
         };
 
         if let Input::Close(stream) = &input {
@@ -478,7 +556,7 @@ impl Runner {
         self.service.step(now_ms, &self.shared.applied.load(), input, effects);
 
         // A client that has received a response must find its watcher counted or gone.
-        self.update_counts();
+        self.update_counts(self.service.hub().counts());
         self.execute_effects(effects);
     }
 
@@ -518,7 +596,7 @@ impl Runner {
 
     fn execute_effects(&mut self, effects: &mut Effects) {
         if let Some(subscribed) = effects.subscribe.take() {
-            self.feed.subscribed.store(subscribed, Ordering::SeqCst);
+            self.queue.handle.subscribed.store(subscribed, Ordering::SeqCst);
             fence(Ordering::SeqCst);
         }
 
@@ -537,15 +615,23 @@ impl Runner {
                     // Return the history read's result with `send`, which ignores the queue's
                     // capacity. The queue stays bounded, because only one history read runs at a
                     // time.
-                    let inbox = self.feed.inbox.clone();
+                    let inbox = self.queue.handle.inbox.clone();
                     let reply = move |result| {
                         let _ = inbox.send(Message::Input(Input::History(result)));
                     };
                     (self.hooks.read_history)(job, Box::new(reply));
                 }
-                Effect::WantPrev(on) => (self.hooks.capture_prev)(on),
+                Effect::WantPrev(on) => self.set_wants_prev(on),
             }
         }
+    }
+
+    /// Records that this hub has begun or ceased to need previous values.
+    fn set_wants_prev(&self, wants_prev: bool) {
+        // Hold the lock during the hook, so that the member receives the latest value last.
+        let mut hubs = self.queue.hubs_wanting_prev.lock();
+        *hubs = if wants_prev { *hubs + 1 } else { *hubs - 1 };
+        (self.hooks.capture_prev)(*hubs > 0);
     }
 
     fn send(&mut self, stream: StreamId, response: pb::WatchResponse) {
@@ -586,5 +672,24 @@ impl Runner {
         let took = started.elapsed().as_secs_f64();
         metrics::WATCH_SEND.observe(took);
         metrics::WATCH_SEND_PER_EVENT.observe(took / count.max(1) as f64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn streams_fill_one_hub_at_a_time_and_then_spread_evenly() {
+        let (_feed, streams, _queues) = channels(3);
+        let open = |count| {
+            for _ in 0..count {
+                streams.assign_hub();
+            }
+            [0, 1, 2].map(|n| streams.hubs[n].streams.load(Ordering::Relaxed))
+        };
+
+        assert_eq!(open(40), [32, 8, 0]);
+        assert_eq!(open(260), [100, 100, 100]);
     }
 }

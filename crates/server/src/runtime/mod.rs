@@ -30,6 +30,7 @@ pub(crate) mod join;
 mod lifecycle;
 mod memory;
 pub mod net;
+mod parallelism;
 mod peers;
 pub mod readers;
 mod repair;
@@ -58,5 +59,6 @@ pub mod decoders {
 }
 pub(crate) use lifecycle::Phase;
 pub use lifecycle::{ExitReason, Host, Lifecycle};
+pub use parallelism::Parallelism;
 pub use start::run;
 pub use threads::thread;

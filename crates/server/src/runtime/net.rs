@@ -2,6 +2,7 @@
 
 use super::handler::Handler;
 use super::lifecycle::{Host, Lifecycle, Phase};
+use super::parallelism::Parallelism;
 use super::reply_batcher::{self, Deliveries};
 use super::responder::WorkerId;
 use super::security::Credentials;
@@ -26,8 +27,6 @@ use tracing::{info, warn};
 /// Number of file descriptors reserved for files and peer connections (etcd
 /// `reservedInternalFDNum`).
 const RESERVED_DESCRIPTORS: u64 = 150;
-/// Maximum number of network threads. More would only take CPU time from the core thread.
-const NETWORK_THREADS_MAX: usize = 4;
 
 /// How long shutdown waits for blocking tasks that cannot be canceled, such as a hung DNS lookup.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,10 +46,11 @@ pub struct Listeners {
 /// The limit is too low for any client connection.
 pub fn connections_allowed() -> Result<usize, Fatal> {
     let descriptors = platform::file_limit();
-    match descriptors.checked_sub(RESERVED_DESCRIPTORS) {
+    let reserved = RESERVED_DESCRIPTORS + Parallelism::detect().extra_descriptors();
+    match descriptors.checked_sub(reserved) {
         None | Some(0) => Err(Fatal::Config(format!(
             "file descriptor limit of etcd process is too low; please set higher (it is \
-             {descriptors}, more than {RESERVED_DESCRIPTORS} are needed: see ulimit -n)"
+             {descriptors}, more than {reserved} are needed: see ulimit -n)"
         ))),
         Some(left) => {
             Ok(usize::try_from(left).unwrap_or(usize::MAX).min(tokio::sync::Semaphore::MAX_PERMITS))
@@ -353,6 +353,7 @@ fn transport_config(config: &Config, credentials: &Credentials) -> rafthttp::Con
     rafthttp::Config {
         connector: credentials.connector.clone(),
         dial_timeout: Duration::from_secs(1) + Duration::from_millis(config.election_timeout),
+        threads: Parallelism::detect().peers,
         timeouts: rafthttp::Timeouts {
             read: config.raft_read_timeout,
             write: config.raft_write_timeout,
@@ -418,11 +419,6 @@ pub fn single_threaded() -> io::Result<Runtime> {
         .enable_all()
         .thread_stack_size(api::wire::STACK_BYTES)
         .build()
-}
-
-/// Returns the number of network threads to run on this machine.
-pub fn threads() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from).min(NETWORK_THREADS_MAX)
 }
 
 /// Logs whether an address serves clients with or without TLS, using Go etcd's messages.

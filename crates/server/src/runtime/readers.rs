@@ -8,6 +8,7 @@
 //! A reader never waits for a client. Streams submit one bounded step at a time (see
 //! `super::streams`).
 
+use super::parallelism::Parallelism;
 use super::responder::Responder;
 use super::shared::Shared;
 use super::slow;
@@ -101,19 +102,18 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Starts `threads` threads each for lists and single-key reads, plus the threads for watch
-    /// history, hashes and snapshots.
+    /// Starts the threads of all pools.
     ///
     /// # Errors
     /// A thread could not be spawned.
-    pub fn start(threads: usize, shared: &Arc<Shared>) -> Result<Readers, member::Fatal> {
+    pub fn start(parallelism: Parallelism, shared: &Arc<Shared>) -> Result<Readers, member::Fatal> {
         let coalescer = Arc::new(Mutex::new(RangeCoalescer::new(2 * QUEUE_MAX)));
         let pool =
             |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &coalescer);
         Ok(Readers {
-            lists: pool("range-reader", threads, QUEUE_MAX)?,
-            keys: pool("reader", threads, QUEUE_MAX)?,
-            history: pool("watch-sync", 1, QUEUE_MAX)?,
+            lists: pool("range-reader", parallelism.readers, QUEUE_MAX)?,
+            keys: pool("reader", parallelism.readers, QUEUE_MAX)?,
+            history: pool("watch-sync", parallelism.watch_hubs, QUEUE_MAX)?,
             hashes: pool("hasher", 1, HASHES_MAX)?,
             snapshots: pool("snapshot", SNAPSHOT_THREADS, QUEUE_MAX)?,
             coalescer,
@@ -128,8 +128,8 @@ impl Readers {
         };
 
         let pool = match job {
-            // Watch history reads must not be dropped, so they bypass the limit. Only one is in
-            // flight at a time.
+            // Watch history reads must not be dropped, so they bypass the limit. Each hub has at
+            // most one in flight.
             Job::History { .. } => return self.history.push(flow, Task::Job(job)),
             Job::Read { responder, principal, request: Request::Range(range) }
                 if coalesce::is_list(&range) =>

@@ -9,6 +9,7 @@ use super::handler::Handler;
 use super::heartbeats::HeartbeatMonitor;
 use super::inbox::Inbox;
 use super::lifecycle::{ExitReason, Host, Lifecycle, Phase};
+use super::parallelism::Parallelism;
 use super::peers::{PeerHandler, Peers};
 use super::readers::{Job, Readers};
 use super::responder::{Responder, WorkerId};
@@ -62,9 +63,6 @@ const CHECKPOINT_MIN_DB_BYTES: u64 = 64 << 20;
 /// Free disk space in bytes below which no index checkpoint is kept. It is enough for all unflushed
 /// changes, in both the WAL and the backend.
 const CHECKPOINT_MIN_FREE_BYTES: u64 = 2 * MAX_UNWRITTEN_BYTES as u64;
-/// Bounds on the size of the list and single-key reader pools, which otherwise have one thread per
-/// CPU.
-const READER_THREADS: std::ops::RangeInclusive<usize> = 2..=8;
 
 /// The state of a member that has started and is not shutting down.
 type Running = Mutex<Option<Arc<Shared>>>;
@@ -81,7 +79,7 @@ impl Drop for StopThreads {
     fn drop(&mut self) {
         self.shared.lifecycle.advance(Phase::Closing);
         self.shared.db_snapshots.wake_spooler();
-        self.streams.wake_hub();
+        self.streams.wake_hubs();
 
         // The core thread may have exited already.
         let _ = self.inbox.send(member::Input::Shutdown.into());
@@ -183,18 +181,17 @@ fn serve(
     let checker = check_member(config, verify, &credentials, &member, booting, had_wal)?;
 
     // Create the state and the queues that connect the threads.
-    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    let shared = shared_state(config, lifecycle, &credentials, &member, clock, cpus)?;
+    let parallelism = Parallelism::detect();
+    let shared = shared_state(config, lifecycle, &credentials, &member, clock, parallelism.cpus)?;
     *running.lock() = Some(shared.clone());
     let (inbox, messages) = queue(INBOX_MAX);
     let (jobs, job_queue) = bounded(2);
-    let (feed, streams, hub_queue) = hub::channel();
+    let (feed, streams, hub_queues) = hub::channels(parallelism.watch_hubs);
     let stop_threads =
         StopThreads { shared: shared.clone(), streams: streams.clone(), inbox: inbox.clone() };
 
     // Start the worker threads.
-    let threads = cpus.clamp(*READER_THREADS.start(), *READER_THREADS.end());
-    let readers = Readers::start(threads, &shared)?;
+    let readers = Readers::start(parallelism, &shared)?;
     let wiring = Wiring {
         config,
         credentials: &credentials,
@@ -203,11 +200,10 @@ fn serve(
         inbox: &inbox,
         readers: &readers,
     };
-    let watch_hub = wiring.watch_hub(&member, hub_queue, &feed, clock);
     wiring.start_spooler()?;
-    spawn("watch-hub", move || watch_hub.run())?;
+    wiring.start_watch_hubs(&member, hub_queues, clock)?;
     wiring.start_flusher(job_queue)?;
-    let (replies, deliveries) = reply_batcher::channels(net::threads());
+    let (replies, deliveries) = reply_batcher::channels(parallelism.network);
 
     // Connect to the peers.
     let (peer_handler, mut peers) = wiring.peer_channel(&remotes)?;
@@ -216,7 +212,7 @@ fn serve(
 
     // Start the core thread and its helpers.
     let mut wal = WalHandle::new(wal);
-    if member.has_peers() {
+    if member.is_pipelined() {
         wal.spawn_thread(&inbox, &shared.lifecycle)?;
     }
     corruption::start(config, checker, &shared, &inbox)?;
@@ -357,14 +353,13 @@ struct Wiring<'a> {
 }
 
 impl Wiring<'_> {
-    /// Creates the watch hub, which starts at the member's applied revision.
-    fn watch_hub(
+    /// Starts a watch hub for each of `queues`, at the member's applied revision.
+    fn start_watch_hubs(
         &self,
         member: &Member<Responder>,
-        inputs: queue::Receiver<hub::Message>,
-        feed: &hub::Feed,
+        queues: Vec<hub::Queue>,
         clock: Clock,
-    ) -> hub::Runner {
+    ) -> Result<(), Fatal> {
         let config = store::watch::Config {
             member_id: self.identity.member_id,
             cluster_id: self.identity.cluster_id,
@@ -377,14 +372,18 @@ impl Wiring<'_> {
 
         let readers = self.readers.clone();
         let inbox = self.inbox.clone();
-        let hooks = hub::Hooks {
+        let hooks = Arc::new(hub::Hooks {
             read_history: Box::new(move |job, reply| readers.run(Job::History { job, reply })),
             capture_prev: Box::new(move |on| {
                 let _ = inbox.send(member::Input::CapturePrev(on).into());
             }),
-        };
+        });
 
-        hub::Runner::new(config, inputs, hooks, feed.clone(), self.shared.clone(), clock)
+        for (n, queue) in queues.into_iter().enumerate() {
+            let hub = hub::Runner::new(config, queue, hooks.clone(), self.shared.clone(), clock);
+            spawn(&format!("watch-hub-{n}"), move || hub.run())?;
+        }
+        Ok(())
     }
 
     /// Starts the thread that bounds the space that outgoing database snapshots hold.
@@ -749,6 +748,7 @@ fn tuning(config: &Config) -> Tuning {
     Tuning {
         compares_digests: config.autopilot || !has_go_checks,
         is_peer_port_restricted: security::peer_port_exposure(config).is_none(),
+        pipelines_alone: Parallelism::detect().pipelines_alone,
         joins_by_itself: join::is_automatic(config),
         scrub_interval_ms: Some(millis(config.scrub_interval)).filter(|ms| *ms > 0),
         idle_flushes: if default_batching { IDLE_FLUSHES } else { 0 },

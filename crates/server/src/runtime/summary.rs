@@ -21,15 +21,15 @@ fn urls(urls: &[Url]) -> Vec<String> {
 }
 
 fn platform(note: LogRecord, _: &Config) -> LogRecord {
-    // Like Go etcd, report both the number of CPUs that the cgroup quota allows (`max-cpu-set`) and
+    // Like Go etcd, report both the number of CPUs that size the thread pools (`max-cpu-set`) and
     // the number in the process's affinity mask (`max-cpu-available`).
-    let within_quota = std::thread::available_parallelism().map_or(1, usize::from);
+    let usable = gocompat::max_procs();
     let available = platform::affinity_cpus();
 
     note.with_str("etcd-version", api::version::SERVER)
         .with_str("go-os", platform::GOOS)
         .with_str("go-arch", crate::arch::current())
-        .with("max-cpu-set", within_quota)
+        .with("max-cpu-set", usable)
         .with("max-cpu-available", available)
 }
 

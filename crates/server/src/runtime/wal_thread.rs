@@ -1,6 +1,7 @@
-//! Runs the WAL writer on the core thread in a single-member cluster, and on its own thread once
-//! there are peers. With peers, heartbeats, votes and reads must not wait for a sync. Without them,
-//! a thread hop would only add latency.
+//! Runs the WAL writer on its own thread if the member [is pipelined], and otherwise on the core
+//! thread.
+//!
+//! [is pipelined]: member::Member::is_pipelined
 
 use super::inbox::Inbox;
 use super::lifecycle::Lifecycle;

@@ -6,6 +6,7 @@ mod duration;
 pub mod flag;
 mod member_url;
 mod number;
+mod procs;
 mod proxy;
 mod text;
 mod url;
@@ -13,6 +14,7 @@ mod url;
 pub use duration::{clamp, format_duration, format_nanoseconds, parse_duration};
 pub use member_url::{MemberUrl, Scheme};
 pub use number::{NumberError, NumberErrorKind, parse_bool, parse_int, parse_uint};
+pub use procs::max_procs;
 pub use proxy::Proxies;
 pub use text::{
     format_bytes, format_os_error, is_printable_text, json_string, log_string, quote, quote_all,

@@ -5,6 +5,7 @@ mod data_dir;
 mod debug;
 mod large_database;
 mod metrics;
+mod parallelism;
 mod settings;
 mod startup;
 mod tls;

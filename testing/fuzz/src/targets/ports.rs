@@ -704,6 +704,7 @@ fn requests(input: &[u8]) -> bool {
         let config = Config {
             connector: Arc::new(FailingConnector),
             dial_timeout: Duration::from_secs(1),
+            threads: 1,
             timeouts: Timeouts::default(),
         };
         Transport::start(config, Arc::new(StubPeerHandler))

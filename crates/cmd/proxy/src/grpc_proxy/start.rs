@@ -20,7 +20,7 @@ use grpc::{Connection, ConnectionLimit, Limits, Listener, Protocols, Relay, Secu
 use server::config::Url;
 use server::listen::listen;
 use server::logging::{self, Level, LogRecord};
-use server::runtime::net;
+use server::runtime::{Parallelism, net};
 use server::systemd;
 use std::path::Path;
 use std::sync::Arc;
@@ -190,7 +190,7 @@ fn spawn_workers(
     let failed = |e: std::io::Error| fail(format!("cannot start a thread: {e}"));
 
     let mut threads = Vec::new();
-    for n in 0..net::threads() {
+    for n in 0..Parallelism::detect().network {
         let (out, connections) = mpsc::unbounded_channel();
         let runtime = net::single_threaded().map_err(failed)?;
         let handler = handler.clone();

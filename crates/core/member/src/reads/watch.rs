@@ -27,7 +27,7 @@ use store::watch::{Config, Effect, HistoryResult, Hub, Input as HubInput, Stream
 use store::{Applied, Change};
 
 /// A notification that the applier has published a new state.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Update {
     revision: Revision,
     term: Term,
@@ -64,7 +64,7 @@ impl Feed {
     /// Returns `update` if it must be queued for the `WatchService`, or `None` if there are no
     /// watch streams or a pending gap update will cover it. `subscribed` is the latest
     /// [`Effects::subscribe`], read after the update's state was published.
-    pub fn publish(&self, subscribed: bool, update: Update) -> Option<Update> {
+    pub fn publish<U>(&self, subscribed: bool, update: U) -> Option<U> {
         (subscribed && !self.gap).then_some(update)
     }
 

@@ -46,7 +46,7 @@ impl PasswordPool {
         };
 
         let (jobs, queue) = unbounded::<Job>();
-        let threads = std::thread::available_parallelism().map_or(1, usize::from);
+        let threads = gocompat::max_procs();
         for n in 0..threads {
             let queue = queue.clone();
             spawn(&format!("password-{n}"), move || {

@@ -1,0 +1,101 @@
+//! Tests members that run as many threads as on a large machine.
+
+use api::pb::etcdserverpb as pb;
+use oxetcd_e2e::cluster::TestCluster;
+use oxetcd_e2e::inject::Injection;
+use oxetcd_e2e::paths::oxetcd_binary;
+use oxetcd_e2e::temp::TempDir;
+use oxetcd_e2e::wire::{Stream, Wire};
+use oxetcd_e2e::{request, web};
+use prost::Message as _;
+
+const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
+
+fn start(dir: &TempDir, members: usize, cpus: usize) -> TestCluster {
+    TestCluster::bootstrap_with(&vec![oxetcd_binary(); members], dir.path(), |_, mut launch| {
+        launch.env.insert("GOMAXPROCS".into(), cpus.to_string());
+        launch
+    })
+}
+
+/// Returns how many threads of member 0 have a name that starts with `prefix`.
+fn threads(cluster: &TestCluster, prefix: &str) -> usize {
+    let tasks = std::fs::read_dir(format!("/proc/{}/task", cluster.server(0).pid())).unwrap();
+    let names =
+        tasks.filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("comm")).ok());
+    names.filter(|name| name.starts_with(prefix)).count()
+}
+
+async fn next(stream: &mut Stream) -> pb::WatchResponse {
+    stream.next().await.unwrap().expect("the watch has ended")
+}
+
+/// Checks that `stream` reports the revisions from 2 to `last`, with their previous values.
+async fn check_events(stream: &mut Stream, last: i64) {
+    let mut expected = 2;
+    while expected <= last {
+        for event in next(stream).await.events {
+            assert_eq!(event.kv.unwrap().mod_revision, expected);
+            assert_eq!(event.prev_kv.map_or(1, |kv| kv.mod_revision), expected - 1);
+            expected += 1;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sixteen_threads_per_stage_deliver_every_event_in_order() {
+    let dir = TempDir::for_cluster("many-threads");
+    let cluster = start(&dir, 3, 64);
+    for prefix in ["network-", "peer-io", "watch-hub-", "watch-sync-", "reader-"] {
+        cluster.wait_until(prefix, async || threads(&cluster, prefix) >= 16).await;
+    }
+
+    // Open enough streams for all hubs, between writes, so that hubs start while others are busy.
+    let watch =
+        pb::WatchCreateRequest { start_revision: 2, prev_kv: true, ..request::watch("k", "") };
+    let create = request::create(watch).encode_to_vec();
+    let mut streams = Vec::new();
+    let mut last = 0;
+    for round in 0..16 {
+        let client = Wire::connect(&cluster.url(0)).await;
+        streams.extend((0..40).map(|_| client.stream(request::WATCH, create.clone().into(), &[])));
+        last = cluster.put_with_retry(round % 3, "k").await;
+    }
+
+    for stream in &mut streams {
+        check_events(stream, last).await;
+    }
+    assert_eq!(cluster.metric(0, WATCHERS), 640.0);
+    cluster.assert_consistent().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn single_member_pipelines_only_with_enough_cpus() {
+    for (cpus, wal_threads) in [(3, 0), (4, 1)] {
+        let dir = TempDir::for_cluster("pipeline");
+        let mut cluster = start(&dir, 1, cpus);
+        let revision = cluster.put(0, "k").await.unwrap();
+        assert_eq!(threads(&cluster, "wal-writer"), wal_threads);
+
+        cluster.kill(0);
+        cluster.start(0);
+        assert_eq!(cluster.put(0, "k").await.unwrap(), revision + 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pipelined_member_is_not_ready_while_its_wal_hangs() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::for_cluster("hung-wal");
+    let cluster = start(&dir, 1, 4);
+    let address = cluster.server(0).client_address();
+    let is_ready = || web::send(&address, "GET", "/readyz", &[], "").status == 200;
+    cluster.put(0, "k").await.unwrap();
+
+    let Some(hang) = Injection::hung_syncs(cluster.server(0)) else { return };
+    cluster.put(0, "k").await.unwrap_err();
+    cluster.wait_until("the member is not ready", async || !is_ready()).await;
+
+    drop(hang);
+    cluster.wait_until("the member is ready", async || is_ready()).await;
+}
