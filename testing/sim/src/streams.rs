@@ -118,7 +118,6 @@ pub struct Streams {
     job: Option<HistoryJob>,
     clients: Vec<Client>,
     next_stream: u64,
-    pub want_prev: Option<bool>,
     progress_interval_ms: u64,
     /// Number of slots in each stream's response queue that are reported to the watch hub as
     /// occupied even after the client has read them. This simulates a queue smaller than
@@ -173,7 +172,6 @@ impl Streams {
             job: None,
             clients: Vec::new(),
             next_stream: 0,
-            want_prev: None,
             progress_interval_ms,
             withheld: OUTBOX_MAX - outbox,
             delivered: 0,
@@ -221,7 +219,6 @@ impl Streams {
         self.inbox.clear();
         self.unsent = None;
         self.job = None;
-        self.want_prev = None;
 
         for client_index in 0..self.clients.len() {
             self.connect(client_index);
@@ -362,8 +359,7 @@ impl Streams {
             }
         }
 
-        for _ in 0..n {
-            let Some(input) = self.inbox.pop_front() else { break };
+        for input in self.prepare_batch(n, &state.applied) {
             self.step(now_ms, state, input);
         }
 
@@ -382,6 +378,26 @@ impl Streams {
 
         self.step(now_ms, state, Input::Tick);
         self.send_update();
+    }
+
+    /// Takes up to `n` inputs, and loads the previous values that watchers need for them.
+    fn prepare_batch(&mut self, n: usize, applied: &Applied) -> Vec<Input<()>> {
+        let mut inputs: Vec<_> = self.inbox.drain(..n.min(self.inbox.len())).collect();
+
+        let mut values = store::watch::PrevValues::default();
+        for input in &mut inputs {
+            let Input::Update(update) = input else { continue };
+            values.request(self.service.hub(), update.changes_mut(), applied);
+
+            for value in values.take_missing() {
+                // After a disk fault, the history read that replaces this one stops the member.
+                if let Ok(prev) = value.read(applied) {
+                    values.insert(value, prev);
+                }
+            }
+            values.fill(update.changes_mut());
+        }
+        inputs
     }
 
     fn step(&mut self, now_ms: u64, state: &PublishedState, input: Input<()>) {
@@ -418,7 +434,6 @@ impl Streams {
                     );
                     self.job = Some(job);
                 }
-                Effect::WantPrev(on) => self.want_prev = Some(on),
             }
         }
     }

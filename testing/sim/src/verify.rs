@@ -341,6 +341,9 @@ impl Search<'_> {
 fn is_same(event: &Event, expected_event: &KeyEvent) -> bool {
     let prev_matches = match event.prev() {
         Prev::Unknown => true,
+        Prev::Stored(value) => {
+            expected_event.prev.as_ref().is_some_and(|kv| kv.mod_revision == value.revision().0)
+        }
         Prev::None => expected_event.prev.is_none(),
         Prev::Some(kv) => expected_event.prev.as_ref() == Some(kv),
     };

@@ -468,8 +468,6 @@ impl World {
             _ => streams.pump(max_inputs, self.now_ms, &state),
         }
 
-        self.capture_prev();
-
         let (events, gaps) = self.streams.as_ref().map_or((0, 0), |s| (s.delivered, s.gaps));
         self.log_event(|| format!("watch: {events} events, {gaps} gaps"));
         Ok(())
@@ -493,15 +491,6 @@ impl World {
                 Ok(())
             }
             Err(e) => self.on_fatal_error(&Fatal::Io(e.to_string())),
-        }
-    }
-
-    fn capture_prev(&mut self) {
-        let Some(streams) = &mut self.streams else { return };
-        let Some(member) = &mut self.member else { return };
-
-        if let Some(on) = streams.want_prev.take() {
-            member.handle(self.now_ms, Input::CapturePrev(on)).expect("this input does no I/O");
         }
     }
 
@@ -536,7 +525,6 @@ impl World {
                 (Some(state), Some(streams)) => streams.drain(&self.model, self.now_ms, &state)?,
                 (_, streams) => streams.is_none(),
             };
-            self.capture_prev();
 
             // Stop once none of them has work left.
             let are_requests_done =

@@ -51,8 +51,6 @@ pub enum Input<T> {
     Recovery { responder: T, order: Option<Order> },
     /// A corruption check failed for this member ID, which is 0 if the member is unknown.
     Corrupt(MemberId),
-    /// Whether any watcher needs previous values in its events.
-    CapturePrev(bool),
     /// Begin a graceful shutdown. Keep stepping until [`Member::is_stopped`].
     Shutdown,
 }
@@ -175,7 +173,6 @@ impl<T: Responder> Member<T> {
             }
             Input::Recovery { responder, order } => self.serve_recovery(responder, order),
             Input::Corrupt(member_id) => self.raise_corrupt(member_id),
-            Input::CapturePrev(on) => self.apply.set_capture_prev(on),
             Input::Shutdown => self.begin_shutdown(),
         }
 

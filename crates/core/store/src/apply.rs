@@ -3,7 +3,7 @@
 
 use crate::applied::{Lease, check_txn_range, compare_all, load_at, range};
 use crate::auth::{AccessType, AuthInfo};
-use crate::backend::{InlineError, InlineReader, Record};
+use crate::backend::Record;
 use crate::counts::Kind;
 use crate::index::{Rev, Span};
 use crate::members::{ChangeContext, Downgrade, Member};
@@ -11,7 +11,7 @@ use crate::response_limit::{self, ResponseSize};
 use crate::spans::{End, Spans};
 use crate::store::Store;
 use crate::tree::Tree;
-use crate::{Error, Event, History as _, Prev, entry, schema, validate};
+use crate::{Error, Event, Prev, StoredValue, entry, schema, validate};
 use api::pb::mvccpb::KeyValue;
 use api::pb::{etcdserverpb as pb, leasepb};
 use api::raft::{ConfChange, ConfChangeKind, Entry};
@@ -24,10 +24,6 @@ use std::sync::Arc;
 
 /// Maximum lease TTL in seconds (`MaxLeaseTTL` in Go etcd).
 const LEASE_TTL_MAX: i64 = 9_000_000_000;
-/// Maximum number of bytes that applying one entry may read to fill in `prev_kv` for watch events,
-/// including a fixed charge per lookup. It allows about 500 small values, or 1 ms. Previous values
-/// beyond that are read later, on the watch sync thread.
-const PREV_BYTES: usize = 1 << 20;
 /// Factor by which a DeleteRange with `prev_kv` deletes fewer keys per step than one without,
 /// because each previous value may have to be read from disk.
 const PREV_KV_COST_FACTOR: usize = 16;
@@ -154,22 +150,13 @@ struct Deletion {
     /// Next sub-revision of the write transaction.
     sub: i64,
     events: Vec<Event>,
-    prev_budget: usize,
 }
 
 impl Deletion {
     fn new(keys: Vec<Bytes>, prev_kv: bool) -> Deletion {
         let response = pb::DeleteRangeResponse::default();
         let keys = keys.into_iter();
-        Deletion {
-            keys,
-            prev_kv,
-            response,
-            lease: None,
-            sub: 0,
-            events: Vec::new(),
-            prev_budget: PREV_BYTES,
-        }
+        Deletion { keys, prev_kv, response, lease: None, sub: 0, events: Vec::new() }
     }
 
     /// Returns the number of keys to delete per step. Steps are smaller with `prev_kv`, because
@@ -210,8 +197,6 @@ struct WriteTxn<'a> {
     main: Revision,
     sub: i64,
     events: Vec<Event>,
-    /// Remaining budget for looking up previous values for watchers, in bytes.
-    prev_budget: usize,
     /// The size of the results of the transaction's ranges.
     response_size: ResponseSize,
 }
@@ -542,7 +527,6 @@ impl Store {
             main,
             sub: 0,
             events: Vec::new(),
-            prev_budget: PREV_BYTES,
             response_size: ResponseSize::default(),
         }
     }
@@ -550,13 +534,8 @@ impl Store {
     /// Deletes the next batch of keys and returns whether the deletion is complete.
     fn delete_batch(&mut self, deletion: &mut Deletion, keys_max: usize) -> Result<bool, Error> {
         let step = deletion.step(keys_max);
-        let Deletion { keys, prev_kv, response, sub, events, prev_budget, .. } = deletion;
-        let mut txn = WriteTxn {
-            events: std::mem::take(events),
-            sub: *sub,
-            prev_budget: *prev_budget,
-            ..self.write_txn()
-        };
+        let Deletion { keys, prev_kv, response, sub, events, .. } = deletion;
+        let mut txn = WriteTxn { events: std::mem::take(events), sub: *sub, ..self.write_txn() };
 
         for key in keys.take(step) {
             let prev = txn.delete(&key, *prev_kv)?;
@@ -569,7 +548,6 @@ impl Store {
         } else {
             // The next step continues the same write transaction.
             *sub = txn.sub;
-            *prev_budget = txn.prev_budget;
             *events = txn.events;
         }
         Ok(is_done)
@@ -999,6 +977,14 @@ impl TxnPath {
     }
 }
 
+/// Returns the `prev_kv` for a watch event, given the key's value at the previous main revision.
+fn prev_of(replaced: Option<StoredValue>) -> Prev {
+    if failpoint::mutant!("prevValueStale") {
+        return Prev::None;
+    }
+    replaced.map_or(Prev::None, Prev::Stored)
+}
+
 impl WriteTxn<'_> {
     fn next_rev(&mut self) -> Rev {
         let rev = Rev { main: self.main, sub: self.sub };
@@ -1015,36 +1001,11 @@ impl WriteTxn<'_> {
         }
     }
 
-    /// Returns the key's value before this write. It is always read if the response or the write
-    /// requires it (`needed`). For watchers alone, it is read only from memory, because a disk read
-    /// here would stall all writes.
-    fn old_value(&mut self, key: &Bytes, needed: bool) -> Result<Option<KeyValue>, Error> {
-        if needed {
-            return self.current(key);
-        }
-        if !self.store.capture_prev {
-            return Ok(None);
-        }
-        let Some(history) = self.store.state.keys.get(key).filter(|h| h.last.version > 0) else {
-            return Ok(None);
-        };
-
-        let records = InlineReader::with_budget(&self.store.state.backend, self.prev_budget);
-        let old = load_at(&records, history.last.rev);
-        self.prev_budget = records.remaining();
-
-        match old {
-            Ok(kv) => Ok(Some(kv)),
-            Err(InlineError::WouldBlock) => Ok(None),
-            Err(InlineError::Failed(e)) => Err(e),
-        }
-    }
-
     fn put(&mut self, r: &pb::PutRequest) -> Result<pb::PutResponse, Error> {
         let key = Bytes::copy_from_slice(&r.key);
         let returns_prev_kv = r.prev_kv && self.store.is_awaited;
         let needs_old = returns_prev_kv || r.ignore_value || r.ignore_lease;
-        let old = self.old_value(&key, needs_old)?;
+        let old = if needs_old { self.current(&key)? } else { None };
 
         let value = match &old {
             Some(old) if r.ignore_value => old.value.clone(),
@@ -1062,7 +1023,7 @@ impl WriteTxn<'_> {
         };
 
         // The index fills in `create_revision` and `version`, so it must be updated first.
-        self.store.state.keys.put(&key, rev, &mut kv);
+        let replaced = self.store.state.keys.put(&key, rev, &mut kv);
         if kv.version == 1 {
             self.store.live_keys.add(&key);
         }
@@ -1070,7 +1031,7 @@ impl WriteTxn<'_> {
         self.store.attach(&key, LeaseId(lease));
 
         let is_created = kv.create_revision == kv.mod_revision;
-        let prev = if is_created { Prev::None } else { self.prev(old.as_ref())? };
+        let prev = if is_created { Prev::None } else { prev_of(replaced) };
 
         self.store.counts.puts += 1;
         self.store.counts.put_bytes += (kv.key.len() + kv.value.len()) as u64;
@@ -1078,24 +1039,6 @@ impl WriteTxn<'_> {
 
         let prev_kv = if returns_prev_kv { old } else { None };
         Ok(pb::PutResponse { header: None, prev_kv })
-    }
-
-    /// Returns the `prev_kv` for a watch event: the key's value at the previous main revision, even
-    /// if this transaction has already changed the key.
-    fn prev(&self, old: Option<&KeyValue>) -> Result<Prev, Error> {
-        if failpoint::mutant!("prevValueStale") {
-            return Ok(Prev::None);
-        }
-        if !self.store.capture_prev {
-            return Ok(Prev::Unknown);
-        }
-        let Some(kv) = old else { return Ok(Prev::Unknown) };
-
-        if Revision(kv.mod_revision) < self.main {
-            return Ok(Prev::Some(Arc::new(kv.clone())));
-        }
-        let before = self.store.state.value_at(&kv.key, self.main - 1)?;
-        Ok(before.map_or(Prev::None, Prev::Some))
     }
 
     fn delete_range(
@@ -1121,9 +1064,9 @@ impl WriteTxn<'_> {
             return Ok(None);
         }
 
-        let old = self.old_value(key, prev_kv)?;
+        let old = if prev_kv { self.current(key)? } else { None };
         let rev = self.next_rev();
-        self.store.state.keys.tombstone(key, rev);
+        let replaced = self.store.state.keys.tombstone(key, rev);
         self.store.live_keys.remove(key);
 
         let tombstone = KeyValue { key: key.clone(), ..KeyValue::default() };
@@ -1134,10 +1077,10 @@ impl WriteTxn<'_> {
         }
 
         let kv = Arc::new(KeyValue { mod_revision: self.main.0, ..tombstone });
-        let prev = self.prev(old.as_ref())?;
+        let prev = prev_of(replaced);
         self.events.push(Event::Delete { kv, prev });
 
-        Ok(if prev_kv { old } else { None })
+        Ok(old)
     }
 
     fn txn(&mut self, r: &pb::TxnRequest, path: &TxnPath) -> Result<pb::TxnResponse, Error> {

@@ -184,11 +184,6 @@ impl<'a> InlineReader<'a> {
         InlineReader { backend, remaining: Cell::new(bytes) }
     }
 
-    /// Returns the remaining budget in bytes.
-    pub fn remaining(&self) -> usize {
-        self.remaining.get()
-    }
-
     fn spend(&self, bytes: usize) -> Result<(), InlineError> {
         let remaining = self.remaining.get().checked_sub(bytes).ok_or(InlineError::WouldBlock)?;
         self.remaining.set(remaining);

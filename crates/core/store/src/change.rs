@@ -1,6 +1,7 @@
 //! The events of a revision, which the apply thread publishes for delivery to watchers.
 
 use crate::Error;
+use crate::index::Rev;
 use api::Revision;
 use api::pb::mvccpb::KeyValue;
 use std::sync::Arc;
@@ -8,8 +9,7 @@ use std::sync::Arc;
 /// A change to one key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// The key was created or updated. `prev` is its previous value, captured only if a watcher
-    /// requested it.
+    /// The key was created or updated. `prev` is its previous value.
     Put { kv: Arc<KeyValue>, prev: Prev },
     /// The key was deleted; `kv` holds only key and mod_revision.
     Delete { kv: Arc<KeyValue>, prev: Prev },
@@ -18,11 +18,28 @@ pub enum Event {
 /// The value a key had before a change.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Prev {
-    /// The value was not captured at apply time. Look it up at `mod_revision - 1`.
+    /// The event was read from history. Look the value up at `mod_revision - 1`.
     Unknown,
+    /// The value has not been read yet. See [`crate::watch::PrevValues`].
+    Stored(StoredValue),
     /// The key did not exist, or its previous value has been compacted.
     None,
     Some(Arc<KeyValue>),
+}
+
+/// The location of a key-value pair in the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StoredValue {
+    pub(crate) rev: Rev,
+    /// Length of the encoded pair, in bytes.
+    pub(crate) size: u32,
+}
+
+impl StoredValue {
+    /// Returns the revision at which the value was written.
+    pub fn revision(&self) -> Revision {
+        self.rev.main
+    }
 }
 
 impl Event {
@@ -72,6 +89,10 @@ pub trait History: Send + Sync {
     /// Returns the compaction revision, at or below which events may be missing, or -1 if nothing
     /// was compacted.
     fn compact_revision(&self) -> Revision;
+    /// Returns the size in bytes above which the events of one revision do not fit in memory.
+    fn max_revision_bytes(&self) -> usize {
+        usize::MAX
+    }
     /// Calls `visit` in order for the events of the revisions in `[from, to]`. Stops at a revision
     /// boundary after `max_revisions` revisions or once `max_bytes` is exceeded. Returns the last
     /// revision covered, which is `to` if the scan is complete.

@@ -1,6 +1,7 @@
 //! The in-memory index from each key to its revisions, with constant-time access to a key's latest
 //! revision.
 
+use crate::StoredValue;
 use crate::key_history::KeyHistory;
 use crate::records::RecordInfo;
 use crate::tree::{Strings, Summary, Tree, Weighted};
@@ -145,8 +146,9 @@ impl KeyIndex {
         self.tree.get(key)
     }
 
-    /// Records a put, and sets the create revision and version of `kv`.
-    pub fn put(&mut self, key: &[u8], rev: Rev, kv: &mut KeyValue) {
+    /// Records a put, and sets the create revision and version of `kv`. Returns the key's value at
+    /// the previous main revision, if it had one.
+    pub fn put(&mut self, key: &[u8], rev: Rev, kv: &mut KeyValue) -> Option<StoredValue> {
         self.tree.update(key, |slot| {
             let (created, version) = match slot {
                 Some(h) if h.last.version > 0 => (h.last.created, h.last.version.wrapping_add(1)),
@@ -156,12 +158,13 @@ impl KeyIndex {
             kv.version = version;
 
             let size = prost::Message::encoded_len(kv) as u32;
-            append(slot, Item { rev, created, version, size });
+            append(slot, Item { rev, created, version, size })
         })
     }
 
-    pub fn tombstone(&mut self, key: &[u8], rev: Rev) {
-        self.tree.update(key, |slot| append(slot, Item { rev, ..Item::default() }));
+    /// Records a deletion. Returns the key's value at the previous main revision, if it had one.
+    pub fn tombstone(&mut self, key: &[u8], rev: Rev) -> Option<StoredValue> {
+        self.tree.update(key, |slot| append(slot, Item { rev, ..Item::default() }))
     }
 
     /// Inserts a batch of revisions read at startup, and clears the batch. Each key's revisions
@@ -375,12 +378,18 @@ impl RevSet {
     }
 }
 
-/// Adds the revision of a new write, which must be the key's latest.
-fn append(slot: &mut Option<KeyHistory>, item: Item) {
+/// Adds the revision of a new write, which must be the key's latest. Returns the key's value at the
+/// previous main revision.
+fn append(slot: &mut Option<KeyHistory>, item: Item) -> Option<StoredValue> {
     if let Some(KeyHistory { last, .. }) = slot {
         assert!(item.rev > last.rev, "{item:?} does not follow the key's latest {last:?}");
     }
+
+    let previous = slot.as_ref().and_then(|history| history.at(item.rev.main - 1));
     extend(slot, item);
+
+    let Item { rev, size, version, .. } = previous?;
+    (version > 0).then_some(StoredValue { rev, size })
 }
 
 fn extend(slot: &mut Option<KeyHistory>, item: Item) {

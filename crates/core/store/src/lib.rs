@@ -56,7 +56,7 @@ pub use applied::{Applied, KvHash, Lease, RangeStream};
 pub use apply::{ApplyResult, ConfChangeResult, Effect, Reply};
 pub use backend::CancelCheck;
 pub use bolt::{DbSnapshot, ReclaimCursor, YieldHook};
-pub use change::{Change, Event, EventVisitor, History, Prev};
+pub use change::{Change, Event, EventVisitor, History, Prev, StoredValue};
 pub use checkpoint::CheckpointOptions;
 pub use compaction::{CompactionPhase, SweepLimit, SweepResult};
 pub use conflict::{Conflict, ConflictError};

@@ -113,7 +113,6 @@ pub struct Store {
     pub(crate) disk: SharedDisk,
     path: PathBuf,
     pub(crate) changes: Vec<Change>,
-    pub(crate) capture_prev: bool,
     pub(crate) capture: Option<Capture>,
     /// Whether a client on this member is waiting for the response to the current entry.
     pub(crate) is_awaited: bool,
@@ -257,7 +256,6 @@ impl Store {
             disk,
             path: path.to_path_buf(),
             changes: Vec::new(),
-            capture_prev: false,
             is_awaited: true,
             partial: None,
             counts: Counts::default(),
@@ -527,15 +525,6 @@ impl Store {
     /// program. That is unknown without page checksums. Call it before [`Store::set_identity`].
     pub fn has_foreign_writer(&self, member_id: MemberId) -> bool {
         self.db.writer_tag().is_some_and(|tag| tag != writer_tag(member_id))
-    }
-
-    /// Returns whether previous values are captured for watch events at apply time.
-    pub fn captures_prev(&self) -> bool {
-        self.capture_prev
-    }
-
-    pub fn set_capture_prev(&mut self, on: bool) {
-        self.capture_prev = on;
     }
 
     /// Returns the database size in bytes: the expected high-water mark after all pending changes

@@ -7,20 +7,20 @@
 //! [`member::watch`] depends.
 
 use super::clock::Clock;
+use super::readers::{Job, Readers};
 use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::LaggingWatcher;
 use grpc::{Caller, WatchOutput};
 use member::Principal;
 use member::watch::{self, Effects, StreamRequest, Update, WatchService};
-use parking_lot::Mutex;
 use queue::{Receiver, Sender, queue};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::mpsc::TrySendError;
 use std::time::{Duration, Instant};
-use store::watch::{Burst, Config, Counts, Effect, HistoryJob, HistoryResult, StreamId};
+use store::watch::{Burst, Config, Counts, Effect, PrevValues, StreamId};
 use store::{Applied, Change};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
@@ -59,17 +59,6 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// An input to the `WatchService`. A client's watch request holds one of its stream's
 /// [`REQUESTS_MAX`] permits until it is handled.
 type Input = watch::Input<OwnedSemaphorePermit>;
-/// A function that delivers the result of a history read to the hub.
-type HistoryReply = Box<dyn FnOnce(HistoryResult) + Send>;
-
-/// The functions through which the hub thread reaches other threads. They must not block.
-pub struct Hooks {
-    /// Starts a history read on a reader thread.
-    pub read_history: Box<dyn Fn(HistoryJob, HistoryReply) + Send + Sync>,
-    /// Sets whether applying an entry records each key's previous value, which watchers with
-    /// `prev_kv` need.
-    pub capture_prev: Box<dyn Fn(bool) + Send + Sync>,
-}
 
 /// A message to the watch hub thread.
 #[derive(Debug)]
@@ -95,8 +84,6 @@ struct HubHandle {
 pub struct Queue {
     inputs: Receiver<Message>,
     handle: Arc<HubHandle>,
-    /// Number of hubs that have a watcher with `prev_kv`. All hubs of a member share it.
-    hubs_wanting_prev: Arc<Mutex<usize>>,
 }
 
 /// The handle through which the applier sends changes to the watch hubs.
@@ -393,19 +380,18 @@ pub struct Runner {
     /// This hub's part of the metrics, which are sums over all hubs.
     reported: Counts,
     reported_pending: usize,
-    hooks: Arc<Hooks>,
+    readers: Readers,
     shared: Arc<Shared>,
     clock: Clock,
 }
 
 /// Creates the input queues of `count` hubs. Returns their two sending handles and their receivers.
 pub fn channels(count: usize) -> (Feed, Streams, Vec<Queue>) {
-    let hubs_wanting_prev = Arc::<Mutex<usize>>::default();
     let mut queues = Vec::new();
     for _ in 0..count {
         let (inbox, inputs) = queue(INPUT_MAX);
         let handle = Arc::new(HubHandle { inbox, subscribed: false.into(), streams: 0.into() });
-        queues.push(Queue { inputs, handle, hubs_wanting_prev: hubs_wanting_prev.clone() });
+        queues.push(Queue { inputs, handle });
     }
 
     let hubs = || queues.iter().map(|queue| queue.handle.clone());
@@ -418,7 +404,7 @@ impl Runner {
     pub fn new(
         config: Config,
         queue: Queue,
-        hooks: Arc<Hooks>,
+        readers: Readers,
         shared: Arc<Shared>,
         clock: Clock,
     ) -> Runner {
@@ -435,7 +421,7 @@ impl Runner {
             last_tick_ms: 0,
             reported: Counts::default(),
             reported_pending: 0,
-            hooks,
+            readers,
             shared,
             clock,
         }
@@ -447,10 +433,18 @@ impl Runner {
         while self.shared.lifecycle.phase() < super::Phase::Closing {
             let message = self.queue.inputs.try_iter().next().or_else(|| self.wait_for_message());
 
+            let messages = match self.prepare_batch(message) {
+                Ok(messages) => messages,
+                Err(e) => {
+                    self.shared.lifecycle.fail(e.into());
+                    break;
+                }
+            };
+
             // Account for consumed responses first. An outbox that only appears full would make its
             // watchers unsynced.
             let has_consumed = self.give_credit(&mut effects);
-            for message in message.into_iter().chain(self.queue.inputs.try_iter().take(BATCH_MAX)) {
+            for message in messages {
                 self.handle(message, &mut effects);
             }
 
@@ -470,6 +464,59 @@ impl Runner {
         self.update_counts(Counts { events: self.reported.events, ..Counts::default() });
         self.outboxes.clear();
         self.update_pending_events();
+    }
+
+    /// Returns `first` and the messages that are queued behind it, with the previous values that
+    /// watchers need.
+    fn prepare_batch(&self, first: Option<Message>) -> Result<Vec<Message>, store::Error> {
+        let mut messages = Vec::new();
+        let mut values = PrevValues::default();
+
+        for message in first.into_iter().chain(self.queue.inputs.try_iter().take(BATCH_MAX)) {
+            let Message::Update(update) = message else {
+                messages.push(message);
+                continue;
+            };
+
+            let mut update = Arc::unwrap_or_clone(update);
+            values.request(self.service.hub(), update.changes_mut(), &self.shared.applied.load());
+            messages.push(Message::Input(Input::Update(update)));
+            if !values.has_capacity() {
+                break;
+            }
+        }
+
+        self.read_missing(&mut values)?;
+        for message in &mut messages {
+            if let Message::Input(Input::Update(update)) = message {
+                values.fill(update.changes_mut());
+            }
+        }
+        Ok(messages)
+    }
+
+    /// Reads the missing previous values from the disk, in parallel.
+    fn read_missing(&self, values: &mut PrevValues) -> Result<(), store::Error> {
+        let missing = values.take_missing();
+        let Some((first, others)) = missing.split_first() else { return Ok(()) };
+        let applied = self.shared.applied.load_full();
+
+        let (sender, results) = queue(usize::MAX);
+        for &value in others {
+            let sender = sender.clone();
+            let applied = applied.clone();
+            self.readers.read_record(move || {
+                let _ = sender.send((value, value.read(&applied)));
+            });
+        }
+        drop(sender);
+
+        // This thread would only wait, so it reads one value itself.
+        values.insert(*first, first.read(&applied)?);
+        for (value, result) in results.iter() {
+            values.insert(value, result?);
+        }
+        Ok(())
     }
 
     /// Waits for the next message. Returns `None` when it is time to poll the streams.
@@ -619,19 +666,10 @@ impl Runner {
                     let reply = move |result| {
                         let _ = inbox.send(Message::Input(Input::History(result)));
                     };
-                    (self.hooks.read_history)(job, Box::new(reply));
+                    self.readers.run(Job::History { job, reply: Box::new(reply) });
                 }
-                Effect::WantPrev(on) => self.set_wants_prev(on),
             }
         }
-    }
-
-    /// Records that this hub has begun or ceased to need previous values.
-    fn set_wants_prev(&self, wants_prev: bool) {
-        // Hold the lock during the hook, so that the member receives the latest value last.
-        let mut hubs = self.queue.hubs_wanting_prev.lock();
-        *hubs = if wants_prev { *hubs + 1 } else { *hubs - 1 };
-        (self.hooks.capture_prev)(*hubs > 0);
     }
 
     fn send(&mut self, stream: StreamId, response: pb::WatchResponse) {

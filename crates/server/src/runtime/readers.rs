@@ -33,6 +33,9 @@ const QUEUE_MAX: usize = 16_384;
 const HASHES_MAX: usize = 64;
 /// Threads that read and hash database snapshots for clients.
 const SNAPSHOT_THREADS: usize = 2;
+/// Threads that read single records for writes and their events. They mostly wait, so their number
+/// follows the queue depth that disks need, and not the CPUs.
+const PREFETCH_THREADS: usize = 16;
 /// Bytes of a large Range response that are read at a time. A response holds two such parts in
 /// memory.
 const RANGE_WINDOW_BYTES: usize = 4 << 20;
@@ -95,6 +98,7 @@ impl Pool {
 pub struct Readers {
     lists: Pool,
     keys: Pool,
+    prefetches: Pool,
     history: Pool,
     hashes: Pool,
     snapshots: Pool,
@@ -113,6 +117,7 @@ impl Readers {
         Ok(Readers {
             lists: pool("range-reader", parallelism.readers, QUEUE_MAX)?,
             keys: pool("reader", parallelism.readers, QUEUE_MAX)?,
+            prefetches: pool("prefetch", PREFETCH_THREADS, QUEUE_MAX)?,
             history: pool("watch-sync", parallelism.watch_hubs, QUEUE_MAX)?,
             hashes: pool("hasher", 1, HASHES_MAX)?,
             snapshots: pool("snapshot", SNAPSHOT_THREADS, QUEUE_MAX)?,
@@ -171,6 +176,13 @@ impl Readers {
                 }
             }
         }
+    }
+
+    /// Runs `read`, which reads one record for a watch hub. The hub waits for it, so it bypasses
+    /// the queue limit.
+    pub fn read_record(&self, read: impl FnOnce() + Send + 'static) {
+        let job = Job::Step(Box::new(|_| read()));
+        self.prefetches.push(Flow::default(), Task::Job(job));
     }
 
     /// Runs `step`, which reads the next part of a Range or RangeStream response, on a reader

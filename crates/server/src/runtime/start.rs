@@ -11,7 +11,7 @@ use super::inbox::Inbox;
 use super::lifecycle::{ExitReason, Host, Lifecycle, Phase};
 use super::parallelism::Parallelism;
 use super::peers::{PeerHandler, Peers};
-use super::readers::{Job, Readers};
+use super::readers::Readers;
 use super::responder::{Responder, WorkerId};
 use super::scheduler::Scheduler;
 use super::security::Credentials;
@@ -370,17 +370,9 @@ impl Wiring<'_> {
             outbox_max: hub::OUTBOX_MAX,
         };
 
-        let readers = self.readers.clone();
-        let inbox = self.inbox.clone();
-        let hooks = Arc::new(hub::Hooks {
-            read_history: Box::new(move |job, reply| readers.run(Job::History { job, reply })),
-            capture_prev: Box::new(move |on| {
-                let _ = inbox.send(member::Input::CapturePrev(on).into());
-            }),
-        });
-
         for (n, queue) in queues.into_iter().enumerate() {
-            let hub = hub::Runner::new(config, queue, hooks.clone(), self.shared.clone(), clock);
+            let readers = self.readers.clone();
+            let hub = hub::Runner::new(config, queue, readers, self.shared.clone(), clock);
             spawn(&format!("watch-hub-{n}"), move || hub.run())?;
         }
         Ok(())

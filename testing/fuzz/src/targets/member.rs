@@ -319,7 +319,6 @@ fn drain_effects(hub: &mut Hub, applied: &store::Applied, effects: &mut Vec<Effe
                 Effect::SendBurst { stream, burst } => {
                     hub.handle(Input::Credit { stream, n: burst.count() }, effects);
                 }
-                Effect::WantPrev(_) => {}
             }
         }
     }

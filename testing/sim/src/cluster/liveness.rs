@@ -329,7 +329,6 @@ impl World {
                     streams.drain(&model, now_ms, &state).map_err(|e| format!("{id:x}: {e}"))?;
                 are_all_idle &= is_idle;
             }
-            self.capture_prev(id);
         }
 
         Ok(are_all_idle)

@@ -1046,7 +1046,6 @@ impl World {
             }
         }
 
-        self.capture_prev(id);
         Ok(())
     }
 
@@ -1073,16 +1072,6 @@ impl World {
                 Ok(())
             }
             Err(e) => self.on_fatal_error(id, &Fatal::Io(e.to_string())),
-        }
-    }
-
-    pub(super) fn capture_prev(&mut self, id: u64) {
-        let Some(node) = self.nodes.get_mut(&id) else { return };
-        let Some(streams) = &mut node.streams else { return };
-        let Some(process) = &mut node.process else { return };
-
-        if let Some(on) = streams.want_prev.take() {
-            process.inbox.push_back(Input::CapturePrev(on));
         }
     }
 

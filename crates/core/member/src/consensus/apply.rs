@@ -71,9 +71,6 @@ pub struct ApplyQueue {
     /// For each `MsgStorageApply` from raft, the index range of its entries and the responses to
     /// deliver to raft once they are applied.
     acks: VecDeque<(RangeInclusive<LogIndex>, Vec<Message>)>,
-    /// Whether the watch events that future apply jobs produce include each key's previous value
-    /// (`prev_kv`).
-    capture_prev: bool,
 }
 
 impl ApplyQueue {
@@ -81,7 +78,6 @@ impl ApplyQueue {
         ApplyQueue {
             status_before_job: StoreStatus::of(&store),
             counts_before_job: store.counts().clone(),
-            capture_prev: store.captures_prev(),
             store: Some(Box::new(store)),
             entries: VecDeque::new(),
             acks: VecDeque::new(),
@@ -125,10 +121,6 @@ impl ApplyQueue {
         !self.is_running() && !self.entries.is_empty()
     }
 
-    pub fn set_capture_prev(&mut self, on: bool) {
-        self.capture_prev = on;
-    }
-
     /// Queues the committed entries of a `MsgStorageApply`.
     pub fn push(&mut self, message: Message) {
         let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
@@ -165,8 +157,7 @@ impl ApplyQueue {
             return None;
         }
 
-        let mut store = self.store.take()?;
-        store.set_capture_prev(self.capture_prev);
+        let store = self.store.take()?;
         self.status_before_job = StoreStatus::of(&store);
         self.counts_before_job = store.counts().clone();
 

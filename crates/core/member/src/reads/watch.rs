@@ -41,6 +41,12 @@ impl Update {
         Update { changes: Some(changes), ..Update::without_changes(applied) }
     }
 
+    /// Returns the changes, or none if they must be read from history. Their previous values should
+    /// be [loaded](store::watch::PrevValues) before the service handles the update.
+    pub fn changes_mut(&mut self) -> &mut [Change] {
+        self.changes.as_deref_mut().unwrap_or_default()
+    }
+
     fn without_changes(applied: &Applied) -> Update {
         Update { revision: applied.revision(), term: applied.term(), changes: None }
     }

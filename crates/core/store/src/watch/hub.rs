@@ -93,9 +93,6 @@ pub enum Effect {
     ReadHistory {
         job: HistoryJob,
     },
-    /// Tells the apply thread whether any watcher requests `prev_kv`, so that it captures previous
-    /// values only when they are needed.
-    WantPrev(bool),
 }
 
 /// Watch hub statistics for metrics.
@@ -174,11 +171,12 @@ pub struct Hub {
     streams: BTreeMap<StreamId, Stream>,
     /// All watchers, synced or not.
     index: Index,
+    /// The watchers that have requested `prev_kv`.
+    prev_index: Index,
     unsynced: Unsynced,
     reading: bool,
     has_follow_ups: bool,
     watchers: usize,
-    prev_watchers: usize,
     events: u64,
     visits: u64,
 }
@@ -197,11 +195,11 @@ impl Hub {
             config,
             streams: BTreeMap::new(),
             index: Index::default(),
+            prev_index: Index::default(),
             unsynced: Unsynced::default(),
             reading: false,
             has_follow_ups: false,
             watchers: 0,
-            prev_watchers: 0,
             events: 0,
             visits: 0,
         }
@@ -227,6 +225,14 @@ impl Hub {
     /// is waiting for new changes.
     pub fn only_waits_for_history(&self) -> bool {
         self.reading && self.unsynced.len() == self.watchers
+    }
+
+    /// Returns whether a watcher of `key` has requested previous values. Unsynced watchers count
+    /// too, because they may catch up before the event is delivered.
+    pub(super) fn wants_prev(&self, key: &Bytes) -> bool {
+        let mut is_wanted = false;
+        self.prev_index.find(key, |_| is_wanted = true);
+        is_wanted
     }
 
     /// Returns the current statistics.
@@ -269,11 +275,11 @@ impl Hub {
             Input::Open { stream, now_ms, jitter_ms } => {
                 let interval = self.config.progress_interval_ms.saturating_add(jitter_ms);
                 // If the stream ID is being reused, close the old stream first.
-                self.close(stream, out);
+                self.close(stream);
                 let state = Stream::new(now_ms, interval, self.config.outbox_max);
                 self.streams.insert(stream, state);
             }
-            Input::Close { stream } => self.close(stream, out),
+            Input::Close { stream } => self.close(stream),
             Input::Request { stream, request, permitted } => {
                 self.request(stream, request, permitted, out)
             }
@@ -311,7 +317,7 @@ impl Hub {
         }
 
         for (watch_id, error) in denied {
-            self.remove(stream, watch_id, out);
+            self.remove(stream, watch_id);
             let response = pb::WatchResponse {
                 header: Some(self.header(self.revision)),
                 watch_id,
@@ -411,17 +417,14 @@ impl Hub {
         let next = if r.start_revision == 0 { self.revision + 1 } else { start };
 
         self.index.insert(&key, &end, (stream, id));
+        if r.prev_kv {
+            self.prev_index.insert(&key, &end, (stream, id));
+        }
+
         self.watchers += 1;
         state.watchers.insert(id, Watcher::new(r, key, end, next, is_synced));
         if !is_synced {
             self.unsynced.insert((next, (stream, id)));
-        }
-
-        if r.prev_kv {
-            self.prev_watchers += 1;
-            if self.prev_watchers == 1 {
-                out.push(Effect::WantPrev(true));
-            }
         }
 
         let header = Some(self.header(self.revision));
@@ -432,7 +435,7 @@ impl Hub {
     }
 
     fn cancel(&mut self, stream: StreamId, id: i64, out: &mut Vec<Effect>) {
-        let mut is_known = self.remove(stream, id, out);
+        let mut is_known = self.remove(stream, id);
         if !is_known && let Some(state) = self.streams.get_mut(&stream) {
             is_known = state.compacted.remove(&id);
         }
@@ -449,7 +452,7 @@ impl Hub {
         self.send(stream, response, out);
     }
 
-    fn remove(&mut self, stream: StreamId, id: i64, out: &mut Vec<Effect>) -> bool {
+    fn remove(&mut self, stream: StreamId, id: i64) -> bool {
         let Some(state) = self.streams.get_mut(&stream) else { return false };
         let Some(watcher) = state.watchers.remove(&id) else { return false };
 
@@ -458,22 +461,19 @@ impl Hub {
         self.unsynced.remove((watcher.next, (stream, id)));
 
         if watcher.filter.prev_kv {
-            self.prev_watchers -= 1;
-            if self.prev_watchers == 0 {
-                out.push(Effect::WantPrev(false));
-            }
+            self.prev_index.remove(&watcher.filter.key, &watcher.filter.end, (stream, id));
         }
 
         true
     }
 
-    fn close(&mut self, stream: StreamId, out: &mut Vec<Effect>) {
+    fn close(&mut self, stream: StreamId) {
         let ids: Vec<i64> = match self.streams.get(&stream) {
             Some(state) => state.watchers.keys().copied().collect(),
             None => Vec::new(),
         };
         for id in ids {
-            self.remove(stream, id, out);
+            self.remove(stream, id);
         }
 
         self.streams.remove(&stream);
@@ -563,7 +563,7 @@ impl Hub {
     }
 
     /// Sends one revision's events to a stream's synced watchers. A watcher becomes unsynced
-    /// instead if the outbox is full or a previous value that it needs was not captured. `last`
+    /// instead if the outbox is full or a previous value that it needs was not loaded. `last`
     /// caches the previous watcher's event list, which can usually be reused.
     fn notify_stream(
         &mut self,
@@ -836,7 +836,7 @@ impl Hub {
         compact_revision: Revision,
         out: &mut Vec<Effect>,
     ) {
-        self.remove(stream, id, out);
+        self.remove(stream, id);
         if let Some(state) = self.streams.get_mut(&stream) {
             state.compacted.insert(id);
         }

@@ -30,6 +30,7 @@ mod history;
 mod hub;
 mod index;
 mod intervals;
+mod prev_values;
 mod stream;
 mod unsynced;
 
@@ -41,6 +42,7 @@ mod world;
 pub use burst::{Burst, Events};
 pub use history::{HistoryJob, HistoryResult};
 pub use hub::{Config, Counts, Effect, Hub, Input, StreamId};
+pub use prev_values::PrevValues;
 
 /// Capacity of a watch stream's outbox (its queue of unread responses), in bytes of events. A full
 /// outbox gets no more events until the client reads some. The last response added can exceed the

@@ -60,12 +60,12 @@ impl WatchFilter {
     }
 
     /// Converts an event to its protobuf form. Returns `None` if the watcher needs a previous value
-    /// that was not captured.
+    /// that was not loaded.
     pub fn event_to_pb(&self, event: &Event) -> Option<mvccpb::Event> {
         let prev_kv = match (self.prev_kv, event.prev()) {
             (false, _) | (true, Prev::None) => None,
             (true, Prev::Some(kv)) => Some((**kv).clone()),
-            (true, Prev::Unknown) => return None,
+            (true, Prev::Unknown | Prev::Stored(_)) => return None,
         };
         let kind = match event {
             Event::Put { .. } => mvccpb::event::EventType::Put,

@@ -110,7 +110,7 @@ fn responses(effect: Effect) -> Vec<pb::WatchResponse> {
     match effect {
         Effect::Send { response, .. } => vec![response],
         Effect::SendBurst { burst, .. } => burst.responses().collect(),
-        Effect::ReadHistory { .. } | Effect::WantPrev(_) => Vec::new(),
+        Effect::ReadHistory { .. } => Vec::new(),
     }
 }
 
@@ -777,7 +777,6 @@ fn watchers_catching_up_together_share_event_list() {
                 Effect::Send { response, .. } => {
                     assert!(response.created, "events were sent outside a shared burst")
                 }
-                Effect::WantPrev(_) => {}
             }
         }
     }

@@ -285,7 +285,6 @@ impl World {
                     }
                 }
                 Effect::ReadHistory { job } => self.jobs.push(job),
-                Effect::WantPrev(_) => {}
             }
         }
 

@@ -8,7 +8,7 @@ use api::pb::mvccpb;
 use api::{ClusterId, MemberId, Term};
 use pb::watch_request::RequestUnion;
 use std::sync::Arc;
-use store::watch::{Config, Effect, Hub, Input, StreamId};
+use store::watch::{Config, Effect, Hub, Input, PrevValues, StreamId};
 use store::{Applied, Options};
 
 const STREAM: StreamId = StreamId(1);
@@ -53,7 +53,6 @@ fn sent_events(hub: &mut Hub, applied: &Arc<Applied>, mut out: Vec<Effect>) -> V
                 Effect::ReadHistory { job } => {
                     hub.handle(Input::HistoryRead(job.run(&**applied).unwrap()), &mut next);
                 }
-                Effect::WantPrev(_) => {}
             }
         }
         out = next;
@@ -100,12 +99,15 @@ fn change(world: &mut World) {
 #[test]
 fn synced_watcher_gets_value_at_previous_revision() {
     let mut world = World::new(Options::default());
-    world.store.set_capture_prev(true);
     let (applied, _) = world.publish();
     let mut hub = hub(&applied, 0, &mut Vec::new());
 
     change(&mut world);
-    let (applied, changes) = world.publish();
+    let (applied, mut changes) = world.publish();
+    let mut values = PrevValues::default();
+    values.request(&hub, &changes, &applied);
+    values.fill(&mut changes);
+
     let mut out = Vec::new();
     hub.handle(Input::Published { revision: applied.revision(), term: Term(1), changes }, &mut out);
 
@@ -125,4 +127,39 @@ fn unsynced_watcher_gets_same_previous_values() {
     let mut out = Vec::new();
     let mut hub = hub(&applied, 1, &mut out);
     assert_eq!(sent_events(&mut hub, &applied, out), EXPECTED);
+}
+
+#[test]
+fn only_watched_values_are_read_and_not_by_apply() {
+    let mut world = World::new(Options::default());
+    for key in ["n1", "n2", "unwatched"] {
+        world.put(key, "old").unwrap();
+    }
+    // A small bucket would be inline, and therefore always in memory.
+    world.put("padding", vec![0; 8000]).unwrap();
+
+    let mut world = world.restart(Options::default());
+    world.disk.inject(disk::Fault::ColdCache);
+    let mut hub = hub(&world.publish().0, 0, &mut Vec::new());
+
+    let read_before = world.disk.bytes_read();
+    world.put("n1", "new").unwrap();
+    world.delete("n2").unwrap();
+    world.put("unwatched", "new").unwrap();
+    let (applied, mut changes) = world.publish();
+    assert_eq!(world.disk.bytes_read(), read_before);
+
+    let mut values = PrevValues::default();
+    values.request(&hub, &changes, &applied);
+    let missing = values.take_missing();
+    assert_eq!(missing.len(), 2);
+    for value in missing {
+        values.insert(value, value.read(&applied).unwrap());
+    }
+    values.fill(&mut changes);
+
+    let mut out = Vec::new();
+    hub.handle(Input::Published { revision: applied.revision(), term: Term(1), changes }, &mut out);
+    assert!(!hub.has_unsynced());
+    assert_eq!(sent_events(&mut hub, &applied, out), ["put n1 6 old@2", "delete n2 7 old@3"]);
 }

@@ -47,7 +47,6 @@ impl Transport {
                         *self.bursts.entry(stream).or_default() += 1;
                         self.waiting.entry(stream).or_default().extend(burst.responses());
                     }
-                    Effect::WantPrev(_) => {}
                 }
             }
             out = next;
