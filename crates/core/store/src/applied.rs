@@ -878,16 +878,11 @@ pub(crate) fn compare_all<R: RecordReader>(
 ) -> Result<bool, R::Error> {
     for c in compares {
         let span = Span { key: &c.key, end: &c.range_end };
-        // Only value and lease compares need the record. The other targets are in the index, so
-        // they never block a write on a disk read.
-        let needs_record =
-            [pb::compare::CompareTarget::Value as i32, pb::compare::CompareTarget::Lease as i32]
-                .contains(&c.target);
 
         let mut has_keys = false;
         for (_, item) in keys.live(span, at) {
             has_keys = true;
-            let kv = if needs_record { load(records, &item)? } else { item.without_value() };
+            let kv = if needs_record(c) { load(records, &item)? } else { item.without_value() };
             if !compare_one(c, &kv) {
                 return Ok(false);
             }
@@ -904,6 +899,13 @@ pub(crate) fn compare_all<R: RecordReader>(
         }
     }
     Ok(true)
+}
+
+/// Returns whether a compare must read records. All targets but the value and the lease are in the
+/// key index.
+pub(crate) fn needs_record(compare: &pb::Compare) -> bool {
+    use pb::compare::CompareTarget::{Lease, Value};
+    compare.target == Value as i32 || compare.target == Lease as i32
 }
 
 fn compare_one(c: &pb::Compare, kv: &KeyValue) -> bool {

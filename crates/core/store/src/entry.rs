@@ -1,7 +1,7 @@
 //! Decoding and validation of raft log entries.
 
 use crate::members::ChangeContext;
-use crate::{Error, auth};
+use crate::{Error, Prefetch, auth};
 use api::MemberId;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind};
@@ -50,6 +50,12 @@ impl InvalidEntry {
     }
 }
 
+/// The work for a valid entry that can be done before it is applied.
+#[derive(Debug, Default)]
+pub struct CheckedEntry {
+    pub prefetch: Prefetch,
+}
+
 /// Checks that this release can apply an entry. The result depends only on the entry, not on the
 /// state of the store.
 ///
@@ -59,12 +65,20 @@ impl InvalidEntry {
 /// # Errors
 /// Returns the reason why the entry cannot be applied. Go members panic when they apply such an
 /// entry.
-pub fn check_entry(entry: &Entry) -> Result<(), InvalidEntry> {
+pub fn check_entry(entry: &Entry) -> Result<CheckedEntry, InvalidEntry> {
     match entry.kind {
-        EntryKind::Normal if entry.data.is_empty() => Ok(()),
-        EntryKind::Normal if is_known(&request(entry)?) => Ok(()),
-        EntryKind::Normal => Err(InvalidEntry::UnknownRequest),
-        EntryKind::ConfChange => check_conf_change(entry).map_err(InvalidEntry::ConfChange),
+        EntryKind::Normal if entry.data.is_empty() => Ok(CheckedEntry::default()),
+        EntryKind::Normal => {
+            let request = request(entry)?;
+            if !is_known(&request) {
+                return Err(InvalidEntry::UnknownRequest);
+            }
+            Ok(CheckedEntry { prefetch: Prefetch::for_entry(&request) })
+        }
+        EntryKind::ConfChange => {
+            check_conf_change(entry).map_err(InvalidEntry::ConfChange)?;
+            Ok(CheckedEntry::default())
+        }
         EntryKind::ConfChangeV2 => Err(InvalidEntry::ConfChange(
             "the entry is a ConfChangeV2 (joint consensus), which etcd never writes".into(),
         )),

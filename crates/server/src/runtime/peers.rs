@@ -14,6 +14,7 @@ use api::{LeaseId, LogIndex, MemberId, Revision};
 use bytes::Bytes;
 use crossbeam_channel::{Sender, unbounded};
 use grpc::Caller;
+use member::fair::Flow;
 use member::incoming::SnapshotReceiver;
 use member::status::{DatabaseRequest, PeerStatus};
 use member::{Call, Input, Outcome, Principal, Request, Response, db_snapshot_name};
@@ -277,7 +278,15 @@ impl PeerHandler {
     }
 
     fn validate_and_send(&self, message: Message, ack: Option<Ack>) -> bool {
-        let message = Input::raft(message);
+        let mut message = member::PeerMessage::new(message);
+        for prefetch in message.take_prefetches() {
+            // Replication does not wait for these reads.
+            if !prefetch.is_cached(&self.shared.applied.load()) {
+                let _done = self.readers.prefetch(Flow::default(), prefetch, &self.shared);
+            }
+        }
+
+        let message = Input::Raft(Box::new(message));
         let event = match ack {
             Some(ack) => PeerEvent::Process { message, ack },
             None => PeerEvent::Message(message),

@@ -24,8 +24,8 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use store::watch::{HistoryJob, HistoryResult};
-use store::{Applied, CancelCheck, Error, Kind, YieldHook};
-use tokio::sync::oneshot;
+use store::{Applied, CancelCheck, Error, Kind, Prefetch, YieldHook};
+use tokio::sync::{Semaphore, oneshot};
 
 /// Maximum number of reads queued for a reader pool. Further reads fail with `too many requests`.
 const QUEUE_MAX: usize = 16_384;
@@ -36,6 +36,8 @@ const SNAPSHOT_THREADS: usize = 2;
 /// Threads that read single records for writes and their events. They mostly wait, so their number
 /// follows the queue depth that disks need, and not the CPUs.
 const PREFETCH_THREADS: usize = 16;
+/// Maximum memory of the queued prefetches, in bytes: several thousand ordinary ones.
+const PREFETCH_QUEUE_BYTES: usize = 2 << 20;
 /// Bytes of a large Range response that are read at a time. A response holds two such parts in
 /// memory.
 const RANGE_WINDOW_BYTES: usize = 4 << 20;
@@ -99,6 +101,8 @@ pub struct Readers {
     lists: Pool,
     keys: Pool,
     prefetches: Pool,
+    /// One permit for each byte of memory that queued prefetches may still use.
+    prefetch_bytes: Arc<Semaphore>,
     history: Pool,
     hashes: Pool,
     snapshots: Pool,
@@ -118,6 +122,7 @@ impl Readers {
             lists: pool("range-reader", parallelism.readers, QUEUE_MAX)?,
             keys: pool("reader", parallelism.readers, QUEUE_MAX)?,
             prefetches: pool("prefetch", PREFETCH_THREADS, QUEUE_MAX)?,
+            prefetch_bytes: Arc::new(Semaphore::new(PREFETCH_QUEUE_BYTES)),
             history: pool("watch-sync", parallelism.watch_hubs, QUEUE_MAX)?,
             hashes: pool("hasher", 1, HASHES_MAX)?,
             snapshots: pool("snapshot", SNAPSHOT_THREADS, QUEUE_MAX)?,
@@ -176,6 +181,34 @@ impl Readers {
                 }
             }
         }
+    }
+
+    /// Queues `prefetch`, unless the readers are overloaded. The result completes when the prefetch
+    /// has run or was skipped.
+    pub fn prefetch(
+        &self,
+        flow: Flow,
+        prefetch: Prefetch,
+        shared: &Arc<Shared>,
+    ) -> oneshot::Receiver<()> {
+        let (out, done) = oneshot::channel();
+        let is_small = prefetch.is_small(&shared.applied.load());
+        let pool = if is_small { &self.prefetches } else { &self.lists };
+
+        // A prefetch outlives a canceled request, so the request's memory budget does not cover it.
+        let bytes = u32::try_from(prefetch.memory_bytes()).unwrap_or(u32::MAX);
+        let Ok(permit) = self.prefetch_bytes.clone().try_acquire_many_owned(bytes) else {
+            return done;
+        };
+
+        let shared = shared.clone();
+        let job = Job::Step(Box::new(move |yield_hook| {
+            prefetch.run(&shared.applied.load_full(), yield_hook);
+            drop(permit);
+            let _ = out.send(());
+        }));
+        pool.push(flow, Task::Job(job));
+        done
     }
 
     /// Runs `read`, which reads one record for a watch hub. The hub waits for it, so it bypasses

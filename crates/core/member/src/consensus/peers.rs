@@ -11,7 +11,7 @@ use crate::{Member, Output};
 use api::raft::{Entry, EntryKind, Message, MessageType, Snapshot};
 use api::wire;
 use api::{LogPosition, MemberId};
-use store::validate;
+use store::{Prefetch, validate};
 
 /// Size limit, in bytes, below which a forwarded proposal that publishes a member's name and client
 /// URLs is accepted even when the WAL is reported full.
@@ -22,19 +22,37 @@ const ATTRIBUTES_MAX: usize = 64 << 10;
 pub struct PeerMessage {
     pub(crate) message: Message,
     invalid: Option<Box<store::InvalidEntry>>,
+    prefetches: Vec<Prefetch>,
 }
 
 impl PeerMessage {
     /// Checks the entries that `message` would add to a log. Do not call this on the consensus
     /// thread, because it decodes them.
     pub fn new(message: Message) -> PeerMessage {
-        let invalid = match message.kind {
-            MessageType::MsgProp | MessageType::MsgApp => {
-                message.entries.iter().try_for_each(store::check_entry).err().map(Box::new)
+        let mut peer = PeerMessage { message, invalid: None, prefetches: Vec::new() };
+        if !matches!(peer.message.kind, MessageType::MsgProp | MessageType::MsgApp) {
+            return peer;
+        }
+
+        for entry in &peer.message.entries {
+            let checked = match store::check_entry(entry) {
+                Ok(checked) => checked,
+                Err(e) => {
+                    peer.invalid = Some(Box::new(e));
+                    break;
+                }
+            };
+
+            if !checked.prefetch.is_empty() {
+                peer.prefetches.push(checked.prefetch);
             }
-            _ => None,
-        };
-        PeerMessage { message, invalid }
+        }
+        peer
+    }
+
+    /// Takes the reads that should run while the message's entries are replicated.
+    pub fn take_prefetches(&mut self) -> Vec<Prefetch> {
+        std::mem::take(&mut self.prefetches)
     }
 }
 
@@ -89,7 +107,7 @@ impl<T> Member<T> {
     ///
     /// A database snapshot is saved before its `MsgSnap` arrives here. If raft ignores the message,
     /// for example because of a stale term, the file is deleted to leave space for the next one.
-    pub(crate) fn receive(&mut self, PeerMessage { message, invalid }: PeerMessage) {
+    pub(crate) fn receive(&mut self, PeerMessage { message, invalid, .. }: PeerMessage) {
         // Drop a message that contains an invalid entry, which is always safe in raft. A proposal
         // is then lost. An append is sent again, which repairs corruption in transit; if the
         // leader's own copy is invalid, this member does not help to commit it.

@@ -4,7 +4,7 @@
 use crate::fair::Flow;
 use crate::{Principal, Request};
 use api::pb::etcdserverpb as pb;
-use store::validate;
+use store::{Applied, Prefetch, validate};
 
 /// The handle through which the runtime delivers a response to its caller.
 pub trait Responder {
@@ -83,6 +83,28 @@ impl<T> Call<T> {
 
         Call { responder, principal, body, cost }
     }
+}
+
+/// Returns the reads that should finish before `request` is proposed, if any. Only its own client
+/// then waits for the disk, whereas a read during apply would delay all writes.
+pub fn prefetch_for(
+    principal: &Principal,
+    request: &Request,
+    applied: &Applied,
+) -> Option<Prefetch> {
+    let mut prefetch = match request {
+        Request::Put(put) => Prefetch::for_put(put),
+        Request::DeleteRange(delete) => Prefetch::for_delete(delete),
+        Request::Txn(txn) if !validate::is_read_only(txn) => Prefetch::for_txn(txn, applied),
+        _ => return None,
+    };
+    if prefetch.is_empty() {
+        return None;
+    }
+
+    let auth_info = principal.auth_info(applied.auth()).ok()?;
+    prefetch.retain_permitted(applied, &auth_info);
+    if prefetch.is_cached(applied) { None } else { Some(prefetch) }
 }
 
 /// Returns whether `request` can take the read fast path: being served at once from the latest

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use grpc::{Caller, ChunkStream, ResponseReceiver, WatchStream};
 use member::Responder as _;
-use member::call::{can_read_directly, reads_local_state};
+use member::call::{can_read_directly, prefetch_for, reads_local_state};
 use member::fair::{Class, Flow};
 use member::{Call, Input, Principal, Request, Response};
 use metrics::MemberStats;
@@ -33,6 +33,10 @@ use tokio::sync::{Notify, oneshot, watch};
 /// Extra time beyond the request timeout that a network thread waits for a lease keepalive. It lets
 /// the core thread's more specific error arrive before the network thread's generic timeout.
 const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(1);
+
+/// Maximum time that a write waits for its prefetch. It leaves most of the 5 s that clients usually
+/// allow.
+const PREFETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Number of slots in the core thread's queue that are reserved for keepalives and administration.
 const CONTROL_RESERVE: usize = 16_384;
@@ -132,6 +136,11 @@ impl Handler {
             );
         }
 
+        let prefetch = prefetch_for(&principal, &request, &self.shared.applied.load());
+        if let Some(prefetch) = prefetch {
+            return self.prefetch_and_send(prefetch, responder, principal, request);
+        }
+
         match request {
             Request::UserAdd(_) | Request::UserChangePassword(_) => {
                 self.hash_password_and_send(responder, principal, request)
@@ -141,6 +150,26 @@ impl Handler {
                 Err(e) => responder.respond(Err(e)),
             },
         }
+    }
+
+    /// Reads the records that a write needs, then sends it to the core thread.
+    fn prefetch_and_send(
+        &self,
+        prefetch: store::Prefetch,
+        mut responder: Responder,
+        principal: Principal,
+        request: Request,
+    ) {
+        let done = self.readers.prefetch(responder.flow(), prefetch, &self.shared);
+
+        let handler = self.clone();
+        tokio::spawn(async move {
+            // The write is correct without the prefetch, so it does not wait for one indefinitely.
+            let done = tokio::time::timeout(PREFETCH_TIMEOUT, done);
+            if responder.unless_abandoned(done).await.is_some() {
+                handler.send(responder, principal, request);
+            }
+        });
     }
 
     /// Hashes the request's password, if it has one, then sends the request to the core thread.
