@@ -10,7 +10,7 @@ use archive::{Error, Now, Timeline};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use store::capture::{Delta, Point};
+use store::capture::{PendingDeltas, Point};
 
 /// Interval at which new deltas are collected. Waking the thread for each batch would cost the
 /// sender a system call.
@@ -94,7 +94,7 @@ pub struct Origin {
 }
 
 enum Input {
-    Applied { now: Now, leader_term: Option<Term>, deltas: Vec<Delta> },
+    Applied { now: Now, leader_term: Option<Term>, deltas: PendingDeltas },
     Polled { deltas: Vec<TimedDelta>, confirmation: Confirmation },
 }
 
@@ -146,7 +146,7 @@ impl Service {
 
     /// Queues deltas that a member has just applied. Never blocks. See
     /// [`Uploader::record_applied`].
-    pub fn record(&self, leader_term: Option<Term>, deltas: Vec<Delta>) {
+    pub fn record(&self, leader_term: Option<Term>, deltas: PendingDeltas) {
         let now = self.shared.host.now();
         let _ = self.inputs.try_send(Input::Applied { now, leader_term, deltas });
     }
@@ -240,7 +240,7 @@ impl Driver {
         loop {
             match inputs.try_recv() {
                 Ok(Input::Applied { now, leader_term, deltas }) => {
-                    self.uploader.record_applied(now, leader_term, deltas);
+                    self.uploader.record_applied(now, leader_term, deltas.encode());
                 }
                 Ok(Input::Polled { deltas, confirmation }) => {
                     deltas.into_iter().for_each(|delta| self.uploader.record(delta));

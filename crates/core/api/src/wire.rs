@@ -27,7 +27,7 @@ mod nested;
 mod normalize;
 mod schema;
 
-pub use encode::{encode, encode_entry};
+pub use encode::{append_entry, encode, encode_entry};
 
 use crate::pb::etcdserverpb::InternalRaftRequest;
 use bytes::{Buf, Bytes};

@@ -95,7 +95,7 @@ pub enum Output<T> {
     Published { applied: Arc<Applied>, changes: Vec<Change> },
     /// Pass the writes of newly applied entries to the backup's uploader. `leader_term` is the term
     /// in which this member leads, if any. Needs [`store::Options::capture_writes`].
-    Captured { leader_term: Option<api::Term>, deltas: Vec<store::capture::Delta> },
+    Captured { leader_term: Option<api::Term>, deltas: store::capture::PendingDeltas },
     /// Run the job on a background thread and pass the result back as [`Input::FlushDone`].
     Flush(Box<FlushJob>),
     /// The backend has been flushed. Stream a database snapshot of the latest published `Applied`

@@ -568,8 +568,7 @@ fn load_all<R: RecordReader>(records: &R, found: Found<'_>) -> Result<Vec<KeyVal
 }
 
 pub(crate) fn load_at<R: RecordReader>(records: &R, rev: Rev) -> Result<KeyValue, R::Error> {
-    let record = records.get_record(rev)?.ok_or_else(|| missing_revision(rev))?;
-    Ok(decode_kv(&record)?)
+    Ok(records.get_record(rev)?.ok_or_else(|| missing_revision(rev))?)
 }
 
 pub(crate) fn missing_revision(rev: Rev) -> Error {

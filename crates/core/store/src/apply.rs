@@ -11,6 +11,7 @@ use crate::response_limit::{self, ResponseSize};
 use crate::spans::{End, Spans};
 use crate::store::Store;
 use crate::tree::Tree;
+use crate::values::{EntryValues, PreparedValues};
 use crate::{Error, Event, Prev, StoredValue, entry, schema, validate};
 use api::pb::mvccpb::KeyValue;
 use api::pb::{etcdserverpb as pb, leasepb};
@@ -207,7 +208,7 @@ impl Store {
     /// # Errors
     /// Returns `Fatal` if the entry is invalid or the backend fails. The member must then stop.
     pub fn apply(&mut self, entry: &Entry) -> Result<ApplyResult, Error> {
-        let applied = self.begin_apply(entry, usize::MAX, |_| true)?;
+        let applied = self.begin_apply(entry, PreparedValues::default(), usize::MAX, |_| true)?;
         Ok(applied.expect("a deletion without a key limit finishes in one step"))
     }
 
@@ -215,6 +216,8 @@ impl Store {
     /// entry is unfinished; call `resume_apply` until it returns a result. The state may be
     /// published before the first `resume_apply` call. Otherwise the store must not be used until
     /// the entry is finished.
+    ///
+    /// `values` must be empty, or have been prepared for the request of this entry.
     ///
     /// `is_awaited` receives the request ID and returns whether a client is waiting on this member.
     /// If not, as on followers and during replay, reads that only fill the response are skipped. Go
@@ -225,6 +228,7 @@ impl Store {
     pub fn begin_apply(
         &mut self,
         entry: &Entry,
+        values: PreparedValues,
         keys_max: usize,
         is_awaited: impl FnOnce(u64) -> bool,
     ) -> Result<Option<ApplyResult>, Error> {
@@ -243,13 +247,16 @@ impl Store {
             return Ok(Some(ApplyResult::without_request(Vec::new())));
         }
 
-        self.begin_request(entry, keys_max, is_awaited)
+        let result = self.begin_request(entry, values, keys_max, is_awaited);
+        self.values = EntryValues::default();
+        result
     }
 
     /// Continues [`Store::begin_apply`] for an entry that holds a request and is not yet applied.
     fn begin_request(
         &mut self,
         entry: &Entry,
+        values: PreparedValues,
         keys_max: usize,
         is_awaited: impl FnOnce(u64) -> bool,
     ) -> Result<Option<ApplyResult>, Error> {
@@ -259,6 +266,7 @@ impl Store {
             _ => request.id,
         };
         self.is_awaited = is_awaited(id);
+        self.values = EntryValues::new(&request, entry.data.len(), values);
         let fingerprint = self.fingerprint(id, &entry.data);
 
         // Execute the request. A deletion is only prepared here, and `resume_apply` finishes it.
@@ -1002,20 +1010,21 @@ impl WriteTxn<'_> {
     }
 
     fn put(&mut self, r: &pb::PutRequest) -> Result<pb::PutResponse, Error> {
-        let key = Bytes::copy_from_slice(&r.key);
+        let key = &r.key;
         let returns_prev_kv = r.prev_kv && self.store.is_awaited;
         let needs_old = returns_prev_kv || r.ignore_value || r.ignore_lease;
-        let old = if needs_old { self.current(&key)? } else { None };
+        let old = if needs_old { self.current(key)? } else { None };
 
-        let value = match &old {
-            Some(old) if r.ignore_value => old.value.clone(),
-            _ => Bytes::copy_from_slice(&r.value),
+        let (value, value_crc) = match &old {
+            // Copy the value, because it would keep its whole backend page in memory.
+            Some(old) if r.ignore_value => (Bytes::copy_from_slice(&old.value), None),
+            _ => self.store.values.retain(&r.value),
         };
         let lease = if r.ignore_lease { old.as_ref().map_or(0, |old| old.lease) } else { r.lease };
 
         let rev = self.next_rev();
         let mut kv = KeyValue {
-            key: key.clone(),
+            key: Bytes::copy_from_slice(key),
             mod_revision: self.main.0,
             value,
             lease,
@@ -1023,19 +1032,21 @@ impl WriteTxn<'_> {
         };
 
         // The index fills in `create_revision` and `version`, so it must be updated first.
-        let replaced = self.store.state.keys.put(&key, rev, &mut kv);
+        let replaced = self.store.state.keys.put(key, rev, &mut kv);
         if kv.version == 1 {
-            self.store.live_keys.add(&key);
+            self.store.live_keys.add(key);
         }
-        self.store.set_record(rev, Record { tombstone: false, value: kv.encode_to_vec().into() });
-        self.store.attach(&key, LeaseId(lease));
+
+        let kv = Arc::new(kv);
+        self.store.set_record(Record::put(rev, kv.clone(), value_crc));
+        self.store.attach(key, LeaseId(lease));
 
         let is_created = kv.create_revision == kv.mod_revision;
         let prev = if is_created { Prev::None } else { prev_of(replaced) };
 
         self.store.counts.puts += 1;
         self.store.counts.put_bytes += (kv.key.len() + kv.value.len()) as u64;
-        self.events.push(Event::Put { kv: Arc::new(kv), prev });
+        self.events.push(Event::Put { kv, prev });
 
         let prev_kv = if returns_prev_kv { old } else { None };
         Ok(pb::PutResponse { header: None, prev_kv })
@@ -1069,14 +1080,13 @@ impl WriteTxn<'_> {
         let replaced = self.store.state.keys.tombstone(key, rev);
         self.store.live_keys.remove(key);
 
-        let tombstone = KeyValue { key: key.clone(), ..KeyValue::default() };
-        let record = Record { tombstone: true, value: tombstone.encode_to_vec().into() };
-        self.store.set_record(rev, record);
+        let kv = KeyValue { key: key.clone(), mod_revision: self.main.0, ..KeyValue::default() };
+        let kv = Arc::new(kv);
+        self.store.set_record(Record::tombstone(rev, kv.clone()));
         if !failpoint::mutant!("leaseNotDetached") {
             self.store.detach(key);
         }
 
-        let kv = Arc::new(KeyValue { mod_revision: self.main.0, ..tombstone });
         let prev = prev_of(replaced);
         self.events.push(Event::Delete { kv, prev });
 

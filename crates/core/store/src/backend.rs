@@ -6,20 +6,82 @@
 //! persistent trees, so a published state is cheap to create and never changes.
 
 use crate::Error;
+use crate::applied::decode_kv;
 use crate::index::Rev;
-use crate::records::RecordInfo;
+use crate::records::{RecordInfo, shift_crc};
 use crate::schema::{self, parse_revision, revision_key};
 use crate::tree::{Tree, Weighted};
 use api::Revision;
+use api::pb::mvccpb::KeyValue;
 use bytes::Bytes;
+use prost::Message as _;
+use prost::encoding::{self, WireType};
 use std::cell::Cell;
 use std::ops::Bound;
+use std::sync::Arc;
 
-/// The encoded value of one revision in the `key` bucket.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// One unflushed revision of the `key` bucket. It is encoded only when it is written.
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Record {
-    pub tombstone: bool,
-    pub value: Bytes,
+    pub info: RecordInfo,
+    /// The pair, which the watch event shares. A tombstone stores only its key. It is `None` only
+    /// in the placeholder that trees require.
+    kv: Option<Arc<KeyValue>>,
+}
+
+impl Record {
+    /// Returns the record of a put. If `value_crc` has the value's CRC-32C, the value is not read.
+    pub fn put(rev: Rev, kv: Arc<KeyValue>, value_crc: Option<u32>) -> Record {
+        let info = match value_crc {
+            Some(value_crc) if !kv.value.is_empty() => {
+                let crc = crc_around_value(rev, &kv, value_crc);
+                RecordInfo { rev, tombstone: false, len: kv.encoded_len() as u32, crc }
+            }
+            _ => RecordInfo::of(rev, false, &kv.encode_to_vec()),
+        };
+        Record { info, kv: Some(kv) }
+    }
+
+    /// Returns the record of the deletion of `kv.key`.
+    pub fn tombstone(rev: Rev, kv: Arc<KeyValue>) -> Record {
+        Record { info: RecordInfo::of(rev, true, &encode_tombstone(&kv)), kv: Some(kv) }
+    }
+
+    pub fn kv(&self) -> &KeyValue {
+        self.kv.as_ref().expect("a placeholder is never stored")
+    }
+
+    /// Returns the record's value in the `key` bucket.
+    pub fn encode(&self) -> Bytes {
+        let RecordInfo { rev, tombstone, .. } = self.info;
+        let kv = self.kv();
+        let encoded = if tombstone { encode_tombstone(kv) } else { kv.encode_to_vec() };
+
+        debug_assert_eq!(self.info, RecordInfo::of(rev, tombstone, &encoded));
+        encoded.into()
+    }
+}
+
+fn encode_tombstone(kv: &KeyValue) -> Vec<u8> {
+    KeyValue { key: kv.key.clone(), ..KeyValue::default() }.encode_to_vec()
+}
+
+/// Computes [`RecordInfo::crc`] for `kv` from the CRC of its value, which must not be empty.
+fn crc_around_value(rev: Rev, kv: &KeyValue, value_crc: u32) -> u32 {
+    const VALUE_FIELD: u32 = 5;
+
+    // Only the lease follows the value.
+    let head = KeyValue { key: kv.key.clone(), value: Bytes::new(), lease: 0, ..*kv };
+    let tail = KeyValue { lease: kv.lease, ..KeyValue::default() };
+
+    let mut before = revision_key(rev, false);
+    before.reserve(kv.encoded_len() - kv.value.len());
+    head.encode_raw(&mut before);
+    encoding::encode_key(VALUE_FIELD, WireType::LengthDelimited, &mut before);
+    encoding::encode_varint(kv.value.len() as u64, &mut before);
+
+    let through_value = shift_crc(crc32c::crc32c(&before), kv.value.len() as u32) ^ value_crc;
+    crc32c::crc32c_append(through_value, &tail.encode_to_vec())
 }
 
 impl Weighted for Record {}
@@ -50,10 +112,13 @@ impl Layer {
         self.content_bytes
     }
 
-    pub fn set_record(&mut self, rev: Rev, record: Record) {
-        let new = pair_bytes(REVISION_BYTES, Some(&record.value));
+    pub fn set_record(&mut self, record: Record) {
+        let bytes = |record: &Record| REVISION_BYTES + record.info.len as usize + ELEMENT_BYTES;
+        let rev = record.info.rev;
+
+        let new = bytes(&record);
         let replaced = self.revs.insert(&rev, record);
-        let old = replaced.map_or(0, |old| pair_bytes(REVISION_BYTES, Some(&old.value)));
+        let old = replaced.as_ref().map_or(0, bytes);
         self.adjust_content_bytes(old, new);
     }
 
@@ -67,8 +132,8 @@ impl Layer {
 
     /// Merges `newer` into this layer, overwriting existing entries.
     pub fn overlay(&mut self, newer: &Layer) {
-        for (rev, record) in newer.revs.iter() {
-            self.set_record(*rev, record.clone());
+        for (_, record) in newer.revs.iter() {
+            self.set_record(record.clone());
         }
         for ((bucket, key), value) in newer.other_buckets.iter() {
             self.set(bucket, key.clone(), value.clone());
@@ -93,12 +158,12 @@ pub struct Backend {
     pub view: bolt::View,
 }
 
-/// A source of the encoded `KeyValue` records written by puts.
+/// A source of the key-value pairs written by puts.
 pub trait RecordReader {
     type Error: From<Error>;
 
     /// Returns the record that the put at `rev` wrote, if it is stored.
-    fn get_record(&self, rev: Rev) -> Result<Option<Bytes>, Self::Error>;
+    fn get_record(&self, rev: Rev) -> Result<Option<KeyValue>, Self::Error>;
 
     /// Reports work other than reading records, as an equivalent number of bytes. May block to
     /// throttle the caller.
@@ -108,11 +173,13 @@ pub trait RecordReader {
 impl RecordReader for Backend {
     type Error = Error;
 
-    fn get_record(&self, rev: Rev) -> Result<Option<Bytes>, Error> {
-        match self.unflushed(rev) {
-            Some(record) => Ok(Some(record.value.clone())),
-            None => Ok(self.view.get(schema::KEY.as_bytes(), &revision_key(rev, false))?),
+    fn get_record(&self, rev: Rev) -> Result<Option<KeyValue>, Error> {
+        if let Some(record) = self.unflushed(rev) {
+            return Ok(Some(record.kv().clone()));
         }
+
+        let stored = self.view.get(schema::KEY.as_bytes(), &revision_key(rev, false))?;
+        stored.as_ref().map(decode_kv).transpose()
     }
 }
 
@@ -130,9 +197,9 @@ pub struct ThrottledReader<'a> {
 impl RecordReader for ThrottledReader<'_> {
     type Error = Error;
 
-    fn get_record(&self, rev: Rev) -> Result<Option<Bytes>, Error> {
+    fn get_record(&self, rev: Rev) -> Result<Option<KeyValue>, Error> {
         let value = self.backend.get_record(rev)?;
-        let should_continue = (self.cancel_check)(value.as_ref().map_or(0, Bytes::len));
+        let should_continue = (self.cancel_check)(value.as_ref().map_or(0, KeyValue::encoded_len));
         if !should_continue {
             return Err(api::Error::Canceled.into());
         }
@@ -194,21 +261,21 @@ impl<'a> InlineReader<'a> {
 impl RecordReader for InlineReader<'_> {
     type Error = InlineError;
 
-    fn get_record(&self, rev: Rev) -> Result<Option<Bytes>, InlineError> {
+    fn get_record(&self, rev: Rev) -> Result<Option<KeyValue>, InlineError> {
         self.spend(InlineReader::LOOKUP_COST)?;
 
         let value = match self.backend.unflushed(rev) {
-            Some(record) => Some(record.value.clone()),
+            Some(record) => Some(record.kv().clone()),
             None => {
                 match self.backend.view.try_get(schema::KEY.as_bytes(), &revision_key(rev, false)) {
-                    Ok(value) => value,
+                    Ok(stored) => stored.as_ref().map(decode_kv).transpose()?,
                     Err(bolt::Error::NotInMemory) => return Err(InlineError::WouldBlock),
                     Err(e) => return Err(InlineError::Failed(e.into())),
                 }
             }
         };
 
-        self.spend(value.as_ref().map_or(0, Bytes::len))?;
+        self.spend(value.as_ref().map_or(0, KeyValue::encoded_len))?;
         Ok(value)
     }
 }
@@ -224,7 +291,7 @@ impl ScanReader<'_> {
     /// Returns the record that the put at `rev` wrote, if it is stored.
     pub fn get_record(&mut self, rev: Rev) -> Result<Option<Bytes>, Error> {
         match self.backend.unflushed(rev) {
-            Some(record) => Ok(Some(record.value.clone())),
+            Some(record) => Ok(Some(record.encode())),
             None => Ok(self.stored.get(&revision_key(rev, false))?),
         }
     }
@@ -360,11 +427,34 @@ impl Revisions<'_> {
             if let Some((layer_rev, record)) = self.next[layer]
                 && *layer_rev == rev
             {
-                found = Some((rev, record.tombstone, record.value.clone()));
+                found = Some((rev, record.info.tombstone, record.encode()));
                 self.next[layer] = self.layers[layer].next();
             }
         }
 
         Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prepared_checksum_gives_the_same_record() {
+        let rev = Rev { main: Revision(300), sub: 2 };
+        for (size, lease) in [(0, 0), (1, -1), (127, 0), (128, 7), (70_000, i64::MAX)] {
+            let kv = Arc::new(KeyValue {
+                key: "key".into(),
+                create_revision: 2,
+                mod_revision: 300,
+                version: 9,
+                value: vec![5; size].into(),
+                lease,
+            });
+
+            let crc = crc32c::crc32c(&kv.value);
+            assert_eq!(Record::put(rev, kv.clone(), Some(crc)), Record::put(rev, kv, None));
+        }
     }
 }

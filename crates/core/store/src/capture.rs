@@ -4,6 +4,7 @@
 //! Replaying writes needs none of the apply logic, so the result does not depend on the release or
 //! the configuration that restores it.
 
+use crate::backend::Record;
 use crate::index::Rev;
 use crate::{Applied, Store, schema};
 use api::pb::leasepb;
@@ -129,11 +130,46 @@ pub struct Delta {
     pub writes: Vec<Write>,
 }
 
+/// Deltas whose key-value pairs are not encoded yet, so that apply does not have to copy them.
+#[derive(Debug, Default)]
+pub struct PendingDeltas {
+    deltas: Vec<Delta>,
+    /// The contents of the writes to the `key` bucket, in order. `deltas` has only placeholders.
+    records: Vec<Record>,
+}
+
+impl PendingDeltas {
+    /// Returns whether no entry was applied.
+    pub fn is_empty(&self) -> bool {
+        self.deltas.is_empty()
+    }
+
+    /// Returns the complete deltas. This copies all values.
+    pub fn encode(mut self) -> Vec<Delta> {
+        let writes = self.deltas.iter_mut().flat_map(|delta| &mut delta.writes);
+        let placeholders = writes.filter(|write| write.bucket == schema::KEY);
+
+        for (write, record) in placeholders.zip(self.records) {
+            *write = Write::record(record.info.rev, record.info.tombstone, record.encode());
+        }
+        self.deltas
+    }
+}
+
 /// The deltas of the applied entries, and the writes of the entry that is being applied.
 #[derive(Debug, Default)]
 pub(crate) struct Capture {
-    deltas: Vec<Delta>,
+    applied: PendingDeltas,
     pub writes: Vec<Write>,
+    /// The contents of the placeholders in `writes`.
+    records: Vec<Record>,
+}
+
+impl Capture {
+    pub fn add_record(&mut self, record: &Record) {
+        self.writes.push(Write { bucket: schema::KEY, key: Bytes::new(), value: None });
+        self.records.push(record.clone());
+    }
 }
 
 impl Store {
@@ -143,7 +179,7 @@ impl Store {
     /// count too. They are skipped if no backup needs them.
     pub(crate) fn fingerprint(&self, id: u64, encoded: &[u8]) -> u64 {
         match self.capture {
-            Some(_) => id ^ u64::from(crc32c::crc32c(encoded)) << 32,
+            Some(_) => id ^ u64::from(self.values.entry_crc(encoded)) << 32,
             None => 0,
         }
     }
@@ -156,16 +192,19 @@ impl Store {
             writes.append(&mut capture.writes);
             capture.writes.shrink_to(1024);
 
-            capture.deltas.push(Delta { point: self.state.point(), writes });
+            capture.applied.records.append(&mut capture.records);
+            capture.records.shrink_to(1024);
+
+            capture.applied.deltas.push(Delta { point: self.state.point(), writes });
         }
     }
 
     /// Returns one delta for each entry applied since the previous call, if
     /// [`crate::Options::capture_writes`] is set.
-    pub fn take_deltas(&mut self) -> Vec<Delta> {
+    pub fn take_deltas(&mut self) -> PendingDeltas {
         match &mut self.capture {
-            Some(capture) => std::mem::take(&mut capture.deltas),
-            None => Vec::new(),
+            Some(capture) => std::mem::take(&mut capture.applied),
+            None => PendingDeltas::default(),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Decoding and validation of raft log entries.
 
 use crate::members::ChangeContext;
-use crate::{Error, Prefetch, auth};
+use crate::{Error, Prefetch, PreparedValues, auth};
 use api::MemberId;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind};
@@ -54,6 +54,7 @@ impl InvalidEntry {
 #[derive(Debug, Default)]
 pub struct CheckedEntry {
     pub prefetch: Prefetch,
+    pub values: PreparedValues,
 }
 
 /// Checks that this release can apply an entry. The result depends only on the entry, not on the
@@ -73,7 +74,9 @@ pub fn check_entry(entry: &Entry) -> Result<CheckedEntry, InvalidEntry> {
             if !is_known(&request) {
                 return Err(InvalidEntry::UnknownRequest);
             }
-            Ok(CheckedEntry { prefetch: Prefetch::for_entry(&request) })
+
+            let values = PreparedValues::new(&request, entry.data.len());
+            Ok(CheckedEntry { prefetch: Prefetch::for_entry(&request), values })
         }
         EntryKind::ConfChange => {
             check_conf_change(entry).map_err(InvalidEntry::ConfChange)?;

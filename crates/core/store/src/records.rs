@@ -23,7 +23,7 @@ use std::sync::{Arc, LazyLock};
 const CHUNK_BYTES: usize = 1024;
 
 /// What the record table knows about one record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecordInfo {
     pub rev: Rev,
     pub tombstone: bool,
@@ -168,7 +168,7 @@ fn multiply(a: u32, mut b: u32) -> u32 {
 /// Returns what `crc` contributes to the CRC of its data followed by `len` more bytes, which is
 /// `crc` times x^(8 * `len`). `crc32c_combine` builds a matrix for this on each call, which takes
 /// longer than reading the record.
-fn shift_crc(crc: u32, len: u32) -> u32 {
+pub(crate) fn shift_crc(crc: u32, len: u32) -> u32 {
     /// `POWERS[i][n]` is x^(8 * n * 256^i).
     static POWERS: LazyLock<[[u32; 256]; 4]> = LazyLock::new(|| {
         let mut powers = [[1 << 31; 256]; 4];

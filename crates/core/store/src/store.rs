@@ -18,6 +18,7 @@ use crate::members::{ConfStateJson, Downgrade, Member};
 use crate::records::{RecordInfo, RecordTable};
 use crate::restore::{Derived, Restore};
 use crate::tree::Tree;
+use crate::values::EntryValues;
 use crate::{Change, Error, Event, schema};
 use api::pb::{etcdserverpb as pb, leasepb};
 use api::raft::ConfState;
@@ -32,6 +33,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 /// Highest revision accepted when opening a database. It leaves about a trillion revisions before
 /// `i64` overflows.
 pub const REVISION_MAX: Revision = Revision(i64::MAX - (1 << 40));
+
+/// Memory that an unflushed record uses in addition to its encoded size, in bytes.
+const RECORD_OVERHEAD_BYTES: usize = 192;
 
 /// Store configuration.
 #[derive(Clone, Debug, Default)]
@@ -116,6 +120,8 @@ pub struct Store {
     pub(crate) capture: Option<Capture>,
     /// Whether a client on this member is waiting for the response to the current entry.
     pub(crate) is_awaited: bool,
+    /// The values of the current entry.
+    pub(crate) values: EntryValues,
     pub(crate) partial: Option<crate::apply::PartialApply>,
     pub(crate) counts: Counts,
     pub(crate) compaction: Option<Compaction>,
@@ -257,6 +263,7 @@ impl Store {
             path: path.to_path_buf(),
             changes: Vec::new(),
             is_awaited: true,
+            values: EntryValues::default(),
             partial: None,
             counts: Counts::default(),
             compaction: None,
@@ -595,14 +602,14 @@ impl Store {
         self.state.backend.active.set(bucket, key, value);
     }
 
-    pub(crate) fn set_record(&mut self, rev: Rev, record: Record) {
-        self.dirty_bytes += 17 + record.value.len() + 64;
-        self.contents.toggle_record(&RecordInfo::of(rev, record.tombstone, &record.value));
+    pub(crate) fn set_record(&mut self, record: Record) {
+        self.dirty_bytes += record.info.len as usize + RECORD_OVERHEAD_BYTES;
+        self.contents.toggle_record(&record.info);
         if let Some(capture) = &mut self.capture {
-            capture.writes.push(Write::record(rev, record.tombstone, record.value.clone()));
+            capture.add_record(&record);
         }
 
-        self.state.backend.active.set_record(rev, record);
+        self.state.backend.active.set_record(record);
     }
 
     pub(crate) fn with_lease(
@@ -1016,15 +1023,15 @@ impl Flush {
 
         let mut added = Vec::new();
         for (rev, record) in self.layer.revs.iter() {
-            let info = RecordInfo::of(*rev, record.tombstone, &record.value);
             if is_journaled {
-                changes.add(&info, &crate::applied::decode_kv(&record.value)?);
+                changes.add(&record.info, record.kv());
             }
-            added.push(info);
+            added.push(record.info);
 
-            let key = Bytes::from(schema::revision_key(*rev, record.tombstone));
-            yield_hook(key.len() + record.value.len());
-            tx.put(schema::KEY.as_bytes(), key, record.value.clone(), Fill::Append)?;
+            let key = Bytes::from(schema::revision_key(*rev, record.info.tombstone));
+            let value = record.encode();
+            yield_hook(key.len() + value.len());
+            tx.put(schema::KEY.as_bytes(), key, value, Fill::Append)?;
         }
         Ok(added)
     }
@@ -1131,10 +1138,8 @@ mod tests {
     #[test]
     fn flush_that_breaks_an_invariant_panics() {
         fn add_record(store: &mut Store, main: i64) {
-            store.set_record(
-                Rev { main: Revision(main), sub: 0 },
-                Record { tombstone: true, value: Bytes::new() },
-            );
+            let rev = Rev { main: Revision(main), sub: 0 };
+            store.set_record(Record::tombstone(rev, Arc::default()));
         }
 
         type Case = (fn(&mut Store), &'static str);

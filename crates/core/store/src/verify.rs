@@ -383,14 +383,17 @@ mod tests {
         fn ignore<T>(_: T) {}
         type Case<'a> = (&'a dyn Fn(&mut Store), &'a str);
         let cases: [Case<'_>; 9] = [
-            (&|s| s.state.keys.tombstone(b"b", Rev { main: Revision(9), sub: 0 }), "the index has"),
+            (
+                &|s| ignore(s.state.keys.tombstone(b"b", Rev { main: Revision(9), sub: 0 })),
+                "the index has",
+            ),
             (
                 &|s| {
                     s.state.keys.put(
                         b"new",
                         Rev { main: Revision(4), sub: 1 },
                         &mut KeyValue::default(),
-                    )
+                    );
                 },
                 "the index has",
             ),
@@ -443,8 +446,8 @@ mod tests {
             version: 4,
             ..KeyValue::default()
         };
-        let record = crate::backend::Record { tombstone: false, value: kv.encode_to_vec().into() };
-        store.set_record(Rev { main: Revision(6), sub: 0 }, record);
+        let rev = Rev { main: Revision(6), sub: 0 };
+        store.set_record(crate::backend::Record::put(rev, kv.into(), None));
 
         let mut batch = crate::index::Batch::default();
         let everything = Bytes::from_static(&[0]);

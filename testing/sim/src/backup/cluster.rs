@@ -308,7 +308,7 @@ impl Cluster {
 
         self.store.apply(&entry).expect("the entry is valid");
         self.applied = self.store.publish().0;
-        let deltas = self.store.take_deltas();
+        let deltas = self.store.take_deltas().encode();
 
         for member in 0..self.processes.len() {
             let now = self.now(member);

@@ -743,7 +743,7 @@ impl World {
 
             Output::Flush(job) => self.begin_flush(id, job),
             Output::Captured { leader_term, deltas } => {
-                self.record_deltas(id, leader_term, deltas);
+                self.record_deltas(id, leader_term, deltas.encode());
                 Ok(())
             }
             Output::SendSnapshot { message, applied } => self.send_db_snapshot(&message, &applied),

@@ -34,16 +34,20 @@ pub fn encode<M: Message + 'static>(message: &M, out: &mut impl BufMut) {
 }
 
 /// Returns the data of the log entry for `request`, in time that is linear in its size.
-pub fn encode_entry(mut request: InternalRaftRequest) -> Vec<u8> {
+pub fn encode_entry(request: InternalRaftRequest) -> Vec<u8> {
     let mut out = Vec::with_capacity(request.encoded_len());
+    append_entry(request, &mut out);
+    out
+}
 
+/// Like [`encode_entry`], but appends the data to `out`.
+pub fn append_entry(mut request: InternalRaftRequest, out: &mut Vec<u8>) {
     if let Some(txn) = request.txn.take_if(|txn| has_nested(txn)) {
-        write_prefix(ENTRY_TXN, txn.encoded_len(), &mut out);
-        write_outermost(&txn, &mut out);
+        write_prefix(ENTRY_TXN, txn.encoded_len(), out);
+        write_outermost(&txn, out);
     }
 
-    request.encode_raw(&mut out);
-    out
+    request.encode_raw(out);
 }
 
 /// A transaction's request or response.

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use store::capture::Delta;
-use store::{Applied, ApplyResult, Change, CompactionPhase, Counts, Store};
+use store::capture::PendingDeltas;
+use store::{Applied, ApplyResult, Change, CompactionPhase, Counts, PreparedValues, Store};
 
 /// Maximum number of entries in one apply job: about 20 ms of small puts. Responses and backend
 /// flushes wait for the job to end.
@@ -25,6 +25,8 @@ const MAX_JOB_BYTES: usize = 8 << 20;
 /// Number of key deletions that count as one entry toward `MAX_JOB_ENTRIES`, because they take
 /// about as long as applying one small put.
 const KEYS_PER_ENTRY: usize = 5;
+/// Number of changed keys beyond one per entry at which a job counts as a large deletion.
+const AMPLIFIED_KEYS: usize = 4096;
 
 /// The sizes and progress of the store that admission control and scheduling depend on.
 #[derive(Clone, Copy, Debug)]
@@ -58,6 +60,15 @@ impl StoreStatus {
     }
 }
 
+/// The prepared values of an entry in the raft log.
+#[derive(Debug)]
+pub struct PreparedEntry {
+    pub index: LogIndex,
+    /// The data from which the values were prepared.
+    pub data: Bytes,
+    pub values: PreparedValues,
+}
+
 /// Owns the store and the entries that are committed but not yet applied to it.
 pub struct ApplyQueue {
     /// The store, or `None` while an [`ApplyJob`] has it.
@@ -68,9 +79,13 @@ pub struct ApplyQueue {
     /// The store's counters at that time.
     counts_before_job: Counts,
     entries: VecDeque<Entry>,
+    /// The prepared values of unapplied entries, committed or not, by ascending index.
+    prepared: VecDeque<PreparedEntry>,
     /// For each `MsgStorageApply` from raft, the index range of its entries and the responses to
     /// deliver to raft once they are applied.
     acks: VecDeque<(RangeInclusive<LogIndex>, Vec<Message>)>,
+    /// Whether the last job changed far more keys than it had entries.
+    was_amplified: bool,
 }
 
 impl ApplyQueue {
@@ -80,7 +95,9 @@ impl ApplyQueue {
             counts_before_job: store.counts().clone(),
             store: Some(Box::new(store)),
             entries: VecDeque::new(),
+            prepared: VecDeque::new(),
             acks: VecDeque::new(),
+            was_amplified: false,
         }
     }
 
@@ -119,6 +136,12 @@ impl ApplyQueue {
     /// Returns whether entries can be applied now.
     pub fn has_work(&self) -> bool {
         !self.is_running() && !self.entries.is_empty()
+    }
+
+    /// Keeps the values of an entry that has just become the last one in the raft log.
+    pub fn add_prepared(&mut self, entry: PreparedEntry) {
+        while self.prepared.pop_back_if(|replaced| replaced.index >= entry.index).is_some() {}
+        self.prepared.push_back(entry);
     }
 
     /// Queues the committed entries of a `MsgStorageApply`.
@@ -161,8 +184,12 @@ impl ApplyQueue {
         self.status_before_job = StoreStatus::of(&store);
         self.counts_before_job = store.counts().clone();
 
+        let last_index = self.entries.back().map(|entry| entry.index);
+        let committed = self.prepared.partition_point(|entry| Some(entry.index) <= last_index);
+
         Some(ApplyJob {
             store,
+            prepared: self.prepared.drain(..committed).collect(),
             entries: std::mem::take(&mut self.entries),
             awaited,
             deletes_per_step: tuning.deletes_per_step,
@@ -173,7 +200,7 @@ impl ApplyQueue {
     /// Takes back the store and the entries that the job did not reach. Returns what it applied, or
     /// `None` if it finished no entry.
     pub fn finish_job(&mut self, done: ApplyDone) -> Option<AppliedBatch> {
-        let ApplyJob { store, mut entries, .. } = done.job;
+        let ApplyJob { store, mut entries, prepared, .. } = done.job;
         let previous = self.store.replace(store);
         assert!(previous.is_none(), "no apply job was running");
 
@@ -183,8 +210,23 @@ impl ApplyQueue {
         }
         entries.append(&mut self.entries);
         self.entries = entries;
+        for entry in prepared.into_iter().rev() {
+            self.prepared.push_front(entry);
+        }
 
+        self.was_amplified = done.batch.as_ref().is_some_and(|batch| {
+            let events = batch.publication.changes.iter().map(|change| change.events.len());
+            events.sum::<usize>() > batch.results.len() + AMPLIFIED_KEYS
+        });
         done.batch
+    }
+
+    /// Returns whether large deletions have filled half of `max_unflushed_bytes`. Admission sees
+    /// only their small entries, so any number of them can be committed at once.
+    pub fn needs_flush(&self, max_unflushed_bytes: usize) -> bool {
+        self.was_amplified
+            && self.is_idle()
+            && self.status().unflushed_bytes > max_unflushed_bytes / 2
     }
 
     /// Returns the messages that report to raft that all entries up to `last` are applied.
@@ -218,6 +260,7 @@ impl ApplyQueue {
 pub struct ApplyJob {
     store: Box<Store>,
     entries: VecDeque<Entry>,
+    prepared: VecDeque<PreparedEntry>,
     awaited: Option<RangeInclusive<u64>>,
     deletes_per_step: usize,
     drop_v2_data: bool,
@@ -245,7 +288,7 @@ pub struct Publication {
     /// The events for watchers.
     pub changes: Vec<Change>,
     /// The writes for the backup.
-    pub deltas: Vec<Delta>,
+    pub deltas: PendingDeltas,
 }
 
 impl Publication {
@@ -289,16 +332,16 @@ impl ApplyJob {
             && let Some(entry) = self.entries.pop_front_if(|entry| entry.kind == EntryKind::Normal)
         {
             let read_before = self.store.response_bytes();
-            let written_before = self.store.counts().put_bytes;
+            let written_before = self.store.overlay_bytes();
             let Some(result) = self.apply(&entry)? else {
                 self.entries.push_front(entry);
                 break;
             };
 
             cost += 1 + result.deleted / KEYS_PER_ENTRY;
-            // A put with `ignore_value` writes more than its entry holds.
-            let written = self.store.counts().put_bytes - written_before;
-            bytes += entry.data.len().max(written as usize);
+            // A deletion or a put with `ignore_value` writes more than its entry holds.
+            let written = self.store.overlay_bytes() - written_before;
+            bytes += entry.data.len().max(written);
             // Responses count against their clients' memory only once the job has ended.
             bytes += (self.store.response_bytes() - read_before) as usize;
 
@@ -347,7 +390,19 @@ impl ApplyJob {
             );
         }
 
+        let values = self.take_prepared(entry);
         let is_awaited = |id| self.awaited.as_ref().is_some_and(|ids| ids.contains(&id));
-        self.store.begin_apply(entry, self.deletes_per_step, is_awaited)
+        self.store.begin_apply(entry, values, self.deletes_per_step, is_awaited)
+    }
+
+    /// Returns the values that were prepared for `entry`, if any.
+    fn take_prepared(&mut self, entry: &Entry) -> PreparedValues {
+        while let Some(prepared) = self.prepared.pop_front_if(|next| next.index <= entry.index) {
+            // The index does not identify the entry, because another leader may have replaced it.
+            if std::ptr::eq(&prepared.data[..], &entry.data[..]) {
+                return prepared.values;
+            }
+        }
+        PreparedValues::default()
     }
 }

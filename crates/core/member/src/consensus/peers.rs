@@ -4,6 +4,7 @@
 //! appends that are not yet synced locally. Messages that require durability (votes and
 //! acknowledgments) appear there only after the WAL writer has synced.
 
+use super::apply::PreparedEntry;
 use crate::context::context;
 use crate::lifecycle::phase::Phase;
 use crate::storage::wal_writer;
@@ -11,7 +12,8 @@ use crate::{Member, Output};
 use api::raft::{Entry, EntryKind, Message, MessageType, Snapshot};
 use api::wire;
 use api::{LogPosition, MemberId};
-use store::{Prefetch, validate};
+use bytes::Bytes;
+use store::{Prefetch, PreparedValues, validate};
 
 /// Size limit, in bytes, below which a forwarded proposal that publishes a member's name and client
 /// URLs is accepted even when the WAL is reported full.
@@ -23,18 +25,23 @@ pub struct PeerMessage {
     pub(crate) message: Message,
     invalid: Option<Box<store::InvalidEntry>>,
     prefetches: Vec<Prefetch>,
+    /// For each entry with large values: the number of entries that follow it, its data, and the
+    /// values.
+    prepared: Vec<(u64, Bytes, PreparedValues)>,
 }
 
 impl PeerMessage {
     /// Checks the entries that `message` would add to a log. Do not call this on the consensus
     /// thread, because it decodes them.
     pub fn new(message: Message) -> PeerMessage {
-        let mut peer = PeerMessage { message, invalid: None, prefetches: Vec::new() };
+        let mut peer =
+            PeerMessage { message, invalid: None, prefetches: Vec::new(), prepared: Vec::new() };
         if !matches!(peer.message.kind, MessageType::MsgProp | MessageType::MsgApp) {
             return peer;
         }
 
-        for entry in &peer.message.entries {
+        let entries = &peer.message.entries;
+        for (entry, following) in entries.iter().zip((0..entries.len() as u64).rev()) {
             let checked = match store::check_entry(entry) {
                 Ok(checked) => checked,
                 Err(e) => {
@@ -45,6 +52,9 @@ impl PeerMessage {
 
             if !checked.prefetch.is_empty() {
                 peer.prefetches.push(checked.prefetch);
+            }
+            if !checked.values.is_empty() {
+                peer.prepared.push((following, entry.data.clone(), checked.values));
             }
         }
         peer
@@ -107,7 +117,7 @@ impl<T> Member<T> {
     ///
     /// A database snapshot is saved before its `MsgSnap` arrives here. If raft ignores the message,
     /// for example because of a stale term, the file is deleted to leave space for the next one.
-    pub(crate) fn receive(&mut self, PeerMessage { message, invalid, .. }: PeerMessage) {
+    pub(crate) fn receive(&mut self, PeerMessage { message, invalid, prepared, .. }: PeerMessage) {
         // Drop a message that contains an invalid entry, which is always safe in raft. A proposal
         // is then lost. An append is sent again, which repairs corruption in transit; if the
         // leader's own copy is invalid, this member does not help to commit it.
@@ -122,7 +132,18 @@ impl<T> Member<T> {
                     self.receive_snapshot(message, position);
                 }
             }
-            _ => self.step_message(message),
+            _ => {
+                let last_before = self.raft.last_index();
+                self.step_message(message);
+
+                // If the log has grown, it ends with the last entries of the message.
+                for (following, data, values) in prepared {
+                    let index = self.raft.last_index().saturating_sub(following);
+                    if index > last_before {
+                        self.apply.add_prepared(PreparedEntry { index, data, values });
+                    }
+                }
+            }
         }
     }
 

@@ -2,8 +2,9 @@
 //! read.
 
 use super::proposals::{Held, Internal, Waiter};
-use crate::call::{Body, Call};
+use crate::call::{Body, Call, EncodedRequest};
 use crate::config::request_timeout_ms;
+use crate::consensus::apply::PreparedEntry;
 use crate::context::context;
 use crate::fair::Class;
 use crate::lifecycle::phase::Phase;
@@ -14,7 +15,7 @@ use api::MemberId;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use store::auth::AuthInfo;
-use store::validate;
+use store::{PreparedValues, validate};
 
 /// Maximum number of committed but unapplied entries before proposals are rejected (etcd
 /// `maxGapBetweenApplyAndCommitIndex`).
@@ -36,14 +37,10 @@ impl<T> Member<T> {
 
         let admitted = match body {
             Body::Invalid(e) => Err((responder, e)),
-            Body::WriteTxn(txn) => self.propose_within(
-                Class::Write,
-                responder,
-                &principal,
-                Waiter::Client,
-                &txn,
-                |_| (),
-            ),
+            Body::Write(request) => {
+                let finish = |header| EncodedRequest::finish(request, &header);
+                self.propose_encoded(Class::Write, responder, &principal, Waiter::Client, finish)
+            }
             Body::Request(request) => self.admit(responder, &principal, request),
         };
         if let Err((responder, e)) = admitted {
@@ -75,37 +72,30 @@ impl<T> Member<T> {
                 Err((responder, api::Error::Timeout))
             }
             Request::Range(_) | Request::Txn(_) => self.read(responder, principal, request),
-            Request::Put(r) => self.propose(responder, principal, |q| q.put = Some(r)),
             Request::DeleteRange(r) => {
                 self.propose(responder, principal, |q| q.delete_range = Some(r))
             }
             Request::Compact(r) => {
                 let wrap = if r.physical { Waiter::Physical } else { Waiter::Client };
-                self.propose_within(Class::Control, responder, principal, wrap, &[], |q| {
+                self.propose_within(Class::Control, responder, principal, wrap, |q| {
                     q.compaction = Some(r)
                 })
             }
             Request::LeaseGrant(r) => self.admit_grant(responder, principal, r),
-            Request::LeaseRevoke(r) => self.propose_within(
-                Class::Control,
-                responder,
-                principal,
-                Waiter::Client,
-                &[],
-                |q| q.lease_revoke = Some(r),
-            ),
+            Request::LeaseRevoke(r) => {
+                self.propose_within(Class::Control, responder, principal, Waiter::Client, |q| {
+                    q.lease_revoke = Some(r)
+                })
+            }
             Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) => {
                 self.admit_lease_request(responder, principal, request)
             }
             Request::LeaseLeases(_) => self.list_leases(responder),
-            Request::Alarm(r) => self.propose_within(
-                Class::Control,
-                responder,
-                principal,
-                Waiter::Client,
-                &[],
-                |q| q.alarm = Some(r),
-            ),
+            Request::Alarm(r) => {
+                self.propose_within(Class::Control, responder, principal, Waiter::Client, |q| {
+                    q.alarm = Some(r)
+                })
+            }
             Request::Status(_) => self.status(responder),
             Request::Defragment(_) => {
                 tracing::info!("starting defragment");
@@ -282,19 +272,31 @@ impl<T> Member<T> {
         principal: &Principal,
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) -> Result<(), (T, api::Error)> {
-        self.propose_within(Class::Write, responder, principal, Waiter::Client, &[], fill)
+        self.propose_within(Class::Write, responder, principal, Waiter::Client, fill)
     }
 
-    /// Proposes unless the backlog exceeds the limits for `class`. The entry consists of
-    /// the fields that are already `encoded` and those that `fill` sets.
+    /// Like [`Member::propose`], with the limits of `class`.
     fn propose_within(
         &mut self,
         class: Class,
         responder: T,
         principal: &Principal,
         wrap: fn(T) -> Waiter<T>,
-        encoded: &[u8],
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
+    ) -> Result<(), (T, api::Error)> {
+        let finish = |header| (encode(header, fill), PreparedValues::default());
+        self.propose_encoded(class, responder, principal, wrap, finish)
+    }
+
+    /// Proposes unless the backlog exceeds the limits for `class`. `finish` returns the data of the
+    /// entry with the given header, and its prepared values.
+    fn propose_encoded(
+        &mut self,
+        class: Class,
+        responder: T,
+        principal: &Principal,
+        wrap: fn(T) -> Waiter<T>,
+        finish: impl FnOnce(pb::RequestHeader) -> (Bytes, PreparedValues),
     ) -> Result<(), (T, api::Error)> {
         // Keep capacity in reserve for the requests that end an overload.
         let mut max_gap = APPLY_GAP_MAX;
@@ -321,9 +323,8 @@ impl<T> Member<T> {
             Err(e) => return Err((responder, e)),
         };
 
-        let (id, data) = self.encode(auth_info, fill);
-        // Concatenated protobuf encodings decode as one message with the fields of both.
-        let data = if encoded.is_empty() { data } else { [encoded, &data].concat().into() };
+        let id = self.ids.next_id();
+        let (data, values) = finish(header(id, auth_info));
         if data.len() > self.config.max_request_bytes {
             return Err((responder, api::Error::RequestTooLarge));
         }
@@ -338,7 +339,13 @@ impl<T> Member<T> {
             return Err((responder, api::Error::NoSpace));
         }
 
-        self.submit(id, data, wrap(responder), context!(self).is_between_leaders());
+        let index = self.raft.last_index() + 1;
+        self.submit(id, data.clone(), wrap(responder), context!(self).is_between_leaders());
+
+        // Only the leader appends its proposals. A follower receives them from the leader again.
+        if !values.is_empty() && self.raft.last_index() == index {
+            self.apply.add_prepared(PreparedEntry { index, data, values });
+        }
         Ok(())
     }
 
@@ -380,7 +387,8 @@ impl<T> Member<T> {
         waiter: Waiter<T>,
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) {
-        let (id, data) = self.encode(auth_info, fill);
+        let id = self.ids.next_id();
+        let data = encode(header(id, auth_info), fill);
 
         // Decide whether to queue the proposal until there is a leader. During a leadership
         // transfer, only the NOSPACE alarm is queued, because a client waits for it. Other internal
@@ -390,25 +398,6 @@ impl<T> Member<T> {
             _ => self.raft.leader() == MemberId::NONE,
         };
         self.submit(id, data, waiter, hold);
-    }
-
-    fn encode(
-        &mut self,
-        auth_info: AuthInfo,
-        fill: impl FnOnce(&mut pb::InternalRaftRequest),
-    ) -> (u64, Bytes) {
-        let id = self.ids.next_id();
-        let mut request = pb::InternalRaftRequest {
-            header: Some(pb::RequestHeader {
-                id,
-                username: auth_info.user,
-                auth_revision: auth_info.revision,
-            }),
-            ..pb::InternalRaftRequest::default()
-        };
-        fill(&mut request);
-
-        (id, api::wire::encode_entry(request).into())
     }
 
     /// Registers the waiter and proposes the entry. If `hold` is set, queues the entry until there
@@ -508,4 +497,16 @@ impl<T> Member<T> {
         self.reply(responder, Ok(Response::Status(response)));
         Ok(())
     }
+}
+
+fn header(id: u64, auth_info: AuthInfo) -> pb::RequestHeader {
+    pb::RequestHeader { id, username: auth_info.user, auth_revision: auth_info.revision }
+}
+
+/// Returns the data of the entry whose request field `fill` sets.
+fn encode(header: pb::RequestHeader, fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Bytes {
+    let mut request = pb::InternalRaftRequest { header: Some(header), ..Default::default() };
+    fill(&mut request);
+
+    api::wire::encode_entry(request).into()
 }

@@ -4,7 +4,9 @@
 use crate::fair::Flow;
 use crate::{Principal, Request};
 use api::pb::etcdserverpb as pb;
-use store::{Applied, Prefetch, validate};
+use bytes::Bytes;
+use prost::Message as _;
+use store::{Applied, Prefetch, PreparedValues, validate};
 
 /// The handle through which the runtime delivers a response to its caller.
 pub trait Responder {
@@ -46,17 +48,52 @@ pub struct Call<T> {
 
 #[derive(Debug)]
 pub(crate) enum Body {
-    /// Any request except a transaction that goes through the raft log.
+    /// Any request except a put or a transaction that goes through the raft log.
     Request(Request),
-    /// The log entry of a transaction, encoded without its header.
-    WriteTxn(Vec<u8>),
+    Write(EncodedRequest),
     /// A request that failed validation. The error is returned only after the member has checked
     /// the storage quota, because a quota error takes precedence.
     Invalid(api::Error),
 }
 
+/// The data of a log entry without its header, which only the consensus thread can assign.
+#[derive(Debug)]
+pub(crate) struct EncodedRequest {
+    data: Vec<u8>,
+    values: PreparedValues,
+}
+
+impl EncodedRequest {
+    /// Spare capacity in bytes for the header, so that adding it does not move the data. It allows
+    /// for a user name of about 40 bytes.
+    const HEADER_BYTES: usize = 64;
+    /// Field number of `InternalRaftRequest.header`.
+    const HEADER_FIELD: u32 = 100;
+
+    /// Encodes the request whose field `fill` sets.
+    pub fn new(fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> EncodedRequest {
+        let mut request = pb::InternalRaftRequest::default();
+        fill(&mut request);
+
+        let len = request.encoded_len();
+        let values = PreparedValues::new(&request, len);
+        let mut data = Vec::with_capacity(len + EncodedRequest::HEADER_BYTES);
+        api::wire::append_entry(request, &mut data);
+        EncodedRequest { data, values }
+    }
+
+    /// Returns the complete data of the entry, and its prepared values.
+    pub fn finish(mut self, header: &pb::RequestHeader) -> (Bytes, PreparedValues) {
+        use prost::encoding::message::{encode, encoded_len};
+
+        self.data.reserve_exact(encoded_len(EncodedRequest::HEADER_FIELD, header));
+        encode(EncodedRequest::HEADER_FIELD, header, &mut self.data);
+        (self.data.into(), self.values)
+    }
+}
+
 impl<T> Call<T> {
-    /// Validates `request`, and encodes it if it is a write transaction.
+    /// Validates `request`, and encodes it if it is a put or a write transaction.
     ///
     /// Do not call this on the consensus thread. A small compressed request can hold hundreds of
     /// thousands of nested operations.
@@ -75,9 +112,9 @@ impl<T> Call<T> {
         let body = match (valid, request) {
             (Err(e), _) => Body::Invalid(e),
             (Ok(()), Request::Txn(r)) if !validate::is_read_only(&r) => {
-                let entry = pb::InternalRaftRequest { txn: Some(r), ..Default::default() };
-                Body::WriteTxn(api::wire::encode_entry(entry))
+                Body::Write(EncodedRequest::new(|q| q.txn = Some(r)))
             }
+            (Ok(()), Request::Put(r)) => Body::Write(EncodedRequest::new(|q| q.put = Some(r))),
             (Ok(()), request) => Body::Request(request),
         };
 

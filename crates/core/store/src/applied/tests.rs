@@ -22,8 +22,7 @@ fn with_long_histories() -> Arc<Applied> {
         let mut kv = KeyValue { key: format!("{:03}", main % KEYS).into(), ..KeyValue::default() };
         store.state.keys.put(&kv.key.clone(), rev, &mut kv);
 
-        let value = kv.encode_to_vec().into();
-        store.set_record(rev, crate::backend::Record { tombstone: false, value });
+        store.set_record(crate::backend::Record::put(rev, Arc::new(kv), None));
         store.state.revision = Revision(main);
     }
 

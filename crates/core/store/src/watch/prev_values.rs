@@ -112,7 +112,7 @@ impl StoredValue {
     }
 
     fn read_from<R: RecordReader>(self, records: &R) -> Result<Prev, R::Error> {
-        let Some(record) = records.get_record(self.rev)? else { return Ok(Prev::None) };
-        Ok(Prev::Some(Arc::new(crate::applied::decode_kv(&record)?)))
+        let kv = records.get_record(self.rev)?;
+        Ok(kv.map_or(Prev::None, |kv| Prev::Some(Arc::new(kv))))
     }
 }

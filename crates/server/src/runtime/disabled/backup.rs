@@ -8,13 +8,13 @@ use api::{Identity, Term};
 use member::InitialCluster;
 use std::convert::Infallible;
 use std::sync::Arc;
-use store::capture::Delta;
+use store::capture::PendingDeltas;
 
 /// An uploader that cannot be created.
 pub enum Service {}
 
 impl Service {
-    pub fn record(&self, _leader_term: Option<Term>, _deltas: Vec<Delta>) {
+    pub fn record(&self, _leader_term: Option<Term>, _deltas: PendingDeltas) {
         match *self {}
     }
 
