@@ -41,7 +41,7 @@ pub use node::Fill;
 pub use reclaim::ReclaimCursor;
 pub use reverse::RangeRev;
 pub use snapshot::DbSnapshot;
-pub use tx::WriteTx;
+pub use tx::{CopyCursor, WriteTx};
 pub use view::{Range, ScanReader, View};
 
 /// Callback that background work invokes after each small step, with the number of bytes processed.

@@ -759,6 +759,83 @@ fn fits_inline(node: &Node, page_size: usize) -> bool {
     }
 }
 
+/// The progress of [`View::copy_bucket`]. The default is the start of the bucket.
+#[derive(Clone, Debug, Default)]
+pub struct CopyCursor {
+    last_key: Option<Bytes>,
+    pairs: usize,
+}
+
+impl CopyCursor {
+    /// Returns whether the copy will not visit `key` any more.
+    pub fn has_passed(&self, key: &[u8]) -> bool {
+        self.last_key.as_deref().is_some_and(|last| key <= last)
+    }
+
+    /// Returns the number of pairs that have been copied.
+    pub fn pairs(&self) -> usize {
+        self.pairs
+    }
+}
+
+impl View {
+    /// Appends the pairs of bucket `name` that follow `cursor` to that bucket of `target`, if
+    /// `keep(bucket, key, value)` is true. Stops once it has copied more than `max_bytes` of keys
+    /// and values. Returns whether it has reached the end. The pairs are durable on return.
+    pub fn copy_bucket(
+        &self,
+        target: &Db,
+        name: &[u8],
+        cursor: &mut CopyCursor,
+        max_bytes: usize,
+        keep: &dyn Fn(&[u8], &Bytes, &Bytes) -> bool,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<bool, Error> {
+        let mut tx = target.begin()?;
+        tx.create_bucket(name)?;
+        tx.set_sequence(name, self.sequence(name)?.unwrap_or(0))?;
+
+        let start = cursor.last_key.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let mut range = self.range(name, start, Bound::Unbounded)?;
+
+        let mut bytes = 0;
+        let mut committed_bytes = 0;
+        let mut committed_pairs = cursor.pairs;
+        let is_at_end = loop {
+            let Some((key, value, flags)) = range.advance()? else { break true };
+            if bytes > max_bytes {
+                break false;
+            }
+            if flags & BUCKET_FLAG != 0 {
+                return Err(Error::Misuse(
+                    "copying nested buckets is not supported; etcd does not create them",
+                ));
+            }
+
+            yield_hook(key.len() + value.len());
+            cursor.last_key = Some(key.clone());
+            if !keep(name, &key, &value) {
+                continue;
+            }
+
+            cursor.pairs += 1;
+            bytes += key.len() + value.len();
+            tx.put(name, key, value, Fill::Append)?;
+
+            if cursor.pairs - committed_pairs == COPY_KEYS || bytes - committed_bytes >= COPY_BYTES
+            {
+                tx.commit_throttled(yield_hook)?;
+                committed_pairs = cursor.pairs;
+                committed_bytes = bytes;
+                tx = target.begin()?;
+            }
+        };
+
+        tx.commit_throttled(yield_hook)?;
+        Ok(is_at_end)
+    }
+}
+
 impl Db {
     /// Preallocates the file to at least `len` bytes, so that commits can use that space even after
     /// the disk has filled up. Must not be called during a commit.
@@ -790,44 +867,18 @@ impl Db {
     ) -> Result<(), Error> {
         let view = self.view();
         for name in view.buckets()? {
-            let mut tx = target.begin()?;
-            tx.create_bucket(&name)?;
-            let sequence = view.sequence(&name)?.unwrap_or(0);
-            tx.set_sequence(&name, sequence)?;
-
-            let mut keys = 0;
-            let mut bytes = 0;
-            let mut range = view.range(&name, Bound::Unbounded, Bound::Unbounded)?;
-            while let Some((key, value, flags)) = range.advance()? {
-                if flags & BUCKET_FLAG != 0 {
-                    return Err(Error::Misuse(
-                        "copying nested buckets is not supported; etcd does not create them",
-                    ));
-                }
-
-                yield_hook(key.len() + value.len());
-                if !keep(&name, &key, &value) {
-                    continue;
-                }
-
-                keys += 1;
-                bytes += key.len() + value.len();
-                tx.put(&name, key, value, Fill::Append)?;
-
-                if keys == COPY_KEYS || bytes >= COPY_BYTES {
-                    tx.commit_throttled(yield_hook)?;
-                    keys = 0;
-                    bytes = 0;
-                    tx = target.begin()?;
-                }
-            }
-
-            tx.commit_throttled(yield_hook)?;
+            let cursor = &mut CopyCursor::default();
+            view.copy_bucket(target, &name, cursor, usize::MAX, keep, yield_hook)?;
         }
 
-        // Commit once more so that both meta pages describe the complete copy. Otherwise, falling
-        // back to the older meta page would expose a partial copy.
-        target.begin()?.commit_throttled(yield_hook)
+        target.finish_copy(yield_hook)
+    }
+
+    /// Commits once more after the last bucket has been copied into this database, so that both
+    /// meta pages describe the complete copy. Otherwise, falling back to the older meta page would
+    /// expose a partial copy.
+    pub fn finish_copy(&self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+        self.begin()?.commit_throttled(yield_hook)
     }
 
     /// Runs [`Db::copy_to`] into a new file with the same page size. `path` must not exist. The

@@ -206,11 +206,7 @@ impl<T: Responder> Member<T> {
 
         // Recompute how many writes may proceed before the next step.
         let stats = self.stats();
-        self.backpressure.update_flush_backlog(
-            stats.overlay_bytes,
-            stats.frozen_bytes,
-            self.is_defragmenting(),
-        );
+        self.backpressure.update_flush_backlog(stats.overlay_bytes, stats.frozen_bytes);
         self.backpressure.update_apply_backlog(self.apply_gap());
         if self.is_pipelined() || self.out.wal_tasks.is_empty() {
             self.backpressure.begin_batch(self.is_pipelined());

@@ -134,11 +134,18 @@ pub struct SweepResult {
     next: Option<Rev>,
     hasher: Option<KvHasher>,
     any_kept: bool,
-    deleted: u64,
+    /// The records that the flush has deleted, in ascending order.
+    deleted: Vec<RecordInfo>,
     deleted_hash: SetHash,
 }
 
 impl SweepResult {
+    /// Returns the keys that the flush deletes from the `key` bucket, in ascending order.
+    pub(crate) fn deleted_keys(&self) -> Vec<Vec<u8>> {
+        let key = |record: &RecordInfo| schema::revision_key(record.rev, record.tombstone);
+        self.deleted.iter().map(key).collect()
+    }
+
     /// Returns the compaction's revision if this flush deleted its last batch of records.
     pub fn finished(&self) -> Option<Revision> {
         self.next.is_none().then_some(self.revision)
@@ -219,7 +226,7 @@ impl Store {
             .expect("a sweep must belong to the running compaction");
         assert_eq!(compaction.phase, CompactionPhase::Records, "the index is compacted first");
 
-        self.counts.compacted += swept.deleted;
+        self.counts.compacted += swept.deleted.len() as u64;
         self.contents.remove_all(swept.deleted_hash);
 
         if let Some(next_record) = swept.next {
@@ -295,15 +302,12 @@ impl Sweep {
         yield_hook: YieldHook<'_>,
     ) -> Result<SweepResult, Error> {
         failpoint::point!("compactAfterAcquiredBatchTxLock");
-        let (swept, deleted) = self.select(table, stored, yield_hook)?;
+        let swept = self.select(table, stored, yield_hook)?;
 
-        let keys = Vec::from_iter(
-            deleted.iter().map(|record| schema::revision_key(record.rev, record.tombstone)),
-        );
-        tx.delete_sorted(schema::KEY.as_bytes(), &keys, yield_hook)?;
+        tx.delete_sorted(schema::KEY.as_bytes(), &swept.deleted_keys(), yield_hook)?;
 
         changes.compaction = swept.revision;
-        changes.deleted = deleted.iter().map(|record| record.rev).collect();
+        changes.deleted = swept.deleted.iter().map(|record| record.rev).collect();
         table.remove(&changes.deleted);
 
         if let Some(main) = swept.finished() {
@@ -327,7 +331,7 @@ impl Sweep {
         table: &RecordTable,
         stored: Option<&Backend>,
         yield_hook: YieldHook<'_>,
-    ) -> Result<(SweepResult, Vec<RecordInfo>), Error> {
+    ) -> Result<SweepResult, Error> {
         let Compaction { revision, next_record, mut hasher, any_kept, ref dropped, .. } =
             self.compaction;
 
@@ -384,14 +388,6 @@ impl Sweep {
             deleted_hash.toggle_record(record);
         }
 
-        let swept = SweepResult {
-            revision,
-            next,
-            deleted_hash,
-            hasher,
-            any_kept,
-            deleted: deleted.len() as u64,
-        };
-        Ok((swept, deleted))
+        Ok(SweepResult { revision, next, hasher, any_kept, deleted, deleted_hash })
     }
 }

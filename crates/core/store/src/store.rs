@@ -94,7 +94,7 @@ impl SharedCheckpointer {
         }
     }
 
-    fn record_commit(&self, changes: &Changes, pages: &bolt::Allocation) {
+    pub fn record_commit(&self, changes: &Changes, pages: &bolt::Allocation) {
         if let Some(mut checkpointer) = self.lock() {
             checkpointer.record_commit(changes, pages);
         }
@@ -115,7 +115,7 @@ pub struct Store {
     pub(crate) options: Options,
     pub(crate) db: Db,
     pub(crate) disk: SharedDisk,
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     pub(crate) changes: Vec<Change>,
     pub(crate) capture: Option<Capture>,
     /// Whether a client on this member is waiting for the response to the current entry.
@@ -830,33 +830,6 @@ impl Store {
         Ok(())
     }
 
-    /// Returns a defrag job. It must not run concurrently with a flush.
-    pub fn defragment(&self) -> Defragment {
-        let mut tmp = self.path.clone().into_os_string();
-        tmp.push(".tmp.defrag");
-        Defragment {
-            disk: self.disk.clone(),
-            from: self.db.clone(),
-            path: self.path.clone(),
-            tmp: tmp.into(),
-            options: bolt_options(&self.options),
-            checkpointer: self.checkpointer.clone(),
-            new_db: None,
-        }
-    }
-
-    /// Switches to the defragmented file if the job succeeded.
-    ///
-    /// # Panics
-    /// Panics if the job succeeded while a flush is in progress.
-    pub fn finish_defragment(&mut self, done: Defragment) -> Result<(), Error> {
-        if let Some(db) = done.new_db {
-            self.db = db;
-            self.refresh_view();
-        }
-        Ok(())
-    }
-
     /// Points reads at the latest backend commit.
     pub(crate) fn refresh_view(&mut self) {
         assert!(self.state.backend.frozen.is_empty(), "cannot switch views during a flush");
@@ -887,7 +860,7 @@ fn create_buckets(db: &Db) -> Result<(), Error> {
     Ok(tx.commit()?)
 }
 
-fn bolt_options(options: &Options) -> bolt::Options {
+pub(crate) fn bolt_options(options: &Options) -> bolt::Options {
     bolt::Options {
         page_size: options.page_size,
         cache_bytes: options.cache_bytes,
@@ -907,10 +880,10 @@ fn json_value<T: serde::de::DeserializeOwned>(bucket: &str, bytes: &[u8]) -> Res
 /// A job that writes the changes collected by `Store::freeze` to the backend, in one commit.
 #[derive(Debug)]
 pub struct Flush {
-    layer: Layer,
+    pub(crate) layer: Layer,
     db: Db,
     /// The record table before the commit, and after it once `run` has succeeded.
-    records: RecordTable,
+    pub(crate) records: RecordTable,
     hash_stored_records: bool,
     checkpointer: SharedCheckpointer,
     /// The state to save in a new index checkpoint, if one is due. `run` adds the record table.
@@ -1050,19 +1023,6 @@ impl Flush {
     }
 }
 
-/// A job that copies the backend to a temporary file without free pages, then renames the copy over
-/// the original.
-#[derive(Debug)]
-pub struct Defragment {
-    disk: SharedDisk,
-    from: Db,
-    path: PathBuf,
-    tmp: PathBuf,
-    options: bolt::Options,
-    checkpointer: SharedCheckpointer,
-    new_db: Option<Db>,
-}
-
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Store")
@@ -1070,65 +1030,6 @@ impl std::fmt::Debug for Store {
             .field("revision", &self.state.revision)
             .finish_non_exhaustive()
     }
-}
-
-impl Defragment {
-    /// Copies, syncs and renames the database. Reads and writes continue in the meantime.
-    ///
-    /// # Errors
-    /// Returns `Refused` if the copy fails, for example on a full disk. As in Go etcd, the old file
-    /// stays in use. Returns `Damaged` if the old file is, and `Fatal` if the rename fails.
-    pub fn run(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
-        let db = match self.copy(yield_hook) {
-            Ok(db) => db,
-            Err(e) => {
-                // If the removal fails, the next defrag or restart deletes the file.
-                let _ignored = self.disk.remove_file(&self.tmp);
-                return Err(match e {
-                    Error::Damaged(_) | Error::Unreadable(_) => e.in_file(&self.path),
-                    _ => api::Error::Other(e.in_file(&self.tmp).to_string().into()).into(),
-                });
-            }
-        };
-
-        self.checkpointer.record_commit(&Changes::default(), &db.allocation()?);
-        failpoint::point!("defragBeforeRename");
-        self.disk.rename(&self.tmp, &self.path).map_err(io(&self.path))?;
-        if !failpoint::mutant!("defragmentNameSyncSkipped") {
-            self.disk.sync_dir(disk::parent_dir(&self.path)).map_err(io(&self.path))?;
-        }
-
-        if let Checksums::File(path) = &self.options.checksums {
-            db.save_checksums(path);
-        }
-        self.new_db = Some(db);
-        Ok(())
-    }
-
-    fn copy(&self, yield_hook: YieldHook<'_>) -> Result<Db, Error> {
-        if self.disk.exists(&self.tmp).map_err(io(&self.tmp))? {
-            self.disk.remove_file(&self.tmp).map_err(io(&self.tmp))?;
-        }
-
-        // The side file keeps describing the old database until the copy has replaced it.
-        let options = bolt::Options {
-            page_size: Some(self.from.page_size()),
-            checksums: Checksums::Memory,
-            ..self.options.clone()
-        };
-        failpoint::point!("defragOpenFileError", |v| return Err(Error::Fatal(v.to_string())));
-        let db = Db::open(self.disk.clone(), &self.tmp, options)?;
-        db.set_writer_tag(self.from.writer_tag().unwrap_or(0));
-
-        failpoint::point!("defragBeforeCopy");
-        failpoint::point!("defragdbFail", |v| return Err(Error::Fatal(v.to_string())));
-        self.from.copy_to(&db, yield_hook)?;
-        Ok(db)
-    }
-}
-
-fn io(path: &Path) -> impl FnOnce(std::io::Error) -> Error + '_ {
-    move |e| Error::Fatal(format!("defragment: {}: {e}", path.display()))
 }
 
 #[cfg(test)]

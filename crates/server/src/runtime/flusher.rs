@@ -14,6 +14,7 @@ pub fn run(
 ) {
     super::memory::use_background_arena();
 
+    let mut defragment_seconds = 0.0;
     for job in jobs {
         let started = Instant::now();
         let is_commit = job.is_commit();
@@ -32,10 +33,15 @@ pub fn run(
         let took = started.elapsed().as_secs_f64();
         shared.db_snapshots.committed();
 
-        metrics::DEFRAG_INFLIGHT.set(0);
+        metrics::DEFRAG_INFLIGHT.set(i64::from(done.is_defragment_unfinished()));
         metrics::SNAPSHOT_APPLY.set(0);
+
+        let earlier_steps = std::mem::take(&mut defragment_seconds);
         match kind {
-            JobKind::Defragment => metrics::DEFRAG.observe(took),
+            JobKind::Defragment if done.is_defragment_unfinished() => {
+                defragment_seconds = earlier_steps + took;
+            }
+            JobKind::Defragment => metrics::DEFRAG.observe(earlier_steps + took),
             JobKind::Flush if is_commit => {
                 metrics::BACKEND_COMMIT.observe(took);
                 let sync_seconds = metrics::COMMIT_WRITE.sum() - sync_seconds_before;

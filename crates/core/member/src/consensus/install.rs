@@ -174,6 +174,9 @@ impl<T> Member<T> {
             "applying snapshot",
         );
 
+        // A copy of the old backend must not replace the new one.
+        self.writer.cancel_defragment();
+
         let install = Install { files: self.files.clone(), metadata };
         let job = FlushJob { work: Work::Install(Box::new(install)), purge: None };
         self.writer.start(job, &mut self.out);

@@ -779,7 +779,7 @@ fn defragment(store: &mut Store, path: &Path, threshold: u64) -> Result<(), Fata
         Err(e) => return Err(e.into()),
     }
 
-    store.finish_defragment(work)?;
+    store.finish_defragment(work);
     events::defragmented(path, before, BackendSize::of(store), None);
     Ok(())
 }

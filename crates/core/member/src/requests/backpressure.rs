@@ -91,10 +91,8 @@ impl<C> Backpressure<C> {
 
     /// Recomputes how many bytes of writes may proceed. `frozen` is the size of the changes that
     /// the running backend flush is writing, and `new` is the size of the changes since it began.
-    /// During a defragmentation, whose duration does not depend on writes, only the memory limit
-    /// applies.
-    pub fn update_flush_backlog(&mut self, new: usize, frozen: usize, defragmenting: bool) {
-        self.byte_budget = match frozen == 0 || defragmenting {
+    pub fn update_flush_backlog(&mut self, new: usize, frozen: usize) {
+        self.byte_budget = match frozen == 0 {
             true => usize::MAX,
             false => (frozen / 2).max(self.stall_bytes).saturating_sub(new),
         };
@@ -211,7 +209,7 @@ mod tests {
     #[test]
     fn admits_half_the_size_of_running_flush() {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
-        backpressure.update_flush_backlog(FULL / 2 - 10, FULL, false);
+        backpressure.update_flush_backlog(FULL / 2 - 10, FULL);
 
         assert_eq!(backpressure.admit(0, Flow::default(), 8, 'a'), Some('a'));
         assert_eq!(
@@ -228,7 +226,7 @@ mod tests {
 
         assert_eq!(backpressure.pop_ready(1), None);
 
-        backpressure.update_flush_backlog(0, FULL, false);
+        backpressure.update_flush_backlog(0, FULL);
         assert_eq!(
             backpressure.admit(1, Flow::default(), 8, 'e'),
             None,
@@ -242,14 +240,12 @@ mod tests {
     }
 
     #[test]
-    fn no_delay_without_flush_or_during_defragmentation() {
+    fn no_delay_without_flush() {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
-        for (frozen, defragmenting) in [(0, false), (FULL, true)] {
-            backpressure.update_flush_backlog(2 * FULL, frozen, defragmenting);
-            assert_eq!(backpressure.admit(0, Flow::default(), 8, 'a'), Some('a'));
-        }
+        backpressure.update_flush_backlog(2 * FULL, 0);
+        assert_eq!(backpressure.admit(0, Flow::default(), 8, 'a'), Some('a'));
 
-        backpressure.update_flush_backlog(MIN_BYTE_BUDGET - 1, 1, false);
+        backpressure.update_flush_backlog(MIN_BYTE_BUDGET - 1, 1);
         assert_eq!(
             backpressure.admit(0, Flow::default(), 8, 'a'),
             Some('a'),
@@ -269,7 +265,7 @@ mod tests {
         for (new, accepted) in
             [(0, true), (MAX_UNWRITTEN_BYTES - FULL, true), (MAX_UNWRITTEN_BYTES - FULL + 1, false)]
         {
-            backpressure.update_flush_backlog(new, FULL, false);
+            backpressure.update_flush_backlog(new, FULL);
             assert_eq!(backpressure.accepts(&entries), accepted, "{new}");
             assert!(
                 backpressure.accepts(&bare) && backpressure.accepts(&heartbeat),
@@ -285,7 +281,7 @@ mod tests {
         const STEP: usize = 1 << 20;
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
 
-        // Start with a large backlog, as after a defragmentation.
+        // Start with a large backlog, as after a stall of the disk.
         let mut new = 400 * STEP;
         let mut queued = 0;
         let mut peak = 0;
@@ -294,7 +290,7 @@ mod tests {
             let frozen = std::mem::take(&mut new);
             backpressure.update_apply_backlog(0);
             for _ in 0..frozen / STEP {
-                backpressure.update_flush_backlog(new, frozen, false);
+                backpressure.update_flush_backlog(new, frozen);
                 while backpressure.pop_ready(0).is_some() {
                     new += STEP;
                     queued -= 1;
@@ -307,7 +303,7 @@ mod tests {
                 }
             }
 
-            backpressure.update_flush_backlog(new, 0, false);
+            backpressure.update_flush_backlog(new, 0);
             while backpressure.pop_ready(0).is_some() {
                 new += STEP;
                 queued -= 1;
@@ -324,13 +320,13 @@ mod tests {
     #[test]
     fn queued_writes_are_released_at_apply_rate() {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
-        backpressure.update_flush_backlog(FULL, FULL, false);
+        backpressure.update_flush_backlog(FULL, FULL);
         for call in 0..3 * UNAPPLIED_MAX {
             assert_eq!(backpressure.admit(0, Flow::default(), 8, call), None);
         }
         assert!(!backpressure.has_ready(1));
 
-        backpressure.update_flush_backlog(0, 0, false);
+        backpressure.update_flush_backlog(0, 0);
 
         let mut released = Vec::new();
         for (unapplied, expected) in
@@ -365,7 +361,7 @@ mod tests {
     #[test]
     fn delayed_writes_are_bounded() {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
-        backpressure.update_flush_backlog(FULL, FULL, false);
+        backpressure.update_flush_backlog(FULL, FULL);
 
         assert_eq!(backpressure.admit(0, Flow::default(), WAITING_MAX, 'a'), None);
         assert_eq!(backpressure.admit(0, Flow::default(), 1, 'b'), Some('b'));
@@ -377,7 +373,7 @@ mod tests {
     #[test]
     fn write_waits_at_most_one_second_for_backend() {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
-        backpressure.update_flush_backlog(FULL, FULL, false);
+        backpressure.update_flush_backlog(FULL, FULL);
         assert_eq!(backpressure.admit(5, Flow::default(), 8, 'a'), None);
         assert_eq!(backpressure.admit(6, Flow::default(), 8, 'b'), None);
 

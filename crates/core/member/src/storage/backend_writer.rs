@@ -9,7 +9,7 @@ use super::flush_job::{Done, FlushDone, FlushJob};
 use crate::{Config, Effects, Output, WalTask};
 use api::LogIndex;
 use std::mem;
-use store::Store;
+use store::{Defragment, Store};
 
 /// Unflushed changes that are mostly deletions trigger a flush at this multiple of
 /// [`Config::flush_bytes`].
@@ -59,8 +59,10 @@ pub struct BackendWriter<T> {
     job: JobState,
     /// Requests that wait for the next flush.
     queued: FlushWaiters<T>,
-    /// Requests that the running flush serves.
+    /// Requests that the running flush or defragmentation serves.
     serving: FlushWaiters<T>,
+    /// The running defragmentation, while it is between two steps.
+    defragment: Option<Box<Defragment>>,
     /// Index of the last entry covered by a finished or running flush.
     frozen_index: LogIndex,
     last_flush_ms: u64,
@@ -77,6 +79,7 @@ impl<T> BackendWriter<T> {
             job: JobState::Idle,
             queued: FlushWaiters::default(),
             serving: FlushWaiters::default(),
+            defragment: None,
             frozen_index: LogIndex(0),
             last_flush_ms: now_ms,
             idle_refilled_ms: now_ms,
@@ -146,12 +149,12 @@ impl<T> BackendWriter<T> {
         self.queued.db_snapshots.push(responder);
     }
 
-    /// Queues a Defragment request, which the next flush serves.
+    /// Queues a Defragment request, which the next defragmentation to begin serves.
     pub fn request_defragment(&mut self, responder: T) {
         self.queued.defragments.push(responder);
     }
 
-    /// Returns whether the next flush must defragment the backend.
+    /// Returns whether a Defragment request waits for a defragmentation to begin.
     pub fn is_defragment_queued(&self) -> bool {
         !self.queued.defragments.is_empty()
     }
@@ -166,15 +169,53 @@ impl<T> BackendWriter<T> {
         mem::take(&mut self.queued)
     }
 
-    /// Removes the requests that the last flush has served.
-    pub fn take_served(&mut self) -> FlushWaiters<T> {
-        mem::take(&mut self.serving)
+    /// Removes the requests for a database snapshot that the last flush has served.
+    pub fn take_db_snapshots(&mut self) -> Vec<T> {
+        mem::take(&mut self.serving.db_snapshots)
     }
 
     /// Removes all requests.
     pub fn drain(&mut self) -> impl Iterator<Item = T> + use<T> {
+        self.cancel_defragment();
+
         let queued = self.take_queued().into_responders();
-        queued.chain(self.take_served().into_responders())
+        queued.chain(mem::take(&mut self.serving).into_responders())
+    }
+
+    // ---- Defragmentation ----
+
+    /// Begins a defragmentation if one is requested and none is running. Returns whether it did.
+    pub fn begin_defragment(&mut self, store: &Store) -> bool {
+        if self.defragment.is_some() || !self.is_defragment_queued() {
+            return false;
+        }
+
+        self.defragment = Some(Box::new(store.defragment()));
+        self.serving.defragments.append(&mut self.queued.defragments);
+        true
+    }
+
+    /// Takes the running defragmentation, whose next step must follow the flush that is starting.
+    pub fn take_defragment(&mut self) -> Option<Box<Defragment>> {
+        self.defragment.take()
+    }
+
+    /// Keeps an unfinished defragmentation for the next flush.
+    pub fn continue_defragment(&mut self, defragment: Box<Defragment>) {
+        self.defragment = Some(defragment);
+    }
+
+    /// Removes the requests of the defragmentation that has ended.
+    pub fn end_defragment(&mut self) -> Vec<T> {
+        mem::take(&mut self.serving.defragments)
+    }
+
+    /// Abandons a defragmentation that is between two steps, and queues its requests again.
+    pub fn cancel_defragment(&mut self) {
+        if let Some(mut defragment) = self.defragment.take() {
+            defragment.cancel();
+            self.queued.defragments.append(&mut self.serving.defragments);
+        }
     }
 
     // ---- Scheduling ----
@@ -185,7 +226,7 @@ impl<T> BackendWriter<T> {
         let max_overlay_bytes = config.flush_bytes.saturating_mul(DELETION_FLUSH_FACTOR);
         let is_full =
             store.new_bytes() >= config.flush_bytes || store.overlay_bytes() >= max_overlay_bytes;
-        if is_full || !self.queued.is_empty() {
+        if is_full || !self.queued.is_empty() || self.defragment.is_some() {
             return true;
         }
 
@@ -227,10 +268,10 @@ impl<T> BackendWriter<T> {
     /// Records that a flush covers the entries up to `index`, and serves the queued requests.
     pub fn on_frozen(&mut self, index: LogIndex) {
         assert!(index >= self.frozen_index, "flush {index} follows {}", self.frozen_index);
-        assert!(self.serving.is_empty(), "the previous flush has served its requests");
+        assert!(self.serving.db_snapshots.is_empty(), "the previous flush has served its requests");
 
         self.frozen_index = index;
-        self.serving = mem::take(&mut self.queued);
+        self.serving.db_snapshots = mem::take(&mut self.queued.db_snapshots);
     }
 
     /// Records that the backend has been written, or replaced with the leader's.
@@ -244,6 +285,5 @@ impl<T> BackendWriter<T> {
         self.retry_at_ms = Some(now_ms + DISK_FULL_RETRY_MS);
 
         self.queued.db_snapshots.append(&mut self.serving.db_snapshots);
-        self.queued.defragments.append(&mut self.serving.defragments);
     }
 }

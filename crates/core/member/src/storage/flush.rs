@@ -8,7 +8,7 @@
 //! complete only between two apply jobs, when the store is idle.
 
 use super::flush_job::{Commit, CommitOutcome, Done, Flush, FlushJob, FlushOutcome};
-use super::flush_job::{FollowUp, RaftSnapshotOutcome, Work};
+use super::flush_job::{DefragmentOutcome, FollowUp, RaftSnapshotOutcome, Work};
 use super::raft_snapshots::raft_snapshot;
 use super::upkeep::UpkeepResult;
 use crate::consensus::apply::Publication;
@@ -20,6 +20,10 @@ use api::pb::etcdserverpb as pb;
 use api::raft::SnapshotMetadata;
 use store::Store;
 use wal::WalSnapshot;
+
+/// Bytes by which each step of a defragmentation gains on the writes, as a multiple of
+/// [`crate::Config::flush_bytes`]. New changes stay in memory during a step.
+const DEFRAGMENT_STEP_FACTOR: usize = 4;
 
 impl<T> Member<T> {
     /// Starts the most urgent job for the flush thread, unless that thread or the store is busy.
@@ -86,12 +90,16 @@ impl<T> Member<T> {
         let sweep = self.compaction.begin_sweep(self.now_ms, &self.config, store);
         let changes = store.freeze_and_sweep(sweep);
 
-        let follow_up = if self.writer.is_defragment_queued() {
+        if self.writer.begin_defragment(store) {
             let size = BackendSize::of(store);
             self.events.log_defragment_started(self.now_ms, &self.files.layout.db, size);
-            FollowUp::Defragment(store.defragment())
+        }
+        let follow_up = if let Some(defragment) = self.writer.take_defragment() {
+            let bytes = self.config.flush_bytes.saturating_mul(DEFRAGMENT_STEP_FACTOR);
+            FollowUp::Defragment(defragment, bytes)
         } else {
-            FollowUp::Upkeep(self.upkeep.next_step(self.now_ms, store, &self.applied, &self.files))
+            let step = self.upkeep.next_step(self.now_ms, store, &self.applied, &self.files);
+            FollowUp::Upkeep(Box::new(step))
         };
 
         // Describe the frozen state for the `.snap` file, and for peers that need the database.
@@ -173,10 +181,18 @@ impl<T> Member<T> {
         outcome: FlushOutcome,
         publication: Publication,
     ) -> Option<Revision> {
+        // Return an unfinished defragmentation first, because a refused commit cancels it.
+        let mut defragmented = None;
+        match outcome.defragment {
+            DefragmentOutcome::NotRunning => {}
+            DefragmentOutcome::Unfinished(work) => self.writer.continue_defragment(work),
+            DefragmentOutcome::Ended(result) => defragmented = Some(result),
+        }
+
         let compacted = outcome.commit.and_then(|commit| self.record_commit(commit));
 
         self.record_upkeep(outcome.upkeep);
-        if outcome.defragmented == Some(Ok(())) {
+        if defragmented == Some(Ok(())) {
             self.events.log_defragment_finished(
                 self.now_ms,
                 &self.files.layout.db,
@@ -194,12 +210,11 @@ impl<T> Member<T> {
         self.publish(publication);
         self.send_snapshots();
 
-        let served = self.writer.take_served();
-        for responder in served.db_snapshots {
+        for responder in self.writer.take_db_snapshots() {
             self.out.push(Output::Snapshot { responder });
         }
-        if let Some(defragmented) = outcome.defragmented {
-            self.complete_defragments(served.defragments, &defragmented);
+        if let Some(defragmented) = defragmented {
+            self.complete_defragments(&defragmented);
         }
 
         compacted
@@ -242,8 +257,8 @@ impl<T> Member<T> {
         self.out.wal_tasks.push(WalTask::Snapshot(record));
     }
 
-    fn complete_defragments(&mut self, responders: Vec<T>, outcome: &Result<(), api::Error>) {
-        for responder in responders {
+    fn complete_defragments(&mut self, outcome: &Result<(), api::Error>) {
+        for responder in self.writer.end_defragment() {
             match outcome {
                 Ok(()) => tracing::info!("finished defragment"),
                 Err(error) => tracing::warn!(%error, "failed to defragment"),
@@ -272,8 +287,9 @@ impl<T> Member<T> {
         self.fail_flush_waiters(e);
     }
 
-    /// Fails the queued Snapshot and Defragment requests with `e`.
+    /// Fails the queued Snapshot requests and all Defragment requests with `e`.
     fn fail_flush_waiters(&mut self, e: &api::Error) {
+        self.writer.cancel_defragment();
         if self.writer.is_defragment_queued() {
             tracing::warn!(error = %e, "failed to defragment");
         }

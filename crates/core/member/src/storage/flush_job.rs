@@ -33,7 +33,7 @@ pub(crate) enum Work {
     Install(Box<Install>),
 }
 
-/// The main purpose of a flush job. A defragmentation also flushes first.
+/// The main purpose of a flush job. Each step of a defragmentation also flushes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobKind {
     Flush,
@@ -68,7 +68,7 @@ impl FlushJob {
     /// Returns the job's main purpose, for metrics.
     pub fn kind(&self) -> JobKind {
         match &self.work {
-            Work::Flush(flush) if matches!(flush.follow_up, FollowUp::Defragment(_)) => {
+            Work::Flush(flush) if matches!(flush.follow_up, FollowUp::Defragment(..)) => {
                 JobKind::Defragment
             }
             Work::Flush(_) | Work::Upkeep(_) | Work::Check(_) => JobKind::Flush,
@@ -110,6 +110,13 @@ impl FlushJob {
 }
 
 impl FlushDone {
+    /// Returns whether the job was a step of a defragmentation, and not its last.
+    pub fn is_defragment_unfinished(&self) -> bool {
+        let Done::Flush(flushed) = &self.0 else { return false };
+        let FollowUp::Defragment(defragment, _) = &flushed.follow_up else { return false };
+        !defragment.is_done() && flushed.defragmented.is_ok() && !self.is_disk_full()
+    }
+
     /// Returns whether the flush wrote nothing because the disk is full.
     pub fn is_disk_full(&self) -> bool {
         let Done::Flush(flushed) = &self.0 else { return false };
@@ -131,8 +138,9 @@ pub(crate) struct Flush {
 /// The work after a flush. A defragmentation rewrites every page, so it replaces the upkeep.
 #[derive(Debug)]
 pub(crate) enum FollowUp {
-    Defragment(store::Defragment),
-    Upkeep(UpkeepStep),
+    /// One step of a defragmentation, which gains this many bytes on the writes.
+    Defragment(Box<store::Defragment>, usize),
+    Upkeep(Box<UpkeepStep>),
 }
 
 /// A [`Flush`] that has run, and that the store does not know about yet.
@@ -140,8 +148,7 @@ pub(crate) enum FollowUp {
 pub(crate) struct Flushed {
     commit: Option<Commit>,
     raft_snapshot: RaftSnapshotOutcome,
-    /// `None` if a full disk has prevented a defragmentation.
-    follow_up: Option<FollowUp>,
+    follow_up: FollowUp,
     defragmented: Result<(), api::Error>,
 }
 
@@ -161,8 +168,15 @@ pub(crate) struct FlushOutcome {
     pub commit: Option<CommitOutcome>,
     pub raft_snapshot: RaftSnapshotOutcome,
     pub upkeep: UpkeepResult,
-    /// `None` if no defragmentation has run.
-    pub defragmented: Option<Result<(), api::Error>>,
+    pub defragment: DefragmentOutcome,
+}
+
+/// What became of the defragmentation step of a flush.
+#[derive(Debug)]
+pub(crate) enum DefragmentOutcome {
+    NotRunning,
+    Unfinished(Box<store::Defragment>),
+    Ended(Result<(), api::Error>),
 }
 
 impl Flush {
@@ -178,17 +192,16 @@ impl Flush {
         };
 
         let mut defragmented = Ok(());
-        let follow_up = match self.follow_up {
-            FollowUp::Defragment(_) if is_disk_full => None,
-            FollowUp::Defragment(mut defragment) => {
-                defragmented = split_refusal(defragment.run(yield_hook))?;
-                Some(FollowUp::Defragment(defragment))
+        let mut follow_up = self.follow_up;
+        match &mut follow_up {
+            // The member cancels the defragmentation, to free its space.
+            FollowUp::Defragment(..) if is_disk_full => {}
+            FollowUp::Defragment(defragment, bytes) => {
+                let flush = commit.as_ref().map(|commit| &commit.changes);
+                defragmented = split_refusal(defragment.step(flush, *bytes, yield_hook))?;
             }
-            FollowUp::Upkeep(mut step) => {
-                step.run(yield_hook)?;
-                Some(FollowUp::Upkeep(step))
-            }
-        };
+            FollowUp::Upkeep(step) => step.run(yield_hook)?,
+        }
 
         Ok(Flushed { commit, raft_snapshot, follow_up, defragmented })
     }
@@ -204,16 +217,21 @@ impl Flushed {
             commit: self.commit.map(|commit| commit.finish(store)).transpose()?,
             raft_snapshot: self.raft_snapshot,
             upkeep: UpkeepResult::default(),
-            defragmented: None,
+            defragment: DefragmentOutcome::NotRunning,
         };
 
         match self.follow_up {
-            Some(FollowUp::Defragment(defragment)) => {
-                store.finish_defragment(defragment)?;
-                outcome.defragmented = Some(self.defragmented);
+            FollowUp::Defragment(defragment, _) if defragment.is_done() => {
+                store.finish_defragment(*defragment);
+                outcome.defragment = DefragmentOutcome::Ended(Ok(()));
             }
-            Some(FollowUp::Upkeep(step)) => outcome.upkeep = step.finish(store),
-            None => {}
+            FollowUp::Defragment(defragment, _) if self.defragmented.is_ok() => {
+                outcome.defragment = DefragmentOutcome::Unfinished(defragment);
+            }
+            FollowUp::Defragment(..) => {
+                outcome.defragment = DefragmentOutcome::Ended(self.defragmented);
+            }
+            FollowUp::Upkeep(step) => outcome.upkeep = step.finish(store),
         }
         Ok(outcome)
     }

@@ -511,3 +511,52 @@ fn pipelined_member_flushes_although_every_step_has_a_write() {
     }
     assert_eq!(driver.jobs.len(), 1);
 }
+
+/// The writes during this defragmentation are several times the limit on unflushed changes.
+#[test]
+fn defragmentation_accepts_writes_and_compactions_between_its_steps() {
+    const VALUE_BYTES: usize = 4000;
+    let disk = disk();
+    let mut config = boot(disk.clone(), Tuning::default());
+    config.member.flush_bytes = VALUE_BYTES;
+    config.member.max_unwritten_bytes = 10 * VALUE_BYTES;
+    let mut driver = leader(config.clone());
+
+    let write = |driver: &mut Driver| {
+        driver.submit("put", put(VALUE_BYTES));
+        driver.take_response("put").unwrap().unwrap();
+    };
+    for _ in 0..200 {
+        write(&mut driver);
+        driver.finish_jobs();
+    }
+
+    driver.submit("defrag", Request::Defragment(pb::DefragmentRequest {}));
+    let mut steps = 0;
+    while driver.member.is_defragmenting() {
+        steps += 1;
+        assert!(steps < 100, "the copy must gain on the writes");
+
+        if steps == 5 {
+            let compaction = pb::CompactionRequest { revision: 100, physical: true };
+            driver.submit("compact", Request::Compact(compaction));
+        }
+        for _ in 0..4 {
+            write(&mut driver);
+        }
+        driver.advance(1);
+        driver.finish_job();
+    }
+
+    assert!(steps > 10, "{steps} steps");
+    driver.take_response("compact").unwrap().unwrap();
+    driver.take_response("defrag").unwrap().unwrap();
+
+    // The new file has the same records as the member's memory.
+    driver.finish_jobs();
+    let digest = driver.member.applied().digests().pop_last();
+    driver.stop();
+    let path = member::Layout::new(&config.data_dir, None).db;
+    let mut reopened = store::Store::open(disk, &path, store::Options::default()).unwrap();
+    assert_eq!(reopened.publish().0.digests().pop_last(), digest);
+}

@@ -141,7 +141,7 @@ fn work_until_crash(world: &mut World) -> Result<(), store::Error> {
         if round == 5 {
             let mut job = world.store.defragment();
             job.run(&|_| ())?;
-            world.store.finish_defragment(job)?;
+            world.store.finish_defragment(job);
         }
     }
     Ok(())

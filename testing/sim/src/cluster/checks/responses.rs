@@ -26,7 +26,9 @@ fn may_fail(kind: &CallKind, e: &api::Error, faulty: bool) -> bool {
             faulty
         }
         // Defragmentation failed to write the new file, and the old file remains in use.
-        (CallKind::Defragment, E::Other(text)) => faulty && text.starts_with("backend: "),
+        (CallKind::Defragment, E::Other(text)) => {
+            faulty && (text.starts_with("backend: ") || text.starts_with("defragment: no space"))
+        }
         (CallKind::MoveLeader, E::BadLeaderTransferee) => true,
         (CallKind::MoveLeader, e) => {
             e.to_string() == "etcdserver: request timed out, leader transfer took too long"
