@@ -98,6 +98,9 @@ pub struct Tuning {
     /// entries, because a restart loads all entries since the last one. It has no flag; tests lower
     /// it.
     pub snapshot_bytes: u64,
+    /// Memory limit for the raft log, in bytes. Only applied entries are dropped to meet it. Go
+    /// etcd has no such limit, so 5000 entries of 1 MiB use 5 GiB.
+    pub max_log_bytes: usize,
     /// Period over which the database's growth is measured. It has no flag; simulations lower it.
     pub space_window_ms: u64,
     /// How long the size in use must stay well below the quota before NOSPACE is cleared. It has no
@@ -133,6 +136,7 @@ impl Default for Tuning {
         Tuning {
             batch_entries: backpressure::BATCH_ENTRIES,
             snapshot_bytes: 256 << 20,
+            max_log_bytes: 256 << 20,
             space_window_ms: 10_000,
             nospace_clear_ms: 10_000,
             reclaim_min_bytes: 1 << 20,

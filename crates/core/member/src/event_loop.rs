@@ -10,8 +10,8 @@ use crate::lifecycle::phase::Phase;
 use crate::repair::Order;
 use crate::status::{DatabaseRequest, PeerStatus};
 use crate::{
-    ApplyDone, ApplyJob, Call, Fatal, FlushDone, FlushJob, ForwardAttempt, Member, Outcome,
-    Principal, Request, Responder, TokenChange, WalSynced, WalTask,
+    ApplyDone, ApplyJob, Call, Fatal, FlushDone, FlushJob, ForwardAttempt, LogReadDone, LogReadJob,
+    Member, Outcome, Principal, Request, Responder, TokenChange, WalSynced, WalTask,
 };
 use api::MemberId;
 use api::raft::Message;
@@ -39,6 +39,8 @@ pub enum Input<T> {
     ApplyDone(Box<ApplyDone>),
     /// An [`Output::Flush`] job finished.
     FlushDone(Box<FlushDone>),
+    /// An [`Output::ReadLog`] job finished.
+    LogRead(Box<LogReadDone>),
     /// An [`Output::Forward`] attempt ended. `result` is `None` if no leader served it.
     Forwarded { id: u64, result: Option<Outcome> },
     /// The server version of each peer, or `None` for one that did not respond.
@@ -98,6 +100,9 @@ pub enum Output<T> {
     Captured { leader_term: Option<api::Term>, deltas: store::capture::PendingDeltas },
     /// Run the job on a background thread and pass the result back as [`Input::FlushDone`].
     Flush(Box<FlushJob>),
+    /// Run the job on a background thread and pass the result back as [`Input::LogRead`]. Each
+    /// follower has at most one.
+    ReadLog(Box<LogReadJob>),
     /// The backend has been flushed. Stream a database snapshot of the latest published `Applied`
     /// to the caller.
     Snapshot { responder: T },
@@ -160,6 +165,7 @@ impl<T: Responder> Member<T> {
                 self.writer.on_job_done(*done);
                 self.complete_job()?;
             }
+            Input::LogRead(done) => self.on_log_read(*done),
             Input::Forwarded { id, result } => {
                 let reply = self.forwarder.complete(self.now_ms, id, result, &self.applied);
                 if let Some(reply) = reply {
@@ -234,6 +240,12 @@ impl<T: Responder> Member<T> {
         } else {
             self.advance()?;
         }
+
+        // Large writes can exceed the limit many times over between two ticks.
+        if self.raft.storage().bytes() > self.config.tuning.max_log_bytes {
+            self.compact_log();
+        }
+        self.start_log_reads();
 
         self.forwarder.poll(self.now_ms, self.raft.leader(), &mut self.out.outputs);
         Ok(())

@@ -40,6 +40,7 @@ pub use fatal::Fatal;
 pub use member::Member;
 
 pub use consensus::apply::{ApplyDone, ApplyJob};
+pub use consensus::catch_up::{LogReadDone, LogReadJob};
 pub use consensus::incoming;
 pub use consensus::install::db_snapshot_name;
 pub use consensus::outgoing_snapshots::{RELEASE_DELAY_MS, RELEASE_ENTRIES};

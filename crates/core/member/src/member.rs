@@ -14,7 +14,7 @@
 //!   check the expiry again.
 
 use crate::config::request_timeout_ms;
-use crate::consensus::{apply, install, leadership, outgoing_snapshots, wal_sync};
+use crate::consensus::{apply, catch_up, install, leadership, outgoing_snapshots, wal_sync};
 use crate::context::context;
 use crate::integrity::{comparison, lineage, snapshot_check};
 use crate::lifecycle::phase::Phase;
@@ -89,6 +89,7 @@ pub struct Member<T> {
     pub(crate) snapshot_check: snapshot_check::SnapshotCheckState,
     pub(crate) deferred_syncs: wal_sync::DeferredSyncs,
     pub(crate) outgoing_snapshots: outgoing_snapshots::OutgoingSnapshots,
+    pub(crate) catch_up: catch_up::CatchUp,
 
     // Metrics, log events and the effects for the runtime to carry out.
     pub(crate) counters: Counters,
@@ -117,7 +118,7 @@ impl<T> Member<T> {
         let can_revoke_leases = self.leader_term.is_some() && self.leases.can_revoke();
         can_revoke_leases
             || self.raft.has_ready()
-            || self.apply.has_work()
+            || (self.apply.has_work() && !self.is_apply_paused())
             || self.backpressure.has_ready(self.now_ms)
     }
 
@@ -170,7 +171,8 @@ impl<T> Member<T> {
         self.tick_versions();
 
         if self.raft_snapshots.tick_purge(self.now_ms) {
-            self.out.wal_tasks.push(WalTask::Purge);
+            let keep_from = self.first_retained_index();
+            self.out.wal_tasks.push(WalTask::Purge { keep_from });
         }
         self.tick_log_compaction();
         self.tick_autocompaction();

@@ -86,6 +86,15 @@ impl Log {
         }
     }
 
+    /// Returns the index of the first entry that is neither compacted nor evicted.
+    pub fn first_resident_index(&self) -> LogIndex {
+        self.first_index().max(self.storage.first_resident_index())
+    }
+
+    pub fn is_evicted(&self, index: LogIndex) -> bool {
+        (self.first_index()..self.first_resident_index()).contains(&index)
+    }
+
     pub fn last_index(&self) -> LogIndex {
         self.unstable.last_index()
     }
@@ -123,7 +132,7 @@ impl Log {
     }
 
     /// Returns the entries in `[low, high)` that fit in `max_bytes`, always including the first
-    /// entry. Returns `None` if `low` has been compacted.
+    /// entry. Returns `None` if `low` has been compacted or evicted.
     pub fn entries(&self, low: LogIndex, high: LogIndex, max_bytes: u64) -> Option<Vec<Entry>> {
         self.entries_and_size(low, high, max_bytes).map(|(entries, _)| entries)
     }
@@ -135,7 +144,7 @@ impl Log {
         high: LogIndex,
         max_bytes: u64,
     ) -> Option<(Vec<Entry>, u64)> {
-        if low < self.first_index() {
+        if low < self.first_resident_index() {
             return None;
         }
 

@@ -441,10 +441,25 @@ impl RawNode {
         self.raft.log.last_index()
     }
 
-    /// Returns all uncompacted entries after `index`, including unstable ones.
+    /// Returns each follower that is ready for [evicted](MemoryStorage::evict) entries, with the
+    /// index of the first one. Pass them to [`RawNode::send_evicted`].
+    pub fn followers_awaiting_evicted(&self) -> impl Iterator<Item = (MemberId, LogIndex)> {
+        let awaiting = self.progress().filter(|(_, progress)| self.raft.awaits_evicted(progress));
+        awaiting.map(|(id, progress)| (id, progress.next))
+    }
+
+    /// Sends evicted `entries` to follower `to` in one message, unless it no longer awaits them.
+    ///
+    /// # Panics
+    /// Panics if the indexes or terms of the entries differ from those in the log.
+    pub fn send_evicted(&mut self, to: MemberId, entries: Vec<Entry>) {
+        self.raft.send_evicted(to, entries);
+    }
+
+    /// Returns all resident entries after `index`, including unstable ones.
     pub fn entries_after(&self, index: LogIndex) -> Vec<Entry> {
         let log = &self.raft.log;
-        let low = log.first_index().max(index.saturating_add(1));
+        let low = log.first_resident_index().max(index.saturating_add(1));
         let high = log.last_index() + 1;
 
         log.entries(low, high, u64::MAX).expect("the range is not compacted")

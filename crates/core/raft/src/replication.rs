@@ -4,9 +4,9 @@
 use crate::config::Role;
 use crate::log::payload_size;
 use crate::logging::emit;
-use crate::progress::ProgressState;
+use crate::progress::{Progress, ProgressState};
 use crate::state::Raft;
-use api::raft::{Message, MessageType};
+use api::raft::{Entry, Message, MessageType};
 use api::{LogIndex, MemberId, Term};
 
 impl Raft {
@@ -36,10 +36,11 @@ impl Raft {
         let Some(log_term) = self.log.term(next - 1) else { return self.maybe_send_snapshot(to) };
 
         // When the inflight window is full, send only an empty message. Its response restarts
-        // replication if all earlier messages were lost.
+        // replication if all earlier messages were lost. Evicted entries are sent when the
+        // application has read them.
         let is_throttled =
             progress.state == ProgressState::Replicate && progress.inflights.is_full();
-        let entries = if is_throttled {
+        let entries = if is_throttled || self.log.is_evicted(next) {
             Vec::new()
         } else {
             match self.log.entries(next, self.log.last_index() + 1, self.config.max_size_per_msg) {
@@ -51,11 +52,47 @@ impl Raft {
             return false;
         }
 
+        self.send_entries(to, next, log_term, entries);
+        true
+    }
+
+    /// Returns whether the follower's next entry is evicted, and could otherwise be sent now.
+    pub fn awaits_evicted(&self, progress: &Progress) -> bool {
+        self.role == Role::Leader
+            && progress.state == ProgressState::Replicate
+            && !progress.inflights.is_full()
+            && self.log.is_evicted(progress.next)
+    }
+
+    /// See [`crate::RawNode::send_evicted`].
+    pub fn send_evicted(&mut self, to: MemberId, entries: Vec<Entry>) {
+        let Some(progress) = self.tracker.progress.get(&to) else { return };
+        let next = progress.next;
+        if !self.awaits_evicted(progress) || entries.first().is_none_or(|e| e.index != next) {
+            return;
+        }
+
+        for (entry, index) in entries.iter().zip(next.onward()) {
+            assert_eq!(entry.index, index, "the entries must be contiguous");
+            assert_eq!(Some(entry.term), self.log.term(index), "entry {index} is not in the log");
+        }
+
+        let log_term = self.log.term(next - 1).expect("evicted entries keep their terms");
+        self.send_entries(to, next, log_term, entries);
+    }
+
+    /// Sends a `MsgApp` with the entries from index `next`, which follow one of `log_term`.
+    fn send_entries(&mut self, to: MemberId, next: LogIndex, log_term: Term, entries: Vec<Entry>) {
         let commit = self.log.committed;
         let bytes = payload_size(&entries);
         if let Some(progress) = self.tracker.progress.get_mut(&to) {
             progress.sent_entries(entries.len() as u64, bytes);
             progress.sent_commit = commit;
+
+            // This probe has no entries, but must not be repeated for each proposal either.
+            if progress.state == ProgressState::Probe && self.log.is_evicted(next) {
+                progress.paused = true;
+            }
         }
 
         self.send(Message {
@@ -67,7 +104,6 @@ impl Raft {
             commit,
             ..Message::default()
         });
-        true
     }
 
     /// Sends a raft snapshot if the follower was recently active and the snapshot covers all

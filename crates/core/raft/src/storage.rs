@@ -1,19 +1,24 @@
 //! An in-memory copy of the durable part of the raft log.
 
 use api::raft::{ConfState, Entry, HardState, Snapshot};
-use api::{LogIndex, Term};
+use api::{LogIndex, LogPosition, Term};
 use std::collections::VecDeque;
 
 /// Holds the durable log entries, the latest raft snapshot, and the hard state loaded at startup.
 ///
 /// Entries are contiguous and start right after `base`, which is the last compacted entry or the
-/// snapshot from which the log starts.
+/// snapshot from which the log starts. The oldest ones may be [evicted](MemoryStorage::evict).
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStorage {
     hard_state: HardState,
     snapshot: Snapshot,
     /// Term and index of the entry that precedes the first stored entry.
     base: (Term, LogIndex),
+    /// The last evicted entry, if the log has any. All evicted entries have its term.
+    last_evicted: Option<LogPosition>,
+    /// Approximate size of the evicted entries, in bytes.
+    evicted_bytes: u64,
+    /// The entries that follow the evicted ones.
     entries: VecDeque<Entry>,
     /// Memory used by the entries, in bytes.
     bytes: usize,
@@ -39,6 +44,8 @@ impl MemoryStorage {
     pub fn apply_snapshot(&mut self, snapshot: Snapshot) {
         self.base = (snapshot.metadata.term, snapshot.metadata.index);
         self.snapshot = snapshot;
+        self.last_evicted = None;
+        self.evicted_bytes = 0;
         self.entries.clear();
         self.bytes = 0;
     }
@@ -82,10 +89,24 @@ impl MemoryStorage {
         base_index + 1
     }
 
+    /// Returns the index of the first entry that is neither compacted nor evicted.
+    pub fn first_resident_index(&self) -> LogIndex {
+        self.last_evicted.map_or(self.first_index(), |last| last.index + 1)
+    }
+
+    /// Returns the last evicted entry, if the log has any. All evicted entries have its term.
+    pub fn last_evicted(&self) -> Option<LogPosition> {
+        self.last_evicted
+    }
+
+    /// Returns the approximate size of the evicted entries, in bytes.
+    pub fn evicted_bytes(&self) -> u64 {
+        self.evicted_bytes
+    }
+
     /// Returns the index of the last entry, or `first_index() - 1` if the log is empty.
     pub fn last_index(&self) -> LogIndex {
-        let (_, base_index) = self.base;
-        base_index + self.entries.len() as u64
+        self.first_resident_index() - 1 + self.entries.len() as u64
     }
 
     /// Returns the term at `index`, or `None` if it is outside the log.
@@ -95,7 +116,13 @@ impl MemoryStorage {
             return Some(base_term);
         }
 
-        let offset = index.offset_from(self.first_index())?;
+        if let Some(last) = self.last_evicted
+            && (base_index..=last.index).contains(&index)
+        {
+            return Some(last.term);
+        }
+
+        let offset = index.offset_from(self.first_resident_index())?;
         self.entries.get(offset as usize).map(|e| e.term)
     }
 
@@ -108,7 +135,7 @@ impl MemoryStorage {
     }
 
     pub(crate) fn extend(&mut self, entries: impl Iterator<Item = Entry>) {
-        let first_index = self.first_index();
+        let first_index = self.first_resident_index();
         let mut entries = entries.skip_while(|e| e.index < first_index).peekable();
         let Some(first) = entries.peek().map(|e| e.index) else { return };
         assert!(first <= self.last_index() + 1, "entries before {first} are missing");
@@ -126,18 +153,19 @@ impl MemoryStorage {
         self.bytes
     }
 
-    /// Iterates over the stored entries within `[low, high)`.
+    /// Iterates over the resident entries within `[low, high)`.
     pub(crate) fn range(&self, low: LogIndex, high: LogIndex) -> impl Iterator<Item = &Entry> {
-        let offset_of =
-            |index: LogIndex| (index.ahead_of(self.first_index()) as usize).min(self.entries.len());
+        let offset_of = |index: LogIndex| {
+            (index.ahead_of(self.first_resident_index()) as usize).min(self.entries.len())
+        };
 
         let start = offset_of(low);
         let end = offset_of(high).max(start);
         self.entries.range(start..end)
     }
 
-    /// Returns the entries in `[low, high)` that fit in `max_bytes`, always including the first
-    /// entry.
+    /// Returns the resident entries in `[low, high)` that fit in `max_bytes`, always including the
+    /// first one.
     pub fn entries(&self, low: LogIndex, high: LogIndex, max_bytes: u64) -> Vec<Entry> {
         let mut bytes = 0;
         let mut found = Vec::new();
@@ -158,7 +186,10 @@ impl MemoryStorage {
         let required_index = index.saturating_sub(keep);
         let max_index = index.min(self.last_index());
 
-        loop {
+        let needs_memory = self.bytes > keep_bytes;
+        self.discard_evicted(if needs_memory { max_index } else { required_index });
+
+        while self.last_evicted.is_none() {
             let (_, base_index) = self.base;
             let should_discard = base_index < required_index || self.bytes > keep_bytes;
             if base_index >= max_index || !should_discard {
@@ -168,6 +199,58 @@ impl MemoryStorage {
             let Some(entry) = self.entries.pop_front() else { break };
             self.bytes -= memory_size(&entry);
             self.base = (entry.term, entry.index);
+        }
+    }
+
+    /// Drops entries up to `index` from memory while the log uses more than `keep_bytes`. `index`
+    /// must have been applied.
+    ///
+    /// Entries of `term` remain part of the log, and the application must read them from its own
+    /// storage when a follower [awaits them](crate::RawNode::followers_awaiting_evicted). Entries
+    /// of other terms are discarded.
+    pub fn evict(&mut self, index: LogIndex, term: Term, keep_bytes: usize) {
+        while self.bytes > keep_bytes
+            && let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= index)
+        {
+            self.bytes -= memory_size(&entry);
+
+            if self.last_evicted.is_some_and(|last| last.term != entry.term) {
+                self.discard_evicted(entry.index);
+            }
+            self.last_evicted = Some(LogPosition { term: entry.term, index: entry.index });
+            self.evicted_bytes += memory_size(&entry) as u64;
+
+            if entry.term != term {
+                self.discard_evicted(entry.index);
+            }
+        }
+    }
+
+    /// Discards the oldest evicted entries, so that about `max_bytes` of them remain.
+    pub fn limit_evicted(&mut self, max_bytes: u64) {
+        let Some(last) = self.last_evicted else { return };
+        let (_, base_index) = self.base;
+
+        let entry_bytes = self.evicted_bytes / (last.index - base_index);
+        self.discard_evicted(last.index.saturating_sub(max_bytes / entry_bytes.max(1)));
+    }
+
+    /// Discards the evicted entries up to `index`.
+    fn discard_evicted(&mut self, index: LogIndex) {
+        let Some(last) = self.last_evicted else { return };
+        let (_, base_index) = self.base;
+        if index <= base_index {
+            return;
+        }
+
+        // The sizes of single entries are not kept, so assume that they are equal.
+        let entry_bytes = self.evicted_bytes / (last.index - base_index);
+        self.evicted_bytes -= entry_bytes * (index.min(last.index) - base_index);
+
+        self.base = (last.term, index.min(last.index));
+        if index >= last.index {
+            self.last_evicted = None;
+            self.evicted_bytes = 0;
         }
     }
 }

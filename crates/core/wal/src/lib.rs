@@ -23,6 +23,7 @@
 mod durability;
 mod error;
 mod inspect;
+mod lookup;
 mod record;
 mod replay;
 mod salvage;
@@ -34,6 +35,7 @@ mod writer;
 pub use durability::Loss;
 pub use error::WalError;
 pub use inspect::{InspectedRecord, RecordContent, WalEnd, inspect};
+pub use lookup::{Bookmark, Found, Lookup};
 pub use replay::{Replay, exists, read_between, valid_snapshots};
 pub use salvage::{Salvage, salvage};
 pub use scrub::{ScrubCursor, ScrubOutcome, scrub};

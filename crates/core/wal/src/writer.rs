@@ -370,6 +370,13 @@ impl Wal {
         Ok(())
     }
 
+    /// Returns how many of the newest segments hold the entries from `index` on.
+    pub fn segments_from(&self, index: LogIndex) -> Result<usize, WalError> {
+        let names = segment::list(self.disk.as_ref(), &self.dir)?;
+        let first = names.iter().rposition(|name| name.index <= index).unwrap_or(0);
+        Ok(names.len() - first)
+    }
+
     /// Deletes the oldest unlocked segments until at most `max` remain. A `max` of 0 keeps all.
     pub fn purge(&mut self, max: usize) -> Result<(), WalError> {
         self.check_not_poisoned()?;

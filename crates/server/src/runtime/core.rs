@@ -331,6 +331,12 @@ impl Core {
                         self.shared.lifecycle.fail(Fatal::Internal(reason.into()));
                     }
                 }
+                Output::ReadLog(job) => {
+                    let inbox = self.inbox_sender.clone();
+                    self.readers.read_urgently(move || {
+                        let _ = inbox.send(Input::LogRead(Box::new(job.run())).into());
+                    });
+                }
                 Output::Serving => self.on_serving(),
                 Output::Note(text) => info!("{text}"),
                 Output::RaftLog(line) => super::events::raft(&line),

@@ -505,7 +505,7 @@ impl Runner {
         for &value in others {
             let sender = sender.clone();
             let applied = applied.clone();
-            self.readers.read_record(move || {
+            self.readers.read_urgently(move || {
                 let _ = sender.send((value, value.read(&applied)));
             });
         }

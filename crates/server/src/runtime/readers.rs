@@ -211,9 +211,9 @@ impl Readers {
         done
     }
 
-    /// Runs `read`, which reads one record for a watch hub. The hub waits for it, so it bypasses
-    /// the queue limit.
-    pub fn read_record(&self, read: impl FnOnce() + Send + 'static) {
+    /// Runs a short read for which a watch hub or a follower waits. Their number is bounded, so it
+    /// bypasses the queue limit.
+    pub fn read_urgently(&self, read: impl FnOnce() + Send + 'static) {
         let job = Job::Step(Box::new(|_| read()));
         self.prefetches.push(Flow::default(), Task::Job(job));
     }

@@ -178,6 +178,8 @@ pub struct Report {
     /// Number of database snapshots that arrived during a defragmentation and were installed after
     /// it.
     pub installed_after_defragmenting: u64,
+    /// Number of times that a leader read entries for a follower from its WAL.
+    pub log_reads: u64,
     /// Number of database snapshots that arrived before the previous one was installed.
     pub overlapping_db_snapshots: u64,
     /// Number of transactions that returned an error when applied.
@@ -370,6 +372,7 @@ impl Report {
                 "database snapshots installed after a defragmentation",
                 self.installed_after_defragmenting,
             ),
+            ("WAL reads for followers", self.log_reads),
             ("database snapshots received with an install pending", self.overlapping_db_snapshots),
             ("defragmentations", self.defragmented),
             ("defragmentations, interrupted by a crash", self.crashes_in_defrag),

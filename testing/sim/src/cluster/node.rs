@@ -342,6 +342,7 @@ impl Node {
                 compare_interval_ms: 1000,
                 is_peer_port_restricted: true,
                 pipelines_alone: plan.pipelines_alone,
+                max_log_bytes: plan.log_bytes,
                 stall_bytes,
                 stall_entries,
                 snapshot_bytes: 64 << 10,

@@ -150,6 +150,8 @@ pub struct Plan {
     pub backups: bool,
     /// Whether a member without peers applies on its apply thread.
     pub pipelines_alone: bool,
+    /// Memory of the raft log, in bytes, beyond which a leader replicates from its WAL.
+    pub log_bytes: usize,
 }
 
 impl Plan {
@@ -222,11 +224,13 @@ impl Plan {
             self_healing: false,
             backups: false,
             pipelines_alone: false,
+            log_bytes: usize::MAX,
         };
 
         plan.draw_newer_options(&mut extra_rng);
         plan.draw_autopilot(&mut extra_rng);
         plan.pipelines_alone = extra_rng.one_in(2);
+        plan.log_bytes = *extra_rng.pick(&[usize::MAX, usize::MAX, 1 << 10, 8 << 10]);
         plan
     }
 

@@ -40,6 +40,8 @@ pub enum Event {
     /// A `Member::step` ends in simulated time, and its messages, WAL tasks and responses are
     /// released.
     StepDone(u64, u64, Box<Effects>),
+    /// A leader reads entries for a follower from its WAL.
+    ReadLog(u64, u64, Box<member::LogReadJob>),
     /// The WAL writer completes a sync.
     Synced(u64, u64),
     /// The flush thread runs its pending backend job.
@@ -272,10 +274,16 @@ impl World {
             }
             Event::Watch(id, incarnation) if self.is_running(id, incarnation) => self.watch(id),
             Event::Apply(id, incarnation) if self.is_running(id, incarnation) => self.run_apply(id),
+            Event::ReadLog(id, incarnation, job) if self.is_running(id, incarnation) => {
+                self.report.log_reads += 1;
+                self.enqueue(id, Input::LogRead(Box::new(job.run())));
+                Ok(())
+            }
 
             // The process for which the event was scheduled has exited.
             Event::Wake(..)
             | Event::Apply(..)
+            | Event::ReadLog(..)
             | Event::StepDone(..)
             | Event::Synced(..)
             | Event::Flush(..)
@@ -768,6 +776,10 @@ impl World {
                 Ok(())
             }
             Output::Apply(job) => self.begin_apply(id, job),
+            Output::ReadLog(job) => {
+                self.begin_log_read(id, job);
+                Ok(())
+            }
             Output::Tokens(change) => {
                 self.process(id).tokens.apply(change);
                 Ok(())
@@ -976,6 +988,12 @@ impl World {
         let duration = self.rng.below(if is_slow { self.plan.slow_apply_us } else { 200 });
         self.queue.schedule(duration, Event::Apply(id, self.nodes[&id].incarnation));
         Ok(())
+    }
+
+    fn begin_log_read(&mut self, id: u64, job: Box<member::LogReadJob>) {
+        let (_, max_us) = self.plan.sync_us;
+        let duration = self.rng.below(max_us);
+        self.queue.schedule(duration, Event::ReadLog(id, self.nodes[&id].incarnation, job));
     }
 
     fn run_apply(&mut self, id: u64) -> Result<(), String> {

@@ -189,6 +189,7 @@ impl World {
             | Output::Forward(_)
             | Output::Captured { .. }
             | Output::Apply(_)
+            | Output::ReadLog(_)
             | Output::FetchVersions
             | Output::FetchStatuses
             | Output::SendSnapshot { .. }

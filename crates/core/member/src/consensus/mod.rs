@@ -1,6 +1,7 @@
 //! Drives raft: messages, the `Ready` loop, apply, and the database snapshots that replace a log.
 
 pub mod apply;
+pub mod catch_up;
 pub mod incoming;
 pub mod install;
 pub mod leadership;

@@ -3,8 +3,8 @@
 //!
 //! The leader turns raft's `MsgSnap` into a *merged* snapshot (etcd `snapshot_merge.go`): a copy of
 //! the backend right after a flush, plus a raft snapshot with its index, term and membership. The
-//! in-memory raft log is not compacted until the follower has caught up, because the follower needs
-//! the subsequent entries.
+//! follower then needs all subsequent entries, so the raft log is retained until it has caught up.
+//! Entries that do not fit in memory are [read from the WAL](super::catch_up).
 
 use crate::{Member, Output};
 use api::raft::{Message, Snapshot, SnapshotMetadata};
@@ -20,16 +20,16 @@ pub const RELEASE_DELAY_MS: u64 = 30_000;
 /// Number of applied entries between compactions of the in-memory raft log (etcd
 /// `memorySnapshotCount`).
 pub const RELEASE_ENTRIES: u64 = 100;
-/// Memory limit for applied entries in the raft log, in bytes. Go etcd has no such limit, so 5000
-/// entries of 1 MiB use 5 GiB.
-const MAX_LOG_BYTES: usize = 256 << 20;
+/// Bytes of evicted entries that stay in the raft log without being retained. The default
+/// `--max-wals` keeps at least that many.
+const EVICTED_BYTES_MAX: u64 = 256_000_000;
 
-/// Returns the memory limit for the raft log, in bytes, while it is retained for a follower that is
-/// receiving a database snapshot of `db_bytes`. Beyond it the follower needs another snapshot,
-/// which is better than the leader running out of memory. The limit grows with the database, so
-/// that a transfer succeeds if it is eight times as fast as the writes.
-fn max_retained_log_bytes(db_bytes: i64) -> usize {
-    usize::try_from(db_bytes / 8).unwrap_or(0).max(1 << 30)
+/// Returns how many bytes of the WAL are retained for a follower that receives a database snapshot
+/// of `db_bytes`. A transfer that is faster than the writes ends before they have added `db_bytes`.
+/// The follower then reads the database up to twice, to compare and to install it. One that falls
+/// further behind is slower than the writes.
+fn max_retained_log_bytes(db_bytes: i64) -> u64 {
+    db_bytes.unsigned_abs().saturating_mul(4).max(1 << 30)
 }
 
 /// Tracks the database snapshots that are being sent to peers.
@@ -49,6 +49,8 @@ pub struct OutgoingSnapshots {
 #[derive(Debug)]
 struct SentSnapshot {
     index: LogIndex,
+    /// The last entry that the peer has acknowledged, or 0 until it has reached `index`.
+    acknowledged: LogIndex,
     /// Time until which the raft log is retained for the peer; `None` during the transfer.
     until_ms: Option<u64>,
 }
@@ -77,10 +79,13 @@ impl OutgoingSnapshots {
         }
     }
 
-    /// Returns whether the raft log must be retained so that a follower can continue after its
-    /// snapshot. This starts as soon as raft requests the snapshot.
-    fn must_retain_log(&self) -> bool {
-        self.has_requests() || !self.flushing.is_empty() || !self.sent.is_empty()
+    /// Returns the index after which the raft log must be retained, so that followers can continue
+    /// after their snapshots. This starts as soon as raft requests a snapshot.
+    fn retained_after(&self) -> Option<LogIndex> {
+        if self.has_requests() || !self.flushing.is_empty() {
+            return Some(LogIndex(0));
+        }
+        self.sent.values().map(|sent| sent.acknowledged).min()
     }
 
     /// Drops the snapshot requests that were not made in the current leader term.
@@ -119,7 +124,8 @@ impl<T> Member<T> {
             let flushed = self.applied.db_snapshot_point().position;
             assert_eq!(index.0, flushed, "a raft snapshot must describe the flushed database");
 
-            self.outgoing_snapshots.sent.insert(message.to, SentSnapshot { index, until_ms: None });
+            let sent = SentSnapshot { index, acknowledged: LogIndex(0), until_ms: None };
+            self.outgoing_snapshots.sent.insert(message.to, sent);
             self.out.push(Output::SendSnapshot { message, applied: self.applied.clone() });
         }
     }
@@ -149,16 +155,21 @@ impl<T> Member<T> {
         let now_ms = self.now_ms;
         let retain_until_ms = now_ms + self.config.release_delay_ms;
         let last = self.raft.last_index();
+        let first_resident = self.raft.storage().first_resident_index();
 
         // Only the leader knows the followers' progress.
         if self.leader_term.is_some() {
             for (peer, progress) in self.raft.progress() {
                 let Some(sent) = self.outgoing_snapshots.sent.get_mut(&peer) else { continue };
+                if progress.match_index >= sent.index {
+                    sent.acknowledged = progress.match_index;
+                }
 
                 // A follower has caught up only when it is also within `catchup_entries` of the end
                 // of the log. Passing the snapshot index is not enough, because a follower that is
                 // still installing stops appending entries at its memory limit.
                 let is_caught_up = progress.match_index >= sent.index
+                    && progress.match_index + 1 >= first_resident
                     && progress.match_index.saturating_add(self.config.catchup_entries) >= last;
                 if is_caught_up {
                     sent.until_ms = Some(now_ms);
@@ -173,16 +184,30 @@ impl<T> Member<T> {
             .retain(|_, sent| sent.until_ms.is_none_or(|until_ms| until_ms > now_ms));
     }
 
-    /// Compacts the in-memory raft log, unless a follower needs it after a snapshot. Applied
-    /// entries are kept only for followers; one that needs compacted entries gets a database
-    /// snapshot instead.
+    /// Returns the first entry that is retained for a follower with a snapshot, if there is one.
+    /// Retention ends when it has taken as much disk space as the WAL has left.
+    pub(crate) fn first_retained_index(&self) -> Option<LogIndex> {
+        let retained_after = self.outgoing_snapshots.retained_after()?;
+        let storage = self.raft.storage();
+
+        let max_bytes = max_retained_log_bytes(self.apply.status().size);
+        let fits = storage.evicted_bytes() <= max_bytes.min(self.space.wal_free_bytes());
+        fits.then(|| storage.first_index().max(retained_after + 1))
+    }
+
     pub(crate) fn tick_log_compaction(&mut self) {
         self.prune_sent_snapshots();
+        self.compact_log();
+    }
 
+    /// Compacts the raft log, except for what a follower needs after a snapshot. Applied entries
+    /// are kept only for followers; one that needs compacted entries gets a database snapshot
+    /// instead.
+    pub(crate) fn compact_log(&mut self) {
         let storage = self.raft.storage();
-        let is_retained = self.outgoing_snapshots.must_retain_log()
-            && storage.bytes() <= max_retained_log_bytes(self.apply.status().size);
-        if is_retained {
+        let max_bytes = self.config.tuning.max_log_bytes;
+        let first_retained = self.first_retained_index();
+        if first_retained.is_some() && storage.bytes() <= max_bytes {
             return;
         }
 
@@ -197,8 +222,7 @@ impl<T> Member<T> {
         let last_v2_index = self.versions.last_v2_index;
         let has_v2_entries = (storage.first_index()..index).contains(&last_v2_index);
         let due_index = storage.snapshot().metadata.index + self.config.release_entries;
-        let should_compact =
-            index >= due_index || storage.bytes() > MAX_LOG_BYTES || has_v2_entries;
+        let should_compact = index >= due_index || storage.bytes() > max_bytes || has_v2_entries;
         if !should_compact {
             return;
         }
@@ -206,10 +230,25 @@ impl<T> Member<T> {
 
         let metadata =
             SnapshotMetadata { index, term, conf_state: self.applied.conf_state().clone() };
-        let kept_entries = self.config.catchup_entries.min(index.ahead_of(last_v2_index));
+        let catchup_entries = self.config.catchup_entries.min(index.ahead_of(last_v2_index));
+        let retained_entries = first_retained.map_or(0, |first| (index + 1).ahead_of(first));
+        let kept_entries = catchup_entries.max(retained_entries);
 
         let storage = self.raft.storage_mut();
         storage.set_snapshot(Snapshot { data: Bytes::new(), metadata });
-        storage.compact(index, kept_entries, MAX_LOG_BYTES);
+
+        // A leader can find only its own entries in the WAL. After `--force-new-cluster`, two older
+        // entries there may have the same term and index.
+        match self.leader_term {
+            Some(term) => {
+                storage.compact(index, kept_entries, usize::MAX);
+                storage.evict(index, term, max_bytes);
+            }
+            None => storage.compact(index, kept_entries, max_bytes),
+        }
+
+        if first_retained.is_none() {
+            storage.limit_evicted(EVICTED_BYTES_MAX);
+        }
     }
 }

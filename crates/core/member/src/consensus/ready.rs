@@ -7,6 +7,7 @@
 
 use super::apply::{AppliedBatch, ApplyDone, ApplyJob, Publication};
 use crate::context::context;
+use crate::lifecycle::phase::Phase;
 use crate::reads::read_index::PendingRead;
 use crate::storage::wal_writer;
 use crate::{Fatal, Member, Output, Request, TokenChange, WalTask, WalWriter};
@@ -196,7 +197,18 @@ impl<T> Member<T> {
 
     /// Lends the store to a job that applies the next committed entries, if there are any.
     pub(crate) fn start_apply(&mut self) -> Option<ApplyJob> {
+        if self.is_apply_paused() {
+            return None;
+        }
         self.apply.start_job(self.proposals.id_range(), &self.config.tuning)
+    }
+
+    /// Returns whether apply waits for the running flush to free memory. No flush runs during WAL
+    /// replay.
+    pub(crate) fn is_apply_paused(&self) -> bool {
+        self.writer.is_busy()
+            && self.phase != Phase::Booted
+            && self.apply.needs_flush(self.config.max_unwritten_bytes)
     }
 
     /// Publishes the state that an apply job produced, and responds to its clients.

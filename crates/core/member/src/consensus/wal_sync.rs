@@ -108,7 +108,7 @@ impl<T> Member<T> {
     fn on_snapshot_recorded(&mut self, index: LogIndex) {
         self.raft_snapshots.on_recorded(index);
         if self.space.is_low() {
-            self.out.wal_tasks.push(WalTask::Purge);
+            self.out.wal_tasks.push(WalTask::Purge { keep_from: None });
         }
 
         tracing::info!(snapshot_index = index.0, "saved snapshot to disk");

@@ -839,6 +839,8 @@ fn assemble<T>(
         applied: snapshot.index,
         committed,
         max_size_per_msg: 1 << 20,
+        // Entries stay in memory while they are in flight, even if the log has evicted them.
+        max_inflight_bytes: (config.tuning.max_log_bytes as u64 / 2).max(1 << 20),
         seed: config.seed,
         pre_vote: config.pre_vote,
         fence_proposals: !failpoint::mutant!("proposalNotFenced"),
@@ -891,6 +893,7 @@ fn assemble<T>(
         snapshot_check: Default::default(),
         deferred_syncs: Default::default(),
         outgoing_snapshots: Default::default(),
+        catch_up: Default::default(),
         counters: Default::default(),
         events: Default::default(),
         out: Effects {

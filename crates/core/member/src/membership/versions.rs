@@ -408,7 +408,7 @@ fn decide_cluster_version(cx: Context, lowest: Option<Version>) -> Option<Versio
 fn min_wal_version(cx: Context, snapshot_index: LogIndex) -> Version {
     let storage = cx.raft.storage();
     let from = snapshot_index + 1;
-    if storage.first_index() > from {
+    if storage.first_resident_index() > from {
         return own_version();
     }
 

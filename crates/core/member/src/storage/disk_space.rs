@@ -66,6 +66,11 @@ impl DiskSpace {
         was_short || !self.has_space()
     }
 
+    /// Returns the number of bytes that fit in the WAL, as of the last sync.
+    pub fn wal_free_bytes(&self) -> u64 {
+        self.wal_free_bytes
+    }
+
     pub fn is_wal_full(&self) -> bool {
         !self.wal_has_space
     }

@@ -41,8 +41,9 @@ pub enum WalTask {
     SyncAll,
     /// Records a durable `.snap` file in the WAL and releases the older segments.
     Snapshot(WalSnapshot),
-    /// Deletes released WAL segments and preallocates the next one, off the hot path.
-    Purge,
+    /// Deletes released WAL segments and preallocates the next one, off the hot path. Those with
+    /// the entries from `keep_from` on are kept for a follower, unless the disk is nearly full.
+    Purge { keep_from: Option<LogIndex> },
     /// Checks whether the disk has free space again.
     CheckSpace,
     /// Replaces the provenance file. On a full disk, later tasks try again.
@@ -144,7 +145,7 @@ impl WalWriter {
             WalTask::Append(message) => self.append(message),
             WalTask::SyncAll => self.sync_all(),
             WalTask::Snapshot(snapshot) => self.record_snapshot(&snapshot),
-            WalTask::Purge => self.purge_and_preallocate(),
+            WalTask::Purge { keep_from } => self.purge_and_preallocate(keep_from),
             WalTask::CheckSpace => Ok(()),
             WalTask::Provenance(provenance) => {
                 self.unsaved_provenance = Some(provenance);
@@ -333,12 +334,18 @@ impl WalWriter {
         Ok(())
     }
 
-    fn purge_and_preallocate(&mut self) -> Result<(), Fatal> {
-        self.wal.purge(self.max_wals)?;
+    fn purge_and_preallocate(&mut self, keep_from: Option<LogIndex>) -> Result<(), Fatal> {
+        let kept = match keep_from {
+            Some(index) if self.max_wals > 0 => self.max_wals.max(self.wal.segments_from(index)?),
+            _ => self.max_wals,
+        };
+        self.wal.purge(kept)?;
 
         // If the disk is nearly full, delete the segments that only `--max-wals` retains. If
         // preallocation still fails, the WAL keeps working until the current segment is full.
-        let is_low = self.wal.free_disk_bytes() < LOW_SPACE_SEGMENTS * self.wal.segment_bytes();
+        self.free_disk_bytes = self.wal.free_disk_bytes();
+        self.appended_since_check = 0;
+        let is_low = self.free_disk_bytes < LOW_SPACE_SEGMENTS * self.wal.segment_bytes();
         if self.max_wals > 0 {
             let is_full = is_low || self.prepare_next().is_err();
             if is_full {

@@ -310,6 +310,7 @@ impl Cluster {
             }
             Output::Apply(job) => node.apply_job = Some(job),
             Output::Flush(job) => node.jobs.push_back(*job),
+            Output::ReadLog(job) => self.handle(id, Input::LogRead(Box::new(job.run()))),
             Output::Forward(attempt) => node.forwards.push(attempt),
             Output::Removed => node.removed = true,
             Output::Tokens(member::TokenChange::AllInvalidated) => {

@@ -153,6 +153,90 @@ fn follower_catches_up_from_log_after_slow_snapshot() {
     );
 }
 
+/// Sends member 3 a database snapshot, which is still in flight after the leader has written many
+/// times what its memory and `--max-wals` hold. Returns the leader.
+fn outgrow_memory_during_transfer() -> (Cluster, u64) {
+    const LOG_BYTES: usize = 16 << 10;
+    let tuning = member::Tuning { max_log_bytes: LOG_BYTES, ..Default::default() };
+    let mut cluster = Cluster::with_tuning(tuning, 100, &[1, 2, 3]);
+    let leader = make_member_3_lag(&mut cluster);
+
+    for n in 0..5000 {
+        cluster.put(leader, &format!("meanwhile{}", n % 50));
+        cluster.run_flush_job(leader);
+        assert!(cluster.node(leader).member.raft().storage().bytes() <= LOG_BYTES);
+    }
+    cluster.advance(member::PURGE_INTERVAL_MS);
+
+    (cluster, leader)
+}
+
+fn wal_segments(cluster: &mut Cluster, id: u64) -> Vec<std::path::PathBuf> {
+    let mut files = cluster.node(id).disk.list();
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
+    files
+}
+
+fn run_until_settled(cluster: &mut Cluster) {
+    for _ in 0..10 {
+        cluster.run_jobs();
+        cluster.advance(member::PURGE_INTERVAL_MS / 4);
+    }
+}
+
+#[test]
+fn follower_catches_up_from_the_wal_after_a_long_transfer() {
+    let (mut cluster, leader) = outgrow_memory_during_transfer();
+    assert!(wal_segments(&mut cluster, leader).len() > 5);
+
+    run_until_settled(&mut cluster);
+
+    assert_eq!((cluster.snapshots, cluster.hashes().len()), (1, 1));
+    assert!(wal_segments(&mut cluster, leader).len() <= 3, "the retained segments are purged");
+}
+
+/// The follower is within `--snapshot-catchup-entries` when it acknowledges the snapshot, but the
+/// entries are too large for memory.
+#[test]
+fn wal_is_retained_for_a_follower_that_lacks_few_large_entries() {
+    let tuning =
+        member::Tuning { max_log_bytes: 16 << 10, snapshot_bytes: 1, ..Default::default() };
+    let mut cluster = Cluster::with_tuning(tuning, 100, &[]);
+    for id in [1, 2, 3] {
+        // Member 3 accepts few entries until it has installed its snapshot.
+        cluster.max_unwritten_bytes = if id == 3 { 100_000 } else { usize::MAX };
+        cluster.add(id, &[1, 2, 3]);
+    }
+    let leader = make_member_3_lag(&mut cluster);
+
+    for _ in 0..50 {
+        let value = vec![7; 20_000].into();
+        let put = pb::PutRequest { key: "large".into(), value, ..Default::default() };
+        cluster.call(leader, Request::Put(put)).unwrap();
+        cluster.run_flush_job(leader);
+    }
+    cluster.run_jobs();
+    cluster.advance(2 * member::PURGE_INTERVAL_MS);
+
+    for _ in 0..3 {
+        run_until_settled(&mut cluster);
+    }
+    assert_eq!((cluster.snapshots, cluster.hashes().len()), (1, 1));
+}
+
+#[test]
+fn damaged_retained_segment_leads_to_another_snapshot() {
+    let (mut cluster, leader) = outgrow_memory_during_transfer();
+    let segments = wal_segments(&mut cluster, leader);
+    for offset in 20_000..20_100 {
+        assert!(cluster.node(leader).disk.corrupt(&segments[2], offset, 1));
+    }
+
+    run_until_settled(&mut cluster);
+
+    assert_eq!((cluster.snapshots, cluster.hashes().len()), (2, 1));
+}
+
 /// The transport aborts a snapshot transfer to a removed member without reporting a result. The
 /// leader must still stop retaining its raft log for that member.
 #[test]
