@@ -75,6 +75,9 @@ pub struct Config {
     /// known to be lost. etcd-io/raft never sets the term, but honors it. Conf changes are not
     /// affected.
     pub fence_proposals: bool,
+    /// Whether a leader replicates proposals only when the next `Ready` is taken, so that they
+    /// share one message per follower. etcd-io/raft sends one for each proposal.
+    pub batch_appends: bool,
     /// Whether to append a conf change without checking it, even if an earlier one is not yet
     /// applied.
     pub disable_conf_change_validation: bool,
@@ -104,6 +107,7 @@ impl Default for Config {
             step_down_on_removal: false,
             disable_proposal_forwarding: false,
             fence_proposals: false,
+            batch_appends: false,
             disable_conf_change_validation: false,
             log_level: None,
         }

@@ -93,7 +93,9 @@ impl Raft {
             return Err(Error::ProposalDropped);
         }
 
-        self.broadcast_append();
+        if !self.config.batch_appends {
+            self.broadcast_append();
+        }
         Ok(())
     }
 

@@ -241,6 +241,7 @@ impl RawNode {
     /// [advanced](RawNode::advance).
     pub fn ready(&mut self) -> Ready {
         assert!(self.on_advance.is_empty(), "ready() was called again before advance()");
+        self.raft.send_batched_appends();
 
         // Report the soft state and the hard state only if they changed.
         let soft_state = self.raft.soft_state();

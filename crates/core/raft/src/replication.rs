@@ -17,6 +17,18 @@ impl Raft {
         }
     }
 
+    /// Sends the entries that [`crate::Config::batch_appends`] has held back.
+    pub fn send_batched_appends(&mut self) {
+        let has_batch = self.config.batch_appends && self.log.unstable.has_next_entries();
+        if !has_batch || self.role != Role::Leader {
+            return;
+        }
+
+        for to in self.tracker.peers(self.id) {
+            while self.maybe_send_append(to, false) {}
+        }
+    }
+
     /// Sends a `MsgApp`, possibly empty, to follower `to` unless replication to it is paused.
     pub fn send_append(&mut self, to: MemberId) {
         self.maybe_send_append(to, true);

@@ -844,6 +844,7 @@ fn assemble<T>(
         seed: config.seed,
         pre_vote: config.pre_vote,
         fence_proposals: !failpoint::mutant!("proposalNotFenced"),
+        batch_appends: true,
         log_level: Some(raft::LogLevel::Info),
         ..raft::Config::default()
     };
