@@ -68,6 +68,7 @@ persistence:
   # Empty selects the default class.
   storageClass: ""
 
+# A member sizes its caches and buffers to fit `limits.memory`, or else the memory of its node.
 resources:
   requests: {cpu: 100m, memory: 512Mi}
 

@@ -39,7 +39,7 @@ impl Stage {
             "peer" | "peer-io" => Stage::Peer,
             "peer-validate" => Stage::Validate,
             "watch-hub" | "watch-sync" => Stage::Watch,
-            "reader" | "range-reader" => Stage::Readers,
+            "reader" | "range-reader" | "prefetch" => Stage::Readers,
             _ => Stage::Other,
         }
     }

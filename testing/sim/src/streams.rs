@@ -376,6 +376,10 @@ impl Streams {
             }
         }
 
+        // In runs with small outboxes, memory is short for two of every sixteen seconds.
+        let is_short = now_ms / 2000 % 8 == 3 && self.withheld > 0;
+        self.step(now_ms, state, Input::BacklogLimit(is_short.then_some(256)));
+
         self.step(now_ms, state, Input::Tick);
         self.send_update();
     }
@@ -408,7 +412,8 @@ impl Streams {
             self.subscribed = subscribe;
         }
 
-        for (stream, _) in effects.revoked {
+        let revoked = effects.revoked.into_iter().map(|(stream, _)| stream);
+        for stream in revoked.chain(effects.evicted) {
             if let Some(client_index) =
                 self.clients.iter().position(|client| client.stream == stream)
             {

@@ -86,7 +86,6 @@ pub struct Tuning {
     /// It has no flag; simulations lower it.
     pub deletes_per_step: usize,
     /// Bytes of writes that are admitted during any backend flush before backpressure delays them.
-    /// It has no flag; simulations lower it.
     pub stall_bytes: usize,
     /// Number of unapplied entries at which backpressure delays writes. It has no flag; simulations
     /// lower it.
@@ -95,12 +94,14 @@ pub struct Tuning {
     /// a sync takes. It has no flag; simulations lower it.
     pub batch_entries: u64,
     /// Bytes of entries after which a raft snapshot is taken even before `--snapshot-count`
-    /// entries, because a restart loads all entries since the last one. It has no flag; tests lower
-    /// it.
+    /// entries, because a restart loads all entries since the last one.
     pub snapshot_bytes: u64,
     /// Memory limit for the raft log, in bytes. Only applied entries are dropped to meet it. Go
     /// etcd has no such limit, so 5000 entries of 1 MiB use 5 GiB.
     pub max_log_bytes: usize,
+    /// Memory of the [key index](store::Applied::index_bytes) at which the member raises NOSPACE,
+    /// in bytes.
+    pub max_index_bytes: usize,
     /// Period over which the database's growth is measured. It has no flag; simulations lower it.
     pub space_window_ms: u64,
     /// How long the size in use must stay well below the quota before NOSPACE is cleared. It has no
@@ -137,6 +138,7 @@ impl Default for Tuning {
             batch_entries: backpressure::BATCH_ENTRIES,
             snapshot_bytes: 256 << 20,
             max_log_bytes: 256 << 20,
+            max_index_bytes: usize::MAX,
             space_window_ms: 10_000,
             nospace_clear_ms: 10_000,
             reclaim_min_bytes: 1 << 20,

@@ -210,15 +210,28 @@ impl<T: Responder> Member<T> {
             self.finish_partial_apply()?;
         }
 
-        // Recompute how many writes may proceed before the next step.
-        let stats = self.stats();
-        self.backpressure.update_flush_backlog(stats.overlay_bytes, stats.frozen_bytes);
-        self.backpressure.update_apply_backlog(self.apply_gap());
+        self.update_backpressure();
+        Ok(self.take_effects())
+    }
+
+    /// Recomputes how many writes may proceed before the next step.
+    fn update_backpressure(&mut self) {
+        let status = self.apply.status();
+        let frozen_bytes = status.unflushed_bytes - status.overlay_bytes;
+        self.backpressure.update_flush_backlog(status.overlay_bytes, frozen_bytes);
+
+        // The raft log exceeds its limit only by unapplied entries. If none of them is committed,
+        // they may need a new leader's first entry, which must then be accepted.
+        let apply_gap = self.apply_gap();
+        let excess = self.raft.storage().bytes().saturating_sub(self.config.tuning.max_log_bytes);
+        let awaiting_apply = if apply_gap > 0 { excess } else { 0 };
+        let received = awaiting_apply + self.space.wal_inflight_bytes() as usize;
+        self.backpressure.count_unapplied(self.proposals.submitted_bytes(), received);
+
+        self.backpressure.update_apply_backlog(apply_gap);
         if self.is_pipelined() || self.out.wal_tasks.is_empty() {
             self.backpressure.begin_batch(self.is_pipelined());
         }
-
-        Ok(self.take_effects())
     }
 
     fn run_stages(&mut self) -> Result<(), Fatal> {

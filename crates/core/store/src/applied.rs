@@ -7,7 +7,7 @@ use crate::backend::{
 use crate::index::{Item, KeyIndex, Rev, Span};
 use crate::members::{Downgrade, Member};
 use crate::records::RecordInfo;
-use crate::response_limit::ResponseSize;
+use crate::response_limit::{ResponseSize, TOO_LARGE};
 use crate::tree::{Strings, Tree, Weighted};
 use crate::{Error, Event, EventVisitor, History, Prev};
 use api::pb::etcdserverpb as pb;
@@ -112,6 +112,8 @@ pub struct Applied {
     pub(crate) fingerprint: u64,
     /// The point of the last durable flush.
     pub(crate) flushed: crate::capture::Point,
+    pub(crate) memory_counts: crate::memory::MemoryCounts,
+    pub(crate) memory_limits: crate::MemoryLimits,
 }
 
 impl Applied {
@@ -189,7 +191,7 @@ impl Applied {
         cancel_check: CancelCheck<'_>,
     ) -> Result<pb::RangeResponse, Error> {
         let mut response =
-            self.range_from(&self.throttled_reader(cancel_check), r, &mut ResponseSize::default())?;
+            self.range_from(&self.throttled_reader(cancel_check), r, &mut self.response_size())?;
         response.header = Some(self.header());
         Ok(response)
     }
@@ -217,6 +219,10 @@ impl Applied {
         frozen.revs.drop_incrementally(&step);
     }
 
+    pub(crate) fn response_size(&self) -> ResponseSize {
+        ResponseSize::new(self.memory_limits.response)
+    }
+
     fn throttled_reader<'a>(&'a self, cancel_check: CancelCheck<'a>) -> ThrottledReader<'a> {
         ThrottledReader { backend: &self.backend, cancel_check }
     }
@@ -231,8 +237,9 @@ impl Applied {
             return None;
         }
 
-        let range =
-            self.range_from(&InlineReader::new(&self.backend), r, &mut ResponseSize::default());
+        // The reader gives up on a large range, which a reader thread can still send in parts.
+        let mut size = ResponseSize::new(usize::MAX);
+        let range = self.range_from(&InlineReader::new(&self.backend), r, &mut size);
         inline_result(range.map(|range| pb::RangeResponse { header: Some(self.header()), ..range }))
     }
 
@@ -353,7 +360,7 @@ impl Applied {
         }
 
         let mut responses = Vec::with_capacity(ops.len());
-        let mut size = ResponseSize::default();
+        let mut size = self.response_size();
         for op in ops {
             let Some(pb::request_op::Request::RequestRange(r)) = &op.request else {
                 return Err(Error::Fatal("a read-only txn contains a write".into()).into());
@@ -996,8 +1003,18 @@ impl RangeStream {
             true
         };
         let records = applied.throttled_reader(&never_cancel);
-        let request = self.next_request();
-        self.read(applied, &records, &request).map(Some)
+        loop {
+            let request = self.next_request();
+            let can_shrink = request.sort_target == 0 && request.limit > 1;
+
+            match self.read(applied, &records, &request) {
+                // Large values follow the small ones for which the number of keys was chosen.
+                Err(Error::Refused(e)) if e == TOO_LARGE && can_shrink => {
+                    self.keys_per_response = request.limit / 2;
+                }
+                result => return result.map(Some),
+            }
+        }
     }
 
     /// Returns the stream's next response if it is small and needs no blocking disk read, as in
@@ -1028,7 +1045,7 @@ impl RangeStream {
     ) -> Result<pb::RangeResponse, R::Error> {
         let at = applied.read_revision(r.revision)?;
         let newest = at >= applied.revision;
-        let mut size = ResponseSize::default();
+        let mut size = applied.response_size();
         let mut part = partial_range(applied, records, r, at, newest, &mut size)?;
         self.sent += part.response.kvs.len() as i64;
 
@@ -1075,6 +1092,11 @@ impl History for Applied {
 
     fn compact_revision(&self) -> Revision {
         self.compact_revision
+    }
+
+    fn max_revision_bytes(&self) -> usize {
+        // Each hub reads one revision at a time, so it may use more than a response.
+        self.memory_limits.response.saturating_mul(2)
     }
 
     fn scan(

@@ -151,13 +151,14 @@ struct Deletion {
     /// Next sub-revision of the write transaction.
     sub: i64,
     events: Vec<Event>,
+    response_size: ResponseSize,
 }
 
 impl Deletion {
-    fn new(keys: Vec<Bytes>, prev_kv: bool) -> Deletion {
+    fn new(keys: Vec<Bytes>, prev_kv: bool, response_size: ResponseSize) -> Deletion {
         let response = pb::DeleteRangeResponse::default();
         let keys = keys.into_iter();
-        Deletion { keys, prev_kv, response, lease: None, sub: 0, events: Vec::new() }
+        Deletion { keys, prev_kv, response, lease: None, sub: 0, events: Vec::new(), response_size }
     }
 
     /// Returns the number of keys to delete per step. Steps are smaller with `prev_kv`, because
@@ -169,7 +170,7 @@ impl Deletion {
 
 /// Result of dispatching a request: a response, or a deletion that still has to run.
 enum Dispatched {
-    Done(Box<Reply>),
+    Done(Reply),
     Deletion(Deletion),
 }
 
@@ -295,7 +296,7 @@ impl Store {
                 }
                 return self.resume_apply(keys_max);
             }
-            Ok(Dispatched::Done(reply)) => Ok(*reply),
+            Ok(Dispatched::Done(reply)) => Ok(reply),
             Err(Error::Refused(e)) => Err(e),
             Err(fatal) => return Err(fatal),
         };
@@ -314,7 +315,7 @@ impl Store {
         Ok(Some(ApplyResult { deleted: 0, request_id: Some(id), reply, effects }))
     }
 
-    /// Returns how many bytes of key-value pairs the ranges of applied transactions have read.
+    /// Returns how many bytes of key-value pairs have been read for the responses to writes.
     pub fn response_bytes(&self) -> u64 {
         self.response_bytes
     }
@@ -345,7 +346,7 @@ impl Store {
 
         let PartialApply { deletion, index, request_id, fingerprint, kind, .. } = partial;
         let mut effects = Vec::new();
-        let reply = Ok(self.finish_deletion(deletion, &mut effects));
+        let reply = self.finish_deletion(deletion, &mut effects);
 
         self.counts.record_apply(kind, reply.as_ref().map(drop));
         self.state.index = index;
@@ -429,11 +430,7 @@ impl Store {
 
         // As in Go etcd, a write that exceeds the quota at apply time takes effect, but the client
         // receives `NoSpace`.
-        if is_within_quota {
-            Ok(Dispatched::Done(Box::new(reply)))
-        } else {
-            Err(api::Error::NoSpace.into())
-        }
+        if is_within_quota { Ok(Dispatched::Done(reply)) } else { Err(api::Error::NoSpace.into()) }
     }
 
     /// Checks permissions for KV requests and LeaseRevoke. Other requests need none at apply time
@@ -530,26 +527,27 @@ impl Store {
 
     fn write_txn(&mut self) -> WriteTxn<'_> {
         let main = self.state.revision + 1;
-        WriteTxn {
-            store: self,
-            main,
-            sub: 0,
-            events: Vec::new(),
-            response_size: ResponseSize::default(),
-        }
+        let response_size = self.state.response_size();
+        WriteTxn { store: self, main, sub: 0, events: Vec::new(), response_size }
     }
 
     /// Deletes the next batch of keys and returns whether the deletion is complete.
     fn delete_batch(&mut self, deletion: &mut Deletion, keys_max: usize) -> Result<bool, Error> {
         let step = deletion.step(keys_max);
-        let Deletion { keys, prev_kv, response, sub, events, .. } = deletion;
-        let mut txn = WriteTxn { events: std::mem::take(events), sub: *sub, ..self.write_txn() };
+        let Deletion { keys, prev_kv, response, sub, events, response_size, .. } = deletion;
+        let mut txn = WriteTxn {
+            events: std::mem::take(events),
+            sub: *sub,
+            response_size: std::mem::take(response_size),
+            ..self.write_txn()
+        };
 
         for key in keys.take(step) {
             let prev = txn.delete(&key, *prev_kv)?;
             response.prev_kvs.extend(prev);
         }
 
+        *response_size = std::mem::take(&mut txn.response_size);
         let is_done = keys.as_slice().is_empty();
         if is_done {
             txn.finish();
@@ -562,11 +560,19 @@ impl Store {
     }
 
     /// Builds the response once all keys are deleted. For a LeaseRevoke, also removes the lease.
-    fn finish_deletion(&mut self, deletion: Deletion, effects: &mut Vec<Effect>) -> Reply {
+    fn finish_deletion(
+        &mut self,
+        deletion: Deletion,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Reply, api::Error> {
         let header = Some(self.state.header());
         let Some(id) = deletion.lease else {
             self.counts.deletes += 1;
-            return Reply::DeleteRange(pb::DeleteRangeResponse { header, ..deletion.response });
+            self.response_bytes += deletion.response_size.bytes() as u64;
+            if deletion.response_size.is_exceeded() {
+                return Err(response_limit::APPLIED_BUT_TOO_LARGE);
+            }
+            return Ok(Reply::DeleteRange(pb::DeleteRangeResponse { header, ..deletion.response }));
         };
 
         self.state.leases.remove(&id);
@@ -575,7 +581,7 @@ impl Store {
 
         self.counts.leases_revoked += 1;
         effects.push(Effect::LeaseRevoked { id });
-        Reply::LeaseRevoke(pb::LeaseRevokeResponse { header })
+        Ok(Reply::LeaseRevoke(pb::LeaseRevokeResponse { header }))
     }
 
     fn put(&mut self, r: &pb::PutRequest) -> Result<pb::PutResponse, Error> {
@@ -583,8 +589,10 @@ impl Store {
 
         let mut txn = self.write_txn();
         let mut response = txn.put(r)?;
+        let response_bytes = txn.response_size.bytes();
         txn.finish();
 
+        self.response_bytes += response_bytes as u64;
         response.header = Some(self.state.header());
         Ok(response)
     }
@@ -604,7 +612,10 @@ impl Store {
     fn delete_range(&self, r: &pb::DeleteRangeRequest) -> Deletion {
         let keys = self.keys_to_delete(r, self.state.revision);
         let response = pb::DeleteRangeResponse { deleted: keys.len() as i64, ..Default::default() };
-        Deletion { response, ..Deletion::new(keys, r.prev_kv && self.is_awaited) }
+        Deletion {
+            response,
+            ..Deletion::new(keys, r.prev_kv && self.is_awaited, self.state.response_size())
+        }
     }
 
     fn keys_to_delete(&self, r: &pb::DeleteRangeRequest, at: Revision) -> Vec<Bytes> {
@@ -755,7 +766,10 @@ impl Store {
 
     fn lease_revoke(&self, id: LeaseId) -> Result<Deletion, Error> {
         let lease = self.state.leases.get(&id).ok_or(api::Error::LeaseNotFound)?;
-        Ok(Deletion { lease: Some(id), ..Deletion::new(lease.keys(), false) })
+        Ok(Deletion {
+            lease: Some(id),
+            ..Deletion::new(lease.keys(), false, self.state.response_size())
+        })
     }
 
     fn lease_checkpoint(&mut self, r: &pb::LeaseCheckpointRequest, effects: &mut Vec<Effect>) {
@@ -1000,6 +1014,12 @@ impl WriteTxn<'_> {
         rev
     }
 
+    /// Counts the current value of `key` as part of the response, and returns whether it fits.
+    fn fits_in_response(&mut self, key: &[u8]) -> bool {
+        let size = self.store.state.keys.get(key).map_or(0, |history| history.last.size);
+        self.response_size.add_previous(size)
+    }
+
     fn current(&self, key: &Bytes) -> Result<Option<KeyValue>, Error> {
         match self.store.state.keys.get(key) {
             Some(h) if h.last.version > 0 => {
@@ -1011,7 +1031,7 @@ impl WriteTxn<'_> {
 
     fn put(&mut self, r: &pb::PutRequest) -> Result<pb::PutResponse, Error> {
         let key = &r.key;
-        let returns_prev_kv = r.prev_kv && self.store.is_awaited;
+        let returns_prev_kv = r.prev_kv && self.store.is_awaited && self.fits_in_response(key);
         let needs_old = returns_prev_kv || r.ignore_value || r.ignore_lease;
         let old = if needs_old { self.current(key)? } else { None };
 
@@ -1075,7 +1095,7 @@ impl WriteTxn<'_> {
             return Ok(None);
         }
 
-        let old = if prev_kv { self.current(key)? } else { None };
+        let old = if prev_kv && self.fits_in_response(key) { self.current(key)? } else { None };
         let rev = self.next_rev();
         let replaced = self.store.state.keys.tombstone(key, rev);
         self.store.live_keys.remove(key);

@@ -27,12 +27,14 @@ impl Store {
                 l.keys.insert(key, Attached);
             });
             self.state.attached.insert(key, lease);
+            self.state.memory_counts.attached_key_bytes += key.len();
         }
     }
 
     /// Detaches the key from its lease, if it has one.
     pub(crate) fn detach(&mut self, key: &[u8]) {
         if let Some(lease) = self.state.attached.remove(key) {
+            self.state.memory_counts.attached_key_bytes -= key.len();
             self.with_lease(lease, |l| {
                 l.keys.remove(key);
             });

@@ -227,6 +227,8 @@ impl Store {
         assert_eq!(compaction.phase, CompactionPhase::Records, "the index is compacted first");
 
         self.counts.compacted += swept.deleted.len() as u64;
+        let records = &mut self.state.memory_counts.records;
+        *records = records.saturating_sub(swept.deleted.len());
         self.contents.remove_all(swept.deleted_hash);
 
         if let Some(next_record) = swept.next {

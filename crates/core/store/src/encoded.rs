@@ -170,6 +170,10 @@ impl Applied {
             return read_at_once();
         }
 
+        if bytes.min(window_bytes) > self.memory_limits.response {
+            return Err(crate::response_limit::TOO_LARGE.into());
+        }
+
         // Encode the fields around the pairs, then read the first window.
         let span = Span { key: &r.key, end: &r.range_end };
         let count =

@@ -66,6 +66,8 @@ impl Item {
 #[derive(Clone, Debug, Default)]
 pub struct KeyIndex {
     tree: Tree<Strings, KeyHistory>,
+    /// Total length of the keys, including deleted ones.
+    key_bytes: usize,
     /// Recent results of [`KeyIndex::count_at`], oldest first. All clones share them, because the
     /// past does not change.
     past_counts: Arc<Mutex<VecDeque<PastCount>>>,
@@ -134,7 +136,23 @@ impl Span<'_> {
 
 impl KeyIndex {
     pub fn new(tree: Tree<Strings, KeyHistory>) -> KeyIndex {
-        KeyIndex { tree, past_counts: Arc::default() }
+        let key_bytes = tree.iter().map(|(key, _)| key.len()).sum();
+        KeyIndex { tree, key_bytes, past_counts: Arc::default() }
+    }
+
+    /// Returns the number of keys, including deleted ones.
+    pub fn len(&self) -> usize {
+        self.tree.len()
+    }
+
+    /// Returns the total length of the keys, including deleted ones.
+    pub fn key_bytes(&self) -> usize {
+        self.key_bytes
+    }
+
+    /// Returns the number of keys that are deleted or have older revisions.
+    pub fn with_history(&self) -> usize {
+        self.tree.summary().compactable as usize
     }
 
     /// Iterates in ascending order over all keys from `from` onward, including deleted ones.
@@ -150,6 +168,10 @@ impl KeyIndex {
     /// the previous main revision, if it had one.
     pub fn put(&mut self, key: &[u8], rev: Rev, kv: &mut KeyValue) -> Option<StoredValue> {
         self.tree.update(key, |slot| {
+            if slot.is_none() {
+                self.key_bytes += key.len();
+            }
+
             let (created, version) = match slot {
                 Some(h) if h.last.version > 0 => (h.last.created, h.last.version.wrapping_add(1)),
                 _ => (rev.main, 1),
@@ -164,7 +186,12 @@ impl KeyIndex {
 
     /// Records a deletion. Returns the key's value at the previous main revision, if it had one.
     pub fn tombstone(&mut self, key: &[u8], rev: Rev) -> Option<StoredValue> {
-        self.tree.update(key, |slot| append(slot, Item { rev, ..Item::default() }))
+        self.tree.update(key, |slot| {
+            if slot.is_none() {
+                self.key_bytes += key.len();
+            }
+            append(slot, Item { rev, ..Item::default() })
+        })
     }
 
     /// Inserts a batch of revisions read at startup, and clears the batch. Each key's revisions
@@ -175,8 +202,14 @@ impl KeyIndex {
 
         // The sort must be stable to keep each key's revisions in order.
         items.sort_by(|a, b| key(a).cmp(key(b)));
-        let sorted = items.iter().map(|&(start, end, item)| (&keys[start..end], item));
-        self.tree.update_ascending(sorted, extend);
+        let sorted =
+            items.iter().map(|&(start, end, item)| (&keys[start..end], (end - start, item)));
+        self.tree.update_ascending(sorted, |slot, (key_len, item)| {
+            if slot.is_none() {
+                self.key_bytes += key_len;
+            }
+            extend(slot, item);
+        });
 
         keys.clear();
         items.clear();
@@ -335,6 +368,7 @@ impl KeyIndex {
             {
                 dropped.insert(history.last.rev);
                 self.tree.remove(&key);
+                self.key_bytes -= key.len();
             }
         }
 

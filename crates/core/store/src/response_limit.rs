@@ -21,22 +21,27 @@ const UNTRACKED_BYTES: usize = 1 << 20;
 
 /// The error for a read whose response would exceed a limit.
 pub(crate) const TOO_LARGE: api::Error = exhausted(
-    "etcdserver: the response is too large; read each key only once, and less than 2 GiB in all",
+    "etcdserver: the response is too large; read each key only once, and less than 2 GiB and \
+     1/16 of --memory-limit in all",
 );
 /// The error for a transaction that has written its changes, and whose response would exceed a
 /// limit.
 pub(crate) const APPLIED_BUT_TOO_LARGE: api::Error = exhausted(
     "etcdserver: the transaction was applied, but its response is too large; read each key only \
-     once, and less than 2 GiB in all",
+     once, and less than 2 GiB and 1/16 of --memory-limit in all",
 );
 
-const fn exhausted(text: &'static str) -> api::Error {
+pub(crate) const fn exhausted(text: &'static str) -> api::Error {
     api::Error::Coded(api::Code::ResourceExhausted, std::borrow::Cow::Borrowed(text))
 }
 
 /// The size of one response so far.
 #[derive(Debug, Default)]
 pub(crate) struct ResponseSize {
+    /// Maximum memory of the response, in bytes.
+    max_memory: usize,
+    /// Number of pairs in the response.
+    pairs: usize,
     bytes: usize,
     repeated_bytes: usize,
     /// Size of the records that were loaded to be sorted by value, whether or not they were kept.
@@ -51,6 +56,10 @@ pub(crate) struct ResponseSize {
 }
 
 impl ResponseSize {
+    pub fn new(max_memory: usize) -> ResponseSize {
+        ResponseSize { max_memory, ..ResponseSize::default() }
+    }
+
     /// Adds the pairs that one range is about to read. `keys_only` is whether it keeps no
     /// values, and `loads_records` whether it may read any.
     ///
@@ -64,6 +73,7 @@ impl ResponseSize {
     ) -> Result<(), api::Error> {
         // A single range repeats nothing, however large it is.
         self.ranges += 1;
+        self.pairs += found.len();
         let may_repeat = self.ranges > 1;
 
         for (key, item) in found {
@@ -91,8 +101,21 @@ impl ResponseSize {
         if self.is_exceeded() { Err(TOO_LARGE) } else { Ok(()) }
     }
 
+    /// Adds a previous value of `bytes` bytes, and returns whether it may be kept.
+    pub fn add_previous(&mut self, bytes: u32) -> bool {
+        self.pairs += 1;
+        self.bytes += bytes as usize;
+        !self.is_exceeded()
+    }
+
     pub fn is_exceeded(&self) -> bool {
-        self.bytes.max(self.sorted_bytes) > RESPONSE_BYTES_MAX
+        let bytes = self.bytes.max(self.sorted_bytes);
+        // One pair always fits, so that every key can be read.
+        let is_single = self.pairs <= 1 && self.sorted_bytes == 0;
+        let memory = bytes + self.pairs * size_of::<KeyValue>();
+
+        bytes > RESPONSE_BYTES_MAX
+            || (memory > self.max_memory && !is_single)
             || self.repeated_bytes > REPEATED_BYTES_MAX
     }
 
@@ -115,7 +138,7 @@ mod tests {
 
     #[test]
     fn distinct_records_are_limited_only_by_the_message_size() {
-        let mut size = ResponseSize::default();
+        let mut size = ResponseSize::new(usize::MAX);
         let admitted = (0..).take_while(|n| size.add(&[record(*n)], false, true).is_ok());
 
         assert_eq!(admitted.count(), 2047);
@@ -123,7 +146,7 @@ mod tests {
 
     #[test]
     fn sorted_records_are_limited_even_if_none_is_kept() {
-        let mut size = ResponseSize::default();
+        let mut size = ResponseSize::new(usize::MAX);
         let admitted = (0..).take_while(|_| size.add_sorted(&[record(1)]).is_ok());
 
         assert_eq!(admitted.count(), 2047);
@@ -132,7 +155,7 @@ mod tests {
 
     #[test]
     fn repeated_records_are_limited() {
-        let mut size = ResponseSize::default();
+        let mut size = ResponseSize::new(usize::MAX);
         let admitted = (0..).take_while(|_| size.add(&[record(1)], false, true).is_ok());
 
         assert_eq!(admitted.count(), 65);

@@ -15,6 +15,7 @@ use crate::counts::Counts;
 use crate::digest::SetHash;
 use crate::index::{KeyIndex, Rev};
 use crate::members::{ConfStateJson, Downgrade, Member};
+use crate::memory::{MemoryCounts, MemoryLimits};
 use crate::records::{RecordInfo, RecordTable};
 use crate::restore::{Derived, Restore};
 use crate::tree::Tree;
@@ -65,6 +66,7 @@ pub struct Options {
     pub checksums: Option<PathBuf>,
     /// Whether to keep the writes of each entry for [`Store::take_deltas`].
     pub capture_writes: bool,
+    pub memory_limits: MemoryLimits,
 }
 
 /// The writer of the index checkpoint. The lock is never contended, because the store uses the
@@ -246,6 +248,8 @@ impl Store {
             identity: Identity::default(),
             fingerprint: 0,
             flushed: Point::default(),
+            memory_counts: MemoryCounts::default(),
+            memory_limits: options.memory_limits,
         };
 
         let file = FileSize::of(&db);
@@ -459,6 +463,10 @@ impl Store {
             None => Restore::scan(&backend)?,
         };
         let Derived { keys, records, attached, dropped, revision: last_recorded } = derived;
+        self.state.memory_counts = MemoryCounts {
+            records: records.iter_from(Rev::default()).count(),
+            attached_key_bytes: attached.iter().map(|(key, _)| key.len()).sum(),
+        };
         self.state.keys = keys;
         self.records = records;
         self.state.attached = attached;
@@ -604,6 +612,7 @@ impl Store {
 
     pub(crate) fn set_record(&mut self, record: Record) {
         self.dirty_bytes += record.info.len as usize + RECORD_OVERHEAD_BYTES;
+        self.state.memory_counts.records += 1;
         self.contents.toggle_record(&record.info);
         if let Some(capture) = &mut self.capture {
             capture.add_record(&record);

@@ -479,6 +479,15 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
         self.len == 0
     }
 
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns the totals over all values.
+    pub fn summary(&self) -> Summary {
+        self.root.summary()
+    }
+
     /// Returns the total weight of all values.
     pub fn weight(&self) -> usize {
         self.root.summary().weight as usize

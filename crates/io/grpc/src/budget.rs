@@ -13,6 +13,12 @@
 //!
 //! Unsent responses are counted here too, but have their own rules; see [`crate::responses`].
 //!
+//! # The pool
+//!
+//! All budgets draw on one *pool*, whose size the server [sets](set_memory_pool). A budget's limit
+//! is half of what the others leave of the pool, up to a fixed maximum. One kind of use can
+//! therefore have much of a small pool, and still cannot crowd out the others.
+//!
 //! # Fairness
 //!
 //! Every reservation belongs to an [`Owner`], which is one client connection. Until a budget
@@ -36,7 +42,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -54,8 +60,8 @@ pub(crate) const SMALL_BUFFER_BYTES: usize = 32 << 10;
 /// is in use. Clients time out sooner.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limit of each memory budget in bytes. Including the reserve for connections below their fair
-/// share, a budget holds about 1 GiB.
+/// Highest limit of each memory budget in bytes. Including the reserve for connections below their
+/// fair share, a budget holds about 1 GiB.
 const LIMIT: usize = 864 << 20;
 
 /// Memory budget for in-flight requests. It is larger than the backlog that the WAL accepts, so
@@ -65,6 +71,26 @@ static REQUESTS: Budget = Budget::new(LIMIT);
 static STREAM_STATE: Budget = Budget::new(LIMIT);
 /// Memory budget for open streams and connection buffers. It is enough for about 100,000 streams.
 pub(crate) static CONNECTIONS: Budget = Budget::new(LIMIT);
+
+/// Size of the pool in bytes.
+static POOL: AtomicUsize = AtomicUsize::new(usize::MAX);
+/// Sum of the reservations in all budgets, in bytes.
+static RESERVED: AtomicUsize = AtomicUsize::new(0);
+
+/// Sets the number of bytes that the budgets of all client connections in this process share. The
+/// default is no limit. A reduction takes effect as reservations grow.
+pub fn set_memory_pool(bytes: usize) {
+    POOL.store(bytes, Ordering::Relaxed);
+}
+
+pub(crate) fn memory_pool() -> usize {
+    POOL.load(Ordering::Relaxed)
+}
+
+/// Returns the number of bytes that client connections have reserved.
+pub fn reserved_memory() -> usize {
+    RESERVED.load(Ordering::Relaxed)
+}
 
 /// The client connection to which memory is attributed. Clones refer to the same connection.
 #[derive(Clone, Debug, Default)]
@@ -187,7 +213,8 @@ impl Owner {
     /// LeaseTimeToLive with keys. The member builds their responses for a whole batch of requests
     /// before any of them can be counted.
     pub(crate) fn lease_lists(&self) -> Arc<Semaphore> {
-        self.0.lease_lists.get_or_init(|| Arc::new(Semaphore::new(32))).clone()
+        let permits = (memory_pool() / (64 << 20)).clamp(1, 32);
+        self.0.lease_lists.get_or_init(|| Arc::new(Semaphore::new(permits))).clone()
     }
 
     /// Returns the lock behind which the connection's [`crate::copying_puts`] wait.
@@ -216,7 +243,7 @@ impl Owner {
 /// A memory limit in bytes that is shared by the reservations of all client connections.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    limit: usize,
+    max_limit: usize,
     holdings: Mutex<Holdings>,
 }
 
@@ -238,6 +265,7 @@ impl Holdings {
     /// owner's new total.
     fn change(&mut self, owner: &Owner, before: usize, after: usize) -> usize {
         self.total = self.total - before + after;
+        RESERVED.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
 
         let holders = self.hosts.entry(owner.host()).or_default();
         let holder =
@@ -279,8 +307,28 @@ impl Holdings {
 }
 
 impl Budget {
-    pub const fn new(limit: usize) -> Budget {
-        Budget { limit, holdings: Mutex::new(Holdings { total: 0, hosts: BTreeMap::new() }) }
+    pub const fn new(max_limit: usize) -> Budget {
+        Budget { max_limit, holdings: Mutex::new(Holdings { total: 0, hosts: BTreeMap::new() }) }
+    }
+
+    /// Returns the current limit in bytes.
+    pub fn limit(&self) -> usize {
+        self.limit_with(self.total())
+    }
+
+    /// Returns the limit, given the sum of this budget's own reservations.
+    fn limit_with(&self, total: usize) -> usize {
+        let pool = memory_pool();
+        let others = reserved_memory().saturating_sub(total);
+
+        // The others can exceed a pool that has shrunk.
+        let left = pool.saturating_sub(others).max(pool / 4);
+        self.max_limit.min(left / 2)
+    }
+
+    /// Returns the number of owners that hold a part of this budget.
+    pub fn owner_count(&self) -> usize {
+        self.holdings.lock().hosts.values().map(BTreeMap::len).sum()
     }
 
     /// Returns the sum of all reservations, in bytes.
@@ -319,20 +367,23 @@ impl Budget {
     fn try_change(&self, owner: &Owner, before: usize, after: usize) -> bool {
         let mut holdings = self.holdings.lock();
         let held = holdings.change(owner, before, after);
-        if after <= before || holdings.total <= self.limit {
+        let limit = self.limit_with(holdings.total);
+        if after <= before || holdings.total <= limit {
             return true;
         }
 
-        let part = self.limit / 16;
-        let fair_share = self.limit / holdings.hosts.len() / holdings.hosts[&owner.host()].len();
+        let part = limit / 16;
+        let fair_share = limit / holdings.hosts.len() / holdings.hosts[&owner.host()].len();
         let reserve = if held <= part / 16 { 3 * part } else { 2 * part };
-        let is_allowed =
-            held <= fair_share && !owner.is_evicted() && holdings.total <= self.limit + reserve;
+        let is_fair = held <= fair_share && !owner.is_evicted();
+        let is_allowed = is_fair && holdings.total <= limit + reserve;
 
         if !is_allowed {
             holdings.change(owner, after, before);
-        } else if holdings.total > self.limit + part {
-            holdings.evict_down_to(self.limit);
+        }
+        // Evict after a refusal too, because the limit may have fallen far below the total.
+        if is_fair && holdings.total > limit + part {
+            holdings.evict_down_to(limit);
         }
 
         is_allowed
@@ -374,8 +425,8 @@ impl Reservation {
 
     /// Sets the size of this reservation on `REQUESTS` to `bytes`.
     ///
-    /// A request counts as at most three quarters of the budget, so that one request of any
-    /// permitted size fits.
+    /// A request counts as at most three quarters of the highest limit, so that one request of any
+    /// permitted size fits if the pool is large.
     ///
     /// # Errors
     /// Returns `too many requests` if the reservation would grow and the budget is exhausted for
@@ -404,6 +455,16 @@ impl Reservation {
         }
 
         self.resize(budget, bytes)
+    }
+
+    /// Like [`Reservation::hold_in`], regardless of the budget's limit.
+    pub(crate) fn force_in(&mut self, budget: &'static Budget, bytes: usize) {
+        self.release();
+
+        if bytes > EXEMPT_BYTES {
+            budget.holdings.lock().change(&self.owner, 0, bytes);
+            self.share = Some(Box::new(Share { budget, bytes, timer: None }));
+        }
     }
 
     /// Returns whether the reservation is too small to be counted.
@@ -448,7 +509,7 @@ impl Reservation {
 
         loop {
             ready!(timer.as_mut().poll(cx));
-            if share.budget.total() > share.budget.limit / 2 {
+            if share.budget.total() > share.budget.limit() / 2 {
                 return Poll::Ready(Status::unavailable(
                     "oxetcd: timed out receiving the request while the server is low on request \
                      memory; retry and send the request without pausing",

@@ -215,7 +215,11 @@ impl<M: MemberApi> Services<M> {
         caller: &Caller,
         watches: [pb::WatchCreateRequest; N],
     ) -> Result<WatchStream, Error> {
-        let stream = self.member.watch(caller.clone(), "lock or election service".into());
+        let stream = self.member.watch(
+            caller.clone(),
+            "lock or election service".into(),
+            crate::Owner::default(),
+        );
 
         for create in watches {
             let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));

@@ -63,8 +63,9 @@ const BACKLOG_FRAME_COST: usize = 512;
 /// slack).
 pub(crate) const HTTP1_HEAD_MAX: usize = (1 << 20) + 4096;
 /// The memory charged to a connection is rounded down to a multiple of this many bytes, so that
-/// most requests do not update the process-wide budget.
-const CHARGE_STEP: usize = 128 << 10;
+/// most requests do not update the process-wide budget. The rest is covered by the limit on
+/// connections.
+const CHARGE_STEP: usize = 32 << 10;
 /// Bytes of memory charged for newly opened streams after which reading yields to other tasks.
 /// Without yielding, h2 reads all available input before it hands out the first request, and until
 /// then keeps even the streams that the client has reset.

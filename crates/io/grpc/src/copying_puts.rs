@@ -4,7 +4,7 @@
 //! member's quota and memory limits see that only once it has been applied, and by then any number
 //! of them could be committed. Waiting here lets those limits act between one group and the next.
 
-use crate::budget::Owner;
+use crate::budget::{Owner, memory_pool};
 use crate::member_api::{Caller, MemberApi, ResponseReceiver};
 use crate::services::Services;
 use api::pb::etcdserverpb as pb;
@@ -16,6 +16,8 @@ use tokio::time::timeout;
 /// Maximum number of these puts in flight, unless they are all in one transaction. With the default
 /// request limit, that many add 384 MiB.
 const IN_FLIGHT_MAX: u32 = 256;
+/// Size of the clients' memory pool that allows `IN_FLIGHT_MAX` puts. A smaller one allows fewer.
+const FULL_POOL_BYTES: usize = 4 << 30;
 /// How long a request may wait. It is the member's default request timeout.
 const WAIT_MAX: Duration = Duration::from_secs(7);
 
@@ -55,11 +57,14 @@ pub(crate) fn call<M: MemberApi>(
 
 /// Returns the number of permits that `request` needs. One that needs them all runs alone.
 pub(crate) fn permits_for(request: &member::Request) -> u32 {
-    match request {
+    let puts = match request {
         member::Request::Put(put) => u32::from(put.ignore_value),
         member::Request::Txn(txn) => count_in(txn).min(IN_FLIGHT_MAX),
-        _ => 0,
-    }
+        _ => return 0,
+    };
+
+    let weight = FULL_POOL_BYTES.div_ceil(memory_pool()).min(IN_FLIGHT_MAX as usize);
+    (puts * weight as u32).min(IN_FLIGHT_MAX)
 }
 
 /// Counts the puts in both branches. It does not recurse, because `txn` has not been validated.

@@ -172,6 +172,11 @@ pub(crate) fn grpc<M: MemberApi, B>(
     }
 }
 
+/// A request extension for in-process callers that hold a whole response in memory. It subjects a
+/// Range to the size limit of responses that are not read in parts.
+#[derive(Clone, Copy, Debug)]
+pub struct BufferedResponse;
+
 /// A call that passed the header checks.
 struct Admitted<M: MemberApi> {
     method: &'static Method<M>,
@@ -221,13 +226,14 @@ fn admit<M: MemberApi, B>(
     let timeout = checked?;
 
     let gzip = fields.gzip();
+    let is_buffered = request.extensions().get::<BufferedResponse>().is_some();
     let requires_leader = fields.requires_leader();
     let span = call_metrics.as_ref().and_then(CallMetrics::span);
     let caller = Caller {
         common_name: fields.common_name(conn),
         span,
         connection: conn.owner.id(),
-        reads_ranges_in_parts: !gzip,
+        reads_ranges_in_parts: !gzip && !is_buffered,
         ..fields.caller()
     };
 

@@ -35,7 +35,9 @@ pub(crate) fn decoded_footprint(method: &str, message: &[u8]) -> usize {
 
 /// Returns the bytes that the watcher created by `request` holds for its lifetime.
 pub fn watcher_footprint(request: &pb::WatchCreateRequest) -> usize {
-    WATCHER + request.key.len() + request.range_end.len() + size_of_val(&request.filters[..])
+    // A second index holds the watchers that need previous values.
+    let entries = if request.prev_kv { WATCHER * 3 / 2 } else { WATCHER };
+    entries + request.key.len() + request.range_end.len() + size_of_val(&request.filters[..])
 }
 
 /// Counts the comparisons and operations of an encoded `TxnRequest`, including those of nested

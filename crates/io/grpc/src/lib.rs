@@ -56,9 +56,9 @@ mod streams;
 mod usage;
 mod watch_ledger;
 
-pub use budget::{Account, Charge, Owner};
+pub use budget::{Account, Charge, Owner, reserved_memory, set_memory_pool};
 pub use conn_limit::ConnectionLimit;
-pub use dispatch::{bare_token, parse_grpc_timeout};
+pub use dispatch::{BufferedResponse, bare_token, parse_grpc_timeout};
 pub use footprint::watcher_footprint;
 pub use gzip::deflate;
 pub use member_api::{Caller, ChunkStream, MemberApi, ResponseReceiver, WatchOutput, WatchStream};

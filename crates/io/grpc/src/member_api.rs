@@ -98,7 +98,7 @@ pub trait MemberApi: Send + Sync + 'static {
     /// The responses have no header.
     fn snapshot(&self, caller: Caller) -> ChunkStream<pb::SnapshotResponse>;
     /// Opens a watch stream for `caller`. `client` names it in the list of lagging watchers.
-    fn watch(&self, caller: Caller, client: String) -> WatchStream;
+    fn watch(&self, caller: Caller, client: String, owner: crate::Owner) -> WatchStream;
     /// Resolves the caller's credentials to a principal.
     fn authenticate(&self, caller: Caller) -> BoxFuture<'static, Principal>;
     /// Completes with the reason once `principal` may no longer write `key`.

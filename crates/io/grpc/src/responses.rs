@@ -4,9 +4,9 @@
 //! reads would hurt clients that merely list a lot at once, so they are delayed instead: the result
 //! is discarded, and the read is repeated later.
 //!
-//! * Above [`SOFT_LIMIT`] unsent bytes, each connection gets one response of more than
+//! * Above half of the limit of [`UNSENT`], each connection gets one response of more than
 //!   [`EXEMPT_BYTES`] bytes at a time.
-//! * Above [`HARD_LIMIT`], responses of more than [`LARGE`] bytes wait until memory is freed,
+//! * Above that limit, [large](large_bytes) responses wait until memory is freed,
 //!   unless their host holds little. While one waits, connections that hold responses and have
 //!   stopped reading are closed.
 //!
@@ -22,37 +22,34 @@ use tokio::sync::{Mutex, MutexGuard, Notify, OwnedMutexGuard, Semaphore, Semapho
 use tokio::time::timeout;
 use tonic::Status;
 
-/// Total bytes of unsent read responses above which each connection gets only one counted response
-/// at a time.
-const SOFT_LIMIT: usize = 512 << 20;
-/// Total bytes of unsent read responses above which large reads wait until memory is freed.
-const HARD_LIMIT: usize = 1 << 30;
-/// Size in bytes above which a response is subject to `HARD_LIMIT`. It exceeds the default request
-/// limit, so that a read of one key never waits for other connections.
+/// Highest limit of [`UNSENT`], in bytes.
+const UNSENT_MAX: usize = 1 << 30;
+/// Size in bytes above which a response is always large. It exceeds the default request limit, so
+/// that a read of one key does not wait for a few other connections.
 const LARGE: usize = 2 << 20;
 /// A connection has stopped reading if it takes less than [`STALL_BYTES`] within this time.
 const STALL_TIME: Duration = Duration::from_secs(2);
 const STALL_BYTES: u64 = 256 << 10;
 
-/// A client host with fewer bytes of unsent responses than this is exempt from `HARD_LIMIT`, so
-/// other hosts cannot block its reads.
-const HOST_MIN: usize = 64 << 20;
+/// A client host that holds less than 1/N of the limit of [`UNSENT`] is exempt from it, so other
+/// hosts cannot block its reads. All such hosts together may exceed the limit by half.
+const HOST_MIN_DIVISOR: usize = 16;
 /// Size in bytes up to which a response is not counted in [`UNREPEATABLE`]. The 100,000 streams
 /// that may be open can hold about as much in such responses as that budget allows.
 const UNREPEATABLE_EXEMPT_BYTES: usize = 16 << 10;
 
-/// Memory budget for unsent responses that cannot be recomputed. It exceeds [`HARD_LIMIT`], because
-/// the chunks of a RangeStream count here too and should be delayed first.
-static UNREPEATABLE: Budget = Budget::new(HARD_LIMIT / 2 * 3);
+/// Memory budget for unsent responses that cannot be recomputed. Its maximum is the higher one,
+/// because the chunks of a RangeStream count here too and should be delayed first.
+static UNREPEATABLE: Budget = Budget::new(UNSENT_MAX / 2 * 3);
 /// Limits how many RangeStream batches are read from the store at once, because their memory cannot
 /// be counted until their size is known.
 static STREAM_STEPS: Semaphore = Semaphore::const_new(16);
 /// Tracks unsent read responses. It never refuses a reservation; the functions below compare its
-/// total with the limits.
-static UNSENT: Budget = Budget::new(usize::MAX);
+/// total with its limit.
+static UNSENT: Budget = Budget::new(UNSENT_MAX);
 /// Notified when a response is released.
 static RELEASED: Notify = Notify::const_new();
-/// Repeats large reads one at a time, so that together they exceed [`HARD_LIMIT`] by at most one
+/// Repeats large reads one at a time, so that together they exceed the limit by at most one
 /// response.
 static LARGE_READS: Mutex<()> = Mutex::const_new(());
 
@@ -67,14 +64,14 @@ impl Unsent {
     /// Counts a response of `bytes` bytes regardless of the limits.
     pub fn new(owner: &Owner, bytes: usize, permit: Option<OwnedMutexGuard<()>>) -> Unsent {
         let mut reservation = Reservation::new(owner);
-        reservation.hold_in(&UNSENT, bytes).expect("the budget has no limit");
+        reservation.force_in(&UNSENT, bytes);
         Unsent { reservation, _permit: permit }
     }
 
-    /// Counts `bytes` more bytes of a response, unless they would exceed the hard limit.
+    /// Counts `bytes` more bytes of a response, unless they would exceed the limit.
     pub fn try_new(owner: &Owner, bytes: usize) -> Option<Unsent> {
         let unsent = Unsent::new(owner, bytes, None);
-        (UNSENT.total() <= HARD_LIMIT).then_some(unsent)
+        (UNSENT.total() <= UNSENT.limit()).then_some(unsent)
     }
 
     /// Returns whether a response of `bytes` bytes is large enough to be counted.
@@ -116,7 +113,7 @@ pub fn reserve_unrepeatable(reservation: &mut Reservation, bytes: usize) -> Resu
         return Ok(());
     }
 
-    if reservation.hold_in(&UNREPEATABLE, bytes.min(HARD_LIMIT)).is_err() {
+    if reservation.hold_in(&UNREPEATABLE, bytes.min(UNSENT_MAX)).is_err() {
         reservation.owner().evict();
         return Err(status(&api::Error::Timeout));
     }
@@ -155,26 +152,37 @@ impl StreamStep {
     /// Counts the `bytes` read for this RangeStream batch as unsent response memory, until the
     /// returned guard is dropped.
     pub fn finish(mut self, bytes: usize) -> Unsent {
-        self.unsent.reservation.hold_in(&UNSENT, bytes).expect("the budget has no limit");
+        self.unsent.reservation.force_in(&UNSENT, bytes);
         RELEASED.notify_one();
         self.unsent
     }
 }
 
-/// Returns whether [`HARD_LIMIT`] applies to a response of `bytes` bytes.
+/// Returns whether the limit applies to a response of `bytes` bytes.
 fn is_limited(owner: &Owner, bytes: usize) -> bool {
-    bytes > LARGE && UNSENT.held_by_host(owner) >= HOST_MIN
+    let limit = UNSENT.limit();
+    let holds_little = UNSENT.held_by_host(owner) < limit / HOST_MIN_DIVISOR;
+    let is_exempt = holds_little && UNSENT.total() < limit / 2 * 3;
+
+    bytes > large_bytes() && !is_exempt
+}
+
+/// Returns the size above which a response is large. It shrinks as more connections hold responses,
+/// so that one smaller response for each adds little to the limit.
+fn large_bytes() -> usize {
+    LARGE.min(UNSENT.limit() / 8 / UNSENT.owner_count().max(1))
 }
 
 /// Counts a read response of `bytes` bytes. Returns `None` if the read must be delayed.
 pub(crate) fn try_admit(owner: &Owner, bytes: usize) -> Option<Unsent> {
     let unsent = UNSENT.total();
-    if unsent > HARD_LIMIT && is_limited(owner, bytes) {
+    let limit = UNSENT.limit();
+    if unsent > limit && is_limited(owner, bytes) {
         return None;
     }
 
     let permit =
-        if unsent > SOFT_LIMIT { Some(owner.delayed_reads().try_lock_owned().ok()?) } else { None };
+        if unsent > limit / 2 { Some(owner.delayed_reads().try_lock_owned().ok()?) } else { None };
     Some(Unsent::new(owner, bytes, permit))
 }
 
@@ -192,12 +200,12 @@ pub(crate) async fn wait_for_memory(
     }
 
     let guard = LARGE_READS.lock().await;
-    while UNSENT.total() > HARD_LIMIT {
+    while UNSENT.total() > UNSENT.limit() {
         let sent_before: Vec<_> =
             UNSENT.owners().into_iter().map(|owner| (owner.sent(), owner)).collect();
 
         let freed = async {
-            while UNSENT.total() > HARD_LIMIT {
+            while UNSENT.total() > UNSENT.limit() {
                 RELEASED.notified().await;
             }
         };
@@ -206,9 +214,10 @@ pub(crate) async fn wait_for_memory(
         }
 
         // Memory was not freed in time, so close the connections that have stopped reading.
+        let stall_bytes = STALL_BYTES.min(large_bytes() as u64);
         for (sent, owner) in sent_before {
-            let is_stalled = owner.sent() - sent < STALL_BYTES;
-            if is_stalled && UNSENT.held_by(&owner) as u64 > STALL_BYTES {
+            let is_stalled = owner.sent() - sent < stall_bytes;
+            if is_stalled && UNSENT.held_by(&owner) as u64 > stall_bytes {
                 owner.evict();
             }
         }

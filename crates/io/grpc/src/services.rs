@@ -93,7 +93,8 @@ impl<M: MemberApi> Services<M> {
             .clone()
             .map(|parent| WatchSpans::new(parent, Account::new(requests.owner())));
         let client = options.call_metrics.as_ref().and_then(|call| call.client());
-        let stream = self.member.watch(caller, client.unwrap_or_default().to_owned());
+        let client = client.unwrap_or_default().to_owned();
+        let stream = self.member.watch(caller, client, requests.owner().clone());
 
         let (failed, failure) = oneshot::channel();
         let ledger = crate::watch_ledger::WatchLedger::new(requests.owner());

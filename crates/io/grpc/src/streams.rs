@@ -24,6 +24,9 @@ use tonic::Status;
 pub(crate) struct WatchResponseStream {
     outbox: mpsc::Receiver<WatchOutput>,
     taken: Arc<AtomicUsize>,
+    /// Number of responses in the last item. They count as taken only when the next item is
+    /// requested, because a large one stays in memory until then.
+    sending: usize,
     /// The unsent responses of the current burst, which delivers the same events to several
     /// watchers of this stream.
     burst: Option<BurstResponses>,
@@ -154,6 +157,7 @@ impl WatchResponseStream {
         WatchResponseStream {
             outbox,
             taken,
+            sending: 0,
             burst: None,
             failed: Some(failed),
             ledger,
@@ -192,6 +196,8 @@ impl Stream for WatchResponseStream {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
+        this.taken.fetch_add(std::mem::take(&mut this.sending), Ordering::Relaxed);
+
         if this.ended {
             return Poll::Ready(None);
         }
@@ -237,7 +243,7 @@ impl Stream for WatchResponseStream {
             }
         };
 
-        this.taken.fetch_add(count, Ordering::Relaxed);
+        this.sending = count;
         Poll::Ready(Some(Ok(responses)))
     }
 }
@@ -417,8 +423,14 @@ mod tests {
                     "only large uncompressed events are sent without copying"
                 );
                 actual.extend(rest);
-                assert_eq!(taken.load(Ordering::Relaxed), individual.len() * index / batches);
+
+                let sent_before = individual.len() * (index - 1) / batches;
+                assert_eq!(taken.load(Ordering::Relaxed), sent_before);
             }
+
+            drop(outbox);
+            assert!(stream.next().await.is_none_or(|end| end.is_err()));
+            assert_eq!(taken.load(Ordering::Relaxed), individual.len());
 
             let mut expected = Vec::new();
             for response in &individual {

@@ -197,6 +197,15 @@ table! {
     DISK_FULL: IntGauge = gauge(),
         "oxetcd_disk_full",
         "1 if the disk lacks the space for a write of the maximum size.";
+    MEMORY_LIMIT: IntGauge = gauge(),
+        "oxetcd_memory_limit_bytes",
+        "The memory limit from which all caches and buffers are sized.";
+    INDEX_MEMORY: IntGauge = gauge(),
+        "oxetcd_index_memory_bytes",
+        "The estimated memory of the key index, the leases and the checksums.";
+    INDEX_MEMORY_LIMIT: IntGauge = gauge(),
+        "oxetcd_index_memory_limit_bytes",
+        "The value of oxetcd_index_memory_bytes at which the member raises the NOSPACE alarm.";
     SCRUBS: Counter = Counter::new(),
         "oxetcd_scrubs_total",
         "The total number of completed verifications of all database pages.";

@@ -46,9 +46,6 @@ const CONNECTIONS_MAX: usize = 1024;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying after a failed accept.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// Maximum total size in bytes of the request bodies being read on all connections. Beyond it,
-/// requests fail with `error reading raft message`.
-const BODIES_MAX: usize = 1 << 30;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
@@ -353,18 +350,26 @@ pub(crate) enum BodyError {
 }
 
 /// Tracks the total size in bytes of the request bodies being read.
-#[derive(Debug, Default)]
-pub(crate) struct BodyBudget(Arc<AtomicUsize>);
+#[derive(Debug)]
+pub(crate) struct BodyBudget {
+    total: Arc<AtomicUsize>,
+    limit: usize,
+}
 
 /// The bytes that one request body has reserved in the budget, released on drop.
 struct Reservation {
     total: Arc<AtomicUsize>,
+    limit: usize,
     bytes: usize,
 }
 
 impl BodyBudget {
+    pub fn new(limit: usize) -> BodyBudget {
+        BodyBudget { total: Arc::default(), limit }
+    }
+
     fn reserve(&self) -> Reservation {
-        Reservation { total: self.0.clone(), bytes: 0 }
+        Reservation { total: self.total.clone(), limit: self.limit, bytes: 0 }
     }
 }
 
@@ -373,7 +378,7 @@ impl Reservation {
     fn grow(&mut self, bytes: usize) -> bool {
         self.bytes += bytes;
         let previous_total = self.total.fetch_add(bytes, Ordering::Relaxed);
-        previous_total + bytes <= BODIES_MAX
+        previous_total + bytes <= self.limit
     }
 }
 

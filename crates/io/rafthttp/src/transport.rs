@@ -54,6 +54,9 @@ pub struct Config {
     pub dial_timeout: Duration,
     /// Number of peer threads. A connection uses one of them at a time.
     pub threads: usize,
+    /// Maximum total size in bytes of the request bodies being read on all connections. Beyond it,
+    /// requests fail with `error reading raft message`.
+    pub max_body_bytes: usize,
     pub timeouts: Timeouts,
 }
 
@@ -409,7 +412,7 @@ impl Transport {
             dialer: Dialer { connector: config.connector, timeout: config.dial_timeout },
             timeouts: config.timeouts,
             meters: Meters::default(),
-            bodies: BodyBudget::default(),
+            bodies: BodyBudget::new(config.max_body_bytes),
             snapshot_permits: Arc::new(Semaphore::new(DB_SNAPSHOTS_MAX)),
             runtime: runtime.handle().clone(),
             table: RwLock::default(),

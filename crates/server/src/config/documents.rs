@@ -186,7 +186,9 @@ as `--enable-v2=true`, is an error; the same variable or key is ignored with a w
 fn yaml_default(flag: &Flag) -> String {
     let quoted = |text: &str| format!("'{}'", text.replace('\'', "''"));
     match flag.slot {
-        Slot::Bool(_) | Slot::Uint(_) | Slot::Uint32(_) | Slot::Int(_) => flag.default.to_owned(),
+        Slot::Bool(_) | Slot::Uint(_) | Slot::Uint32(_) | Slot::Size(_) | Slot::Int(_) => {
+            flag.default.to_owned()
+        }
         Slot::Duration(_) | Slot::Nanoseconds(_) => gocompat::parse_duration(flag.default)
             .expect("a test checks that every default parses")
             .to_string(),

@@ -18,6 +18,7 @@ pub mod gates;
 mod help;
 mod initial_cluster;
 mod keys;
+mod memory;
 mod removed;
 pub mod table;
 mod tls;
@@ -33,6 +34,7 @@ pub use initial_cluster::{
     UrlsMap, check_duplicate_urls, check_urls_equal, format_urls_map, has_wal, initial_members,
     parse_urls_map, resolve_deadline, verify_bootstrap, verify_join_existing,
 };
+pub use memory::MemoryPlan;
 pub use table::Config;
 pub use url::{Scheme, Url, join_urls};
 pub use validate::{log_settings, validate};

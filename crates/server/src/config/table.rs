@@ -51,6 +51,8 @@ pub enum Slot {
     Bool(Field<bool>),
     Uint(Field<u64>),
     Uint32(Field<u32>),
+    /// A number of bytes, with an optional unit such as `MiB` or `GB`.
+    Size(Field<u64>),
     Int(Field<i64>),
     Duration(Field<Duration>),
     /// A signed duration in nanoseconds.
@@ -80,6 +82,7 @@ macro_rules! field_type {
     (V2) => { String };
     (Bool) => { bool };
     (Uint) => { u64 };
+    (Size) => { u64 };
     (Uint32) => { u32 };
     (Int) => { i64 };
     (Duration) => { Duration };
@@ -255,6 +258,7 @@ settings! {
         autopilot_min_history: Duration, "autopilot-min-history", "5m0s", "autopilot-min-history", "History that autopilot keeps when it compacts early because the database nears its quota. Only in oxetcd.";
         autopilot_remove_dead_after: Duration, "autopilot-remove-dead-after", "0s", "autopilot-remove-dead-after", "Time after which autopilot removes a member that does not respond. 0 never removes one. Only in oxetcd.";
         autopilot_min_voters: Uint, "autopilot-min-voters", "3", "autopilot-min-voters", "Number of voting members (at least 3) that must remain when autopilot removes a dead one. Only in oxetcd.";
+        memory_limit: Size, "memory-limit", "0", "memory-limit", "Memory that the process may use, such as 512MiB or 4GB. All caches and buffers are sized to fit. 0 means the limit of the cgroup, or else the memory of the machine.";
         background_cpu_percent: Uint, "background-cpu-percent", "25", "background-cpu-percent", "Percentage of the CPUs (1 to 100) that background work, such as compaction, defragmentation and large reads, may use before it yields to other requests. It always uses idle CPU time. Only in oxetcd.";
         scrub_interval: Duration, "scrub-interval", "1h0m0s", "scrub-interval", "Pause between two background verifications of all database pages against their checksums. 0 disables them; pages are still verified when they are read. Only in oxetcd.";
         watch_progress_notify_interval: Duration, "watch-progress-notify-interval", "0s", "watch-progress-notify-interval", "Duration of periodical watch progress notification. 0 means 10m.";
@@ -269,7 +273,7 @@ settings! {
         backup_snapshot_interval: Duration, "backup-snapshot-interval", "6h0m0s", "backup-snapshot-interval", "Time between two uploads of a full snapshot. Only in oxetcd.";
         backup_check_interval: Duration, "backup-check-interval", "1h0m0s", "backup-check-interval", "Time between two downloads of the objects that a restore needs, to verify their checksums. 0 disables the check. Only in oxetcd.";
         backup_retention: Duration, "backup-retention", "72h0m0s", "backup-retention", "How long a state remains restorable. 0 deletes nothing. Only in oxetcd.";
-        backup_buffer_bytes: Uint, "backup-buffer-bytes", "268435456", "backup-buffer-bytes", "Memory for changes that wait for upload. If it overflows, the backup resumes with a new snapshot. Only in oxetcd.";
+        backup_buffer_bytes: Uint, "backup-buffer-bytes", "268435456", "backup-buffer-bytes", "Memory for changes that wait for upload, up to 1/16 of --memory-limit. If it overflows, the backup resumes with a new snapshot. Only in oxetcd.";
         backup_recipients: List, "backup-recipients", "", "backup-recipients", "Comma-separated age public keys to encrypt the backup to. Only in oxetcd.";
         backup_auth_key_file: Text, "backup-auth-key-file", "", "backup-auth-key-file", "File with a secret that authenticates the backup. With it, --restore-url also rejects objects that no holder of the secret has written. Only in oxetcd.";
         restore_url: Text, "restore-url", "", "restore-url", "URL of a backup to restore if neither this member nor a peer has data. Set it on all initial members, and start all of them. Only in oxetcd.";
@@ -373,6 +377,10 @@ impl Flag {
             }
             Slot::Int(field) => *field(config) = gocompat::parse_int(text, 0).map_err(number)?,
             Slot::Uint32(field) => *field(config) = parse_uint32(text)?,
+            Slot::Size(field) => {
+                let hint = "expected a size such as 536870912, 512MiB or 2GB";
+                *field(config) = parse_size::parse_size(text).map_err(|_| hint)?;
+            }
             Slot::Duration(field) => *field(config) = gocompat::clamp(parse_duration()?),
             Slot::Nanoseconds(field) => *field(config) = parse_duration()?,
             Slot::List(field) => *field(config) = list(text),

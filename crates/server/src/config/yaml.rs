@@ -363,6 +363,13 @@ fn apply_setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), 
     match flag.slot {
         Slot::Bool(field) => *field(config) = value.as_bool().ok_or_else(wrong_type)?,
         Slot::Uint(field) => *field(config) = unsigned(value).ok_or_else(wrong_type)?,
+        Slot::Size(field) if value.is_number() => {
+            *field(config) = unsigned(value).ok_or_else(wrong_type)?;
+        }
+        Slot::Size(_) => {
+            let invalid = |reason| LoadError::Verify(format!("invalid {key}: {reason}"));
+            flag.set(config, text(flag, value)?).map_err(invalid)?;
+        }
         Slot::Uint32(field) => {
             let number = unsigned(value).and_then(|n| u32::try_from(n).ok());
             *field(config) = number.ok_or_else(wrong_type)?;
@@ -511,7 +518,7 @@ fn go_type(flag: &Flag) -> &'static str {
     match flag.slot {
         Slot::Bool(_) => "bool",
         Slot::Uint(_) if flag.key.starts_with("snapshot-") => "uint64",
-        Slot::Uint(_) => "uint",
+        Slot::Uint(_) | Slot::Size(_) => "uint",
         Slot::Uint32(_) => "uint32",
         Slot::Int(_) if flag.key == "quota-backend-bytes" => "int64",
         Slot::Int(_) => "int",

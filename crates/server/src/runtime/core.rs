@@ -357,7 +357,7 @@ impl Core {
 
         self.replies.flush();
         for (applied, changes) in published {
-            self.hub.publish(&applied, changes);
+            self.hub.publish(&applied, changes, self.shared.memory.is_short());
         }
 
         if have_members_changed {

@@ -11,7 +11,7 @@ use super::readers::{Job, Readers};
 use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::LaggingWatcher;
-use grpc::{Caller, WatchOutput};
+use grpc::{Caller, Owner, WatchOutput};
 use member::Principal;
 use member::watch::{self, Effects, StreamRequest, Update, WatchService};
 use queue::{Receiver, Sender, queue};
@@ -29,6 +29,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 const STREAMS_PER_HUB: usize = 32;
 /// Capacity of the watch hub's input queue.
 const INPUT_MAX: usize = 4096;
+/// Length of that queue above which it gets no changes while memory is short.
+const INPUT_MAX_WHEN_SHORT: usize = 16;
 /// Interval at which the hub checks whether slow streams have drained. Go etcd retries victim
 /// watchers at the same interval.
 const POLL_INTERVAL_MS: u64 = 10;
@@ -84,6 +86,8 @@ struct HubHandle {
 pub struct Queue {
     inputs: Receiver<Message>,
     handle: Arc<HubHandle>,
+    /// Number of hubs of the member.
+    hubs: usize,
 }
 
 /// The handle through which the applier sends changes to the watch hubs.
@@ -99,13 +103,17 @@ struct HubFeed {
 impl Feed {
     /// Sends a batch's changes to each hub that has streams. `applied` must already be published to
     /// all threads.
-    pub fn publish(&mut self, applied: &Applied, changes: Vec<Change>) {
+    pub fn publish(&mut self, applied: &Applied, changes: Vec<Change>, is_memory_short: bool) {
         let update = Arc::new(Update::new(applied, changes));
         fence(Ordering::SeqCst);
 
         // The first hub gets the original reference, so it need not copy if only it has streams.
         let updates = std::iter::repeat_n(update, self.0.len());
         for (feed, update) in self.0.iter_mut().rev().zip(updates) {
+            if is_memory_short && feed.hub.inbox.backlog() > INPUT_MAX_WHEN_SHORT {
+                feed.state.mark_gap();
+            }
+
             let subscribed = feed.hub.subscribed.load(Ordering::SeqCst);
             let update = feed.state.publish(subscribed, update);
             feed.try_send(update);
@@ -185,6 +193,7 @@ impl Streams {
         runtime: &tokio::runtime::Handle,
         caller: Caller,
         name: String,
+        owner: Owner,
         shared: Arc<Shared>,
     ) -> grpc::WatchStream {
         let stream = StreamId(self.next.fetch_add(1, Ordering::Relaxed));
@@ -192,7 +201,7 @@ impl Streams {
         let (outputs, responses) = mpsc::channel(STREAM_CHANNEL);
         let taken = Arc::<AtomicUsize>::default();
 
-        let client = Client { caller, name, shared };
+        let client = Client { caller, name, owner, shared };
         let hub = self.assign_hub();
         let consumed = taken.clone();
         runtime.spawn(async move {
@@ -206,6 +215,7 @@ impl Streams {
 /// The credentials of a watch stream's client.
 struct Client {
     name: String,
+    owner: Owner,
     caller: Caller,
     shared: Arc<Shared>,
 }
@@ -242,6 +252,7 @@ async fn forward(
     // Register the stream with the hub.
     let outbox = Outbox {
         client: client.name.clone(),
+        owner: client.owner.clone(),
         responses,
         consumed_responses: taken,
         outstanding: 0,
@@ -319,6 +330,8 @@ async fn send_to_hub(inbox: &Sender<Message>, mut message: Message) -> bool {
 pub struct Outbox {
     /// The client's name in the list of lagging watchers.
     client: String,
+    /// The client's connection.
+    owner: Owner,
     responses: mpsc::Sender<WatchOutput>,
     /// Number of responses that the transport has consumed since the hub last checked.
     consumed_responses: Arc<AtomicUsize>,
@@ -391,7 +404,7 @@ pub fn channels(count: usize) -> (Feed, Streams, Vec<Queue>) {
     for _ in 0..count {
         let (inbox, inputs) = queue(INPUT_MAX);
         let handle = Arc::new(HubHandle { inbox, subscribed: false.into(), streams: 0.into() });
-        queues.push(Queue { inputs, handle });
+        queues.push(Queue { inputs, handle, hubs: count });
     }
 
     let hubs = || queues.iter().map(|queue| queue.handle.clone());
@@ -455,6 +468,7 @@ impl Runner {
             let now_ms = self.clock.now_ms();
             if now_ms >= self.last_tick_ms + POLL_INTERVAL_MS || self.outboxes.is_empty() {
                 self.last_tick_ms = now_ms;
+                self.step(now_ms, Input::BacklogLimit(self.backlog_limit()), &mut effects);
                 self.step(now_ms, Input::Tick, &mut effects);
                 self.update_pending_events();
             }
@@ -464,6 +478,12 @@ impl Runner {
         self.update_counts(Counts { events: self.reported.events, ..Counts::default() });
         self.outboxes.clear();
         self.update_pending_events();
+    }
+
+    /// Returns this hub's share of the memory for unread events, if memory is short.
+    fn backlog_limit(&self) -> Option<usize> {
+        let memory = &self.shared.memory;
+        memory.is_short().then(|| memory.plan.watch_backlog() / self.queue.hubs)
     }
 
     /// Returns `first` and the messages that are queued behind it, with the previous values that
@@ -651,6 +671,13 @@ impl Runner {
             if let Some(outbox) = self.outboxes.get_mut(&stream.0) {
                 outbox.send(WatchOutput::Revoked(reason), 1);
                 self.waiting.insert(stream.0);
+            }
+        }
+
+        for stream in effects.evicted.drain(..) {
+            if let Some(outbox) = self.outboxes.remove(&stream.0) {
+                outbox.owner.evict();
+                let _ = self.queue.handle.inbox.send(Message::Input(Input::Close(stream)));
             }
         }
 

@@ -1,17 +1,91 @@
-//! Memory locking and allocator tuning.
+//! Monitoring of the memory limit, memory locking, and allocator tuning.
 //!
 //! `--memory-mlock` prevents swapping. Go etcd locks its memory-mapped database. Here the
 //! equivalent data is on the heap (the page cache, the key index and unflushed changes), so every
 //! page of the process is locked when first used.
 
+use super::Phase;
+use super::shared::Shared;
+use crate::config::{Config, MemoryPlan};
 use member::Fatal;
-
 use rustix::process::{Resource, getrlimit};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 /// Bit mask of the `CAP_IPC_LOCK` capability.
 const IPC_LOCK: u64 = 1 << 14;
 const HINT: &str = "raise the limit (ulimit -l unlimited, or systemd's LimitMEMLOCK=infinity), \
                     give the process CAP_IPC_LOCK, or leave --memory-mlock out";
+
+/// Bytes per millisecond at which the process can grow. The monitor measures again before that
+/// rate would reach the high-water mark, so it rarely wakes while memory is plentiful.
+const GROWTH_PER_MS: usize = 4 << 20;
+/// Shortest and longest time between two measurements, in milliseconds.
+const MEASURE_INTERVAL_MS: (usize, usize) = (10, 2000);
+
+/// The memory limit, and how close the process is to it.
+#[derive(Debug)]
+pub struct Memory {
+    pub plan: MemoryPlan,
+    is_short: AtomicBool,
+    /// Held by the one reader that may build a large response in memory.
+    pub large_read: parking_lot::Mutex<()>,
+}
+
+impl Memory {
+    pub fn new(plan: MemoryPlan) -> Memory {
+        Memory { plan, is_short: false.into(), large_read: Default::default() }
+    }
+
+    /// Returns whether the process was above its high-water mark at the last measurement.
+    pub fn is_short(&self) -> bool {
+        self.is_short.load(Ordering::Relaxed)
+    }
+}
+
+/// Reports the memory limit, and warns about settings that do not fit it.
+pub fn log_limit(config: &Config) {
+    let plan = config.memory_plan();
+    metrics::MEMORY_LIMIT.set(plan.limit as i64);
+    metrics::INDEX_MEMORY_LIMIT.set(plan.index() as i64);
+    tracing::info!(limit_bytes = plan.limit, index_bytes = plan.index(), "set memory limit");
+
+    if let Some(available) = platform::memory_limit()
+        && available < plan.limit as u64
+    {
+        tracing::warn!(
+            available_bytes = available,
+            "the memory limit exceeds that of the cgroup or machine, so the process may be killed; \
+             give it more memory, or lower --memory-limit"
+        );
+    }
+
+    if config.max_request_bytes > plan.message() as u64 {
+        tracing::warn!(
+            "--max-request-bytes exceeds 1/16 of the memory limit, so the largest requests may be \
+             rejected; raise --memory-limit"
+        );
+    }
+}
+
+/// Gives the clients' budgets the memory that the rest of the process leaves, until the member
+/// closes. Measuring also covers what no budget counts, such as stacks and fragmentation.
+pub fn monitor(shared: &Shared) {
+    let Memory { plan, is_short, .. } = &shared.memory;
+    let (min_ms, max_ms) = MEASURE_INTERVAL_MS;
+
+    while shared.lifecycle.phase() == Phase::Running {
+        let resident = platform::resident_bytes().unwrap_or(0) as usize;
+        let unaccounted = resident.saturating_sub(grpc::reserved_memory());
+        let index = shared.applied.load().index_bytes();
+
+        grpc::set_memory_pool(plan.client_pool(index, unaccounted));
+        is_short.store(resident > plan.high_water(), Ordering::Relaxed);
+
+        let headroom_ms = plan.high_water().saturating_sub(resident) / GROWTH_PER_MS;
+        shared.lifecycle.sleep(Duration::from_millis(headroom_ms.clamp(min_ms, max_ms) as u64));
+    }
+}
 
 /// Locks all present and future memory.
 ///
@@ -55,8 +129,12 @@ fn has_cap_ipc_lock() -> bool {
 ///
 /// A large range frees tens of MiB at once. Returning them takes milliseconds of CPU, and the next
 /// range would spend as long faulting them back in. Use this only for long-lived threads, because
-/// arenas are never destroyed.
-pub fn use_background_arena() {
+/// arenas are never destroyed. It does nothing unless memory is ample.
+pub fn use_background_arena(plan: MemoryPlan) {
+    if !plan.is_ample() {
+        return;
+    }
+
     if let Err(e) = oxetcd_pprof::create_thread_arena() {
         tracing::warn!(error = %e, "failed to create a jemalloc arena for a background thread; request latency may increase");
     }

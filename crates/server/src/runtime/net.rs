@@ -353,7 +353,8 @@ fn transport_config(config: &Config, credentials: &Credentials) -> rafthttp::Con
     rafthttp::Config {
         connector: credentials.connector.clone(),
         dial_timeout: Duration::from_secs(1) + Duration::from_millis(config.election_timeout),
-        threads: Parallelism::detect().peers,
+        threads: Parallelism::within(config.memory_plan()).peers,
+        max_body_bytes: config.memory_plan().peer_requests(),
         timeouts: rafthttp::Timeouts {
             read: config.raft_read_timeout,
             write: config.raft_write_timeout,

@@ -32,8 +32,17 @@ pub struct Parallelism {
 impl Parallelism {
     /// Returns the numbers for this process. See [`gocompat::max_procs`].
     pub fn detect() -> Parallelism {
+        Parallelism::with_cpus(gocompat::max_procs())
+    }
+
+    /// Like [`Parallelism::detect`], but with no more threads than fit in memory.
+    pub fn within(memory: crate::config::MemoryPlan) -> Parallelism {
+        Parallelism::with_cpus(gocompat::max_procs().min(memory.cpus()))
+    }
+
+    fn with_cpus(cpus: usize) -> Parallelism {
         let file_limit = usize::try_from(platform::file_limit()).unwrap_or(usize::MAX);
-        Parallelism::new(gocompat::max_procs(), file_limit)
+        Parallelism::new(cpus, file_limit)
     }
 
     fn new(cpus: usize, file_limit: usize) -> Parallelism {

@@ -16,11 +16,11 @@ use super::threads::spawn;
 use api::pb::etcdserverpb as pb;
 use member::Responder as _;
 use member::coalesce::{self, RangeCoalescer};
-use member::fair::{FairQueue, Flow};
+use member::fair::{Class, FairQueue, Flow};
 use member::{Outcome, Principal, Request, Response, read};
 use parking_lot::Mutex;
 use queue::{Sender, queue};
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use store::watch::{HistoryJob, HistoryResult};
@@ -33,8 +33,8 @@ const QUEUE_MAX: usize = 16_384;
 const HASHES_MAX: usize = 64;
 /// Threads that read and hash database snapshots for clients.
 const SNAPSHOT_THREADS: usize = 2;
-/// Threads that read single records for writes and their events. They mostly wait, so their number
-/// follows the queue depth that disks need, and not the CPUs.
+/// Threads for the short reads that writes, watch hubs and followers need. They mostly wait, so
+/// their number follows the queue depth that disks need, and not the CPUs.
 const PREFETCH_THREADS: usize = 16;
 /// Maximum memory of the queued prefetches, in bytes: several thousand ordinary ones.
 const PREFETCH_QUEUE_BYTES: usize = 2 << 20;
@@ -215,7 +215,7 @@ impl Readers {
     /// bypasses the queue limit.
     pub fn read_urgently(&self, read: impl FnOnce() + Send + 'static) {
         let job = Job::Step(Box::new(|_| read()));
-        self.prefetches.push(Flow::default(), Task::Job(job));
+        self.prefetches.push(Flow { client: 0, class: Class::Control }, Task::Job(job));
     }
 
     /// Runs `step`, which reads the next part of a Range or RangeStream response, on a reader
@@ -293,7 +293,7 @@ fn pool(
         let coalescer = coalescer.clone();
         let tasks = tasks.clone();
         spawn(&format!("{name}-{n}"), move || {
-            super::memory::use_background_arena();
+            super::memory::use_background_arena(shared.memory.plan);
 
             for () in waiting.iter() {
                 let Some(task) = tasks.lock().pop() else { continue };
@@ -354,31 +354,48 @@ fn serve_read(shared: &Shared, applied: Arc<Applied>, mut waiters: Vec<Waiter>, 
     for (responder, error) in denied {
         responder.respond(Err(error));
     }
+
+    // A response that is built whole may be too large, which must not fail the other waiters.
+    let (in_parts, whole) = responders.into_iter().partition(reads_in_parts);
+    read_and_respond(shared, &applied, in_parts, request);
+    read_and_respond(shared, &applied, whole, request);
+
+    applied.drop_throttled(yield_hook);
+}
+
+fn reads_in_parts(responder: &Responder) -> bool {
+    matches!(responder, Responder::Unary { reads_ranges_in_parts: true, .. })
+}
+
+fn read_and_respond(
+    shared: &Shared,
+    applied: &Arc<Applied>,
+    responders: Vec<Responder>,
+    request: &Request,
+) {
     if responders.is_empty() {
-        return applied.drop_throttled(yield_hook);
+        return;
     }
 
     let started = Instant::now();
-    let outcome = read_until_canceled(shared, &applied, request, &responders);
+    let outcome = read_until_canceled(shared, applied, request, &responders);
 
     // If the response is incomplete, keep its revision readable for the remaining parts.
     if let Ok(Response::LargeRange(range)) = &outcome
         && let Some(rest) = &range.rest
     {
-        shared.applied.register(rest.pin(), &applied);
+        shared.applied.register(rest.pin(), applied);
     }
 
     // Respond to each waiter, and charge the scheduler for each copy of the result.
     let outcomes = std::iter::repeat_n(outcome, responders.len());
     for (n, (outcome, responder)) in outcomes.zip(responders).enumerate() {
         if n > 0 {
-            yield_hook(RESPONSE_COST_BYTES);
+            shared.scheduler.step(RESPONSE_COST_BYTES);
         }
         observe(request, &outcome, (responder.started(), started), shared.limits.slow_apply);
         responder.respond(outcome);
     }
-
-    applied.drop_throttled(yield_hook);
 }
 
 /// Executes `request`, and stops early once all `responders` are canceled.
@@ -388,11 +405,23 @@ fn read_until_canceled(
     request: &Request,
     responders: &[Responder],
 ) -> Outcome {
+    // A large response may take 1/16 of the memory, so only one reader builds one at a time.
+    let builds_response = matches!(request, Request::Range(_) | Request::Txn(_));
+    let small_bytes = (shared.memory.plan.message() / 4).max(2 * RANGE_WINDOW_BYTES);
+    let read_bytes = Cell::new(0);
+    let large_read = OnceCell::new();
+
     // `canceled` counts the canceled responders at the front of the list, so that they are not
     // checked again.
     let canceled = Cell::new(0);
     let keep_going: CancelCheck<'_> = &|bytes| {
         shared.scheduler.step(bytes);
+
+        read_bytes.set(read_bytes.get() + bytes);
+        if builds_response && read_bytes.get() > small_bytes {
+            large_read.get_or_init(|| shared.memory.large_read.lock());
+        }
+
         let unchecked = &responders[canceled.get()..];
         let newly_canceled =
             unchecked.iter().take_while(|responder| responder.is_canceled()).count();
@@ -401,9 +430,7 @@ fn read_until_canceled(
     };
 
     // Read only the first part of a large range if every responder can fetch the rest later.
-    let in_parts = responders
-        .iter()
-        .all(|r| matches!(r, Responder::Unary { reads_ranges_in_parts: true, .. }));
+    let in_parts = responders.iter().all(reads_in_parts);
     let window_bytes = if in_parts { RANGE_WINDOW_BYTES } else { usize::MAX };
 
     match read::run_encoded(applied, request.clone(), window_bytes, keep_going) {

@@ -19,6 +19,7 @@ pub struct Shared {
     pub applied: AppliedState,
     pub status: Status,
     pub limits: Limits,
+    pub memory: super::memory::Memory,
     pub lifecycle: Lifecycle,
     /// Shares the CPU between requests and background work.
     pub scheduler: Scheduler,

@@ -41,9 +41,6 @@ use tracing::{info, warn};
 /// Maximum number of requests queued for the core thread. Further requests fail with
 /// `too many requests`.
 const INBOX_MAX: usize = 65_536;
-/// Bytes of unflushed new records that trigger a backend flush. Changes that are mostly deletions
-/// trigger one only at four times this amount of memory.
-const FLUSH_BYTES: usize = 2 << 20;
 /// Default maximum time before a change is flushed to the backend. The WAL keeps it durable until
 /// then.
 const FLUSH_INTERVAL_MS: u64 = 5_000;
@@ -51,18 +48,12 @@ const FLUSH_INTERVAL_MS: u64 = 5_000;
 /// start ahead of schedule. It is enough to flush promptly the entries written at startup and a few
 /// client writes, such as those of a short script.
 const IDLE_FLUSHES: u64 = 16;
-/// Memory limit, in bytes, for changes that wait for a slow disk or a defragmentation. Beyond it,
-/// writes fail with `too many requests`.
-const MAX_UNWRITTEN_BYTES: usize = 512 << 20;
-/// Size of the backend page cache in bytes. Only key reads fill it. A miss usually hits the
-/// kernel's page cache and costs a few microseconds.
-const PAGE_CACHE_BYTES: usize = 96 << 20;
 /// Database size in bytes from which an index checkpoint is kept. A smaller database is read, and
 /// thereby checked, in a fraction of a second.
 const CHECKPOINT_MIN_DB_BYTES: u64 = 64 << 20;
 /// Free disk space in bytes below which no index checkpoint is kept. It is enough for all unflushed
 /// changes, in both the WAL and the backend.
-const CHECKPOINT_MIN_FREE_BYTES: u64 = 2 * MAX_UNWRITTEN_BYTES as u64;
+const CHECKPOINT_MIN_FREE_BYTES: u64 = 1 << 30;
 
 /// The state of a member that has started and is not shutting down.
 type Running = Mutex<Option<Arc<Shared>>>;
@@ -160,8 +151,9 @@ fn serve(
     if config.memory_mlock {
         super::memory::lock()?;
     }
+    super::memory::log_limit(config);
     log_socket_options(config);
-    let connections = net::connections_allowed()?;
+    let connections = net::connections_allowed()?.min(config.memory_plan().connections());
     let credentials = Credentials::open(config)?;
     resume_repair_and_recovery(config, clock)?;
 
@@ -181,7 +173,7 @@ fn serve(
     let checker = check_member(config, verify, &credentials, &member, booting, had_wal)?;
 
     // Create the state and the queues that connect the threads.
-    let parallelism = Parallelism::detect();
+    let parallelism = Parallelism::within(config.memory_plan());
     let shared = shared_state(config, lifecycle, &credentials, &member, clock, parallelism.cpus)?;
     *running.lock() = Some(shared.clone());
     let (inbox, messages) = queue(INBOX_MAX);
@@ -200,6 +192,7 @@ fn serve(
         inbox: &inbox,
         readers: &readers,
     };
+    wiring.start_memory_monitor()?;
     wiring.start_spooler()?;
     wiring.start_watch_hubs(&member, hub_queues, clock)?;
     wiring.start_flusher(job_queue)?;
@@ -321,6 +314,7 @@ fn shared_state(
     Ok(Arc::new(Shared {
         applied: AppliedState::new(member.applied().clone(), config.quota_bytes(), clock),
         status: Status::new(member, timeout),
+        memory: super::memory::Memory::new(config.memory_plan()),
         lifecycle: lifecycle.clone(),
         scheduler: Scheduler::new(config.background_cpu_percent, cpus),
         auth: Auth::new(config, clock, timeout)?,
@@ -375,6 +369,12 @@ impl Wiring<'_> {
             let hub = hub::Runner::new(config, queue, readers, self.shared.clone(), clock);
             spawn(&format!("watch-hub-{n}"), move || hub.run())?;
         }
+        Ok(())
+    }
+
+    fn start_memory_monitor(&self) -> Result<(), Fatal> {
+        let shared = self.shared.clone();
+        spawn("memory-monitor", move || super::memory::monitor(&shared))?;
         Ok(())
     }
 
@@ -665,8 +665,14 @@ fn random_seed() -> Result<u64, Fatal> {
 
 /// Returns the settings of the store and its backend.
 fn store_options(config: &Config, layout: &Layout) -> store::Options {
+    let memory = config.memory_plan();
+
     store::Options {
-        cache_bytes: PAGE_CACHE_BYTES,
+        cache_bytes: memory.page_cache(),
+        memory_limits: store::MemoryLimits {
+            response: memory.message(),
+            state: memory.high_water(),
+        },
         // Use the OS page size, as bbolt does, so that pages align with file system blocks.
         page_size: u32::try_from(rustix::param::page_size()).ok(),
         quota_bytes: config.quota_bytes(),
@@ -679,7 +685,7 @@ fn store_options(config: &Config, layout: &Layout) -> store::Options {
         checkpoint: Some(store::CheckpointOptions {
             path: layout.checkpoint(),
             min_db_bytes: CHECKPOINT_MIN_DB_BYTES,
-            slice_bytes: FLUSH_BYTES,
+            slice_bytes: memory.flush(),
             min_free_bytes: CHECKPOINT_MIN_FREE_BYTES,
         }),
     }
@@ -687,6 +693,7 @@ fn store_options(config: &Config, layout: &Layout) -> store::Options {
 
 /// Returns the settings of the member, with a new random seed.
 fn member_config(config: &Config) -> Result<member::Config, Fatal> {
+    let memory = config.memory_plan();
     let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
 
     // As in Go etcd, 0 selects the default for `--snapshot-count` and `--snapshot-catchup-entries`.
@@ -722,13 +729,14 @@ fn member_config(config: &Config) -> Result<member::Config, Fatal> {
             .enabled(Gate::LeaseCheckpoint)
             .then_some(store::lessor::CHECKPOINT_MS),
         tuning: tuning(config),
-        flush_bytes: FLUSH_BYTES,
+        flush_bytes: memory.flush(),
         flush_interval_ms: flush_interval_ms(config),
-        max_unwritten_bytes: MAX_UNWRITTEN_BYTES,
+        max_unwritten_bytes: memory.unwritten(),
     })
 }
 
 fn tuning(config: &Config) -> Tuning {
+    let memory = config.memory_plan();
     let megabytes = config.bootstrap_defrag_threshold_megabytes;
     let default_batching =
         config.backend_batch_interval.is_zero() && config.backend_batch_limit <= 0;
@@ -740,7 +748,11 @@ fn tuning(config: &Config) -> Tuning {
     Tuning {
         compares_digests: config.autopilot || !has_go_checks,
         is_peer_port_restricted: security::peer_port_exposure(config).is_none(),
-        pipelines_alone: Parallelism::detect().pipelines_alone,
+        pipelines_alone: Parallelism::within(memory).pipelines_alone,
+        max_index_bytes: memory.index(),
+        max_log_bytes: memory.raft_log(),
+        snapshot_bytes: memory.wal_replay() as u64,
+        stall_bytes: memory.stall(),
         joins_by_itself: join::is_automatic(config),
         scrub_interval_ms: Some(millis(config.scrub_interval)).filter(|ms| *ms > 0),
         idle_flushes: if default_batching { IDLE_FLUSHES } else { 0 },
@@ -780,7 +792,7 @@ mod tests {
     use super::*;
 
     fn booted(text: &str) -> BootConfig {
-        let mut config = Config::default();
+        let mut config = Config { memory_limit: 16 << 30, ..Config::default() };
         crate::config::read_file(text, &mut config).unwrap();
         boot_config(&config, Err("unused".into()), Clock::start()).unwrap()
     }
@@ -813,7 +825,7 @@ mod tests {
         let default = booted("");
         assert_eq!(
             default.member.tuning,
-            Tuning { idle_flushes: IDLE_FLUSHES, ..Tuning::default() }
+            Tuning { idle_flushes: IDLE_FLUSHES, max_index_bytes: 6 << 30, ..Tuning::default() }
         );
         assert_eq!((default.member.flush_interval_ms, default.wal_dir), (FLUSH_INTERVAL_MS, None));
 
@@ -852,6 +864,7 @@ mod tests {
             downgrade_check_ms: 25,
             flush_entries: Some(23),
             defrag_threshold_bytes: Some(26 << 20),
+            max_index_bytes: 6 << 30,
             ..Tuning::default()
         };
         assert_eq!(member.tuning, tuning);

@@ -159,6 +159,7 @@ impl MetricsRecorder {
         metrics::PROPOSALS_FAILED.set(counters.proposals_failed);
         metrics::PROPOSALS_RETRIED.set(counters.proposals_retried);
         metrics::DISK_FULL.set(stats.is_disk_full.into());
+        metrics::INDEX_MEMORY.set(stats.index_bytes as i64);
         metrics::SCRUBS.set(counters.scrubs);
         metrics::STATE_DISPUTED.set(stats.is_disputed.into());
         metrics::STATE_CONFIRMED.set(stats.confirmed_index.0.cast_signed());

@@ -14,6 +14,9 @@ use portable as native;
 #[allow(dead_code, reason = "Linux uses only some of the fallbacks, but must compile all of them")]
 mod portable;
 
+mod memory;
+
+pub use memory::{memory_limit, resident_bytes};
 pub use native::*;
 
 use rustix::fs::FlockOperation;

@@ -146,6 +146,11 @@ impl<T> Sender<T> {
         Ok(state.woken < state.asleep)
     }
 
+    /// Returns the number of queued messages.
+    pub fn backlog(&self) -> usize {
+        self.0.state().messages.len()
+    }
+
     /// Wakes a sleeping receiver if a message is queued.
     pub fn wake(&self) {
         self.0.wake(self.0.state());

@@ -2,6 +2,7 @@
 //! unbounded memory use.
 
 mod http2;
+mod limit;
 mod memory;
 
 use api::pb::etcdserverpb as pb;

@@ -153,6 +153,7 @@ fn help_lists_same_flags_as_go() {
         "backup-snapshot-interval",
         "backup-url",
         "join",
+        "memory-limit",
         "restore-allow-empty",
         "restore-identity-file",
         "restore-timeline",

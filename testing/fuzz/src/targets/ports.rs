@@ -104,7 +104,7 @@ impl MemberApi for StubMember {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 
-    fn watch(&self, _: Caller, _: String) -> WatchStream {
+    fn watch(&self, _: Caller, _: String, _: grpc::Owner) -> WatchStream {
         let (requests, mut incoming) = mpsc::channel(1);
         let (sender, responses) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -704,6 +704,7 @@ fn requests(input: &[u8]) -> bool {
         let config = Config {
             connector: Arc::new(FailingConnector),
             dial_timeout: Duration::from_secs(1),
+            max_body_bytes: 1 << 30,
             threads: 1,
             timeouts: Timeouts::default(),
         };

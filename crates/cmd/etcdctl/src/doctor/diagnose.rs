@@ -614,6 +614,17 @@ fn check_fault_gauges(member: &Member, scrape: &Scrape, findings: &mut Vec<Findi
         findings.push(member.finding(Critical, "disk-full", problem.to_owned(), remedy));
     }
 
+    if let Some(used) = scrape.metrics.sum("oxetcd_index_memory_bytes")
+        && let Some(limit) = scrape.metrics.sum("oxetcd_index_memory_limit_bytes")
+        && used > 0.8 * limit
+    {
+        let percent = 100.0 * used / limit;
+        let problem =
+            format!("its key index uses {percent:.0}% of its memory; 100% raises NOSPACE");
+        let remedy = "delete unneeded keys and compact, or give it more memory (--memory-limit)";
+        findings.push(member.finding(Warning, "index-memory", problem, remedy));
+    }
+
     if scrape.metrics.sum("oxetcd_state_disputed") == Some(1.0) {
         let problem = "its data differs from a peer's, and no majority shows which is correct";
         let remedy = "start any stopped members, or compare the data and replace the wrong member; \

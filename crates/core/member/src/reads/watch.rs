@@ -13,6 +13,11 @@
 //! therefore waits until the hub has reached the revision that was published when the request
 //! arrived. Otherwise a watch created after a Put returned could receive that Put's event.
 //!
+//! # Memory
+//! Each stream's unread events are bounded, but their sum is not. While memory is short and that
+//! sum is too large, the service *pauses*: it produces no events, and watchers later read them from
+//! history. Clients that have not read their events after [`PAUSE_MAX_MS`] are disconnected.
+//!
 //! # Subscription
 //! While there are no streams, the feed sends nothing. For the first stream, the service subscribes
 //! and *then* advances to the published state, while the applier publishes and *then* checks the
@@ -23,8 +28,12 @@ use api::pb::etcdserverpb as pb;
 use api::{Revision, Term};
 use pb::watch_request::RequestUnion;
 use std::collections::{BTreeSet, VecDeque};
-use store::watch::{Config, Effect, HistoryResult, Hub, Input as HubInput, StreamId};
+use store::watch::{Config, Effect, HistoryJob, HistoryResult, Hub, Input as HubInput, StreamId};
 use store::{Applied, Change};
+
+/// How long clients have to read their events while memory is short, in milliseconds. A full outbox
+/// takes a tenth of that at 1 Gbit/s.
+pub const PAUSE_MAX_MS: u64 = 1000;
 
 /// A notification that the applier has published a new state.
 #[derive(Clone, Debug)]
@@ -124,6 +133,9 @@ pub enum Input<P> {
         stream: StreamId,
         n: usize,
     },
+    /// The bytes of unread events that all streams may hold, or `None` unless memory is short.
+    /// Repeat this input regularly. With a limit, it visits every stream.
+    BacklogLimit(Option<usize>),
     /// Sends the progress notifications that are due. This visits every stream.
     Tick,
 }
@@ -135,6 +147,8 @@ pub struct Effects {
     pub subscribe: Option<bool>,
     /// Streams that must be ended with an error, because their credentials are no longer valid.
     pub revoked: Vec<(StreamId, api::Error)>,
+    /// Streams whose connections must be closed, to free their unread events.
+    pub evicted: Vec<StreamId>,
     pub hub: Vec<Effect>,
 }
 
@@ -150,6 +164,10 @@ pub struct WatchService<P> {
     just_subscribed: bool,
     /// Requests that wait, in order of arrival, for the hub to reach the given revision.
     barrier: VecDeque<(Revision, Box<StreamRequest<P>>)>,
+    /// Since when no events are produced, because too many are unread.
+    paused_since_ms: Option<u64>,
+    /// The history read that waits for the end of the pause.
+    held_read: Option<HistoryJob>,
     progress_interval_ms: u64,
     /// State of the xorshift generator behind [`Self::next_jitter_ms`].
     jitter: u64,
@@ -168,6 +186,8 @@ impl<P> WatchService<P> {
             streams: BTreeSet::new(),
             just_subscribed: false,
             barrier: VecDeque::new(),
+            paused_since_ms: None,
+            held_read: None,
             progress_interval_ms: config.progress_interval_ms,
             jitter: 0x9e37_79b9_7f4a_7c15,
         }
@@ -192,7 +212,13 @@ impl<P> WatchService<P> {
             Input::Open(stream) => self.open(now_ms, stream, out),
             Input::Request(request) => self.barrier.push_back((applied.revision(), request)),
             Input::Close(stream) => self.close(stream, out),
-            Input::Update(update) => self.hub.handle(update.into_hub_input(), &mut out.hub),
+            Input::Update(mut update) => {
+                if self.paused_since_ms.is_some() {
+                    update.changes = None;
+                }
+                self.hub.handle(update.into_hub_input(), &mut out.hub);
+            }
+            Input::BacklogLimit(limit) => self.limit_backlog(now_ms, limit, out),
             Input::History(result) => self.hub.handle(HubInput::HistoryRead(result), &mut out.hub),
             Input::Credit { stream, n } => {
                 self.hub.handle(HubInput::Credit { stream, n }, &mut out.hub)
@@ -202,6 +228,45 @@ impl<P> WatchService<P> {
 
         while let Some((_, request)) = self.pop_ready() {
             self.handle_request(*request, applied, out);
+        }
+        self.hold_history_read(out);
+    }
+
+    /// Starts or ends a pause, and evicts the largest backlogs if it has lasted too long.
+    fn limit_backlog(&mut self, now_ms: u64, limit: Option<usize>, out: &mut Effects) {
+        let mut backlogs = if limit.is_some() { self.hub.backlogs() } else { Vec::new() };
+        let mut total: usize = backlogs.iter().map(|(bytes, _)| bytes).sum();
+        let Some(limit) = limit.filter(|limit| total > *limit) else {
+            self.paused_since_ms = None;
+            return;
+        };
+
+        let since_ms = *self.paused_since_ms.get_or_insert(now_ms);
+        if now_ms < since_ms + PAUSE_MAX_MS {
+            return;
+        }
+
+        self.paused_since_ms = Some(now_ms);
+        backlogs.sort_unstable();
+        while total > limit / 2
+            && let Some((bytes, stream)) = backlogs.pop()
+        {
+            out.evicted.push(stream);
+            total -= bytes;
+        }
+    }
+
+    /// Holds back the hub's history read during a pause, and starts it afterward.
+    fn hold_history_read(&mut self, out: &mut Effects) {
+        if self.paused_since_ms.is_none() {
+            out.hub.extend(self.held_read.take().map(|job| Effect::ReadHistory { job }));
+            return;
+        }
+
+        // The hub requests one read at a time.
+        let is_read = |effect: &mut Effect| matches!(effect, Effect::ReadHistory { .. });
+        if let Some(Effect::ReadHistory { job }) = out.hub.extract_if(.., is_read).next() {
+            self.held_read = Some(job);
         }
     }
 

@@ -3,8 +3,8 @@
 //! The WAL accepts data several times faster than the backend, so sustained large writes would fill
 //! memory until clients are rejected. Instead, while a flush runs, new writes are limited to half
 //! its size. Each flush is then smaller than the last, and the write rate converges to the
-//! backend's throughput. In a cluster, proposals that are not yet applied come on top of that
-//! limit. Reads, deletes, keepalives and other requests that add no data are not delayed.
+//! backend's throughput. Proposals that are not yet applied count toward that limit.
+//! Reads, deletes, keepalives and other requests that add no data are not delayed.
 //!
 //! Thousands of writes may be queued when a flush ends. Committing them all at once would exceed
 //! etcd's limit on unapplied entries and fail the next requests, so they are released at the rate
@@ -23,8 +23,7 @@ use crate::{APPLY_GAP_MAX, Tuning};
 use api::raft::{Message, MessageType};
 use std::collections::BTreeMap;
 
-/// Bytes of writes that are always admitted during a backend flush: roughly 10,000 typical
-/// Kubernetes puts.
+/// Default of [`Tuning::stall_bytes`]: roughly 10,000 typical Kubernetes puts.
 pub const MIN_BYTE_BUDGET: usize = 32 << 20;
 /// Number of committed but unapplied entries at which writes are delayed. It is below
 /// `APPLY_GAP_MAX`, where proposals are rejected, to leave headroom for requests that are never
@@ -33,6 +32,8 @@ pub const UNAPPLIED_MAX: u64 = APPLY_GAP_MAX - APPLY_GAP_MAX / 5;
 /// Maximum total size of delayed writes, in bytes. Further writes bypass the queue, and the
 /// member's memory limit admits or rejects them.
 const WAITING_MAX: usize = 128 << 20;
+/// Bytes of unapplied entries that a follower always accepts: a few of the leader's messages.
+const RECEIVED_BYTES_MIN: usize = 4 << 20;
 /// Maximum time that a write is delayed by a slow backend flush. An apply backlog can extend the
 /// total delay to twice this value. The write then proceeds, so that the member's hard limits can
 /// reject it and the client learns of the stall.
@@ -62,8 +63,8 @@ pub struct Backpressure<C> {
     byte_budget: usize,
     /// Number of writes that may proceed now.
     entry_budget: u64,
-    /// Whether unflushed changes exceed the memory limit, so that appends from the leader must be
-    /// dropped.
+    /// Whether unflushed changes or unapplied entries exceed the memory limit, so that appends from
+    /// the leader must be dropped.
     is_over_memory_limit: bool,
     stall_bytes: usize,
     stall_entries: u64,
@@ -98,9 +99,19 @@ impl<C> Backpressure<C> {
         };
 
         // Drop the leader's appends only at the memory limit, not as soon as writes are delayed,
-        // because a follower that falls behind the leader's in-memory log needs a full database
-        // snapshot.
+        // because a follower that falls too far behind needs a full database snapshot.
         self.is_over_memory_limit = new + frozen > self.max_unflushed_bytes;
+    }
+
+    /// Lowers the budgets that [`Backpressure::update_flush_backlog`] has just set by the unapplied
+    /// entries. `proposed` is the size of the pending proposals. `received` is that of the
+    /// entries which wait for this member's WAL or apply, and not for a quorum.
+    pub fn count_unapplied(&mut self, proposed: usize, received: usize) {
+        // Delay a burst of large writes well before the memory limit would reject it.
+        let max_proposed = (self.max_unflushed_bytes / 4).max(self.stall_bytes);
+        self.byte_budget = self.byte_budget.min(max_proposed).saturating_sub(proposed);
+
+        self.is_over_memory_limit |= received > self.max_unflushed_bytes.max(RECEIVED_BYTES_MIN);
     }
 
     /// Recomputes how many writes may proceed from the number of committed but unapplied entries.

@@ -122,6 +122,35 @@ impl<T> Call<T> {
     }
 }
 
+/// Checks that applying `request` fits in memory.
+///
+/// # Errors
+/// `ResourceExhausted` if it does not. A caller who lacks the permission gets that error instead,
+/// and so learns nothing about the keys.
+pub fn check_memory(
+    principal: &Principal,
+    request: &Request,
+    applied: &Applied,
+) -> Result<(), api::Error> {
+    let auth_info = || principal.auth_info(applied.auth());
+
+    match request {
+        Request::Put(put) => applied.check_put_memory(put).or_else(|e| {
+            applied.check_put(&auth_info()?, put)?;
+            Err(e)
+        }),
+        Request::DeleteRange(delete) => applied.check_delete_memory(delete).or_else(|e| {
+            applied.check_delete_range(&auth_info()?, delete)?;
+            Err(e)
+        }),
+        Request::Txn(txn) => applied.check_txn_memory(txn).or_else(|e| {
+            applied.check_txn(&auth_info()?, txn)?;
+            Err(e)
+        }),
+        _ => Ok(()),
+    }
+}
+
 /// Returns the reads that should finish before `request` is proposed, if any. Only its own client
 /// then waits for the disk, whereas a read during apply would delay all writes.
 pub fn prefetch_for(

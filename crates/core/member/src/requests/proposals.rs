@@ -86,6 +86,8 @@ pub struct Proposals<T> {
     by_id: BTreeMap<u64, Waiter<T>>,
     /// The term and entry of each pending proposal that raft has accepted.
     submitted: BTreeMap<u64, (Term, Bytes)>,
+    /// Total size of the entries in `submitted`, in bytes.
+    submitted_bytes: usize,
     /// The applied term at which `submitted` was last searched for lost proposals.
     checked_term: Term,
     deadlines: VecDeque<(u64, u64)>,
@@ -97,6 +99,7 @@ impl<T> Default for Proposals<T> {
         Proposals {
             by_id: BTreeMap::new(),
             submitted: BTreeMap::new(),
+            submitted_bytes: 0,
             checked_term: Term(0),
             deadlines: VecDeque::new(),
             held: HeldProposals::default(),
@@ -118,13 +121,26 @@ impl<T> Proposals<T> {
 
     /// Records that raft accepted proposal `id` in `term`.
     pub fn on_submitted(&mut self, id: u64, term: Term, data: Bytes) {
+        self.submitted_bytes += data.len();
         self.submitted.insert(id, (term, data));
+    }
+
+    fn remove_submitted(&mut self, id: u64) {
+        if let Some((_, data)) = self.submitted.remove(&id) {
+            self.submitted_bytes -= data.len();
+        }
+    }
+
+    /// Returns the total size of the pending proposals that raft has accepted, in bytes.
+    pub fn submitted_bytes(&self) -> usize {
+        self.submitted_bytes
     }
 
     /// Gives up on learning which proposals were lost, because a database snapshot has replaced
     /// entries that may have held them. They complete or time out as usual.
     pub fn on_entries_skipped(&mut self) {
         self.submitted.clear();
+        self.submitted_bytes = 0;
     }
 
     /// Returns the proposals that can never commit, given that an entry of `applied_term` is
@@ -136,7 +152,10 @@ impl<T> Proposals<T> {
         self.checked_term = applied_term;
 
         let lost = self.submitted.extract_if(.., |_, (term, _)| *term < applied_term);
-        lost.map(|(id, (_, data))| (id, data)).collect()
+        let lost: Vec<(u64, Bytes)> = lost.map(|(id, (_, data))| (id, data)).collect();
+
+        self.submitted_bytes -= lost.iter().map(|(_, data)| data.len()).sum::<usize>();
+        lost
     }
 
     /// Returns whether proposal `id` is a decision of the leader, which its successor must make
@@ -256,7 +275,7 @@ impl<T> Proposals<T> {
 
     pub fn take(&mut self, id: u64) -> Option<Waiter<T>> {
         let waiter = self.by_id.remove(&id);
-        self.submitted.remove(&id);
+        self.remove_submitted(id);
 
         while self.deadlines.front().is_some_and(|(_, id)| !self.by_id.contains_key(id)) {
             self.deadlines.pop_front();
@@ -274,7 +293,7 @@ impl<T> Proposals<T> {
             }
 
             self.deadlines.pop_front();
-            self.submitted.remove(&id);
+            self.remove_submitted(id);
             expired.extend(self.by_id.remove(&id));
         }
         expired
@@ -283,6 +302,7 @@ impl<T> Proposals<T> {
     pub fn drain(&mut self) -> Vec<Waiter<T>> {
         self.deadlines.clear();
         self.submitted.clear();
+        self.submitted_bytes = 0;
         std::mem::take(&mut self.by_id).into_values().collect()
     }
 

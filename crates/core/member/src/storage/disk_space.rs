@@ -71,6 +71,11 @@ impl DiskSpace {
         self.wal_free_bytes
     }
 
+    /// Returns the bytes of entries that are queued for the WAL writer and not yet synced.
+    pub fn wal_inflight_bytes(&self) -> u64 {
+        self.wal_inflight_bytes
+    }
+
     pub fn is_wal_full(&self) -> bool {
         !self.wal_has_space
     }

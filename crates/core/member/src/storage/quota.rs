@@ -1,5 +1,6 @@
 //! Policies around the backend quota: warnings, clearing alarms whose cause is gone, and early
-//! compaction with `--autopilot`.
+//! compaction with `--autopilot`. The memory for the key index is a second quota with the same
+//! policies.
 //!
 //! They act only by proposing ordinary Alarm and Compaction entries, which Go etcd members apply
 //! in the same way.
@@ -22,6 +23,8 @@ const WARNING_HYSTERESIS: u64 = 5;
 /// Percentage of the quota below which NOSPACE is cleared, and which early compaction tries to stay
 /// under.
 const LOW_WATER_PERCENT: u64 = 80;
+/// Percentage of its memory at which the key index raises NOSPACE during a compaction.
+const COMPACTING_INDEX_PERCENT: u64 = 110;
 /// Early compaction looks this many `Tuning::space_window_ms` ahead. That is one minute, in which a
 /// compaction normally finishes.
 const FORECAST_WINDOWS: u64 = 6;
@@ -100,6 +103,14 @@ pub struct QuotaMonitor {
     revisions: RevisionSamples,
     /// The warning level that was logged last, in percent of the quota, or 0.
     warned_percent: u64,
+    /// Memory of the key index at the last tick, in bytes.
+    index_bytes: usize,
+    /// Memory of the key index at the last tick, in percent of `Tuning::max_index_bytes`.
+    index_percent: u64,
+    /// Like `warned_percent`, for the key index.
+    index_warned_percent: u64,
+    /// Time until which the last proposal of NOSPACE for a full index may still be applied.
+    raising_until_ms: u64,
     /// Since when NOSPACE has been active although the size is below the low-water mark.
     relieved_since_ms: Option<u64>,
     /// Time until which the last proposal to clear an alarm may still be applied.
@@ -117,25 +128,62 @@ impl QuotaMonitor {
     fn observe(&mut self, cx: Context, bytes_in_use: u64) {
         self.growth.record(cx.now_ms, bytes_in_use, cx.config.tuning.space_window_ms);
         self.warn_near_quota(cx, bytes_in_use);
+        self.observe_index(cx);
+    }
+
+    /// Returns the memory of the key index at the last tick, in bytes.
+    pub fn index_bytes(&self) -> usize {
+        self.index_bytes
+    }
+
+    fn observe_index(&mut self, cx: Context) {
+        let max_bytes = cx.config.tuning.max_index_bytes;
+        self.index_bytes = cx.applied.index_bytes();
+        self.index_percent = (100 * self.index_bytes / max_bytes) as u64;
+
+        if let Some(level) = new_warning_level(&mut self.index_warned_percent, self.index_percent) {
+            warn!(
+                index_size = size_text(self.index_bytes as i64),
+                index_limit = size_text(max_bytes as i64),
+                "key index uses over {level}% of its memory; delete keys and compact, or raise \
+                 --memory-limit"
+            );
+        }
+    }
+
+    /// Returns whether to propose NOSPACE because the key index is full. The writes of other
+    /// members' clients would otherwise continue to grow it.
+    fn poll_index_alarm(&mut self, cx: Context, is_compacting: bool) -> bool {
+        // The cluster does not depend on a learner, so one that is too small must not stop it.
+        if cx.is_learner() {
+            return false;
+        }
+
+        // A member that is catching up applies writes faster than the compactions between them.
+        let limit_percent = if is_compacting { COMPACTING_INDEX_PERCENT } else { 100 };
+        let is_due = self.index_percent >= limit_percent && !cx.has_alarm(AlarmType::Nospace);
+        if !is_due || cx.is_between_leaders() || cx.now_ms < self.raising_until_ms {
+            return false;
+        }
+
+        warn!(
+            index_size = size_text(self.index_bytes as i64),
+            index_limit = size_text(cx.config.tuning.max_index_bytes as i64),
+            hint = "delete keys and compact, or raise --memory-limit",
+            "key index exceeded its memory; raising alarm"
+        );
+        self.raising_until_ms = cx.now_ms + cx.config.election_timeout_ms();
+        true
     }
 
     fn warn_near_quota(&mut self, cx: Context, bytes: u64) {
-        let percent = quota_percent(cx, bytes);
-        let level = WARNING_PERCENTS.into_iter().find(|level| percent >= *level).unwrap_or(0);
-
-        let is_new_level = level > self.warned_percent;
-        if is_new_level {
+        if let Some(level) = new_warning_level(&mut self.warned_percent, quota_percent(cx, bytes)) {
             warn!(
                 current_db_size_in_use = size_text(bytes as i64),
                 quota_size = size_text(cx.config.quota_bytes),
                 "database uses over {level}% of its quota; delete keys and compact, or raise \
                  --quota-backend-bytes"
             );
-        }
-
-        let has_receded = percent + WARNING_HYSTERESIS < self.warned_percent;
-        if is_new_level || has_receded {
-            self.warned_percent = level;
         }
     }
 
@@ -145,7 +193,7 @@ impl QuotaMonitor {
     /// The leader acts for a member that is unreachable, which raises the alarm again if it needs
     /// to.
     fn poll_alarm_to_clear(&mut self, cx: Context, bytes: u64) -> Option<pb::AlarmRequest> {
-        let is_low = quota_percent(cx, bytes) < LOW_WATER_PERCENT;
+        let is_low = quota_percent(cx, bytes).max(self.index_percent) < LOW_WATER_PERCENT;
         if is_low && cx.has_alarm(AlarmType::Nospace) {
             self.relieved_since_ms.get_or_insert(cx.now_ms);
         } else {
@@ -224,6 +272,8 @@ impl QuotaMonitor {
         let forecast_bytes = storage.bytes_in_use + self.growth_bytes() * FORECAST_WINDOWS;
         let reason = if quota_percent(cx, forecast_bytes) >= LOW_WATER_PERCENT {
             "the database is approaching its quota"
+        } else if self.index_percent >= LOW_WATER_PERCENT {
+            "the key index is approaching its memory limit"
         } else if !storage.has_disk_space {
             "the disk is full"
         } else {
@@ -251,6 +301,19 @@ impl QuotaMonitor {
     }
 }
 
+/// Returns the warning level that `percent` has reached, unless it has been logged already.
+/// `warned_percent` is the level that was logged last.
+fn new_warning_level(warned_percent: &mut u64, percent: u64) -> Option<u64> {
+    let level = WARNING_PERCENTS.into_iter().find(|level| percent >= *level).unwrap_or(0);
+    let is_new_level = level > *warned_percent;
+
+    let has_receded = percent + WARNING_HYSTERESIS < *warned_percent;
+    if is_new_level || has_receded {
+        *warned_percent = level;
+    }
+    is_new_level.then_some(level)
+}
+
 /// Returns `bytes` as a percentage of the quota, or 0 if there is no quota.
 fn quota_percent(cx: Context, bytes: u64) -> u64 {
     let quota_bytes = cx.config.quota_bytes.max(0) as u64;
@@ -262,16 +325,19 @@ impl<T> Member<T> {
         let bytes_in_use = self.apply.status().size_in_use as u64;
         self.quota.observe(context!(self), bytes_in_use);
 
+        let is_compacting = self.is_compacting();
+        if self.quota.poll_index_alarm(context!(self), is_compacting) {
+            let alarm = self.nospace_alarm();
+            self.propose_internal(Internal::Alarm, |q| q.alarm = Some(alarm));
+        }
+
         if let Some(request) = self.quota.poll_alarm_to_clear(context!(self), bytes_in_use) {
             let kind = Internal::Automatic(Action::ClearAlarm);
             self.propose_internal(kind, |q| q.alarm = Some(request));
         }
 
-        let storage = StorageStatus {
-            bytes_in_use,
-            has_disk_space: self.space.has_space(),
-            is_compacting: self.is_compacting(),
-        };
+        let storage =
+            StorageStatus { bytes_in_use, has_disk_space: self.space.has_space(), is_compacting };
         if let Some(request) = self.quota.poll_early_compaction(context!(self), storage) {
             let kind = Internal::Automatic(Action::Compact);
             self.propose_internal(kind, |q| q.compaction = Some(request));

@@ -50,6 +50,8 @@ pub struct MemberStats<'a> {
     pub is_peer_port_exposed: bool,
     /// Whether the disk lacks the space for a write of the maximum size.
     pub is_disk_full: bool,
+    /// Estimated memory of the key index at the last tick, in bytes.
+    pub index_bytes: usize,
     /// Number of pending proposals.
     pub pending: usize,
     /// Memory used by changes that wait for the next backend flush, in bytes.
@@ -75,6 +77,7 @@ impl<T> Member<T> {
             foreign_peers: self.provenance_state.foreign_peers(),
             is_peer_port_exposed: self.auto_membership.joinable_urls(context!(self)).is_some(),
             is_disk_full: !self.space.has_space() || !self.backend_fits(max_write_bytes),
+            index_bytes: self.quota.index_bytes(),
             pending: self.proposals.len(),
             overlay_bytes: status.overlay_bytes,
             frozen_bytes: status.unflushed_bytes - status.overlay_bytes,

@@ -50,7 +50,11 @@ pub struct HistoryResult {
     pub(super) covered: Revision,
     /// The store's revision at the time of the read.
     pub(super) revision: Revision,
+    /// Watchers that need an earlier revision are canceled. Besides a compaction, the cause can be
+    /// a revision whose events do not fit in memory.
     pub(super) compact_revision: Revision,
+    /// If set, the read serves only the watchers with `filter` that start at this revision.
+    pub(super) only_from: Option<Revision>,
 }
 
 impl HistoryJob {
@@ -72,13 +76,14 @@ impl HistoryJob {
         yield_hook: YieldHook<'_>,
     ) -> Result<HistoryResult, Error> {
         let revision = history.revision();
-        let compact_revision = history.compact_revision();
+        let mut compact_revision = history.compact_revision();
         let from = self.from.max(compact_revision);
 
         // Previous values usually double the size of the events.
         let scan_bytes = if self.needs_prev_kv { BYTES_PER_READ / 2 } else { BYTES_PER_READ };
 
-        let mut batch = Batch::default();
+        let mut batch =
+            Batch { max_revision_bytes: history.max_revision_bytes(), ..Batch::default() };
         let mut visit = |event: Event| {
             yield_hook(event.kv().key.len() + event.kv().value.len());
 
@@ -99,6 +104,26 @@ impl HistoryJob {
         };
         batch.end_revision(&self);
 
+        if let Some(oversized) = batch.oversized() {
+            // The first watcher may not need the large events. Later reads serve the others.
+            if !self.uniform {
+                let only_from = Some(self.from);
+                let first =
+                    HistoryJob { uniform: true, needs_prev_kv: self.filter.prev_kv, ..self };
+                return Ok(HistoryResult {
+                    only_from,
+                    ..first.run_throttled(history, yield_hook)?
+                });
+            }
+
+            tracing::warn!(
+                revision = oversized.0,
+                "canceling watchers as compacted, because the events of one revision do not fit in \
+                 memory; raise --memory-limit, or change fewer keys at once"
+            );
+            compact_revision = oversized + 1;
+        }
+
         let covered = batch.cut_before.map_or(scanned, |first_omitted| first_omitted - 1);
         Ok(HistoryResult {
             watchers: self.watchers,
@@ -109,6 +134,7 @@ impl HistoryJob {
             covered,
             revision,
             compact_revision,
+            only_from: None,
         })
     }
 }
@@ -128,9 +154,16 @@ struct Batch {
     complete_bytes: usize,
     /// The first revision that did not fit.
     cut_before: Option<Revision>,
+    /// Limit for `bytes` while all events are of a single revision.
+    max_revision_bytes: usize,
 }
 
 impl Batch {
+    /// Returns the first revision with events, if it did not fit even alone.
+    fn oversized(&self) -> Option<Revision> {
+        if self.complete_bytes == 0 { self.cut_before } else { None }
+    }
+
     fn push(&mut self, event: Event, job: &HistoryJob) {
         let revision = event.kv().mod_revision;
         if self.current.last().is_some_and(|last| last.kv().mod_revision != revision) {
@@ -142,7 +175,9 @@ impl Batch {
             self.bytes += prev.encoded_len();
         }
 
-        if self.bytes > RESPONSE_BYTES_MAX && self.complete_bytes > 0 {
+        let max_bytes =
+            if self.complete_bytes > 0 { RESPONSE_BYTES_MAX } else { self.max_revision_bytes };
+        if self.bytes > max_bytes {
             self.cut_before = Some(Revision(revision));
             self.current.clear();
             self.bytes = self.complete_bytes;

@@ -235,6 +235,13 @@ impl Hub {
         is_wanted
     }
 
+    /// Returns the bytes of unread events of each stream that has any. Events that streams share
+    /// count for each of them.
+    pub fn backlogs(&self) -> Vec<(usize, StreamId)> {
+        let all = self.streams.iter().map(|(id, stream)| (stream.outbox_bytes, *id));
+        all.filter(|(bytes, _)| *bytes > 0).collect()
+    }
+
     /// Returns the current statistics.
     pub fn counts(&self) -> Counts {
         Counts {
@@ -759,6 +766,10 @@ impl Hub {
 
         assert!(!watcher.synced, "a synced watcher would receive events twice");
 
+        if read.only_from.is_some_and(|from| from != watcher.next || read.filter != watcher.filter)
+        {
+            return;
+        }
         if watcher.next < read.compact_revision {
             return self.cancel_compacted(watcher_id, read.compact_revision, out);
         }

@@ -182,7 +182,7 @@ pub(super) struct Stream {
     /// Slots with responses that the client has not read yet, oldest first.
     outbox: VecDeque<OutboxSlot>,
     /// Total memory held by the outbox, in bytes.
-    outbox_bytes: usize,
+    pub outbox_bytes: usize,
     outbox_max: usize,
     /// Number of outbox slots reserved for responses that are about to be queued.
     pub reserved: usize,

@@ -4,6 +4,7 @@ mod auth;
 mod compaction;
 mod extreme_values;
 mod leases;
+mod memory;
 mod prefetch;
 mod previous_values;
 mod ranges;

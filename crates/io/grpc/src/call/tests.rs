@@ -79,7 +79,7 @@ impl MemberApi for FakeMember {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 
-    fn watch(&self, _: Caller, _: String) -> WatchStream {
+    fn watch(&self, _: Caller, _: String, _: crate::Owner) -> WatchStream {
         let (requests, mut incoming) = mpsc::channel::<pb::WatchRequest>(1);
         let (out, responses) = mpsc::channel(1);
         tokio::spawn(async move {

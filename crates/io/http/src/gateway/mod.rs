@@ -115,8 +115,8 @@ pub(crate) async fn serve<M: MemberApi>(
     }
 }
 
-/// Returns the bytes of memory that converting one request may take. The request budget does not
-/// bound this, because it never refuses a single reservation for its size.
+/// Returns the bytes of memory that converting one request may take. With ample memory, the
+/// request budget does not bound this, because it admits one reservation of any size.
 fn memory_limit(max_message: usize) -> usize {
     // A message grows eightfold if every base64 digit is a `\u` escape, and conversion takes three
     // times the JSON.
@@ -199,6 +199,7 @@ fn grpc_request_head(path: &'static str, headers: &HeaderMap) -> Result<Request<
     *head.method_mut() = Method::POST;
     *head.uri_mut() = http::Uri::from_static(path);
     *head.version_mut() = http::Version::HTTP_2;
+    head.extensions_mut().insert(grpc::BufferedResponse);
 
     let metadata = head.headers_mut();
     metadata.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));

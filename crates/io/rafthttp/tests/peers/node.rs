@@ -362,6 +362,7 @@ pub fn config() -> Config {
     Config {
         connector: Arc::new(Plain),
         dial_timeout: Duration::from_secs(2),
+        max_body_bytes: 1 << 30,
         threads: 16,
         timeouts: Timeouts::default(),
     }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use grpc::{Caller, ChunkStream, ResponseReceiver, WatchStream};
 use member::Responder as _;
-use member::call::{can_read_directly, prefetch_for, reads_local_state};
+use member::call::{can_read_directly, check_memory, prefetch_for, reads_local_state};
 use member::fair::{Class, Flow};
 use member::{Call, Input, Principal, Request, Response};
 use metrics::MemberStats;
@@ -136,8 +136,11 @@ impl Handler {
             );
         }
 
-        let prefetch = prefetch_for(&principal, &request, &self.shared.applied.load());
-        if let Some(prefetch) = prefetch {
+        let applied = self.shared.applied.load();
+        if let Err(e) = check_memory(&principal, &request, &applied) {
+            return responder.respond(Err(e));
+        }
+        if let Some(prefetch) = prefetch_for(&principal, &request, &applied) {
             return self.prefetch_and_send(prefetch, responder, principal, request);
         }
 
@@ -353,8 +356,14 @@ impl grpc::MemberApi for Handler {
         Some(self)
     }
 
-    fn watch(&self, caller: Caller, client: String) -> WatchStream {
-        self.streams.open(&tokio::runtime::Handle::current(), caller, client, self.shared.clone())
+    fn watch(&self, caller: Caller, client: String, owner: grpc::Owner) -> WatchStream {
+        self.streams.open(
+            &tokio::runtime::Handle::current(),
+            caller,
+            client,
+            owner,
+            self.shared.clone(),
+        )
     }
 
     fn leader_known(&self) -> watch::Receiver<bool> {

@@ -22,7 +22,7 @@ const GZIP: (&str, &str) = ("grpc-encoding", "gzip");
 /// memory.
 const FUTURE_TOKEN: (&str, &str) = ("token", "x.999999999");
 
-fn gzip(plain: &[u8]) -> Vec<u8> {
+pub(super) fn gzip(plain: &[u8]) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
     encoder.write_all(plain).expect("write failed");
     encoder.finish().expect("writing to memory succeeds")

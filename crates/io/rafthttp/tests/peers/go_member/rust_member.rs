@@ -95,6 +95,7 @@ impl RustMember {
         let config = rafthttp::Config {
             connector: Arc::new(Plain),
             dial_timeout: Duration::from_secs(2),
+            max_body_bytes: 1 << 30,
             threads: 16,
             timeouts: rafthttp::Timeouts::default(),
         };

@@ -1,0 +1,135 @@
+//! Tests the store's memory estimate, and its limits on single requests.
+
+use crate::world::{World, nested};
+use api::pb::etcdserverpb as pb;
+use api::{ClusterId, MemberId, Term};
+use pb::request_op::Request;
+use pb::watch_request::RequestUnion;
+use store::watch::{Config, Effect, Hub, Input, StreamId};
+use store::{MemoryLimits, Options};
+
+/// Returns a store that allows responses of 400 KB, with 100 values of 10 KB under `k`.
+fn limited_world() -> World {
+    let memory_limits = MemoryLimits { response: 400_000, state: usize::MAX };
+    let mut world = World::new(Options { memory_limits, ..Options::default() });
+    for n in 0..100 {
+        world.put(&format!("k{n:02}"), vec![7; 10_000]).unwrap();
+    }
+    world
+}
+
+fn delete_all(prev_kv: bool) -> pb::DeleteRangeRequest {
+    pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv }
+}
+
+#[test]
+fn index_estimate_survives_a_restart_and_falls_with_compaction() {
+    let mut world = limited_world();
+    world.flush();
+    let full = world.publish().0.index_bytes();
+
+    let mut world = world.restart(Options::default());
+    assert_eq!(world.publish().0.index_bytes(), full);
+
+    world.apply(|request| request.delete_range = Some(delete_all(false))).unwrap();
+    world.put("a", "").unwrap();
+    assert!(world.publish().0.index_bytes() > full);
+
+    world.compact(103);
+    assert!(world.publish().0.index_bytes() < full / 4);
+}
+
+#[test]
+fn deletion_whose_previous_values_do_not_fit_is_refused_beforehand() {
+    let (applied, _) = limited_world().publish();
+
+    for prev_kv in [false, true] {
+        let request = Some(nested(Request::RequestDeleteRange(delete_all(prev_kv))));
+        let txn = pb::TxnRequest { failure: vec![pb::RequestOp { request }], ..Default::default() };
+
+        assert_eq!(applied.check_delete_memory(&delete_all(prev_kv)).is_err(), prev_kv);
+        assert_eq!(applied.check_txn_memory(&txn).is_err(), prev_kv);
+    }
+}
+
+#[test]
+fn lease_takes_only_as_many_keys_as_its_expiry_can_delete() {
+    let memory_limits = MemoryLimits { response: usize::MAX, state: 100_000 };
+    let mut world = World::new(Options { memory_limits, ..Options::default() });
+    for id in [1, 2] {
+        let grant = pb::LeaseGrantRequest { id, ttl: 60 };
+        world.apply(|request| request.lease_grant = Some(grant)).unwrap();
+    }
+    let put =
+        |n: u32, lease| pb::PutRequest { key: n.to_string().into(), lease, ..Default::default() };
+    for n in 0..100 {
+        world.apply(|request| request.put = Some(put(n, 1))).unwrap();
+    }
+    let (applied, _) = world.publish();
+
+    for (put, fits) in [(put(100, 1), false), (put(99, 1), true), (put(100, 2), true)] {
+        assert_eq!(applied.check_put_memory(&put).is_ok(), fits);
+
+        let request = Some(nested(Request::RequestPut(put)));
+        let txn = pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() };
+        assert_eq!(applied.check_txn_memory(&txn).is_ok(), fits);
+    }
+}
+
+#[test]
+fn large_range_is_served_only_in_parts() {
+    let (applied, _) = limited_world().publish();
+    let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+
+    assert!(applied.range_encoded(&all, usize::MAX, &|_| true).is_err());
+    assert!(applied.range_encoded(&all, 100_000, &|_| true).is_ok());
+
+    let mut stream = applied.range_stream(&all, 10 << 20).unwrap();
+    let chunks = std::iter::from_fn(|| stream.next_chunk(&applied, &|_| ()).unwrap());
+    assert_eq!(chunks.map(|chunk| chunk.kvs.len()).sum::<usize>(), 100);
+}
+
+#[test]
+fn oversized_revision_cancels_only_the_watchers_that_need_its_values() {
+    let mut world = limited_world();
+    world.apply(|request| request.delete_range = Some(delete_all(false))).unwrap();
+    let (applied, _) = world.publish();
+    let revision = applied.revision();
+
+    let mut hub = Hub::new(Config {
+        member_id: MemberId(1),
+        cluster_id: ClusterId(1),
+        revision: revision - 1,
+        term: Term(1),
+        max_request_bytes: 1 << 20,
+        progress_interval_ms: 1000,
+        outbox_max: 128,
+    });
+    let stream = StreamId(1);
+    hub.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut Vec::new());
+    for (end, prev_kv) in [("l", false), ("l", true), ("k01", true)] {
+        let key = "k".into();
+        let create =
+            pb::WatchCreateRequest { key, range_end: end.into(), prev_kv, ..Default::default() };
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        hub.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut Vec::new());
+    }
+
+    // All three watchers share the first history read.
+    let mut effects = Vec::new();
+    let mut responses = Vec::new();
+    hub.handle(Input::Gap { revision, term: Term(1) }, &mut effects);
+    while let Some(effect) = effects.pop() {
+        match effect {
+            Effect::Send { response, .. } => responses.push(response),
+            Effect::SendBurst { burst, .. } => responses.extend(burst.responses()),
+            Effect::ReadHistory { job } => {
+                hub.handle(Input::HistoryRead(job.run(&*applied).unwrap()), &mut effects);
+            }
+        }
+    }
+
+    responses.sort_by_key(|response| response.watch_id);
+    let outcomes = Vec::from_iter(responses.iter().map(|r| (r.events.len(), r.compact_revision)));
+    assert_eq!(outcomes, [(100, 0), (0, revision.0 + 1), (1, 0)]);
+}

@@ -1,0 +1,276 @@
+//! Tests that a member stays below `--memory-limit`, whatever its clients do.
+
+use super::assert_serves;
+use super::memory::gzip;
+use api::pb::etcdserverpb as pb;
+use oxetcd_e2e::frames::{
+    HEADERS, call, frame, message_frames, preface_and_settings, stream_window,
+};
+use oxetcd_e2e::paths::oxetcd_binary;
+use oxetcd_e2e::process::{Launch, Server};
+use oxetcd_e2e::request::{self, Op as _};
+use oxetcd_e2e::temp::TempDir;
+use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire};
+use prost::Message as _;
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tonic::{Code, Status};
+
+const LIMIT_MIB: u64 = 512;
+/// How long the member's peak memory must stay the same before an attack counts as absorbed.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+
+fn start(dir: &TempDir, limit_mib: u64) -> Server {
+    let limit = format!("--memory-limit={limit_mib}MiB");
+    Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[&limit]).start()
+}
+
+fn assert_below_limit(server: &Server, attack: &str) {
+    let peak_mib = server.memory_peak_kib() >> 10;
+    println!("{attack}: {peak_mib} MiB");
+    assert!(peak_mib < LIMIT_MIB, "{attack} made the member grow to {peak_mib} MiB");
+}
+
+async fn put(client: &Wire, key: &str, value: &str) -> Result<pb::PutResponse, Status> {
+    client.unary(request::PUT, &request::put(key, value)).await
+}
+
+/// Calls that a client sends on each of several connections, without ever reading.
+struct Attack {
+    name: &'static str,
+    connections: u32,
+    streams: u32,
+    /// Returns the frames of a call, given its stream ID and its number in the whole attack.
+    frames: Box<dyn Fn(u32, u32) -> Vec<u8>>,
+}
+
+impl Attack {
+    fn unary(name: &'static str, connections: u32, path: &'static str, body: Vec<u8>) -> Attack {
+        let frames =
+            move |id, _| [call(id, path, &[]), message_frames(id, false, &body, true)].concat();
+        Attack { name, connections, streams: 800 / connections, frames: Box::new(frames) }
+    }
+
+    fn compressed(name: &'static str, path: &'static str, body: &[u8]) -> Attack {
+        let body = gzip(body);
+        let frames = move |id, _| {
+            let headers = call(id, path, &[("grpc-encoding", "gzip")]);
+            [headers, message_frames(id, true, &body, true)].concat()
+        };
+        Attack { name, connections: 4, streams: 100, frames: Box::new(frames) }
+    }
+
+    /// Sends the calls, and returns the open connections.
+    fn launch(&self, server: &Server) -> Vec<TcpStream> {
+        let connect = |connection: u32| {
+            let mut bytes = [preface_and_settings(), stream_window(1)].concat();
+            for stream in 0..self.streams {
+                bytes.extend((self.frames)(2 * stream + 1, connection * self.streams + stream));
+            }
+
+            let mut tcp = TcpStream::connect(server.client_address()).unwrap();
+            // The member may close the connection at any point.
+            let _ = tcp.write_all(&bytes);
+            tcp
+        };
+        (0..self.connections).map(connect).collect()
+    }
+}
+
+/// Returns attacks that fill the budgets for requests, streams and watchers.
+fn request_attacks() -> Vec<Attack> {
+    let unfinished = |id, _| {
+        let mut frames = message_frames(id, false, &vec![7; 1_000_000], true);
+        frames.pop();
+        [call(id, request::PUT, &[]), frames].concat()
+    };
+    // The first call adds a field of 4 KB to the HPACK table, and the others repeat it.
+    let large_headers = |id, _| {
+        let first = [&b"\x40\x01x\x7f\xa1\x1e"[..], &[b'v'; 4000]].concat();
+        let more = if id == 1 { first } else { vec![0xbe; 1000] };
+        frame(HEADERS, 4, id, &[&call(id, request::RANGE, &[])[9..], &more].concat())
+    };
+    let idle = |id, _| call(id, request::WATCH, &[]);
+    let large_watcher = request::create(request::watch(&"k".repeat(2_000_000), ""));
+
+    vec![
+        Attack {
+            name: "unfinished puts",
+            connections: 800,
+            streams: 1,
+            frames: Box::new(unfinished),
+        },
+        Attack {
+            name: "large headers",
+            connections: 8,
+            streams: 100,
+            frames: Box::new(large_headers),
+        },
+        Attack { name: "idle streams", connections: 50, streams: 2000, frames: Box::new(idle) },
+        Attack::compressed("empty operations", request::TXN, &b"\x12\x00".repeat(100_000)),
+        Attack::compressed("large watchers", request::WATCH, &large_watcher.encode_to_vec()),
+    ]
+}
+
+/// Returns attacks that leave responses unread. They need keys `k00` to `k23` of 1 MB each.
+fn response_attacks() -> Vec<Attack> {
+    let list = request::all_keys().encode_to_vec();
+    let txn = |ops| request::txn(vec![], ops, vec![]).encode_to_vec();
+    let write = vec![request::put("a", "b").op(), request::all_keys().op()];
+    let copy = pb::PutRequest { ignore_value: true, ..request::put("k00", "") };
+
+    // Each watcher has another range, so that they share no events.
+    let history = |id, n| {
+        let watch = request::watch("k", &format!("l{n}"));
+        let watch = pb::WatchCreateRequest { start_revision: 2 + i64::from(n % 20), ..watch };
+        let body = request::create(watch).encode_to_vec();
+        [call(id, request::WATCH, &[]), message_frames(id, false, &body, false)].concat()
+    };
+
+    vec![
+        Attack::unary("gets", 800, request::TXN, txn(vec![request::get("k00").op()])),
+        Attack::unary("lists", 100, request::RANGE, list.clone()),
+        Attack::unary("range streams", 100, request::RANGE_STREAM, list),
+        Attack::unary("transactions", 20, request::TXN, txn(vec![request::all_keys().op()])),
+        Attack::unary("write results", 2, request::TXN, txn(write)),
+        Attack::unary("copied values", 4, request::PUT, copy.encode_to_vec()),
+        Attack::unary("snapshots", 4, request::SNAPSHOT, Vec::new()),
+        Attack { name: "watch history", connections: 20, streams: 50, frames: Box::new(history) },
+    ]
+}
+
+async fn assert_survives(name: &str, attacks: &[Attack]) {
+    let dir = TempDir::new("memory-limit");
+    let server = start(&dir, LIMIT_MIB);
+    let client = Wire::connect(&server.client_url()).await;
+    for n in 0..24 {
+        put(&client, &format!("k{n:02}"), &"v".repeat(1_000_000)).await.unwrap();
+    }
+
+    let connections: Vec<_> = attacks.iter().map(|attack| attack.launch(&server)).collect();
+    let mut peak_mib = 0;
+    while peak_mib < LIMIT_MIB && peak_mib != server.memory_peak_kib() >> 10 {
+        peak_mib = server.memory_peak_kib() >> 10;
+        tokio::time::sleep(SETTLE_TIME).await;
+    }
+    assert_below_limit(&server, name);
+
+    drop(connections);
+    let client = Wire::retrying(&server.client_url());
+    let _: pb::RangeResponse = client.unary(request::RANGE, &request::get("a")).await.unwrap();
+}
+
+#[tokio::test]
+async fn each_attack_stays_below_the_limit() {
+    oxetcd_e2e::long_test!();
+    for attack in request_attacks().into_iter().chain(response_attacks()) {
+        assert_survives(attack.name, &[attack]).await;
+    }
+}
+
+#[tokio::test]
+async fn all_attacks_together_stay_below_the_limit() {
+    oxetcd_e2e::long_test!();
+    let mut attacks = response_attacks();
+    attacks.extend(request_attacks());
+
+    assert_survives("all attacks", &attacks).await;
+}
+
+#[tokio::test]
+async fn flood_of_large_puts_and_a_restart_stay_below_the_limit() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::new("memory-flood");
+    let server = start(&dir, LIMIT_MIB);
+    let value: Arc<str> = "v".repeat(1_000_000).into();
+
+    let mut clients = JoinSet::new();
+    for n in 0..300 {
+        let client = Wire::connect(&server.client_url()).await;
+        let value = value.clone();
+        clients.spawn(async move {
+            let mut accepted = 0;
+            for _ in 0..5 {
+                accepted += u32::from(put(&client, &n.to_string(), &value).await.is_ok());
+            }
+            accepted
+        });
+    }
+    let accepted: u32 = clients.join_all().await.into_iter().sum();
+
+    assert!(accepted >= 100, "only {accepted} puts were accepted");
+    assert_below_limit(&server, &format!("{accepted} of 1500 large puts"));
+
+    let mut launch = server.launch().clone();
+    server.kill();
+    let server = launch.start();
+    assert_serves(&server, "a restart").await;
+    assert_below_limit(&server, "a restart");
+}
+
+#[tokio::test]
+async fn full_key_index_raises_nospace_until_keys_are_deleted() {
+    let dir = TempDir::new("index-limit");
+    let server = start(&dir, 128);
+    let client = Wire::connect(&server.client_url()).await;
+
+    // Each batch adds half a megabyte of keys, and the index may use 48 MiB.
+    let padding = "k".repeat(4000);
+    let mut batches = 0;
+    let refusal = loop {
+        let puts =
+            (0..128).map(|n| request::put(&format!("{batches:03}/{n:03}{padding}"), "").op());
+        let txn = request::txn(vec![], puts.collect(), vec![]);
+        if let Err(status) = client.unary::<_, pb::TxnResponse>(request::TXN, &txn).await {
+            break status;
+        }
+
+        batches += 1;
+        assert!(batches < 200, "the index has no limit");
+    };
+    assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
+    assert!(batches > 60, "only {batches} batches fit");
+    assert!(server.wait_for_log("key index uses over", RPC_TIMEOUT), "{}", server.log());
+
+    // Deleting everything at once would not fit, but deleting it in parts does.
+    let delete = async |key: &str, end: &str| {
+        client
+            .unary::<_, pb::DeleteRangeResponse>(request::DELETE, &request::delete(key, end))
+            .await
+    };
+    assert_eq!(delete("0", "9").await.unwrap_err().code(), Code::ResourceExhausted);
+
+    let mut revision = 0;
+    for batch in 0..batches / 2 + 20 {
+        let prefix = format!("{batch:03}/");
+        let deleted = delete(&prefix, &request::prefix_end(&prefix)).await.unwrap();
+        revision = deleted.header.unwrap().revision;
+    }
+    let _: pb::CompactionResponse =
+        client.unary(request::COMPACT, &request::compact(revision)).await.unwrap();
+
+    assert!(server.wait_for_log("alarm disarmed", RPC_TIMEOUT), "{}", server.log());
+    assert_serves(&server, "a compaction").await;
+}
+
+#[tokio::test]
+async fn only_a_range_that_is_read_in_parts_may_exceed_the_response_limit() {
+    let dir = TempDir::new("response-limit");
+    let server = start(&dir, 128);
+    let client = Wire::connect(&server.client_url()).await;
+    for n in 0..12 {
+        put(&client, &format!("k{n:02}"), &"v".repeat(1_000_000)).await.unwrap();
+    }
+
+    let list: pb::RangeResponse = client.unary(request::RANGE, &request::all_keys()).await.unwrap();
+    assert_eq!(list.kvs.len(), 12);
+
+    let json = r#"{"key":"AA==","range_end":"AA=="}"#;
+    let post =
+        format!("POST /v3/kv/range HTTP/1.0\r\nContent-Length: {}\r\n\r\n{json}", json.len());
+    let (_, body) = oxetcd_e2e::http::exchange(&server.client_address(), &post);
+    assert!(body.contains("the response is too large"), "{} bytes", body.len());
+}
