@@ -7,6 +7,7 @@
 //! [`member::watch`] depends.
 
 use super::clock::Clock;
+use super::event_batcher::{Destination, EventBatcher};
 use super::readers::{Job, Readers};
 use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
@@ -253,6 +254,7 @@ async fn forward(
     let outbox = Outbox {
         client: client.name.clone(),
         owner: client.owner.clone(),
+        thread: Destination::current(),
         responses,
         consumed_responses: taken,
         outstanding: 0,
@@ -332,6 +334,8 @@ pub struct Outbox {
     client: String,
     /// The client's connection.
     owner: Owner,
+    /// The network thread of that connection.
+    thread: Destination,
     responses: mpsc::Sender<WatchOutput>,
     /// Number of responses that the transport has consumed since the hub last checked.
     consumed_responses: Arc<AtomicUsize>,
@@ -347,19 +351,19 @@ pub struct Outbox {
 
 impl Outbox {
     /// Sends one item that counts as `count` responses for flow control.
-    fn send(&mut self, output: WatchOutput, count: usize) {
+    fn send(&mut self, output: WatchOutput, count: usize, batcher: &mut EventBatcher) {
         self.outstanding += count;
         self.overflow.push_back(output);
-        self.flush();
+        self.flush(batcher);
     }
 
-    fn flush(&mut self) {
+    fn flush(&mut self, batcher: &mut EventBatcher) {
         while let Some(response) = self.overflow.pop_front() {
-            match self.responses.try_send(response) {
-                Ok(()) => {}
+            match self.responses.clone().try_reserve_owned() {
+                Ok(slot) => batcher.push(&self.thread, slot, response),
                 // The client has disconnected, and a `Close` message will follow.
                 Err(mpsc::error::TrySendError::Closed(_)) => self.overflow.clear(),
-                Err(mpsc::error::TrySendError::Full(response)) => {
+                Err(mpsc::error::TrySendError::Full(_)) => {
                     self.overflow.push_front(response);
                     return;
                 }
@@ -378,6 +382,7 @@ pub struct Runner {
     service: WatchService<OwnedSemaphorePermit>,
     queue: Queue,
     outboxes: BTreeMap<u64, Outbox>,
+    batcher: EventBatcher,
     /// IDs of the streams that may have unconsumed responses.
     waiting: BTreeSet<u64>,
     /// Current interval for checking whether clients have consumed their watch responses. It drops
@@ -428,6 +433,7 @@ impl Runner {
             service: WatchService::new(config),
             queue,
             outboxes: BTreeMap::new(),
+            batcher: EventBatcher::default(),
             waiting: BTreeSet::new(),
             poll_interval_ms: POLL_INTERVAL_MS,
             idle_ms,
@@ -460,6 +466,7 @@ impl Runner {
             for message in messages {
                 self.handle(message, &mut effects);
             }
+            self.batcher.flush();
 
             self.poll_interval_ms =
                 if has_consumed { 1 } else { (2 * self.poll_interval_ms).min(POLL_INTERVAL_MS) };
@@ -470,6 +477,7 @@ impl Runner {
                 self.last_tick_ms = now_ms;
                 self.step(now_ms, Input::BacklogLimit(self.backlog_limit()), &mut effects);
                 self.step(now_ms, Input::Tick, &mut effects);
+                self.batcher.flush();
                 self.update_pending_events();
             }
         }
@@ -634,7 +642,7 @@ impl Runner {
         let outboxes = &mut self.outboxes;
         self.waiting.retain(|id| {
             let Some(outbox) = outboxes.get_mut(id) else { return false };
-            outbox.flush();
+            outbox.flush(&mut self.batcher);
 
             let taken = outbox.consumed_responses.swap(0, Ordering::Relaxed);
             if taken > 0 {
@@ -669,7 +677,7 @@ impl Runner {
 
         for (stream, reason) in effects.revoked.drain(..) {
             if let Some(outbox) = self.outboxes.get_mut(&stream.0) {
-                outbox.send(WatchOutput::Revoked(reason), 1);
+                outbox.send(WatchOutput::Revoked(reason), 1, &mut self.batcher);
                 self.waiting.insert(stream.0);
             }
         }
@@ -711,7 +719,7 @@ impl Runner {
 
         let started = Instant::now();
         let events = response.events.len();
-        outbox.send(WatchOutput::Response(response), 1);
+        outbox.send(WatchOutput::Response(response), 1, &mut self.batcher);
         self.waiting.insert(stream.0);
 
         match events {
@@ -731,7 +739,7 @@ impl Runner {
 
         let started = Instant::now();
         let count = burst.count();
-        outbox.send(WatchOutput::Burst(burst), count);
+        outbox.send(WatchOutput::Burst(burst), count, &mut self.batcher);
         self.waiting.insert(stream.0);
 
         let took = started.elapsed().as_secs_f64();

@@ -17,6 +17,7 @@ pub mod core;
 mod corruption;
 pub mod db_snapshot;
 mod disk;
+mod event_batcher;
 mod events;
 mod file_releaser;
 mod flusher;
