@@ -261,7 +261,7 @@ impl Store {
         keys_max: usize,
         is_awaited: impl FnOnce(u64) -> bool,
     ) -> Result<Option<ApplyResult>, Error> {
-        let request = entry::request(entry).map_err(|e| e.in_log(entry))?;
+        let mut request = entry::request(entry).map_err(|e| e.in_log(entry))?;
         let id = match &request.header {
             Some(header) if request.id == 0 => header.id,
             _ => request.id,
@@ -275,7 +275,7 @@ impl Store {
         let previous_term = self.state.term;
         self.state.term = entry.term;
         let kind = Kind::of(&request);
-        let reply = match self.dispatch(request, entry.index, &mut effects) {
+        let reply = match self.dispatch(&mut request, entry.index, &mut effects) {
             Ok(Dispatched::Deletion(deletion)) => {
                 let is_long = deletion.keys.len() > deletion.step(keys_max);
                 self.partial = Some(PartialApply {
@@ -385,12 +385,12 @@ impl Store {
     /// key permissions, quota.
     fn dispatch(
         &mut self,
-        r: pb::InternalRaftRequest,
+        r: &mut pb::InternalRaftRequest,
         index: LogIndex,
         effects: &mut Vec<Effect>,
     ) -> Result<Dispatched, Error> {
         let auth_info = AuthInfo::from_header(r.header.as_ref());
-        if crate::auth::needs_admin(&r) {
+        if crate::auth::needs_admin(r) {
             self.state.auth().check_admin(&auth_info)?;
         }
 
@@ -407,12 +407,12 @@ impl Store {
             return Err(api::Error::Corrupt.into());
         }
 
-        let cost = validate::cost(&r);
+        let cost = validate::cost(r);
         if is_full && cost > 0 {
             return Err(api::Error::NoSpace.into());
         }
 
-        self.check_permission(&r, &auth_info)?;
+        self.check_permission(r, &auth_info)?;
 
         // Measure before executing the request, which changes the size in use.
         let is_within_quota = self.options.quota_bytes <= 0
@@ -426,7 +426,12 @@ impl Store {
             return self.lease_revoke(LeaseId(r.id)).map(Dispatched::Deletion);
         }
 
-        let reply = self.dispatch_store(r, &auth_info, index, effects)?;
+        // The request has a field for every type, so the frequent types avoid moving it.
+        let reply = match (&r.put, &r.txn) {
+            (Some(put), _) => Reply::Put(self.put(put)?),
+            (None, Some(txn)) => Reply::Txn(self.txn(txn)?),
+            (None, None) => self.dispatch_store(std::mem::take(r), &auth_info, index, effects)?,
+        };
 
         // As in Go etcd, a write that exceeds the quota at apply time takes effect, but the client
         // receives `NoSpace`.
@@ -466,12 +471,6 @@ impl Store {
         index: LogIndex,
         effects: &mut Vec<Effect>,
     ) -> Result<Reply, Error> {
-        if let Some(r) = r.put {
-            return self.put(&r).map(Reply::Put);
-        }
-        if let Some(r) = r.txn {
-            return self.txn(&r).map(Reply::Txn);
-        }
         if let Some(r) = r.range {
             self.counts.ranges += 1;
             return self.state.range(&r).map(Reply::Range);
