@@ -367,7 +367,8 @@ impl<M: MemberApi> ActiveCall<M> {
         let owner = self.messages.owner().clone();
 
         Step::AwaitingService(Box::pin(async move {
-            let permit = owner.lease_lists().acquire_owned().await;
+            let connection_permit = owner.lease_lists().acquire_owned().await;
+            let permit = (connection_permit, responses::admit_lease_list(&request).await);
 
             // The task keeps the permit if the call is canceled, because the member builds the
             // response anyway.

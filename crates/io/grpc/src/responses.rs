@@ -120,6 +120,24 @@ pub fn reserve_unrepeatable(reservation: &mut Reservation, bytes: usize) -> Resu
     Ok(())
 }
 
+/// Waits until the member may build another list of leases, or of a lease's keys. It builds one for
+/// each 64 MiB of the pool at a time, because their size is not known in advance.
+pub(crate) async fn admit_lease_list(
+    request: &member::Request,
+) -> Option<SemaphorePermit<'static>> {
+    const PERMITS: usize = 1024;
+    // Only lists of keys wait for the leader, which must not delay the others.
+    static KEY_LISTS: Semaphore = Semaphore::const_new(PERMITS);
+    static LEASE_LISTS: Semaphore = Semaphore::const_new(PERMITS);
+
+    let lists = match request {
+        member::Request::LeaseLeases(_) => &LEASE_LISTS,
+        _ => &KEY_LISTS,
+    };
+    let concurrency = (crate::budget::memory_pool() / (64 << 20)).clamp(1, PERMITS);
+    lists.acquire_many((PERMITS / concurrency) as u32).await.ok()
+}
+
 /// Permission to read the next batch of keys (a step) of a RangeStream from the store.
 #[derive(Debug)]
 pub struct StreamStep {

@@ -102,6 +102,16 @@ impl MemoryPlan {
         self.limit / 16
     }
 
+    /// Returns the size of the responses by which a reader may be ahead of the network threads.
+    pub fn reader_lead(self) -> usize {
+        self.scaled(32 * MIB)
+    }
+
+    /// Returns the size of the write results that may be on their way to the network threads.
+    pub fn write_results(self) -> usize {
+        self.limit / 8
+    }
+
     /// Returns the size of the unread watch events that is tolerated while memory is short.
     pub fn watch_backlog(self) -> usize {
         self.limit / 16

@@ -9,7 +9,7 @@
 //! `super::streams`).
 
 use super::parallelism::Parallelism;
-use super::responder::Responder;
+use super::responder::{Responder, pair_bytes};
 use super::shared::Shared;
 use super::slow;
 use super::threads::spawn;
@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use store::watch::{HistoryJob, HistoryResult};
 use store::{Applied, CancelCheck, Error, Kind, Prefetch, YieldHook};
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
 /// Maximum number of reads queued for a reader pool. Further reads fail with `too many requests`.
@@ -44,6 +45,8 @@ const RANGE_WINDOW_BYTES: usize = 4 << 20;
 /// Work charged to the scheduler, in equivalent bytes read, for each additional client that
 /// receives the result of a coalesced range read.
 const RESPONSE_COST_BYTES: usize = 4 << 10;
+/// Longest wait of a reader for a network thread, which may have stopped.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A job for a reader thread.
 pub enum Job {
@@ -67,13 +70,16 @@ enum Task {
     List(pb::RangeRequest),
 }
 
+/// A task, and the runtime of the network thread that has queued it, if one has.
+type Queued = (Task, Option<Handle>);
+
 /// A client that waits for the result of a unary read.
 type Waiter = (Responder, Principal);
 
 /// The queue of a reader pool, which serves clients in rotation.
 #[derive(Clone)]
 struct Pool {
-    tasks: Arc<Mutex<FairQueue<Task>>>,
+    tasks: Arc<Mutex<FairQueue<Queued>>>,
     /// Carries one message per queued task, to wake a thread.
     wakeups: Sender<()>,
     limit: usize,
@@ -82,7 +88,7 @@ struct Pool {
 impl Pool {
     /// Queues a task regardless of the limit.
     fn push(&self, flow: Flow, task: Task) {
-        self.tasks.lock().push(flow, task);
+        self.tasks.lock().push(flow, (task, Handle::try_current().ok()));
         // The threads run for as long as this sender exists.
         let _ = self.wakeups.send(());
     }
@@ -295,16 +301,24 @@ fn pool(
         spawn(&format!("{name}-{n}"), move || {
             super::memory::use_background_arena(shared.memory.plan);
 
+            let mut sent_bytes = 0;
             for () in waiting.iter() {
-                let Some(task) = tasks.lock().pop() else { continue };
-                track_open_read(|| match task {
+                let Some((task, network)) = tasks.lock().pop() else { continue };
+                sent_bytes += track_open_read(|| match task {
                     Task::Job(job) => run_job(&shared, job),
                     Task::List(range) => {
                         let (waiters, applied) =
                             coalescer.lock().start(&range, || shared.applied.load_full());
-                        serve_read(&shared, applied, waiters, &Request::Range(range));
+                        serve_read(&shared, applied, waiters, &Request::Range(range))
                     }
                 });
+
+                if sent_bytes > shared.memory.plan.reader_lead()
+                    && let Some(network) = network
+                {
+                    wait_for_handover(&network);
+                    sent_bytes = 0;
+                }
             }
         })?;
     }
@@ -312,13 +326,23 @@ fn pool(
     Ok(Pool { tasks, wakeups, limit: waiting_max })
 }
 
-fn track_open_read(read: impl FnOnce()) {
-    metrics::OPEN_READS.add(1);
-    read();
-    metrics::OPEN_READS.add(-1);
+/// Waits until a network thread has run the calls that this reader has woken. Only then do their
+/// results count against the clients' budgets.
+fn wait_for_handover(network: &Handle) {
+    let (sender, receiver) = std::sync::mpsc::channel::<()>();
+    network.spawn(async move { drop(sender) });
+    let _ = receiver.recv_timeout(HANDOVER_TIMEOUT);
 }
 
-fn run_job(shared: &Shared, job: Job) {
+fn track_open_read<T>(read: impl FnOnce() -> T) -> T {
+    metrics::OPEN_READS.add(1);
+    let result = read();
+    metrics::OPEN_READS.add(-1);
+    result
+}
+
+/// Runs `job`, and returns the memory of the unary responses that it has sent, in bytes.
+fn run_job(shared: &Shared, job: Job) -> usize {
     let yield_hook: YieldHook<'_> = &|bytes| shared.scheduler.step(bytes);
 
     match job {
@@ -326,25 +350,34 @@ fn run_job(shared: &Shared, job: Job) {
             let applied = shared.applied.load_full();
             serve_read(shared, applied, vec![(responder, principal)], &request)
         }
-        Job::Step(step) => step(yield_hook),
+        Job::Step(step) => {
+            step(yield_hook);
+            0
+        }
         Job::History { job, reply } => {
             let applied = shared.applied.load_full();
             let result: HistoryResult = match job.run_throttled(&*applied, yield_hook) {
                 Ok(result) => result,
                 Err(e) => {
                     shared.lifecycle.fail(e.into());
-                    return;
+                    return 0;
                 }
             };
 
             reply(result);
             applied.drop_throttled(yield_hook);
+            0
         }
     }
 }
 
-/// Executes `request` once and sends the result to all `waiters`.
-fn serve_read(shared: &Shared, applied: Arc<Applied>, mut waiters: Vec<Waiter>, request: &Request) {
+/// Executes `request` once and sends the result to all `waiters`. Returns its memory in bytes.
+fn serve_read(
+    shared: &Shared,
+    applied: Arc<Applied>,
+    mut waiters: Vec<Waiter>,
+    request: &Request,
+) -> usize {
     let yield_hook: YieldHook<'_> = &|bytes| shared.scheduler.step(bytes);
 
     // Skip canceled reads, so that they do not compete with their own retries.
@@ -357,10 +390,11 @@ fn serve_read(shared: &Shared, applied: Arc<Applied>, mut waiters: Vec<Waiter>, 
 
     // A response that is built whole may be too large, which must not fail the other waiters.
     let (in_parts, whole) = responders.into_iter().partition(reads_in_parts);
-    read_and_respond(shared, &applied, in_parts, request);
-    read_and_respond(shared, &applied, whole, request);
+    let mut sent_bytes = read_and_respond(shared, &applied, in_parts, request);
+    sent_bytes += read_and_respond(shared, &applied, whole, request);
 
     applied.drop_throttled(yield_hook);
+    sent_bytes
 }
 
 fn reads_in_parts(responder: &Responder) -> bool {
@@ -372,13 +406,14 @@ fn read_and_respond(
     applied: &Arc<Applied>,
     responders: Vec<Responder>,
     request: &Request,
-) {
+) -> usize {
     if responders.is_empty() {
-        return;
+        return 0;
     }
 
     let started = Instant::now();
     let outcome = read_until_canceled(shared, applied, request, &responders);
+    let bytes = outcome.as_ref().map_or(0, pair_bytes);
 
     // If the response is incomplete, keep its revision readable for the remaining parts.
     if let Ok(Response::LargeRange(range)) = &outcome
@@ -396,6 +431,7 @@ fn read_and_respond(
         observe(request, &outcome, (responder.started(), started), shared.limits.slow_apply);
         responder.respond(outcome);
     }
+    bytes
 }
 
 /// Executes `request`, and stops early once all `responders` are canceled.
@@ -407,7 +443,11 @@ fn read_until_canceled(
 ) -> Outcome {
     // A large response may take 1/16 of the memory, so only one reader builds one at a time.
     let builds_response = matches!(request, Request::Range(_) | Request::Txn(_));
-    let small_bytes = (shared.memory.plan.message() / 4).max(2 * RANGE_WINDOW_BYTES);
+    let mut small_bytes = shared.memory.plan.message() / 16;
+    if matches!(request, Request::Range(range) if is_in_key_order(range)) {
+        small_bytes = small_bytes.max(2 * RANGE_WINDOW_BYTES);
+    }
+
     let read_bytes = Cell::new(0);
     let large_read = OnceCell::new();
 
@@ -438,6 +478,13 @@ fn read_until_canceled(
         Err(Error::Refused(e)) => Err(e),
         Err(e) => Err(shared.lifecycle.fail(e.into())),
     }
+}
+
+/// Returns whether `range` needs no sorting, so that it can be read in parts.
+fn is_in_key_order(range: &pb::RangeRequest) -> bool {
+    use pb::range_request::{SortOrder, SortTarget};
+
+    range.sort_target == SortTarget::Key as i32 && range.sort_order != SortOrder::Descend as i32
 }
 
 /// Records the metrics of a finished read, and logs it if it was slow.

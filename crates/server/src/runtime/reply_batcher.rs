@@ -5,11 +5,11 @@
 //! woken from another thread. A batch needs only one wakeup. The network thread then wakes each
 //! task with a cheap push onto its local queue.
 //!
-//! The queue needs no limit, because it holds only results for open calls, which the per-connection
-//! stream limits bound.
+//! The queue holds only results for open calls, whose number the stream limits bound. The size of
+//! large results is limited here, because the clients' budgets count them only once they arrive.
 
 use super::readers::{Job, Readers, observe};
-use super::responder::{Responder, WorkerId};
+use super::responder::{Responder, WorkerId, pair_bytes};
 use super::shared::Shared;
 use super::trace;
 use member::Responder as _;
@@ -17,13 +17,15 @@ use member::fair::{FairQueue, Flow};
 use member::{Outcome, Principal, Request, access, read};
 use std::sync::Arc;
 use std::time::Instant;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 /// Number of responses or small reads, a few microseconds each, that a network thread handles
 /// before polling sockets and timers.
 const BATCH_MAX: usize = 32;
 /// Number of one client's responses that are sent together, so that they share a packet.
 const CLIENT_QUANTUM: usize = 16;
+/// Unit in which queued results are counted, in bytes. Smaller ones are always delivered.
+const RESULT_UNIT_BYTES: usize = 16 << 10;
 
 /// A response or a ready read, sent from the core thread to a network thread.
 #[derive(Debug)]
@@ -33,6 +35,8 @@ pub enum Delivery {
         result: Outcome,
         /// When the request was received.
         started: Instant,
+        /// Counts a large result while it is queued.
+        _permit: Option<OwnedSemaphorePermit>,
     },
     /// A read that may now run against the latest published state.
     Read { responder: Responder, principal: Principal, request: Request },
@@ -49,14 +53,19 @@ pub type Deliveries = mpsc::UnboundedReceiver<Batch>;
 pub struct ReplyBatcher {
     workers: Arc<[mpsc::UnboundedSender<Batch>]>,
     batches: Vec<Batch>,
+    /// One permit for each [`RESULT_UNIT_BYTES`] of results that may still be queued.
+    result_units: Arc<Semaphore>,
 }
 
-/// Creates a reply batcher and one receiver for each of `workers` network threads.
-pub fn channels(workers: usize) -> (ReplyBatcher, Vec<Deliveries>) {
+/// Creates a reply batcher and one receiver for each of `workers` network threads. It queues up to
+/// `result_bytes` of large results.
+pub fn channels(workers: usize, result_bytes: usize) -> (ReplyBatcher, Vec<Deliveries>) {
     let (senders, receivers): (Vec<_>, Vec<_>) =
         (0..workers).map(|_| mpsc::unbounded_channel()).unzip();
     let batches = senders.iter().map(|_| Vec::new()).collect();
-    (ReplyBatcher { workers: senders.into(), batches }, receivers)
+    let result_units = Arc::new(Semaphore::new(result_bytes / RESULT_UNIT_BYTES));
+
+    (ReplyBatcher { workers: senders.into(), batches, result_units }, receivers)
 }
 
 impl ReplyBatcher {
@@ -65,9 +74,24 @@ impl ReplyBatcher {
     pub fn respond(&mut self, responder: Responder, result: Outcome) {
         match responder {
             Responder::Unary { out, worker, started, flow, .. } => {
-                self.push(worker, flow, Delivery::Response { out, result, started })
+                let (result, _permit) = self.reserve(result);
+                self.push(worker, flow, Delivery::Response { out, result, started, _permit })
             }
             stream => stream.respond(result),
+        }
+    }
+
+    /// Counts a large result. The core thread cannot wait, so one that does not fit becomes a
+    /// timeout, which tells the client that its write may have been applied.
+    fn reserve(&self, result: Outcome) -> (Outcome, Option<OwnedSemaphorePermit>) {
+        let units = result.as_ref().map_or(0, pair_bytes) / RESULT_UNIT_BYTES;
+        if units == 0 {
+            return (result, None);
+        }
+
+        match self.result_units.clone().try_acquire_many_owned(units as u32) {
+            Ok(permit) => (result, Some(permit)),
+            Err(_) => (Err(api::Error::Timeout), None),
         }
     }
 
@@ -110,7 +134,7 @@ impl ReplyBatcher {
 /// requests as they get responses, so the thread's other queues stay short.
 pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: Readers) {
     let complete = |delivery, now| match delivery {
-        Delivery::Response { out, result, started } => {
+        Delivery::Response { out, result, started, .. } => {
             if let Ok(response) = &result {
                 trace::log_write(response, started, now);
             }
@@ -192,8 +216,27 @@ mod tests {
     }
 
     #[test]
+    fn large_results_are_limited_until_they_are_delivered() {
+        let (mut batcher, mut deliveries) = channels(1, 250_000);
+        let kv = api::pb::mvccpb::KeyValue { value: vec![7; 100_000].into(), ..Default::default() };
+        let put = api::pb::etcdserverpb::PutResponse { header: None, prev_kv: Some(kv) };
+
+        for _ in 0..2 {
+            for _ in 0..3 {
+                batcher.respond(responder(0).0, Ok(member::Response::Put(put.clone())));
+            }
+            batcher.flush();
+
+            let is_kept =
+                |(_, delivery)| matches!(delivery, Delivery::Response { result: Ok(_), .. });
+            let kept: Vec<_> = deliveries[0].try_recv().unwrap().into_iter().map(is_kept).collect();
+            assert_eq!(kept, [true, true, false]);
+        }
+    }
+
+    #[test]
     fn each_worker_receives_one_ordered_batch() {
-        let (mut batcher, mut deliveries) = channels(2);
+        let (mut batcher, mut deliveries) = channels(2, 0);
         let mut responses = Vec::new();
         for (n, worker) in [1, 0, 1, 1].into_iter().enumerate() {
             let (responder, response) = responder(worker);
@@ -223,7 +266,7 @@ mod tests {
 
     #[test]
     fn only_client_reads_go_to_network_threads() {
-        let (mut batcher, _deliveries) = channels(1);
+        let (mut batcher, _deliveries) = channels(1, 0);
         let stream = Responder::RangeStream {
             out: oneshot::channel().0,
             flow: Flow::default(),

@@ -1,6 +1,8 @@
 //! Delivers the result of a request to the network thread or task that waits for it.
 
 use super::db_snapshot;
+use api::pb::etcdserverpb as pb;
+use api::pb::mvccpb::KeyValue;
 use member::fair::Flow;
 use member::{Outcome, Principal, Response};
 use std::time::Instant;
@@ -127,6 +129,35 @@ impl Responder {
             ) => {}
         }
     }
+}
+
+/// Returns the memory of the key-value pairs in `response`, in bytes.
+pub fn pair_bytes(response: &Response) -> usize {
+    match response {
+        Response::Range(range) => list_bytes(&range.kvs),
+        Response::LargeRange(range) => range.first.len(),
+        Response::Put(put) => list_bytes(put.prev_kv.as_slice()),
+        Response::DeleteRange(delete) => list_bytes(&delete.prev_kvs),
+        Response::Txn(txn) => txn_pair_bytes(txn),
+        _ => 0,
+    }
+}
+
+fn txn_pair_bytes(txn: &pb::TxnResponse) -> usize {
+    use pb::response_op::Response as Op;
+
+    let op_bytes = |op: &pb::ResponseOp| match &op.response {
+        Some(Op::ResponseRange(range)) => list_bytes(&range.kvs),
+        Some(Op::ResponsePut(put)) => list_bytes(put.prev_kv.as_slice()),
+        Some(Op::ResponseDeleteRange(delete)) => list_bytes(&delete.prev_kvs),
+        Some(Op::ResponseTxn(nested)) => txn_pair_bytes(nested),
+        None => 0,
+    };
+    txn.responses.iter().map(op_bytes).sum()
+}
+
+fn list_bytes(pairs: &[KeyValue]) -> usize {
+    size_of_val(pairs) + pairs.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>()
 }
 
 impl member::Responder for Responder {

@@ -196,7 +196,8 @@ fn serve(
     wiring.start_spooler()?;
     wiring.start_watch_hubs(&member, hub_queues, clock)?;
     wiring.start_flusher(job_queue)?;
-    let (replies, deliveries) = reply_batcher::channels(parallelism.network);
+    let (replies, deliveries) =
+        reply_batcher::channels(parallelism.network, shared.memory.plan.write_results());
 
     // Connect to the peers.
     let (peer_handler, mut peers) = wiring.peer_channel(&remotes)?;

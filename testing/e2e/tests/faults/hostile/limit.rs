@@ -142,6 +142,15 @@ fn response_attacks() -> Vec<Attack> {
     ]
 }
 
+/// Waits until the member's peak memory stops growing, or passes the limit.
+async fn settle(server: &Server) {
+    let mut peak_mib = 0;
+    while peak_mib < LIMIT_MIB && peak_mib != server.memory_peak_kib() >> 10 {
+        peak_mib = server.memory_peak_kib() >> 10;
+        tokio::time::sleep(SETTLE_TIME).await;
+    }
+}
+
 async fn assert_survives(name: &str, attacks: &[Attack]) {
     let dir = TempDir::new("memory-limit");
     let server = start(&dir, LIMIT_MIB);
@@ -151,11 +160,7 @@ async fn assert_survives(name: &str, attacks: &[Attack]) {
     }
 
     let connections: Vec<_> = attacks.iter().map(|attack| attack.launch(&server)).collect();
-    let mut peak_mib = 0;
-    while peak_mib < LIMIT_MIB && peak_mib != server.memory_peak_kib() >> 10 {
-        peak_mib = server.memory_peak_kib() >> 10;
-        tokio::time::sleep(SETTLE_TIME).await;
-    }
+    settle(&server).await;
     assert_below_limit(&server, name);
 
     drop(connections);
@@ -178,6 +183,36 @@ async fn all_attacks_together_stay_below_the_limit() {
     attacks.extend(request_attacks());
 
     assert_survives("all attacks", &attacks).await;
+}
+
+#[tokio::test]
+async fn lists_of_a_large_lease_stay_below_the_limit() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::new("lease-lists");
+    let server = start(&dir, LIMIT_MIB);
+    let client = Wire::connect(&server.client_url()).await;
+    fill_lease(&client, 1, 400).await;
+
+    let list = pb::LeaseTimeToLiveRequest { id: 1, keys: true }.encode_to_vec();
+    let attack = Attack::unary("lease lists", 100, "/etcdserverpb.Lease/LeaseTimeToLive", list);
+    let _connections = attack.launch(&server);
+
+    settle(&server).await;
+    assert_below_limit(&server, attack.name);
+}
+
+/// Grants a lease, and attaches 128 keys to it in each of `batches` transactions.
+async fn fill_lease(client: &Wire, lease: i64, batches: usize) {
+    let grant = pb::LeaseGrantRequest { id: lease, ttl: 3600 };
+    let _: pb::LeaseGrantResponse =
+        client.unary("/etcdserverpb.Lease/LeaseGrant", &grant).await.unwrap();
+
+    for batch in 0..batches {
+        let key = |n| format!("{batch:010}/{lease:010}/{n:010}");
+        let puts = (0..128).map(|n| pb::PutRequest { lease, ..request::put(&key(n), "") }.op());
+        let txn = request::txn(vec![], puts.collect(), vec![]);
+        let _: pb::TxnResponse = client.unary(request::TXN, &txn).await.unwrap();
+    }
 }
 
 #[tokio::test]
