@@ -46,6 +46,11 @@ impl Lease {
         self.remaining_ttl
     }
 
+    /// Returns the number of attached keys.
+    pub fn key_count(&self) -> usize {
+        self.keys.len()
+    }
+
     /// Returns the attached keys in ascending order.
     pub fn keys(&self) -> Vec<Bytes> {
         self.keys.iter().map(|(key, _)| Bytes::copy_from_slice(key)).collect()

@@ -32,6 +32,8 @@ const STREAMS_PER_HUB: usize = 32;
 const INPUT_MAX: usize = 4096;
 /// Length of that queue above which it gets no changes while memory is short.
 const INPUT_MAX_WHEN_SHORT: usize = 16;
+/// Number of events above which a batch goes only to an empty queue while memory is short.
+const LARGE_BATCH_EVENTS: usize = 1024;
 /// Interval at which the hub checks whether slow streams have drained. Go etcd retries victim
 /// watchers at the same interval.
 const POLL_INTERVAL_MS: u64 = 10;
@@ -105,13 +107,16 @@ impl Feed {
     /// Sends a batch's changes to each hub that has streams. `applied` must already be published to
     /// all threads.
     pub fn publish(&mut self, applied: &Applied, changes: Vec<Change>, is_memory_short: bool) {
+        let events: usize = changes.iter().map(|change| change.events.len()).sum();
+        let backlog_max = if events > LARGE_BATCH_EVENTS { 0 } else { INPUT_MAX_WHEN_SHORT };
+
         let update = Arc::new(Update::new(applied, changes));
         fence(Ordering::SeqCst);
 
         // The first hub gets the original reference, so it need not copy if only it has streams.
         let updates = std::iter::repeat_n(update, self.0.len());
         for (feed, update) in self.0.iter_mut().rev().zip(updates) {
-            if is_memory_short && feed.hub.inbox.backlog() > INPUT_MAX_WHEN_SHORT {
+            if is_memory_short && feed.hub.inbox.backlog() > backlog_max {
                 feed.state.mark_gap();
             }
 

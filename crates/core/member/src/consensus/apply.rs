@@ -25,8 +25,8 @@ const MAX_JOB_BYTES: usize = 8 << 20;
 /// Number of key deletions that count as one entry toward `MAX_JOB_ENTRIES`, because they take
 /// about as long as applying one small put.
 const KEYS_PER_ENTRY: usize = 5;
-/// Number of changed keys beyond one per entry at which a job counts as a large deletion.
-const AMPLIFIED_KEYS: usize = 4096;
+/// Number of keys that a job may delete beyond one per entry, before apply may wait for a flush.
+const AMPLIFIED_KEYS: usize = 128;
 
 /// The sizes and progress of the store that admission control and scheduling depend on.
 #[derive(Clone, Copy, Debug)]
@@ -84,7 +84,7 @@ pub struct ApplyQueue {
     /// For each `MsgStorageApply` from raft, the index range of its entries and the responses to
     /// deliver to raft once they are applied.
     acks: VecDeque<(RangeInclusive<LogIndex>, Vec<Message>)>,
-    /// Whether the last job changed far more keys than it had entries.
+    /// Whether the last job deleted far more keys than it had entries.
     was_amplified: bool,
 }
 
@@ -215,8 +215,9 @@ impl ApplyQueue {
         }
 
         self.was_amplified = done.batch.as_ref().is_some_and(|batch| {
-            let events = batch.publication.changes.iter().map(|change| change.events.len());
-            events.sum::<usize>() > batch.results.len() + AMPLIFIED_KEYS
+            let events = batch.publication.changes.iter().flat_map(|change| change.events.iter());
+            let deletions = events.filter(|event| matches!(event, store::Event::Delete { .. }));
+            deletions.count() > batch.results.len() + AMPLIFIED_KEYS
         });
         done.batch
     }

@@ -953,6 +953,8 @@ impl<T> Member<T> {
     fn replay(&mut self, wal_writer: &mut WalWriter) -> Result<(), Fatal> {
         self.advance_with(wal_writer)?;
         while self.raft.has_ready() || self.apply.has_work() {
+            // Nobody watches yet, and each intermediate state would keep a part of the index alive.
+            self.out.outputs.retain(|output| !matches!(output, crate::Output::Published { .. }));
             self.advance_with(wal_writer)?;
         }
         Ok(())

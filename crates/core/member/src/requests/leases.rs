@@ -16,6 +16,9 @@ const EXPIRY_INTERVAL_MS: u64 = 500;
 const EXPIRY_BATCH: usize = 500;
 /// Maximum number of concurrent proposals that revoke expired leases.
 const REVOKES_IN_FLIGHT: usize = 16;
+/// Number of keys after which no further revocation is proposed until all have been applied. A
+/// restart replays the committed ones without a flush, so they must fit in memory together.
+const REVOKED_KEYS_IN_FLIGHT: usize = 10_000;
 /// Upper bound on the size of a lease grant or revoke entry, in bytes. Its only large field is the
 /// user name, which must fit in a backend key.
 const LEASE_ENTRY_MAX: usize = 64 << 10;
@@ -34,6 +37,8 @@ pub struct Leases<T> {
     /// IDs of the leases to revoke, in order of expiry.
     expired: VecDeque<LeaseId>,
     revoking: usize,
+    /// Keys of the leases whose revocation has been proposed since `revoking` was last 0.
+    revoking_keys: usize,
     waiting: BTreeMap<LeaseId, Vec<(T, Principal)>>,
 }
 
@@ -95,6 +100,7 @@ impl<T> Leases<T> {
             next_expiry_scan_ms: 0,
             expired: VecDeque::new(),
             revoking: 0,
+            revoking_keys: 0,
             waiting: BTreeMap::new(),
         }
     }
@@ -121,11 +127,16 @@ impl<T> Leases<T> {
     /// Records that a lease revocation was applied or failed.
     pub fn revoke_done(&mut self) {
         self.revoking = self.revoking.saturating_sub(1);
+        if self.revoking == 0 {
+            self.revoking_keys = 0;
+        }
     }
 
     /// Returns whether an expired lease is queued and another revocation may be proposed.
     pub fn can_revoke(&self) -> bool {
-        self.revoking < REVOKES_IN_FLIGHT && !self.expired.is_empty()
+        self.revoking < REVOKES_IN_FLIGHT
+            && self.revoking_keys < REVOKED_KEYS_IN_FLIGHT
+            && !self.expired.is_empty()
     }
 
     pub fn drain(&mut self) -> Vec<T> {
@@ -338,6 +349,9 @@ impl<T> Member<T> {
             }
 
             self.leases.revoking += 1;
+            self.leases.revoking_keys +=
+                self.applied.lease(id).map_or(0, |lease| lease.key_count());
+
             let request = pb::LeaseRevokeRequest { id: id.0 };
             let root = self.applied.auth().root_auth_info();
             let waiter = Waiter::Internal(Internal::Revoke(id));

@@ -201,6 +201,29 @@ async fn lists_of_a_large_lease_stay_below_the_limit() {
     assert_below_limit(&server, attack.name);
 }
 
+#[tokio::test]
+async fn revoking_many_large_leases_at_once_stays_below_the_limit() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::new("lease-revocations");
+    let server = start(&dir, LIMIT_MIB);
+    let client = Wire::connect(&server.client_url()).await;
+    for lease in 1..=200 {
+        fill_lease(&client, lease, 29).await;
+    }
+
+    let revoke = |id, n| {
+        let body = pb::LeaseRevokeRequest { id: i64::from(n) + 1 }.encode_to_vec();
+        let headers = call(id, "/etcdserverpb.Lease/LeaseRevoke", &[]);
+        [headers, message_frames(id, false, &body, true)].concat()
+    };
+    let attack =
+        Attack { name: "revocations", connections: 1, streams: 200, frames: Box::new(revoke) };
+    let _connections = attack.launch(&server);
+
+    settle(&server).await;
+    assert_below_limit(&server, attack.name);
+}
+
 /// Grants a lease, and attaches 128 keys to it in each of `batches` transactions.
 async fn fill_lease(client: &Wire, lease: i64, batches: usize) {
     let grant = pb::LeaseGrantRequest { id: lease, ttl: 3600 };
