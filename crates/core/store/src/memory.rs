@@ -38,6 +38,10 @@ const LEASE_TOO_LARGE: api::Error = crate::response_limit::exhausted(
      or raise --memory-limit",
 );
 
+const AUTH_TOO_LARGE: api::Error = crate::response_limit::exhausted(
+    "etcdserver: the users and roles have filled their memory; delete some, or raise --memory-limit",
+);
+
 /// Returns the memory that deleting `keys` keys of `key_len` bytes needs, in bytes.
 fn deletion_bytes(keys: usize, key_len: usize) -> usize {
     keys * (DELETION_BYTES + 3 * key_len)
@@ -93,6 +97,15 @@ impl Applied {
         let mut estimator = Estimator::new(self);
         let cost = estimator.deletion(delete);
         estimator.check(cost)
+    }
+
+    /// Checks that users, roles or permissions may be added. NOSPACE does not stop those.
+    ///
+    /// # Errors
+    /// `ResourceExhausted` if they use more memory than a response may.
+    pub fn check_auth_memory(&self) -> Result<(), api::Error> {
+        let fits = self.auth.memory_bytes <= self.memory_limits.response;
+        if fits { Ok(()) } else { Err(AUTH_TOO_LARGE) }
     }
 
     /// Checks that the lease of `put` can take another key. An expiry deletes all of its keys at

@@ -147,6 +147,10 @@ pub fn check_memory(
             applied.check_txn(&auth_info()?, txn)?;
             Err(e)
         }),
+        Request::UserAdd(_)
+        | Request::UserGrantRole(_)
+        | Request::RoleAdd(_)
+        | Request::RoleGrantPermission(_) => applied.check_auth_memory(),
         _ => Ok(()),
     }
 }

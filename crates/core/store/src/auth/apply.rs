@@ -473,6 +473,7 @@ impl Store {
     fn save_auth_revision(&mut self, revision: u64) {
         self.state.auth.revision = revision;
         self.state.auth.contents_hash = self.state.auth.hash_contents();
+        self.state.auth.memory_bytes = self.state.auth.estimate_memory();
         self.set(schema::AUTH, REVISION, Some(revision.to_be_bytes().to_vec().into()));
     }
 }

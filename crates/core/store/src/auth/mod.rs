@@ -72,6 +72,8 @@ pub struct Auth {
     password_revisions: Arc<BTreeMap<String, u64>>,
     /// The result of [`Auth::hash_contents`] at `revision`.
     contents_hash: u32,
+    /// The result of [`Auth::estimate_memory`] at `revision`.
+    pub(crate) memory_bytes: usize,
 }
 
 impl Auth {
@@ -189,6 +191,7 @@ impl Auth {
         let password_revisions = auth.users.keys().map(|name| (name.clone(), auth.revision));
         auth.password_revisions = Arc::new(password_revisions.collect());
         auth.contents_hash = auth.hash_contents();
+        auth.memory_bytes = auth.estimate_memory();
         Ok(auth)
     }
 
@@ -213,6 +216,25 @@ impl Auth {
             hash = user.roles.iter().fold(hash, |hash, role| add(hash, role.as_bytes()));
         }
         hash
+    }
+
+    /// Estimates the memory of all users and roles, in bytes.
+    fn estimate_memory(&self) -> usize {
+        /// Bytes of a user, a role or a permission, without its strings.
+        const ITEM_BYTES: usize = 256;
+
+        let mut bytes = 0;
+        for role in self.roles() {
+            bytes += role.encoded_len() + (1 + role.key_permission.len()) * ITEM_BYTES;
+        }
+
+        // Each user has its own index of the permissions of its roles, which shares their keys.
+        for user in self.users() {
+            let roles = user.roles.iter().filter_map(|name| self.roles.get(name));
+            let permissions: usize = roles.map(|role| role.key_permission.len()).sum();
+            bytes += user.encoded_len() + (1 + permissions) * ITEM_BYTES;
+        }
+        bytes
     }
 
     fn merged_perms(&self, user: &authpb::User) -> Arc<RangePermissions> {

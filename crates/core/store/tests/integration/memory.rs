@@ -77,6 +77,22 @@ fn lease_takes_only_as_many_keys_as_its_expiry_can_delete() {
 }
 
 #[test]
+fn roles_are_limited_until_one_is_deleted() {
+    let mut world = limited_world();
+    let name = |n: u32| format!("{n:030000}");
+    for n in 0..14 {
+        world.publish().0.check_auth_memory().unwrap();
+        let add = pb::AuthRoleAddRequest { name: name(n) };
+        world.apply(|request| request.auth_role_add = Some(add)).unwrap();
+    }
+    assert!(world.publish().0.check_auth_memory().is_err());
+
+    let delete = pb::AuthRoleDeleteRequest { role: name(0) };
+    world.apply(|request| request.auth_role_delete = Some(delete)).unwrap();
+    world.publish().0.check_auth_memory().unwrap();
+}
+
+#[test]
 fn large_range_is_served_only_in_parts() {
     let (applied, _) = limited_world().publish();
     let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
