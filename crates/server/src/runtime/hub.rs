@@ -28,6 +28,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 /// Number of streams that a hub takes before the next one is used. Each hub in use costs the core
 /// thread a wakeup per batch, which a handful of streams does not repay.
 const STREAMS_PER_HUB: usize = 32;
+/// Size of an event list, in bytes, above which the hub encodes it if its stream is nearly idle.
+const EAGER_ENCODING_BYTES: usize = 64 << 10;
 /// Capacity of the watch hub's input queue.
 const INPUT_MAX: usize = 4096;
 /// Length of that queue above which it gets no changes while memory is short.
@@ -744,6 +746,13 @@ impl Runner {
 
         let started = Instant::now();
         let count = burst.count();
+
+        // Allocate a large encoding now. The hub pauses only for memory that is in use, and could
+        // otherwise queue gigabytes of work for a busy network thread.
+        if outbox.outstanding <= 1 && burst.events.bytes() > EAGER_ENCODING_BYTES {
+            burst.events.encoded();
+        }
+
         outbox.send(WatchOutput::Burst(burst), count, &mut self.batcher);
         self.waiting.insert(stream.0);
 

@@ -78,7 +78,7 @@ impl Events {
     }
 
     /// Returns the memory used by the events, in bytes.
-    pub(super) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 

@@ -111,6 +111,11 @@ pub struct Counts {
 /// A watcher and the index of a matching event within a change.
 type Hit = (WatcherId, usize);
 
+/// Size of the keys and values, in bytes, after which no further event list is built for one
+/// revision or history read. Each list is encoded separately, so watchers with overlapping ranges
+/// would multiply the memory. The remaining watchers get their events from a later history read.
+const LISTS_BYTES_MAX: usize = 16 << 20;
+
 /// The event list built for one watcher, cached for reuse by watchers that match the same events.
 #[derive(Debug)]
 struct CachedEvents {
@@ -118,6 +123,8 @@ struct CachedEvents {
     /// Indexes of the included events within the change.
     indexes: Vec<usize>,
     events: Arc<Events>,
+    /// Size of this list and the earlier ones for the same change; see [`LISTS_BYTES_MAX`].
+    built_bytes: usize,
 }
 
 /// State shared between watchers while one history read is delivered.
@@ -131,6 +138,8 @@ struct CatchUpState {
     /// position in `HistoryResult::changes` and its filter. `None` if a required previous value was
     /// not loaded.
     lists: BTreeMap<(usize, WatchFilter), Option<Arc<Events>>>,
+    /// Size of those lists, except for the job's own; see [`LISTS_BYTES_MAX`].
+    built_bytes: usize,
 }
 
 impl CatchUpState {
@@ -779,8 +788,16 @@ impl Hub {
 
         // Select the watcher's events. Watchers with the same start and filter share one list.
         let first = read.changes.partition_point(|change| change.revision < watcher.next);
-        let build_list = || watcher.filter.matching_events(&read.changes[first..]).map(Events::new);
-        let list = state.lists.entry((first, watcher.filter.clone())).or_insert_with(build_list);
+        let list_key = (first, watcher.filter.clone());
+        if state.built_bytes > LISTS_BYTES_MAX && !state.lists.contains_key(&list_key) {
+            return;
+        }
+
+        let list = state.lists.entry(list_key).or_insert_with(|| {
+            let events = Events::new(watcher.filter.matching_events(&read.changes[first..])?);
+            state.built_bytes += events.data_bytes();
+            Some(events)
+        });
         // The read did not load the previous values that this watcher needs, so it waits for
         // another read.
         let Some(events) = list.clone() else { return };
@@ -929,7 +946,8 @@ fn prepare_delivery<'a>(
 }
 
 /// Returns the list of the events of `change` at `indexes`. Reuses `last` if it has the same
-/// events, and replaces it otherwise. Returns `None` if `filter` needs a missing previous value.
+/// events, and replaces it otherwise. Returns `None` if `filter` needs a missing previous value,
+/// or if the lists have reached [`LISTS_BYTES_MAX`].
 fn reuse_or_build_list<'a>(
     last: &'a mut Option<CachedEvents>,
     indexes: impl Iterator<Item = usize> + Clone,
@@ -941,12 +959,18 @@ fn reuse_or_build_list<'a>(
     });
 
     if !is_reusable {
+        let built_bytes = last.as_ref().map_or(0, |last| last.built_bytes);
+        if built_bytes > LISTS_BYTES_MAX {
+            return None;
+        }
+
         let events = indexes.clone().map(|n| filter.event_to_pb(&change.events[n]));
-        let events = events.collect::<Option<_>>()?;
+        let events = Events::new(events.collect::<Option<_>>()?);
         *last = Some(CachedEvents {
             prev_kv: filter.prev_kv,
             indexes: indexes.collect(),
-            events: Events::new(events),
+            built_bytes: built_bytes + events.data_bytes(),
+            events,
         });
     }
     last.as_ref()
