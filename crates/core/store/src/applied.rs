@@ -760,6 +760,13 @@ fn find<'a, R: RecordReader>(
         Some(limit) if is_default_order(r) && !has_revision_filters(r) => limit + 1,
         _ => usize::MAX,
     };
+    if let Some(limit) = limit
+        && fetch_max == usize::MAX
+        && !sorts_by_value(r)
+    {
+        return find_first(keys.live(span, at), records, r, limit);
+    }
+
     let mut found = collect_live(keys, records, span, at, fetch_max);
 
     // `count` ignores the revision filters, but `more` does not.
@@ -774,6 +781,41 @@ fn find<'a, R: RecordReader>(
         found.truncate(limit.unwrap_or(usize::MAX));
     }
     (PartialRange { response, counted }, found)
+}
+
+/// Like [`find`], for a request with a `limit` that must visit all `live` keys of its range. Its
+/// memory is proportional to the limit.
+fn find_first<'a, R: RecordReader>(
+    live: impl Iterator<Item = (&'a [u8], Item)>,
+    records: &R,
+    r: &pb::RangeRequest,
+    limit: usize,
+) -> (PartialRange, Found<'a>) {
+    let mut step = step_counter(records);
+    let mut response = pb::RangeResponse::default();
+    let mut found = Found::new();
+
+    for (key, item) in live {
+        step();
+        response.count += 1;
+        if !passes_filters(r, &item) {
+            continue;
+        }
+
+        found.push((key, item));
+        response.more |= found.len() > limit;
+
+        // Drop the keys that can no longer be in the response, and restore the key order.
+        if found.len() / 4 >= limit {
+            sort_found(&mut found, r);
+            found.truncate(limit);
+            found.sort_unstable_by_key(|(key, _)| *key);
+        }
+    }
+
+    sort_found(&mut found, r);
+    found.truncate(limit);
+    (PartialRange { response, counted: true }, found)
 }
 
 /// Returns the first `max` keys in `span` that exist at revision `at`.
