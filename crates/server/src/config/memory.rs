@@ -127,7 +127,13 @@ impl MemoryPlan {
         self.limit / (64 * MIB)
     }
 
-    /// Returns the resident size above which memory is short.
+    /// Returns the resident size above which memory is short, so that unread watch events are
+    /// limited. They are in no budget, and must leave space for the clients' smallest pool.
+    pub fn shortage(self) -> usize {
+        self.limit / 8 * 5
+    }
+
+    /// Returns the resident size that the budgets aim to stay below.
     pub fn high_water(self) -> usize {
         self.limit / 4 * 3
     }

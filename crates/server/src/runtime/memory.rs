@@ -18,7 +18,7 @@ const HINT: &str = "raise the limit (ulimit -l unlimited, or systemd's LimitMEML
                     give the process CAP_IPC_LOCK, or leave --memory-mlock out";
 
 /// Bytes per millisecond at which the process can grow. The monitor measures again before that
-/// rate would reach the high-water mark, so it rarely wakes while memory is plentiful.
+/// rate would make memory short, so it rarely wakes while memory is plentiful.
 const GROWTH_PER_MS: usize = 4 << 20;
 /// Shortest and longest time between two measurements, in milliseconds.
 const MEASURE_INTERVAL_MS: (usize, usize) = (10, 2000);
@@ -37,7 +37,7 @@ impl Memory {
         Memory { plan, is_short: false.into(), large_read: Default::default() }
     }
 
-    /// Returns whether the process was above its high-water mark at the last measurement.
+    /// Returns whether memory was [short](MemoryPlan::shortage) at the last measurement.
     pub fn is_short(&self) -> bool {
         self.is_short.load(Ordering::Relaxed)
     }
@@ -80,9 +80,9 @@ pub fn monitor(shared: &Shared) {
         let index = shared.applied.load().index_bytes();
 
         grpc::set_memory_pool(plan.client_pool(index, unaccounted));
-        is_short.store(resident > plan.high_water(), Ordering::Relaxed);
+        is_short.store(resident > plan.shortage(), Ordering::Relaxed);
 
-        let headroom_ms = plan.high_water().saturating_sub(resident) / GROWTH_PER_MS;
+        let headroom_ms = plan.shortage().saturating_sub(resident) / GROWTH_PER_MS;
         shared.lifecycle.sleep(Duration::from_millis(headroom_ms.clamp(min_ms, max_ms) as u64));
     }
 }
