@@ -22,6 +22,8 @@ use tracing::{info, warn};
 /// Maximum number of requests dequeued per event loop iteration: enough for efficient group commit,
 /// but few enough to keep ticks on time.
 const BATCH_MAX: usize = 4096;
+/// Maximum number of steps between two batches of inputs.
+const STEPS_MAX: usize = 4;
 /// Minimum time between two updates of the status that peers fetch. A peer thread serves it from
 /// a copy, so that requests for it cannot load the core thread.
 const PEER_STATUS_INTERVAL_MS: u64 = 50;
@@ -93,7 +95,7 @@ impl Core {
                 break;
             }
 
-            while self.step(now)? {}
+            self.run_steps(now)?;
             self.publish_status();
         }
         Ok(())
@@ -232,6 +234,18 @@ impl Core {
         {
             self.shared.lifecycle.fail(e);
         }
+    }
+
+    /// Steps the member again after each WAL sync on this thread, but only a few times. Expiring
+    /// leases cause one sync after another, which must not keep out keepalives and finished jobs.
+    fn run_steps(&mut self, now: u64) -> Result<(), Fatal> {
+        for _ in 0..STEPS_MAX {
+            let has_synced = self.step(now)?;
+            if !has_synced {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Steps the member and dispatches its effects. Returns whether the WAL was synced on this

@@ -191,6 +191,7 @@ async fn lists_of_a_large_lease_stay_below_the_limit() {
     let dir = TempDir::new("lease-lists");
     let server = start(&dir, LIMIT_MIB);
     let client = Wire::connect(&server.client_url()).await;
+    grant(&client, 1, 3600).await;
     fill_lease(&client, 1, 400).await;
 
     let list = pb::LeaseTimeToLiveRequest { id: 1, keys: true }.encode_to_vec();
@@ -208,6 +209,7 @@ async fn revoking_many_large_leases_at_once_stays_below_the_limit() {
     let server = start(&dir, LIMIT_MIB);
     let client = Wire::connect(&server.client_url()).await;
     for lease in 1..=200 {
+        grant(&client, lease, 3600).await;
         fill_lease(&client, lease, 29).await;
     }
 
@@ -224,12 +226,44 @@ async fn revoking_many_large_leases_at_once_stays_below_the_limit() {
     assert_below_limit(&server, attack.name);
 }
 
-/// Grants a lease, and attaches 128 keys to it in each of `batches` transactions.
-async fn fill_lease(client: &Wire, lease: i64, batches: usize) {
-    let grant = pb::LeaseGrantRequest { id: lease, ttl: 3600 };
+#[tokio::test]
+async fn expiry_of_many_large_leases_stays_below_the_limit() {
+    /// Several times as long as it takes to fill the leases.
+    const TTL_SECONDS: i64 = 150;
+
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::new("lease-expiry");
+    let server = start(&dir, 256);
+    let client = Wire::connect(&server.client_url()).await;
+    for lease in 1..=100 {
+        grant(&client, lease, TTL_SECONDS).await;
+    }
+    for lease in 1..=100 {
+        fill_lease(&client, lease, 29).await;
+    }
+
+    let count = pb::RangeRequest { count_only: true, ..request::all_keys() };
+    let expiry = async {
+        while client.unary::<_, pb::RangeResponse>(request::RANGE, &count).await.unwrap().count > 0
+        {
+            tokio::time::sleep(SETTLE_TIME).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(2 * TTL_SECONDS as u64), expiry).await.unwrap();
+
+    settle(&server).await;
+    let peak_mib = server.memory_peak_kib() >> 10;
+    assert!(peak_mib < 256, "the member grew to {peak_mib} MiB");
+}
+
+async fn grant(client: &Wire, id: i64, ttl: i64) {
+    let grant = pb::LeaseGrantRequest { id, ttl };
     let _: pb::LeaseGrantResponse =
         client.unary("/etcdserverpb.Lease/LeaseGrant", &grant).await.unwrap();
+}
 
+/// Attaches 128 keys to a lease in each of `batches` transactions.
+async fn fill_lease(client: &Wire, lease: i64, batches: usize) {
     for batch in 0..batches {
         let key = |n| format!("{batch:010}/{lease:010}/{n:010}");
         let puts = (0..128).map(|n| pb::PutRequest { lease, ..request::put(&key(n), "") }.op());
