@@ -26,6 +26,8 @@ pub static FLAGS: &[Flag] = &[
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the order for a new cluster is sent if its connection breaks.
 const ORDER_ATTEMPTS: u32 = 3;
+/// How long an order whose connection broke may still be on its way, or be checked by the member.
+const ORDER_TRANSIT: Duration = Duration::from_secs(2);
 /// Maximum time for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -327,8 +329,11 @@ impl Recovery<'_> {
                 self.send_recover_request(chosen, false, attempts < ORDER_ATTEMPTS)?;
             eprint_line(format!("Waiting for {name} to copy its database and restart"));
 
+            let sent = Instant::now();
             let outcome = self.wait_for(chosen, |current| {
-                if is_old_cluster(current) { !current.is_pending } else { current.leader != 0 }
+                let is_in_transit = !has_response && sent.elapsed() < ORDER_TRANSIT;
+                let is_settled = !current.is_pending && !is_in_transit;
+                if is_old_cluster(current) { is_settled } else { current.leader != 0 }
             })?;
             if has_response || !is_old_cluster(&outcome) {
                 break outcome;
