@@ -22,16 +22,20 @@ const IGNORED: [Signal; 8] = [
     Signal::XFSZ,
 ];
 
-/// Whether SIGTERM and SIGINT make a process that runs as PID 1 exit immediately. True until
-/// [`termination`] is called.
+/// Whether SIGTERM and SIGINT end the process immediately. True until [`termination`] is called.
 static EXIT_ON_SIGNAL: LazyLock<Arc<AtomicBool>> =
     LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
-/// Installs the process-wide signal handlers. They are never removed.
+/// Installs the process-wide signal handlers. They are never removed. This must be called before
+/// any thread is spawned.
 ///
 /// # Errors
 /// Fails if the OS rejects a handler.
 pub fn install() -> io::Result<()> {
+    platform::with_signals_blocked(register_handlers)
+}
+
+fn register_handlers() -> io::Result<()> {
     for signal in IGNORED.into_iter().map(Signal::as_raw).chain(platform::extra_signals()) {
         // Ignore the signal by installing a handler that only sets a flag that is never read.
         match signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false))) {
@@ -49,15 +53,15 @@ pub fn install() -> io::Result<()> {
         Arc::new(AtomicBool::new(true)),
     )?;
 
-    // PID 1 receives only signals that it handles. Without these handlers, only SIGKILL could stop
-    // the container.
-    if std::process::id() == 1 {
-        for signal in [Signal::TERM, Signal::INT] {
-            signal_hook::flag::register_conditional_shutdown(
-                signal.as_raw(),
-                EXIT_QUIT,
-                EXIT_ON_SIGNAL.clone(),
-            )?;
+    // Register these now, because a first registration in `termination` could lose a signal.
+    for signal in [Signal::TERM, Signal::INT].map(Signal::as_raw) {
+        let should_exit = EXIT_ON_SIGNAL.clone();
+
+        // The default action does not end PID 1, so only SIGKILL could stop the container.
+        if std::process::id() == 1 {
+            signal_hook::flag::register_conditional_shutdown(signal, EXIT_QUIT, should_exit)?;
+        } else if !platform::is_signal_ignored(signal) {
+            signal_hook::flag::register_conditional_default(signal, should_exit)?;
         }
     }
 

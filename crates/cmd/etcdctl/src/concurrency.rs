@@ -42,8 +42,10 @@ impl Signals {
     /// # Errors
     /// Fails if a handler cannot be installed.
     pub fn listen() -> Result<Signals, Exit> {
-        let listen =
-            |kind| signal(kind).map_err(|e| Exit::error(format!("cannot wait for signals: {e}")));
+        let listen = |kind| {
+            platform::with_signals_blocked(|| signal(kind))
+                .map_err(|e| Exit::error(format!("cannot wait for signals: {e}")))
+        };
         Ok(Signals {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,

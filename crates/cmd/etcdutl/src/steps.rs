@@ -28,9 +28,11 @@ impl Steps {
         for signal in [SIGINT, SIGTERM] {
             // Handlers run in the order of registration. The terminating one comes first, so that
             // it finds the flag still unset on the first signal.
-            flag::register_conditional_default(signal, steps.is_interrupted.clone())
-                .map_err(failed)?;
-            flag::register(signal, steps.is_interrupted.clone()).map_err(failed)?;
+            let register = || {
+                flag::register_conditional_default(signal, steps.is_interrupted.clone())?;
+                flag::register(signal, steps.is_interrupted.clone())
+            };
+            platform::with_signals_blocked(register).map_err(failed)?;
         }
         Ok(steps)
     }

@@ -28,7 +28,7 @@ pub trait Host: Send + Sync + 'static {
     /// asked for port 0. The member continues with the modified `config`.
     fn on_bound(&self, _config: &mut Config, _client_ports: &[u16], _peer_ports: &[u16]) {}
 
-    /// Called inside a tokio runtime just before the first client is accepted.
+    /// Called inside a tokio runtime, before [`Host::on_ready`] and before any client is accepted.
     ///
     /// # Errors
     /// An error stops the member.

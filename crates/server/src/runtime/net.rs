@@ -40,6 +40,17 @@ pub struct Listeners {
     pub chosen_ports: Vec<u16>,
 }
 
+impl Listeners {
+    /// Calls [`Host::before_serving`]. The tasks that it spawns run during [`serve`].
+    ///
+    /// # Errors
+    /// The host has failed.
+    pub fn prepare_host(&self, host: &dyn Host) -> Result<(), Fatal> {
+        let _entered = self.runtime.enter();
+        host.before_serving().map_err(|e| Fatal::Io(format!("cannot serve clients: {e}")))
+    }
+}
+
 /// Returns how many client connections the file descriptor limit allows.
 ///
 /// # Errors
@@ -475,10 +486,9 @@ fn client_limits(config: &Config) -> Limits {
 /// Returns once open requests have finished.
 ///
 /// # Errors
-/// A thread could not be spawned, or [`Host::before_serving`] failed.
+/// A thread could not be spawned.
 pub fn serve(
     config: &Config,
-    host: &dyn Host,
     listeners: Listeners,
     connections: usize,
     handler: impl Fn(WorkerId) -> Handler,
@@ -527,13 +537,11 @@ pub fn serve(
 
     // Accept connections until the member is stopping.
     let Listeners { runtime, listeners, sockets, .. } = listeners;
-    let result = runtime.block_on(async {
-        host.before_serving()?;
+    runtime.block_on(async {
         let conn_senders: Arc<[_]> = conn_senders.into();
         spawn_client_accept_loops(listeners, connections, &conn_senders, &stopped);
 
         lifecycle.reached(Phase::Draining).await;
-        Ok(())
     });
 
     // Let open requests finish, unless the member has failed.
@@ -550,7 +558,7 @@ pub fn serve(
     for thread in threads {
         thread.join().map_err(|_| Fatal::Internal("a network thread panicked".into()))?;
     }
-    result.map_err(failed)
+    Ok(())
 }
 
 /// Returns the settings of the HTTP endpoints, and initializes profiling.

@@ -231,13 +231,14 @@ fn serve(
         stop_grpc_on_defrag: config.enabled(Gate::StopGRPCServiceOnDefrag),
         verify,
     };
+    listeners.prepare_host(&*host)?;
     events::serving(config, identity.member_id);
     let core = spawn("core", move || core.run())?;
 
     // Serve clients until the member stops.
     let handler = |worker| wiring.client_handler(worker, &streams, &transport);
     let spans = collector.as_ref().map(Collector::spans);
-    net::serve(config, &*host, listeners, connections, handler, (deliveries, spans))?;
+    net::serve(config, listeners, connections, handler, (deliveries, spans))?;
 
     // Shut down.
     if lifecycle.phase() != Phase::Failed {

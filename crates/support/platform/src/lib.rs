@@ -15,9 +15,11 @@ use portable as native;
 mod portable;
 
 mod memory;
+mod signals;
 
 pub use memory::{memory_limit, resident_bytes};
 pub use native::*;
+pub use signals::{is_signal_ignored, with_signals_blocked};
 
 use rustix::fs::FlockOperation;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

@@ -641,7 +641,7 @@ fn metric(server: &Server, series: &str) -> f64 {
 }
 
 /// Polls until `condition` returns true. Panics on timeout.
-fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+pub(super) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(

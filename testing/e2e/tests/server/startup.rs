@@ -1,6 +1,7 @@
 //! Checks that invalid flags, environments and data directories make the server exit with the cause
 //! and a fix, never with a panic. Files left by a crash must not prevent a start.
 
+use super::configuration::wait_until;
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
 use oxetcd_e2e::process::{Launch, Server, StartFailure, run, text};
@@ -10,6 +11,7 @@ use oxetcd_e2e::wire::Wire;
 use rustix::process::Signal;
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -615,6 +617,49 @@ fn signals_that_go_programs_ignore_are_ignored() {
         let status = server.stop();
         assert_eq!(status.code(), Some(2), "{}: {status}", program.display());
     }
+}
+
+/// Starts a member that pauses after it has installed each signal handler.
+fn spawn_with_slow_signal_setup(dir: &TempDir) -> Option<Server> {
+    const STRACE: &str = "strace -D -f --seccomp-bpf -o /dev/null -e trace=rt_sigaction \
+                          -e inject=rt_sigaction:delay_exit=50ms";
+
+    let probe = Command::new("sh").args(["-c", &format!("{STRACE} true")]).output();
+    if !probe.is_ok_and(|output| output.status.success()) {
+        oxetcd_e2e::skipped!("needs strace");
+        return None;
+    }
+
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
+    launch.wrapper = STRACE.split(' ').map(str::to_owned).collect();
+    Some(launch.spawn())
+}
+
+#[test]
+fn sigterm_is_not_lost_while_its_handler_is_installed() {
+    let dir = TempDir::new("early-sigterm");
+    let Some(server) = spawn_with_slow_signal_setup(&dir) else { return };
+
+    wait_until("the member handles SIGTERM", || {
+        let status = fs::read_to_string(format!("/proc/{}/status", server.pid())).unwrap();
+        let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:\t")).unwrap();
+        let caught = u64::from_str_radix(caught, 16).unwrap();
+        caught & (1 << (Signal::TERM.as_raw() - 1)) != 0
+    });
+
+    assert_eq!(server.stop().signal(), Some(Signal::TERM.as_raw()));
+}
+
+#[test]
+fn sigterm_is_graceful_as_soon_as_the_member_is_ready() {
+    let timeout = Duration::from_secs(120);
+    let dir = TempDir::new("ready-sigterm");
+    let Some(server) = spawn_with_slow_signal_setup(&dir) else { return };
+
+    assert!(server.wait_for_log("ready to serve client requests", timeout), "{}", server.log());
+    server.signal(Signal::TERM);
+
+    assert!(server.wait_for_log("closed etcd server", timeout), "{}", server.log());
 }
 
 /// The server must work under valgrind, which breaks two usual assumptions. It reserves one signal
