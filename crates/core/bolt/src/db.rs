@@ -510,7 +510,7 @@ impl Inner {
         }
     }
 
-    fn cached(&self, id: u64) -> Option<Arc<Page>> {
+    pub fn cached(&self, id: u64) -> Option<Arc<Page>> {
         self.cache.find(id)
     }
 

@@ -366,17 +366,21 @@ impl WriteTx {
     /// [`Fill::Append`].
     pub fn delete_sorted(
         &mut self,
-        bucket: &[u8],
+        name: &[u8],
         keys: &[Vec<u8>],
         yield_hook: YieldHook<'_>,
     ) -> Result<(), Error> {
-        self.bucket(bucket)?;
-        let bucket = self.buckets.get_mut(bucket).ok_or(Error::Misuse("no such bucket"))?;
+        self.bucket(name)?;
+        let bucket = self.buckets.get_mut(name).ok_or(Error::Misuse("no such bucket"))?;
         bucket.fill = Fill::Append;
         bucket.changed = true;
 
         let root = crate::node::load(&mut bucket.root, &mut self.pages)?;
-        root.delete_sorted(&mut self.pages, keys, yield_hook, 0)
+        for batch in keys.chunks(crate::READ_AHEAD_KEYS) {
+            self.base.read_ahead(name, batch);
+            root.delete_sorted(&mut self.pages, batch, yield_hook, 0)?;
+        }
+        Ok(())
     }
 
     /// Performs one step of online reclaim: lowers the high-water mark over trailing free pages,

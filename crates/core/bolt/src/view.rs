@@ -167,7 +167,7 @@ impl View {
         Err(Error::too_deep(page.id))
     }
 
-    fn bucket(&self, name: &[u8]) -> Result<Option<&Root>, Error> {
+    pub(crate) fn bucket(&self, name: &[u8]) -> Result<Option<&Root>, Error> {
         let roots = match self.0.roots.get() {
             Some(roots) => roots,
             None => {

@@ -145,6 +145,8 @@ pub trait File: Send + Sync {
     /// Fills `buf` from `offset` without blocking on the device. Returns `false` if the data is not
     /// in the kernel's page cache or the platform does not support non-blocking reads.
     fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool>;
+    /// Advises the kernel to start reading `bytes` of the file into its page cache.
+    fn read_ahead(&self, bytes: std::ops::Range<u64>);
     /// Writes all of `buf` at `offset`, growing the file if needed.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Makes content and length durable (`fdatasync`).

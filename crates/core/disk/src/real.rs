@@ -161,6 +161,10 @@ impl File for RealFile {
         Ok(())
     }
 
+    fn read_ahead(&self, bytes: std::ops::Range<u64>) {
+        platform::read_ahead(&self.file, bytes);
+    }
+
     fn evict(&self) {
         platform::evict(&self.file);
     }

@@ -100,6 +100,9 @@ struct State {
     bad_reads: Vec<(PathBuf, u64)>,
     unreadable: Vec<PathBuf>,
     is_cache_cold: bool,
+    /// The inode and number of each page that was read or read ahead while the cache was cold.
+    requested_pages: BTreeSet<(u64, u64)>,
+    serial_reads: u64,
     evicts: bool,
     capacity: u64,
     space_limit: u64,
@@ -131,6 +134,8 @@ impl SimDisk {
             bad_reads: Vec::new(),
             unreadable: Vec::new(),
             is_cache_cold: false,
+            requested_pages: BTreeSet::new(),
+            serial_reads: 0,
             evicts: false,
             capacity: options.capacity,
             space_limit: options.capacity,
@@ -165,6 +170,12 @@ impl SimDisk {
     /// Returns the number of bytes that have been read from files.
     pub fn bytes_read(&self) -> u64 {
         self.state().bytes_read
+    }
+
+    /// Returns the number of reads under [`Fault::ColdCache`] that needed a page which had not been
+    /// requested before. On a real disk, each would have added its latency.
+    pub fn serial_reads(&self) -> u64 {
+        self.state().serial_reads
     }
 
     /// Schedules a crash: after `n` more mutating operations, every operation fails until
@@ -205,6 +216,7 @@ impl SimDisk {
                 state.bad_reads.clear();
                 state.unreadable.clear();
                 state.is_cache_cold = false;
+                state.requested_pages.clear();
                 state.evicts = false;
                 state.space_limit = state.capacity;
                 state.crash_at = None;
@@ -728,6 +740,12 @@ struct SimFile {
 }
 
 impl SimFile {
+    /// Returns the inode and number of each page that overlaps `bytes`.
+    fn pages(&self, bytes: std::ops::Range<u64>) -> impl Iterator<Item = (u64, u64)> {
+        let numbers = bytes.start / PAGE as u64..bytes.end.div_ceil(PAGE as u64);
+        numbers.map(|number| (self.inode, number))
+    }
+
     fn state(&self) -> io::Result<MutexGuard<'_, State>> {
         let state = self.disk.state();
         state.check_not_crashed()?;
@@ -776,6 +794,12 @@ impl File for SimFile {
         let start = (offset as usize).min(content.len());
         let len = buf.len().min(content.len() - start);
         buf[..len].copy_from_slice(&content[start..start + len]);
+
+        if state.is_cache_cold {
+            let known = state.requested_pages.len();
+            state.requested_pages.extend(self.pages(covered));
+            state.serial_reads += u64::from(state.requested_pages.len() > known);
+        }
 
         state.bytes_read += len as u64;
         Ok(len)
@@ -856,6 +880,14 @@ impl File for SimFile {
 
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
         self.write_at(&vec![0; len as usize], offset)
+    }
+
+    fn read_ahead(&self, bytes: std::ops::Range<u64>) {
+        if let Ok(mut state) = self.state()
+            && state.is_cache_cold
+        {
+            state.requested_pages.extend(self.pages(bytes));
+        }
     }
 
     fn evict(&self) {

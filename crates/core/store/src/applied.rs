@@ -573,8 +573,12 @@ fn load_all<R: RecordReader>(records: &R, found: Found<'_>) -> Result<Vec<KeyVal
     let mut kvs: Vec<KeyValue> =
         found.iter().map(|_| KeyValue::default()).inspect(|_| step()).collect();
 
-    for (rev, position) in in_revision_order(records, found) {
-        kvs[position] = load_at(records, rev)?;
+    for batch in in_revision_order(records, found).chunks(bolt::READ_AHEAD_KEYS) {
+        records.read_ahead(batch.iter().map(|(rev, _)| *rev));
+
+        for &(rev, position) in batch {
+            kvs[position] = load_at(records, rev)?;
+        }
     }
     Ok(kvs)
 }

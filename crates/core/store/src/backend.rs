@@ -165,6 +165,10 @@ pub trait RecordReader {
     /// Returns the record that the put at `rev` wrote, if it is stored.
     fn get_record(&self, rev: Rev) -> Result<Option<KeyValue>, Self::Error>;
 
+    /// Announces that the records of up to [`bolt::READ_AHEAD_KEYS`] ascending revisions are about
+    /// to be read.
+    fn read_ahead(&self, _revs: impl ExactSizeIterator<Item = Rev>) {}
+
     /// Reports work other than reading records, as an equivalent number of bytes. May block to
     /// throttle the caller.
     fn throttle(&self, _bytes: usize) {}
@@ -180,6 +184,13 @@ impl RecordReader for Backend {
 
         let stored = self.view.get(schema::KEY.as_bytes(), &revision_key(rev, false))?;
         stored.as_ref().map(decode_kv).transpose()
+    }
+
+    fn read_ahead(&self, revs: impl ExactSizeIterator<Item = Rev>) {
+        if revs.len() > 1 {
+            let keys: Vec<_> = revs.map(|rev| revision_key(rev, false)).collect();
+            self.view.read_ahead(schema::KEY.as_bytes(), &keys);
+        }
     }
 }
 
@@ -204,6 +215,10 @@ impl RecordReader for ThrottledReader<'_> {
             return Err(api::Error::Canceled.into());
         }
         Ok(value)
+    }
+
+    fn read_ahead(&self, revs: impl ExactSizeIterator<Item = Rev>) {
+        self.backend.read_ahead(revs);
     }
 
     fn throttle(&self, bytes: usize) {

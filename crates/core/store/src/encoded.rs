@@ -6,6 +6,7 @@
 //! are read in revision order, which is their order on disk.
 
 use crate::applied::{decode_kv, limit, metadata, missing_revision, passes_filters};
+use crate::backend::RecordReader as _;
 use crate::index::{Item, Rev, Span};
 use crate::{Applied, CancelCheck, Error, StatePin, YieldHook};
 use api::Revision;
@@ -93,7 +94,12 @@ fn copy_records(
     records.sort_unstable();
 
     let mut reader = applied.backend.scan_reader()?;
-    for (rev, size, offset) in records {
+    for (position, &(rev, size, offset)) in records.iter().enumerate() {
+        if position.is_multiple_of(bolt::READ_AHEAD_KEYS) {
+            let batch = records[position..].iter().take(bolt::READ_AHEAD_KEYS);
+            applied.backend.read_ahead(batch.map(|(rev, ..)| *rev));
+        }
+
         let record = reader
             .get_record(rev)?
             .filter(|record| record.len() == size)

@@ -215,6 +215,10 @@ impl File for MeasuredFile {
         outcome
     }
 
+    fn read_ahead(&self, bytes: std::ops::Range<u64>) {
+        self.file.read_ahead(bytes);
+    }
+
     fn evict(&self) {
         self.file.evict();
     }

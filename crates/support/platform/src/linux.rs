@@ -46,6 +46,17 @@ pub fn allocate(file: &File, len: u64) -> io::Result<()> {
     }
 }
 
+/// Asks the kernel to start reading `bytes` of `file` into the page cache.
+pub fn read_ahead(file: &File, bytes: std::ops::Range<u64>) {
+    /// The kernel truncates a request to the device's read-ahead size, of which this is the default.
+    const REQUEST_BYTES: u64 = 128 << 10;
+
+    for offset in bytes.clone().step_by(REQUEST_BYTES as usize) {
+        let len = std::num::NonZero::new(REQUEST_BYTES.min(bytes.end - offset));
+        let _ = rustix::fs::fadvise(file, offset, len, Advice::WillNeed);
+    }
+}
+
 /// Asks the kernel to drop the clean pages of `file` from the page cache.
 pub fn evict(file: &File) {
     // Ignore the result, because eviction is only a hint.

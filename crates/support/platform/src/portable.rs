@@ -16,6 +16,9 @@ pub fn allocate(file: &File, len: u64) -> io::Result<()> {
     if file.metadata()?.len() < len { file.set_len(len) } else { Ok(()) }
 }
 
+/// Does nothing, because read-ahead is only a hint.
+pub fn read_ahead(_: &File, _bytes: std::ops::Range<u64>) {}
+
 /// Does nothing, because eviction from the page cache is only a hint.
 pub fn evict(_: &File) {}
 

@@ -94,6 +94,37 @@ fn compaction_reads_no_more_from_a_larger_database() {
     assert!(small > 0 && large < small * 5 / 4, "{large} bytes against {small}");
 }
 
+/// Returns for how many reads `work` waits in turn, on a cold store of 2,000 keys of which every
+/// third has been replaced.
+fn serial_reads(work: impl FnOnce(&mut World)) -> u64 {
+    let mut world = loaded(2000, with_checkpoint());
+    for n in (0..2000).step_by(3) {
+        put(&mut world, n, false);
+    }
+    let mut world = world.restart(with_checkpoint());
+
+    world.disk.inject(disk::Fault::ColdCache);
+    work(&mut world);
+    world.disk.serial_reads()
+}
+
+#[test]
+fn lists_and_compactions_request_cold_pages_together() {
+    let all = pb::RangeRequest { key: "0".into(), range_end: "9".into(), ..Default::default() };
+
+    let whole = serial_reads(|world| {
+        world.publish().0.range(&all).unwrap();
+    });
+    let encoded = serial_reads(|world| {
+        world.publish().0.range_encoded(&all, usize::MAX, &|_| true).unwrap();
+    });
+    let compaction = serial_reads(|world| world.compact(world.store.header().revision));
+
+    for reads in [whole, encoded, compaction] {
+        assert!((1..100).contains(&reads), "{whole}, {encoded} and {compaction} reads");
+    }
+}
+
 #[test]
 fn compaction_hash_from_checksums_equals_hash_of_stored_records() {
     let [fast, full] = [false, true].map(|hash_stored_records| {
