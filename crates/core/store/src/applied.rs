@@ -728,7 +728,10 @@ fn partial_range<R: RecordReader>(
     newest: bool,
     size: &mut ResponseSize,
 ) -> Result<PartialRange, R::Error> {
-    let (mut part, found) = find(&state.keys, records, r, at);
+    let (mut part, found) = find(&state.keys, records, r, at, size.max_pairs());
+    if found.len() > size.max_pairs() {
+        return Err(Error::from(size.overflow()).into());
+    }
 
     if sorts_by_value(r) {
         part.response.kvs = load_sorted_by_value(records, r, &found, size)?;
@@ -744,12 +747,13 @@ fn partial_range<R: RecordReader>(
 }
 
 /// Looks up a range in the key index. The keys are sorted and truncated to the limit, unless the
-/// request sorts by value.
+/// request sorts by value. A result of more than `max_pairs` keys is incomplete.
 fn find<'a, R: RecordReader>(
     keys: &'a KeyIndex,
     records: &R,
     r: &'a pb::RangeRequest,
     at: Revision,
+    max_pairs: usize,
 ) -> (PartialRange, Found<'a>) {
     let span = Span { key: &r.key, end: &r.range_end };
     let mut response = pb::RangeResponse::default();
@@ -765,18 +769,18 @@ fn find<'a, R: RecordReader>(
         _ => usize::MAX,
     };
     if let Some(limit) = limit
+        && limit <= max_pairs
         && fetch_max == usize::MAX
         && !sorts_by_value(r)
     {
         return find_first(keys.live(span, at), records, r, limit);
     }
 
-    let mut found = collect_live(keys, records, span, at, fetch_max);
+    let (mut found, visited) = collect_matching(keys, records, r, at, fetch_max.min(max_pairs + 1));
 
     // `count` ignores the revision filters, but `more` does not.
-    let counted = found.len() < fetch_max;
-    response.count = found.len() as i64;
-    found.retain(|(_, item)| passes_filters(r, item));
+    let counted = visited < fetch_max;
+    response.count = visited as i64;
     response.more = limit.is_some_and(|limit| found.len() > limit);
 
     // The index has no values, so a sort by value must wait until they are loaded.
@@ -810,7 +814,7 @@ fn find_first<'a, R: RecordReader>(
         response.more |= found.len() > limit;
 
         // Drop the keys that can no longer be in the response, and restore the key order.
-        if found.len() / 4 >= limit {
+        if found.len() / 2 > limit {
             sort_found(&mut found, r);
             found.truncate(limit);
             found.sort_unstable_by_key(|(key, _)| *key);
@@ -822,25 +826,35 @@ fn find_first<'a, R: RecordReader>(
     (PartialRange { response, counted: true }, found)
 }
 
-/// Returns the first `max` keys in `span` that exist at revision `at`.
-fn collect_live<'a, R: RecordReader>(
+/// Returns the first `max` keys of `r` that exist at revision `at` and pass its filters. Also
+/// returns the number of keys that it has visited, whether or not they passed.
+fn collect_matching<'a, R: RecordReader>(
     keys: &'a KeyIndex,
     records: &R,
-    span: Span<'a>,
+    r: &'a pb::RangeRequest,
     at: Revision,
     max: usize,
-) -> Found<'a> {
+) -> (Found<'a>, usize) {
     let mut step = step_counter(records);
-    let mut live = keys.live(span, at).take(max).inspect(|_| step());
+    let span = Span { key: &r.key, end: &r.range_end };
 
-    let mut found: Found<'_> = live.by_ref().take(LARGE_RANGE_KEYS).collect();
+    let mut visited = 0;
+    let live = keys.live(span, at).inspect(|_| {
+        step();
+        visited += 1;
+    });
+    let mut matching = live.filter(|(_, item)| passes_filters(r, item)).take(max);
+
+    let mut found: Found<'_> = matching.by_ref().take(LARGE_RANGE_KEYS).collect();
     if found.len() == LARGE_RANGE_KEYS {
         // Reserve space for all remaining keys now, because regrowing the vector would copy
         // megabytes without yielding to other requests.
         found.reserve_exact(keys.count(span).min(max).saturating_sub(LARGE_RANGE_KEYS));
-        found.extend(live);
+        found.extend(&mut matching);
     }
-    found
+
+    drop(matching);
+    (found, visited)
 }
 
 /// Sorts `found`, which must be in key order, as `r` requests. `r` must not sort by value.

@@ -60,6 +60,17 @@ impl ResponseSize {
         ResponseSize { max_memory, ..ResponseSize::default() }
     }
 
+    /// Returns the number of pairs above which a range cannot fit, however small they are.
+    pub fn max_pairs(&self) -> usize {
+        (self.max_memory / size_of::<KeyValue>()).max(1)
+    }
+
+    /// Records that a range has more than [`ResponseSize::max_pairs`], and returns its error.
+    pub fn overflow(&mut self) -> api::Error {
+        self.pairs += self.max_pairs() + 1;
+        TOO_LARGE
+    }
+
     /// Adds the pairs that one range is about to read. `keys_only` is whether it keeps no
     /// values, and `loads_records` whether it may read any.
     ///

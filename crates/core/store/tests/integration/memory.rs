@@ -149,3 +149,41 @@ fn oversized_revision_cancels_only_the_watchers_that_need_its_values() {
     let outcomes = Vec::from_iter(responses.iter().map(|r| (r.events.len(), r.compact_revision)));
     assert_eq!(outcomes, [(100, 0), (0, revision.0 + 1), (1, 0)]);
 }
+
+#[test]
+fn sorted_range_is_exact_or_refused() {
+    use pb::range_request::{SortOrder, SortTarget};
+
+    // All values fit in a response, but only about 100 pairs do.
+    let memory_limits = MemoryLimits { response: 10_000, state: usize::MAX };
+    let mut world = World::new(Options { memory_limits, ..Options::default() });
+    for n in 0..300 {
+        world.put(&format!("{:03}", n * 7 % 300), format!("{n:03}")).unwrap();
+    }
+    let (state, _) = world.publish();
+
+    let newest = |target: SortTarget, limit, min_mod_revision| {
+        let response = state.range(&pb::RangeRequest {
+            key: "0".into(),
+            range_end: "9".into(),
+            sort_order: SortOrder::Descend as i32,
+            sort_target: target as i32,
+            limit,
+            min_mod_revision,
+            ..Default::default()
+        });
+        let response = response.ok()?;
+        assert_eq!(response.count, 300);
+        Some(response.kvs.iter().map(|kv| kv.mod_revision).collect::<Vec<_>>())
+    };
+
+    let last_three = Some(vec![301, 300, 299]);
+    assert_eq!(newest(SortTarget::Mod, 3, 0), last_three);
+    assert_eq!(newest(SortTarget::Mod, 0, 299), last_three);
+    assert_eq!(newest(SortTarget::Mod, 1000, 299), last_three);
+    assert_eq!(newest(SortTarget::Value, 3, 290), last_three);
+
+    assert_eq!(newest(SortTarget::Mod, 0, 0), None);
+    assert_eq!(newest(SortTarget::Mod, 200, 0), None);
+    assert_eq!(newest(SortTarget::Value, 3, 0), None);
+}
