@@ -144,6 +144,11 @@ impl PendingDeltas {
         self.deltas.is_empty()
     }
 
+    /// Returns whether any delta is for a later position than `point`.
+    pub fn extends_past(&self, point: Point) -> bool {
+        self.deltas.last().is_some_and(|last| last.point.position > point.position)
+    }
+
     /// Returns the complete deltas. This copies all values.
     pub fn encode(mut self) -> Vec<Delta> {
         let writes = self.deltas.iter_mut().flat_map(|delta| &mut delta.writes);

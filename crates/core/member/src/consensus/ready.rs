@@ -7,7 +7,6 @@
 
 use super::apply::{AppliedBatch, ApplyDone, ApplyJob, Publication};
 use crate::context::context;
-use crate::lifecycle::phase::Phase;
 use crate::reads::read_index::PendingRead;
 use crate::storage::wal_writer;
 use crate::{Fatal, Member, Output, Request, TokenChange, WalTask, WalWriter};
@@ -203,12 +202,9 @@ impl<T> Member<T> {
         self.apply.start_job(self.proposals.id_range(), &self.config.tuning)
     }
 
-    /// Returns whether apply waits for the running flush to free memory. No flush runs during WAL
-    /// replay.
+    /// Returns whether apply waits for the running flush to free memory.
     pub(crate) fn is_apply_paused(&self) -> bool {
-        self.writer.is_busy()
-            && self.phase != Phase::Booted
-            && self.apply.needs_flush(self.config.max_unwritten_bytes)
+        self.writer.is_busy() && self.apply.needs_flush(self.config.max_unwritten_bytes)
     }
 
     /// Publishes the state that an apply job produced, and responds to its clients.

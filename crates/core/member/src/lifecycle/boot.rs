@@ -26,7 +26,7 @@ use crate::storage::disk_space::DiskSpace;
 use crate::storage::raft_snapshots::RaftSnapshots;
 use crate::telemetry::events::{self, BackendSize, hex, size_text};
 use crate::{
-    Action, Config, Fatal, IdGenerator, Layout, Member, Provenance, WalTask, WalWriter, v2,
+    Action, Config, Fatal, IdGenerator, Layout, Member, Output, Provenance, WalTask, WalWriter, v2,
 };
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{
@@ -165,7 +165,12 @@ impl<T> Member<T> {
         let local = identity(&opened.replay.metadata)?;
         log_start(&opened, local, existing);
 
-        let (mut member, wal_writer) = assemble(boot, &layout, opened)?;
+        // A state that may have diverged must not reach the backend before it has been checked.
+        let cause = quarantine.as_ref().map(|quarantine| &quarantine.cause);
+        let may_flush = !matches!(cause, Some(QuarantineCause::Diverged(_)));
+
+        let (mut member, mut wal_writer) = assemble(boot, &layout, opened)?;
+        member.recover(&mut wal_writer, may_flush)?;
         if let Some(quarantine) = quarantine {
             member.end_quarantine(quarantine)?;
         }
@@ -784,7 +789,7 @@ fn defragment(store: &mut Store, path: &Path, threshold: u64) -> Result<(), Fata
     Ok(())
 }
 
-/// Builds the member and its WAL writer from the `opened` files, and replays the WAL.
+/// Builds the member and its WAL writer from the `opened` files.
 fn assemble<T>(
     boot: BootConfig,
     layout: &Layout,
@@ -854,7 +859,7 @@ fn assemble<T>(
     raft.raise_vote_floor(provenance.vote_floor);
 
     // Create the member's components.
-    let mut wal_writer =
+    let wal_writer =
         WalWriter::new(wal, replay.hard_state, config.max_wals, boot.disk, layout.clone());
     let mut member = Member {
         member_id,
@@ -905,7 +910,7 @@ fn assemble<T>(
         config,
     };
 
-    // Queue the work that the files call for, and replay the committed entries.
+    // Queue the work that the files call for.
     if let Some(cluster) = member.applied.cluster_version().and_then(Version::parse) {
         member.snapshot_v2_entries(cluster);
     }
@@ -913,7 +918,6 @@ fn assemble<T>(
         member.provenance_state.save(&mut member.out.wal_tasks);
     }
     member.provenance_state.record_members(context!(member), &mut member.out.wal_tasks);
-    member.recover(&mut wal_writer)?;
     Ok((member, wal_writer))
 }
 
@@ -931,8 +935,8 @@ fn implied_commit_index(replay: &Replay) -> LogIndex {
 impl<T> Member<T> {
     /// Replays committed entries. A sole voter then campaigns without waiting for an election
     /// timeout.
-    fn recover(&mut self, wal_writer: &mut WalWriter) -> Result<(), Fatal> {
-        self.replay(wal_writer)?;
+    fn recover(&mut self, wal_writer: &mut WalWriter, may_flush: bool) -> Result<(), Fatal> {
+        self.replay(wal_writer, may_flush)?;
 
         if self.applied.conf_state().voters != [self.member_id] {
             return Ok(());
@@ -945,18 +949,45 @@ impl<T> Member<T> {
         }
 
         self.raft.campaign();
-        self.replay(wal_writer)?;
+        self.replay(wal_writer, may_flush)?;
         Ok(())
     }
 
     /// Applies all committed entries. It does not need to yield, because no clients are served yet.
-    fn replay(&mut self, wal_writer: &mut WalWriter) -> Result<(), Fatal> {
+    fn replay(&mut self, wal_writer: &mut WalWriter, may_flush: bool) -> Result<(), Fatal> {
         self.advance_with(wal_writer)?;
         while self.raft.has_ready() || self.apply.has_work() {
-            // Nobody watches yet, and each intermediate state would keep a part of the index alive.
-            self.out.outputs.retain(|output| !matches!(output, crate::Output::Published { .. }));
+            // This makes progress on a full disk too, because `advance` applies entries before it
+            // starts another flush.
+            if !may_flush {
+                self.apply.continue_without_flush();
+            } else if self.is_apply_paused() {
+                self.flush_during_replay()?;
+            }
+
+            // No watcher needs the published states yet, and each retains old index nodes.
+            self.out.outputs.retain(|output| !matches!(output, Output::Published { .. }));
             self.advance_with(wal_writer)?;
         }
+        Ok(())
+    }
+
+    /// Runs the job for which apply waits, because the flush thread does not exist yet.
+    fn flush_during_replay(&mut self) -> Result<(), Fatal> {
+        for output in std::mem::take(&mut self.out.outputs) {
+            match output {
+                Output::Flush(job) => self.writer.on_job_done(job.run(&|_| ())?),
+                other => self.out.push(other),
+            }
+        }
+        self.complete_job()?;
+
+        // The backup starts from the last flush, and does not expect the changes before it.
+        let flushed = self.applied.db_snapshot_point();
+        self.out.outputs.retain(|output| match output {
+            Output::Captured { deltas, .. } => deltas.extends_past(flushed),
+            _ => true,
+        });
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ const FIRST_ELECTION_PEERS: usize = 2;
 /// The stages of a member's run, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The WAL is replayed, but the event loop has not run yet.
+    /// The event loop has not run yet. WAL replay happens in this phase.
     Booted,
     /// Serving, and waiting for peer connections in order to shorten the first election.
     Connecting {

@@ -16,8 +16,8 @@ const EXPIRY_INTERVAL_MS: u64 = 500;
 const EXPIRY_BATCH: usize = 500;
 /// Maximum number of concurrent proposals that revoke expired leases.
 const REVOKES_IN_FLIGHT: usize = 16;
-/// Number of keys after which no further revocation is proposed until all have been applied. A
-/// restart replays the committed ones without a flush, so they must fit in memory together.
+/// Number of keys after which no further revocation is proposed until all have been applied. Every
+/// client write waits for the revocations that precede it in the log.
 const REVOKED_KEYS_IN_FLIGHT: usize = 10_000;
 /// Upper bound on the size of a lease grant or revoke entry, in bytes. Its only large field is the
 /// user name, which must fit in a backend key.

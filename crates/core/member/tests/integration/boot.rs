@@ -465,3 +465,66 @@ fn peer_cannot_mark_entries_as_durable() {
 fn identity(member_id: u64) -> Identity {
     Identity { member_id: MemberId(member_id), cluster_id: ClusterId(7) }
 }
+
+fn config_with_little_memory(disk: &SimDisk) -> BootConfig {
+    let mut config = boot_config(disk, initial_cluster(&[1]), false);
+    config.member.max_unwritten_bytes = 64 << 10;
+    config.member.flush_bytes = 1 << 10;
+    config
+}
+
+/// Returns the disk of a member that has crashed while it deleted all of its keys, in 20 requests
+/// of 1,000 keys.
+fn crash_during_large_deletions() -> SimDisk {
+    let disk = disk();
+    let mut driver = boot(&disk, initial_cluster(&[1]), false);
+    for n in 0..20_000 {
+        let put = pb::PutRequest { key: format!("{n:05}").into(), ..Default::default() };
+        driver.enqueue("put", Request::Put(put));
+        if n % 100 == 99 {
+            driver.run();
+            driver.finish_jobs();
+        }
+    }
+    driver.advance(10_000);
+    driver.finish_jobs();
+    drop(driver);
+
+    let mut driver = Driver::boot(config_with_little_memory(&disk)).unwrap();
+    for n in 0..20 {
+        let key = format!("{n:02}").into();
+        let range_end = format!("{n:02}~").into();
+        let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
+        driver.enqueue("delete", Request::DeleteRange(delete));
+    }
+    for _ in 0..40 {
+        driver.run();
+    }
+    assert!(driver.responses.len() < 20, "apply should wait for the flush");
+
+    drop(driver);
+    crash(&disk);
+    disk
+}
+
+#[test]
+fn replay_flushes_between_large_deletions() {
+    let disk = crash_during_large_deletions();
+    let Driver { member, .. } = Driver::boot(config_with_little_memory(&disk)).unwrap();
+
+    assert_eq!(member.applied().revision(), Revision(20_021));
+    assert!(member.applied().db_snapshot_point().revision > Revision(20_001));
+}
+
+#[test]
+fn replay_of_a_diverged_member_leaves_its_backend_unchanged() {
+    let disk = crash_during_large_deletions();
+    let config = config_with_little_memory(&disk);
+    let layout = config.layout();
+    let marker = br#"{"reason":"","cause":{"diverged":{"index":9,"digest":1,"witnesses":[]}}}"#;
+    disk.shared().write_atomically(&layout.quarantine(), marker).unwrap();
+    let before = disk.read_whole(&layout.db);
+
+    assert!(matches!(Driver::boot(config), Err(member::Fatal::Diverged(..))));
+    assert!(disk.read_whole(&layout.db) == before);
+}

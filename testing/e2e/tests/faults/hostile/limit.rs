@@ -202,11 +202,8 @@ async fn lists_of_a_large_lease_stay_below_the_limit() {
     assert_below_limit(&server, attack.name);
 }
 
-#[tokio::test]
-async fn revoking_many_large_leases_at_once_stays_below_the_limit() {
-    oxetcd_e2e::long_test!();
-    let dir = TempDir::new("lease-revocations");
-    let server = start(&dir, LIMIT_MIB);
+/// Attaches 740,000 keys to 200 leases, and sends the revocations of all at once.
+async fn revoke_large_leases(server: &Server) -> Vec<TcpStream> {
     let client = Wire::connect(&server.client_url()).await;
     for lease in 1..=200 {
         grant(&client, lease, 3600).await;
@@ -220,10 +217,46 @@ async fn revoking_many_large_leases_at_once_stays_below_the_limit() {
     };
     let attack =
         Attack { name: "revocations", connections: 1, streams: 200, frames: Box::new(revoke) };
-    let _connections = attack.launch(&server);
+    attack.launch(server)
+}
+
+#[tokio::test]
+async fn revoking_many_large_leases_at_once_stays_below_the_limit() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::new("lease-revocations");
+    let server = start(&dir, LIMIT_MIB);
+    let _connections = revoke_large_leases(&server).await;
 
     settle(&server).await;
-    assert_below_limit(&server, attack.name);
+    assert_below_limit(&server, "revocations");
+}
+
+#[tokio::test]
+async fn replay_of_many_large_revocations_stays_below_the_limit() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::new("replayed-revocations");
+    let server = start(&dir, LIMIT_MIB);
+    let _connections = revoke_large_leases(&server).await;
+
+    // Crash when the revocations are in the WAL, but few of them have been applied.
+    let client = Wire::connect(&server.client_url()).await;
+    let progress = async { while count_keys(&client).await > 680_000 {} };
+    tokio::time::timeout(RPC_TIMEOUT, progress).await.unwrap();
+    let launch = server.launch().clone();
+    server.kill();
+
+    let server = launch.with_flags(&["--memory-limit=384MiB"]).start();
+    settle(&server).await;
+
+    let peak_mib = server.memory_peak_kib() >> 10;
+    assert!(peak_mib < 384, "the member grew to {peak_mib} MiB");
+    assert_eq!(count_keys(&Wire::connect(&server.client_url()).await).await, 0);
+}
+
+async fn count_keys(client: &Wire) -> i64 {
+    let count = pb::RangeRequest { count_only: true, serializable: true, ..request::all_keys() };
+    let response: pb::RangeResponse = client.unary(request::RANGE, &count).await.unwrap();
+    response.count
 }
 
 #[tokio::test]
