@@ -28,8 +28,8 @@ use std::sync::Arc;
 use store::capture::Point;
 use store::{Store, offline};
 
-/// Size of the page cache, in bytes.
-const CACHE_BYTES: usize = 64 << 20;
+/// Size of the page cache, in bytes. A restore appends and scans, so it needs only branch pages.
+const CACHE_BYTES: usize = 8 << 20;
 /// Maximum number of restorable ranges that an error lists.
 const MAX_LISTED_WINDOWS: usize = 8;
 

@@ -13,8 +13,8 @@ use store::capture::{Point, Write};
 
 /// Bytes of a snapshot that are written at a time.
 const CHUNK_BYTES: u64 = 1 << 20;
-/// Bytes of writes per backend commit.
-const COMMIT_BYTES: usize = 32 << 20;
+/// Bytes of writes per backend commit. They must fit in the smallest `--memory-limit`.
+const COMMIT_BYTES: usize = 8 << 20;
 /// Estimated memory use of a write beyond its key and value, in bytes.
 const WRITE_OVERHEAD_BYTES: usize = 256;
 /// A database may exceed its snapshot by one part in this many before its history is dropped.
