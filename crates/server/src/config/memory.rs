@@ -122,6 +122,12 @@ impl MemoryPlan {
         self.limit / (128 << 10)
     }
 
+    /// Returns the size of the unsent data that the kernel may hold for one client connection, or
+    /// `None` for its default of several MiB.
+    pub fn unsent_per_socket(self) -> Option<u32> {
+        (self.limit < AMPLE).then_some(16 << 10)
+    }
+
     /// Returns the number of CPUs for which threads are started. Each has stacks and caches.
     pub fn cpus(self) -> usize {
         self.limit / (64 * MIB)

@@ -393,7 +393,13 @@ fn bind_failed(network: &str, address: &str, e: &io::Error) -> Fatal {
 }
 
 fn bind_tcp(url: &Url, config: &Config) -> io::Result<(String, Listener)> {
-    let listener = tcp_socket(url, config)?.listen(BACKLOG)?;
+    let socket = tcp_socket(url, config)?;
+    // A cgroup counts socket buffers. Unread responses must stay where the budgets can see them.
+    if let Some(bytes) = config.memory_plan().unsent_per_socket() {
+        platform::limit_unsent(&socket, bytes);
+    }
+
+    let listener = socket.listen(BACKLOG)?;
     Ok((listener.local_addr()?.to_string(), Listener::Tcp(listener)))
 }
 

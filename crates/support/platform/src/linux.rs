@@ -48,7 +48,7 @@ pub fn allocate(file: &File, len: u64) -> io::Result<()> {
 
 /// Asks the kernel to start reading `bytes` of `file` into the page cache.
 pub fn read_ahead(file: &File, bytes: std::ops::Range<u64>) {
-    /// The kernel truncates a request to the device's read-ahead size, of which this is the default.
+    /// The kernel truncates a request to the device's read-ahead size. This is the default.
     const REQUEST_BYTES: u64 = 128 << 10;
 
     for offset in bytes.clone().step_by(REQUEST_BYTES as usize) {
@@ -81,6 +81,13 @@ pub fn lock_memory() -> io::Result<()> {
 /// Returns the number of CPUs in this thread's affinity mask, regardless of a cgroup's quota.
 pub fn affinity_cpus() -> usize {
     rustix::thread::sched_getaffinity(None).map_or(1, |set| set.count() as usize)
+}
+
+/// Makes a TCP socket, and those that it accepts, refuse writes while it has `bytes` of unsent
+/// data. Data in flight does not count, so this does not limit the throughput.
+pub fn limit_unsent(socket: &impl std::os::fd::AsFd, bytes: u32) {
+    // Some sandboxes lack the option, which is no reason to refuse clients.
+    let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(bytes);
 }
 
 /// Returns the address of a Unix socket in the abstract namespace.

@@ -48,6 +48,9 @@ pub fn affinity_cpus() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
+/// Does nothing, because only Linux counts socket buffers against a process's memory limit.
+pub fn limit_unsent(_socket: &impl std::os::fd::AsFd, _bytes: u32) {}
+
 /// Fails, because only Linux has abstract sockets.
 pub fn abstract_socket(_name: &[u8]) -> io::Result<SocketAddr> {
     Err(io::ErrorKind::Unsupported.into())

@@ -336,6 +336,47 @@ async fn flood_of_large_puts_and_a_restart_stay_below_the_limit() {
     assert_below_limit(&server, "a restart");
 }
 
+/// Returns the bytes in the send queues of the member's client connections.
+fn kernel_send_bytes(server: &Server) -> u64 {
+    let port = format!(":{:04X}", server.launch().client_port);
+
+    let mut total = 0;
+    for line in std::fs::read_to_string("/proc/net/tcp").unwrap().lines().skip(1) {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let (send_queue, _) = fields[4].split_once(':').unwrap();
+        if fields[1].ends_with(&port) {
+            total += u64::from_str_radix(send_queue, 16).unwrap();
+        }
+    }
+    total
+}
+
+#[tokio::test]
+async fn unread_responses_do_not_fill_the_kernel_buffers() {
+    const WINDOW_UPDATE: u8 = 8;
+    const WINDOW_BYTES: u32 = 1 << 30;
+
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::new("socket-buffers");
+    let server = start(&dir, LIMIT_MIB);
+    let client = Wire::connect(&server.client_url()).await;
+    put(&client, "k", &"v".repeat(1_000_000)).await.unwrap();
+
+    // Open the HTTP/2 windows, so that only TCP holds the responses back.
+    let get = |id, _| {
+        let connection_window = frame(WINDOW_UPDATE, 0, 0, &WINDOW_BYTES.to_be_bytes());
+        let body = message_frames(id, false, &request::get("k").encode_to_vec(), true);
+        [stream_window(WINDOW_BYTES), connection_window, call(id, request::RANGE, &[]), body]
+            .concat()
+    };
+    let attack = Attack { name: "gets", connections: 20, streams: 1, frames: Box::new(get) };
+    let _connections = attack.launch(&server);
+    settle(&server).await;
+
+    let per_connection = kernel_send_bytes(&server) / 20;
+    assert!((1..200_000).contains(&per_connection), "{per_connection} bytes");
+}
+
 #[tokio::test]
 async fn full_key_index_raises_nospace_until_keys_are_deleted() {
     let dir = TempDir::new("index-limit");
