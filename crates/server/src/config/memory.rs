@@ -128,6 +128,12 @@ impl MemoryPlan {
         (self.limit < AMPLE).then_some(16 << 10)
     }
 
+    /// Returns the number of threads that read single keys. They mostly wait for the disk, so only
+    /// the responses that each may hold limit their number.
+    pub fn key_readers(self) -> usize {
+        (self.limit / (128 * MIB)).clamp(2, 16)
+    }
+
     /// Returns the number of CPUs for which threads are started. Each has stacks and caches.
     pub fn cpus(self) -> usize {
         self.limit / (64 * MIB)

@@ -23,7 +23,7 @@ pub struct Parallelism {
     pub network: usize,
     pub peers: usize,
     pub watch_hubs: usize,
-    /// Size of each of the reader pools for lists and for single keys.
+    /// Number of threads that read lists.
     pub readers: usize,
     /// See [`member::Tuning::pipelines_alone`].
     pub pipelines_alone: bool,

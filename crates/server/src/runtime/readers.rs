@@ -126,7 +126,7 @@ impl Readers {
             |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &coalescer);
         Ok(Readers {
             lists: pool("range-reader", parallelism.readers, QUEUE_MAX)?,
-            keys: pool("reader", parallelism.readers, QUEUE_MAX)?,
+            keys: pool("reader", shared.memory.plan.key_readers(), QUEUE_MAX)?,
             prefetches: pool("prefetch", PREFETCH_THREADS, QUEUE_MAX)?,
             prefetch_bytes: Arc::new(Semaphore::new(PREFETCH_QUEUE_BYTES)),
             history: pool("watch-sync", parallelism.watch_hubs, QUEUE_MAX)?,
