@@ -328,6 +328,18 @@ impl Node {
     /// Encodes the node as a page. For an inline bucket, pass `id` 0 and `page_size` 1, which omits
     /// the padding.
     pub fn encode(&self, id: u64, page_size: usize) -> Result<Vec<u8>, Error> {
+        let mut page = Vec::new();
+        self.encode_into(id, page_size, &mut page)?;
+        Ok(page)
+    }
+
+    /// Like [`Node::encode`], but appends the page to `buffer`.
+    pub fn encode_into(
+        &self,
+        id: u64,
+        page_size: usize,
+        buffer: &mut Vec<u8>,
+    ) -> Result<(), Error> {
         // Unsorted keys are an error and not a panic, because merging with a corrupted sibling page
         // can cause them.
         if !self.is_sorted() {
@@ -337,14 +349,17 @@ impl Node {
         let len = self.size();
         let pages = len.div_ceil(page_size);
         let is_inline = page_size == 1;
-        let mut out = vec![0; if is_inline { len } else { pages * page_size }];
+
+        let start = buffer.len();
+        buffer.resize(start + pages * page_size, 0);
+        let out = &mut buffer[start..];
 
         let overflow = if is_inline { 0 } else { (pages - 1) as u32 };
         let count = u16::try_from(self.len()).ok().filter(|c| *c < u16::MAX);
         let count = count
             .ok_or(Error::Misuse("a B+tree node has more elements than a page header can count"))?;
         let flags = if matches!(self.kind, Kind::Leaf(_)) { LEAF } else { BRANCH };
-        page::put_header(&mut out, id, flags, count, overflow);
+        page::put_header(out, id, flags, count, overflow);
 
         // The element headers come first, followed by the keys and values that they point to.
         let mut data = HEADER + self.len() * ELEMENT;
@@ -354,7 +369,7 @@ impl Node {
                     let element = HEADER + i * ELEMENT;
                     let pos = (data - element) as u32;
                     let words = [item.flags, pos, item.key.len() as u32, item.value.len() as u32];
-                    put_words(&mut out, element, words);
+                    put_words(out, element, words);
 
                     out[data..data + item.key.len()].copy_from_slice(&item.key);
                     data += item.key.len();
@@ -374,7 +389,7 @@ impl Node {
                     let element = HEADER + i * ELEMENT;
                     let pos = (data - element) as u32;
                     let words = [pos, key.len() as u32, *child as u32, (*child >> 32) as u32];
-                    put_words(&mut out, element, words);
+                    put_words(out, element, words);
 
                     out[data..data + key.len()].copy_from_slice(key);
                     data += key.len();
@@ -382,7 +397,7 @@ impl Node {
             }
         }
 
-        Ok(out)
+        Ok(())
     }
 }
 

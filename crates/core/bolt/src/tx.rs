@@ -549,8 +549,7 @@ impl WriteTx {
         let mut page_checksums = Vec::new();
 
         for (id, node) in dirty {
-            let bytes = node.encode(id, self.db.page_size)?;
-            let page_count = bytes.len() as u64 / page_size;
+            let page_count = node.pages(self.db.page_size);
             self.pages.assert_writable(id, page_count);
 
             let offset = id * page_size;
@@ -579,12 +578,15 @@ impl WriteTx {
             if run.is_empty() {
                 run_offset = offset;
             }
+            let start = run.len();
+            node.encode_into(id, self.db.page_size, &mut run)?;
+
+            let bytes = &run[start..];
             if self.db.checksums.is_some() {
                 let checksums = bytes.chunks(self.db.page_size).map(checksum::page_checksum);
                 page_checksums.extend((id..).zip(checksums));
             }
             yield_hook(bytes.len());
-            run.extend(bytes);
         }
 
         if !run.is_empty() {
