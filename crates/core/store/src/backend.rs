@@ -74,8 +74,8 @@ fn crc_around_value(rev: Rev, kv: &KeyValue, value_crc: u32) -> u32 {
     let head = KeyValue { key: kv.key.clone(), value: Bytes::new(), lease: 0, ..*kv };
     let tail = KeyValue { lease: kv.lease, ..KeyValue::default() };
 
-    let mut before = revision_key(rev, false);
-    before.reserve(kv.encoded_len() - kv.value.len());
+    let mut before = Vec::with_capacity(REVISION_BYTES + kv.encoded_len() - kv.value.len());
+    before.extend(revision_key(rev, false));
     head.encode_raw(&mut before);
     encoding::encode_key(VALUE_FIELD, WireType::LengthDelimited, &mut before);
     encoding::encode_varint(kv.value.len() as u64, &mut before);

@@ -19,12 +19,25 @@ const GROWTH_STEP: usize = 8;
 const CHANGED_SHARE: usize = 8;
 
 /// An array that is cheap to clone.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Column<T> {
     base: Arc<Vec<T>>,
     /// Elements that were modified while `base` was shared with a clone, as unordered
     /// `(index, value)` pairs with unique indexes. They take precedence over `base`.
     changed: Vec<(u8, T)>,
+}
+
+impl<T: Clone> Clone for Column<T> {
+    fn clone(&self) -> Self {
+        // A node is cloned in order to be changed, so leave space for that change.
+        let mut changed = Vec::new();
+        if !self.changed.is_empty() {
+            changed.reserve_exact(self.changed.len() + 1);
+            changed.extend_from_slice(&self.changed);
+        }
+
+        Column { base: self.base.clone(), changed }
+    }
 }
 
 impl<T> Default for Column<T> {
