@@ -113,10 +113,11 @@ impl<T> Member<T> {
     }
 
     /// Returns whether work remains for another step: expired leases, a raft `Ready`, committed
-    /// entries or delayed writes.
+    /// entries, delayed writes, or outputs that an input has caused.
     pub(crate) fn has_backlog(&self) -> bool {
         let can_revoke_leases = self.leader_term.is_some() && self.leases.can_revoke();
         can_revoke_leases
+            || !self.out.outputs.is_empty()
             || self.raft.has_ready()
             || (self.apply.has_work() && !self.is_apply_paused())
             || self.backpressure.has_ready(self.now_ms)
