@@ -441,10 +441,14 @@ fn read_until_canceled(
     request: &Request,
     responders: &[Responder],
 ) -> Outcome {
+    // Read only the first part of a large range if every responder can fetch the rest later.
+    let in_parts = responders.iter().all(reads_in_parts);
+    let window_bytes = if in_parts { RANGE_WINDOW_BYTES } else { usize::MAX };
+
     // A large response may take 1/16 of the memory, so only one reader builds one at a time.
     let builds_response = matches!(request, Request::Range(_) | Request::Txn(_));
     let mut small_bytes = shared.memory.plan.message() / 16;
-    if matches!(request, Request::Range(range) if is_in_key_order(range)) {
+    if in_parts && matches!(request, Request::Range(range) if is_in_key_order(range)) {
         small_bytes = small_bytes.max(2 * RANGE_WINDOW_BYTES);
     }
 
@@ -468,10 +472,6 @@ fn read_until_canceled(
         canceled.set(canceled.get() + newly_canceled);
         canceled.get() < responders.len()
     };
-
-    // Read only the first part of a large range if every responder can fetch the rest later.
-    let in_parts = responders.iter().all(reads_in_parts);
-    let window_bytes = if in_parts { RANGE_WINDOW_BYTES } else { usize::MAX };
 
     match read::run_encoded(applied, request.clone(), window_bytes, keep_going) {
         Ok(response) => Ok(response),
