@@ -57,7 +57,7 @@ fn register_handlers() -> io::Result<()> {
     for signal in [Signal::TERM, Signal::INT].map(Signal::as_raw) {
         let should_exit = EXIT_ON_SIGNAL.clone();
 
-        // The default action does not end PID 1, so only SIGKILL could stop the container.
+        // The kernel ignores unhandled signals for PID 1, so exit explicitly.
         if std::process::id() == 1 {
             signal_hook::flag::register_conditional_shutdown(signal, EXIT_QUIT, should_exit)?;
         } else if !platform::is_signal_ignored(signal) {
