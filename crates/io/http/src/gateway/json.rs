@@ -7,9 +7,7 @@
 
 use api::pb::etcdserverpb as pb;
 use bytes::{BufMut as _, Bytes, BytesMut};
-use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions, Value,
-};
+use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, Value};
 use std::error::Error;
 use std::sync::LazyLock;
 
@@ -163,69 +161,6 @@ fn shape(json: &[u8]) -> Shape {
     Shape { depth: deepest, has_floats }
 }
 
-/// Decodes a response. Transactions can nest more deeply than prost allows, so they are converted
-/// one level at a time.
-fn dynamic_response(
-    descriptor: &MessageDescriptor,
-    message: &[u8],
-) -> Result<DynamicMessage, Box<dyn Error>> {
-    match descriptor.full_name() {
-        "etcdserverpb.TxnResponse" => {
-            let txn = api::wire::decode(message)?;
-            Ok(dynamic_txn(descriptor, txn)?)
-        }
-        _ => Ok(DynamicMessage::decode(descriptor.clone(), message)?),
-    }
-}
-
-fn dynamic_txn(
-    descriptor: &MessageDescriptor,
-    mut txn: pb::TxnResponse,
-) -> Result<DynamicMessage, prost::DecodeError> {
-    let op_descriptor =
-        POOL.get_message_by_name("etcdserverpb.ResponseOp").expect("proto/ defines ResponseOp");
-
-    let responses = std::mem::take(&mut txn.responses);
-    let ops = responses.into_iter().map(|op| {
-        let mut dynamic = DynamicMessage::new(op_descriptor.clone());
-        match op.response {
-            Some(pb::response_op::Response::ResponseTxn(nested)) => {
-                let nested = dynamic_txn(descriptor, nested)?;
-                dynamic.set_field_by_name("response_txn", Value::Message(nested));
-            }
-            response => dynamic.transcode_from(&pb::ResponseOp { response })?,
-        }
-        Ok(Value::Message(dynamic))
-    });
-    let ops = ops.collect::<Result<_, prost::DecodeError>>()?;
-
-    let mut dynamic = DynamicMessage::new(descriptor.clone());
-    dynamic.transcode_from(&txn)?;
-    dynamic.set_field_by_name("responses", Value::List(ops));
-    Ok(dynamic)
-}
-
-/// Converts an encoded protobuf message to JSON and appends it to `out`.
-///
-/// # Errors
-/// Fails if `message` does not match `descriptor`, which cannot happen for the server's own
-/// responses.
-pub(crate) fn encode_response(
-    descriptor: &MessageDescriptor,
-    message: &[u8],
-    out: &mut Vec<u8>,
-) -> Result<(), String> {
-    let message = dynamic_response(descriptor, message).map_err(|e| e.to_string())?;
-
-    let options = SerializeOptions::new()
-        .use_proto_field_name(true)
-        .skip_default_fields(true)
-        .stringify_64_bit_integers(true)
-        .use_enum_numbers(false);
-    let mut writer = serde_json::Serializer::new(out);
-    message.serialize_with_options(&mut writer, &options).map_err(|e| e.to_string())
-}
-
 /// Escapes `<`, `>`, `&`, U+2028 and U+2029 so that a browser cannot interpret the JSON as markup.
 /// Go's encoding/json, which grpc-gateway uses for streams, does the same.
 pub(crate) fn escape_html(json: Vec<u8>) -> Vec<u8> {
@@ -266,6 +201,7 @@ pub(crate) fn escape_html(json: Vec<u8>) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::gateway::encode_response;
     use prost::Message as _;
 
     fn request(path: &str, json: &str) -> Result<Bytes, String> {

@@ -8,6 +8,7 @@
 //! Go etcd's gateway connects to its own gRPC server. This one dispatches the call directly, with
 //! the same metadata.
 
+mod encode;
 mod error;
 mod json;
 mod normalize;
@@ -17,7 +18,8 @@ mod source;
 mod values;
 mod websocket;
 
-pub(crate) use json::{decode_request, encode_response, method_descriptors};
+pub(crate) use encode::encode_response;
+pub(crate) use json::{decode_request, method_descriptors};
 pub(crate) use source::Source;
 pub(crate) use websocket::{is_upgrade, upgrade};
 

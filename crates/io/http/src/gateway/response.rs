@@ -1,8 +1,9 @@
 //! Converts an in-process gRPC response to HTTP: a JSON object for a unary call, and one line of
 //! JSON per message for a stream.
 
+use super::encode::{encode_response, estimate_json_bytes};
 use super::error::{JSON, error_line, error_response, stream_error_response};
-use super::json::{encode_response, escape_html};
+use super::json::escape_html;
 use crate::util::run_blocking;
 use bytes::{Bytes, BytesMut};
 use grpc::handler::{Body, PREFIX_LEN, StreamingBody, guarded, unrepeatable};
@@ -98,9 +99,11 @@ pub(crate) async fn unary(
     }
 
     let is_large = message.len() > INLINE_MAX;
-    let unsent = Unsent::new(owner, message.len() * 2, None);
+    let json_bytes = estimate_json_bytes(&descriptor, &message);
+    let unsent = Unsent::new(owner, message.len() + json_bytes, None);
+
     let encode = move || {
-        let mut out = Vec::with_capacity(message.len() * 2);
+        let mut out = Vec::with_capacity(json_bytes);
         encode_response(&descriptor, &message, &mut out)?;
         Ok(guarded(out.into(), unsent))
     };

@@ -202,6 +202,27 @@ async fn lists_of_a_large_lease_stay_below_the_limit() {
     assert_below_limit(&server, attack.name);
 }
 
+#[tokio::test]
+async fn json_lists_of_small_keys_stay_below_the_limit() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::new("json-lists");
+    let server = start(&dir, LIMIT_MIB);
+    fill_lease(&Wire::connect(&server.client_url()).await, 0, 800).await;
+
+    let json = r#"{"key":"AA==","range_end":"AA=="}"#;
+    let length = json.len();
+    let mut connections = Vec::new();
+    for _ in 0..16 {
+        let mut tcp = TcpStream::connect(server.client_address()).unwrap();
+        write!(tcp, "POST /v3/kv/range HTTP/1.0\r\nContent-Length: {length}\r\n\r\n{json}")
+            .unwrap();
+        connections.push(tcp);
+    }
+
+    settle(&server).await;
+    assert_below_limit(&server, "JSON lists");
+}
+
 /// Attaches 740,000 keys to 200 leases, and sends the revocations of all at once.
 async fn revoke_large_leases(server: &Server) -> Vec<TcpStream> {
     let client = Wire::connect(&server.client_url()).await;
