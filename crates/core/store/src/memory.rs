@@ -22,8 +22,8 @@ const ATTACHMENT_BYTES: usize = 40;
 /// Bytes of the backend file for each byte of page checksums.
 const BYTES_PER_CHECKSUM_BYTE: u64 = 1024;
 /// Bytes that deleting a key needs until it is flushed, without the copies of the key: its event,
-/// its tombstone, and its share of the index nodes and pages that are copied.
-const DELETION_BYTES: usize = 640;
+/// its tombstone, its backup, and its share of the index nodes and pages that are copied.
+const DELETION_BYTES: usize = 1024;
 /// Number of keys whose sizes are added up for one request. That takes about a millisecond of a
 /// network thread. Further keys are assumed to be like those.
 const SAMPLED_KEYS_MAX: usize = 50_000;
