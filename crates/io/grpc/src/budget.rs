@@ -106,6 +106,8 @@ struct OwnerState {
     waker: AtomicWaker,
     /// Bytes written to the connection.
     sent: AtomicU64,
+    /// Bytes of unsent responses that the server is still converting.
+    converting: AtomicUsize,
     delayed_reads: Arc<tokio::sync::Mutex<()>>,
     lease_lists: OnceLock<Arc<Semaphore>>,
     copying_puts: OnceLock<Arc<tokio::sync::Mutex<()>>>,
@@ -145,6 +147,11 @@ impl Owner {
         if let Some(activity) = self.0.activity.get() {
             activity.set_idle();
         }
+    }
+
+    /// Returns the counter of the response bytes that the client cannot read yet.
+    pub(crate) fn converting(&self) -> &AtomicUsize {
+        &self.0.converting
     }
 
     /// Makes the connection close, which releases its memory.

@@ -17,6 +17,7 @@
 use crate::budget::{Budget, EXEMPT_BYTES, Owner, Reservation, guarded};
 use crate::services::status;
 use bytes::Bytes;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard, Notify, OwnedMutexGuard, Semaphore, SemaphorePermit};
 use tokio::time::timeout;
@@ -72,6 +73,17 @@ impl Unsent {
     pub fn try_new(owner: &Owner, bytes: usize) -> Option<Unsent> {
         let unsent = Unsent::new(owner, bytes, None);
         (UNSENT.total() <= UNSENT.limit()).then_some(unsent)
+    }
+
+    /// Runs `convert`, which produces `bytes` of this response. Meanwhile, those bytes are no
+    /// evidence that the client has stopped reading.
+    pub fn while_converting<T>(&self, bytes: usize, convert: impl FnOnce() -> T) -> T {
+        let converting = self.reservation.owner().converting();
+
+        converting.fetch_add(bytes, Ordering::Relaxed);
+        let result = convert();
+        converting.fetch_sub(bytes, Ordering::Relaxed);
+        result
     }
 
     /// Returns whether a response of `bytes` bytes is large enough to be counted.
@@ -204,6 +216,11 @@ pub(crate) fn try_admit(owner: &Owner, bytes: usize) -> Option<Unsent> {
     Some(Unsent::new(owner, bytes, permit))
 }
 
+/// Returns the size of the unsent responses that wait only for the client to read them.
+fn readable_bytes(owner: &Owner) -> usize {
+    UNSENT.held_by(owner).saturating_sub(owner.converting().load(Ordering::Relaxed))
+}
+
 /// Waits until there is memory to repeat a read whose response of `bytes` bytes was discarded.
 ///
 /// Returns the connection's read permit, which the caller passes to [`Unsent::new`]. For a large
@@ -219,8 +236,8 @@ pub(crate) async fn wait_for_memory(
 
     let guard = LARGE_READS.lock().await;
     while UNSENT.total() > UNSENT.limit() {
-        let sent_before: Vec<_> =
-            UNSENT.owners().into_iter().map(|owner| (owner.sent(), owner)).collect();
+        let readers = UNSENT.owners().into_iter().filter(|owner| readable_bytes(owner) > 0);
+        let sent_before: Vec<_> = readers.map(|owner| (owner.sent(), owner)).collect();
 
         let freed = async {
             while UNSENT.total() > UNSENT.limit() {
@@ -235,7 +252,7 @@ pub(crate) async fn wait_for_memory(
         let stall_bytes = STALL_BYTES.min(large_bytes() as u64);
         for (sent, owner) in sent_before {
             let is_stalled = owner.sent() - sent < stall_bytes;
-            if is_stalled && UNSENT.held_by(&owner) as u64 > stall_bytes {
+            if is_stalled && readable_bytes(&owner) as u64 > stall_bytes {
                 owner.evict();
             }
         }

@@ -100,11 +100,12 @@ pub(crate) async fn unary(
 
     let is_large = message.len() > INLINE_MAX;
     let json_bytes = estimate_json_bytes(&descriptor, &message);
-    let unsent = Unsent::new(owner, message.len() + json_bytes, None);
+    let held_bytes = message.len() + json_bytes;
+    let unsent = Unsent::new(owner, held_bytes, None);
 
     let encode = move || {
         let mut out = Vec::with_capacity(json_bytes);
-        encode_response(&descriptor, &message, &mut out)?;
+        unsent.while_converting(held_bytes, || encode_response(&descriptor, &message, &mut out))?;
         Ok(guarded(out.into(), unsent))
     };
     let json = if is_large { run_blocking(encode).await } else { encode() };

@@ -203,7 +203,7 @@ async fn lists_of_a_large_lease_stay_below_the_limit() {
 }
 
 #[tokio::test]
-async fn json_lists_of_small_keys_stay_below_the_limit() {
+async fn json_lists_of_small_keys_succeed_below_the_limit() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("json-lists");
     let server = start(&dir, LIMIT_MIB);
@@ -211,15 +211,21 @@ async fn json_lists_of_small_keys_stay_below_the_limit() {
 
     let json = r#"{"key":"AA==","range_end":"AA=="}"#;
     let length = json.len();
-    let mut connections = Vec::new();
-    for _ in 0..16 {
+    let list = || {
         let mut tcp = TcpStream::connect(server.client_address()).unwrap();
+        tcp.set_read_timeout(Some(Duration::from_secs(600))).unwrap();
         write!(tcp, "POST /v3/kv/range HTTP/1.0\r\nContent-Length: {length}\r\n\r\n{json}")
             .unwrap();
-        connections.push(tcp);
-    }
 
-    settle(&server).await;
+        let response = std::io::read_to_string(tcp).unwrap();
+        assert!(response.contains(r#""count":"102400""#), "{} bytes", response.len());
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..16 {
+            scope.spawn(list);
+        }
+    });
+
     assert_below_limit(&server, "JSON lists");
 }
 
