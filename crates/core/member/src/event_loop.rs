@@ -148,7 +148,7 @@ impl<T: Responder> Member<T> {
 
         match input {
             Input::Call(call) => {
-                let bytes = usize::try_from(call.cost).unwrap_or(0);
+                let bytes = self.backpressure.cost_of(&call);
                 let flow = call.responder.flow();
                 if let Some(call) = self.backpressure.admit(self.now_ms, flow, bytes, call) {
                     self.admit_call(call);

@@ -4,7 +4,9 @@
 //! memory until clients are rejected. Instead, while a flush runs, new writes are limited to half
 //! its size. Each flush is then smaller than the last, and the write rate converges to the
 //! backend's throughput. Proposals that are not yet applied count toward that limit.
-//! Reads, deletes, keepalives and other requests that add no data are not delayed.
+//!
+//! Deletes and other proposals that add no data wait only while the unflushed changes are near the
+//! limit at which they would be rejected. Reads and keepalives never wait.
 //!
 //! Thousands of writes may be queued when a flush ends. Committing them all at once would exceed
 //! etcd's limit on unapplied entries and fail the next requests, so they are released at the rate
@@ -19,7 +21,7 @@
 //! instead (`raft.go`, `applyc`).
 
 use crate::fair::{FairQueue, Flow};
-use crate::{APPLY_GAP_MAX, Tuning};
+use crate::{APPLY_GAP_MAX, Call, Tuning};
 use api::raft::{Message, MessageType};
 use std::collections::BTreeMap;
 
@@ -66,6 +68,8 @@ pub struct Backpressure<C> {
     /// Whether unflushed changes or unapplied entries exceed the memory limit, so that appends from
     /// the leader must be dropped.
     is_over_memory_limit: bool,
+    /// Whether unflushed changes have reached 3/4 of the memory limit.
+    is_nearly_full: bool,
     stall_bytes: usize,
     stall_entries: u64,
     max_unflushed_bytes: usize,
@@ -84,6 +88,7 @@ impl<C> Backpressure<C> {
             byte_budget: stall_bytes,
             entry_budget: stall_entries,
             is_over_memory_limit: false,
+            is_nearly_full: false,
             stall_bytes,
             stall_entries,
             max_unflushed_bytes,
@@ -93,10 +98,15 @@ impl<C> Backpressure<C> {
     /// Recomputes how many bytes of writes may proceed. `frozen` is the size of the changes that
     /// the running backend flush is writing, and `new` is the size of the changes since it began.
     pub fn update_flush_backlog(&mut self, new: usize, frozen: usize) {
-        self.byte_budget = match frozen == 0 {
+        let flush_budget = match frozen == 0 {
             true => usize::MAX,
             false => (frozen / 2).max(self.stall_bytes).saturating_sub(new),
         };
+
+        // Delay writes before the memory limit rejects them, however large the running flush is.
+        let headroom = (self.max_unflushed_bytes / 4 * 3).saturating_sub(new + frozen);
+        self.byte_budget = flush_budget.min(headroom);
+        self.is_nearly_full = headroom == 0;
 
         // Drop the leader's appends only at the memory limit, not as soon as writes are delayed,
         // because a follower that falls too far behind needs a full database snapshot.
@@ -141,7 +151,16 @@ impl<C> Backpressure<C> {
         !(self.is_over_memory_limit && has_entries)
     }
 
-    /// Returns `call` if it may proceed now, and otherwise queues it.
+    /// Returns the size in bytes to pass to [`Backpressure::admit`] for `call`.
+    pub fn cost_of<T>(&self, call: &Call<T>) -> usize {
+        let added_bytes = usize::try_from(call.cost).unwrap_or(0);
+
+        // A delete adds tombstones, whose size is unknown until it is applied.
+        if self.is_nearly_full && call.is_delayable() { added_bytes.max(1) } else { added_bytes }
+    }
+
+    /// Returns `call` if it may proceed now, and otherwise queues it. A call of 0 bytes never
+    /// waits.
     pub fn admit(&mut self, now_ms: u64, flow: Flow, bytes: usize, call: C) -> Option<C> {
         let is_exhausted =
             self.byte_budget == 0 || self.entry_budget == 0 || self.batch_budget == 0;

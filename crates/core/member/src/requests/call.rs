@@ -120,6 +120,23 @@ impl<T> Call<T> {
 
         Call { responder, principal, body, cost }
     }
+
+    /// Returns whether the call is a proposal that should wait for a flush, rather than be rejected
+    /// for lack of memory. Alarm requests do not wait, because health checks send them.
+    pub(crate) fn is_delayable(&self) -> bool {
+        match &self.body {
+            Body::Write(_) => true,
+            Body::Request(request) => matches!(
+                request,
+                Request::DeleteRange(_)
+                    | Request::LeaseGrant(_)
+                    | Request::LeaseRevoke(_)
+                    | Request::Compact(_)
+                    | Request::AssignToken(_)
+            ),
+            Body::Invalid(_) => false,
+        }
+    }
 }
 
 /// Checks that applying `request` fits in memory.

@@ -560,3 +560,74 @@ fn defragmentation_accepts_writes_and_compactions_between_its_steps() {
     let mut reopened = store::Store::open(disk, &path, store::Options::default()).unwrap();
     assert_eq!(reopened.publish().0.digests().pop_last(), digest);
 }
+
+/// Returns a key of 4 KB. Keys sort by `n`.
+fn large_key(n: usize) -> String {
+    format!("{n:03}{}", "k".repeat(4000))
+}
+
+/// Returns a member with 100 large keys, whose tombstones exceed its limit on unflushed changes.
+fn member_with_large_keys() -> Driver {
+    let mut config = boot(disk(), Tuning::default());
+    config.member.flush_bytes = 4000;
+    config.member.max_unwritten_bytes = 100_000;
+    let mut driver = leader(config);
+
+    for n in 0..100 {
+        let put = pb::PutRequest { key: large_key(n).into(), ..Default::default() };
+        driver.submit("put", Request::Put(put));
+        driver.take_response("put").unwrap().unwrap();
+        driver.finish_jobs();
+    }
+    driver
+}
+
+fn delete_large_keys(keys: std::ops::Range<usize>) -> Request {
+    Request::DeleteRange(pb::DeleteRangeRequest {
+        key: large_key(keys.start).into(),
+        range_end: large_key(keys.end).into(),
+        prev_kv: false,
+    })
+}
+
+#[test]
+fn deletes_wait_for_a_slow_flush_instead_of_failing() {
+    let mut driver = member_with_large_keys();
+
+    let mut waits = 0;
+    for n in 0..100 {
+        driver.submit("delete", delete_large_keys(n..n + 1));
+        if driver.responses.is_empty() {
+            waits += 1;
+            driver.finish_jobs();
+            driver.run();
+        }
+        driver.take_response("delete").unwrap().unwrap();
+    }
+
+    assert!((1..20).contains(&waits), "{waits} deletes waited");
+}
+
+#[test]
+fn proposals_wait_for_the_flush_of_a_large_delete() {
+    let mut driver = member_with_large_keys();
+    driver.submit("delete", delete_large_keys(0..100));
+    driver.take_response("delete").unwrap().unwrap();
+
+    driver.submit("put", put(1));
+    driver.submit("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
+    driver.submit(
+        "compact",
+        Request::Compact(pb::CompactionRequest { revision: 2, physical: false }),
+    );
+    driver
+        .submit("get", Request::Range(pb::RangeRequest { key: "k".into(), ..Default::default() }));
+    driver.take_response("get").unwrap().unwrap();
+    assert_eq!(driver.responses, []);
+
+    driver.finish_jobs();
+    driver.run();
+    for name in ["put", "grant", "compact"] {
+        driver.take_response(name).unwrap().unwrap();
+    }
+}
