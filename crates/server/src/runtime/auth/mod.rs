@@ -36,6 +36,9 @@ pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(2);
 /// Maximum delay between checks while waiting for this member to catch up.
 pub(super) const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
+/// Length of the part of an invalid token that is hashed for the log. Ordinary tokens are shorter.
+const FINGERPRINTED_BYTES_MAX: usize = 4 << 10;
+
 /// Authentication state shared by all threads of the member.
 pub struct Auth {
     pub provider: Provider,
@@ -171,7 +174,9 @@ impl Auth {
 /// Logs an invalid token and returns the error. As in Go etcd, only a fingerprint of the token is
 /// logged.
 fn invalid_token(token: &str) -> api::Error {
-    let sum = Sha256::digest(token);
+    let hashed_len = token.len().min(FINGERPRINTED_BYTES_MAX);
+    let sum = Sha256::digest(&token.as_bytes()[..hashed_len]);
+
     let fingerprint: String = sum.iter().take(6).map(|byte| format!("{byte:02x}")).collect();
     tracing::warn!("token-fingerprint" = fingerprint, "invalid auth token");
     api::Error::InvalidAuthToken

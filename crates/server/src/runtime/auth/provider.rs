@@ -14,6 +14,10 @@ use tracing::warn;
 const TTL_DEFAULT: u64 = 300;
 /// Length of the random prefix of a simple token, as in Go etcd.
 const PREFIX_LEN: usize = 16;
+/// Maximum length of a token in bytes. A stream's token is checked again for each message, so a few
+/// bytes of input could otherwise make the member scan megabytes. A JWT for the longest user name
+/// (32 KiB) fits, unless much of that name needs escaping.
+const TOKEN_BYTES_MAX: usize = 64 << 10;
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
 /// Issues and validates auth tokens.
@@ -61,6 +65,10 @@ impl Provider {
     /// Checks whether an auth token is valid. `applied` must have been published before this call,
     /// so that all simple tokens assigned up to its index are known.
     pub fn check(&self, token: &str, now_ms: u64, applied: &Applied) -> TokenStatus {
+        if token.len() > TOKEN_BYTES_MAX {
+            return TokenStatus::Invalid;
+        }
+
         match self {
             Provider::Simple(tokens) => tokens.lock().check(token, now_ms, applied),
             Provider::Jwt(keys) => keys

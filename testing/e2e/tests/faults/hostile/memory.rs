@@ -60,12 +60,24 @@ async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
     let server = start_with_auth(&dir).await;
     let before = server.memory_peak_kib();
     let client = Wire::connect(&server.client_url()).await;
-    let token = "t".repeat(4 << 20) + FUTURE_TOKEN.1;
-    let mut stream = client.stream(request::KEEP_ALIVE, Bytes::new(), &[("token", &token)]);
-    (0..2000).for_each(|_| stream.send(&pb::LeaseKeepAliveRequest::default()));
-    if let Err(status) = stream.next::<pb::LeaseKeepAliveResponse>().await {
-        assert_eq!(status.message(), "etcdserver: invalid auth token");
+
+    // The first token is refused at once. The others are just short enough to be waited for.
+    let mut streams = Vec::new();
+    for padding in [4 << 20, 65_000, 65_000, 65_000] {
+        let token = "t".repeat(padding) + FUTURE_TOKEN.1;
+        let stream = client.stream(request::KEEP_ALIVE, Bytes::new(), &[("token", &token)]);
+        for _ in 0..2000 {
+            stream.send(&pb::LeaseKeepAliveRequest::default());
+        }
+        streams.push(stream);
     }
+
+    for mut stream in streams {
+        if let Err(status) = stream.next::<pb::LeaseKeepAliveResponse>().await {
+            assert_eq!(status.message(), "etcdserver: invalid auth token");
+        }
+    }
+
     let growth = server.memory_peak_kib().saturating_sub(before);
     assert!(growth < GROWTH_MAX_KIB, "the member grew by {growth} KiB");
 }
