@@ -106,8 +106,8 @@ struct OwnerState {
     waker: AtomicWaker,
     /// Bytes written to the connection.
     sent: AtomicU64,
-    /// Bytes of unsent responses that the server is still converting.
-    converting: AtomicUsize,
+    /// Bytes of unsent responses that the server is still producing.
+    unready: AtomicUsize,
     delayed_reads: Arc<tokio::sync::Mutex<()>>,
     lease_lists: OnceLock<Arc<Semaphore>>,
     copying_puts: OnceLock<Arc<tokio::sync::Mutex<()>>>,
@@ -149,9 +149,15 @@ impl Owner {
         }
     }
 
-    /// Returns the counter of the response bytes that the client cannot read yet.
-    pub(crate) fn converting(&self) -> &AtomicUsize {
-        &self.0.converting
+    /// Returns the size in bytes of the responses that the client cannot read yet.
+    pub(crate) fn unready_bytes(&self) -> usize {
+        self.0.unready.load(Ordering::Relaxed)
+    }
+
+    /// Records that the unready part of one response has changed from `old` to `new` bytes.
+    pub(crate) fn replace_unready_bytes(&self, old: usize, new: usize) {
+        self.0.unready.fetch_add(new, Ordering::Relaxed);
+        self.0.unready.fetch_sub(old, Ordering::Relaxed);
     }
 
     /// Makes the connection close, which releases its memory.

@@ -17,7 +17,6 @@
 use crate::budget::{Budget, EXEMPT_BYTES, Owner, Reservation, guarded};
 use crate::services::status;
 use bytes::Bytes;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard, Notify, OwnedMutexGuard, Semaphore, SemaphorePermit};
 use tokio::time::timeout;
@@ -58,6 +57,8 @@ static LARGE_READS: Mutex<()> = Mutex::const_new(());
 #[derive(Debug)]
 pub struct Unsent {
     reservation: Reservation,
+    /// The reserved bytes while the server produces the response, and 0 afterwards.
+    unready_bytes: usize,
     _permit: Option<OwnedMutexGuard<()>>,
 }
 
@@ -66,24 +67,43 @@ impl Unsent {
     pub fn new(owner: &Owner, bytes: usize, permit: Option<OwnedMutexGuard<()>>) -> Unsent {
         let mut reservation = Reservation::new(owner);
         reservation.force_in(&UNSENT, bytes);
-        Unsent { reservation, _permit: permit }
+        Unsent { reservation, unready_bytes: 0, _permit: permit }
     }
 
-    /// Counts `bytes` more bytes of a response, unless they would exceed the limit.
-    pub fn try_new(owner: &Owner, bytes: usize) -> Option<Unsent> {
-        let unsent = Unsent::new(owner, bytes, None);
+    /// Counts `bytes` bytes for a response that the server has yet to produce, regardless of the
+    /// limits. Until [`Unsent::set_ready`], they are no evidence that the client has stopped
+    /// reading.
+    pub fn unready(owner: &Owner, bytes: usize) -> Unsent {
+        let reservation = Reservation::new(owner);
+        let mut unsent = Unsent { reservation, unready_bytes: 0, _permit: None };
+        unsent.set_unready(bytes);
+        unsent
+    }
+
+    /// Like [`Unsent::unready`], but returns `None` if the bytes would exceed the limit.
+    pub fn try_unready(owner: &Owner, bytes: usize) -> Option<Unsent> {
+        let unsent = Unsent::unready(owner, bytes);
         (UNSENT.total() <= UNSENT.limit()).then_some(unsent)
     }
 
-    /// Runs `convert`, which produces `bytes` of this response. Meanwhile, those bytes are no
-    /// evidence that the client has stopped reading.
-    pub fn while_converting<T>(&self, bytes: usize, convert: impl FnOnce() -> T) -> T {
-        let converting = self.reservation.owner().converting();
+    /// Records that the response needs `bytes` bytes while the server produces it.
+    pub fn set_unready(&mut self, bytes: usize) {
+        self.replace_unready_bytes(bytes);
+        self.reservation.force_in(&UNSENT, bytes);
+    }
 
-        converting.fetch_add(bytes, Ordering::Relaxed);
-        let result = convert();
-        converting.fetch_sub(bytes, Ordering::Relaxed);
-        result
+    /// Records that the response has `bytes` bytes, and waits only for the client.
+    pub fn set_ready(&mut self, bytes: usize) {
+        self.reservation.force_in(&UNSENT, bytes);
+        self.replace_unready_bytes(0);
+        RELEASED.notify_one();
+    }
+
+    fn replace_unready_bytes(&mut self, bytes: usize) {
+        if bytes != self.unready_bytes {
+            self.reservation.owner().replace_unready_bytes(self.unready_bytes, bytes);
+            self.unready_bytes = bytes;
+        }
     }
 
     /// Returns whether a response of `bytes` bytes is large enough to be counted.
@@ -95,6 +115,7 @@ impl Unsent {
 impl Drop for Unsent {
     fn drop(&mut self) {
         self.reservation.release();
+        self.replace_unready_bytes(0);
         RELEASED.notify_one();
     }
 }
@@ -165,25 +186,24 @@ impl StreamStep {
     /// not wait for a client.
     pub async fn acquire(owner: &Owner) -> StreamStep {
         let permit = STREAM_STEPS.acquire().await.ok();
-        if let Some(unsent) = try_admit(owner, LARGE + 1) {
+        if let Some(mut unsent) = try_admit(owner, LARGE + 1) {
+            unsent.set_unready(LARGE + 1);
             return StreamStep { unsent, _permit: permit, _exclusive: None };
         }
 
         // Give the permit back, so that other streams are not blocked while this one waits.
         drop(permit);
         let (read_permit, exclusive) = wait_for_memory(owner, LARGE + 1).await;
-        StreamStep {
-            unsent: Unsent::new(owner, LARGE, Some(read_permit)),
-            _permit: None,
-            _exclusive: exclusive,
-        }
+
+        let mut unsent = Unsent::new(owner, LARGE, Some(read_permit));
+        unsent.set_unready(LARGE);
+        StreamStep { unsent, _permit: None, _exclusive: exclusive }
     }
 
     /// Counts the `bytes` read for this RangeStream batch as unsent response memory, until the
     /// returned guard is dropped.
     pub fn finish(mut self, bytes: usize) -> Unsent {
-        self.unsent.reservation.force_in(&UNSENT, bytes);
-        RELEASED.notify_one();
+        self.unsent.set_ready(bytes);
         self.unsent
     }
 }
@@ -218,7 +238,7 @@ pub(crate) fn try_admit(owner: &Owner, bytes: usize) -> Option<Unsent> {
 
 /// Returns the size of the unsent responses that wait only for the client to read them.
 fn readable_bytes(owner: &Owner) -> usize {
-    UNSENT.held_by(owner).saturating_sub(owner.converting().load(Ordering::Relaxed))
+    UNSENT.held_by(owner).saturating_sub(owner.unready_bytes())
 }
 
 /// Waits until there is memory to repeat a read whose response of `bytes` bytes was discarded.
@@ -236,8 +256,11 @@ pub(crate) async fn wait_for_memory(
 
     let guard = LARGE_READS.lock().await;
     while UNSENT.total() > UNSENT.limit() {
-        let readers = UNSENT.owners().into_iter().filter(|owner| readable_bytes(owner) > 0);
-        let sent_before: Vec<_> = readers.map(|owner| (owner.sent(), owner)).collect();
+        // Only a connection that has enough to read, now and after the wait, can count as stalled.
+        let stall_bytes = STALL_BYTES.min(large_bytes() as u64);
+        let has_backlog = |owner: &Owner| readable_bytes(owner) as u64 > stall_bytes;
+        let candidates = UNSENT.owners().into_iter().filter(has_backlog);
+        let sent_before: Vec<_> = candidates.map(|owner| (owner.sent(), owner)).collect();
 
         let freed = async {
             while UNSENT.total() > UNSENT.limit() {
@@ -249,14 +272,51 @@ pub(crate) async fn wait_for_memory(
         }
 
         // Memory was not freed in time, so close the connections that have stopped reading.
-        let stall_bytes = STALL_BYTES.min(large_bytes() as u64);
         for (sent, owner) in sent_before {
             let is_stalled = owner.sent() - sent < stall_bytes;
-            if is_stalled && readable_bytes(&owner) as u64 > stall_bytes {
+            if is_stalled && has_backlog(&owner) {
                 owner.evict();
             }
         }
     }
 
     (permit, Some(guard))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn response_is_readable_only_once_it_is_ready() {
+        let owner = Owner::new(None);
+
+        let mut unsent = Unsent::unready(&owner, LARGE);
+        unsent.set_unready(3 * LARGE);
+        assert_eq!((UNSENT.held_by(&owner), readable_bytes(&owner)), (3 * LARGE, 0));
+
+        unsent.set_ready(2 * LARGE);
+        assert_eq!((UNSENT.held_by(&owner), readable_bytes(&owner)), (2 * LARGE, 2 * LARGE));
+    }
+
+    #[test]
+    fn abandoned_response_does_not_hide_unread_ones() {
+        let owner = Owner::new(None);
+        let _unread = Unsent::new(&owner, LARGE, None);
+
+        let abandoned = Unsent::unready(&owner, LARGE);
+        drop(abandoned);
+        assert_eq!(readable_bytes(&owner), LARGE);
+    }
+
+    #[tokio::test]
+    async fn stream_step_is_not_readable_while_it_is_read() {
+        let owner = Owner::new(None);
+
+        let step = StreamStep::acquire(&owner).await;
+        assert_eq!(readable_bytes(&owner), 0);
+
+        let _unsent = step.finish(LARGE);
+        assert_eq!(readable_bytes(&owner), LARGE);
+    }
 }

@@ -189,7 +189,7 @@ pub fn range_rest(
                 tokio::select! {
                     biased;
                     _ = compactions.wait_for(|compacted| *compacted > revision), if !is_compacted => {
-                        reservation = Unsent::try_new(&owner, cursor.bytes_left());
+                        reservation = Unsent::try_unready(&owner, cursor.bytes_left());
                         is_compacted = true;
                         continue;
                     }
@@ -215,6 +215,10 @@ pub fn range_rest(
 
         // Release the pinned pages before waiting for the client to take the buffered parts.
         drop(cursor);
+        if let Some(reservation) = &mut reservation {
+            reservation.set_ready(buffered.iter().map(Bytes::len).sum());
+        }
+
         for part in buffered {
             let _ = sender.send(Ok(part)).await;
         }

@@ -98,14 +98,21 @@ pub(crate) async fn unary(
         }
     }
 
-    let is_large = message.len() > INLINE_MAX;
+    // Count the message before it is scanned, because copying it has ended its own reservation.
+    let mut unsent = Unsent::unready(owner, message.len());
     let json_bytes = estimate_json_bytes(&descriptor, &message);
-    let held_bytes = message.len() + json_bytes;
-    let unsent = Unsent::new(owner, held_bytes, None);
+    unsent.set_unready(message.len() + json_bytes);
 
+    // The reader's buffer shares the message's memory.
+    drop(reader);
+
+    let is_large = message.len() > INLINE_MAX;
     let encode = move || {
         let mut out = Vec::with_capacity(json_bytes);
-        unsent.while_converting(held_bytes, || encode_response(&descriptor, &message, &mut out))?;
+        encode_response(&descriptor, &message, &mut out)?;
+
+        drop(message);
+        unsent.set_ready(out.len());
         Ok(guarded(out.into(), unsent))
     };
     let json = if is_large { run_blocking(encode).await } else { encode() };

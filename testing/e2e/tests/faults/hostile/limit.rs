@@ -209,15 +209,8 @@ async fn json_lists_of_small_keys_succeed_below_the_limit() {
     let server = start(&dir, LIMIT_MIB);
     fill_lease(&Wire::connect(&server.client_url()).await, 0, 800).await;
 
-    let json = r#"{"key":"AA==","range_end":"AA=="}"#;
-    let length = json.len();
     let list = || {
-        let mut tcp = TcpStream::connect(server.client_address()).unwrap();
-        tcp.set_read_timeout(Some(Duration::from_secs(600))).unwrap();
-        write!(tcp, "POST /v3/kv/range HTTP/1.0\r\nContent-Length: {length}\r\n\r\n{json}")
-            .unwrap();
-
-        let response = std::io::read_to_string(tcp).unwrap();
+        let response = std::io::read_to_string(request_json_list(&server)).unwrap();
         assert!(response.contains(r#""count":"102400""#), "{} bytes", response.len());
     };
     std::thread::scope(|scope| {
@@ -227,6 +220,21 @@ async fn json_lists_of_small_keys_succeed_below_the_limit() {
     });
 
     assert_below_limit(&server, "JSON lists");
+
+    let _unread: Vec<_> = (0..16).map(|_| request_json_list(&server)).collect();
+    settle(&server).await;
+    assert_below_limit(&server, "unread JSON lists");
+}
+
+/// Requests all keys as JSON, and returns the connection on which the response arrives.
+fn request_json_list(server: &Server) -> TcpStream {
+    let mut tcp = TcpStream::connect(server.client_address()).unwrap();
+    tcp.set_read_timeout(Some(Duration::from_secs(600))).unwrap();
+
+    let json = r#"{"key":"AA==","range_end":"AA=="}"#;
+    let length = json.len();
+    write!(tcp, "POST /v3/kv/range HTTP/1.0\r\nContent-Length: {length}\r\n\r\n{json}").unwrap();
+    tcp
 }
 
 /// Attaches 740,000 keys to 200 leases, and sends the revocations of all at once.
