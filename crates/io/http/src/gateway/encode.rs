@@ -2,21 +2,25 @@
 //!
 //! A `DynamicMessage` takes about a kilobyte for each nested message, which for a list of small
 //! keys is twenty times the response. Only scalar fields therefore go through one.
+//!
+//! The input is always one of the server's own responses. It has no map fields, and a field that is
+//! not repeated occurs at most once. It is nested as deeply as its request, so the recursion here
+//! needs the same large stack as decoding that request.
 
+use api::wire::DEPTH_MAX;
 use prost::encoding::{DecodeContext, decode_key, decode_varint, skip_field};
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions};
 use std::error::Error;
 use std::io::Write as _;
 
-/// Maximum nesting of messages. No request that the gateway accepts has a deeper response.
-const DEPTH_MAX: usize = 10_000;
-/// Bytes of JSON that the field names and punctuation of one key-value pair take.
+/// Estimated bytes of field names and punctuation per message. This is the figure for
+/// `mvccpb.KeyValue`, of which large responses consist.
 const MESSAGE_OVERHEAD_BYTES: usize = 96;
 
 /// One occurrence of a field in an encoded message.
 struct Field<'a> {
     number: u32,
-    /// The field with its key.
+    /// The field, including its protobuf tag.
     encoded: &'a [u8],
 }
 
@@ -49,6 +53,12 @@ impl<'a> Field<'a> {
 fn occurrences(mut message: &[u8], number: u32) -> impl Iterator<Item = Field<'_>> {
     let fields = std::iter::from_fn(move || Field::take(&mut message));
     fields.filter(move |field| field.number == number)
+}
+
+/// Returns whether `message` consists of complete fields.
+fn is_well_formed(mut message: &[u8]) -> bool {
+    while Field::take(&mut message).is_some() {}
+    message.is_empty()
 }
 
 fn has_nested_messages(descriptor: &MessageDescriptor) -> bool {
@@ -101,10 +111,11 @@ fn write_message(
         return write_scalars(descriptor, message, out);
     }
 
-    let mut unparsed = message;
-    while Field::take(&mut unparsed).is_some() {}
-    if !unparsed.is_empty() || depth > DEPTH_MAX {
-        return Err(format!("{} is malformed or nested too deeply", descriptor.name()).into());
+    if !is_well_formed(message) {
+        return Err(format!("{} is malformed", descriptor.name()).into());
+    }
+    if depth > DEPTH_MAX {
+        return Err(format!("{} is nested too deeply", descriptor.name()).into());
     }
 
     // Each member and element is followed by a comma, which `close` removes from the last one.
@@ -164,7 +175,7 @@ fn write_scalar_member<'a>(
     Ok(())
 }
 
-/// Writes the object for a message that has only scalar fields.
+/// Writes the object for a message in which only scalar fields are set.
 fn write_scalars(
     descriptor: &MessageDescriptor,
     message: &[u8],
