@@ -153,10 +153,11 @@ kill_leftovers() {
 print_failure() {
     local log=$logs/$1.log
     printf '\n==== %s failed; its log is %s\n' "$1" "$log"
-    # The output of failed Rust tests, without backtraces.
+    tail -n 40 "$log"
+
+    # The output of failed Rust tests, without backtraces. It comes last, to survive truncation.
     awk '/^failures:$/ { on = 1 } on && !/^ *[0-9]+: |^ +at / { print } /^test result: / { on = 0 }' \
         "$log" | tail -n 150
-    tail -n 40 "$log"
 }
 
 # print_skips NAME: lists the tests and checks that a stage skipped, with the number of each.
