@@ -20,6 +20,7 @@ use member::fair::{Class, Flow};
 use member::{Principal, Request, access};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 use store::{Applied, RangeCursor, RangeStream, YieldHook};
@@ -179,7 +180,7 @@ pub fn range_rest(
         let revision = cursor.pin().revision();
 
         // After a compaction, the remaining parts are buffered if their memory can be reserved.
-        let mut buffered = Vec::new();
+        let mut buffered = VecDeque::new();
         let mut reservation = None;
         let mut is_compacted = false;
 
@@ -207,7 +208,13 @@ pub fn range_rest(
             cursor = advanced;
 
             if reservation.is_some() {
-                buffered.push(part);
+                // Keep a client that reads supplied, or it would look as if it had stopped.
+                buffered.push_back(part);
+                if let Ok(slot) = sender.try_reserve()
+                    && let Some(oldest) = buffered.pop_front()
+                {
+                    slot.send(Ok(oldest));
+                }
             } else {
                 let _ = sender.send(Ok(part)).await;
             }
