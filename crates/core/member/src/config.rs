@@ -85,7 +85,8 @@ pub struct Tuning {
     /// Maximum number of keys that a request deletes in one apply job.
     /// It has no flag; simulations lower it.
     pub deletes_per_step: usize,
-    /// Bytes of writes that are admitted during any backend flush before backpressure delays them.
+    /// Bytes of writes that are admitted during a backend flush before backpressure delays them.
+    /// Less is admitted if the unflushed changes exceed both this and 3/4 of their limit.
     pub stall_bytes: usize,
     /// Number of unapplied entries at which backpressure delays writes. It has no flag; simulations
     /// lower it.

@@ -104,7 +104,8 @@ impl<C> Backpressure<C> {
         };
 
         // Delay writes before the memory limit rejects them, however large the running flush is.
-        let headroom = (self.max_unflushed_bytes / 4 * 3).saturating_sub(new + frozen);
+        let soft_limit = (self.max_unflushed_bytes / 4 * 3).max(self.stall_bytes);
+        let headroom = soft_limit.saturating_sub(new + frozen);
         self.byte_budget = flush_budget.min(headroom);
         self.is_nearly_full = headroom == 0;
 

@@ -568,7 +568,7 @@ fn large_key(n: usize) -> String {
 
 /// Returns a member with 100 large keys, whose tombstones exceed its limit on unflushed changes.
 fn member_with_large_keys() -> Driver {
-    let mut config = boot(disk(), Tuning::default());
+    let mut config = boot(disk(), Tuning { stall_bytes: 25_000, ..Tuning::default() });
     config.member.flush_bytes = 4000;
     config.member.max_unwritten_bytes = 100_000;
     let mut driver = leader(config);
