@@ -3,12 +3,16 @@
 use super::{reserve_in_steps, split_off};
 use std::cmp::Ordering;
 use std::fmt::Debug;
+use std::sync::Arc;
 
 /// Number of keys by which a node's capacity grows.
 const GROWTH_STEP: usize = 8;
 /// A node's key buffer grows by room for `GROWTH_STEP` keys as long as the inserted one. This caps
 /// that length, in bytes, so that a huge key does not reserve too much.
 const RESERVE_KEY_BYTES_MAX: usize = 512;
+/// Length in bytes up to which a key is stored in its node's buffer. Adding a key copies that
+/// buffer, which this limits to about 256 KiB.
+const INLINE_KEY_BYTES_MAX: usize = 4 << 10;
 
 /// A sorted sequence of unique keys.
 pub trait Keys: Clone + Debug + Default {
@@ -88,15 +92,31 @@ impl<T: Ord + Clone + Debug> Keys for Vec<T> {
 /// ```text
 /// bytes: f o o f o o d g o      ends: 3 7 9
 /// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+///
+/// A key of more than 4 KiB takes no space in `bytes`. It has its own allocation, which clones
+/// share.
+#[derive(Clone, Debug, Default)]
 pub struct Strings {
     bytes: Vec<u8>,
     ends: Vec<usize>,
+    /// The long keys with their positions, in ascending order.
+    long: Vec<(usize, Arc<[u8]>)>,
 }
 
 impl Strings {
     fn start(&self, at: usize) -> usize {
         at.checked_sub(1).map_or(0, |before| self.ends[before])
+    }
+
+    /// Returns the number of long keys before position `at`.
+    fn long_before(&self, at: usize) -> usize {
+        self.long.partition_point(|(position, _)| *position < at)
+    }
+
+    #[cold]
+    fn get_long(&self, at: usize) -> Option<&[u8]> {
+        let (position, key) = self.long[self.long_before(at)..].first()?;
+        if *position == at { Some(key) } else { None }
     }
 }
 
@@ -108,10 +128,20 @@ impl Keys for Strings {
     }
 
     fn get(&self, at: usize) -> &[u8] {
-        &self.bytes[self.start(at)..self.ends[at]]
+        let inline = &self.bytes[self.start(at)..self.ends[at]];
+        if inline.is_empty() { self.get_long(at).unwrap_or_default() } else { inline }
     }
 
-    fn insert(&mut self, at: usize, key: &[u8]) {
+    fn insert(&mut self, at: usize, mut key: &[u8]) {
+        let long_at = self.long_before(at);
+        for (position, _) in &mut self.long[long_at..] {
+            *position += 1;
+        }
+        if key.len() > INLINE_KEY_BYTES_MAX {
+            self.long.insert(long_at, (at, key.into()));
+            key = &[];
+        }
+
         let step = GROWTH_STEP * key.len().clamp(1, RESERVE_KEY_BYTES_MAX);
         reserve_in_steps(&mut self.bytes, key.len(), step);
         reserve_in_steps(&mut self.ends, 1, GROWTH_STEP);
@@ -137,11 +167,18 @@ impl Keys for Strings {
         for later in &mut self.ends[at..] {
             *later -= end - start;
         }
+
+        self.long.retain(|(position, _)| *position != at);
+        let long_at = self.long_before(at);
+        for (position, _) in &mut self.long[long_at..] {
+            *position -= 1;
+        }
     }
 
     fn clear(&mut self) {
         self.bytes.clear();
         self.ends.clear();
+        self.long.clear();
     }
 
     fn split_off(&mut self, at: usize) -> Self {
@@ -151,11 +188,21 @@ impl Keys for Strings {
             *end -= start;
         }
 
+        let long_at = self.long_before(at);
+        let mut long = split_off(&mut self.long, long_at);
+        for (position, _) in &mut long {
+            *position -= at;
+        }
+
         let bytes = split_off(&mut self.bytes, start);
-        Strings { bytes, ends }
+        Strings { bytes, ends, long }
     }
 
     fn append(&mut self, greater: &Self) {
+        for (position, key) in &greater.long {
+            self.long.push((self.ends.len() + position, key.clone()));
+        }
+
         let start = self.bytes.len();
         self.bytes.extend_from_slice(&greater.bytes);
         self.ends.extend(greater.ends.iter().map(|end| start + end));
@@ -165,6 +212,16 @@ impl Keys for Strings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn clones_share_long_keys() {
+        let mut strings = Strings::default();
+        strings.insert(0, &[b'k'; INLINE_KEY_BYTES_MAX + 1]);
+
+        let mut clone = strings.clone();
+        clone.insert(0, b"a");
+        assert!(std::ptr::eq(strings.get(0), clone.get(1)));
+    }
 
     #[test]
     fn strings_match_vec_model() {
@@ -180,7 +237,12 @@ mod tests {
         let mut list = Vec::<Vec<u8>>::new();
 
         for _ in 0..20_000 {
-            let key: Vec<u8> = (0..draw(5)).map(|_| draw(3) as u8).collect();
+            let mut key: Vec<u8> = (0..draw(5)).map(|_| draw(3) as u8).collect();
+            // These lengths are on both sides of the limit.
+            if draw(4) == 0 {
+                key.extend([9; INLINE_KEY_BYTES_MAX - 2]);
+            }
+
             assert_eq!(strings.search(&key), list.binary_search(&key));
             assert_eq!(strings.lower_bound(&key), list.partition_point(|k| *k < key));
             assert_eq!(strings.upper_bound(&key), list.partition_point(|k| *k <= key));

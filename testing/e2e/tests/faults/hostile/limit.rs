@@ -371,6 +371,29 @@ async fn flood_of_large_puts_and_a_restart_stay_below_the_limit() {
     assert_below_limit(&server, "a restart");
 }
 
+#[tokio::test]
+async fn huge_keys_and_a_restart_stay_below_the_limit() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::new("huge-keys");
+    let server = start(&dir, 256);
+    let client = Wire::connect(&server.client_url()).await;
+
+    let padding = "k".repeat(1_000_000);
+    for n in 0..70 {
+        put(&client, &format!("{n:02}{padding}"), "").await.unwrap();
+    }
+    let peak_mib = server.memory_peak_kib() >> 10;
+    assert!(peak_mib < 256, "the puts made the member grow to {peak_mib} MiB");
+
+    let mut launch = server.launch().clone();
+    server.kill();
+    let server = launch.start();
+    assert_eq!(count_keys(&Wire::connect(&server.client_url()).await).await, 70);
+
+    let peak_mib = server.memory_peak_kib() >> 10;
+    assert!(peak_mib < 256, "the restart made the member grow to {peak_mib} MiB");
+}
+
 /// Returns the bytes in the send queues of the member's client connections.
 fn kernel_send_bytes(server: &Server) -> u64 {
     let port = format!(":{:04X}", server.launch().client_port);
