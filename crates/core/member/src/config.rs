@@ -86,7 +86,8 @@ pub struct Tuning {
     /// It has no flag; simulations lower it.
     pub deletes_per_step: usize,
     /// Bytes of writes that are admitted during a backend flush before backpressure delays them.
-    /// Less is admitted if the unflushed changes exceed both this and 3/4 of their limit.
+    /// Writes also wait once the unflushed changes reach their soft limit, which is the larger of
+    /// this value and 3/4 of [`Config::max_unwritten_bytes`].
     pub stall_bytes: usize,
     /// Number of unapplied entries at which backpressure delays writes. It has no flag; simulations
     /// lower it.

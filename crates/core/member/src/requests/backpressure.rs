@@ -68,7 +68,7 @@ pub struct Backpressure<C> {
     /// Whether unflushed changes or unapplied entries exceed the memory limit, so that appends from
     /// the leader must be dropped.
     is_over_memory_limit: bool,
-    /// Whether unflushed changes have reached 3/4 of the memory limit.
+    /// Whether unflushed changes have reached their soft limit, at which proposals wait.
     is_nearly_full: bool,
     stall_bytes: usize,
     stall_entries: u64,
@@ -156,8 +156,8 @@ impl<C> Backpressure<C> {
     pub fn cost_of<T>(&self, call: &Call<T>) -> usize {
         let added_bytes = usize::try_from(call.cost).unwrap_or(0);
 
-        // A delete adds tombstones, whose size is unknown until it is applied.
-        if self.is_nearly_full && call.is_delayable() { added_bytes.max(1) } else { added_bytes }
+        // The size of a delete's tombstones is unknown until it is applied, so count its request.
+        if self.is_nearly_full { added_bytes.max(call.delayable_bytes()) } else { added_bytes }
     }
 
     /// Returns `call` if it may proceed now, and otherwise queues it. A call of 0 bytes never
@@ -387,6 +387,22 @@ mod tests {
             "the apply limit should still hold after the backend delay expires"
         );
         assert!(backpressure.has_ready(2 * MAX_DELAY_MS));
+    }
+
+    #[test]
+    fn delete_costs_its_size_only_at_the_soft_limit() {
+        use crate::{Principal, Request};
+        use api::pb::etcdserverpb::DeleteRangeRequest;
+
+        let delete = DeleteRangeRequest { key: vec![7; 1000].into(), ..Default::default() };
+        let call = Call::new((), Principal::Member, Request::DeleteRange(delete), 128);
+        let mut backpressure = Backpressure::<()>::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
+
+        backpressure.update_flush_backlog(FULL, FULL);
+        assert_eq!(backpressure.cost_of(&call), 0);
+
+        backpressure.update_flush_backlog(3 * FULL, FULL);
+        assert!(backpressure.cost_of(&call) >= 1000);
     }
 
     #[test]

@@ -121,20 +121,19 @@ impl<T> Call<T> {
         Call { responder, principal, body, cost }
     }
 
-    /// Returns whether the call is a proposal that should wait for a flush, rather than be rejected
-    /// for lack of memory. Alarm requests do not wait, because health checks send them.
-    pub(crate) fn is_delayable(&self) -> bool {
+    /// Returns the approximate size in bytes of the call's proposal, or 0 if the call must not wait
+    /// for a flush. Reads and administrative requests do not wait.
+    pub(crate) fn delayable_bytes(&self) -> usize {
         match &self.body {
-            Body::Write(_) => true,
-            Body::Request(request) => matches!(
-                request,
-                Request::DeleteRange(_)
-                    | Request::LeaseGrant(_)
-                    | Request::LeaseRevoke(_)
-                    | Request::Compact(_)
-                    | Request::AssignToken(_)
-            ),
-            Body::Invalid(_) => false,
+            Body::Write(request) => request.data.len(),
+            Body::Request(Request::DeleteRange(delete)) => delete.encoded_len(),
+            Body::Request(
+                Request::LeaseGrant(_)
+                | Request::LeaseRevoke(_)
+                | Request::Compact(_)
+                | Request::AssignToken(_),
+            ) => EncodedRequest::HEADER_BYTES,
+            Body::Request(_) | Body::Invalid(_) => 0,
         }
     }
 }
