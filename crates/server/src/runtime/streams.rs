@@ -201,6 +201,9 @@ pub fn range_rest(
             let (part, advanced) = match read_part(shared.clone(), &readers, flow, cursor).await {
                 Ok(read) => read,
                 Err(e) => {
+                    // Free the memory first, because the client may never take the error.
+                    drop(buffered);
+                    drop(reservation);
                     let _ = sender.send(Err(e)).await;
                     return;
                 }
