@@ -211,7 +211,7 @@ pub fn range_rest(
             cursor = advanced;
 
             if reservation.is_some() {
-                // Keep a client that reads supplied, or it would look as if it had stopped.
+                // Keep sending, because a connection that receives nothing counts as stalled.
                 buffered.push_back(part);
                 if let Ok(slot) = sender.try_reserve()
                     && let Some(oldest) = buffered.pop_front()

@@ -6,7 +6,7 @@
 //! backend's throughput. Proposals that are not yet applied count toward that limit.
 //!
 //! Deletes and other proposals that add no data wait only while the unflushed changes are near the
-//! limit at which they would be rejected. Reads and keepalives never wait.
+//! limit at which they would be rejected. Reads and keepalives are never queued here.
 //!
 //! Thousands of writes may be queued when a flush ends. Committing them all at once would exceed
 //! etcd's limit on unapplied entries and fail the next requests, so they are released at the rate

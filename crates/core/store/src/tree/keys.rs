@@ -128,6 +128,7 @@ impl Keys for Strings {
     }
 
     fn get(&self, at: usize) -> &[u8] {
+        // An empty slot stands for a long key if there is one, and otherwise for the empty key.
         let inline = &self.bytes[self.start(at)..self.ends[at]];
         if inline.is_empty() { self.get_long(at).unwrap_or_default() } else { inline }
     }
