@@ -132,6 +132,9 @@ pub struct Tuning {
     pub initial_election_tick_advance: bool,
     /// Enables the automatic actions that change history or membership (`--autopilot`).
     pub autopilot: Option<Autopilot>,
+    /// A leader transfers its leadership to a caught-up voter with a higher value
+    /// (`--leader-priority`).
+    pub leader_priority: i64,
 }
 
 impl Default for Tuning {
@@ -162,6 +165,7 @@ impl Default for Tuning {
             stall_entries: backpressure::UNAPPLIED_MAX,
             initial_election_tick_advance: true,
             autopilot: None,
+            leader_priority: 0,
         }
     }
 }

@@ -14,6 +14,7 @@
 //!   check the expiry again.
 
 use crate::config::request_timeout_ms;
+use crate::consensus::priority::LeaderPriority;
 use crate::consensus::{apply, catch_up, install, leadership, outgoing_snapshots, wal_sync};
 use crate::context::context;
 use crate::integrity::{comparison, lineage, snapshot_check};
@@ -55,6 +56,7 @@ pub struct Member<T> {
     pub(crate) lost_commit: Option<(Term, LogIndex)>,
     pub(crate) provenance_state: lineage::ProvenanceState,
     pub(crate) leadership: leadership::Leadership,
+    pub(crate) priority: LeaderPriority,
     /// Time at which each connected peer became active, in milliseconds of the runtime's clock.
     pub(crate) active_since: BTreeMap<MemberId, u64>,
     pub(crate) membership: changes::Membership<T>,
@@ -168,6 +170,7 @@ impl<T> Member<T> {
         self.tick_auto_membership();
         self.tick_membership();
         self.complete_transfers();
+        self.priority.tick(context!(self));
         self.tick_leases();
         self.tick_versions();
 

@@ -221,6 +221,12 @@ table! {
     PEER_PORT_EXPOSED: IntGauge = gauge(),
         "oxetcd_peer_port_exposed",
         "1 if authentication is enabled but the peer port admits others than members.";
+    LEADER_PRIORITY: IntGauge = gauge(),
+        "oxetcd_leader_priority",
+        "The value of --leader-priority.";
+    LEADER_PINNED: IntGauge = gauge(),
+        "oxetcd_leader_pinned",
+        "1 if this member leads because of move-leader, and therefore ignores priorities.";
     BACKGROUND_SLICE: Histogram = from_100us(),
         "oxetcd_background_slice_cpu_seconds",
         "The CPU time of each time slice of background work. The sum is its total CPU time.";

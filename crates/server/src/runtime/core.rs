@@ -292,7 +292,11 @@ impl Core {
         let now_ms = self.clock.now_ms();
         if now_ms >= self.next_peer_status_ms {
             self.next_peer_status_ms = now_ms + PEER_STATUS_INTERVAL_MS;
-            *self.shared.peer_status.lock() = self.member.peer_status();
+
+            // The member learns of a shutdown only after its clients have been drained.
+            let mut status = self.member.peer_status();
+            status.candidacy.can_lead &= self.shared.lifecycle.phase() == Phase::Running;
+            *self.shared.peer_status.lock() = status;
         }
     }
 

@@ -153,6 +153,7 @@ fn serve(
     }
     super::memory::log_limit(config);
     log_socket_options(config);
+    super::stats::record_settings(config);
     let connections = net::connections_allowed()?.min(config.memory_plan().connections());
     let credentials = Credentials::open(config)?;
     resume_repair_and_recovery(config, clock)?;
@@ -766,6 +767,7 @@ fn tuning(config: &Config) -> Tuning {
         drop_v2_data: config.drops_v2_data(),
         defrag_threshold_bytes: (megabytes > 0).then(|| megabytes.saturating_mul(1 << 20)),
         initial_election_tick_advance: config.initial_election_tick_advance,
+        leader_priority: config.leader_priority,
         autopilot: config.autopilot.then(|| member::Autopilot {
             min_history_ms: millis(config.autopilot_min_history),
             remove_dead_after_ms: Some(millis(config.autopilot_remove_dead_after))

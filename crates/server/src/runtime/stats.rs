@@ -4,6 +4,7 @@
 
 use super::events::size_text;
 use super::slow;
+use crate::config::Config;
 use api::MemberId;
 use member::{ActionCounts, Member, MemberStats};
 use metrics::{Progress, RaftStats};
@@ -20,6 +21,11 @@ pub struct CoreStatus {
     pub db_size: i64,
     pub db_in_use: i64,
     pub pending: usize,
+}
+
+/// Sets the metrics through which the doctor compares the members' settings.
+pub fn record_settings(config: &Config) {
+    metrics::LEADER_PRIORITY.set(config.leader_priority);
 }
 
 /// Records the core thread's metrics.
@@ -165,6 +171,7 @@ impl MetricsRecorder {
         metrics::STATE_CONFIRMED.set(stats.confirmed_index.0.cast_signed());
         metrics::FOREIGN_PEERS.set(stats.foreign_peers as i64);
         metrics::PEER_PORT_EXPOSED.set(stats.is_peer_port_exposed.into());
+        metrics::LEADER_PINNED.set(stats.is_leader_pinned.into());
         metrics::PROMOTE_SUCCESSES.set(counters.promoted);
 
         for (reason, count) in stats.promote_failures {

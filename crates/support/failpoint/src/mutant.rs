@@ -150,6 +150,8 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("rejoinKeepsId", "a member that lost its disk rejoins under its old ID"),
     ("joinerPromotedAtOnce", "a joining learner proposes its promotion before it has caught up"),
     ("unstableLearnerPromoted", "autopilot promotes a learner as soon as it has started"),
+    ("priorityOverridesOperator", "leader priority undoes an operator's move-leader"),
+    ("priorityWithoutBackoff", "a preferred member that keeps failing always gets leadership back"),
     ("minVotersIgnored", "autopilot removes a dead voter from a cluster of the minimum size"),
     ("strayMessageTaken", "a member accepts a message addressed to another member"),
     (

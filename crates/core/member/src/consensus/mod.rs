@@ -6,6 +6,7 @@ pub mod incoming;
 pub mod install;
 pub mod leadership;
 pub mod outgoing_snapshots;
-pub mod peers;
+pub(crate) mod peers;
+pub(crate) mod priority;
 pub mod ready;
 pub mod wal_sync;

@@ -92,6 +92,7 @@ impl<T> Member<T> {
         let mut messages = std::mem::take(&mut self.out.messages);
         for message in &mut messages {
             self.provenance_state.stamp(message);
+            self.mark_automatic_transfer(message);
         }
         messages
     }
@@ -191,6 +192,8 @@ impl<T> Member<T> {
         if is_current_heartbeat && message.commit > self.raft.last_index() {
             self.lost_commit = Some((message.term, message.commit));
         }
+
+        self.priority.on_message(&message);
 
         // Ignore errors such as stale terms or proposals without a leader, because raft tolerates
         // message loss.

@@ -306,6 +306,7 @@ impl<T> Member<T> {
         self.outgoing_snapshots.drop_stale_requests(leader_term);
 
         if leader_term.is_some() {
+            self.priority.on_elected();
             self.tick_versions();
         }
     }

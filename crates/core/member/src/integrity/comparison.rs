@@ -415,6 +415,7 @@ impl<T> Member<T> {
             autopilot: self.config.tuning.autopilot.is_some(),
             joinable_urls: self.auto_membership.joinable_urls(context!(self)).cloned(),
             recovered_from: self.recovered_from,
+            candidacy: self.candidacy(),
         }
     }
 
@@ -455,6 +456,8 @@ impl<T> Member<T> {
                 self.provenance_state.save(&mut self.out.wal_tasks);
             }
         }
+
+        self.follow_priorities(&peers);
 
         self.comparison.responses = responses;
         self.act_on_recovery_order()

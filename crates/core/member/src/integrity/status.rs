@@ -48,6 +48,19 @@ pub struct MemberStatus {
     /// If an operator has started this cluster from this member: the last entry of the old cluster
     /// that it had.
     pub recovered_from: Option<LogPosition>,
+    #[serde(default)]
+    pub candidacy: Candidacy,
+}
+
+/// Whether a member should be made the leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Candidacy {
+    /// The member's `--leader-priority`.
+    pub priority: i64,
+    /// Whether the member is serving, reaches a quorum and has a healthy disk.
+    pub can_lead: bool,
+    /// Whether the member has been the leader since its process started.
+    pub has_led: bool,
 }
 
 impl PeerStatus {

@@ -876,6 +876,7 @@ fn assemble<T>(
         leadership: Default::default(),
         active_since: Default::default(),
         membership: Default::default(),
+        priority: Default::default(),
         auto_membership: Default::default(),
         versions: Default::default(),
         ids: IdGenerator::new(member_id, boot.wall_ms),

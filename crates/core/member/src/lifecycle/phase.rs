@@ -5,6 +5,7 @@ use crate::requests::proposals::Waiter;
 use crate::telemetry::events;
 use crate::{Config, Fatal, Member, Output, WalWriter};
 use api::MemberId;
+use std::cmp::Reverse;
 
 /// How long after startup the member waits for peer connections in order to fast-forward its first
 /// election timeout (etcd `ConnReadTimeout`).
@@ -53,14 +54,16 @@ impl<T> Member<T> {
         self.phase == Phase::Stopping && !self.writer.is_busy() && !self.apply.is_running()
     }
 
-    /// Starts a shutdown. A leader first transfers leadership to the voter that has been connected
-    /// for longest (etcd `TransferLeadership`).
+    /// Starts a shutdown. A leader first transfers leadership to the voter of the highest
+    /// priority that has been connected for longest (etcd `TransferLeadership`).
     pub(crate) fn begin_shutdown(&mut self) {
         let active = &self.active_since;
         let peers = self.applied.conf_state().voters.iter().filter(|id| **id != self.member_id);
-        let longest_connected = peers.filter_map(|id| Some((*active.get(id)?, *id))).min();
+        let connected = peers.filter_map(|id| Some((*active.get(id)?, *id)));
+        let rank = |id| Reverse(self.priority.rank(context!(self), id));
+        let successor = connected.min_by_key(|&(since_ms, id)| (rank(id), since_ms, id));
 
-        self.phase = match longest_connected {
+        self.phase = match successor {
             Some((_, target)) if self.leader() == self.member_id => {
                 events::log_transfer_started(context!(self), target);
                 self.raft.transfer_leader(target);

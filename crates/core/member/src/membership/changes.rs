@@ -93,6 +93,16 @@ impl<T> Membership<T> {
         self.waiting.get(&id).map(|pending| &pending.responder)
     }
 
+    /// Returns whether a MoveLeader request is pending.
+    pub(crate) fn has_transfers(&self) -> bool {
+        !self.transfers.is_empty()
+    }
+
+    /// Returns whether a MoveLeader request for `target` is pending.
+    pub(crate) fn has_transfer_to(&self, target: MemberId) -> bool {
+        self.transfers.iter().any(|transfer| transfer.target == target)
+    }
+
     /// Counts a failed promotion. The metric label is Go etcd's internal error text, which differs
     /// from what clients see.
     fn count_promote_failure(&mut self, error: &api::Error) {

@@ -9,6 +9,9 @@ use api::{LogIndex, MemberId};
 /// Number of election timeouts between leadership transfers caused by a full disk. It keeps
 /// leadership from rotating on every tick when all disks are full.
 const DISK_FULL_BACKOFF_TIMEOUTS: u64 = 10;
+/// How long a disk must not have stalled or been full before its member's priority makes it the
+/// leader again.
+const RECOVERY_MS: u64 = 30_000;
 
 /// Detects a stalled WAL, and limits how often the member reacts to a full disk.
 #[derive(Debug, Default)]
@@ -27,9 +30,16 @@ pub struct DiskMonitor {
     has_forced_snapshot: bool,
     /// Target of the last leadership transfer attempt.
     target: MemberId,
+    /// Time until which the disk counts as unhealthy, because it has stalled or been full.
+    unhealthy_until_ms: u64,
 }
 
 impl DiskMonitor {
+    /// Returns whether the disk has not recently been in a state that makes a leader step down.
+    pub fn is_healthy(&self, now_ms: u64) -> bool {
+        now_ms >= self.unhealthy_until_ms
+    }
+
     /// Returns whether linearizable reads must fail. Without peers they need no WAL, but health
     /// checks rely on them to reveal a hung disk, as they do in Go etcd.
     pub fn has_timed_out(&self) -> bool {
@@ -63,6 +73,10 @@ impl<T> Member<T> {
         let durable = self.raft.storage().last_index();
         let stalled_ms =
             self.disk_monitor.observe_wal(self.now_ms, durable, self.raft.last_index());
+
+        if is_full || stalled_ms >= timeout_ms {
+            self.disk_monitor.unhealthy_until_ms = self.now_ms + RECOVERY_MS;
+        }
 
         let is_alone = !self.has_peers();
         self.disk_monitor.has_timed_out =
@@ -113,8 +127,9 @@ impl<T> Member<T> {
         // Prefer a different target after a failed attempt. A follower that is installing a
         // snapshot looks up to date but cannot lead yet.
         let previous_target = self.disk_monitor.target;
-        let best =
-            reachable.max_by_key(|(id, progress)| (*id != previous_target, progress.match_index));
+        let best = reachable.max_by_key(|(id, progress)| {
+            (*id != previous_target, self.priority.rank(context!(self), *id), progress.match_index)
+        });
         let Some((target, _)) = best else { return };
 
         self.disk_monitor.target = target;

@@ -23,6 +23,8 @@ pub enum Action {
     RemoveDead,
     /// Removed a member that has lost its data, so that its machine can rejoin.
     RemoveWiped,
+    /// Started a leadership transfer to a member of higher priority.
+    TransferLeadership,
 }
 
 impl Action {
@@ -37,6 +39,7 @@ impl Action {
         (Action::Rejoin, "rejoin"),
         (Action::RemoveDead, "remove_dead"),
         (Action::RemoveWiped, "remove_wiped"),
+        (Action::TransferLeadership, "transfer_leadership"),
     ];
 }
 

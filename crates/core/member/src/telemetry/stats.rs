@@ -48,6 +48,8 @@ pub struct MemberStats<'a> {
     pub foreign_peers: usize,
     /// Whether authentication is enabled although the peer port is open to others than members.
     pub is_peer_port_exposed: bool,
+    /// Whether this member leads because of `move-leader`, and therefore ignores priorities.
+    pub is_leader_pinned: bool,
     /// Whether the disk lacks the space for a write of the maximum size.
     pub is_disk_full: bool,
     /// Estimated memory of the key index at the last tick, in bytes.
@@ -76,6 +78,7 @@ impl<T> Member<T> {
             is_disputed: !self.provenance().disputed.is_empty(),
             foreign_peers: self.provenance_state.foreign_peers(),
             is_peer_port_exposed: self.auto_membership.joinable_urls(context!(self)).is_some(),
+            is_leader_pinned: self.priority.is_pinned(context!(self)),
             is_disk_full: !self.space.has_space() || !self.backend_fits(max_write_bytes),
             index_bytes: self.quota.index_bytes(),
             pending: self.proposals.len(),
