@@ -425,14 +425,15 @@ impl Server {
     }
 
     /// Waits until the member has a leader and has caught up with it. After [`Builder::join`], it
-    /// also waits until the member is a voter. Without a quorum, this waits indefinitely.
+    /// also waits until the member is a voter, unless it is a replica. Without a quorum, this
+    /// waits indefinitely.
     ///
     /// # Errors
     /// The member has stopped, for example with [`Error::DataDirInUse`] or [`Error::Corrupt`].
     pub async fn ready(&self) -> Result<(), Error> {
-        let joins = !self.config.join.is_empty();
+        let joins_as_voter = !self.config.join.is_empty() && !self.config.replica;
         let is_ready = |state: &State| {
-            let awaits_promotion = joins && state.is_learner;
+            let awaits_promotion = joins_as_voter && state.is_learner;
             state.is_ready && !awaits_promotion
         };
 

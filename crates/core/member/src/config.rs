@@ -135,6 +135,9 @@ pub struct Tuning {
     /// A leader transfers its leadership to a caught-up voter with a higher value
     /// (`--leader-priority`).
     pub leader_priority: i64,
+    /// Whether the member serves all requests as a learner, and is never promoted automatically
+    /// (`--replica`).
+    pub is_replica: bool,
 }
 
 impl Default for Tuning {
@@ -166,6 +169,7 @@ impl Default for Tuning {
             initial_election_tick_advance: true,
             autopilot: None,
             leader_priority: 0,
+            is_replica: false,
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::consensus::{apply, catch_up, install, leadership, outgoing_snapshots,
 use crate::context::context;
 use crate::integrity::{comparison, lineage, snapshot_check};
 use crate::lifecycle::phase::Phase;
-use crate::membership::{automatic, changes, versions};
+use crate::membership::{automatic, changes, replica, versions};
 use crate::reads::read_index;
 use crate::requests::proposals::{Internal, Proposals, Waiter};
 use crate::requests::{backpressure, forward, leases};
@@ -61,6 +61,8 @@ pub struct Member<T> {
     pub(crate) active_since: BTreeMap<MemberId, u64>,
     pub(crate) membership: changes::Membership<T>,
     pub(crate) auto_membership: automatic::AutoMembership,
+    /// `None` unless the member was started as a replica.
+    pub(crate) replica: Option<replica::Replica>,
     pub(crate) versions: versions::Versions,
 
     // Requests in progress.
@@ -166,6 +168,12 @@ impl<T> Member<T> {
         self.events.log_disk_space_change(!self.space.has_space(), &self.files.layout);
         self.tick_quota();
         self.tick_disk_monitor();
+
+        if let Some(replica) = &mut self.replica
+            && replica.tick(context!(self))
+        {
+            self.raft.forget_leader();
+        }
 
         self.tick_auto_membership();
         self.tick_membership();

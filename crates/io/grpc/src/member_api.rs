@@ -111,7 +111,8 @@ pub trait MemberApi: Send + Sync + 'static {
     /// Returns a channel whose value is `true` while the overall gRPC health status (service `""`)
     /// is `SERVING`.
     fn serving(&self) -> watch::Receiver<bool>;
-    /// Returns whether the member is a learner. A learner rejects most client requests.
+    /// Returns whether the member is a learner other than a replica. Such a learner rejects most
+    /// client requests.
     fn is_learner(&self) -> bool;
     /// Returns whether authentication is enabled.
     fn is_auth_enabled(&self) -> bool;

@@ -227,6 +227,12 @@ table! {
     LEADER_PINNED: IntGauge = gauge(),
         "oxetcd_leader_pinned",
         "1 if this member leads because of move-leader, and therefore ignores priorities.";
+    REPLICA: IntGauge = gauge(),
+        "oxetcd_replica",
+        "1 if this member was started with --replica.";
+    MAX_LEARNERS: IntGauge = gauge(),
+        "oxetcd_max_learners",
+        "The value of --max-learners, which includes replicas.";
     BACKGROUND_SLICE: Histogram = from_100us(),
         "oxetcd_background_slice_cpu_seconds",
         "The CPU time of each time slice of background work. The sum is its total CPU time.";

@@ -226,6 +226,16 @@ fn check_automatic_membership(config: &Config) -> Result<(), String> {
         return Err("--join cannot be combined with discovery".into());
     }
 
+    let joins = !config.join.is_empty() || config.initial_cluster_state == "existing";
+    if config.replica && !joins && !super::has_wal(config) {
+        return Err(
+            "--replica needs a running cluster; pass the peer URL of a member in --join".into()
+        );
+    }
+    if config.replica && config.force_new_cluster {
+        return Err("--force-new-cluster makes this member the only voter; remove --replica".into());
+    }
+
     if config.autopilot_min_voters < 3 {
         let given = config.autopilot_min_voters;
         return Err(format!("--autopilot-min-voters must be at least 3 (set to {given})"));

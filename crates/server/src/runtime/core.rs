@@ -408,6 +408,13 @@ impl Core {
             return;
         }
 
+        if self.member.is_replica() && !self.member.is_learner() {
+            warn!(
+                "this member has --replica but is a voter, and counts toward the quorum; remove \
+                 the flag, or remove the member and add it again as a learner"
+            );
+        }
+
         info!("ready to serve client requests");
         self.host.on_role(self.member.is_learner());
         self.host.on_ready();

@@ -767,6 +767,7 @@ fn tuning(config: &Config) -> Tuning {
         drop_v2_data: config.drops_v2_data(),
         defrag_threshold_bytes: (megabytes > 0).then(|| megabytes.saturating_mul(1 << 20)),
         initial_election_tick_advance: config.initial_election_tick_advance,
+        is_replica: config.replica,
         leader_priority: config.leader_priority,
         autopilot: config.autopilot.then(|| member::Autopilot {
             min_history_ms: millis(config.autopilot_min_history),

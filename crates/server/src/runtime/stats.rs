@@ -26,6 +26,8 @@ pub struct CoreStatus {
 /// Sets the metrics through which the doctor compares the members' settings.
 pub fn record_settings(config: &Config) {
     metrics::LEADER_PRIORITY.set(config.leader_priority);
+    metrics::REPLICA.set(config.replica.into());
+    metrics::MAX_LEARNERS.set(config.max_learners);
 }
 
 /// Records the core thread's metrics.

@@ -15,6 +15,8 @@ pub struct Status {
     leader_id: AtomicU64,
     /// Whether this member is a learner.
     learner: AtomicBool,
+    /// Whether this member was started as a replica.
+    pub is_replica: bool,
     /// The overall gRPC health status, reported for the empty service name.
     healthy: watch::Sender<bool>,
     /// Whether the member has applied the attributes entry that it proposes at startup, and
@@ -37,6 +39,7 @@ impl Status {
             leader: watch::Sender::new(member.leader() != MemberId::NONE),
             leader_id: AtomicU64::new(member.leader().0),
             learner: AtomicBool::new(member.is_learner()),
+            is_replica: member.is_replica(),
             healthy: watch::Sender::new(true),
             caught_up: AtomicBool::new(false),
             started: Instant::now(),

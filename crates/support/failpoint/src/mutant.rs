@@ -152,6 +152,12 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("unstableLearnerPromoted", "autopilot promotes a learner as soon as it has started"),
     ("priorityOverridesOperator", "leader priority undoes an operator's move-leader"),
     ("priorityWithoutBackoff", "a preferred member that keeps failing always gets leadership back"),
+    ("replicaUnmarked", "autopilot cannot tell a replica from other learners"),
+    ("replicaPromotesItself", "a replica that joined by itself proposes its own promotion"),
+    ("replicaRefusesReads", "a replica refuses linearizable reads, as other learners do"),
+    ("replicaReadsLocally", "a replica serves linearizable reads without asking the leader"),
+    ("replicaDropsWrites", "a replica does not forward proposals"),
+    ("replicaKeepsSilentLeader", "a partitioned replica keeps reporting a leader"),
     ("minVotersIgnored", "autopilot removes a dead voter from a cluster of the minimum size"),
     ("strayMessageTaken", "a member accepts a message addressed to another member"),
     (

@@ -93,6 +93,9 @@ impl<T> Member<T> {
         for message in &mut messages {
             self.provenance_state.stamp(message);
             self.mark_automatic_transfer(message);
+            if let Some(replica) = &self.replica {
+                replica.mark(message);
+            }
         }
         messages
     }
@@ -167,16 +170,22 @@ impl<T> Member<T> {
         !(misaddressed || from_self || from_reserved_id || self.applied.is_removed(message.from))
     }
 
-    pub(crate) fn step_message(&mut self, message: Message) {
+    pub(crate) fn step_message(&mut self, mut message: Message) {
         if !self.is_well_addressed(&message) || self.phase == Phase::Stopping {
             return;
         }
 
         // A foreign peer is alive too, and only an operator may remove it.
-        self.auto_membership.on_message(message.from);
+        self.auto_membership.on_message(context!(self), &message);
         let is_same_history =
             self.provenance_state.admit_history(context!(self), &message, &mut self.out.wal_tasks);
         if !is_same_history || self.awaits_snapshot_check(&message) {
+            return;
+        }
+
+        if let Some(replica) = &mut self.replica
+            && !replica.admit(context!(self), &mut message)
+        {
             return;
         }
 
@@ -283,6 +292,11 @@ impl<T> Member<T> {
     /// Returns whether this member is a learner, as of the last applied entry.
     pub fn is_learner(&self) -> bool {
         context!(self).is_learner()
+    }
+
+    /// Returns whether this member was started as a replica. An operator may have promoted it.
+    pub fn is_replica(&self) -> bool {
+        self.replica.is_some()
     }
 
     /// Returns whether the published state can serve linearizable reads without ReadIndex: this

@@ -416,6 +416,7 @@ impl<T> Member<T> {
             joinable_urls: self.auto_membership.joinable_urls(context!(self)).cloned(),
             recovered_from: self.recovered_from,
             candidacy: self.candidacy(),
+            max_learners: Some(self.files.store.max_learners),
         }
     }
 

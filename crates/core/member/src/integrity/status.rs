@@ -50,6 +50,8 @@ pub struct MemberStatus {
     pub recovered_from: Option<LogPosition>,
     #[serde(default)]
     pub candidacy: Candidacy,
+    /// The member's `--max-learners`, if it reports it.
+    pub max_learners: Option<usize>,
 }
 
 /// Whether a member should be made the leader.

@@ -12,7 +12,7 @@
 //! ticks instead of reading the clock, so that its own pause does not make its peers look dead.
 
 use super::changes::conf_change;
-use super::checks;
+use super::{checks, replica};
 use crate::config::request_timeout_ms;
 use crate::context::{Context, context};
 use crate::integrity::comparison::Comparison;
@@ -20,7 +20,7 @@ use crate::join::has_started;
 use crate::status::PeerStatus;
 use crate::telemetry::events::{duration_text, hex};
 use crate::{Action, Autopilot, Member, Output, Provenance};
-use api::raft::{ConfChange, ConfChangeKind, EntryKind, Message};
+use api::raft::{ConfChange, ConfChangeKind, EntryKind, Message, MessageType};
 use api::{LogIndex, MemberId, Term};
 use std::collections::{BTreeMap, BTreeSet};
 use store::ChangeContext;
@@ -36,6 +36,8 @@ const WIPED_SILENT_ROUNDS: u64 = 2;
 #[derive(Debug, Default)]
 pub struct AutoMembership {
     monitor: PeerMonitor,
+    /// The learners whose latest acknowledgment was marked as a replica's.
+    replicas: BTreeSet<MemberId>,
     own_promotion: Option<OwnPromotion>,
     /// The latest automatic conf change, until it is applied.
     proposed: Option<Proposed>,
@@ -89,10 +91,19 @@ enum PromotionStep {
 }
 
 impl AutoMembership {
-    /// Records that a raft message arrived from `peer`.
-    pub(crate) fn on_message(&mut self, peer: MemberId) {
+    /// Records that a raft message arrived from a peer.
+    pub(crate) fn on_message(&mut self, cx: Context, message: &Message) {
+        let peer = message.from;
         if let Some(health) = self.monitor.peers.get_mut(&peer) {
             health.responded = true;
+        }
+
+        let learners = &cx.applied.conf_state().learners;
+        if message.kind == MessageType::MsgAppResp && learners.contains(&peer) {
+            self.replicas.retain(|id| *id != peer && learners.contains(id));
+            if replica::is_marked(message) {
+                self.replicas.insert(peer);
+            }
         }
     }
 
@@ -159,7 +170,8 @@ impl AutoMembership {
         let stable_ms = if failpoint::mutant!("unstableLearnerPromoted") { 0 } else { STABLE_MS };
         let peers = &self.monitor.peers;
         let learners = cx.applied.members().into_iter().filter(|m| m.is_learner);
-        let mut ids = learners.filter(has_started).map(|m| MemberId(m.id));
+        let started = learners.filter(has_started).map(|m| MemberId(m.id));
+        let mut ids = started.filter(|id| !self.replicas.contains(id));
         let is_stable = |id| peers.get(&id).is_some_and(|peer| peer.caught_up_ms >= stable_ms);
 
         let id = ids.find(|id| is_stable(*id) && may_promote(cx, *id))?;
@@ -365,8 +377,13 @@ impl AutoMembership {
 
 impl<T> Member<T> {
     /// Makes a learner propose its own promotion once it has caught up, and report that it is
-    /// serving only after that. Call it before the first step. It does nothing on a voter.
+    /// serving only after that. Call it before the first step. It does nothing on a voter or a
+    /// replica.
     pub fn promote_when_caught_up(&mut self) {
+        if self.is_replica() && !failpoint::mutant!("replicaPromotesItself") {
+            return;
+        }
+
         if !self.applied.conf_state().voters.contains(&self.member_id) {
             self.auto_membership.own_promotion = Some(OwnPromotion::default());
         }

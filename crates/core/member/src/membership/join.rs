@@ -146,8 +146,8 @@ impl std::fmt::Display for Obstacle {
                  the peers of only one",
             ),
             Obstacle::TooManyLearners => f.write_str(
-                "the cluster already has --max-learners learners; wait for a promotion, or remove \
-                 a learner that is down",
+                "the cluster already has --max-learners learners, including replicas; wait for a \
+                 promotion, remove a learner, or raise the flag on all members and on this one",
             ),
             Obstacle::NameTaken(id) => write!(
                 f,
@@ -288,7 +288,7 @@ impl Joiner {
             return Step::Wait(Obstacle::SeveralClusters);
         }
 
-        let Some(own) = self.find_in(view) else { return self.add_learner(view) };
+        let Some(own) = self.find_in(view) else { return self.add_learner(view, peers) };
         let id = MemberId(own.id);
         let mut is_unstarted = !has_started(own);
         if failpoint::mutant!("rejoinKeepsId") {
@@ -451,11 +451,16 @@ impl Joiner {
         Step::Start(id, view, Joined { lineage, vote_floor })
     }
 
-    fn add_learner<'a>(&self, view: &'a ClusterView) -> Step<'a> {
+    fn add_learner<'a>(&self, view: &'a ClusterView, peers: &PeerStates) -> Step<'a> {
         if let Some(other) = view.members.iter().find(|m| Some(&m.name) == self.name.as_ref()) {
             return Step::Wait(Obstacle::NameTaken(MemberId(other.id)));
         }
-        if view.members.iter().filter(|m| m.is_learner).count() >= self.max_learners {
+
+        // Each member checks its own limit when it applies the change. One that rejects it would
+        // have other members than the rest.
+        let limits = views(peers).filter_map(|view| view.status.as_ref()?.max_learners);
+        let max_learners = limits.fold(self.max_learners, usize::min);
+        if view.members.iter().filter(|m| m.is_learner).count() >= max_learners {
             return Step::Wait(Obstacle::TooManyLearners);
         }
 

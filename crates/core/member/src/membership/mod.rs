@@ -5,5 +5,6 @@ pub mod changes;
 mod checks;
 pub mod join;
 pub mod member_set;
+pub mod replica;
 pub mod v2;
 pub mod versions;

@@ -60,9 +60,11 @@ impl<T> Member<T> {
             return Err((responder, e));
         }
 
+        let serves_as_replica = self.is_replica() && !failpoint::mutant!("replicaRefusesReads");
+
         match request {
             Request::Range(ref r) if r.serializable => self.read_now(responder, principal, request),
-            Request::Range(_) if self.is_learner() => {
+            Request::Range(_) if self.is_learner() && !serves_as_replica => {
                 Err((responder, api::Error::NotSupportedForLearner))
             }
             Request::Txn(ref r) if validate::is_serializable(r) => {
@@ -413,6 +415,9 @@ impl<T> Member<T> {
     }
 
     pub(crate) fn submit_to_raft(&mut self, id: u64, data: Bytes) {
+        if failpoint::mutant!("replicaDropsWrites") && self.is_replica() {
+            return;
+        }
         if failpoint::mutant!("proposalDoubled") {
             let _again = self.raft.propose(data.clone());
         }
@@ -441,7 +446,8 @@ impl<T> Member<T> {
         principal: &Principal,
         request: Request,
     ) -> Result<(), (T, api::Error)> {
-        if failpoint::mutant!("readAtOnce") {
+        let is_stale_replica = failpoint::mutant!("replicaReadsLocally") && self.is_replica();
+        if failpoint::mutant!("readAtOnce") || is_stale_replica {
             let is_key_read = matches!(request, Request::Range(_) | Request::Txn(_));
             if is_key_read {
                 return self.read_now(responder, principal, request);

@@ -384,7 +384,7 @@ impl grpc::MemberApi for Handler {
 
     fn is_learner(&self) -> bool {
         failpoint::point!("afterIsMemberExist");
-        self.shared.status.is_learner()
+        self.shared.status.is_learner() && !self.shared.status.is_replica
     }
 
     fn versions(&self) -> (String, String) {

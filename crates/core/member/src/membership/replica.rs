@@ -1,0 +1,75 @@
+//! Read replicas (`--replica`): learners that serve clients as a follower does. The model is
+//! ZooKeeper's observers.
+//!
+//! Raft already lets a learner forward proposals and ReadIndex requests, also to a Go etcd leader. A
+//! replica differs from other learners in these rules:
+//!
+//! * It serves all requests.
+//! * It marks its acknowledgments, and autopilot does not promote a learner that does. The evidence
+//!   that it has caught up therefore never arrives without the mark.
+//! * It forgets a silent leader. A voter does that by campaigning, which a learner never does, so
+//!   watches that require a leader would otherwise stay on a partitioned replica forever.
+//! * It does not trust the read index of a sole voter that has committed nothing in its term.
+
+use crate::context::Context;
+use api::MemberId;
+use api::raft::{Message, MessageType};
+use bytes::Bytes;
+
+/// The context of a replica's `MsgAppResp`. Go etcd ignores the field.
+const MARK: Bytes = Bytes::from_static(b"replica");
+
+/// The state of a member that was started as a replica.
+#[derive(Debug, Default)]
+pub struct Replica {
+    /// Ticks since the leader's last message. Unlike the clock, they exclude a pause of the process.
+    silent_ticks: u64,
+}
+
+impl Replica {
+    /// Marks an outgoing message if it acknowledges entries.
+    pub fn mark(&self, message: &mut Message) {
+        if message.kind == MessageType::MsgAppResp && !failpoint::mutant!("replicaUnmarked") {
+            message.context = MARK;
+        }
+    }
+
+    /// Inspects a peer's message before raft steps it. Returns `false` if it must be dropped.
+    pub fn admit(&mut self, cx: Context, message: &mut Message) -> bool {
+        if message.from == cx.raft.leader() {
+            self.silent_ticks = 0;
+        }
+
+        let has_sole_voter = cx.applied.conf_state().voters.len() == 1;
+        if message.kind != MessageType::MsgReadIndexResp || !has_sole_voter {
+            return true;
+        }
+
+        // A sole Go etcd voter responds with its commit index at once. After a crash, that can be
+        // below acknowledged writes until it commits an entry of its new term. A dropped response
+        // is requested again.
+        let commit = cx.raft.basic_status().hard_state.commit;
+        message.index = message.index.max(commit);
+        cx.raft.term(commit) == Some(message.term)
+    }
+
+    /// Counts a tick, and returns whether the leader has been silent for so long that every voter
+    /// would have campaigned.
+    pub fn tick(&mut self, cx: Context) -> bool {
+        if cx.raft.leader() == MemberId::NONE || !cx.is_learner() {
+            self.silent_ticks = 0;
+            return false;
+        }
+        if failpoint::mutant!("replicaKeepsSilentLeader") {
+            return false;
+        }
+
+        self.silent_ticks += 1;
+        self.silent_ticks >= 2 * cx.config.election_ticks
+    }
+}
+
+/// Returns whether a `MsgAppResp` comes from a replica.
+pub fn is_marked(acknowledgment: &Message) -> bool {
+    acknowledgment.context == MARK
+}
