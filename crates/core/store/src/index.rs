@@ -258,6 +258,11 @@ impl KeyIndex {
         one.into_iter().chain(many)
     }
 
+    /// Returns the totals over the keys in `[from, to)`. See [`Tree::summary_between`].
+    pub fn summary_between(&self, from: &[u8], to: Option<&[u8]>) -> Summary {
+        self.tree.summary_between(from, to)
+    }
+
     /// Counts the keys in `span` that exist at the latest revision, in O(log n).
     pub fn count(&self, span: Span<'_>) -> usize {
         if span.is_point() {

@@ -42,6 +42,8 @@ struct Older {
     /// each group. `None` if they all fit in `tail`. Boxed to keep that common case small.
     chunks: Option<Box<Tree<Vec<Rev>, Chunk>>>,
     tail: Packed,
+    /// Total size of the key-value pairs of these revisions.
+    bytes: u64,
 }
 
 impl Weighted for KeyHistory {
@@ -55,6 +57,7 @@ impl Weighted for KeyHistory {
             weight: exists.into(),
             compactable: (self.older.is_some() || !exists).into(),
             stable_since: if exists { self.last.created } else { self.last.rev.main },
+            bytes: u64::from(self.last.size) + self.older.as_ref().map_or(0, |older| older.bytes),
         }
     }
 }
@@ -117,6 +120,8 @@ impl KeyHistory {
         assert!(!group.is_empty(), "a group of revisions is never empty");
 
         let older = Arc::make_mut(self.older.get_or_insert_default());
+        older.bytes += packed::items(group).map(|item| u64::from(item.size)).sum::<u64>();
+
         let full = std::mem::replace(&mut older.tail, Packed::from_slice(group));
         if !full.is_empty() {
             older.add(full.as_slice().into());
@@ -185,6 +190,7 @@ impl Older {
 
         let last = packed::items(&self.tail).last().unwrap_or_default();
         packed::push(&mut self.tail, &last, &item);
+        self.bytes += u64::from(item.size);
     }
 
     fn add(&mut self, chunk: Chunk) {
@@ -224,11 +230,11 @@ impl Older {
 
             // Chunks are keyed by their first revision, so the remainder gets a new key.
             self.remove(first.rev);
-            let kept = repack_from(first_kept, &chunk, dropped);
+            let kept = repack_from(first_kept, &chunk, dropped, &mut self.bytes);
             self.add(kept.as_slice().into());
         }
 
-        self.tail = repack_from(first_kept, &self.tail, dropped);
+        self.tail = repack_from(first_kept, &self.tail, dropped, &mut self.bytes);
         true
     }
 
@@ -242,13 +248,15 @@ impl Older {
     }
 }
 
-/// Repacks the revisions at or above `first_kept`, and adds the others to `dropped`.
-fn repack_from(first_kept: Rev, revisions: &[u8], dropped: &mut RevSet) -> Packed {
+/// Repacks the revisions at or above `first_kept`. Adds the others to `dropped`, and subtracts
+/// their size from `bytes`.
+fn repack_from(first_kept: Rev, revisions: &[u8], dropped: &mut RevSet, bytes: &mut u64) -> Packed {
     let mut kept = Packed::new();
     let mut last = Item::default();
     for item in packed::items(revisions) {
         if item.rev < first_kept {
             dropped.insert(item.rev);
+            *bytes -= u64::from(item.size);
             continue;
         }
 

@@ -75,6 +75,7 @@ pub use memory::MemoryLimits;
 pub use pins::{StatePin, StatePins};
 pub use prefetch::Prefetch;
 pub use published::Published;
+pub use sizes::StoredSize;
 pub use space::Reclaim;
 pub use store::{Flush, Options, REVISION_MAX, Store, read_consistent_index};
 pub use v2::v2_snapshot_json;

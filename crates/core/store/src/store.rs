@@ -527,6 +527,11 @@ impl Store {
         self.state.index
     }
 
+    /// Returns the revision as of the last applied entry.
+    pub fn revision(&self) -> Revision {
+        self.state.revision
+    }
+
     pub fn compact_revision(&self) -> Revision {
         self.state.compact_revision
     }

@@ -66,6 +66,8 @@ pub struct Summary {
     pub compactable: u32,
     /// No value's weight has changed after this revision.
     pub stable_since: Revision,
+    /// Total size of what the values refer to.
+    pub bytes: u64,
 }
 
 impl Summary {
@@ -74,6 +76,7 @@ impl Summary {
             weight: self.weight + other.weight,
             compactable: self.compactable + other.compactable,
             stable_since: self.stable_since.max(other.stable_since),
+            bytes: self.bytes + other.bytes,
         }
     }
 
@@ -81,6 +84,7 @@ impl Summary {
         Summary {
             weight: self.weight - other.weight,
             compactable: self.compactable - other.compactable,
+            bytes: self.bytes - other.bytes,
             ..self
         }
     }
@@ -350,6 +354,32 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
         (0..self.len()).map(|at| self.summary_at(at)).fold(Summary::default(), Summary::plus)
     }
 
+    fn summary_between(&self, from: Option<&K::Key>, to: Option<&K::Key>) -> Summary {
+        let inner = match self {
+            Node::Inner(inner) => inner,
+            Node::Leaf(leaf) => {
+                let start = from.map_or(0, |key| leaf.keys.lower_bound(key));
+                let end = to.map_or(self.len(), |key| leaf.keys.lower_bound(key));
+                let summaries = (start..end).map(|at| self.summary_at(at));
+                return summaries.fold(Summary::default(), Summary::plus);
+            }
+        };
+
+        // Only the first and the last child can be partly outside the range.
+        let first = from.map_or(0, |key| inner.find(key));
+        let last = to.map_or(self.len() - 1, |key| inner.find(key));
+
+        let mut total = Summary::default();
+        for at in first..=last {
+            let part = match (from.filter(|_| at == first), to.filter(|_| at == last)) {
+                (None, None) => inner.summaries[at],
+                (from, to) => inner.children.get(at).summary_between(from, to),
+            };
+            total = total.plus(part);
+        }
+        total
+    }
+
     /// Returns the summary of the value or child at index `at`.
     fn summary_at(&self, at: usize) -> Summary {
         match self {
@@ -577,6 +607,12 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
                 }
             }
         }
+    }
+
+    /// Returns the totals over the keys in `[from, to)`, in O(log n). `to` must not be below
+    /// `from`, and `None` means that there is no end.
+    pub fn summary_between(&self, from: &K::Key, to: Option<&K::Key>) -> Summary {
+        self.root.summary_between(Some(from), to)
     }
 
     /// Returns the entry with the greatest key at or below `key`.
