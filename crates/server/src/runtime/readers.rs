@@ -221,7 +221,7 @@ impl Readers {
     /// bypasses the queue limit.
     pub fn read_urgently(&self, read: impl FnOnce() + Send + 'static) {
         let job = Job::Step(Box::new(|_| read()));
-        self.prefetches.push(Flow { client: 0, class: Class::Control }, Task::Job(job));
+        self.prefetches.push(Flow { user: 0, client: 0, class: Class::Control }, Task::Job(job));
     }
 
     /// Runs `step`, which reads the next part of a Range or RangeStream response, on a reader

@@ -69,7 +69,8 @@ impl Responder {
         caller: &grpc::Caller,
         request: &member::Request,
     ) -> Responder {
-        let flow = Flow { client: caller.connection, class: member::fair::Class::of(request) };
+        let flow =
+            Flow { user: 0, client: caller.connection, class: member::fair::Class::of(request) };
         Responder::Unary {
             out,
             worker,

@@ -173,7 +173,7 @@ pub fn range_rest(
     owner: Owner,
 ) -> ChunkStream<Bytes> {
     let (sender, mut parts) = mpsc::channel(1);
-    let flow = Flow { client: owner.id(), class: Class::Read };
+    let flow = Flow { user: 0, client: owner.id(), class: Class::Read };
 
     tokio::spawn(async move {
         let mut compactions = shared.applied.compactions();

@@ -66,7 +66,9 @@ impl member::Responder for Responder {
     /// Spreads the calls over three connections.
     fn flow(&self) -> Flow {
         match self {
-            Responder::Client(call) => Flow { client: (call % 3) as u32, class: Class::Write },
+            Responder::Client(call) => {
+                Flow { user: 0, client: (call % 3) as u32, class: Class::Write }
+            }
             _ => Flow::default(),
         }
     }

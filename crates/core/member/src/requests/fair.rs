@@ -1,5 +1,5 @@
 //! Fair queuing between clients, so that a client's latency depends on its own backlog and not on
-//! the backlog of others. Each connection counts as one client.
+//! the backlog of others. Users get equal shares, and the connections of a user share equally.
 
 use crate::Request;
 use std::collections::btree_map::Entry;
@@ -42,13 +42,15 @@ impl Class {
 /// One client's requests of one class. The default is the flow of the member's own requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flow {
+    /// Identifies the user. It is 0 for anonymous clients, and for all without `--limits-file`.
+    pub user: u32,
     /// Identifies the client's connection.
     pub client: u32,
     pub class: Class,
 }
 
-/// A queue that serves the classes in rotation, and within a class the clients. Items of one
-/// [`Flow`] keep their order. The caller limits the queue's length.
+/// A queue that serves the classes in rotation, within a class the users, and within a user the
+/// clients. Items of one [`Flow`] keep their order. The caller limits the queue's length.
 #[derive(Debug)]
 pub struct FairQueue<T> {
     lanes: [Lane<T>; 3],
@@ -60,6 +62,18 @@ pub struct FairQueue<T> {
 /// The items of one class.
 #[derive(Debug)]
 struct Lane<T> {
+    /// The items of each user. Only the entry of user 0 is kept while it is empty, so that the
+    /// usual case allocates nothing.
+    users: BTreeMap<u32, UserQueue<T>>,
+    /// The users that have items, in the order in which they are served.
+    rotation: VecDeque<u32>,
+    /// Number of consecutive items taken from the first user in `rotation`.
+    served: usize,
+}
+
+/// One user's items of one class.
+#[derive(Debug)]
+struct UserQueue<T> {
     /// The items of each client that has any.
     queues: BTreeMap<u32, VecDeque<T>>,
     /// The keys of `queues`, in the order in which they are served.
@@ -69,9 +83,9 @@ struct Lane<T> {
 }
 
 impl<T> FairQueue<T> {
-    /// Creates a queue that moves on to the next client after `quantum` items.
+    /// Creates a queue that moves on to the next user and client after `quantum` items.
     pub fn new(quantum: usize) -> FairQueue<T> {
-        let lane = |_| Lane { queues: BTreeMap::new(), rotation: VecDeque::new(), served: 0 };
+        let lane = |_| Lane { users: BTreeMap::new(), rotation: VecDeque::new(), served: 0 };
         FairQueue { lanes: std::array::from_fn(lane), next_lane: 0, quantum, len: 0 }
     }
 
@@ -83,16 +97,22 @@ impl<T> FairQueue<T> {
         self.len == 0
     }
 
-    /// Returns whether `flow` has any item in the queue.
+    /// Returns whether `flow` has any item in the queue. All clients of a known user count as one.
     pub fn contains(&self, flow: Flow) -> bool {
-        self.lanes[flow.class as usize].queues.contains_key(&flow.client)
+        let user = self.lanes[flow.class as usize].users.get(&flow.user);
+        user.is_some_and(|user| flow.user != 0 || user.queues.contains_key(&flow.client))
     }
 
     pub fn push(&mut self, flow: Flow, item: T) {
         let lane = &mut self.lanes[flow.class as usize];
-        let queue = lane.queues.entry(flow.client).or_default();
+        let user = lane.users.entry(flow.user).or_insert_with(UserQueue::new);
+        if user.queues.is_empty() {
+            lane.rotation.push_back(flow.user);
+        }
+
+        let queue = user.queues.entry(flow.client).or_default();
         if queue.is_empty() {
-            lane.rotation.push_back(flow.client);
+            user.rotation.push_back(flow.client);
         }
 
         queue.push_back(item);
@@ -116,6 +136,33 @@ impl<T> FairQueue<T> {
 }
 
 impl<T> Lane<T> {
+    fn pop(&mut self, quantum: usize) -> Option<T> {
+        let id = *self.rotation.front()?;
+        let user = self.users.get_mut(&id).expect("every user in the rotation has a queue");
+
+        let item = user.pop(quantum);
+        self.served += 1;
+
+        if user.queues.is_empty() {
+            if id != 0 {
+                self.users.remove(&id);
+            }
+            self.rotation.pop_front();
+            self.served = 0;
+        } else if self.served >= quantum {
+            self.rotation.rotate_left(1);
+            self.served = 0;
+        }
+
+        item
+    }
+}
+
+impl<T> UserQueue<T> {
+    fn new() -> UserQueue<T> {
+        UserQueue { queues: BTreeMap::new(), rotation: VecDeque::new(), served: 0 }
+    }
+
     fn pop(&mut self, quantum: usize) -> Option<T> {
         assert_eq!(self.rotation.len(), self.queues.len(), "each client is in the rotation once");
 
@@ -148,7 +195,7 @@ mod tests {
         let mut queue = FairQueue::new(2);
         for &(client, class, items) in items {
             for item in items.chars() {
-                queue.push(Flow { client, class }, item);
+                queue.push(Flow { user: 0, client, class }, item);
             }
         }
         std::iter::from_fn(|| queue.pop()).collect()
@@ -157,6 +204,20 @@ mod tests {
     #[test]
     fn clients_alternate_and_keep_their_order() {
         assert_eq!(serve(&[(1, Class::Write, "abcdefg"), (2, Class::Write, "123")]), "ab12cd3efg");
+    }
+
+    #[test]
+    fn more_connections_give_a_user_no_larger_share() {
+        let mut queue = FairQueue::new(1);
+        for (client, item) in (0..).zip("abcdef".chars()) {
+            queue.push(Flow { user: 1, client, class: Class::Write }, item);
+        }
+        for item in "123".chars() {
+            queue.push(Flow { user: 2, client: 9, class: Class::Write }, item);
+        }
+
+        let served: String = std::iter::from_fn(|| queue.pop()).collect();
+        assert_eq!(served, "a1b2c3def");
     }
 
     #[test]

@@ -22,7 +22,7 @@ impl Responder for Caller {
     }
 
     fn flow(&self) -> Flow {
-        Flow { client: self.client, class: Class::Write }
+        Flow { user: 0, client: self.client, class: Class::Write }
     }
 }
 

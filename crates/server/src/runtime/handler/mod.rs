@@ -290,7 +290,7 @@ impl grpc::MemberApi for Handler {
         owner: grpc::Owner,
     ) -> ChunkStream<pb::RangeStreamResponse> {
         let (out, admitted) = oneshot::channel();
-        let flow = Flow { client: caller.connection, class: Class::Read };
+        let flow = Flow { user: 0, client: caller.connection, class: Class::Read };
         let responder = Responder::RangeStream { out, worker: self.worker, flow };
         self.admit(caller, responder, Request::Range(request.clone()));
 
