@@ -105,6 +105,8 @@ async fn next_events(stream: &mut WatchStream) -> Result<Option<pb::WatchRespons
 struct Waiter<M: MemberApi> {
     services: Services<M>,
     contender: Contender,
+    /// Deletes the key with the member's permissions, because the client may have lost its own.
+    cleanup_caller: Caller,
     delete_on_drop: bool,
 }
 
@@ -125,7 +127,7 @@ impl<M: MemberApi> Waiter<M> {
                 self.services.member.authenticate(caller.clone()).await.without_auth_revision();
             let key = self.contender.key.clone();
             let revoked = self.services.member.write_revoked(principal.clone(), key);
-            let caller = Caller::authenticated(principal);
+            let caller = caller.authenticated(principal);
             header = tokio::select! {
                 biased;
                 err = revoked => return Err(err),
@@ -171,11 +173,9 @@ impl<M: MemberApi> Drop for Waiter<M> {
 
         let services = self.services.clone();
         let withdraw = self.contender.withdraw_txn();
+        let member = self.cleanup_caller.clone();
 
         runtime.spawn(async move {
-            // The member deletes the key itself, because the caller may have lost the permission
-            // that created it.
-            let member = Caller::authenticated(Principal::Member);
             let should_retry = |result: Result<_, Error>| {
                 result.is_err_and(|error| is_transient(&error) || error == Error::AuthOldRevision)
             };
@@ -262,7 +262,8 @@ impl<M: MemberApi> Services<M> {
             let response = services.txn(&caller, recipes::enqueue_txn(&name, lease, value)).await;
             let waiter = response.map(|response| {
                 let contender = Contender::new(&name, lease, response);
-                Waiter { services, contender, delete_on_drop: true }
+                let cleanup_caller = caller.authenticated(Principal::Member);
+                Waiter { services, contender, cleanup_caller, delete_on_drop: true }
             });
 
             let _ = out.send(waiter);
@@ -420,8 +421,9 @@ impl<M: MemberApi> Services<M> {
                     return;
                 };
 
-                let principal = services.member.authenticate(caller).await.without_auth_revision();
-                let caller = Caller::authenticated(principal);
+                let principal =
+                    services.member.authenticate(caller.clone()).await.without_auth_revision();
+                let caller = caller.authenticated(principal);
                 let observer =
                     Observer { services: &services, caller, prefix, out: &out, last_sent: None };
                 let Err(error) = observer.run(first).await;

@@ -21,6 +21,7 @@ use crate::usage::UsageMeter;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
+use member::access::Origin;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -52,6 +53,8 @@ pub struct ConnectionInfo {
     pub common_name: Option<Arc<str>>,
     /// The client's address. It is in an `Arc` because every call keeps it for logging.
     pub remote: Option<Arc<SocketAddr>>,
+    /// The client's names for limits and the audit log.
+    pub origin: Option<Arc<Origin>>,
     /// The local address on which the connection was accepted.
     pub local: Option<SocketAddr>,
     /// Identifies this connection in the memory budgets.
@@ -61,8 +64,12 @@ pub struct ConnectionInfo {
 impl ConnectionInfo {
     /// Returns the connection info of a connection without TLS.
     pub(crate) fn plain(stream: &impl Socket) -> ConnectionInfo {
+        let remote = stream.remote();
+        let address = remote.map(|address| address.to_string());
+
         ConnectionInfo {
-            remote: stream.remote().map(Arc::new),
+            remote: remote.map(Arc::new),
+            origin: Some(Arc::new(Origin { address, ..Origin::default() })),
             local: stream.local(),
             ..ConnectionInfo::default()
         }
@@ -231,6 +238,8 @@ fn admit<M: MemberApi, B>(
     let span = call_metrics.as_ref().and_then(CallMetrics::span);
     let caller = Caller {
         common_name: fields.common_name(conn),
+        origin: conn.origin.clone(),
+        method: method.name,
         span,
         connection: conn.owner.id(),
         reads_ranges_in_parts: !gzip && !is_buffered,

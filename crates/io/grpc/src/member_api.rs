@@ -7,6 +7,7 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use member::access::Origin;
 use member::{Principal, Request, Response};
 use metrics::MemberStats;
 use std::sync::Arc;
@@ -23,6 +24,10 @@ pub struct Caller {
     /// The common name of the verified client certificate, if `--client-cert-auth` is enabled. Not
     /// set for calls through the gRPC gateway, because those present the gateway's own certificate.
     pub common_name: Option<Arc<str>>,
+    /// The client's address and certificate, also for calls through the gRPC gateway.
+    pub origin: Option<Arc<Origin>>,
+    /// The gRPC method that the client has called, such as `Put` or `Lock`.
+    pub method: &'static str,
     /// An already authenticated identity that is used instead of the token. Lock and Election calls
     /// set it for their internal requests, because they may wait until after the token expires.
     /// Never set from a client's request.
@@ -37,13 +42,17 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Returns a caller that has already been authenticated as `principal`.
-    pub(crate) fn authenticated(principal: Principal) -> Caller {
-        Caller { principal: Some(principal), ..Caller::default() }
+    /// Returns the caller for the later requests of this call, which `principal` authorizes.
+    pub(crate) fn authenticated(&self, principal: Principal) -> Caller {
+        Caller { principal: Some(principal), span: None, connection: 0, ..self.clone() }
     }
-}
 
-impl Caller {
+    /// Returns whether the request continues a Lock or Election call, or releases what one has
+    /// acquired. Limits do not apply to it, because other clients may wait for the release.
+    pub fn is_follow_up(&self) -> bool {
+        self.principal.is_some() || matches!(self.method, "Unlock" | "Resign")
+    }
+
     /// Returns the length of the token in bytes.
     pub(crate) fn token_len(&self) -> usize {
         self.token.as_deref().map_or(0, str::len)

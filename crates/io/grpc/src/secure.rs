@@ -3,6 +3,7 @@
 
 use crate::conn_policy::PREFACE_TIMEOUT;
 use crate::dispatch::ConnectionInfo;
+use member::access::Origin;
 use rustix::net::RecvFlags;
 use std::io;
 use std::sync::Arc;
@@ -170,6 +171,13 @@ impl TlsPolicy {
             result.map_err(|error| Rejected::after_handshake(stream, error))?;
         }
 
+        let address = remote.map(|address| address.to_string());
+        let mut origin = Origin { address, ..Origin::default() };
+        if let Some(names) = &names {
+            origin.common_name = Some(names.common_name.clone()).filter(|name| !name.is_empty());
+            origin.uris = names.uris.clone();
+        }
+
         let common_name = match names {
             Some(names) if self.client_cert_auth => Some(names.common_name.into()),
             _ => None,
@@ -178,6 +186,7 @@ impl TlsPolicy {
             is_encrypted: true,
             common_name,
             remote: remote.map(Arc::new),
+            origin: Some(Arc::new(origin)),
             ..ConnectionInfo::default()
         })
     }

@@ -133,8 +133,12 @@ async fn serve_http<M: MemberApi>(
         Source::Http(request.into_body()).drain().await;
         response
     } else {
-        let anonymous =
-            ConnectionInfo { owner: conn.owner, remote: conn.remote, ..ConnectionInfo::default() };
+        let anonymous = ConnectionInfo {
+            owner: conn.owner,
+            remote: conn.remote,
+            origin: conn.origin,
+            ..ConnectionInfo::default()
+        };
         route(&config, server, anonymous, path, request).await
     };
 

@@ -101,6 +101,7 @@ mod tests {
             common_name: String::new(),
             dns: dns.iter().map(|d| (*d).to_owned()).collect(),
             ips,
+            uris: Vec::new(),
         }
     }
 

@@ -46,6 +46,40 @@ pub struct User {
     pub login_revision: Option<u64>,
 }
 
+/// What is known about a client's connection. It never grants any permission.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Origin {
+    /// The client's `IP:PORT`, or `None` for a Unix socket.
+    pub address: Option<String>,
+    /// The common name of the verified client certificate, unless it is empty.
+    pub common_name: Option<String>,
+    /// The URI names of that certificate, such as a SPIFFE ID.
+    pub uris: Vec<String>,
+}
+
+/// The names of the client that has sent a request, for limits and the audit log.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Requester<'a> {
+    /// The authenticated user, if there is one.
+    pub user: Option<&'a str>,
+    pub origin: Option<&'a Arc<Origin>>,
+}
+
+impl<'a> Requester<'a> {
+    /// Returns the names of the client certificate: first its URIs, then its common name.
+    pub fn certificate_names(self) -> impl Iterator<Item = &'a str> {
+        let names = |origin: &'a Arc<Origin>| origin.uris.iter().chain(&origin.common_name);
+        self.origin.into_iter().flat_map(names).map(String::as_str)
+    }
+
+    /// Returns the value for [`Flow::user`](crate::fair::Flow::user): a hash of the user's name,
+    /// or else of the certificate's.
+    pub fn queue_id(self) -> u32 {
+        let name = self.user.or_else(|| self.certificate_names().next());
+        name.map_or(0, |name| crc32c::crc32c(name.as_bytes()))
+    }
+}
+
 /// The authorization that a request requires before it is proposed or served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequiredAccess {
@@ -170,6 +204,13 @@ impl Principal {
         let Principal::Client(client) = self else { return self.clone() };
         let user = client.user.clone().map(|user| User { revision: None, ..user });
         Principal::Client(Arc::new(Client { user, token: client.token.clone() }))
+    }
+
+    /// Returns the name of the user, if the credentials are valid and name one.
+    pub fn user_name(&self) -> Option<&str> {
+        let Principal::Client(client) = self else { return None };
+        let user = client.user.as_ref().ok()?;
+        Some(user.name.as_str()).filter(|name| !name.is_empty())
     }
 
     /// Returns the client's auth token, for forwarding a request to another member.

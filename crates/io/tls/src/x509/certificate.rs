@@ -115,7 +115,10 @@ impl Certificate {
 
     pub fn names(&self) -> CertNames {
         let alt_names = self.extensions.alt_names.iter();
+        let uris = alt_names.clone().flat_map(|names| &names.uris);
+
         CertNames {
+            uris: uris.map(|uri| uri.text.clone()).collect(),
             common_name: self.subject.common_name.clone(),
             dns: alt_names.clone().flat_map(|names| names.dns.clone()).collect(),
             ips: alt_names.flat_map(|names| &names.ips).map(IpAddr::to_canonical).collect(),

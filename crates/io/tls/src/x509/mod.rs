@@ -30,6 +30,8 @@ pub struct CertNames {
     pub dns: Vec<String>,
     /// The IP subject alternative names. IPv4-mapped addresses are converted to IPv4.
     pub ips: Vec<IpAddr>,
+    /// The URI subject alternative names, such as a SPIFFE ID.
+    pub uris: Vec<String>,
 }
 
 /// A summary of a certificate for diagnostics.
