@@ -26,6 +26,7 @@ mod event_loop;
 mod fatal;
 mod integrity;
 mod lifecycle;
+pub mod limits;
 mod member;
 mod membership;
 mod reads;

@@ -301,3 +301,73 @@ impl ::prost::Name for PrefixSize {
         "/oxetcdpb.PrefixSize".into()
     }
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LimitsRequest {}
+impl ::prost::Name for LimitsRequest {
+    const NAME: &'static str = "LimitsRequest";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.LimitsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.LimitsRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LimitsResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    /// A checksum of the limits in force, which ignores the file's layout. It is 0 without a file.
+    #[prost(uint32, tag = "2")]
+    pub fingerprint: u32,
+    /// Why the file could not be reloaded, if the previous limits remain in force.
+    #[prost(string, tag = "3")]
+    pub file_error: ::prost::alloc::string::String,
+    /// For each limit and resource, up to 50 subjects: first those that have exceeded it recently,
+    /// then those that use the most.
+    #[prost(message, repeated, tag = "4")]
+    pub usages: ::prost::alloc::vec::Vec<LimitUsage>,
+}
+impl ::prost::Name for LimitsResponse {
+    const NAME: &'static str = "LimitsResponse";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.LimitsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.LimitsResponse".into()
+    }
+}
+/// One subject's use of one resource.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LimitUsage {
+    /// The name of the limit.
+    #[prost(string, tag = "1")]
+    pub limit: ::prost::alloc::string::String,
+    /// "bytes", "keys", "requests-per-second", "write-bytes-per-second", "watchers" or "leases".
+    #[prost(string, tag = "2")]
+    pub resource: ::prost::alloc::string::String,
+    /// A prefix, user or certificate name, cut to 256 bytes. If the limit has no subject at present,
+    /// this is its pattern, such as "/tenants/*".
+    #[prost(bytes = "bytes", tag = "3")]
+    pub subject: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "4")]
+    pub used: u64,
+    #[prost(uint64, tag = "5")]
+    pub max: u64,
+    #[prost(bool, tag = "6")]
+    pub is_enforced: bool,
+    /// The number of requests over the limit since the last minute without one.
+    #[prost(uint64, tag = "7")]
+    pub recent_excess: u64,
+}
+impl ::prost::Name for LimitUsage {
+    const NAME: &'static str = "LimitUsage";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.LimitUsage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.LimitUsage".into()
+    }
+}

@@ -47,7 +47,7 @@ pub struct User {
 }
 
 /// What is known about a client's connection. It never grants any permission.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin {
     /// The client's `IP:PORT`, or `None` for a Unix socket.
     pub address: Option<String>,

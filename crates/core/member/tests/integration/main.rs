@@ -3,6 +3,7 @@
 mod boot;
 mod cluster;
 mod driver;
+mod limits;
 mod physical_compactions;
 mod repair_plans;
 mod tuning;

@@ -21,11 +21,11 @@ const BACKLOG: usize = 9000;
 const BACKLOG_BYTES: usize = 700;
 const LEASE: i64 = 77;
 
-fn disk() -> SharedDisk {
+pub fn disk() -> SharedDisk {
     SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }).shared()
 }
 
-fn boot(disk: SharedDisk, tuning: Tuning) -> BootConfig {
+pub fn boot(disk: SharedDisk, tuning: Tuning) -> BootConfig {
     let member = Config {
         name: "m1".into(),
         client_urls: vec!["http://127.0.0.1:2379".into()],

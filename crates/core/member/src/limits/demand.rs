@@ -1,0 +1,176 @@
+//! What a request would use, and which requests always pass.
+
+use super::rules::{Resource, Rule, Scope};
+use crate::{Principal, Request};
+use api::pb::etcdserverpb as pb;
+use pb::request_op::Request as Op;
+use std::collections::BTreeMap;
+use store::auth::{AccessType, AuthInfo};
+use store::{Applied, StoredSize, validate};
+
+/// Most bytes that a stored pair has beyond its key and value: lengths, revisions and the lease.
+const PAIR_OVERHEAD_BYTES: u64 = 40;
+/// The key with which kube-apiserver coordinates compaction. It must write it before it compacts.
+const COMPACTION_KEY: &[u8] = b"compact_rev_key";
+/// Maximum length of that key's value, which is a revision in decimal digits.
+const COMPACTION_VALUE_MAX: usize = 20;
+
+/// The most that a request can use.
+#[derive(Debug, Default)]
+pub struct Demand {
+    pub(super) requests: u64,
+    pub(super) write_bytes: u64,
+    pub(super) watchers: u64,
+    pub(super) leases: u64,
+    /// What the request adds to each limited scope, by the rule's position.
+    pub(super) storage: BTreeMap<(usize, Scope), StoredSize>,
+}
+
+impl Demand {
+    /// Returns the demand of creating a watcher. It does not count as a request, because a client
+    /// creates all of its watchers at once when it reconnects.
+    pub fn watcher() -> Demand {
+        Demand { watchers: 1, ..Demand::default() }
+    }
+
+    /// Returns the demand of `request` under `rules`, or `None` if the request always passes.
+    pub fn of(
+        rules: &[Rule],
+        principal: &Principal,
+        request: &Request,
+        applied: &Applied,
+        max_txn_ops: usize,
+    ) -> Option<Demand> {
+        let estimator = || {
+            let auth_info = principal.auth_info(applied.auth()).unwrap_or_default();
+            Estimator { rules, applied, auth_info }
+        };
+
+        let mut demand = Demand { requests: 1, ..Demand::default() };
+        match request {
+            Request::Put(put) => estimator().add_put(put, &mut demand),
+            // Validation refuses this transaction later.
+            Request::Txn(txn) if validate::is_oversized(txn, max_txn_ops) => {}
+            Request::Txn(txn) if is_deletion(txn) || is_compaction_claim(txn) => return None,
+            Request::Txn(txn) => estimator().add_txn(txn, &mut demand),
+            Request::Range(range) if reads_only(range, COMPACTION_KEY) => return None,
+            Request::Range(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_) => {}
+            Request::LeaseGrant(_) => demand.leases = 1,
+            _ => return None,
+        }
+        Some(demand)
+    }
+
+    /// Returns the demand for a resource that is limited per client.
+    pub(super) fn per_client(&self, resource: Resource) -> u64 {
+        match resource {
+            Resource::Requests => self.requests,
+            Resource::WriteBytes => self.write_bytes,
+            Resource::Watchers => self.watchers,
+            Resource::Leases => self.leases,
+            Resource::Bytes | Resource::Keys => 0,
+        }
+    }
+
+    /// Merges the writes of `other` into this demand, amount by amount.
+    fn merge_writes(&mut self, other: Demand, combine: fn(u64, u64) -> u64) {
+        self.write_bytes = combine(self.write_bytes, other.write_bytes);
+
+        for (scope, added) in other.storage {
+            let size = self.storage.entry(scope).or_default();
+            size.keys = combine(size.keys, added.keys);
+            size.bytes = combine(size.bytes, added.bytes);
+        }
+    }
+}
+
+/// Adds up what the puts of one request would store.
+struct Estimator<'a> {
+    rules: &'a [Rule],
+    applied: &'a Applied,
+    auth_info: AuthInfo,
+}
+
+impl Estimator<'_> {
+    fn add_put(&self, put: &pb::PutRequest, demand: &mut Demand) {
+        let sent_bytes = (put.key.len() + put.value.len()) as u64;
+
+        // A put that will be denied must neither reserve another tenant's space nor reveal its use.
+        if self.applied.auth().check(&self.auth_info, &put.key, &[], AccessType::Write).is_err() {
+            demand.write_bytes += sent_bytes;
+            return;
+        }
+
+        let current_size = std::cell::LazyCell::new(|| self.applied.pair_size(&put.key));
+        let bytes = if put.ignore_value { current_size.unwrap_or(sent_bytes) } else { sent_bytes };
+        demand.write_bytes += bytes;
+
+        for (position, rule) in self.rules.iter().enumerate() {
+            let Some(scope) = rule.scope_of(&put.key) else { continue };
+            let limits_keys = rule.maximums.iter().any(|(resource, _)| *resource == Resource::Keys);
+
+            let size = demand.storage.entry((position, scope)).or_default();
+            size.bytes += bytes + PAIR_OVERHEAD_BYTES;
+            size.keys += u64::from(limits_keys && current_size.is_none());
+        }
+    }
+
+    /// Adds the larger branch, because it is not known yet which one will run.
+    fn add_txn(&self, txn: &pb::TxnRequest, demand: &mut Demand) {
+        let mut larger = self.branch_demand(&txn.success);
+        larger.merge_writes(self.branch_demand(&txn.failure), u64::max);
+
+        demand.merge_writes(larger, u64::saturating_add);
+    }
+
+    fn branch_demand(&self, ops: &[pb::RequestOp]) -> Demand {
+        let mut demand = Demand::default();
+        for op in ops {
+            match &op.request {
+                Some(Op::RequestPut(put)) => self.add_put(put, &mut demand),
+                Some(Op::RequestTxn(txn)) => self.add_txn(txn, &mut demand),
+                _ => {}
+            }
+        }
+        demand
+    }
+}
+
+fn operations(txn: &pb::TxnRequest) -> impl Iterator<Item = &Op> {
+    txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref())
+}
+
+fn reads_only(range: &pb::RangeRequest, key: &[u8]) -> bool {
+    range.key == key && range.range_end.is_empty()
+}
+
+/// Returns whether `txn` only deletes keys and reads those same keys, as Kubernetes's deletes do.
+fn is_deletion(txn: &pb::TxnRequest) -> bool {
+    let deletes = || {
+        operations(txn).filter_map(|op| match op {
+            Op::RequestDeleteRange(delete) => Some(delete),
+            _ => None,
+        })
+    };
+    let is_part_of_deletion = |op: &Op| match op {
+        Op::RequestDeleteRange(_) => true,
+        Op::RequestRange(range) => deletes().any(|delete| reads_only(range, &delete.key)),
+        Op::RequestTxn(nested) => is_deletion(nested),
+        Op::RequestPut(_) => false,
+    };
+
+    operations(txn).next().is_some() && operations(txn).all(is_part_of_deletion)
+}
+
+/// Returns whether `txn` is the one that kube-apiserver sends before each compaction.
+fn is_compaction_claim(txn: &pb::TxnRequest) -> bool {
+    let is_part_of_claim = |op: &Op| match op {
+        Op::RequestPut(put) => {
+            put.key == COMPACTION_KEY && (1..=COMPACTION_VALUE_MAX).contains(&put.value.len())
+        }
+        Op::RequestRange(range) => reads_only(range, COMPACTION_KEY),
+        _ => false,
+    };
+
+    txn.success.len() == 1 && txn.failure.len() == 1 && operations(txn).all(is_part_of_claim)
+}

@@ -1,0 +1,247 @@
+//! Limits per prefix and per client (`--limits-file`). The models are ZooKeeper's subtree quotas
+//! and Consul's rate limits.
+//!
+//! ```text
+//! request ─► Demand::of ─► Limiter::admit ─► Permit ─► ... response ─► Limiter::release
+//!                                  └─► Refusal
+//! ```
+//!
+//! The member that receives a request checks it before proposing it. Applying an entry never
+//! depends on a limit, so members with different limits, or with none, reach the same state.
+//!
+//! The size of a prefix comes from the key index, and so includes the writes of all members. A
+//! [`Permit`] adds what this member has admitted and not applied yet. Rates, watchers and leases
+//! are counted by each member for its own clients.
+
+mod clients;
+mod demand;
+mod excess;
+mod report;
+mod rules;
+
+pub use demand::Demand;
+pub use excess::{Refusal, is_refusal};
+pub use report::Survey;
+pub use rules::{ANONYMOUS, NameKind, Resource, Rule, Selector, WILDCARD};
+
+use crate::Response;
+use crate::access::Requester;
+use api::{LeaseId, LogIndex};
+use clients::{Account, Clients, Holder};
+use excess::{Excesses, Violation};
+use rules::Scope;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use store::{Applied, StoredSize};
+
+/// Decides which requests are within the limits.
+#[derive(Debug, Default)]
+pub struct Limiter {
+    rules: Arc<[Rule]>,
+    /// The scopes that have writes in flight, by the rule's position.
+    reservations: BTreeMap<(usize, Scope), Reservation>,
+    clients: Clients,
+    /// The existing leases that were granted through this member since it started.
+    leases: BTreeMap<LeaseId, Arc<Holder>>,
+    excesses: Excesses,
+}
+
+/// The writes to one scope that have no response yet.
+#[derive(Debug, Default)]
+struct Reservation {
+    in_flight: StoredSize,
+    /// What the scope stored at an applied index. The writes of one batch share this lookup.
+    stored: Option<(LogIndex, StoredSize)>,
+}
+
+/// What an admitted request holds until it is passed to [`Limiter::release`].
+#[derive(Debug)]
+#[must_use]
+pub struct Permit {
+    storage: BTreeMap<(usize, Scope), StoredSize>,
+    /// The watcher or lease that the request creates.
+    holding: Option<(Arc<Holder>, Resource)>,
+    granted: Option<LeaseId>,
+}
+
+impl Permit {
+    /// Returns whether the permit holds nothing, so that it need not be released.
+    pub fn is_empty(&self) -> bool {
+        self.storage.is_empty() && self.holding.is_none()
+    }
+
+    /// Records the request's response. A lease that it has granted outlasts the permit.
+    pub fn on_response(&mut self, response: &Response) {
+        if let Response::LeaseGrant(grant) = response {
+            self.granted = Some(LeaseId(grant.id));
+        }
+    }
+}
+
+impl Limiter {
+    /// Returns the rules in force.
+    pub fn rules(&self) -> &Arc<[Rule]> {
+        &self.rules
+    }
+
+    /// Replaces the rules. Existing watchers, leases and permits remain valid.
+    pub fn set_rules(&mut self, rules: Arc<[Rule]>) {
+        self.clients.set_rules(&rules);
+        self.excesses.on_reload(&self.rules, &rules);
+        self.rules = rules;
+    }
+
+    /// Admits a request whose `demand` was computed for the current rules. `applied` must include
+    /// the writes of all permits that have been released.
+    ///
+    /// # Errors
+    /// The request is over an enforced limit. It then counts toward no limit.
+    pub fn admit(
+        &mut self,
+        now_ms: u64,
+        requester: Requester<'_>,
+        demand: Demand,
+        applied: &Applied,
+    ) -> Result<Permit, Refusal> {
+        self.check_client(now_ms, requester, &demand)?;
+        self.check_storage(now_ms, &demand, applied)?;
+
+        self.clients.charge_rates(now_ms, &self.rules, requester, &demand);
+        for (scope, added) in &demand.storage {
+            let reservation = match self.reservations.get_mut(scope) {
+                Some(reservation) => reservation,
+                None => self.reservations.entry(scope.clone()).or_default(),
+            };
+            reservation.in_flight.keys += added.keys;
+            reservation.in_flight.bytes += added.bytes;
+        }
+
+        let mut holding = None;
+        for resource in [Resource::Watchers, Resource::Leases] {
+            if demand.per_client(resource) > 0 {
+                holding = Some((self.clients.acquire(&self.rules, requester, resource), resource));
+            }
+        }
+        Ok(Permit { storage: demand.storage, holding, granted: None })
+    }
+
+    fn check_client(
+        &mut self,
+        now_ms: u64,
+        requester: Requester<'_>,
+        demand: &Demand,
+    ) -> Result<(), Refusal> {
+        let unused = Account::default();
+
+        for (position, rule) in self.rules.iter().enumerate() {
+            let Some(name) = rule.client_of(requester) else { continue };
+            let account = self.clients.accounts(position).get(name).unwrap_or(&unused);
+
+            for &(resource, max) in &rule.maximums {
+                if demand.per_client(resource) > 0 && !account.allows(now_ms, resource, max) {
+                    let violation = Violation { rule, resource, max, subject: name.as_bytes() };
+                    self.excesses.record(now_ms, &violation)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_storage(
+        &mut self,
+        now_ms: u64,
+        demand: &Demand,
+        applied: &Applied,
+    ) -> Result<(), Refusal> {
+        for (key, added) in &demand.storage {
+            let (position, scope) = key;
+            let rule = &self.rules[*position];
+            let used = match self.reservations.get_mut(key) {
+                Some(reservation) => reservation.used(scope, applied),
+                None => stored_in(scope, applied),
+            };
+
+            for &(resource, max) in &rule.maximums {
+                let added = amount(*added, resource);
+                if added > 0 && amount(used, resource) + added > max {
+                    let violation = Violation { rule, resource, max, subject: &scope.name };
+                    self.excesses.record(now_ms, &violation)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends a request, or the watcher that it has created. `applied` must be the latest state.
+    pub fn release(&mut self, permit: Permit, applied: &Applied) {
+        for (scope, added) in permit.storage {
+            let reservation = self.reservations.get_mut(&scope).expect("a permit is reserved");
+            reservation.in_flight.keys -= added.keys;
+            reservation.in_flight.bytes -= added.bytes;
+
+            if reservation.in_flight.bytes == 0 {
+                self.reservations.remove(&scope);
+            }
+        }
+
+        let Some((holder, resource)) = permit.holding else { return };
+        match permit.granted {
+            // The end of a lease can be reported before its grant is released.
+            Some(id) if applied.lease(id).is_some() => {
+                self.on_lease_ended(id);
+                self.leases.insert(id, holder);
+            }
+            _ => self.clients.release(&self.rules, holder, resource),
+        }
+    }
+
+    /// Handles [`Output::LeaseEnded`](crate::Output::LeaseEnded).
+    pub fn on_lease_ended(&mut self, id: LeaseId) {
+        if let Some(holder) = self.leases.remove(&id) {
+            self.clients.release(&self.rules, holder, Resource::Leases);
+        }
+    }
+
+    /// Handles [`Output::Replaced`](crate::Output::Replaced), which skips the ends of leases.
+    pub fn on_state_replaced(&mut self, applied: &Applied) {
+        for (_, holder) in self.leases.extract_if(.., |id, _| applied.lease(*id).is_none()) {
+            self.clients.release(&self.rules, holder, Resource::Leases);
+        }
+    }
+
+    /// Forgets idle subjects. Call it about once per second.
+    pub fn tick(&mut self, now_ms: u64) {
+        self.clients.remove_idle(now_ms);
+        self.excesses.expire(now_ms);
+    }
+
+    /// Returns the number of requests that have been over `rule`'s maximum for `resource`.
+    pub fn excess_total(&self, rule: &Rule, resource: Resource) -> u64 {
+        self.excesses.total(rule, resource)
+    }
+}
+
+impl Reservation {
+    /// Returns what the scope will store once the writes in flight are applied.
+    fn used(&mut self, scope: &Scope, applied: &Applied) -> StoredSize {
+        let stored = match self.stored {
+            Some((index, stored)) if index == applied.index() => stored,
+            _ => stored_in(scope, applied),
+        };
+        self.stored = Some((applied.index(), stored));
+
+        StoredSize {
+            keys: stored.keys + self.in_flight.keys,
+            bytes: stored.bytes + self.in_flight.bytes,
+        }
+    }
+}
+
+fn stored_in(scope: &Scope, applied: &Applied) -> StoredSize {
+    if scope.is_prefix { applied.stored_under(&scope.name) } else { applied.stored_at(&scope.name) }
+}
+
+/// Returns the part of `size` that a storage resource counts.
+fn amount(size: StoredSize, resource: Resource) -> u64 {
+    if resource == Resource::Keys { size.keys } else { size.bytes }
+}

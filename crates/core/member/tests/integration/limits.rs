@@ -1,0 +1,247 @@
+//! Tests the limiter against a real store, on a simulated clock.
+
+use crate::driver::Driver;
+use crate::tuning::{boot, disk};
+use api::pb::etcdserverpb as pb;
+use api::recipes::op;
+use member::access::Requester;
+use member::limits::{Demand, Limiter, NameKind, Permit, Refusal, Resource, Rule, Selector};
+use member::{Principal, Request, Tuning};
+use pb::request_op::Request as Op;
+
+struct Fixture {
+    driver: Driver,
+    limiter: Limiter,
+    user: &'static str,
+}
+
+fn rule(resource: Resource, max: u64) -> Rule {
+    let selector = match resource.is_storage() {
+        true => Selector::EachChildOf("/t/".into()),
+        false => Selector::Client(NameKind::User, "*".into()),
+    };
+    let maximums = vec![(resource, max)];
+    Rule { name: "test".into(), is_enforced: true, selector, except: vec!["free".into()], maximums }
+}
+
+fn put(key: &str, bytes: usize) -> pb::PutRequest {
+    pb::PutRequest {
+        key: key.to_owned().into(),
+        value: vec![b'1'; bytes].into(),
+        ..Default::default()
+    }
+}
+
+fn get(key: &'static str) -> Op {
+    Op::RequestRange(pb::RangeRequest { key: key.into(), ..Default::default() })
+}
+
+fn delete(key: &str) -> pb::DeleteRangeRequest {
+    pb::DeleteRangeRequest { key: key.to_owned().into(), ..Default::default() }
+}
+
+fn txn(success: Vec<Op>, failure: Vec<Op>) -> pb::TxnRequest {
+    pb::TxnRequest {
+        compare: Vec::new(),
+        success: success.into_iter().map(op).collect(),
+        failure: failure.into_iter().map(op).collect(),
+    }
+}
+
+impl Fixture {
+    fn new(rules: &[Rule]) -> Fixture {
+        let mut driver = Driver::boot(boot(disk(), Tuning::default())).unwrap();
+        driver.advance(1000);
+
+        let mut limiter = Limiter::default();
+        limiter.set_rules(rules.into());
+        Fixture { driver, limiter, user: "alice" }
+    }
+
+    fn demand(&self, request: &Request) -> Option<Demand> {
+        let applied = self.driver.member.applied();
+        Demand::of(self.limiter.rules(), &Principal::Anonymous, request, applied, 128)
+    }
+
+    fn admit(&mut self, demand: Demand) -> Result<Permit, Refusal> {
+        let requester = Requester { user: Some(self.user), origin: None };
+        self.limiter.admit(self.driver.now_ms, requester, demand, self.driver.member.applied())
+    }
+
+    fn begin_put(&mut self, key: &str, bytes: usize) -> Result<Permit, Refusal> {
+        self.admit(self.demand(&Request::Put(put(key, bytes))).unwrap())
+    }
+
+    fn release(&mut self, permit: Permit) {
+        self.limiter.release(permit, self.driver.member.applied());
+    }
+
+    /// Executes `request` if the limits admit it, and returns whether they did.
+    fn call(&mut self, request: Request) -> bool {
+        let admitted = self.demand(&request).map(|demand| self.admit(demand));
+        let Ok(permit) = admitted.transpose() else { return false };
+
+        self.driver.submit("client", request);
+        self.driver.take_response("client").unwrap().unwrap();
+        if let Some(permit) = permit {
+            self.release(permit);
+        }
+        true
+    }
+
+    fn put(&mut self, key: &str, bytes: usize) -> bool {
+        self.call(Request::Put(put(key, bytes)))
+    }
+
+    fn compact(&mut self, behind: i64) {
+        let revision = self.driver.member.applied().revision().0 - behind;
+        self.call(Request::Compact(pb::CompactionRequest { revision, physical: false }));
+
+        for _ in 0..10 {
+            self.driver.advance(100);
+            self.driver.finish_jobs();
+        }
+    }
+}
+
+#[test]
+fn history_counts_until_it_is_compacted() {
+    let mut fixture = Fixture::new(&[rule(Resource::Bytes, 3500)]);
+    let accepted = (0..10).filter(|_| fixture.put("/t/a/k", 1000)).count();
+    assert_eq!(accepted, 3);
+    assert!(fixture.put("/t/b/k", 1000) && fixture.put("/t/free/k", 9000));
+
+    // A put that keeps the value stores it again.
+    assert!(!fixture.call(Request::Put(pb::PutRequest { ignore_value: true, ..put("/t/a/k", 0) })));
+
+    assert!(fixture.call(Request::DeleteRange(delete("/t/a/k"))));
+    assert!(!fixture.put("/t/a/k", 1000));
+    fixture.compact(0);
+    assert!(fixture.put("/t/a/k", 3000));
+}
+
+#[test]
+fn sums_in_the_index_match_a_scan() {
+    let mut fixture = Fixture::new(&[]);
+
+    for round in 0..4 {
+        for n in 0..3000 {
+            // Every third write goes to a hot key, whose history then has several chunks.
+            let id = if n % 3 == 0 { 7 } else { (n * 7919 + round * 131) % 9000 };
+            let key = format!("/t/{}/{id}", id % 5);
+            match n % 11 {
+                0 => fixture.call(Request::DeleteRange(delete(&key))),
+                _ => fixture.put(&key, n % 50),
+            };
+        }
+        fixture.compact(700);
+
+        let applied = fixture.driver.member.applied();
+        for prefix in ["", "/t/2/", "/t/2/7", "/t/4/8", "/a", "/z"] {
+            let scanned = applied.prefix_sizes(prefix.as_bytes(), &|_| ()).total.unwrap();
+            let summed = applied.stored_under(prefix.as_bytes());
+            assert_eq!(summed.keys, scanned.keys, "{prefix}");
+            assert_eq!(summed.bytes, scanned.bytes + scanned.history_bytes, "{prefix}");
+        }
+    }
+}
+
+#[test]
+fn writes_in_flight_count_even_across_a_reload() {
+    let mut fixture = Fixture::new(&[rule(Resource::Keys, 1)]);
+    let in_flight = fixture.begin_put("/t/a/1", 1).unwrap();
+    assert!(!fixture.put("/t/a/2", 1));
+
+    fixture.limiter.set_rules([rule(Resource::Keys, 1)].into());
+    assert!(!fixture.put("/t/a/2", 1));
+
+    fixture.release(in_flight);
+    assert!(fixture.put("/t/a/2", 1));
+    assert!(fixture.put("/t/a/2", 1), "an update adds no key");
+}
+
+#[test]
+fn transaction_counts_its_larger_branch_with_nested_ones() {
+    let mut fixture = Fixture::new(&[rule(Resource::Keys, 1)]);
+    let create = |key| Op::RequestPut(put(key, 1));
+
+    let nested = Op::RequestTxn(txn(vec![], vec![create("/t/a/2")]));
+    assert!(!fixture.call(Request::Txn(txn(vec![], vec![create("/t/a/1"), nested]))));
+    assert!(fixture.call(Request::Txn(txn(vec![create("/t/a/1")], vec![create("/t/a/2")]))));
+}
+
+#[test]
+fn only_transactions_that_delete_or_claim_a_compaction_always_pass() {
+    let mut fixture = Fixture::new(&[rule(Resource::Requests, 0)]);
+    let deletion = || Op::RequestDeleteRange(delete("k"));
+    let claim = |bytes| Op::RequestPut(put("compact_rev_key", bytes));
+
+    for (success, failure, passes) in [
+        (deletion(), get("k"), true),
+        (claim(7), get("compact_rev_key"), true),
+        (deletion(), get("other"), false),
+        (deletion(), Op::RequestPut(put("k", 1)), false),
+        (claim(1000), get("compact_rev_key"), false),
+    ] {
+        let request = Request::Txn(txn(vec![success], vec![failure]));
+        assert_eq!(fixture.call(request.clone()), passes, "{request:?}");
+    }
+}
+
+#[test]
+fn observed_rate_counts_what_an_enforced_one_refuses() {
+    for (is_enforced, expected_admitted) in [(true, 1100), (false, 10_000)] {
+        let rules = [Rule { is_enforced, ..rule(Resource::Requests, 100) }];
+        let mut fixture = Fixture::new(&rules);
+
+        let mut admitted = 0;
+        for _ in 0..10_000 {
+            admitted += u64::from(fixture.begin_put("k", 1).is_ok());
+            fixture.driver.now_ms += 1;
+            fixture.limiter.tick(fixture.driver.now_ms);
+        }
+
+        // The allowance is ten seconds at the rate, and a burst of one more.
+        assert_eq!(admitted, expected_admitted);
+        assert_eq!(fixture.limiter.excess_total(&rules[0], Resource::Requests), 8900);
+    }
+}
+
+#[test]
+fn write_larger_than_the_bandwidth_passes_and_delays_the_next() {
+    let mut fixture = Fixture::new(&[rule(Resource::WriteBytes, 1000)]);
+    assert!(fixture.put("k", 5000));
+
+    fixture.driver.advance(3900);
+    assert!(!fixture.put("k", 1));
+    assert!(fixture.call(Request::Txn(txn(vec![get("k")], vec![]))));
+
+    fixture.user = "bob";
+    assert!(fixture.put("k", 1));
+
+    fixture.user = "alice";
+    fixture.driver.advance(200);
+    assert!(fixture.put("k", 1));
+}
+
+#[test]
+fn repeated_refusals_are_delayed_by_at_most_half_a_second() {
+    let mut fixture = Fixture::new(&[rule(Resource::Keys, 0)]);
+    let mut delay_ms = |key| fixture.begin_put(key, 1).unwrap_err().delay_ms;
+
+    let delays: Vec<u64> = (0..200).map(|_| delay_ms("/t/a/k")).collect();
+    assert_eq!([delays[0], delays[1], delays[199]], [0, 5, 500]);
+    assert_eq!(delay_ms("/t/b/k"), 0);
+}
+
+#[test]
+fn new_rule_counts_the_watchers_that_already_exist() {
+    let mut fixture = Fixture::new(&[]);
+    let existing = fixture.admit(Demand::watcher()).unwrap();
+
+    fixture.limiter.set_rules([rule(Resource::Watchers, 1)].into());
+    assert!(fixture.admit(Demand::watcher()).is_err());
+
+    fixture.release(existing);
+    assert!(fixture.admit(Demand::watcher()).is_ok());
+}
