@@ -271,6 +271,7 @@ impl Streams {
             stream: client.stream,
             principal: client.principal.clone(),
             request: pb::WatchRequest { request_union: Some(union) },
+            admitted: Ok(()),
             permit: (),
         };
         client.requests.push_back(Input::Request(Box::new(request)));

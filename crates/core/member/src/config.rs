@@ -138,6 +138,10 @@ pub struct Tuning {
     /// Whether the member serves all requests as a learner, and is never promoted automatically
     /// (`--replica`).
     pub is_replica: bool,
+    /// Whether the member produces [`Output::LeaseEnded`](crate::Output::LeaseEnded).
+    pub reports_ended_leases: bool,
+    /// Whether the member produces [`Output::Audit`](crate::Output::Audit).
+    pub is_audited: bool,
 }
 
 impl Default for Tuning {
@@ -170,6 +174,8 @@ impl Default for Tuning {
             autopilot: None,
             leader_priority: 0,
             is_replica: false,
+            reports_ended_leases: false,
+            is_audited: false,
         }
     }
 }

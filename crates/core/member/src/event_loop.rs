@@ -130,6 +130,10 @@ pub enum Output<T> {
     /// This member was removed from the cluster. Stop it after one or two heartbeats, so that its
     /// peers learn of the removal.
     Removed,
+    /// A lease was revoked or has expired. The state without it is already published.
+    LeaseEnded(api::LeaseId),
+    /// Write these records to the audit log.
+    Audit(Vec<crate::audit::Record>),
     /// A message to log for the operator.
     Note(String),
     /// A log line from raft.
@@ -151,7 +155,7 @@ impl<T: Responder> Member<T> {
                 let bytes = self.backpressure.cost_of(&call);
                 let flow = call.responder.flow();
                 if let Some(call) = self.backpressure.admit(self.now_ms, flow, bytes, call) {
-                    self.admit_call(call);
+                    self.start_call(call);
                 }
             }
             Input::Raft(peer) if self.backpressure.accepts(&peer.message) => self.receive(*peer),
@@ -201,7 +205,7 @@ impl<T: Responder> Member<T> {
         self.advance_phase();
 
         while let Some(call) = self.backpressure.pop_ready(self.now_ms) {
-            self.admit_call(call);
+            self.start_call(call);
         }
 
         if self.phase != Phase::Stopping {
@@ -212,6 +216,18 @@ impl<T: Responder> Member<T> {
 
         self.update_backpressure();
         Ok(self.take_effects())
+    }
+
+    /// Admits a call, and tells its responder the request ID if it is proposed and audited.
+    fn start_call(&mut self, call: Call<T>) {
+        let id = self.ids.peek();
+        self.admit_call(call);
+
+        if self.audit.is_some()
+            && let Some(responder) = self.proposals.client_mut(id)
+        {
+            responder.on_proposed(id);
+        }
     }
 
     /// Recomputes how many writes may proceed before the next step.
@@ -280,6 +296,8 @@ impl<T: Responder> Member<T> {
     /// Returns the effects that have accumulated outside a step, such as those of startup.
     pub fn take_effects(&mut self) -> Effects<T> {
         self.log_elections();
+        self.emit_audit_records();
+
         let outputs = std::mem::take(&mut self.out.outputs);
         Effects { messages: self.take_messages(), wal_tasks: self.take_wal_tasks(), outputs }
     }

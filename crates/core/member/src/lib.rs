@@ -19,6 +19,7 @@
 //! subject, and the methods of `Member` that connect them to the others. `context.rs` defines what
 //! a component may read of the member.
 
+pub mod audit;
 mod config;
 mod consensus;
 mod context;

@@ -98,6 +98,8 @@ pub struct Member<T> {
     // Metrics, log events and the effects for the runtime to carry out.
     pub(crate) counters: Counters,
     pub(crate) events: events::EventLog,
+    /// `None` unless the member has an audit log.
+    pub(crate) audit: Option<crate::audit::Witness>,
     pub(crate) out: Effects<T>,
 }
 
@@ -181,6 +183,10 @@ impl<T> Member<T> {
         self.priority.tick(context!(self));
         self.tick_leases();
         self.tick_versions();
+
+        if let Some(audit) = &mut self.audit {
+            audit.tick(context!(self));
+        }
 
         if self.raft_snapshots.tick_purge(self.now_ms) {
             let keep_from = self.first_retained_index();

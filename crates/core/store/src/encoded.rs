@@ -53,6 +53,8 @@ pub struct RangeCursor {
     bytes: usize,
     window_bytes: usize,
     pin: StatePin,
+    /// Identifies the user in whose queue the remaining reads wait. The store does not use it.
+    pub user: u32,
 }
 
 /// The size of a range response, as computed from the key index.
@@ -190,6 +192,7 @@ impl Applied {
         let (head, tail) = envelope(&without_pairs);
 
         let mut cursor = RangeCursor {
+            user: 0,
             request,
             pairs,
             bytes: bytes + tail.len(),

@@ -8,7 +8,7 @@
 //!   its lease expires.
 //!
 //! Errors reach the client with code Unknown, as in Go etcd, where these services use an in-process
-//! client.
+//! client. The error of a limit keeps its code.
 
 use crate::member_api::{Caller, MemberApi, WatchOutput, WatchStream};
 use crate::response_body::{Body, StreamEncoder, StreamOptions};
@@ -43,7 +43,7 @@ const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER_FIELD: &str = "\"leader\" field must be provided";
 
 fn unknown(error: Error) -> Status {
-    if error == Error::NOT_PROPOSED {
+    if error == Error::NOT_PROPOSED || member::limits::is_refusal(&error) {
         crate::services::status(&error)
     } else {
         Status::unknown(error.message())
@@ -417,8 +417,13 @@ impl<M: MemberApi> Services<M> {
         tokio::spawn(async move {
             let observe = async {
                 // If the first read is refused, Go etcd ends the stream with OK.
-                let Ok(first) = services.read_with_retry(&caller, &oldest(&prefix)).await else {
-                    return;
+                let first = match services.read_with_retry(&caller, &oldest(&prefix)).await {
+                    Ok(first) => first,
+                    Err(error) if member::limits::is_refusal(&error) => {
+                        let _ = out.send(Err(unknown(error))).await;
+                        return;
+                    }
+                    Err(_) => return,
                 };
 
                 let principal =

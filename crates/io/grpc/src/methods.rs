@@ -259,6 +259,8 @@ impl<M: MemberApi> Service<M> {
             .allow_on_learner(),
         Method::new("Size", Access::Admin, unary_service!(oxetcdpb::SizeRequest, size))
             .allow_on_learner(),
+        Method::new("Limits", Access::Admin, unary_service!(oxetcdpb::LimitsRequest, limits))
+            .allow_on_learner(),
     ];
 
     const RECOVERY: &'static [Method<M>] = &[

@@ -5,8 +5,8 @@ use crate::services::{Services, status};
 use api::pb::oxetcdpb as pb;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use member::Request;
 use member::activity::{Activity, prefix_of};
-use member::{Principal, Request};
 use parking_lot::Mutex;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
@@ -21,13 +21,15 @@ pub trait UsageApi: Sync {
     fn recorder(&self) -> &Arc<UsageRecorder>;
     /// Returns the user of a valid auth token.
     fn user(&self, token: &str) -> Option<String>;
-    /// Checks that `principal` has the root role, and returns the header for the response.
+    /// Checks that `caller` has the root role, and returns the header for the response.
     fn check_admin(
         &self,
-        principal: Principal,
+        caller: Caller,
     ) -> BoxFuture<'_, Result<api::pb::etcdserverpb::ResponseHeader, api::Error>>;
     /// Returns the watch streams that are furthest behind.
     fn lagging_watchers(&self) -> BoxFuture<'_, Result<Vec<pb::LaggingWatcher>, api::Error>>;
+    /// Returns the limits and their use, without a header.
+    fn limits(&self) -> BoxFuture<'_, Result<pb::LimitsResponse, api::Error>>;
     /// Returns the stored bytes under `prefix`.
     fn prefix_sizes(&self, prefix: Bytes) -> BoxFuture<'_, Result<pb::SizeResponse, api::Error>>;
 }
@@ -162,8 +164,7 @@ impl<M: MemberApi> Services<M> {
         let usage =
             self.member.usage().ok_or(Status::unimplemented("unknown service oxetcdpb.Usage"))?;
 
-        let principal = self.member.authenticate(caller.clone()).await;
-        let header = usage.check_admin(principal).await.map_err(|e| status(&e))?;
+        let header = usage.check_admin(caller.clone()).await.map_err(|e| status(&e))?;
         Ok((usage, header))
     }
 
@@ -179,6 +180,16 @@ impl<M: MemberApi> Services<M> {
             lagging_watchers: usage.lagging_watchers().await.map_err(|e| status(&e))?,
             ..usage.recorder().report()
         })
+    }
+
+    pub(crate) async fn limits(
+        &self,
+        caller: &Caller,
+        _: pb::LimitsRequest,
+    ) -> Result<pb::LimitsResponse, Status> {
+        let (usage, header) = self.usage_for(caller).await?;
+        let response = usage.limits().await.map_err(|e| status(&e))?;
+        Ok(pb::LimitsResponse { header: Some(header), ..response })
     }
 
     pub(crate) async fn size(

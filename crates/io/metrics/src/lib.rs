@@ -17,6 +17,7 @@ mod protobuf;
 mod shards;
 mod stats;
 mod table;
+mod tenancy;
 
 pub use calls::{
     CallRecorder, MethodLabels, RequestMeter, count_client_version, measure_latencies, methods,
@@ -28,6 +29,7 @@ pub use peers::PeerMetrics;
 pub use process::parses_proc_file;
 pub use stats::{BackupStats, KeyFileStats, MemberStats, Progress, RaftStats};
 pub use table::*;
+pub use tenancy::{AuditStats, LimitStats, LimitsStats};
 
 use bytes::Bytes;
 use flate2::Compression;
@@ -119,7 +121,12 @@ pub fn scrape_backup(stats: &BackupStats, headers: &HeaderMap) -> Result<Respons
 /// Returns the names of a member's metric families, including those that have no series until
 /// there is a peer, an alarm or a failure.
 pub fn family_names() -> Vec<String> {
-    let member = MemberStats { backup: Some(BackupStats::default()), ..MemberStats::default() };
+    let member = MemberStats {
+        backup: Some(BackupStats::default()),
+        limits: Some(LimitsStats::default()),
+        audit: Some(AuditStats::default()),
+        ..MemberStats::default()
+    };
     collect(Some(&member)).iter().map(|family| family.name().to_owned()).collect()
 }
 

@@ -3,6 +3,7 @@
 use crate::Families;
 use crate::instrument::{counter_metric, gauge_metric};
 use crate::peers::{self, PeerMetrics};
+use crate::tenancy::{self, AuditStats, LimitsStats};
 use prometheus::proto::MetricType;
 
 /// The state of a member at the time of a metrics scrape.
@@ -33,6 +34,10 @@ pub struct MemberStats {
     pub files: Vec<KeyFileStats>,
     /// `None` without `--backup-url`.
     pub backup: Option<BackupStats>,
+    /// `None` without `--limits-file`.
+    pub limits: Option<LimitsStats>,
+    /// `None` without `--audit-log-path`.
+    pub audit: Option<AuditStats>,
 }
 
 /// The state of continuous backup, as far as one member knows.
@@ -119,6 +124,12 @@ pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
     identity(families, stats);
     if let Some(backup_stats) = &stats.backup {
         backup(families, backup_stats);
+    }
+    if let Some(limits) = &stats.limits {
+        tenancy::limits(families, limits);
+    }
+    if let Some(audit) = &stats.audit {
+        tenancy::audit(families, audit);
     }
 
     let raft = &stats.raft;

@@ -86,6 +86,11 @@ impl MemoryPlan {
         (self.limit / 32).min(96 * MIB)
     }
 
+    /// Returns the size of the audit lines that may wait for the writer.
+    pub fn audit_queue(self) -> usize {
+        (self.limit / 64).min(32 * MIB)
+    }
+
     /// Returns the upper bound for `--backup-buffer-bytes`.
     pub fn backup_buffer(self) -> usize {
         self.limit / 16

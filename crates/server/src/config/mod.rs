@@ -9,6 +9,7 @@
 //! No setting is dropped silently. `removed` maps the flags of older releases to their
 //! replacements, and `keys` interprets file keys that Go etcd would ignore.
 
+mod audit;
 #[cfg(feature = "backup")]
 mod backup;
 mod cli;
@@ -18,6 +19,7 @@ pub mod gates;
 mod help;
 mod initial_cluster;
 mod keys;
+pub mod limits;
 mod memory;
 mod removed;
 pub mod table;

@@ -79,6 +79,7 @@ pub fn validate(config: &Config, logs: &mut Vec<LogRecord>) -> Result<(), String
     }
 
     check_automatic_membership(config)?;
+    super::audit::check(config)?;
     check_cargo_features(config)?;
     check_restore_point(config)?;
     #[cfg(feature = "backup")]

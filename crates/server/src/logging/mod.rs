@@ -8,12 +8,12 @@ mod layer;
 mod rotate;
 
 pub use layer::ZapLayer;
+pub(crate) use rotate::RotatingFile;
 pub use rotate::Rotation;
 
 use gocompat::quote;
 use journal::Journal;
 use parking_lot::{Mutex, MutexGuard};
-use rotate::RotatingFile;
 use serde_json::{Map, Value};
 use std::collections::HashMap;
 use std::fs::OpenOptions;

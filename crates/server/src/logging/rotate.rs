@@ -144,7 +144,26 @@ impl RotatingFile {
         let _ = self.cleanup.send(());
     }
 
-    fn rotate(&mut self) -> io::Result<()> {
+    /// Returns the open file. Writing to it directly bypasses rotation.
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Opens the path again, because another program has moved or deleted the file.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened.
+    pub fn reopen(&mut self) -> io::Result<()> {
+        self.file = open_for_append(&self.path, 0o600)?;
+        self.bytes = self.file.metadata()?.len();
+        Ok(())
+    }
+
+    /// Renames the file, starts a new one, and has the oldest ones deleted.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be renamed or created.
+    pub fn rotate(&mut self) -> io::Result<()> {
         let mode = self.file.metadata()?.mode() & 0o777;
         let backup = backup_name(&self.path, &self.rotation, &Zoned::now());
 

@@ -103,7 +103,7 @@ impl Core {
 
     /// Stops the transport, flushes the backend, closes the WAL and fails the pending requests.
     fn close(self) -> Result<(), Fatal> {
-        let Core { member, wal, peers, inbox, verify, .. } = self;
+        let Core { member, wal, peers, inbox, verify, shared, .. } = self;
         drop(peers);
         // Drop the inbox, so that further requests fail immediately.
         drop(inbox);
@@ -111,8 +111,10 @@ impl Core {
         let mut outputs = Vec::new();
         member.stop_and_verify(wal.into_writer()?, verify, &mut outputs)?;
         for output in outputs {
-            if let Output::Reply { responder, result } = output {
-                responder.respond(result);
+            match output {
+                Output::Reply { responder, result } => responder.respond(result),
+                Output::Audit(records) => audit(&shared, records),
+                _ => {}
             }
         }
 
@@ -362,10 +364,9 @@ impl Core {
                 Output::SendSnapshot { message, applied } => {
                     self.peers.send_snapshot(message, &applied)
                 }
-                Output::Replaced { applied } => {
-                    self.shared.applied.publish(applied);
-                    self.hub.mark_gap();
-                }
+                Output::Replaced { applied } => self.on_replaced(applied),
+                Output::LeaseEnded(id) => self.on_lease_ended(id),
+                Output::Audit(records) => audit(&self.shared, records),
                 Output::FetchVersions => self.forwarder.fetch_versions(),
                 Output::FetchStatuses => self.forwarder.fetch_statuses(),
                 Output::Removed => self.on_removed(),
@@ -380,6 +381,21 @@ impl Core {
 
         if have_members_changed {
             self.on_members_changed();
+        }
+    }
+
+    fn on_replaced(&mut self, applied: Arc<store::Applied>) {
+        self.shared.applied.publish(applied.clone());
+        self.hub.mark_gap();
+
+        if let Some(limits) = &self.shared.tenant_limits {
+            limits.limiter.lock().on_state_replaced(&applied);
+        }
+    }
+
+    fn on_lease_ended(&self, id: api::LeaseId) {
+        if let Some(limits) = &self.shared.tenant_limits {
+            limits.limiter.lock().on_lease_ended(id);
         }
     }
 
@@ -418,5 +434,15 @@ impl Core {
         info!("ready to serve client requests");
         self.host.on_role(self.member.is_learner());
         self.host.on_ready();
+    }
+}
+
+/// Appends the member's own records to the audit log. They cannot wait, so a stall can drop them.
+fn audit(shared: &Shared, records: Vec<member::audit::Record>) {
+    let Some(log) = &shared.audit else { return };
+
+    let is_required = !log.is_stalled();
+    for record in records {
+        log.append(record, is_required);
     }
 }

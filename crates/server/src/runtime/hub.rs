@@ -10,6 +10,7 @@ use super::clock::Clock;
 use super::event_batcher::{Destination, EventBatcher};
 use super::readers::{Job, Readers};
 use super::shared::Shared;
+use super::tracker::{WatchTracker, requester};
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::LaggingWatcher;
 use grpc::{Caller, Owner, WatchOutput};
@@ -229,6 +230,13 @@ struct Client {
 }
 
 impl Client {
+    /// Returns the principal of `request`, once the audit log lets it run.
+    async fn admit(&self, request: &pb::WatchRequest) -> Principal {
+        let principal = self.principal().await;
+        WatchTracker::pass_audit(&self.shared, requester(&self.caller, &principal), request).await;
+        principal
+    }
+
     /// Authenticates the client. This runs for each watch request, because a token can expire while
     /// the stream is open.
     async fn principal(&self) -> Principal {
@@ -266,6 +274,7 @@ async fn forward(
         consumed_responses: taken,
         outstanding: 0,
         overflow: VecDeque::new(),
+        tracker: WatchTracker::new(&client.shared, &client.caller),
         _alive: alive,
     };
     let is_open = send_to_hub(inbox, Message::Open(stream, Box::new(outbox))).await;
@@ -292,10 +301,11 @@ async fn forward(
         let Some(permit) = admit(&permits, &to_client).await else { break };
         let principal = tokio::select! {
             () = to_client.closed() => break,
-            principal = client.principal() => principal,
+            principal = client.admit(&request) => principal,
         };
 
-        let request = Box::new(StreamRequest { stream, principal, request, permit });
+        let request =
+            Box::new(StreamRequest { stream, principal, request, admitted: Ok(()), permit });
         let is_sent = send_to_hub(inbox, Message::Input(Input::Request(request))).await;
         if !is_sent {
             return;
@@ -352,6 +362,7 @@ pub struct Outbox {
     /// are bounded by the stream's watcher count, because requests are accepted only as responses
     /// drain.
     overflow: VecDeque<WatchOutput>,
+    tracker: Option<WatchTracker>,
     /// Dropping this ends the task that forwards the stream's requests.
     _alive: oneshot::Sender<()>,
 }
@@ -624,6 +635,14 @@ impl Runner {
                 self.outboxes.insert(stream.0, *outbox);
                 Input::Open(stream)
             }
+            Message::Input(Input::Request(mut request)) => {
+                if let Some(Outbox { tracker: Some(tracker), .. }) =
+                    self.outboxes.get_mut(&request.stream.0)
+                {
+                    request.admitted = tracker.on_request(&request.principal, &request.request);
+                }
+                Input::Request(request)
+            }
             Message::Input(input) => input,
             Message::Update(update) => Input::Update(Arc::unwrap_or_clone(update)),
         };
@@ -716,6 +735,10 @@ impl Runner {
 
     fn send(&mut self, stream: StreamId, response: pb::WatchResponse) {
         let Some(outbox) = self.outboxes.get_mut(&stream.0) else { return };
+
+        if let Some(tracker) = &mut outbox.tracker {
+            tracker.on_response(&response);
+        }
 
         // Skip the `beforeSendWatchResponse` failpoint for create and cancel responses, because Go
         // etcd sends those on a path that does not reach it.

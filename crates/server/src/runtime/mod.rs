@@ -9,6 +9,7 @@
 //! ```
 
 mod apply_thread;
+mod audit;
 mod auth;
 #[cfg_attr(not(feature = "backup"), path = "disabled/backup.rs")]
 mod backup;
@@ -29,6 +30,7 @@ mod inbox;
 mod incoming;
 pub(crate) mod join;
 mod lifecycle;
+mod limits;
 mod memory;
 pub mod net;
 mod parallelism;
@@ -50,6 +52,7 @@ mod streams;
 mod summary;
 mod threads;
 mod trace;
+mod tracker;
 mod wal_thread;
 
 /// Parsers of untrusted input, exposed for fuzzing.

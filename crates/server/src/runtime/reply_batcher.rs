@@ -12,6 +12,7 @@ use super::readers::{Job, Readers, observe};
 use super::responder::{Responder, WorkerId, pair_bytes};
 use super::shared::Shared;
 use super::trace;
+use super::tracker::Tracker;
 use member::Responder as _;
 use member::fair::{FairQueue, Flow};
 use member::{Outcome, Principal, Request, access, read};
@@ -35,6 +36,8 @@ pub enum Delivery {
         result: Outcome,
         /// When the request was received.
         started: Instant,
+        /// It knows the result already, because the network thread may have exited.
+        tracker: Option<Box<Tracker>>,
         /// Counts a large result while it is queued.
         _permit: Option<OwnedSemaphorePermit>,
     },
@@ -73,9 +76,17 @@ impl ReplyBatcher {
     /// immediately.
     pub fn respond(&mut self, responder: Responder, result: Outcome) {
         match responder {
-            Responder::Unary { out, worker, started, flow, .. } => {
+            Responder::Unary { out, worker, started, flow, mut tracker, .. } => {
+                if let Some(tracker) = &mut tracker {
+                    tracker.on_outcome(&result);
+                }
+
                 let (result, _permit) = self.reserve(result);
-                self.push(worker, flow, Delivery::Response { out, result, started, _permit })
+                self.push(
+                    worker,
+                    flow,
+                    Delivery::Response { out, result, started, tracker, _permit },
+                )
             }
             stream => stream.respond(result),
         }
@@ -134,7 +145,8 @@ impl ReplyBatcher {
 /// requests as they get responses, so the thread's other queues stay short.
 pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: Readers) {
     let complete = |delivery, now| match delivery {
-        Delivery::Response { out, result, started, .. } => {
+        Delivery::Response { out, result, started, tracker, .. } => {
+            drop(tracker);
             if let Ok(response) = &result {
                 trace::log_write(response, started, now);
             }
@@ -184,13 +196,18 @@ pub fn run_read(
     let started = Instant::now();
     shared.scheduler.record_request(started);
 
-    if let Responder::RangeStream { out, .. } = responder {
+    let applied = shared.applied.load();
+    if let Responder::RangeStream { out, flow, tracker, .. } = responder {
+        if let Some(mut tracker) = tracker {
+            let permitted = access::check_read(&principal, &request, &applied);
+            tracker.on_result(permitted.as_ref().copied());
+        }
+
         // A RangeStream performs its own reads and only needs the signal to start.
-        let _ = out.send(Ok(principal));
+        let _ = out.send(Ok((principal, flow)));
         return;
     }
 
-    let applied = shared.applied.load();
     if let Err(e) = access::check_read(&principal, &request, &applied) {
         return responder.respond(Err(e));
     }
@@ -270,6 +287,7 @@ mod tests {
         let stream = Responder::RangeStream {
             out: oneshot::channel().0,
             flow: Flow::default(),
+            tracker: None,
             worker: WorkerId(0),
         };
         let request = Request::Range(Default::default());

@@ -1,6 +1,7 @@
 //! Delivers the result of a request to the network thread or task that waits for it.
 
 use super::db_snapshot;
+use super::tracker::Tracker;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use member::fair::Flow;
@@ -23,12 +24,14 @@ pub enum Responder {
         flow: Flow,
         /// See [`grpc::Caller::reads_ranges_in_parts`].
         reads_ranges_in_parts: bool,
+        tracker: Option<Box<Tracker>>,
     },
-    /// A RangeStream. Receives its principal once the published state is new enough to read from.
+    /// A RangeStream. Receives its principal and flow once the published state is new enough.
     RangeStream {
-        out: oneshot::Sender<Result<Principal, api::Error>>,
+        out: oneshot::Sender<Result<(Principal, Flow), api::Error>>,
         worker: WorkerId,
         flow: Flow,
+        tracker: Option<Box<Tracker>>,
     },
     /// A Snapshot stream. Receives the database snapshot and its storage version.
     Snapshot(oneshot::Sender<Result<(db_snapshot::OutgoingSnapshot, String), api::Error>>),
@@ -58,6 +61,7 @@ impl Responder {
             started: Instant::now(),
             flow: Flow::default(),
             reads_ranges_in_parts: false,
+            tracker: None,
         }
     }
 
@@ -77,6 +81,21 @@ impl Responder {
             started: Instant::now(),
             flow,
             reads_ranges_in_parts: caller.reads_ranges_in_parts,
+            tracker: None,
+        }
+    }
+
+    /// Makes a client's request wait in the queues of `user`. See [`Flow::user`].
+    pub fn set_user(&mut self, user: u32) {
+        if let Responder::Unary { flow, .. } | Responder::RangeStream { flow, .. } = self {
+            flow.user = user;
+        }
+    }
+
+    /// Attaches a tracker to a client's request.
+    pub fn set_tracker(&mut self, new: Tracker) {
+        if let Responder::Unary { tracker, .. } | Responder::RangeStream { tracker, .. } = self {
+            *tracker = Some(Box::new(new));
         }
     }
 
@@ -91,15 +110,21 @@ impl Responder {
         }
     }
 
-    /// Runs `wait`, or returns `None` as soon as the client has abandoned its unary call. A request
+    /// Runs `wait`, or returns `None` as soon as the client has abandoned its call. A request
     /// that waits outside of a bounded queue must use this, because a client can send and cancel
     /// any number of them.
     pub async fn unless_abandoned<T>(&mut self, wait: impl Future<Output = T>) -> Option<T> {
-        let Responder::Unary { out, .. } = self else { return Some(wait.await) };
+        let abandoned = async {
+            match self {
+                Responder::Unary { out, .. } => out.closed().await,
+                Responder::RangeStream { out, .. } => out.closed().await,
+                _ => std::future::pending().await,
+            }
+        };
 
         tokio::select! {
             result = wait => Some(result),
-            () = out.closed() => None,
+            () = abandoned => None,
         }
     }
 
@@ -109,9 +134,21 @@ impl Responder {
     }
 
     /// Sends the result to the caller. Does nothing if the caller has stopped waiting.
-    pub fn respond(self, result: Result<Response, api::Error>) {
+    pub fn respond(mut self, result: Result<Response, api::Error>) {
+        // End the tracker first, so that the client's next request finds the permit released.
+        if let Responder::Unary { tracker, .. } | Responder::RangeStream { tracker, .. } = &mut self
+            && let Some(mut tracker) = tracker.take()
+        {
+            tracker.on_outcome(&result);
+        }
+
         match (self, result) {
-            (Responder::Unary { out, .. }, result) => {
+            (Responder::Unary { out, flow, .. }, mut result) => {
+                if let Ok(Response::LargeRange(range)) = &mut result
+                    && let Some(rest) = &mut range.rest
+                {
+                    rest.user = flow.user;
+                }
                 let _ = out.send(result);
             }
             (Responder::Callback(Callback(callback)), result) => callback(result),
@@ -179,6 +216,12 @@ impl member::Responder for Responder {
             Responder::Snapshot(_) | Responder::Backup(_) | Responder::Callback(_) => {
                 Flow::default()
             }
+        }
+    }
+
+    fn on_proposed(&mut self, request_id: u64) {
+        if let Responder::Unary { tracker: Some(tracker), .. } = self {
+            tracker.on_proposed(request_id);
         }
     }
 

@@ -19,6 +19,10 @@ pub struct Shared {
     pub applied: AppliedState,
     pub status: Status,
     pub limits: Limits,
+    /// `None` without `--limits-file`.
+    pub tenant_limits: Option<Arc<super::limits::TenantLimits>>,
+    /// `None` without `--audit-log-path`.
+    pub audit: Option<Arc<super::audit::AuditLog>>,
     pub memory: super::memory::Memory,
     pub lifecycle: Lifecycle,
     /// Shares the CPU between requests and background work.
@@ -38,6 +42,13 @@ pub struct Shared {
     pub usage: Arc<grpc::UsageRecorder>,
     /// Feature gates: name, stage, and whether it is on.
     pub features: Vec<(String, &'static str, bool)>,
+}
+
+impl Shared {
+    /// Returns whether requests need a [`Tracker`](super::tracker::Tracker).
+    pub fn tracks_requests(&self) -> bool {
+        self.tenant_limits.is_some() || self.audit.is_some()
+    }
 }
 
 /// Limits and intervals from the configuration.

@@ -1,5 +1,6 @@
 //! Starts a member's threads and sockets from a validated configuration, and shuts them down.
 
+use super::audit::{AuditLog, CloseGuard};
 use super::auth::Auth;
 use super::clock::Clock;
 use super::corruption::{self, Checker};
@@ -9,6 +10,7 @@ use super::handler::Handler;
 use super::heartbeats::HeartbeatMonitor;
 use super::inbox::Inbox;
 use super::lifecycle::{ExitReason, Host, Lifecycle, Phase};
+use super::limits::TenantLimits;
 use super::parallelism::Parallelism;
 use super::peers::{PeerHandler, Peers};
 use super::readers::Readers;
@@ -105,6 +107,10 @@ pub fn run(
         exit => return Ok(exit),
     };
 
+    // The process may exit before `serve` returns.
+    let audit = running.lock().as_ref().and_then(|shared| shared.audit.clone());
+    let _close_audit = audit.map(CloseGuard);
+
     // A recovery is not a failure. Save its order, which is carried out after a restart.
     if let Fatal::Recovering(order, last) = fatal {
         warn!(reason = %fatal, "stopping member to recover the cluster");
@@ -156,6 +162,7 @@ fn serve(
     super::stats::record_settings(config);
     let connections = net::connections_allowed()?.min(config.memory_plan().connections());
     let credentials = Credentials::open(config)?;
+    let tenant_limits = TenantLimits::open(config, clock)?;
     resume_repair_and_recovery(config, clock)?;
 
     // Bind the sockets.
@@ -166,6 +173,8 @@ fn serve(
     let config = &bound_config(config, &*host, &listeners, &peer_listeners);
 
     // Open the member and check its data.
+    let audit = AuditLog::open(config, clock)?;
+    let _close_audit = audit.clone().map(CloseGuard);
     let Some(started) = start_member(config, &credentials, &peer_listeners, clock, had_wal)? else {
         return Ok(ExitReason::Requested);
     };
@@ -176,6 +185,7 @@ fn serve(
     // Create the state and the queues that connect the threads.
     let parallelism = Parallelism::within(config.memory_plan());
     let shared = shared_state(config, lifecycle, &credentials, &member, clock, parallelism.cpus)?;
+    let shared = Arc::new(Shared { tenant_limits, audit, ..shared });
     *running.lock() = Some(shared.clone());
     let (inbox, messages) = queue(INBOX_MAX);
     let (jobs, job_queue) = bounded(2);
@@ -194,6 +204,7 @@ fn serve(
         readers: &readers,
     };
     wiring.start_memory_monitor()?;
+    wiring.start_limits_monitor()?;
     wiring.start_spooler()?;
     wiring.start_watch_hubs(&member, hub_queues, clock)?;
     wiring.start_flusher(job_queue)?;
@@ -303,7 +314,7 @@ fn check_member(
     Ok(checker)
 }
 
-/// Creates the state that the member's threads share.
+/// Creates the state that the member's threads share, without limits and an audit log.
 fn shared_state(
     config: &Config,
     lifecycle: &Lifecycle,
@@ -311,10 +322,12 @@ fn shared_state(
     member: &Member<Responder>,
     clock: Clock,
     cpus: usize,
-) -> Result<Arc<Shared>, Fatal> {
+) -> Result<Shared, Fatal> {
     let timeout = request_timeout(config);
 
-    Ok(Arc::new(Shared {
+    Ok(Shared {
+        tenant_limits: None,
+        audit: None,
         applied: AppliedState::new(member.applied().clone(), config.quota_bytes(), clock),
         status: Status::new(member, timeout),
         memory: super::memory::Memory::new(config.memory_plan()),
@@ -336,7 +349,7 @@ fn shared_state(
             max_txn_ops: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
             progress_interval_ms: millis(config.progress_interval()),
         },
-    }))
+    })
 }
 
 /// The settings and handles from which [`serve`] builds the member's components.
@@ -378,6 +391,15 @@ impl Wiring<'_> {
     fn start_memory_monitor(&self) -> Result<(), Fatal> {
         let shared = self.shared.clone();
         spawn("memory-monitor", move || super::memory::monitor(&shared))?;
+        Ok(())
+    }
+
+    /// Starts the thread that reloads `--limits-file`, if it is set.
+    fn start_limits_monitor(&self) -> Result<(), Fatal> {
+        let Some(limits) = self.shared.tenant_limits.clone() else { return Ok(()) };
+
+        let shared = self.shared.clone();
+        spawn("limits", move || limits.run(&shared))?;
         Ok(())
     }
 
@@ -768,6 +790,8 @@ fn tuning(config: &Config) -> Tuning {
         defrag_threshold_bytes: (megabytes > 0).then(|| megabytes.saturating_mul(1 << 20)),
         initial_election_tick_advance: config.initial_election_tick_advance,
         is_replica: config.replica,
+        reports_ended_leases: !config.limits_file.is_empty(),
+        is_audited: !config.audit_log_path.is_empty(),
         leader_priority: config.leader_priority,
         autopilot: config.autopilot.then(|| member::Autopilot {
             min_history_ms: millis(config.autopilot_min_history),

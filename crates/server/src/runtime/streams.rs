@@ -41,14 +41,13 @@ const SNAPSHOT_STEP_BYTES: usize = 8 * SNAPSHOT_MESSAGE_BYTES;
 pub fn range(
     shared: Arc<Shared>,
     readers: Readers,
-    admitted: oneshot::Receiver<Result<Principal, api::Error>>,
+    admitted: oneshot::Receiver<Result<(Principal, Flow), api::Error>>,
     request: pb::RangeRequest,
     owner: Owner,
-    flow: Flow,
 ) -> ChunkStream<pb::RangeStreamResponse> {
     let start = async move {
         // Wait for admission, then open a cursor and check the caller's permissions.
-        let principal = admitted.await.unwrap_or(Err(api::Error::Stopped))?;
+        let (principal, flow) = admitted.await.unwrap_or(Err(api::Error::Stopped))?;
         let applied = shared.applied.load();
         let mut cursor = applied
             .range_stream(&request, shared.limits.max_request_bytes)
@@ -173,7 +172,7 @@ pub fn range_rest(
     owner: Owner,
 ) -> ChunkStream<Bytes> {
     let (sender, mut parts) = mpsc::channel(1);
-    let flow = Flow { user: 0, client: owner.id(), class: Class::Read };
+    let flow = Flow { user: cursor.user, client: owner.id(), class: Class::Read };
 
     tokio::spawn(async move {
         let mut compactions = shared.applied.compactions();

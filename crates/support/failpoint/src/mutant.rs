@@ -159,6 +159,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("replicaDropsWrites", "a replica does not forward proposals"),
     ("replicaKeepsSilentLeader", "a partitioned replica keeps reporting a leader"),
     ("minVotersIgnored", "autopilot removes a dead voter from a cluster of the minimum size"),
+    ("auditOmitsLateWrites", "a write that is applied after its request has failed is not audited"),
     ("strayMessageTaken", "a member accepts a message addressed to another member"),
     (
         "fastPathWithPeers",

@@ -790,6 +790,7 @@ impl World {
                 self.begin_exit(id);
                 Ok(())
             }
+            Output::LeaseEnded(_) | Output::Audit(_) => Ok(()),
             Output::Note(text) | Output::RaftLog(raft::LogLine { text, .. }) => {
                 self.log_event(|| format!("{id:x}: {text}"));
                 Ok(())

@@ -190,6 +190,8 @@ impl World {
             | Output::Captured { .. }
             | Output::Apply(_)
             | Output::ReadLog(_)
+            | Output::LeaseEnded(_)
+            | Output::Audit(_)
             | Output::FetchVersions
             | Output::FetchStatuses
             | Output::SendSnapshot { .. }

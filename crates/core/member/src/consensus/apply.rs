@@ -313,6 +313,8 @@ pub struct EntryResult {
     pub result: ApplyResult,
     /// Whether the entry exceeded the quota while the NOSPACE alarm was not active.
     pub needs_alarm: bool,
+    /// The store's revision right after the entry.
+    pub revision: Revision,
     /// The store's compact revision right after the entry.
     pub compact_revision: Revision,
 }
@@ -356,6 +358,7 @@ impl ApplyJob {
             results.push(EntryResult {
                 result,
                 needs_alarm,
+                revision: self.store.revision(),
                 compact_revision: self.store.compact_revision(),
             });
 

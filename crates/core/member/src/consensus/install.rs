@@ -199,6 +199,9 @@ impl<T> Member<T> {
         self.space.on_snapshot_installed();
         self.writer.on_written(self.now_ms);
         self.raft_snapshots.on_installed(metadata.index);
+        if let Some(audit) = &mut self.audit {
+            audit.installed_index = metadata.index;
+        }
 
         if applied.auth().may_hide_revocation(self.applied.auth()) {
             self.out.push(Output::Tokens(TokenChange::AllInvalidated));

@@ -124,6 +124,10 @@ impl<T> Member<T> {
             let flushed = self.applied.db_snapshot_point().position;
             assert_eq!(index.0, flushed, "a raft snapshot must describe the flushed database");
 
+            if let Some(audit) = &mut self.audit {
+                audit.on_database_sent(message.to);
+            }
+
             let sent = SentSnapshot { index, acknowledged: LogIndex(0), until_ms: None };
             self.outgoing_snapshots.sent.insert(message.to, sent);
             self.out.push(Output::SendSnapshot { message, applied: self.applied.clone() });

@@ -213,6 +213,10 @@ impl<T> Member<T> {
             return;
         };
 
+        if let Some(audit) = &mut self.audit {
+            audit.on_applied(context!(self), &self.proposals, &results, &publication);
+        }
+
         // Emit auth token changes before publishing the new state. Otherwise a new token could be
         // rejected as invalid, because its entry is visibly applied but the token is still unknown.
         let start = self.out.outputs.len();
@@ -259,6 +263,12 @@ impl<T> Member<T> {
         if let Some(change) = &done.change {
             if let Some(action) = self.auto_membership.on_applied(change) {
                 self.record_action(action);
+            }
+            if let Some(audit) = &mut self.audit
+                && self.membership.responder(done.request_id).is_none()
+                && done.reply.is_ok()
+            {
+                audit.on_conf_change(context!(self), change);
             }
             self.members_changed();
         }

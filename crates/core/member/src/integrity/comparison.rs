@@ -417,6 +417,7 @@ impl<T> Member<T> {
             recovered_from: self.recovered_from,
             candidacy: self.candidacy(),
             max_learners: Some(self.files.store.max_learners),
+            installed_index: self.audit.as_ref().map_or(LogIndex(0), |audit| audit.installed_index),
         }
     }
 
@@ -459,6 +460,9 @@ impl<T> Member<T> {
         }
 
         self.follow_priorities(&peers);
+        if let Some(audit) = &mut self.audit {
+            audit.on_statuses(&peers);
+        }
 
         self.comparison.responses = responses;
         self.act_on_recovery_order()
@@ -487,6 +491,9 @@ impl<T> Member<T> {
         }
 
         tracing::info!(remote_peer_id = hex(peer), "sending the database to a damaged member");
+        if let Some(audit) = &mut self.audit {
+            audit.on_database_sent(peer);
+        }
         self.writer.request_db_snapshot(responder);
     }
 }

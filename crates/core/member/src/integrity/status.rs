@@ -5,7 +5,7 @@
 //! ignored.
 
 use crate::Provenance;
-use api::{Identity, Lineage, LogPosition, MemberId};
+use api::{Identity, Lineage, LogIndex, LogPosition, MemberId};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
@@ -52,6 +52,10 @@ pub struct MemberStatus {
     pub candidacy: Candidacy,
     /// The member's `--max-learners`, if it reports it.
     pub max_learners: Option<usize>,
+    /// With an audit log, the index of the latest database snapshot that this process has installed
+    /// instead of applying entries. Otherwise 0.
+    #[serde(default)]
+    pub installed_index: LogIndex,
 }
 
 /// Whether a member should be made the leader.

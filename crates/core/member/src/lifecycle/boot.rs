@@ -879,6 +879,7 @@ fn assemble<T>(
         priority: Default::default(),
         auto_membership: Default::default(),
         replica: config.tuning.is_replica.then(Default::default),
+        audit: config.tuning.is_audited.then(Default::default),
         versions: Default::default(),
         ids: IdGenerator::new(member_id, boot.wall_ms),
         backpressure: Backpressure::new(&config.tuning, config.max_unwritten_bytes),

@@ -134,6 +134,11 @@ impl<T> Member<T> {
         for responder in waiting {
             self.reply(responder, Err(api::Error::Stopped));
         }
+
+        if let Some(audit) = &mut self.audit {
+            audit.on_stop(context!(self));
+        }
+        self.emit_audit_records();
         into.append(&mut self.out.outputs);
 
         if self.is_stopped() {

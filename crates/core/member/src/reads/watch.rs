@@ -113,6 +113,8 @@ pub struct StreamRequest<P> {
     pub stream: StreamId,
     pub principal: Principal,
     pub request: pb::WatchRequest,
+    /// The error with which to refuse a new watcher, such as that of a limit.
+    pub admitted: Result<(), api::Error>,
     /// A guard that is dropped when the request has been handled. The runtime uses it to limit the
     /// number of requests that wait for the watch hub to catch up with the published revision.
     pub permit: P,
@@ -311,11 +313,11 @@ impl<P> WatchService<P> {
     }
 
     fn handle_request(&mut self, request: StreamRequest<P>, applied: &Applied, out: &mut Effects) {
-        let StreamRequest { stream, principal, request, .. } = request;
+        let StreamRequest { stream, principal, request, admitted, .. } = request;
 
         let mut permitted = Ok(());
         if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
-            permitted = access::check_watch(&principal, create, applied);
+            permitted = access::check_watch(&principal, create, applied).and(admitted);
             if permitted.is_ok() {
                 self.access.permitted(stream, &principal);
             }

@@ -18,6 +18,10 @@ pub trait Responder {
 
     /// Returns the flow in which the request is queued under overload.
     fn flow(&self) -> Flow;
+
+    /// Receives the ID that the request has in the raft log. It is called only with
+    /// [`Tuning::is_audited`](crate::Tuning::is_audited), and at least for all that can change keys.
+    fn on_proposed(&mut self, _request_id: u64) {}
 }
 
 /// Lets a plain number that identifies the call serve as the responder of a local client that never

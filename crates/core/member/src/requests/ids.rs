@@ -27,6 +27,17 @@ impl IdGenerator {
         IdGenerator { prefix: (member_id.0 & 0xffff) << SUFFIX_BITS, suffix }
     }
 
+    /// Returns whether `member_id` may have generated `id`. Members share a prefix with a chance of
+    /// 1 in 65,536.
+    pub(crate) fn is_from(id: u64, member_id: MemberId) -> bool {
+        id >> SUFFIX_BITS == member_id.0 & 0xffff
+    }
+
+    /// Returns what the next call of [`IdGenerator::next_id`] will return.
+    pub(crate) fn peek(&self) -> u64 {
+        self.clone().next_id()
+    }
+
     /// Returns the next unique ID.
     pub fn next_id(&mut self) -> u64 {
         self.suffix = (self.suffix + 1) & SUFFIX_MASK;

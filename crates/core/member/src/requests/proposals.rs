@@ -273,6 +273,14 @@ impl<T> Proposals<T> {
         }
     }
 
+    /// Returns the responder of proposal `id`, if a client waits for the entry's own result.
+    pub fn client_mut(&mut self, id: u64) -> Option<&mut T> {
+        match self.by_id.get_mut(&id)? {
+            Waiter::Client(responder) => Some(responder),
+            _ => None,
+        }
+    }
+
     pub fn take(&mut self, id: u64) -> Option<Waiter<T>> {
         let waiter = self.by_id.remove(&id);
         self.remove_submitted(id);

@@ -5,7 +5,7 @@ use super::proposals::{Internal, Waiter};
 use crate::consensus::apply::EntryResult;
 use crate::context::context;
 use crate::telemetry::events;
-use crate::{Member, Response};
+use crate::{Member, Output, Response};
 use api::pb::etcdserverpb as pb;
 use api::version::Version;
 use api::{MemberId, Revision, Term};
@@ -160,7 +160,12 @@ impl<T> Member<T> {
         for effect in effects {
             match effect {
                 Effect::LeaseGranted { id, ttl } => self.leases.lessor.grant(id, ttl, self.now_ms),
-                Effect::LeaseRevoked { id } => self.lease_revoked(id),
+                Effect::LeaseRevoked { id } => {
+                    self.lease_revoked(id);
+                    if self.config.tuning.reports_ended_leases {
+                        self.out.push(Output::LeaseEnded(id));
+                    }
+                }
                 Effect::LeaseCheckpointed { id, remaining } => {
                     self.leases.lessor.checkpointed(id, remaining)
                 }

@@ -1,5 +1,6 @@
 //! Integration tests of a member on a simulated disk.
 
+mod audit;
 mod boot;
 mod cluster;
 mod driver;

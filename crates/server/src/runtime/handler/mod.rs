@@ -3,6 +3,7 @@
 
 mod login;
 mod recovery;
+mod tracking;
 mod usage;
 
 use super::auth::{self, AuthOutcome};
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use grpc::{Caller, ChunkStream, ResponseReceiver, WatchStream};
 use member::Responder as _;
+use member::audit::Category;
 use member::call::{can_read_directly, check_memory, prefetch_for, reads_local_state};
 use member::fair::{Class, Flow};
 use member::{Call, Input, Principal, Request, Response};
@@ -110,14 +112,16 @@ impl Handler {
         request: Request,
     ) {
         match self.shared.auth.try_authenticate(&caller, &self.shared.applied.load()) {
-            AuthOutcome::Resolved(principal) => self.dispatch(responder, principal, request),
+            AuthOutcome::Resolved(principal) => {
+                self.track_and_dispatch(&caller, responder, principal, request)
+            }
             AuthOutcome::NotYetApplied => {
                 let this = self.clone();
                 tokio::spawn(async move {
                     let principal =
                         this.shared.auth.authenticate(&caller, || this.shared.applied.load_full());
                     if let Some(principal) = responder.unless_abandoned(principal).await {
-                        this.dispatch(responder, principal, request);
+                        this.track_and_dispatch(&caller, responder, principal, request);
                     }
                 });
             }
@@ -252,12 +256,14 @@ impl Handler {
         response
     }
 
-    fn log_in(&self, request: pb::AuthenticateRequest) -> ResponseReceiver {
+    fn log_in(&self, caller: &Caller, request: pb::AuthenticateRequest) -> ResponseReceiver {
         let (mut out, response) = oneshot::channel();
         let handler = self.clone();
+        let tracker = self.track_login(caller, &request.name);
+
         tokio::spawn(async move {
             tokio::select! {
-                outcome = login::login(&handler, request) => {
+                outcome = tracker.run(login::login(&handler, request)) => {
                     let _ = out.send(outcome);
                 }
                 // The client canceled the request.
@@ -271,7 +277,7 @@ impl Handler {
 impl grpc::MemberApi for Handler {
     fn call(&self, caller: Caller, request: Request) -> ResponseReceiver {
         if let Request::Authenticate(request) = request {
-            return self.log_in(request);
+            return self.log_in(&caller, request);
         }
         if let Request::LeaseKeepAlive(_) = request {
             return self.keep_alive(caller, request);
@@ -291,10 +297,10 @@ impl grpc::MemberApi for Handler {
     ) -> ChunkStream<pb::RangeStreamResponse> {
         let (out, admitted) = oneshot::channel();
         let flow = Flow { user: 0, client: caller.connection, class: Class::Read };
-        let responder = Responder::RangeStream { out, worker: self.worker, flow };
+        let responder = Responder::RangeStream { out, worker: self.worker, flow, tracker: None };
         self.admit(caller, responder, Request::Range(request.clone()));
 
-        streams::range(self.shared.clone(), self.readers.clone(), admitted, request, owner, flow)
+        streams::range(self.shared.clone(), self.readers.clone(), admitted, request, owner)
     }
 
     fn range_rest(&self, cursor: store::RangeCursor, owner: grpc::Owner) -> ChunkStream<Bytes> {
@@ -307,13 +313,17 @@ impl grpc::MemberApi for Handler {
             if !this.shared.status.catch_up().await {
                 return Err(api::Error::Timeout);
             }
-            let principal = this.authenticate(caller).await;
+            let principal = this.authenticate(caller.clone()).await;
 
-            let (out, response) = oneshot::channel();
-            let request = Request::Snapshot(pb::SnapshotRequest {});
-            this.dispatch(Responder::Snapshot(out), principal.clone(), request);
+            let open = async {
+                let (out, response) = oneshot::channel();
+                let request = Request::Snapshot(pb::SnapshotRequest {});
+                this.dispatch(Responder::Snapshot(out), principal.clone(), request);
+                response.await.unwrap_or(Err(api::Error::Stopped))
+            };
 
-            let (snapshot, version) = response.await.unwrap_or(Err(api::Error::Stopped))?;
+            let tracker = this.track_call(&caller, &principal, Category::Administration);
+            let (snapshot, version) = tracker.run(open).await?;
             Ok((principal, snapshot, version))
         };
 
@@ -425,6 +435,8 @@ impl grpc::MemberApi for Handler {
 
         MemberStats {
             backup: *self.shared.backup.lock(),
+            limits: self.shared.tenant_limits.as_ref().map(|limits| limits.stats()),
+            audit: self.shared.audit.as_ref().map(|log| log.stats()),
             cluster_version: applied.cluster_version().map(str::to_owned),
             auth_revision: applied.auth().revision(),
             is_learner: self.shared.status.is_learner(),

@@ -5,9 +5,10 @@ use crate::runtime::responder::Responder;
 use api::Error;
 use api::pb::oxetcdpb::{Assessment, Login};
 use futures_util::future::BoxFuture;
-use grpc::{Caller, MemberApi as _, UsageApi as _};
+use grpc::{Caller, MemberApi as _};
+use member::audit::Category;
 use member::repair::Order;
-use member::{Input, Response};
+use member::{Input, Principal, Response};
 use tokio::sync::oneshot;
 
 impl grpc::RecoveryApi for Handler {
@@ -19,22 +20,39 @@ impl grpc::RecoveryApi for Handler {
     ) -> BoxFuture<'_, Result<Assessment, Error>> {
         Box::pin(async move {
             let principal = match login {
-                Some(login) => login::verify_locally(self, login).await?,
-                None => self.authenticate(caller).await,
+                Some(login) => {
+                    let tracker = self.track_login(&caller, &login.name);
+                    tracker.run(login::verify_locally(self, login)).await?
+                }
+                None => self.authenticate(caller.clone()).await,
             };
-            self.check_admin(principal).await?;
 
-            // A full inbox drops the responder, which closes `response`.
-            let (out, response) = oneshot::channel();
-            let responder = Responder::callback(move |outcome| {
-                let _ = out.send(outcome);
-            });
-            let _ = self.inbox.try_send(Input::Recovery { responder, order }.into());
-
-            match response.await.unwrap_or(Err(Error::RequestTooManyRequests))? {
-                Response::Recovery(assessment) => Ok(*assessment),
-                _ => Err(Error::Other("internal error: unexpected response to a recovery".into())),
-            }
+            let category =
+                if order.is_some() { Category::Administration } else { Category::Routine };
+            let tracker = self.track_call(&caller, &principal, category);
+            tracker.run(self.recover_as(&principal, order)).await
         })
+    }
+}
+
+impl Handler {
+    async fn recover_as(
+        &self,
+        principal: &Principal,
+        order: Option<Order>,
+    ) -> Result<Assessment, Error> {
+        self.require_admin(principal).await?;
+
+        // A full inbox drops the responder, which closes `response`.
+        let (out, response) = oneshot::channel();
+        let responder = Responder::callback(move |outcome| {
+            let _ = out.send(outcome);
+        });
+        let _ = self.inbox.try_send(Input::Recovery { responder, order }.into());
+
+        match response.await.unwrap_or(Err(Error::RequestTooManyRequests))? {
+            Response::Recovery(assessment) => Ok(*assessment),
+            _ => Err(Error::Other("internal error: unexpected response to a recovery".into())),
+        }
     }
 }

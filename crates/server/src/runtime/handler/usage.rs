@@ -3,12 +3,31 @@
 use super::Handler;
 use api::Error;
 use api::pb::etcdserverpb::ResponseHeader;
-use api::pb::oxetcdpb::{LaggingWatcher, SizeResponse};
+use api::pb::oxetcdpb::{LaggingWatcher, LimitsResponse, SizeResponse};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use grpc::UsageRecorder;
+use grpc::{Caller, MemberApi as _, UsageRecorder};
 use member::Principal;
+use member::audit::Category;
 use std::sync::Arc;
+
+impl Handler {
+    /// Checks that `principal` has the root role, and returns the header for the response.
+    pub(super) async fn require_admin(
+        &self,
+        principal: &Principal,
+    ) -> Result<ResponseHeader, Error> {
+        // After a restart, the member may not have applied the entry that enabled auth yet.
+        if !self.shared.status.catch_up().await {
+            return Err(Error::Timeout);
+        }
+
+        let applied = self.shared.applied.load();
+        let auth_info = principal.auth_info(applied.auth())?;
+        applied.auth().check_admin(&auth_info)?;
+        Ok(applied.header())
+    }
+}
 
 impl grpc::UsageApi for Handler {
     fn recorder(&self) -> &Arc<UsageRecorder> {
@@ -19,18 +38,21 @@ impl grpc::UsageApi for Handler {
         self.shared.auth.user_name(token, &self.shared.applied.load())
     }
 
-    fn check_admin(&self, principal: Principal) -> BoxFuture<'_, Result<ResponseHeader, Error>> {
+    fn check_admin(&self, caller: Caller) -> BoxFuture<'_, Result<ResponseHeader, Error>> {
         Box::pin(async move {
-            // After a restart, the member may not have applied the entry that enabled auth yet.
-            if !self.shared.status.catch_up().await {
-                return Err(Error::Timeout);
-            }
-
-            let applied = self.shared.applied.load();
-            let auth_info = principal.auth_info(applied.auth())?;
-            applied.auth().check_admin(&auth_info)?;
-            Ok(applied.header())
+            let principal = self.authenticate(caller.clone()).await;
+            let tracker = self.track_call(&caller, &principal, Category::Routine);
+            tracker.run(self.require_admin(&principal)).await
         })
+    }
+
+    fn limits(&self) -> BoxFuture<'_, Result<LimitsResponse, Error>> {
+        let Some(limits) = self.shared.tenant_limits.clone() else {
+            return Box::pin(std::future::ready(Ok(LimitsResponse::default())));
+        };
+
+        let shared = self.shared.clone();
+        Box::pin(self.readers.scan(move |yield_hook| Ok(limits.report(&shared, yield_hook))))
     }
 
     fn lagging_watchers(&self) -> BoxFuture<'_, Result<Vec<LaggingWatcher>, Error>> {

@@ -1,0 +1,20 @@
+//! The audit log (`--audit-log-path`). The model is Vault's audit devices.
+//!
+//! ```text
+//! request and its outcome ─► Record ─► Filter ─► Queue ─► the runtime's writer
+//! applied entries ─► Witness ──┘
+//! ```
+//!
+//! Only the member that receives a request knows its client, so that member logs it, once it has
+//! an outcome. A write whose outcome is a timeout or a shutdown may still be applied. The `Witness`
+//! logs the revisions of such writes, under the same request ID.
+
+mod filter;
+mod queue;
+mod record;
+mod witness;
+
+pub use filter::Filter;
+pub use queue::{Queue, QueueStats};
+pub use record::{Category, Event, Record};
+pub(crate) use witness::Witness;

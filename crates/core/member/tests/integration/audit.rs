@@ -1,0 +1,93 @@
+//! Tests the lines, filters and queue of the audit log.
+
+use api::pb::etcdserverpb as pb;
+use api::recipes::op;
+use member::access::Requester;
+use member::audit::{Filter, Queue, Record};
+use member::{Request, Response};
+use pb::request_op::Request as Op;
+use serde_json::{Value, json};
+
+fn delete(key: &[u8], range_end: &[u8]) -> pb::DeleteRangeRequest {
+    let range_end = range_end.to_vec().into();
+    pb::DeleteRangeRequest { key: key.to_vec().into(), range_end, prev_kv: false }
+}
+
+fn record(request: Request) -> Record {
+    Record::of_request("Test", Requester::default(), &request)
+}
+
+fn line(record: Record) -> Value {
+    let mut line = Vec::new();
+    record.encode("now", "m1", &mut line);
+
+    assert_eq!(line.iter().filter(|byte| **byte == b'\n').count(), 1);
+    serde_json::from_slice(&line).unwrap()
+}
+
+#[test]
+fn transaction_lists_the_branch_that_ran() {
+    let branch = |key| vec![op(Op::RequestDeleteRange(delete(key, b"\xff")))];
+    let txn = pb::TxnRequest { compare: vec![], success: branch(b"a"), failure: branch(b"b\n") };
+
+    let mut record = record(Request::Txn(txn));
+    record.set_response(&Response::Txn(pb::TxnResponse::default()));
+
+    let line = line(record);
+    assert_eq!(line["keys"], json!([{"op": "delete", "key": "b\n", "range_end_base64": "/w=="}]));
+    assert_eq!(line["changed"], Value::Null);
+}
+
+#[test]
+fn keys_are_cut_only_if_the_request_had_no_effect() {
+    for (error, expected_len) in [(api::Error::PermissionDenied, 2048), (api::Error::Timeout, 9000)]
+    {
+        let mut record = record(Request::DeleteRange(delete(&[b'k'; 9000], b"")));
+        record.id = Some(1);
+        record.set_result(Err(&error));
+
+        assert_eq!(line(record)["keys"][0]["key"].as_str().unwrap().len(), expected_len);
+    }
+}
+
+#[test]
+fn range_is_logged_if_it_reaches_a_selected_key() {
+    let filter = Filter {
+        prefixes: vec!["/b/".into()],
+        excluded_prefixes: vec!["/b/x/".into()],
+        ..Filter::default()
+    };
+
+    for (key, range_end, is_selected) in [
+        ("/a", "", false),
+        ("/a", "/b/", false),
+        ("/a", "/b/1", true),
+        ("/a", "\0", true),
+        ("/b/1", "", true),
+        ("/b/x/1", "", false),
+        ("/b/x/", "/b/x0", false),
+        ("/b/x/", "/b/y", true),
+        ("/b/x/", "\0", true),
+        ("/c", "\0", false),
+    ] {
+        let record = record(Request::DeleteRange(delete(key.as_bytes(), range_end.as_bytes())));
+        assert_eq!(filter.selects(&record), is_selected, "[{key}, {range_end})");
+    }
+}
+
+#[test]
+fn hung_write_stalls_the_log_and_only_required_lines_exceed_its_capacity() {
+    let mut queue = Queue::new(4);
+    queue.start_batch(0);
+    assert!(!queue.is_stalled(999) && queue.is_stalled(1000));
+
+    queue.push(b"fits\n", false);
+    queue.push(b"dropped\n", false);
+    queue.push(b"required\n", true);
+    queue.finish_batch();
+
+    let (lines, report) = queue.start_batch(2000);
+    assert_eq!(lines, b"fits\nrequired\n");
+    assert_eq!(line(report.unwrap())["lines"], 1);
+    assert!(!queue.is_stalled(2000));
+}

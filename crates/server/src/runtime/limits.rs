@@ -1,0 +1,216 @@
+//! Shares the [`Limiter`] between threads, and reloads `--limits-file`.
+
+use super::clock::Clock;
+use super::shared::Shared;
+use crate::config::Config;
+use crate::config::limits::{self as file, Error};
+use api::pb::oxetcdpb::{LimitUsage, LimitsResponse};
+use arc_swap::ArcSwap;
+use member::Fatal;
+use member::access::Requester;
+use member::limits::{Demand, Limiter, Permit, Refusal, Rule};
+use metrics::{LimitStats, LimitsStats};
+use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use store::YieldHook;
+
+/// Time between two reads of the file. A change takes effect once two reads agree, so that a file
+/// that is being written is not mistaken for a shorter one.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum time between two measurements for the usage metric.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after a measurement, as a multiple of its duration.
+const MEASURE_PAUSE_FACTOR: u32 = 100;
+
+/// The limits of `--limits-file`, and their use.
+pub struct TenantLimits {
+    pub limiter: Mutex<Limiter>,
+    /// The limiter's rules, with which a request is inspected before the lock is taken.
+    rules: ArcSwap<Arc<[Rule]>>,
+    path: PathBuf,
+    /// Why the current file is not in force.
+    file_error: Mutex<Option<Error>>,
+    /// The highest use by any subject at the last measurement, by limit and resource.
+    highest_use: Mutex<BTreeMap<(String, String), u64>>,
+    clock: Clock,
+}
+
+impl TenantLimits {
+    /// Reads `--limits-file`, if it is set.
+    ///
+    /// # Errors
+    /// The file is unreadable or invalid.
+    pub fn open(config: &Config, clock: Clock) -> Result<Option<Arc<TenantLimits>>, Fatal> {
+        if config.limits_file.is_empty() {
+            return Ok(None);
+        }
+
+        let path = PathBuf::from(&config.limits_file);
+        let rules = file::read(&path).and_then(|text| file::parse(&text)).map_err(|e| {
+            Fatal::Config(format!("cannot use --limits-file {}: {e}", path.display()))
+        })?;
+
+        let limits = TenantLimits {
+            limiter: Mutex::default(),
+            rules: ArcSwap::default(),
+            path,
+            file_error: Mutex::default(),
+            highest_use: Mutex::default(),
+            clock,
+        };
+        limits.set_rules(rules);
+        Ok(Some(Arc::new(limits)))
+    }
+
+    fn set_rules(&self, rules: Vec<Rule>) {
+        let enforced = rules.iter().filter(|rule| rule.is_enforced).count();
+        let observed = rules.len() - enforced;
+
+        let mut limiter = self.limiter.lock();
+        limiter.set_rules(rules.into());
+        self.rules.store(Arc::new(limiter.rules().clone()));
+        drop(limiter);
+
+        tracing::info!(path = %self.path.display(), enforced, observed, "loaded limits");
+    }
+
+    /// Admits a request with the given demand. Returns its permit, if it needs one.
+    ///
+    /// # Errors
+    /// The request is over an enforced limit.
+    pub fn admit(
+        &self,
+        shared: &Shared,
+        requester: Requester<'_>,
+        demand: impl Fn(&[Rule]) -> Option<Demand>,
+    ) -> Result<Option<Permit>, Refusal> {
+        loop {
+            let rules = self.rules.load();
+            let Some(demand) = demand(&rules) else { return Ok(None) };
+            let now_ms = self.clock.now_ms();
+
+            let mut limiter = self.limiter.lock();
+            let was_reloaded = !Arc::ptr_eq(&**rules, limiter.rules());
+            if was_reloaded {
+                continue;
+            }
+
+            // Load the state under the lock, so that it includes every write that was released.
+            let permit = limiter.admit(now_ms, requester, demand, &shared.applied.load())?;
+            return Ok(Some(permit).filter(|permit| !permit.is_empty()));
+        }
+    }
+
+    /// Frees what `permit` holds.
+    pub fn release(&self, shared: &Shared, permit: Permit) {
+        let mut limiter = self.limiter.lock();
+        limiter.release(permit, &shared.applied.load());
+    }
+
+    /// Returns the response to `Usage.Limits` without its header. It scans the key index.
+    pub fn report(&self, shared: &Shared, yield_hook: YieldHook<'_>) -> LimitsResponse {
+        let survey = self.limiter.lock().survey(self.clock.now_ms());
+        let applied = shared.applied.load_full();
+        let usages = survey.report(&applied, yield_hook);
+        applied.drop_throttled(yield_hook);
+
+        let file_error = self.file_error.lock().clone();
+        let file_error = file_error.map(|e| format!("{}: {e}", self.path.display()));
+
+        LimitsResponse {
+            header: None,
+            fingerprint: self.fingerprint(),
+            file_error: file_error.unwrap_or_default(),
+            usages,
+        }
+    }
+
+    /// Returns a nonzero checksum of the rules that does not depend on their order.
+    fn fingerprint(&self) -> u32 {
+        let mut rules: Vec<_> = self.rules.load().iter().map(|rule| format!("{rule:?}")).collect();
+        rules.sort();
+
+        let digest = Sha256::digest(rules.concat());
+        u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]).max(1)
+    }
+
+    /// Returns the values of the metrics.
+    pub fn stats(&self) -> LimitsStats {
+        let highest_use = self.highest_use.lock().clone();
+
+        let mut limits = Vec::new();
+        for rule in self.rules.load_full().iter() {
+            for &(resource, max) in &rule.maximums {
+                let key = (rule.name.to_string(), resource.name().to_owned());
+                limits.push(LimitStats {
+                    name: rule.name.to_string(),
+                    resource: resource.name(),
+                    is_enforced: rule.is_enforced,
+                    max,
+                    highest_use: highest_use.get(&key).copied().unwrap_or(0),
+                    exceeded: self.limiter.lock().excess_total(rule, resource),
+                });
+            }
+        }
+
+        LimitsStats { is_file_stale: self.file_error.lock().is_some(), limits }
+    }
+
+    /// Reloads the file and measures the use of the limits until the member stops.
+    pub fn run(&self, shared: &Shared) {
+        let mut last_read = None;
+        let mut last_loaded = None;
+        let mut next_measurement = Instant::now();
+
+        while shared.lifecycle.sleep(POLL_INTERVAL) {
+            let contents = file::read(&self.path);
+            let is_stable = last_read.as_ref() == Some(&contents);
+            if is_stable && last_loaded != last_read {
+                self.reload(contents.clone());
+                last_loaded = last_read;
+            }
+            last_read = Some(contents);
+
+            self.limiter.lock().tick(self.clock.now_ms());
+
+            let started = Instant::now();
+            if started >= next_measurement {
+                self.measure(shared);
+                let pause = started.elapsed() * MEASURE_PAUSE_FACTOR;
+                next_measurement = started + pause.max(MEASURE_INTERVAL);
+            }
+        }
+    }
+
+    fn reload(&self, contents: Result<String, Error>) {
+        let parsed = contents.and_then(|text| file::parse(&text));
+        let error = parsed.as_ref().err().cloned();
+        let had_error = self.file_error.lock().is_some();
+
+        match parsed {
+            Ok(rules) if had_error || rules[..] != self.rules.load()[..] => self.set_rules(rules),
+            Ok(_) => {}
+            Err(error) => tracing::error!(
+                path = %self.path.display(),
+                %error,
+                "failed to reload limits; keeping the previous ones"
+            ),
+        }
+        *self.file_error.lock() = error;
+    }
+
+    fn measure(&self, shared: &Shared) {
+        let report = self.report(shared, &|bytes| shared.scheduler.step(bytes));
+
+        let mut highest_use = BTreeMap::new();
+        for LimitUsage { limit, resource, used, .. } in report.usages {
+            let highest = highest_use.entry((limit, resource)).or_insert(0);
+            *highest = used.max(*highest);
+        }
+        *self.highest_use.lock() = highest_use;
+    }
+}
