@@ -95,6 +95,7 @@ rpcs! { etcdserverpb:
 rpcs! { oxetcdpb:
     ActivityRequest -> ActivityResponse = "Usage/Activity", true;
     SizeRequest -> SizeResponse = "Usage/Size", true;
+    LimitsRequest -> LimitsResponse = "Usage/Limits", true;
     AssessRequest -> Assessment = "Recovery/Assess", true;
     RecoverRequest -> Assessment = "Recovery/Recover", false;
 }

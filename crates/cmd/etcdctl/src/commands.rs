@@ -195,15 +195,27 @@ const COMMANDS: &[Command] = &[
     CHECK,
     Command { group: CLUSTER, ..crate::backup::COMMAND },
     Command {
+        usage: "limits [NAME]",
+        short: "Shows how much of each limit is used",
+        long: "Shows how much of each limit in the members' --limits-file is used, or only of the \
+               limit NAME. It lists the 50 subjects of each limit that use the most, and needs the \
+               root role.\n\nUSED is the highest value on any member. EXCEEDED counts the requests \
+               over the limit, on all members, since the last minute without one.",
+        group: CLUSTER,
+        is_extension: true,
+        run: Some(crate::limits::run),
+        ..Command::EMPTY
+    },
+    Command {
         usage: "top [options]",
         short: "Shows a live overview of the cluster members",
         long: "Shows a live overview of the cluster members: role, database size, request rates, \
                and disk and network latency.\n\nREQ/S, PUT/S and READ/S are request rates since \
                the previous refresh. FSYNC and PEERS are the p99 latencies of WAL fsyncs and peer \
                round trips. The first screen shows latencies since each member started.\n\nFor \
-               oxetcd members, it also lists the busiest clients and prefixes, the largest \
-               prefixes, lagging watchers and slow requests. These need the root role. Press q \
-               or Ctrl-C to quit.",
+               oxetcd members, it also lists limits, the busiest clients and prefixes, the \
+               largest prefixes, lagging watchers and slow requests. These need the root role. \
+               Press q or Ctrl-C to quit.",
         group: UTILITY,
         flags: top::FLAGS,
         is_extension: true,

@@ -1,10 +1,16 @@
-//! Explains why a learner cannot be promoted yet. The server's error cannot say so, because clients
-//! match on its text.
+//! Recognizes replicas, and explains why a learner cannot be promoted yet. The server's error cannot
+//! say so, because clients match on its text.
 
 use crate::globals::Ctl;
 use crate::web;
 use api::pb::etcdserverpb as pb;
 use serde_json::Value;
+
+/// Returns whether the learner at the one endpoint of `client` is a running replica. Other learners
+/// reject MemberList.
+pub async fn is_replica(client: &client::Client) -> bool {
+    client.send(pb::MemberListRequest { linearizable: false }).await.is_ok()
+}
 
 /// Returns how far learner `id` is behind, or `None` if the leader's status is not available from
 /// this host within the command timeout.

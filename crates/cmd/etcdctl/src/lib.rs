@@ -30,6 +30,7 @@ mod hints;
 mod kv;
 mod learner;
 mod lease;
+mod limits;
 mod log;
 mod metrics;
 mod mirror;

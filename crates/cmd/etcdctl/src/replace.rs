@@ -203,6 +203,10 @@ impl Replacement<'_> {
         let old = members.iter().find(|m| Some(m.id) == self.old);
         let new = members.iter().find(|m| has_any_peer_url(m, &self.urls));
 
+        if let Some(old) = old.filter(|old| old.is_learner) {
+            self.refuse_replica(old).await?;
+        }
+
         // The old member goes first if it occupies the new URLs, or adds no fault tolerance.
         if let Some(old) = old {
             if new.is_some_and(|new| new.id == old.id) {
@@ -246,6 +250,26 @@ impl Replacement<'_> {
         self.client.with_timeout(self.ctl.timeout().min(REQUEST_TIMEOUT))
     }
 
+    /// Fails if `member` is a running replica, because a replacement always ends with a voter.
+    async fn refuse_replica(&self, member: &pb::Member) -> Result<(), Blocked> {
+        let Some((client, _)) = self.connect(member).await else { return Ok(()) };
+        if !learner::is_replica(&client.with_timeout(PROBE_TIMEOUT)).await {
+            return Ok(());
+        }
+
+        // A learner that has just been promoted returns the member list too.
+        let members = list(&self.timed()).await?;
+        if !members.iter().any(|now| now.id == member.id && now.is_learner) {
+            return Ok(());
+        }
+
+        Err(Blocked::Fail(Exit::error(format!(
+            "member {:x} is a replica, and this command would end with a voter; to replace a \
+             replica, use member remove and start the new one with --replica and --join",
+            member.id
+        ))))
+    }
+
     /// Removes an old member that has the new member's peer URLs, once it is down.
     async fn free_urls(&mut self, old: &pb::Member) -> Result<(), Blocked> {
         let id = old.id;
@@ -280,6 +304,8 @@ impl Replacement<'_> {
         if new.client_ur_ls.is_empty() {
             self.print_settings(new, members)?;
         } else if self.is_up(new).await {
+            self.refuse_replica(new).await?;
+
             // The server checks only the learner's log, which can be current although it is down.
             match self.timed().send(pb::MemberPromoteRequest { id: new.id }).await {
                 Ok(_) => return Ok(print_line(format!("Member {:x} promoted", new.id))?),

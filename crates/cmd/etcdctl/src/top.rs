@@ -9,10 +9,10 @@
 use crate::concurrency::Signals;
 use crate::doctor::{Member, State, is_oxetcd, members};
 use crate::globals::Ctl;
-use crate::hints;
 use crate::metrics::Interval;
 use crate::output::Format;
 use crate::usage::{self, Rates, Usage};
+use crate::{hints, limits};
 use api::pb::oxetcdpb::{PrefixSize, SizeRequest};
 use cli::terminal::Modes;
 use cli::{Call, Exit, Flag, Kind, print};
@@ -157,6 +157,7 @@ fn usage_tables(sample: &Sample, sizes: &[PrefixSize]) -> String {
     if !missing.is_empty() {
         text += &format!("\nTraffic is not available from {}.\n", missing.join(", "));
     }
+    text += &usage_table(limits::HEADER, &limits::merge(&sample.members), limits::cells);
     text += &usage_table("BUSIEST CLIENT|REQ/S|RECEIVED/S|SENT/S", &clients, traffic);
     text += &usage_table("BUSIEST PREFIX|REQ/S|RECEIVED/S|SENT/S", &prefixes, traffic);
 
@@ -196,7 +197,7 @@ fn usage_table<T>(header: &str, rows: &[T], cells: impl Fn(&T) -> Vec<String>) -
 
 /// Shortens a name and masks its control characters. Clients choose these names, so they must not
 /// reach the terminal as control sequences.
-fn printable(name: &[u8]) -> String {
+pub fn printable(name: &[u8]) -> String {
     String::from_utf8_lossy(name)
         .chars()
         .map(|c| if c.is_control() { '?' } else { c })
@@ -363,7 +364,7 @@ fn row(member: &Member, interval: Option<Interval<'_>>) -> Vec<String> {
 }
 
 /// Pads each column to its widest cell and separates columns with two spaces.
-fn aligned(rows: &[Vec<String>]) -> String {
+pub fn aligned(rows: &[Vec<String>]) -> String {
     let width =
         |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..rows[0].len()).map(width).collect();

@@ -1,8 +1,8 @@
 // The Usage page, which shows the reports of the oxetcdpb.Usage service.
 import { useCall } from "./api.js";
-import { count, duration, plural, showKey, size } from "./format.js";
+import { count, duration, fromText, plural, showKey, size } from "./format.js";
 import { html } from "./vendor/libraries.js";
-import { Bar, Card, Empty, Failure, KeyLink, Loaded, Table, link } from "./widgets.js";
+import { Badge, Bar, Card, Empty, Failure, KeyLink, Loaded, Table, link } from "./widgets.js";
 
 const isPrefix = (name) => atob(name).endsWith("/");
 
@@ -37,6 +37,22 @@ function Storage({ prefix }) {
     >
   <//>`;
 }
+
+const amount = ({ resource }, value) => (resource.includes("bytes") ? size(value) : count(value));
+const LIMITS = {
+  Limit: (row) => row.limit,
+  Subject: (row) => html`<span class="key">${showKey(fromText(row.subject)) || "All keys"}</span>`,
+  Resource: (row) => row.resource,
+  Share: (row) => html`<${Bar} solid=${row.used / row.max} />`,
+  ">Used": (row) => amount(row, row.used),
+  ">Maximum": (row) => amount(row, row.max),
+  Mode: (row) => row.mode,
+  ">Exceeded": ({ exceeded }) =>
+    exceeded > 0 ? html`<${Badge} tone="warning">${plural(exceeded, "request")}<//>` : null,
+};
+
+const Limits = ({ rows }) =>
+  rows.length > 0 && html`<${Card} title="Limits"><${Table} rows=${rows} columns=${LIMITS} /><//>`;
 
 const TRAFFIC = {
   ">Requests/s": (row) => count(row.requests),
@@ -75,6 +91,7 @@ export function Usage({ cluster: { usage }, parameters: { prefix = "" } }) {
   const idle = "No requests yet. Members count traffic only while a console is open.";
   return html` ${usage.missing.length > 0 && html`<div class="notice">Traffic is not available from ${usage.missing.join(", ")}.</div>`}
     <div class="limited">
+      <${Limits} rows=${usage.limits} />
       <${Storage} prefix=${prefix} />
       <div class="columns">
         <${Card} title="Busiest clients"

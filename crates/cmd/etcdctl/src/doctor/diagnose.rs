@@ -76,6 +76,8 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
     check_cluster_size(diagnostics, &mut findings);
     check_compaction(diagnostics, &mut findings);
     check_backup(diagnostics, &mut findings);
+    super::placement::check(diagnostics, &mut findings);
+    super::tenancy::check(diagnostics, &mut findings);
 
     findings.sort_by_key(|finding| finding.severity);
     findings
@@ -93,7 +95,7 @@ impl Member {
         }
     }
 
-    fn finding(
+    pub(super) fn finding(
         &self,
         severity: Severity,
         check: &'static str,
@@ -110,7 +112,7 @@ impl Member {
     }
 }
 
-fn cluster_finding(
+pub(super) fn cluster_finding(
     severity: Severity,
     check: &'static str,
     problem: impl Into<String>,
@@ -129,7 +131,7 @@ fn states(diagnostics: &Diagnostics) -> impl Iterator<Item = (&Member, &State)> 
     diagnostics.members.iter().filter_map(|member| Some((member, member.state.as_ref().ok()?)))
 }
 
-fn voters(diagnostics: &Diagnostics) -> impl Iterator<Item = &Member> {
+pub(super) fn voters(diagnostics: &Diagnostics) -> impl Iterator<Item = &Member> {
     diagnostics.members.iter().filter(|member| member.is_listed && !member.is_learner)
 }
 
@@ -137,7 +139,7 @@ fn clusters(diagnostics: &Diagnostics) -> BTreeSet<u64> {
     states(diagnostics).map(|(_, state)| state.cluster).collect()
 }
 
-fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
+pub(super) fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     members.into_iter().map(Member::display_name).collect::<Vec<_>>().join(", ")
 }
 
@@ -328,9 +330,9 @@ fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let current =
         || states(diagnostics).filter(|(member, _)| member.is_listed || !diagnostics.is_listed);
     // Ignore the leader that a learner reports. A learner never campaigns, so it still names its
-    // last leader when that leader is gone.
+    // last leader when that leader is gone. Only a replica forgets it.
     let leaders: BTreeSet<u64> = current()
-        .filter(|(member, _)| !member.is_learner)
+        .filter(|(member, _)| !member.is_learner || member.is_replica())
         .map(|(_, state)| state.leader)
         .filter(|leader| *leader != 0)
         .collect();
@@ -557,7 +559,7 @@ fn check_status(
         findings.push(member.finding(Warning, "lag", format!("{label} lags by {lag}"), remedy));
     }
 
-    if member.is_learner {
+    if member.is_learner && !member.is_replica() {
         let remedy = format!(
             "when the learner has caught up with the leader, run: etcdctl member promote {:x} ; \
              then run this check again",

@@ -7,6 +7,7 @@ use crate::hints::{self, HintContext};
 use crate::metrics::Metrics;
 use crate::web;
 use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::{ActivityRequest, LimitsRequest};
 use client::{Address, Client};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -44,9 +45,10 @@ pub async fn examine(ctl: &Ctl) -> Diagnostics {
     let with_leader = diagnostics
         .members
         .iter()
-        .filter(|m| !m.is_learner && m.state.as_ref().is_ok_and(|state| state.leader != 0));
+        .filter(|m| !m.is_learner || m.is_replica())
+        .filter(|m| m.state.as_ref().is_ok_and(|state| state.leader != 0));
     let client = with_leader
-        .min_by_key(|m| !m.is_listed)
+        .min_by_key(|m| (!m.is_listed, m.is_learner))
         .map(|m| ctl.client.with_endpoint(&m.endpoint).with_timeout(share * 2));
     let alarms = async { active_alarms(&client?).await };
 
@@ -273,9 +275,16 @@ async fn query_member(
         return member;
     }
 
-    // Fetch the activity report, which only oxetcd serves.
-    let request = api::pb::oxetcdpb::ActivityRequest {};
-    member.activity = match client.with_timeout(share * 2).send(request).await {
+    // Fetch the reports that only oxetcd serves.
+    let client = client.with_timeout(share * 2);
+    let (activity, limits) =
+        tokio::join!(client.send(ActivityRequest {}), client.send(LimitsRequest {}));
+
+    member.limits = match limits {
+        Err(client::Error::Rpc { code: client::Code::Unimplemented, .. }) => None,
+        limits => Some(limits.map_err(|e| e.to_string())),
+    };
+    member.activity = match activity {
         Ok(activity) => Some(Ok(activity)),
         Err(e) if e.is(&api::Error::PermissionDenied) => Some(Err(e.to_string())),
         Err(_) => None,
@@ -351,12 +360,9 @@ async fn status(client: &Client) -> Option<(u64, bool, State)> {
         round_trip = round_trip.min(start.elapsed());
     }
 
-    // Learners reject MemberList.
-    let mut members = Vec::new();
-    if !last.is_learner {
-        let response = client.send(pb::MemberListRequest { linearizable: false }).await;
-        members = response.unwrap_or_default().members;
-    }
+    // Learners other than replicas reject MemberList.
+    let response = client.send(pb::MemberListRequest { linearizable: false }).await;
+    let mut members = response.unwrap_or_default().members;
     members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
 
     let header = last.header.unwrap_or_default();

@@ -11,7 +11,9 @@
 
 mod diagnose;
 mod gather;
+mod placement;
 mod report;
+mod tenancy;
 
 pub use diagnose::{diagnose, is_oxetcd, parse_alarm};
 pub use gather::{examine, members};
@@ -41,18 +43,31 @@ pub struct Member {
     /// The report of the Usage service, or the reason why access to it was denied. `None` if the
     /// member is unreachable or runs Go etcd.
     pub activity: Option<Result<api::pb::oxetcdpb::ActivityResponse, String>>,
+    /// The member's limits, or the reason why they are unknown. `None` like `activity`.
+    pub limits: Option<Result<api::pb::oxetcdpb::LimitsResponse, String>>,
 }
 
 impl Member {
-    /// Returns `leader`, `follower`, `learner`, `no leader` or `unreachable`.
+    /// Returns `leader`, `follower`, `replica`, `learner`, `no leader` or `unreachable`.
     pub fn role(&self) -> &'static str {
         match &self.state {
             Err(_) => "unreachable",
             Ok(state) if state.leader == 0 => "no leader",
             Ok(state) if state.leader == self.id => "leader",
+            Ok(_) if self.is_replica() => "replica",
             Ok(_) if self.is_learner => "learner",
             Ok(_) => "follower",
         }
+    }
+
+    /// Returns whether this is a running read replica. No other learner returns a member list.
+    pub fn is_replica(&self) -> bool {
+        self.is_learner && self.state.as_ref().is_ok_and(|state| !state.members.is_empty())
+    }
+
+    /// Returns the sum of a metric's series, if the member has exported it.
+    pub fn metric(&self, name: &str) -> Option<f64> {
+        self.metrics()?.sum(name)
     }
 
     pub fn metrics(&self) -> Option<&Metrics> {
@@ -79,6 +94,7 @@ impl Default for Member {
             state: Err(String::new()),
             hash: None,
             activity: None,
+            limits: None,
             scrape: Err(String::new()),
         }
     }

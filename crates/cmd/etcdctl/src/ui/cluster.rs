@@ -3,9 +3,11 @@
 use super::action::base64;
 use super::{Console, Failure};
 use crate::doctor::{self, Diagnostics, Finding, Member, State};
+use crate::limits;
 use crate::metrics::Interval;
 use crate::usage::{self, Rates};
 use api::pb::oxetcdpb::{PrefixSize, SizeRequest};
+use api::usage::ROWS_MAX;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -101,23 +103,24 @@ fn summarize(console: &Console, diagnostics: &Diagnostics, load: Option<Value>) 
 /// Advertised URLs are not used, because a given endpoint may be a proxy with its own namespace.
 async fn select_endpoints(console: &Console) {
     let given = console.client.endpoints();
-    let probe = |endpoint: &String| {
-        console.client.with_endpoint(endpoint).status().timeout(PROBE_TIMEOUT).into_future()
-    };
-    let statuses = futures_util::future::join_all(given.iter().map(probe)).await;
+    let probes = given.iter().map(|endpoint| serves_linearizable_reads(console, endpoint));
+    let ranks = futures_util::future::join_all(probes).await;
 
-    // An endpoint's rank is `None` if it did not respond, and otherwise whether it can serve
-    // linearizable reads.
-    let rank = |index: usize| {
-        let status = statuses[index].as_ref().ok()?;
-        Some(status.leader != 0 && !status.is_learner)
-    };
+    let rank = |index: usize| ranks[index];
     let best = (0..given.len()).filter_map(rank).max();
     let selected =
         (0..given.len()).filter(|index| rank(*index) == best).map(|index| given[index].clone());
 
     console.client.set_endpoints(&Vec::from_iter(selected));
     console.is_leaderless.store(best == Some(false), Ordering::Relaxed);
+}
+
+/// Returns whether `endpoint` can serve linearizable reads, or `None` if it does not respond.
+async fn serves_linearizable_reads(console: &Console, endpoint: &str) -> Option<bool> {
+    let client = console.client.with_endpoint(endpoint).with_timeout(PROBE_TIMEOUT);
+    let status = client.status().await.ok()?;
+
+    Some(status.leader != 0 && (!status.is_learner || crate::learner::is_replica(&client).await))
 }
 
 fn states(members: &[Member]) -> impl Iterator<Item = (&Member, &State)> {
@@ -225,6 +228,7 @@ fn usage_report(members: &[Member]) -> Option<Value> {
 
     Some(json!({
         "missing": usage.missing,
+        "limits": Vec::from_iter(limits::merge(members).iter().take(ROWS_MAX).map(limits::to_json)),
         "clients": Vec::from_iter(usage.clients.iter().map(traffic)),
         "prefixes": Vec::from_iter(usage.prefixes.iter().map(traffic)),
         "watchers": Vec::from_iter(usage.watchers.iter().map(|(member, watcher)| json!({
