@@ -166,9 +166,16 @@ impl CertPair {
 }
 
 fn base_params(common_name: &str, hosts: &[&str]) -> CertificateParams {
-    let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
+    let names = hosts.iter().map(|host| (*host).to_owned());
+    let (uris, hosts): (Vec<String>, Vec<String>) = names.partition(|name| name.contains("://"));
+
     let mut params =
         CertificateParams::new(hosts).expect("hosts should be DNS names or IP addresses");
+    for uri in uris {
+        let uri = uri.try_into().expect("a URI should be ASCII");
+        params.subject_alt_names.push(rcgen::SanType::URI(uri));
+    }
+
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.not_before = (SystemTime::now() - 2 * DAY).into();

@@ -9,4 +9,5 @@ mod docs;
 mod faults;
 mod proxy;
 mod server;
+mod tenancy;
 mod tools;

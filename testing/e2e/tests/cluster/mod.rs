@@ -9,6 +9,8 @@ mod failover;
 mod learners;
 mod leases;
 mod membership;
+mod priority;
 mod repair;
+mod replicas;
 mod replication;
 mod rolling;

@@ -1,6 +1,8 @@
 //! Shared helpers for testing the command-line tools: locating binaries, running commands and
 //! normalizing their output.
 
+pub mod kubernetes;
+
 use oxetcd_e2e::paths::programs_dir;
 use oxetcd_e2e::process::{run_with_input, text};
 use rustix::process::{Pid, Signal, kill_process};
@@ -282,5 +284,47 @@ pub fn wait_until<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> 
             return value;
         }
         assert!(Instant::now() < deadline, "timed out after {TIMEOUT:?} waiting for {description}");
+    }
+}
+
+/// Runs oxetcd's `etcdctl` with fixed connection flags.
+#[derive(Clone, Debug)]
+pub struct Etcdctl(String);
+
+impl Etcdctl {
+    /// Connects to `endpoints`, with timeouts that suit a busy machine.
+    pub fn new(endpoints: &str) -> Etcdctl {
+        Etcdctl(format!("--endpoints={endpoints} --dial-timeout=30s --command-timeout=30s"))
+    }
+
+    /// Returns a copy that also passes `flags`.
+    pub fn with(&self, flags: &str) -> Etcdctl {
+        Etcdctl(format!("{} {flags}", self.0))
+    }
+
+    /// Runs a command that may fail.
+    pub fn run(&self, line: &str) -> ToolOutput {
+        let arguments = split_args(&format!("{} {line}", self.0));
+        run_tool(&our_etcdctl(), Path::new("/"), &[], &arguments, b"")
+    }
+
+    /// Runs a command that must succeed, and returns its stdout.
+    #[track_caller]
+    pub fn ok(&self, line: &str) -> String {
+        let output = self.run(line);
+        assert_eq!(output.code, Some(0), "{line}: {output:?}");
+        output.out
+    }
+
+    /// Runs a command that must fail with `text` in its stderr.
+    #[track_caller]
+    pub fn fails(&self, line: &str, text: &str) {
+        let output = self.run(line);
+        assert!(output.code != Some(0) && output.err.contains(text), "{line}: {output:?}");
+    }
+
+    /// Waits until the report of `check doctor` contains `text`, and returns the report.
+    pub fn wait_for_finding(&self, text: &str) -> String {
+        wait_until(text, || Some(self.run("check doctor").out).filter(|out| out.contains(text)))
     }
 }
