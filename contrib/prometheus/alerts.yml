@@ -246,3 +246,30 @@ groups:
         annotations:
           summary: '{{ $labels.instance }}: requests to the backup store keep failing.'
           runbook: docs/operations/alerts.md#etcdbackupfailing
+      - alert: EtcdLimitExceeded
+        expr: |
+          increase(oxetcd_limit_exceeded_total[5m]) > 0 and oxetcd_limit_enforced == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }}: limit {{ $labels.limit }} is refusing requests.'
+          runbook: docs/operations/alerts.md#etcdlimitexceeded
+      - alert: EtcdLimitsFileStale
+        expr: |
+          oxetcd_limits_file_stale == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }}: the limits file is invalid; the member would not restart.'
+          runbook: docs/operations/alerts.md#etcdlimitsfilestale
+      - alert: EtcdAuditLogStalled
+        expr: |
+          oxetcd_audit_stalled == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }}: the audit log cannot be written.'
+          runbook: docs/operations/alerts.md#etcdauditlogstalled
