@@ -371,7 +371,10 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
 
         let mut total = Summary::default();
         for at in first..=last {
-            let part = match (from.filter(|_| at == first), to.filter(|_| at == last)) {
+            let from = if at == first { from } else { None };
+            let to = if at == last { to } else { None };
+
+            let part = match (from, to) {
                 (None, None) => inner.summaries[at],
                 (from, to) => inner.children.get(at).summary_between(from, to),
             };

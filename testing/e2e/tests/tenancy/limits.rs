@@ -240,8 +240,9 @@ fn flood_of_config_maps_leaves_other_namespaces_writable() {
     let body = object.to_string();
     let create = || api.try_kubectl(&format!("create --raw {path} -f -"), body.as_bytes());
 
-    let created = (0..40).filter(|_| create().code == Some(0)).count();
-    assert_eq!(created, 4);
+    for n in 0..40 {
+        assert_eq!(create().code == Some(0), n < 4, "config map {n}");
+    }
     let refusal = create().err;
     println!("kubectl printed: {refusal}");
     assert!(refusal.contains(EXCEEDED), "{refusal}");

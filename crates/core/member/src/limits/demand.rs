@@ -14,6 +14,8 @@ const PAIR_OVERHEAD_BYTES: u64 = 40;
 const COMPACTION_KEY: &[u8] = b"compact_rev_key";
 /// Maximum length of that key's value, which is a revision in decimal digits.
 const COMPACTION_VALUE_MAX: usize = 20;
+/// Bytes of that key's history beyond which its writer is evidently not compacting.
+const COMPACTION_HISTORY_MAX: u64 = 1 << 20;
 
 /// The most that a request can use.
 #[derive(Debug, Default)]
@@ -23,7 +25,35 @@ pub struct Demand {
     pub(super) watchers: u64,
     pub(super) leases: u64,
     /// What the request adds to each limited scope, by the rule's position.
-    pub(super) storage: BTreeMap<(usize, Scope), StoredSize>,
+    pub(super) storage: BTreeMap<(usize, Scope), Addition>,
+}
+
+/// What some puts add to one scope.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Addition {
+    pub keys: u64,
+    pub bytes: u64,
+    /// Number of puts with `ignore_value`. `bytes` counts the values that their keys have now.
+    pub copies: u64,
+    /// Length of the longest new value, which each of those puts may copy instead.
+    pub longest_value: u64,
+}
+
+impl Addition {
+    /// Merges two additions, amount by amount.
+    pub fn merge(self, other: Addition, combine: fn(u64, u64) -> u64) -> Addition {
+        Addition {
+            keys: combine(self.keys, other.keys),
+            bytes: combine(self.bytes, other.bytes),
+            copies: combine(self.copies, other.copies),
+            longest_value: self.longest_value.max(other.longest_value),
+        }
+    }
+
+    /// Returns the most that the puts can store, in whichever order they are applied.
+    pub fn size(self) -> StoredSize {
+        StoredSize { keys: self.keys, bytes: self.bytes + self.copies * self.longest_value }
+    }
 }
 
 impl Demand {
@@ -51,7 +81,9 @@ impl Demand {
             Request::Put(put) => estimator().add_put(put, &mut demand),
             // Validation refuses this transaction later.
             Request::Txn(txn) if validate::is_oversized(txn, max_txn_ops) => {}
-            Request::Txn(txn) if is_deletion(txn) || is_compaction_claim(txn) => return None,
+            Request::Txn(txn) if is_deletion(txn) || is_compaction_claim(txn, applied) => {
+                return None;
+            }
             Request::Txn(txn) => estimator().add_txn(txn, &mut demand),
             Request::Range(range) if reads_only(range, COMPACTION_KEY) => return None,
             Request::Range(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_) => {}
@@ -78,8 +110,7 @@ impl Demand {
 
         for (scope, added) in other.storage {
             let size = self.storage.entry(scope).or_default();
-            size.keys = combine(size.keys, added.keys);
-            size.bytes = combine(size.bytes, added.bytes);
+            *size = size.merge(added, combine);
         }
     }
 }
@@ -112,6 +143,8 @@ impl Estimator<'_> {
             let size = demand.storage.entry((position, scope)).or_default();
             size.bytes += bytes + PAIR_OVERHEAD_BYTES;
             size.keys += u64::from(limits_keys && current_size.is_none());
+            size.copies += u64::from(put.ignore_value);
+            size.longest_value = size.longest_value.max(put.value.len() as u64);
         }
     }
 
@@ -163,7 +196,7 @@ fn is_deletion(txn: &pb::TxnRequest) -> bool {
 }
 
 /// Returns whether `txn` is the one that kube-apiserver sends before each compaction.
-fn is_compaction_claim(txn: &pb::TxnRequest) -> bool {
+fn is_compaction_claim(txn: &pb::TxnRequest, applied: &Applied) -> bool {
     let is_part_of_claim = |op: &Op| match op {
         Op::RequestPut(put) => {
             put.key == COMPACTION_KEY && (1..=COMPACTION_VALUE_MAX).contains(&put.value.len())
@@ -172,5 +205,8 @@ fn is_compaction_claim(txn: &pb::TxnRequest) -> bool {
         _ => false,
     };
 
-    txn.success.len() == 1 && txn.failure.len() == 1 && operations(txn).all(is_part_of_claim)
+    txn.success.len() == 1
+        && txn.failure.len() == 1
+        && operations(txn).all(is_part_of_claim)
+        && applied.stored_at(COMPACTION_KEY).bytes < COMPACTION_HISTORY_MAX
 }

@@ -28,6 +28,7 @@ use crate::Response;
 use crate::access::Requester;
 use api::{LeaseId, LogIndex};
 use clients::{Account, Clients, Holder};
+use demand::Addition;
 use excess::{Excesses, Violation};
 use rules::Scope;
 use std::collections::BTreeMap;
@@ -49,7 +50,7 @@ pub struct Limiter {
 /// The writes to one scope that have no response yet.
 #[derive(Debug, Default)]
 struct Reservation {
-    in_flight: StoredSize,
+    in_flight: Addition,
     /// What the scope stored at an applied index. The writes of one batch share this lookup.
     stored: Option<(LogIndex, StoredSize)>,
 }
@@ -58,7 +59,7 @@ struct Reservation {
 #[derive(Debug)]
 #[must_use]
 pub struct Permit {
-    storage: BTreeMap<(usize, Scope), StoredSize>,
+    storage: BTreeMap<(usize, Scope), Addition>,
     /// The watcher or lease that the request creates.
     holding: Option<(Arc<Holder>, Resource)>,
     granted: Option<LeaseId>,
@@ -112,8 +113,7 @@ impl Limiter {
                 Some(reservation) => reservation,
                 None => self.reservations.entry(scope.clone()).or_default(),
             };
-            reservation.in_flight.keys += added.keys;
-            reservation.in_flight.bytes += added.bytes;
+            reservation.in_flight = reservation.in_flight.merge(*added, u64::saturating_add);
         }
 
         let mut holding = None;
@@ -156,14 +156,15 @@ impl Limiter {
         for (key, added) in &demand.storage {
             let (position, scope) = key;
             let rule = &self.rules[*position];
-            let used = match self.reservations.get_mut(key) {
-                Some(reservation) => reservation.used(scope, applied),
-                None => stored_in(scope, applied),
-            };
+
+            let mut unreserved = Reservation::default();
+            let reservation = self.reservations.get_mut(key).unwrap_or(&mut unreserved);
+            let stored = reservation.stored(scope, applied);
+            let pending = reservation.in_flight.merge(*added, u64::saturating_add).size();
 
             for &(resource, max) in &rule.maximums {
-                let added = amount(*added, resource);
-                if added > 0 && amount(used, resource) + added > max {
+                let total = amount(stored, resource) + amount(pending, resource);
+                if amount(added.size(), resource) > 0 && total > max {
                     let violation = Violation { rule, resource, max, subject: &scope.name };
                     self.excesses.record(now_ms, &violation)?;
                 }
@@ -176,8 +177,7 @@ impl Limiter {
     pub fn release(&mut self, permit: Permit, applied: &Applied) {
         for (scope, added) in permit.storage {
             let reservation = self.reservations.get_mut(&scope).expect("a permit is reserved");
-            reservation.in_flight.keys -= added.keys;
-            reservation.in_flight.bytes -= added.bytes;
+            reservation.in_flight = reservation.in_flight.merge(added, |all, own| all - own);
 
             if reservation.in_flight.bytes == 0 {
                 self.reservations.remove(&scope);
@@ -222,23 +222,17 @@ impl Limiter {
 }
 
 impl Reservation {
-    /// Returns what the scope will store once the writes in flight are applied.
-    fn used(&mut self, scope: &Scope, applied: &Applied) -> StoredSize {
+    /// Returns what the scope stores in the state `applied`.
+    fn stored(&mut self, scope: &Scope, applied: &Applied) -> StoredSize {
         let stored = match self.stored {
             Some((index, stored)) if index == applied.index() => stored,
-            _ => stored_in(scope, applied),
+            _ if scope.is_prefix => applied.stored_under(&scope.name),
+            _ => applied.stored_at(&scope.name),
         };
+
         self.stored = Some((applied.index(), stored));
-
-        StoredSize {
-            keys: stored.keys + self.in_flight.keys,
-            bytes: stored.bytes + self.in_flight.bytes,
-        }
+        stored
     }
-}
-
-fn stored_in(scope: &Scope, applied: &Applied) -> StoredSize {
-    if scope.is_prefix { applied.stored_under(&scope.name) } else { applied.stored_at(&scope.name) }
 }
 
 /// Returns the part of `size` that a storage resource counts.

@@ -107,8 +107,9 @@ impl Fixture {
 #[test]
 fn history_counts_until_it_is_compacted() {
     let mut fixture = Fixture::new(&[rule(Resource::Bytes, 3500)]);
-    let accepted = (0..10).filter(|_| fixture.put("/t/a/k", 1000)).count();
-    assert_eq!(accepted, 3);
+    for is_accepted in [true, true, true, false] {
+        assert_eq!(fixture.put("/t/a/k", 1000), is_accepted);
+    }
     assert!(fixture.put("/t/b/k", 1000) && fixture.put("/t/free/k", 9000));
 
     // A put that keeps the value stores it again.
@@ -158,6 +159,18 @@ fn writes_in_flight_count_even_across_a_reload() {
     fixture.release(in_flight);
     assert!(fixture.put("/t/a/2", 1));
     assert!(fixture.put("/t/a/2", 1), "an update adds no key");
+}
+
+#[test]
+fn put_that_keeps_its_value_may_copy_one_that_is_in_flight() {
+    let copy = Request::Put(pb::PutRequest { ignore_value: true, ..put("/t/a/k", 0) });
+    let large = Request::Put(put("/t/a/k", 1000));
+
+    for [first, second] in [[&copy, &large], [&large, &copy]] {
+        let mut fixture = Fixture::new(&[rule(Resource::Bytes, 1500)]);
+        let _in_flight = fixture.admit(fixture.demand(first).unwrap()).unwrap();
+        assert!(fixture.admit(fixture.demand(second).unwrap()).is_err());
+    }
 }
 
 #[test]
