@@ -1,5 +1,5 @@
-//! Recognizes replicas, and explains why a learner cannot be promoted yet. The server's error cannot
-//! say so, because clients match on its text.
+//! Recognizes replicas, and explains why a learner cannot be promoted yet. The server's error
+//! cannot say so, because clients match on its text.
 
 use crate::globals::Ctl;
 use crate::web;

@@ -125,6 +125,11 @@ impl<M: MemberApi> Waiter<M> {
         if !self.contender.is_first {
             let principal =
                 self.services.member.authenticate(caller.clone()).await.without_auth_revision();
+
+            // The token may expire during the wait, so keep the user's name for the audit log.
+            self.cleanup_caller.token = None;
+            self.cleanup_caller.common_name = principal.user_name().map(Into::into);
+
             let key = self.contender.key.clone();
             let revoked = self.services.member.write_revoked(principal.clone(), key);
             let caller = caller.authenticated(principal);

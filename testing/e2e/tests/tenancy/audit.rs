@@ -8,6 +8,7 @@ use oxetcd_e2e::mount::SmallDisk;
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Server};
 use oxetcd_e2e::recorder::{Recorder, WorkloadConfig};
+use oxetcd_e2e::request::Op as _;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use oxetcd_e2e::{request, web};
@@ -233,12 +234,14 @@ async fn write_that_commits_after_its_member_has_stopped_is_logged_by_a_peer() {
     assert_accounted_for(&all_lines(&dir), last);
 }
 
-/// Puts `count` keys of 50 kB.
+/// Sends `count` transactions with 48 kB of keys each.
 async fn put_long_keys(server: &Server, count: usize) {
     let wire = Wire::connect(&server.client_url()).await;
-    let put = request::put(&"k".repeat(50_000), "");
+    let puts = (0..12).map(|n| request::put(&format!("{n:04000}"), "").op());
+    let txn = request::txn(vec![], puts.collect(), vec![]);
+
     for _ in 0..count {
-        wire.unary::<_, pb::PutResponse>(request::PUT, &put).await.unwrap();
+        wire.unary::<_, pb::TxnResponse>(request::TXN, &txn).await.unwrap();
     }
 }
 
@@ -295,6 +298,6 @@ async fn dropped_lines_are_counted_in_the_log() {
     server.stop();
 
     let lines = parse(&dir.join("logs/audit.log"));
-    let written = matching(&lines, &json!({"method": "Put"})).len();
+    let written = matching(&lines, &json!({"method": "Txn"})).len();
     assert_logged(&lines, json!({"event": "dropped", "lines": 120 - written}));
 }

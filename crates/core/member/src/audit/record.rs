@@ -12,6 +12,8 @@ use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value;
 use std::sync::Arc;
 
+/// Length in bytes to which every key is cut.
+const KEY_BYTES_MAX: usize = 4096;
 /// Approximate bytes of keys in the record of a request that had no effect. Any client can send
 /// such requests, and must not be able to fill the disk with a few of them.
 const FAILED_KEY_BYTES_MAX: usize = 2048;
@@ -33,6 +35,8 @@ pub enum Event {
     DatabaseSent,
     /// Lines are missing before this one.
     Dropped,
+    /// A sync has failed, so the disk may have lost the lines of the last second.
+    SyncFailed,
     Started,
     /// The process has written all of its lines.
     Stopped,
@@ -83,7 +87,7 @@ pub struct Record {
     pub(super) is_truncated: bool,
     /// Further fields, which depend on the method.
     details: Vec<(&'static str, Value)>,
-    /// `None` if the client has canceled the request before it had an outcome.
+    /// `None` if the request was abandoned before it had an outcome.
     outcome: Option<Result<(), Error>>,
 }
 
@@ -133,8 +137,10 @@ impl Record {
 
     pub(super) fn add_key(&mut self, op: &'static str, key: &[u8], range_end: &[u8]) {
         // Copy the key, because it shares its buffer with the request's values.
-        let range_end = range_end.to_vec();
-        self.keys.push(KeyOp { op, key: key.to_vec(), range_end, branch: None });
+        let copy = |bytes: &[u8]| bytes[..bytes.len().min(KEY_BYTES_MAX)].to_vec();
+
+        self.is_truncated |= key.len().max(range_end.len()) > KEY_BYTES_MAX;
+        self.keys.push(KeyOp { op, key: copy(key), range_end: copy(range_end), branch: None });
     }
 
     pub(super) fn add_lease(&mut self, id: i64) {
@@ -307,14 +313,23 @@ impl Record {
 
     /// Appends the record to `out` as one line of JSON.
     pub fn encode(mut self, time: &str, member: &str, out: &mut Vec<u8>) {
-        let was_not_proposed = self.outcome != Some(Ok(())) && self.id.is_none();
-        if self.is_denied() || was_not_proposed {
+        if self.had_no_effect() {
             self.truncate_keys();
         }
 
         let line = Line { time, member, record: &self };
         serde_json::to_writer(&mut *out, &line).expect("a line has only string keys");
         out.push(b'\n');
+    }
+
+    /// Returns whether the request is known to have neither changed nor returned any key.
+    fn had_no_effect(&self) -> bool {
+        if self.outcome != Some(Ok(())) {
+            return self.is_denied() || self.id.is_none();
+        }
+
+        let has_read = self.keys.iter().any(|key| key.op == "get");
+        self.category == Category::Write && !self.changed && !has_read
     }
 
     fn truncate_keys(&mut self) {

@@ -82,10 +82,17 @@ impl Witness {
             revision = entry.revision;
             index += 1;
 
-            let Some(id) = entry.result.request_id.filter(|_| has_changed) else { continue };
-            let write = Write { id, revision, index, applied_ms: cx.now_ms };
+            let Some(id) = entry.result.request_id else { continue };
+            let is_own = IdGenerator::is_from(id, cx.member_id);
+            if !has_changed {
+                if is_own && !proposals.contains(id) {
+                    self.records.extend(auth_change(id, entry));
+                }
+                continue;
+            }
 
-            if IdGenerator::is_from(id, cx.member_id) {
+            let write = Write { id, revision, index, applied_ms: cx.now_ms };
+            if is_own {
                 self.on_own_write(write, entry, proposals, &publication.changes);
                 continue;
             }
@@ -112,7 +119,7 @@ impl Witness {
         if has_client && shows_change {
             return;
         }
-        if failpoint::mutant!("auditOmitsLateWrites") && shows_change {
+        if failpoint::mutant!("auditOmitsLateWrites") {
             return;
         }
 
@@ -206,6 +213,28 @@ impl Witness {
             }
         }
     }
+}
+
+/// Returns the record of `entry` if it has changed users, roles or whether auth is enabled.
+fn auth_change(id: u64, entry: &EntryResult) -> Option<Record> {
+    let mut record = Record::of_event(Event::Applied);
+    record.id = Some(id);
+
+    record.method = match entry.result.reply.as_ref().ok()? {
+        Reply::AuthEnable(_) => "AuthEnable",
+        Reply::AuthDisable(_) => "AuthDisable",
+        Reply::AuthUserAdd(_) => "UserAdd",
+        Reply::AuthUserDelete(_) => "UserDelete",
+        Reply::AuthUserChangePassword(_) => "UserChangePassword",
+        Reply::AuthUserGrantRole(_) => "UserGrantRole",
+        Reply::AuthUserRevokeRole(_) => "UserRevokeRole",
+        Reply::AuthRoleAdd(_) => "RoleAdd",
+        Reply::AuthRoleDelete(_) => "RoleDelete",
+        Reply::AuthRoleGrantPermission(_) => "RoleGrantPermission",
+        Reply::AuthRoleRevokePermission(_) => "RoleRevokePermission",
+        _ => return None,
+    };
+    Some(record)
 }
 
 fn add_changed_keys(record: &mut Record, change: &Change) {

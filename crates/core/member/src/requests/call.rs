@@ -20,7 +20,7 @@ pub trait Responder {
     fn flow(&self) -> Flow;
 
     /// Receives the ID that the request has in the raft log. It is called only with
-    /// [`Tuning::is_audited`](crate::Tuning::is_audited), and at least for all that can change keys.
+    /// [`Tuning::is_audited`](crate::Tuning::is_audited), for writes of keys and auth changes.
     fn on_proposed(&mut self, _request_id: u64) {}
 }
 

@@ -39,8 +39,8 @@ fn transaction_lists_the_branch_that_ran() {
 }
 
 #[test]
-fn keys_are_cut_only_if_the_request_had_no_effect() {
-    for (error, expected_len) in [(api::Error::PermissionDenied, 2048), (api::Error::Timeout, 9000)]
+fn keys_are_cut_further_if_the_request_had_no_effect() {
+    for (error, expected_len) in [(api::Error::PermissionDenied, 2048), (api::Error::Timeout, 4096)]
     {
         let mut record = record(Request::DeleteRange(delete(&[b'k'; 9000], b"")));
         record.id = Some(1);

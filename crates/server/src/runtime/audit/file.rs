@@ -19,6 +19,7 @@ pub struct AuditFile {
     partial: Option<(usize, u64)>,
     /// Whether the path has been given to a new file since the directory was last synced.
     is_name_new: bool,
+    has_sync_failed: bool,
 }
 
 impl AuditFile {
@@ -30,6 +31,7 @@ impl AuditFile {
             output: RotatingFile::open(path, rotation)?,
             partial: None,
             is_name_new: true,
+            has_sync_failed: false,
         })
     }
 
@@ -99,12 +101,21 @@ impl AuditFile {
         Ok(0)
     }
 
+    /// Returns whether a sync has failed since the last call. A later success proves nothing about
+    /// the earlier lines, because the kernel may have discarded them.
+    pub fn take_sync_failure(&mut self) -> bool {
+        std::mem::take(&mut self.has_sync_failed)
+    }
+
     /// Makes the written lines durable, if the log is a regular file.
     pub fn sync(&mut self) -> io::Result<()> {
         if !self.output.file().metadata()?.is_file() {
             return Ok(());
         }
-        self.output.file().sync_data()?;
+
+        let synced = self.output.file().sync_data();
+        self.has_sync_failed |= synced.is_err();
+        synced?;
 
         // The directory may be unreadable, or on a file system that cannot sync one.
         if self.is_name_new {

@@ -206,6 +206,10 @@ impl AuditLog {
                 sync_due = None;
             }
 
+            if file.take_sync_failure() {
+                self.append(Record::of_event(Event::SyncFailed), true);
+            }
+
             self.state.lock().queue.finish_batch();
             self.written.notify_waiters();
             if is_last {
