@@ -84,6 +84,20 @@ impl World {
         Ok(())
     }
 
+    /// Takes the next step of a replica that joins by itself, until it has started.
+    pub(super) fn join_replica(&mut self) -> Result<(), String> {
+        if self.nodes.values().any(|node| node.is_replica) {
+            return Ok(());
+        }
+        self.queue.schedule(200_000, Event::JoinReplica);
+
+        match self.joiners.waiting.pop() {
+            Some(joiner) => self.step_joiner(joiner)?,
+            None => self.start_joiner(vec!["http://replica:2380".into()], None),
+        }
+        Ok(())
+    }
+
     /// Returns whether the cluster has its planned size and consists only of intact voters.
     pub(super) fn is_membership_complete(&self) -> bool {
         let is_intact =

@@ -34,8 +34,8 @@ const SERVE_ROUND: usize = 1;
 /// The probe round that puts a key, which needs free space.
 const PUT_ROUND: usize = 2;
 
-/// Progress of the probe requests that verify that every voter serves clients in the liveness
-/// phase.
+/// Progress of the probe requests that verify that every voter and replica serves clients in the
+/// liveness phase.
 #[derive(Debug, Default)]
 pub(super) struct Probes {
     /// The current round of probe requests. All are complete once it exceeds [`PUT_ROUND`].
@@ -60,12 +60,12 @@ impl Successes {
             && self.renewals >= wanted.renewals
     }
 
-    /// Returns these numbers after each of `voters` voters has added `per_voter`.
-    fn plus(self, per_voter: Successes, voters: u64) -> Successes {
+    /// Returns these numbers after each of `servers` members has added `per_server`.
+    fn plus(self, per_server: Successes, servers: u64) -> Successes {
         Successes {
-            writes: self.writes + per_voter.writes * voters,
-            reads: self.reads + per_voter.reads * voters,
-            renewals: self.renewals + per_voter.renewals * voters,
+            writes: self.writes + per_server.writes * servers,
+            reads: self.reads + per_server.reads * servers,
+            renewals: self.renewals + per_server.renewals * servers,
         }
     }
 }
@@ -160,8 +160,8 @@ impl World {
         self.check_all()
     }
 
-    /// Runs until every voter has served a write and a read and all members have applied the same
-    /// index. Fails after `until_us`.
+    /// Runs until every voter and replica has served a write and a read and all members have
+    /// applied the same index. Fails after `until_us`.
     fn converge(&mut self, until_us: u64) -> Result<(), String> {
         let begin_us = self.queue.now_us();
         loop {
@@ -186,11 +186,12 @@ impl World {
         }
     }
 
-    /// Sends the current round of probes to every voter, repeating a round until all respond.
-    /// Returns true once all rounds are complete.
+    /// Sends the current round of probes to every voter and replica, repeating a round until all
+    /// respond. Returns true once all rounds are complete.
     fn probe_all(&mut self) -> Result<bool, String> {
-        let voters: Vec<u64> =
-            self.members.1.iter().filter(|m| !m.is_learner).map(|m| m.id).collect();
+        let serves_clients = |m: &&pb::Member| !m.is_learner || self.is_replica(m.id);
+        let servers: Vec<u64> =
+            self.members.1.iter().filter(serves_clients).map(|m| m.id).collect();
 
         // Advance to the next round if enough requests have succeeded.
         let completed = Successes {
@@ -206,7 +207,7 @@ impl World {
         let lease = self.history.newest().long_lease(MINUTE_S as i64);
 
         // Decide what this round must achieve.
-        let per_voter = match self.probes.round {
+        let per_server = match self.probes.round {
             GRANT_ROUND => Successes::default(),
             SERVE_ROUND => Successes { writes: 1, reads: 1, renewals: u64::from(lease.is_some()) },
             PUT_ROUND if self.disk_may_be_full() => {
@@ -216,9 +217,9 @@ impl World {
             PUT_ROUND => Successes { writes: 1, reads: 0, renewals: 0 },
             _ => return Ok(true),
         };
-        self.probes.wanted = Some(completed.plus(per_voter, voters.len() as u64));
+        self.probes.wanted = Some(completed.plus(per_server, servers.len() as u64));
 
-        for id in voters {
+        for id in servers {
             let is_running = self.nodes.get(&id).is_some_and(|node| node.process.is_some());
             if is_running {
                 self.probe(id, lease)?;

@@ -12,6 +12,7 @@
 //! | `world`, `node`, `net`, `queue` | the event loop, machines, links and time |
 //! | `clients`, `operator`, `faults` | client requests, membership changes and fault injection |
 //! | `joiners` | lost disks, `--join`, and the membership changes of autopilot |
+//! | `replicas` | the rules of read replicas |
 //! | `history` | the committed log and the model state after each entry |
 //! | `shadow_wal` | the expected contents of each member's WAL |
 //! | `checks` | safety invariants |
@@ -39,6 +40,7 @@ mod plan;
 mod queue;
 mod readers;
 mod repair;
+mod replicas;
 mod repro;
 mod scenarios;
 mod shadow_wal;
@@ -207,6 +209,10 @@ pub struct Report {
     /// Number of members that were removed by their own machine after it lost its disk.
     pub rejoined: u64,
     pub dead_removed: u64,
+    /// Number of linearizable reads that replicas served.
+    pub replica_reads: u64,
+    /// Number of steps after which a partitioned replica was checked to report no leader.
+    pub partitioned_replica_checks: u64,
     /// Number of database snapshots streamed to clients.
     pub client_db_snapshots: u64,
     /// Number of database snapshots that switched to a temporary copy while being streamed.
@@ -395,6 +401,8 @@ impl Report {
             ("learners promoted automatically", self.promoted_automatically),
             ("members replaced after a lost disk", self.rejoined),
             ("dead members removed automatically", self.dead_removed),
+            ("linearizable reads on replicas", self.replica_reads),
+            ("checked: a partitioned replica has no leader", self.partitioned_replica_checks),
             ("members joined", self.joined),
             ("members retired", self.retired),
             ("leaders removed from a cluster of two voters", self.leaders_removed_from_pairs),

@@ -104,6 +104,8 @@ pub struct Process {
     /// Simulation time at which `Member::step` is next scheduled to run, in microseconds.
     pub wake_us: Option<u64>,
     pub started_us: u64,
+    /// Time at which the latest raft message arrived, or at which the process started.
+    pub heard_us: u64,
 }
 
 /// A simulated machine. Its disk and clock persist across restarts of the member process.
@@ -111,6 +113,8 @@ pub struct Node {
     pub id: u64,
     pub disk: SimDisk,
     pub initial_members: Vec<InitialMember>,
+    /// The member's `--replica`.
+    pub is_replica: bool,
     /// Clock drift relative to simulation time, in parts per million. Positive means fast.
     pub drift_ppm: i64,
     /// Wall-clock time of each process start.
@@ -170,6 +174,7 @@ impl Node {
             id,
             disk: SimDisk::new(SimOptions { seed: rng.next_u64(), capacity: u64::MAX }),
             initial_members,
+            is_replica: false,
             drift_ppm: rng.below(2 * plan.drift_ppm + 1) as i64 - drift,
             started_ms: BTreeSet::new(),
             jumped_ms: 0,
@@ -222,7 +227,8 @@ impl Node {
         self.started_ms.insert(config.wall_ms);
 
         let (mut member, wal, _warnings) = Member::boot(config)?;
-        if plan.self_managed && super::joiners::promotes_itself(self.id) {
+        let has_join_flag = plan.self_managed || self.is_replica;
+        if has_join_flag && super::joiners::promotes_itself(self.id) {
             member.promote_when_caught_up();
         }
 
@@ -250,6 +256,7 @@ impl Node {
             visible,
             wake_us: None,
             started_us: now_us,
+            heard_us: now_us,
         });
 
         Ok(effects)
@@ -350,6 +357,7 @@ impl Node {
                 snapshot_bytes: 64 << 10,
                 batch_entries: stall_entries.div_ceil(2),
                 autopilot,
+                is_replica: self.is_replica,
                 ..Tuning::default()
             },
             flush_bytes: plan.flush_bytes,

@@ -33,6 +33,10 @@ impl World {
 
         let Some(receiver) = self.random_running_member() else { return Ok(()) };
         let Some(request) = self.random_membership_change() else { return Ok(()) };
+        if let Request::MemberPromote(promote) = &request {
+            self.requested_promotions.insert(promote.id);
+        }
+
         self.call(receiver, CallKind::Member, request)
     }
 
@@ -138,7 +142,9 @@ impl World {
         self.report.joined += 1;
         self.log_event(|| format!("{id:x}: joins"));
 
-        let node = Node::new(id, Vec::new(), &mut self.rng, &self.plan);
+        let is_learner = self.members.1.iter().any(|m| m.id == id && m.is_learner);
+        let mut node = Node::new(id, Vec::new(), &mut self.rng, &self.plan);
+        node.is_replica = self.plan.replicas && is_learner;
         node.disk.crash_now();
         self.nodes.insert(id, node);
 

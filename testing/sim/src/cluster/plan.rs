@@ -152,6 +152,8 @@ pub struct Plan {
     pub pipelines_alone: bool,
     /// Memory of the raft log, in bytes, beyond which a leader replicates from its WAL.
     pub log_bytes: usize,
+    /// Whether learners run as read replicas. Unless the operator adds them, one joins by itself.
+    pub replicas: bool,
 }
 
 impl Plan {
@@ -225,12 +227,14 @@ impl Plan {
             backups: false,
             pipelines_alone: false,
             log_bytes: usize::MAX,
+            replicas: false,
         };
 
         plan.draw_newer_options(&mut extra_rng);
         plan.draw_autopilot(&mut extra_rng);
         plan.pipelines_alone = extra_rng.one_in(2);
         plan.log_bytes = *extra_rng.pick(&[usize::MAX, usize::MAX, 1 << 10, 8 << 10]);
+        plan.draw_replicas(&mut extra_rng);
         plan
     }
 
@@ -298,6 +302,12 @@ impl Plan {
                 self.quota = 100_000 + rng.below(200_000) as i64;
             }
         }
+    }
+
+    /// Enables replicas, unless members get replaced. That counts on every member being a voter.
+    fn draw_replicas(&mut self, rng: &mut Rng) {
+        let replaces_members = self.self_managed || self.faults.contains(&Fault::Rot);
+        self.replicas = rng.one_in(3) && !replaces_members;
     }
 
     /// Starts with two voters and lets the operator remove either, on a network that loses nothing.

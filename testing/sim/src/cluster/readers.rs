@@ -102,6 +102,7 @@ impl World {
                 .check(pending.sent_us, self.plan.members)
                 .map_err(|e| format!("{id:x}: {e}"))?;
         }
+        self.report.replica_reads += u64::from(is_linearizable && self.is_replica(id));
 
         // Some lists wait for a reader thread, or share the read of an identical list that does.
         let waiter = ((call, pending), principal.clone());

@@ -41,14 +41,14 @@ impl Node {
 }
 
 impl World {
-    /// Flips a byte in a data page of the member with the lowest ID.
+    /// Flips a byte in a data page of the voter with the lowest ID.
     pub(super) fn flip_byte(&mut self) {
         if !self.plan.self_healing {
             return;
         }
 
         let page_size = self.plan.page_size as usize;
-        let Some(node) = self.nodes.values_mut().next() else { return };
+        let Some(node) = self.nodes.values_mut().find(|node| !node.is_replica) else { return };
         if node.process.is_none() {
             return;
         }

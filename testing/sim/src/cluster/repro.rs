@@ -28,13 +28,14 @@ enum Override {
 /// The name of a simplification and the function that applies it to a plan.
 type Simplification = (&'static str, fn(&mut Plan));
 
-const SIMPLIFICATIONS: [Simplification; 17] = [
+const SIMPLIFICATIONS: [Simplification; 18] = [
     ("same-members", |plan| {
         plan.reconfigure = false;
         plan.self_managed = false;
     }),
     ("no-unflushed-limit", |plan| plan.unflushed_bytes = usize::MAX),
     ("no-leader-transfers", |plan| plan.move_leader = false),
+    ("no-replicas", |plan| plan.replicas = false),
     ("no-defragment", |plan| plan.defragments = 0),
     ("no-client-snapshots", |plan| plan.db_snapshots = 0),
     ("reliable-network", |plan| {

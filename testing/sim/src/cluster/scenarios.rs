@@ -48,6 +48,7 @@ fn baseline(plan: &mut Plan) {
     plan.self_managed = false;
     plan.move_leader = false;
     plan.self_healing = false;
+    plan.replicas = false;
 
     plan.quota = 0;
     plan.auto_compaction_ms = 0;
@@ -261,6 +262,20 @@ pub const SCENARIOS: &[Scenario] = &[
             plan.allow_shrinking_to_one();
         },
         trigger_count: |report| report.leaders_removed_from_pairs,
+    },
+    Scenario {
+        name: "l01_replica_is_partitioned",
+        bug: "a partitioned replica serves stale reads, or keeps reporting a leader",
+        configure: |plan| {
+            with_faults(plan, &[Fault::Isolate, Fault::Split, Fault::OneWay]);
+            plan.replicas = true;
+            plan.streams = 3;
+            plan.move_watchers = true;
+            plan.fault_every_us = 3_000_000;
+            plan.max_fault_us = 6_000_000;
+            plan.request_every_us = 30_000;
+        },
+        trigger_count: |report| report.replica_reads.min(report.partitioned_replica_checks),
     },
     Scenario {
         name: "t09_one_member_loses_power",

@@ -71,6 +71,8 @@ pub enum Event {
     Operate,
     /// The machines without data take their next step toward joining the cluster.
     Joiners,
+    /// A replica takes its next step toward joining the cluster.
+    JoinReplica,
     /// A random fault is injected.
     Fault,
     RestoreLinks,
@@ -122,6 +124,8 @@ pub struct World {
     /// The highest applied index that any member has published, and the member list at that index.
     pub(super) members: (u64, Vec<pb::Member>),
     pub(super) joiners: Joiners,
+    /// The learners whose promotion the operator has requested.
+    pub(super) requested_promotions: BTreeSet<u64>,
     pub(super) backups: Backups,
     pub(super) history: History,
     pub(super) raft_checker: RaftChecker,
@@ -166,6 +170,7 @@ impl World {
             exiting: BTreeSet::new(),
             members: (0, Vec::new()),
             joiners: Joiners::default(),
+            requested_promotions: BTreeSet::new(),
             backups: Backups::new(seed),
             history: History::default(),
             raft_checker: RaftChecker::default(),
@@ -225,6 +230,9 @@ impl World {
         self.queue.schedule(4_000_000, Event::Operate);
         if plan.self_managed {
             self.queue.schedule(4_000_000, Event::Joiners);
+        }
+        if plan.replicas && !plan.reconfigure {
+            self.queue.schedule(1_000_000, Event::JoinReplica);
         }
     }
 
@@ -312,6 +320,7 @@ impl World {
             }
             Event::Operate => self.operate(),
             Event::Joiners => self.run_joiners(),
+            Event::JoinReplica => self.join_replica(),
             Event::Replace(id) => self.replace(id),
             Event::Fault => self.inject_fault(),
             Event::FreeDiskSpace(id) => {
@@ -435,6 +444,7 @@ impl World {
         let term = process.member.raft().basic_status().hard_state.term;
         let applied_index = process.member.applied().index();
         self.raft_checker.check_state(id, process.member.raft(), applied_index.0)?;
+        self.check_replica_leader(id)?;
 
         // The raft checker learns of a new leader only when that leader sends a message.
         let leaders_before = self.raft_checker.leaders();
@@ -577,6 +587,7 @@ impl World {
             Packet::Raft(message, sent_us) => {
                 let is_lost = self.net.record_if_lost((message.from.0, id), sent_us);
                 if !is_lost && process.inbox.len() < INBOX_MAX {
+                    self.process(id).heard_us = self.queue.now_us();
                     self.enqueue(id, Input::raft(message));
                 }
             }
@@ -848,6 +859,7 @@ impl World {
         if index > LogIndex(members_index) {
             let members = applied.members();
             self.check_automatic_changes(index.0, &members)?;
+            self.check_replica_promotions(&members)?;
             self.members = (index.0, members);
         }
 

@@ -51,6 +51,9 @@ impl World {
 
         let response = match result {
             Ok(response) => response,
+            Err(api::Error::NotSupportedForLearner) if self.is_replica(node) => {
+                return Err("a replica refused a request as a learner".into());
+            }
             Err(e) if may_fail(kind, e, self.disk_may_fail(node)) => return Ok(()),
             Err(_) => return Err("unexpected error for this request".into()),
         };
