@@ -9,7 +9,7 @@
 //!   that it has caught up therefore never arrives without the mark.
 //! * It forgets a silent leader. A voter does that by campaigning, which a learner never does, so
 //!   watches that require a leader would otherwise stay on a partitioned replica forever.
-//! * It does not trust the read index of a sole voter that has committed nothing in its term.
+//! * It does not trust the read index of a leader that has committed nothing in its term.
 
 use crate::context::Context;
 use api::MemberId;
@@ -40,14 +40,15 @@ impl Replica {
             self.silent_ticks = 0;
         }
 
-        let has_sole_voter = cx.applied.conf_state().voters.len() == 1;
-        if message.kind != MessageType::MsgReadIndexResp || !has_sole_voter {
+        let is_read_index = message.kind == MessageType::MsgReadIndexResp;
+        if !is_read_index || cx.raft.term(message.index) == Some(message.term) {
             return true;
         }
 
         // A sole Go etcd voter responds with its commit index at once. After a crash, that can be
-        // below acknowledged writes until it commits an entry of its new term. A dropped response
-        // is requested again.
+        // below acknowledged writes until it commits an entry of its new term. The rule applies to
+        // every leader, because a lagging replica does not know how many voters are left. A dropped
+        // response is requested again.
         let commit = cx.raft.basic_status().hard_state.commit;
         message.index = message.index.max(commit);
         cx.raft.term(commit) == Some(message.term)

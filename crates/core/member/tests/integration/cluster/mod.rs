@@ -6,6 +6,7 @@ mod disks;
 mod failover;
 mod harness;
 mod leases;
+mod replicas;
 mod revocation;
 mod snapshots;
 

@@ -1,0 +1,78 @@
+//! Rules of read replicas that need exact timing, or a leader that behaves like Go etcd.
+
+use super::harness::*;
+use api::pb::etcdserverpb as pb;
+use api::raft::{Message, MessageType};
+use api::{LogIndex, MemberId};
+use member::{Request, Response};
+
+/// Starts `voters` and a replica. Returns the cluster, the leader's ID and the replica's ID.
+fn with_replica(voters: &[u64]) -> (Cluster, u64, u64) {
+    let mut cluster = Cluster::new(voters);
+    let leader = cluster.leader();
+    cluster.connect_all();
+    cluster.advance(6000);
+
+    let add = Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: url(9), is_learner: true });
+    let Ok(Response::MemberAdd(added)) = cluster.call(leader, add) else {
+        panic!("the learner was not added")
+    };
+    let replica = added.member.unwrap().id;
+
+    cluster.tuning.is_replica = true;
+    cluster.add(replica, &[]);
+    (cluster, leader, replica)
+}
+
+/// Returns a message from `leader` in its current term.
+fn from_leader(cluster: &mut Cluster, leader: u64, to: u64, kind: MessageType) -> Message {
+    let term = cluster.node(leader).member.raft().basic_status().hard_state.term;
+    Message { kind, term, from: MemberId(leader), to: MemberId(to), ..Message::default() }
+}
+
+/// Restarts the sole voter after a write that the isolated replica has missed, and responds to the
+/// replica's read as Go etcd may: with a commit index from before that write.
+fn check_read_after_restart(mut cluster: Cluster, leader: u64, replica: u64) {
+    let revision = cluster.put(leader, "k");
+    cluster.restart(leader);
+    cluster.leader();
+
+    let heartbeat = from_leader(&mut cluster, leader, replica, MessageType::MsgHeartbeat);
+    cluster.deliver(heartbeat);
+    cluster.stabilize();
+
+    let read = cluster.enqueue(replica, range("k", false));
+    let mut sent = cluster.step(replica).into_iter();
+    let request = sent.find(|message| message.kind == MessageType::MsgReadIndex).unwrap();
+
+    let response = from_leader(&mut cluster, leader, replica, MessageType::MsgReadIndexResp);
+    cluster.deliver(Message { index: LogIndex(1), entries: request.entries, ..response });
+    cluster.stabilize();
+    assert_eq!(cluster.reads.get(&read), None, "the read must wait for revision {revision}");
+
+    cluster.isolated.remove(&replica);
+    cluster.advance(1000);
+    assert_eq!(cluster.reads.get(&read), Some(&revision));
+}
+
+#[test]
+fn replica_ignores_stale_read_index_of_sole_voter() {
+    let (mut cluster, leader, replica) = with_replica(&[1]);
+    cluster.advance(1000);
+    cluster.isolated.insert(replica);
+
+    check_read_after_restart(cluster, leader, replica);
+}
+
+#[test]
+fn replica_that_missed_a_removal_ignores_stale_read_index() {
+    let (mut cluster, leader, replica) = with_replica(&[1, 2]);
+    cluster.advance(1000);
+    cluster.isolated.insert(replica);
+
+    let id = 3 - leader;
+    cluster.call(leader, Request::MemberRemove(pb::MemberRemoveRequest { id })).unwrap();
+    cluster.nodes.remove(&id);
+
+    check_read_after_restart(cluster, leader, replica);
+}
