@@ -1,8 +1,8 @@
 //! Read replicas (`--replica`): learners that serve clients as a follower does. The model is
 //! ZooKeeper's observers.
 //!
-//! Raft already lets a learner forward proposals and ReadIndex requests, also to a Go etcd leader. A
-//! replica differs from other learners in these rules:
+//! Raft already lets a learner forward proposals and ReadIndex requests, also to a Go etcd leader.
+//! A replica differs from other learners in these rules:
 //!
 //! * It serves all requests.
 //! * It marks its acknowledgments, and autopilot does not promote a learner that does. The evidence
@@ -22,7 +22,7 @@ const MARK: Bytes = Bytes::from_static(b"replica");
 /// The state of a member that was started as a replica.
 #[derive(Debug, Default)]
 pub struct Replica {
-    /// Ticks since the leader's last message. Unlike the clock, they exclude a pause of the process.
+    /// Ticks since the leader's last message. Unlike the clock, they exclude process pauses.
     silent_ticks: u64,
 }
 
@@ -36,7 +36,12 @@ impl Replica {
 
     /// Inspects a peer's message before raft steps it. Returns `false` if it must be dropped.
     pub fn admit(&mut self, cx: Context, message: &mut Message) -> bool {
-        if message.from == cx.raft.leader() {
+        // Raft's leader cannot identify the sender, because this message may be the one to set it.
+        let is_from_a_leader = matches!(
+            message.kind,
+            MessageType::MsgApp | MessageType::MsgHeartbeat | MessageType::MsgSnap
+        );
+        if is_from_a_leader && message.term >= cx.raft.basic_status().hard_state.term {
             self.silent_ticks = 0;
         }
 
@@ -57,7 +62,9 @@ impl Replica {
     /// Counts a tick, and returns whether the leader has been silent for so long that every voter
     /// would have campaigned.
     pub fn tick(&mut self, cx: Context) -> bool {
-        if cx.raft.leader() == MemberId::NONE || !cx.is_learner() {
+        // A replica that is joining or removed is no learner, but does not campaign either.
+        let is_voter = cx.applied.conf_state().voters.contains(&cx.member_id);
+        if cx.raft.leader() == MemberId::NONE || is_voter {
             self.silent_ticks = 0;
             return false;
         }

@@ -76,3 +76,32 @@ fn replica_that_missed_a_removal_ignores_stale_read_index() {
 
     check_read_after_restart(cluster, leader, replica);
 }
+
+#[test]
+fn replica_keeps_leader_that_returns_right_after_it_was_forgotten() {
+    let (mut cluster, leader, replica) = with_replica(&[1]);
+    cluster.advance(1000);
+
+    cluster.isolated.insert(replica);
+    cluster.advance(2 * ELECTION_TICKS * TICK_MS);
+    assert_eq!(cluster.node(replica).member.leader(), MemberId::NONE);
+
+    let heartbeat = from_leader(&mut cluster, leader, replica, MessageType::MsgHeartbeat);
+    cluster.deliver(heartbeat);
+    cluster.advance(TICK_MS);
+    assert_eq!(cluster.node(replica).member.leader(), MemberId(leader));
+}
+
+#[test]
+fn replica_forgets_silent_leader_before_applying_its_own_addition() {
+    let (mut cluster, leader, replica) = with_replica(&[1]);
+    cluster.isolated.insert(replica);
+
+    let heartbeat = from_leader(&mut cluster, leader, replica, MessageType::MsgHeartbeat);
+    cluster.deliver(heartbeat);
+    cluster.stabilize();
+    assert_eq!(cluster.node(replica).member.leader(), MemberId(leader));
+
+    cluster.advance(2 * ELECTION_TICKS * TICK_MS);
+    assert_eq!(cluster.node(replica).member.leader(), MemberId::NONE);
+}
