@@ -52,7 +52,7 @@ impl DiskMonitor {
         // Restart the timer if the WAL advanced, or if nothing was pending at the previous tick.
         // Entries appended since then do not count as stalled, because the clock jumps after a
         // process pause.
-        if durable >= self.awaited || durable != self.durable {
+        if durable >= self.awaited.min(last) || durable != self.durable {
             self.durable = durable;
             self.awaited = last;
             self.since_ms = now_ms;
@@ -69,11 +69,13 @@ impl<T> Member<T> {
         self.measure_disk_space();
         self.release_wal_if_low();
 
-        let timeout_ms = self.config.election_timeout_ms();
+        // Raft learns of no WAL sync while a database snapshot is installed, which is not a stall.
+        let is_installing = self.deferred_syncs.pending().is_some();
         let durable = self.raft.storage().last_index();
-        let stalled_ms =
-            self.disk_monitor.observe_wal(self.now_ms, durable, self.raft.last_index());
+        let last = if is_installing { durable } else { self.raft.last_index() };
+        let stalled_ms = self.disk_monitor.observe_wal(self.now_ms, durable, last);
 
+        let timeout_ms = self.config.election_timeout_ms();
         if is_full || stalled_ms >= timeout_ms {
             self.disk_monitor.unhealthy_until_ms = self.now_ms + RECOVERY_MS;
         }
