@@ -39,12 +39,6 @@ fn in_meta(at: usize, page_size: u32) -> bool {
     at < 2 * page && at % page < HEADER_AND_META
 }
 
-fn term(node: &Node) -> u64 {
-    node.process
-        .as_ref()
-        .map_or(0, |process| process.member.raft().basic_status().hard_state.term.0)
-}
-
 /// Checks that the files of a rebooted machine kept their raft snapshot and a consistent index of
 /// at least `known_index`. Returns the consistent index.
 fn check_files(node: &Node, known_index: u64) -> Result<u64, String> {
@@ -203,9 +197,9 @@ impl World {
     }
 
     /// Returns the member with the highest term among those that consider themselves leader.
-    fn current_leader(&self) -> Option<u64> {
+    pub(super) fn current_leader(&self) -> Option<u64> {
         let leads = |node: &&Node| node.leader() == node.id;
-        self.nodes.values().filter(leads).max_by_key(|node| term(node)).map(|node| node.id)
+        self.nodes.values().filter(leads).max_by_key(|node| node.term()).map(|node| node.id)
     }
 
     pub(super) fn random_crash_mode(&mut self) -> Crash {
@@ -369,6 +363,9 @@ impl World {
 
         self.interrupt_job(id, &mut process);
         self.count_interrupted_work(id, &process);
+
+        // The crash may cause an election, after which the preferred member's wait starts again.
+        self.priority_checker.waiting_since_us = None;
 
         let node = self.nodes.get_mut(&id).expect("the node exists");
         node.install_pending = false;

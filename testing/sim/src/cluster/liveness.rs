@@ -175,6 +175,7 @@ impl World {
             let is_idle = has_run_long_enough
                 && is_probed
                 && self.is_converged()
+                && self.priority_checker.waiting_since_us.is_none()
                 && self.pending_upkeep().is_none();
             if is_idle && self.drain_streams()? {
                 return Ok(());

@@ -13,6 +13,7 @@
 //! | `clients`, `operator`, `faults` | client requests, membership changes and fault injection |
 //! | `joiners` | lost disks, `--join`, and the membership changes of autopilot |
 //! | `replicas` | the rules of read replicas |
+//! | `priorities` | the rules of leader priority, and a preferred member that keeps failing |
 //! | `history` | the committed log and the model state after each entry |
 //! | `shadow_wal` | the expected contents of each member's WAL |
 //! | `checks` | safety invariants |
@@ -37,6 +38,7 @@ mod net;
 mod node;
 mod operator;
 mod plan;
+mod priorities;
 mod queue;
 mod readers;
 mod repair;
@@ -256,6 +258,17 @@ pub struct Report {
     /// Number of leadership transfers requested.
     pub transfers_requested: u64,
     pub transfers_completed: u64,
+    /// Number of leadership transfers that a stalled or full disk caused.
+    pub disk_transfers: u64,
+    /// Number of leadership transfers that priorities caused.
+    pub priority_transfers: u64,
+    /// Number of those transfers whose target had the highest priority.
+    pub transfers_to_preferred: u64,
+    /// Number of times that the preferred member was checked to lead soon after catching up.
+    pub preferred_waits: u64,
+    /// The longest of those waits.
+    pub longest_wait_ms: u64,
+    pub shutdowns: u64,
     pub peer_url_updates: u64,
     /// Members whose clocks are too fast or too slow.
     pub drifting: u64,
@@ -442,6 +455,12 @@ impl Report {
             ("nested transactions", self.nested_txns),
             ("leadership transfers requested", self.transfers_requested),
             ("leadership transfers completed", self.transfers_completed),
+            ("leadership transfers for a bad disk", self.disk_transfers),
+            ("leadership transfers by priority", self.priority_transfers),
+            ("leadership transfers to the preferred member", self.transfers_to_preferred),
+            ("checked: the preferred member leads within 10 s", self.preferred_waits),
+            ("longest wait of the preferred member, in ms", self.longest_wait_ms),
+            ("graceful shutdowns", self.shutdowns),
             ("peer URLs updated", self.peer_url_updates),
             ("clocks too fast or too slow", self.drifting),
             ("messages stopped by a partition", self.network.partitioned),

@@ -12,13 +12,14 @@
 use super::checks::tokens::TokenChecker;
 use super::db_snapshots::DbSnapshotTransfer;
 use super::plan::Plan;
+use super::priorities::{PriorityTransfer, StepDown, priority};
 use super::readers::Readers;
 use super::shadow_wal::ShadowWal;
 use crate::model::{MAX_LEARNERS, MIN_LEASE_TTL};
 use crate::ops::{REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use crate::rng::Rng;
 use crate::streams::Streams;
-use api::{ClusterId, MemberId};
+use api::{ClusterId, MemberId, Term};
 use disk::{SimDisk, SimOptions};
 use member::fair::{Class, Flow};
 use member::{
@@ -106,12 +107,20 @@ pub struct Process {
     pub started_us: u64,
     /// Time at which the latest raft message arrived, or at which the process started.
     pub heard_us: u64,
+    /// Time of the latest step, on the machine's clock.
+    pub stepped_ms: u64,
+    /// The transfers that the latest step has started because of priorities.
+    pub priority_transfers: Vec<PriorityTransfer>,
+    pub step_down: Option<StepDown>,
+    is_shutting_down: bool,
 }
 
 /// A simulated machine. Its disk and clock persist across restarts of the member process.
 pub struct Node {
     pub id: u64,
     pub disk: SimDisk,
+    /// The member's `--leader-priority`.
+    pub priority: i64,
     pub initial_members: Vec<InitialMember>,
     /// The member's `--replica`.
     pub is_replica: bool,
@@ -173,6 +182,7 @@ impl Node {
         Node {
             id,
             disk: SimDisk::new(SimOptions { seed: rng.next_u64(), capacity: u64::MAX }),
+            priority: if plan.priorities { priority(id, &initial_members) } else { 0 },
             initial_members,
             is_replica: false,
             drift_ppm: rng.below(2 * plan.drift_ppm + 1) as i64 - drift,
@@ -257,6 +267,10 @@ impl Node {
             wake_us: None,
             started_us: now_us,
             heard_us: now_us,
+            stepped_ms: 0,
+            priority_transfers: Vec::new(),
+            step_down: None,
+            is_shutting_down: false,
         });
 
         Ok(effects)
@@ -265,6 +279,12 @@ impl Node {
     /// Returns the leader known to this member, or 0 if there is none or the process is down.
     pub fn leader(&self) -> u64 {
         self.process.as_ref().map_or(0, |process| process.member.leader().0)
+    }
+
+    /// Returns the member's current term, or 0 if the process is down.
+    pub fn term(&self) -> Term {
+        let Some(process) = &self.process else { return Term(0) };
+        process.member.raft().basic_status().hard_state.term
     }
 
     /// Returns the entries, term and vote that the process recovered from its WAL.
@@ -320,6 +340,10 @@ impl Node {
         });
         let (stall_bytes, stall_entries) = plan.stall;
 
+        // The time that the preferred member takes to lead depends on the production interval.
+        let compare_interval_ms =
+            if plan.priorities { Tuning::default().compare_interval_ms } else { 1000 };
+
         Config {
             name: format!("m{:x}", self.id),
             client_urls: vec![format!("http://10.0.0.{}:2379", self.id & 0xff)],
@@ -348,7 +372,7 @@ impl Node {
                 nospace_clear_ms: 1000,
                 reclaim_min_bytes: 32 << 10,
                 scrub_interval_ms: Some(5000),
-                compare_interval_ms: 1000,
+                compare_interval_ms,
                 is_peer_port_restricted: true,
                 pipelines_alone: plan.pipelines_alone,
                 max_log_bytes: plan.log_bytes,
@@ -358,6 +382,7 @@ impl Node {
                 batch_entries: stall_entries.div_ceil(2),
                 autopilot,
                 is_replica: self.is_replica,
+                leader_priority: self.priority,
                 ..Tuning::default()
             },
             flush_bytes: plan.flush_bytes,
@@ -392,10 +417,35 @@ impl Process {
     pub fn step(&mut self, now_ms: u64, active: BTreeMap<u64, u64>) -> Result<Effects, Fatal> {
         let peers = active.into_iter().map(|(id, since)| (MemberId(id), since)).collect();
         self.member.handle(now_ms, Input::ActivePeers(peers))?;
-        for input in self.inbox.drain(..) {
-            self.member.handle(now_ms, input)?;
+        while let Some(input) = self.inbox.pop_front() {
+            self.handle(now_ms, input)?;
         }
 
+        self.stepped_ms = now_ms;
         self.member.step(now_ms)
+    }
+
+    /// Passes an input to the member, and records what the checks of leader priority need.
+    fn handle(&mut self, now_ms: u64, input: Input) -> Result<(), Fatal> {
+        let before = self.member.raft().basic_status();
+        let term = before.hard_state.term;
+        let has_priorities = matches!(input, Input::Statuses(_));
+
+        if matches!(input, Input::Shutdown) {
+            self.is_shutting_down = true;
+            self.step_down = Some(StepDown { term, until_ms: u64::MAX });
+        }
+        self.member.handle(now_ms, input)?;
+
+        let transferee = self.member.raft().basic_status().transferee;
+        if has_priorities && transferee != before.transferee {
+            self.priority_transfers.push(PriorityTransfer {
+                term,
+                target: transferee.0,
+                at_ms: now_ms,
+                is_interfering: self.is_shutting_down || before.transferee != MemberId::NONE,
+            });
+        }
+        Ok(())
     }
 }

@@ -215,6 +215,7 @@ impl World {
 
         self.log_event(|| format!("{id:x}: is retired"));
         self.retired.insert(id);
+        self.priority_checker.waiting_since_us = None;
         self.calls.retain(|_, pending| pending.node != id);
         self.report.retired += 1;
     }

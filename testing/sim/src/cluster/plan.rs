@@ -55,6 +55,15 @@ pub const FAULTS: [Fault; 14] = [
     Fault::Flip,
 ];
 
+/// How the member of the highest priority fails whenever it leads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaderFault {
+    Kill,
+    /// A graceful shutdown, up to the point at which the member would flush and exit.
+    Shutdown,
+    StalledDisk,
+}
+
 /// The cluster configuration, workload and faults of one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -154,6 +163,10 @@ pub struct Plan {
     pub log_bytes: usize,
     /// Whether learners run as read replicas. Unless the operator adds them, one joins by itself.
     pub replicas: bool,
+    /// Whether members have different leader priorities.
+    pub priorities: bool,
+    /// See [`Plan::fail_preferred_member`].
+    pub leader_fault: Option<LeaderFault>,
 }
 
 impl Plan {
@@ -228,6 +241,8 @@ impl Plan {
             pipelines_alone: false,
             log_bytes: usize::MAX,
             replicas: false,
+            priorities: false,
+            leader_fault: None,
         };
 
         plan.draw_newer_options(&mut extra_rng);
@@ -235,6 +250,7 @@ impl Plan {
         plan.pipelines_alone = extra_rng.one_in(2);
         plan.log_bytes = *extra_rng.pick(&[usize::MAX, usize::MAX, 1 << 10, 8 << 10]);
         plan.draw_replicas(&mut extra_rng);
+        plan.draw_priorities(&mut extra_rng);
         plan
     }
 
@@ -308,6 +324,38 @@ impl Plan {
     fn draw_replicas(&mut self, rng: &mut Rng) {
         let replaces_members = self.self_managed || self.faults.contains(&Fault::Rot);
         self.replicas = rng.one_in(3) && !replaces_members;
+    }
+
+    fn draw_priorities(&mut self, rng: &mut Rng) {
+        self.priorities = rng.one_in(4);
+
+        if self.priorities && self.members >= 3 && rng.one_in(5) {
+            let faults = [LeaderFault::Kill, LeaderFault::Shutdown, LeaderFault::StalledDisk];
+            self.fail_preferred_member(*rng.pick(&faults));
+        }
+    }
+
+    /// Makes the member of the highest priority fail whenever it leads. Nothing else fails, so
+    /// that it must get leadership back in time.
+    pub fn fail_preferred_member(&mut self, fault: LeaderFault) {
+        self.priorities = true;
+        self.leader_fault = Some(fault);
+
+        self.reconfigure = false;
+        self.self_managed = false;
+        self.self_healing = false;
+        self.move_leader = false;
+
+        self.faults.clear();
+        self.lost = 0;
+        self.late = 0;
+        self.slow_link = 1;
+        self.slow_apply_us = 30_000;
+
+        // Two minutes of short outages are enough for a backoff to begin and to end.
+        self.max_fault_us = 3_000_000;
+        self.request_every_us = 100_000;
+        self.requests = 1500;
     }
 
     /// Starts with two voters and lets the operator remove either, on a network that loses nothing.

@@ -28,7 +28,7 @@ enum Override {
 /// The name of a simplification and the function that applies it to a plan.
 type Simplification = (&'static str, fn(&mut Plan));
 
-const SIMPLIFICATIONS: [Simplification; 18] = [
+const SIMPLIFICATIONS: [Simplification; 19] = [
     ("same-members", |plan| {
         plan.reconfigure = false;
         plan.self_managed = false;
@@ -36,6 +36,10 @@ const SIMPLIFICATIONS: [Simplification; 18] = [
     ("no-unflushed-limit", |plan| plan.unflushed_bytes = usize::MAX),
     ("no-leader-transfers", |plan| plan.move_leader = false),
     ("no-replicas", |plan| plan.replicas = false),
+    ("no-priorities", |plan| {
+        plan.priorities = false;
+        plan.leader_fault = None;
+    }),
     ("no-defragment", |plan| plan.defragments = 0),
     ("no-client-snapshots", |plan| plan.db_snapshots = 0),
     ("reliable-network", |plan| {

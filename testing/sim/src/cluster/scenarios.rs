@@ -4,7 +4,7 @@
 //! Each scenario adjusts a seed's plan to make the bug's trigger condition likely, and names a
 //! counter that shows that it occurred.
 
-use super::plan::{Fault, Plan};
+use super::plan::{Fault, LeaderFault, Plan};
 use super::{Report, run_configured};
 
 /// A simulation setup that targets one known bug.
@@ -49,6 +49,8 @@ fn baseline(plan: &mut Plan) {
     plan.move_leader = false;
     plan.self_healing = false;
     plan.replicas = false;
+    plan.priorities = false;
+    plan.leader_fault = None;
 
     plan.quota = 0;
     plan.auto_compaction_ms = 0;
@@ -276,6 +278,56 @@ pub const SCENARIOS: &[Scenario] = &[
             plan.request_every_us = 30_000;
         },
         trigger_count: |report| report.replica_reads.min(report.partitioned_replica_checks),
+    },
+    Scenario {
+        name: "p01_preferred_member_keeps_crashing",
+        bug: "leadership returns without limit to a member that keeps failing",
+        configure: |plan| {
+            baseline(plan);
+            plan.fail_preferred_member(LeaderFault::Kill);
+        },
+        trigger_count: |report| report.transfers_to_preferred,
+    },
+    Scenario {
+        name: "p02_preferred_member_shuts_down",
+        bug: "priority interferes with the transfer of a leader that shuts down",
+        configure: |plan| {
+            baseline(plan);
+            plan.fail_preferred_member(LeaderFault::Shutdown);
+        },
+        trigger_count: |report| report.shutdowns.min(report.priority_transfers),
+    },
+    Scenario {
+        name: "p03_preferred_member_has_a_stalling_disk",
+        bug: "priority undoes the transfer away from a stalled disk",
+        configure: |plan| {
+            baseline(plan);
+            plan.fail_preferred_member(LeaderFault::StalledDisk);
+        },
+        trigger_count: |report| report.disk_transfers.min(report.priority_transfers),
+    },
+    Scenario {
+        name: "p04_operator_moves_the_leader",
+        bug: "priority undoes move-leader",
+        configure: |plan| {
+            baseline(plan);
+            plan.priorities = true;
+            plan.move_leader = true;
+            plan.request_every_us = 40_000;
+        },
+        trigger_count: |report| report.transfers_completed,
+    },
+    Scenario {
+        name: "p05_preferred_member_installs_snapshots",
+        bug: "a slow snapshot installation counted as a stalled disk, which delayed leadership",
+        configure: |plan| {
+            baseline(plan);
+            plan.fail_preferred_member(LeaderFault::Kill);
+            plan.catchup_entries = 1;
+            plan.release_entries = 5;
+            plan.job_delay_us = 2_000_000;
+        },
+        trigger_count: |report| report.installed.min(report.preferred_waits),
     },
     Scenario {
         name: "t09_one_member_loses_power",

@@ -13,7 +13,8 @@ use super::joiners::Joiners;
 use super::liveness::Probes;
 use super::net::Net;
 use super::node::{Effects, Input, Node, Process, Responder, initial_member, peer_url};
-use super::plan::Plan;
+use super::plan::{LeaderFault, Plan};
+use super::priorities::PriorityChecker;
 use super::queue::Queue;
 use super::{Report, Trace};
 use crate::ops::TXN_OPS_MAX;
@@ -75,6 +76,8 @@ pub enum Event {
     JoinReplica,
     /// A random fault is injected.
     Fault,
+    /// The preferred member fails if it leads.
+    FailLeader(LeaderFault),
     RestoreLinks,
     /// A full-disk fault ends.
     FreeDiskSpace(u64),
@@ -129,6 +132,7 @@ pub struct World {
     pub(super) backups: Backups,
     pub(super) history: History,
     pub(super) raft_checker: RaftChecker,
+    pub(super) priority_checker: PriorityChecker,
     pub(super) confirmations: Confirmations,
     /// Time of the last leader election or member start, either of which may have restarted lease
     /// timers.
@@ -174,6 +178,7 @@ impl World {
             backups: Backups::new(seed),
             history: History::default(),
             raft_checker: RaftChecker::default(),
+            priority_checker: PriorityChecker::default(),
             confirmations: Confirmations::default(),
             leases_reset_us: 0,
             lease_checker,
@@ -228,6 +233,9 @@ impl World {
         self.queue.schedule(2_000_000, Event::ClientRequest);
         self.queue.schedule(3_000_000, Event::Fault);
         self.queue.schedule(4_000_000, Event::Operate);
+        if let Some(fault) = plan.leader_fault {
+            self.queue.schedule(3_000_000, Event::FailLeader(fault));
+        }
         if plan.self_managed {
             self.queue.schedule(4_000_000, Event::Joiners);
         }
@@ -323,6 +331,10 @@ impl World {
             Event::JoinReplica => self.join_replica(),
             Event::Replace(id) => self.replace(id),
             Event::Fault => self.inject_fault(),
+            Event::FailLeader(fault) => {
+                self.fail_leader(fault);
+                Ok(())
+            }
             Event::FreeDiskSpace(id) => {
                 if let Some(node) = self.nodes.get(&id) {
                     node.disk.inject(disk::Fault::Full(u64::MAX));
@@ -453,6 +465,7 @@ impl World {
         }
         if self.raft_checker.leaders() > leaders_before {
             self.leases_reset_us = now_us;
+            self.priority_checker.elected_us = now_us;
             self.note_election(id);
             self.log_event(|| format!("{id:x}: became leader at term {term}"));
         }
@@ -467,6 +480,13 @@ impl World {
         }
 
         if !self.is_running(id, incarnation) {
+            return Ok(());
+        }
+
+        self.check_priorities(id)?;
+        if self.process(id).member.is_stopped() {
+            self.report.shutdowns += 1;
+            self.crash(id, Crash::Keep);
             return Ok(());
         }
 
@@ -489,6 +509,7 @@ impl World {
     fn check_and_send(&mut self, id: u64, term: u64, message: Message) -> Result<(), String> {
         self.raft_checker.check_sent(&message, term, &self.nodes[&id].shadow)?;
         self.confirmations.sent(&message, self.queue.now_us());
+        self.check_transfer_message(&message)?;
 
         let is_requested = |lease| {
             let mut own_calls = self.calls.values().filter(|pending| pending.node == id);
@@ -804,6 +825,9 @@ impl World {
             Output::LeaseEnded(_) | Output::Audit(_) => Ok(()),
             Output::Note(text) | Output::RaftLog(raft::LogLine { text, .. }) => {
                 self.log_event(|| format!("{id:x}: {text}"));
+                if text.ends_with("check this member's disk") {
+                    self.note_disk_transfer(id);
+                }
                 Ok(())
             }
 
