@@ -1,14 +1,14 @@
 //! Leader priority (`--leader-priority`): a leader transfers its leadership to a caught-up voter of
 //! higher priority. The model is PD's leader priority.
 //!
-//! Elections ignore priorities, so a priority never costs the cluster its leader. Members learn each
-//! other's priorities from their statuses, which Go etcd members do not have. Three rules keep
+//! Elections ignore priorities, so a priority never costs the cluster its leader. Members learn
+//! each other's priorities from their statuses, which Go etcd members do not have. Three rules keep
 //! leadership from moving back and forth:
 //!
 //! * A member reports that it cannot lead while it shuts down, and for a while after its disk was
 //!   stalled or full.
-//! * A leader that an operator has chosen with `move-leader` is *pinned*: it ignores priorities until
-//!   the previous leader restarts or is removed.
+//! * A leader that an operator has chosen with `move-leader` is *pinned*: it ignores priorities
+//!   until the previous leader restarts or is removed.
 //! * Transfers to a member that keeps losing its leadership back off exponentially.
 
 use crate::context::{Context, context};
@@ -182,8 +182,10 @@ impl LeaderPriority {
     }
 
     fn record_failure(&mut self, cx: Context, id: MemberId) {
-        let is_preferred = self.outranks(cx, id, cx.member_id);
-        let Some(peer) = self.peers.get_mut(&id).filter(|_| is_preferred) else { return };
+        if !self.outranks(cx, id, cx.member_id) {
+            return;
+        }
+        let Some(peer) = self.peers.get_mut(&id) else { return };
 
         peer.caught_up_rounds = 0;
         peer.failures = peer.failures.saturating_add(1);

@@ -380,11 +380,12 @@ impl<T> Member<T> {
     /// serving only after that. Call it before the first step. It does nothing on a voter or a
     /// replica.
     pub fn promote_when_caught_up(&mut self) {
-        if self.is_replica() && !failpoint::mutant!("replicaPromotesItself") {
-            return;
+        let mut stays_learner = self.is_replica();
+        if failpoint::mutant!("replicaPromotesItself") {
+            stays_learner = false;
         }
 
-        if !self.applied.conf_state().voters.contains(&self.member_id) {
+        if !stays_learner && !self.applied.conf_state().voters.contains(&self.member_id) {
             self.auto_membership.own_promotion = Some(OwnPromotion::default());
         }
     }

@@ -29,7 +29,10 @@ pub struct Replica {
 impl Replica {
     /// Marks an outgoing message if it acknowledges entries.
     pub fn mark(&self, message: &mut Message) {
-        if message.kind == MessageType::MsgAppResp && !failpoint::mutant!("replicaUnmarked") {
+        if failpoint::mutant!("replicaUnmarked") {
+            return;
+        }
+        if message.kind == MessageType::MsgAppResp {
             message.context = MARK;
         }
     }
@@ -59,8 +62,8 @@ impl Replica {
         cx.raft.term(commit) == Some(message.term)
     }
 
-    /// Counts a tick, and returns whether the leader has been silent for so long that every voter
-    /// would have campaigned.
+    /// Counts a tick, and returns whether the leader has been silent for the longest election
+    /// timeout that a voter can draw.
     pub fn tick(&mut self, cx: Context) -> bool {
         // A replica that is joining or removed is no learner, but does not campaign either.
         let is_voter = cx.applied.conf_state().voters.contains(&cx.member_id);

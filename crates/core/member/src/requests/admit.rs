@@ -60,7 +60,10 @@ impl<T> Member<T> {
             return Err((responder, e));
         }
 
-        let serves_as_replica = self.is_replica() && !failpoint::mutant!("replicaRefusesReads");
+        let mut serves_as_replica = self.is_replica();
+        if failpoint::mutant!("replicaRefusesReads") {
+            serves_as_replica = false;
+        }
 
         match request {
             Request::Range(ref r) if r.serializable => self.read_now(responder, principal, request),
@@ -415,8 +418,8 @@ impl<T> Member<T> {
     }
 
     pub(crate) fn submit_to_raft(&mut self, id: u64, data: Bytes) {
-        if failpoint::mutant!("replicaDropsWrites") && self.is_replica() {
-            return;
+        if failpoint::mutant!("replicaDropsWrites") {
+            let None = self.replica else { return };
         }
         if failpoint::mutant!("proposalDoubled") {
             let _again = self.raft.propose(data.clone());
@@ -446,8 +449,13 @@ impl<T> Member<T> {
         principal: &Principal,
         request: Request,
     ) -> Result<(), (T, api::Error)> {
-        let is_stale_replica = failpoint::mutant!("replicaReadsLocally") && self.is_replica();
-        if failpoint::mutant!("readAtOnce") || is_stale_replica {
+        if failpoint::mutant!("replicaReadsLocally") {
+            let is_key_read = matches!(request, Request::Range(_) | Request::Txn(_));
+            if is_key_read && self.is_replica() {
+                return self.read_now(responder, principal, request);
+            }
+        }
+        if failpoint::mutant!("readAtOnce") {
             let is_key_read = matches!(request, Request::Range(_) | Request::Txn(_));
             if is_key_read {
                 return self.read_now(responder, principal, request);
