@@ -50,6 +50,7 @@ async fn check_replica_of(binary: &Path) {
     assert!(status.contains("200"), "{status}");
     let report = etcdctl.ok("check doctor");
     assert!(report.contains("): replica, ") && !report.contains(" learner: "), "{report}");
+    assert!(report.contains("replicas use all of --max-learners"), "{report}");
     etcdctl.fails("member replace r1 --peer-urls=http://127.0.0.1:1", "is a replica");
 
     // Without a leader, clients must move on, and only stale reads remain.

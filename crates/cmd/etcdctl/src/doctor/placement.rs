@@ -7,6 +7,7 @@ use super::{Diagnostics, Finding, Member};
 pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     findings.extend(misplaced_leader(diagnostics));
     findings.extend(different_max_learners(diagnostics));
+    findings.extend(no_free_learner_slot(diagnostics));
 
     for member in voters(diagnostics).filter(|m| m.metric("oxetcd_replica") == Some(1.0)) {
         let problem = "it has --replica but is a voter, so it counts toward the quorum";
@@ -51,6 +52,19 @@ fn misplaced_leader(diagnostics: &Diagnostics) -> Option<Finding> {
         leader.endpoint, preferred.id
     );
     Some(leader.finding(severity, "priority", problem, remedy))
+}
+
+fn no_free_learner_slot(diagnostics: &Diagnostics) -> Option<Finding> {
+    let members = || diagnostics.members.iter();
+    let replicas = members().filter(|member| member.is_replica()).count();
+    let max = members().filter_map(|m| m.metric("oxetcd_max_learners")).reduce(f64::min)?;
+    if replicas == 0 || replicas < max as usize {
+        return None;
+    }
+
+    let problem = "replicas use all of --max-learners, so no voter can join or be replaced";
+    let remedy = format!("restart each member with --max-learners={}", replicas + 1);
+    Some(cluster_finding(Warning, "max-learners", problem, remedy))
 }
 
 fn different_max_learners(diagnostics: &Diagnostics) -> Option<Finding> {
