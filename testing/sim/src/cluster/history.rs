@@ -197,6 +197,14 @@ impl History {
         Ok(true)
     }
 
+    /// Returns the ID of the request that has created `revision`.
+    pub fn creator_of(&self, revision: i64) -> Option<u64> {
+        let is_earlier = |committed: &Committed| {
+            self.model(committed.entry.index.0).is_some_and(|model| model.revision < revision)
+        };
+        self.log.get(self.log.partition_point(is_earlier)).map(|committed| committed.id)
+    }
+
     /// Adds the statistics derived from the log to `report`.
     pub fn collect_stats(&self, report: &mut Report) {
         report.lease_checkpoints = self.lease_checkpoints;

@@ -382,6 +382,7 @@ impl Node {
                 batch_entries: stall_entries.div_ceil(2),
                 autopilot,
                 is_replica: self.is_replica,
+                is_audited: true,
                 leader_priority: self.priority,
                 ..Tuning::default()
             },

@@ -472,6 +472,8 @@ impl World {
 
         self.write_wal(id)?;
 
+        let audited = super::checks::audit::AuditedStep::of(&effects.outputs);
+
         // Delivering an output can crash the member, which discards the remaining outputs.
         for output in effects.outputs {
             if self.is_running(id, incarnation) {
@@ -483,6 +485,7 @@ impl World {
             return Ok(());
         }
 
+        audited.check(id, &self.history)?;
         self.check_priorities(id)?;
         if self.process(id).member.is_stopped() {
             self.report.shutdowns += 1;

@@ -1,5 +1,6 @@
 //! Safety invariants of the cluster simulation, one property per module.
 
+pub mod audit;
 pub mod conf_state;
 pub mod corruption;
 pub mod downgrades;

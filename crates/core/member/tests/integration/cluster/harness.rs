@@ -59,6 +59,7 @@ pub struct Node {
     /// Attempts to forward a request to the leader that have not been served.
     pub forwards: Vec<ForwardAttempt>,
     pub removed: bool,
+    pub audit_records: Vec<member::audit::Record>,
 }
 
 impl Node {
@@ -72,6 +73,7 @@ impl Node {
             apply_job: None,
             forwards: Vec::new(),
             removed: false,
+            audit_records: Vec::new(),
         }
     }
 }
@@ -312,6 +314,7 @@ impl Cluster {
             Output::Flush(job) => node.jobs.push_back(*job),
             Output::ReadLog(job) => self.handle(id, Input::LogRead(Box::new(job.run()))),
             Output::Forward(attempt) => node.forwards.push(attempt),
+            Output::Audit(records) => node.audit_records.extend(records),
             Output::Removed => node.removed = true,
             Output::Tokens(member::TokenChange::AllInvalidated) => {
                 self.tokens_dropped.insert(id);
