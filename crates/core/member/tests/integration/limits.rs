@@ -130,10 +130,15 @@ fn sums_in_the_index_match_a_scan() {
             // Every third write goes to a hot key, whose history then has several chunks.
             let id = if n % 3 == 0 { 7 } else { (n * 7919 + round * 131) % 9000 };
             let key = format!("/t/{}/{id}", id % 5);
-            match n % 11 {
-                0 => fixture.call(Request::DeleteRange(delete(&key))),
-                _ => fixture.put(&key, n % 50),
+            let request = match n % 11 {
+                0 => Request::DeleteRange(delete(&key)),
+                _ => Request::Put(put(&key, n % 50)),
             };
+
+            fixture.driver.enqueue("writer", request);
+            if n % 100 == 99 {
+                fixture.driver.run();
+            }
         }
         fixture.compact(700);
 
