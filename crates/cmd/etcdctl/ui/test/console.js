@@ -362,6 +362,21 @@ for (const [server, programs] of [
   );
 }
 
+test("a tenant over its limit appears in the findings and on the usage page", async () => {
+  const limit = "{name: tenants, each-child-of: /t/, keys: 1, mode: enforce}";
+  run("tee", ["limits.yaml"], `limits: [${limit}]`);
+  const cluster = await startCluster([PROGRAMS], { flags: ["--limits-file=limits.yaml"] });
+
+  const put = (key) => run(`${PROGRAMS}/etcdctl`, [...cluster.connect, "put", key, "v"]);
+  put("/t/noisy/1");
+  assert.throws(() => put("/t/noisy/2"));
+
+  const { see, go } = await openPage((await startConsole(cluster)).url);
+  await see('"/t/noisy/" uses 1 of 1 (keys)');
+  await go("usage");
+  await see("1 request");
+});
+
 test(
   "usage appears in the console and in top, also beside a Go member",
   async () => {
