@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use store::YieldHook;
+use store::{Applied, YieldHook};
 
 /// Time between two reads of the file. A change takes effect once two reads agree, so that a file
 /// that is being written is not mistaken for a shorter one.
@@ -78,7 +78,7 @@ impl TenantLimits {
         tracing::info!(path = %self.path.display(), enforced, observed, "loaded limits");
     }
 
-    /// Admits a request with the given demand. Returns its permit, if it needs one.
+    /// Admits a request whose demand `inspect` returns. Returns its permit, if it needs one.
     ///
     /// # Errors
     /// The request is over an enforced limit.
@@ -86,23 +86,22 @@ impl TenantLimits {
         &self,
         shared: &Shared,
         requester: Requester<'_>,
-        demand: impl Fn(&[Rule]) -> Option<Demand>,
+        inspect: impl Fn(&[Rule], &Applied) -> Option<Demand>,
     ) -> Result<Option<Permit>, Refusal> {
-        loop {
-            let rules = self.rules.load();
-            let Some(demand) = demand(&rules) else { return Ok(None) };
-            let now_ms = self.clock.now_ms();
+        let rules = self.rules.load();
+        let inspected = shared.applied.load();
+        let Some(mut demand) = inspect(&rules, &inspected) else { return Ok(None) };
+        let now_ms = self.clock.now_ms();
 
-            let mut limiter = self.limiter.lock();
-            let was_reloaded = !Arc::ptr_eq(&**rules, limiter.rules());
-            if was_reloaded {
-                continue;
-            }
-
-            // Load the state under the lock, so that it includes every write that was released.
-            let permit = limiter.admit(now_ms, requester, demand, &shared.applied.load())?;
-            return Ok(Some(permit).filter(|permit| !permit.is_empty()));
+        // Load the state again under the lock, so that it includes every write that was released.
+        let mut limiter = self.limiter.lock();
+        let applied = shared.applied.load();
+        if !Arc::ptr_eq(&**rules, limiter.rules()) || applied.index() != inspected.index() {
+            demand = inspect(limiter.rules(), &applied).unwrap_or_default();
         }
+
+        let permit = limiter.admit(now_ms, requester, demand, &applied)?;
+        Ok(Some(permit).filter(|permit| !permit.is_empty()))
     }
 
     /// Frees what `permit` holds.

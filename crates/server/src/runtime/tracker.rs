@@ -47,7 +47,7 @@ impl Tracker {
     pub fn check_limits(
         &mut self,
         requester: Requester<'_>,
-        demand: impl Fn(&[Rule]) -> Option<Demand>,
+        demand: impl Fn(&[Rule], &store::Applied) -> Option<Demand>,
     ) -> Result<(), Refusal> {
         let Some(limits) = &self.shared.tenant_limits else { return Ok(()) };
 
@@ -203,7 +203,7 @@ impl WatchTracker {
 
         let mut result = access::check_watch(principal, create, &self.shared.applied.load());
         if result.is_ok() {
-            let admitted = tracker.check_limits(requester, |_| Some(Demand::watcher()));
+            let admitted = tracker.check_limits(requester, |_, _| Some(Demand::watcher()));
             result = admitted.map_err(|refusal| refusal.error);
         }
 

@@ -31,7 +31,9 @@ pub struct Demand {
 /// What some puts add to one scope.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Addition {
-    pub keys: u64,
+    pub puts: u64,
+    /// Number of those puts whose keys do not exist now.
+    pub new_keys: u64,
     pub bytes: u64,
     /// Number of puts with `ignore_value`. `bytes` counts the values that their keys have now.
     pub copies: u64,
@@ -43,16 +45,23 @@ impl Addition {
     /// Merges two additions, amount by amount.
     pub fn merge(self, other: Addition, combine: fn(u64, u64) -> u64) -> Addition {
         Addition {
-            keys: combine(self.keys, other.keys),
+            puts: combine(self.puts, other.puts),
+            new_keys: combine(self.new_keys, other.new_keys),
             bytes: combine(self.bytes, other.bytes),
             copies: combine(self.copies, other.copies),
             longest_value: self.longest_value.max(other.longest_value),
         }
     }
 
-    /// Returns the most that the puts can store, in whichever order they are applied.
-    pub fn size(self) -> StoredSize {
-        StoredSize { keys: self.keys, bytes: self.bytes + self.copies * self.longest_value }
+    /// Returns the most that these puts and those `in_flight` can add, in any order.
+    pub fn with_in_flight(self, in_flight: Addition) -> StoredSize {
+        let all = self.merge(in_flight, u64::saturating_add);
+
+        StoredSize {
+            // An update in flight creates its key again if a delete has overtaken it.
+            keys: self.new_keys + in_flight.puts,
+            bytes: all.bytes + all.copies * all.longest_value,
+        }
     }
 }
 
@@ -142,7 +151,8 @@ impl Estimator<'_> {
 
             let size = demand.storage.entry((position, scope)).or_default();
             size.bytes += bytes + PAIR_OVERHEAD_BYTES;
-            size.keys += u64::from(limits_keys && current_size.is_none());
+            size.puts += 1;
+            size.new_keys += u64::from(limits_keys && current_size.is_none());
             size.copies += u64::from(put.ignore_value);
             size.longest_value = size.longest_value.max(put.value.len() as u64);
         }

@@ -92,8 +92,8 @@ impl Limiter {
         self.rules = rules;
     }
 
-    /// Admits a request whose `demand` was computed for the current rules. `applied` must include
-    /// the writes of all permits that have been released.
+    /// Admits a request whose `demand` was computed for the current rules and `applied`. That state
+    /// must include the writes of all permits that have been released.
     ///
     /// # Errors
     /// The request is over an enforced limit. It then counts toward no limit.
@@ -160,11 +160,12 @@ impl Limiter {
             let mut unreserved = Reservation::default();
             let reservation = self.reservations.get_mut(key).unwrap_or(&mut unreserved);
             let stored = reservation.stored(scope, applied);
-            let pending = reservation.in_flight.merge(*added, u64::saturating_add).size();
+            let pending = added.with_in_flight(reservation.in_flight);
 
             for &(resource, max) in &rule.maximums {
                 let total = amount(stored, resource) + amount(pending, resource);
-                if amount(added.size(), resource) > 0 && total > max {
+                let grows = resource == Resource::Bytes || added.new_keys > 0;
+                if grows && total > max {
                     let violation = Violation { rule, resource, max, subject: &scope.name };
                     self.excesses.record(now_ms, &violation)?;
                 }

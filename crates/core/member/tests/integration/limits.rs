@@ -179,6 +179,16 @@ fn put_that_keeps_its_value_may_copy_one_that_is_in_flight() {
 }
 
 #[test]
+fn update_in_flight_keeps_its_key_counted_after_a_delete() {
+    let mut fixture = Fixture::new(&[rule(Resource::Keys, 1)]);
+    assert!(fixture.put("/t/a/1", 1));
+
+    let _update = fixture.begin_put("/t/a/1", 1).unwrap();
+    assert!(fixture.call(Request::DeleteRange(delete("/t/a/1"))));
+    assert!(!fixture.put("/t/a/2", 1));
+}
+
+#[test]
 fn transaction_counts_its_larger_branch_with_nested_ones() {
     let mut fixture = Fixture::new(&[rule(Resource::Keys, 1)]);
     let create = |key| Op::RequestPut(put(key, 1));

@@ -28,8 +28,8 @@ impl Handler {
             responder.set_user(requester.queue_id());
 
             let max_txn_ops = self.shared.limits.max_txn_ops;
-            let demand = |rules: &[Rule]| {
-                Demand::of(rules, &principal, &request, &self.shared.applied.load(), max_txn_ops)
+            let demand = |rules: &[Rule], applied: &store::Applied| {
+                Demand::of(rules, &principal, &request, applied, max_txn_ops)
             };
             if let Err(refusal) = tracker.check_limits(requester, demand) {
                 return refuse(responder, refusal);
