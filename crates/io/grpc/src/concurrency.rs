@@ -38,6 +38,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// longer delay, the client may have given up unnoticed, and acquired the lock again.
 const RELEASE_RETRY_MAX: Duration = Duration::from_secs(1);
 
+/// The start of the reason for which a watcher over a limit is canceled.
+const EXHAUSTED_REASON: &str = "rpc error: code = ResourceExhausted desc = ";
 const SESSION_EXPIRED: &str = "mutex: session is expired";
 const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER_FIELD: &str = "\"leader\" field must be provided";
@@ -91,7 +93,12 @@ async fn next_events(stream: &mut WatchStream) -> Result<Option<pb::WatchRespons
         match response {
             // The watch was rejected at creation. Retrying would be rejected again, forever.
             pb::WatchResponse { created: true, canceled: true, cancel_reason, .. } => {
-                return Err(Error::Other(cancel_reason.into()));
+                return Err(match cancel_reason.strip_prefix(EXHAUSTED_REASON) {
+                    Some(text) => {
+                        Error::Coded(api::Code::ResourceExhausted, text.to_owned().into())
+                    }
+                    None => Error::Other(cancel_reason.into()),
+                });
             }
             pb::WatchResponse { canceled: true, .. } => return Ok(None),
             response if !response.events.is_empty() => return Ok(Some(response)),

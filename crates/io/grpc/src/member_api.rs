@@ -48,7 +48,7 @@ impl Caller {
     }
 
     /// Returns whether the request continues a Lock or Election call, or releases what one has
-    /// acquired. Limits do not apply to it, because other clients may wait for the release.
+    /// acquired. Rates do not limit it, because other clients may wait for the release.
     pub fn is_follow_up(&self) -> bool {
         self.principal.is_some() || matches!(self.method, "Unlock" | "Resign")
     }

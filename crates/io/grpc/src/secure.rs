@@ -130,6 +130,17 @@ impl Security {
     }
 }
 
+/// Returns the value of [`Origin::common_name`] for a client certificate.
+fn certificate_name(names: &tls::CertNames) -> Option<String> {
+    if !names.common_name.is_empty() {
+        return Some(names.common_name.clone());
+    }
+    if !names.uris.is_empty() {
+        return None;
+    }
+    Some(names.dns.first().map_or("(unnamed)", String::as_str).to_owned())
+}
+
 impl TlsPolicy {
     async fn accept<S: Socket>(
         &self,
@@ -174,7 +185,7 @@ impl TlsPolicy {
         let address = remote.map(|address| address.to_string());
         let mut origin = Origin { address, ..Origin::default() };
         if let Some(names) = &names {
-            origin.common_name = Some(names.common_name.clone()).filter(|name| !name.is_empty());
+            origin.common_name = certificate_name(names);
             origin.uris = names.uris.clone();
         }
 

@@ -155,9 +155,7 @@ impl std::fmt::Debug for WatchTracker {
 impl WatchTracker {
     /// Returns the tracker for a new stream of `caller`, if it needs one.
     pub fn new(shared: &Arc<Shared>, caller: &Caller) -> Option<WatchTracker> {
-        // The watchers of Lock and Campaign belong to a key that the limits have admitted.
-        let is_exempt = caller.is_follow_up() && caller.method != "Observe";
-        if !shared.tracks_requests() || is_exempt {
+        if !shared.tracks_requests() {
             return None;
         }
 

@@ -1,6 +1,6 @@
 //! Tests `--audit-log-path`.
 
-use super::{SPIFFE_ID, as_user, enable_auth, metric, start_with_tls};
+use super::{SPIFFE_ID, as_user, billing, enable_auth, metric, start_with_tls};
 use crate::tools::{Etcdctl, wait_until};
 use api::pb::{etcdserverpb as pb, v3lockpb as lock};
 use oxetcd_e2e::cluster::TestCluster;
@@ -103,7 +103,7 @@ fn log_names_who_did_what_but_holds_no_secret() {
 #[test]
 fn log_has_the_names_of_the_client_certificate() {
     let dir = TempDir::new("audit-tls");
-    let (server, etcdctl) = start_with_tls(launch(&dir), dir.path());
+    let (server, etcdctl) = start_with_tls(launch(&dir), dir.path(), &billing());
     etcdctl.ok("put a b");
     server.stop();
 

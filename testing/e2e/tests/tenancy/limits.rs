@@ -1,9 +1,10 @@
 //! Tests `--limits-file`. The member crate tests the rules with a simulated clock.
 
-use super::{SPIFFE_ID, as_user, enable_auth, metric, start_with_tls};
+use super::{SPIFFE_ID, as_user, billing, enable_auth, metric, start_with_tls};
 use crate::tools::kubernetes::{ApiServer, SHOP};
 use crate::tools::{Etcdctl, run_tool, split_args, wait_until};
 use api::pb::{etcdserverpb as pb, v3lockpb};
+use oxetcd_e2e::certs::CertSpec;
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary, read_source, service};
 use oxetcd_e2e::process::{Launch, Server};
@@ -176,10 +177,19 @@ fn caller_without_permission_learns_nothing_about_a_limit() {
 }
 
 #[test]
+fn certificate_without_a_name_is_limited_too() {
+    let dir = TempDir::new("unnamed");
+    let launch = launch(&dir, "certificate: '*', requests-per-second: 0, mode: enforce");
+    let (_server, etcdctl) = start_with_tls(launch, dir.path(), &CertSpec::client("client", ""));
+
+    etcdctl.fails("get a", "certificate \"(unnamed)\"");
+}
+
+#[test]
 fn client_without_any_allowance_can_still_delete_and_administer() {
     let dir = TempDir::new("certificate");
     let fields = format!("certificate: '{SPIFFE_ID}', requests-per-second: 0, mode: enforce");
-    let (_server, etcdctl) = start_with_tls(launch(&dir, &fields), dir.path());
+    let (_server, etcdctl) = start_with_tls(launch(&dir, &fields), dir.path(), &billing());
 
     for line in ["put a b", "get a", "lease grant 5"] {
         etcdctl.fails(line, EXCEEDED);
@@ -209,6 +219,13 @@ async fn watchers_are_counted_across_connections_until_they_end() {
 
     let mut second = open().await;
     assert!(next_response(&mut second).await.cancel_reason.contains(EXCEEDED));
+
+    // A Lock call that has to wait needs watchers too.
+    let wire = Wire::connect(&server.client_url()).await;
+    let request = v3lockpb::LockRequest { name: "lock".into(), lease: 0 };
+    let lock = || wire.unary::<_, v3lockpb::LockResponse>("/v3lockpb.Lock/Lock", &request);
+    lock().await.unwrap();
+    assert_eq!(lock().await.unwrap_err().code(), Code::ResourceExhausted);
 
     // A client need not wait for a cancellation before it uses the allowance again.
     first.send(&request::cancel(created.watch_id));

@@ -9,7 +9,6 @@ use oxetcd_e2e::process::{Launch, Server};
 use oxetcd_e2e::{http, scrape};
 use std::path::Path;
 
-/// The URI in the certificate of [`start_with_tls`]'s client, whose common name is `billing`.
 const SPIFFE_ID: &str = "spiffe://example.org/ns/billing";
 
 /// Enables authentication, and adds the users `alice` and `bob`, who may write under `/t/NAME/`.
@@ -28,11 +27,16 @@ fn as_user(etcdctl: &Etcdctl, name: &str) -> Etcdctl {
     etcdctl.with(&format!("--user={name}:secret-{name}"))
 }
 
-/// Starts a member that requires client certificates. Returns it and a client with [`SPIFFE_ID`].
-fn start_with_tls(launch: Launch, dir: &Path) -> (Server, Etcdctl) {
+/// Describes a client certificate with the common name `billing` and [`SPIFFE_ID`].
+fn billing() -> CertSpec<'static> {
+    CertSpec::both("client", "billing", &[SPIFFE_ID])
+}
+
+/// Starts a member that requires client certificates. Returns it, and a client with such a one.
+fn start_with_tls(launch: Launch, dir: &Path, client: &CertSpec<'_>) -> (Server, Etcdctl) {
     let ca = TestCa::new(dir, "ca");
     let server_pair = ca.issue(&CertSpec::both("server", "server", &["127.0.0.1"]));
-    let client_pair = ca.issue(&CertSpec::both("client", "billing", &[SPIFFE_ID]));
+    let client_pair = ca.issue(client);
 
     let mut launch = launch.with_tls(true, false).with_flags(&["--client-cert-auth"]);
     launch.flags.extend(server_pair.flags("cert-file", "key-file"));

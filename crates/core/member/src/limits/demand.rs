@@ -202,7 +202,16 @@ fn is_deletion(txn: &pb::TxnRequest) -> bool {
         Op::RequestPut(_) => false,
     };
 
-    operations(txn).next().is_some() && operations(txn).all(is_part_of_deletion)
+    let is_read = |op: &pb::RequestOp| matches!(op.request, Some(Op::RequestRange(_)));
+    let reads = txn.success.iter().chain(&txn.failure).filter(|op| is_read(op)).count();
+
+    // Without a comparison, the failure branch never runs.
+    let can_delete = !txn.compare.is_empty() || !txn.success.iter().all(is_read);
+
+    can_delete
+        && reads <= deletes().count()
+        && operations(txn).next().is_some()
+        && operations(txn).all(is_part_of_deletion)
 }
 
 /// Returns whether `txn` is the one that kube-apiserver sends before each compaction.

@@ -51,7 +51,8 @@ pub struct User {
 pub struct Origin {
     /// The client's `IP:PORT`, or `None` for a Unix socket.
     pub address: Option<String>,
-    /// The common name of the verified client certificate, unless it is empty.
+    /// The common name of the verified client certificate. If that has neither this nor a URI, its
+    /// first DNS name or `(unnamed)` stands in, so that every certificate has a name.
     pub common_name: Option<String>,
     /// The URI names of that certificate, such as a SPIFFE ID.
     pub uris: Vec<String>,

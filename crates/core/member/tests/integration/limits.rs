@@ -207,6 +207,7 @@ fn only_transactions_that_delete_or_claim_a_compaction_always_pass() {
     for (success, failure, passes) in [
         (deletion(), get("k"), true),
         (claim(7), get("compact_rev_key"), true),
+        (get("k"), deletion(), false),
         (deletion(), get("other"), false),
         (deletion(), Op::RequestPut(put("k", 1)), false),
         (claim(1000), get("compact_rev_key"), false),
