@@ -73,7 +73,7 @@ fn log_names_who_did_what_but_holds_no_secret() {
     alice.fails("watch /t/bob/k", "permission denied");
     alice.fails(&format!("snapshot save {}", dir.join("a.db").display()), "permission denied");
     root.ok(&format!("snapshot save {}", dir.join("b.db").display()));
-    root.ok("member add m2 --learner --peer-urls=http://127.0.0.1:1");
+    root.ok("member add m2 --learner --peer-urls=http://u:secret-url@127.0.0.1:1");
     etcdctl.fails("--user=bob:secret-wrong get a", "authentication failed");
     etcdctl.fails("--auth-jwt-token=secret-token put a b", "invalid auth token");
     server.stop();

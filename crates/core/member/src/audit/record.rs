@@ -152,7 +152,8 @@ impl Record {
     }
 
     pub(super) fn add_peer_urls(&mut self, urls: &[String]) {
-        let urls: Value = urls.iter().take(URLS_MAX).map(|url| shorten(url)).collect();
+        let urls: Value =
+            urls.iter().take(URLS_MAX).map(|url| shorten(&without_login(url))).collect();
         self.add("peer_urls", urls);
     }
 
@@ -404,6 +405,16 @@ fn has_written(txn: &pb::TxnResponse) -> bool {
         Some(OpResponse::ResponseTxn(nested)) => has_written(nested),
         Some(OpResponse::ResponseRange(_)) | None => false,
     })
+}
+
+/// Removes the user and the password from a URL, which may be malformed.
+fn without_login(url: &str) -> String {
+    let Some((before, host)) = url.rsplit_once('@') else { return url.to_owned() };
+
+    match before.split_once("://") {
+        Some((scheme, _)) => format!("{scheme}://{host}"),
+        None => host.to_owned(),
+    }
 }
 
 /// Cuts a name from a request to 256 characters.

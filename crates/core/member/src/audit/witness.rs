@@ -73,14 +73,13 @@ impl Witness {
         results: &[EntryResult],
         publication: &Publication,
     ) {
-        let mut index = LogIndex(publication.applied.index().0 - results.len() as u64);
+        let first_index = publication.applied.index().0 + 1 - results.len() as u64;
         let conf = cx.applied.conf_state();
         let mut revision = cx.applied.revision();
 
-        for entry in results {
+        for (index, entry) in (first_index..).map(LogIndex).zip(results) {
             let has_changed = entry.revision > revision;
             revision = entry.revision;
-            index += 1;
 
             let Some(id) = entry.result.request_id else { continue };
             let is_own = IdGenerator::is_from(id, cx.member_id);
@@ -126,8 +125,12 @@ impl Witness {
         let mut record = write.record();
         for effect in &entry.result.effects {
             if let Effect::LeaseRevoked { id } = effect {
-                let is_internal = !has_client && proposals.contains(write.id);
-                record.method = if is_internal { "LeaseExpiry" } else { "LeaseRevoke" };
+                // Once the proposal has timed out, nothing shows whether a client had made it.
+                record.method = match (proposals.contains(write.id), has_client) {
+                    (true, true) => "LeaseRevoke",
+                    (true, false) => "LeaseExpiry",
+                    (false, _) => "LeaseEnd",
+                };
                 record.add_lease(id.0);
             }
         }

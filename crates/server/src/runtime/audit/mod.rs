@@ -92,6 +92,8 @@ impl AuditLog {
         let failed = |e: io::Error| {
             Fatal::Config(format!("cannot open --audit-log-path {path}: {}", format_os_error(&e)))
         };
+
+        tracing::info!(path, "opening the audit log; a pipe blocks until it has a reader");
         let file = AuditFile::open(path.as_ref(), config.audit_rotation()).map_err(failed)?;
 
         let mut queue = Queue::new(config.memory_plan().audit_queue());
