@@ -1,13 +1,15 @@
 //! The doctor's rules for leader priorities and read replicas.
 
-use super::Severity::{Note, Warning};
+use super::Severity::{Critical, Note, Warning};
 use super::diagnose::{cluster_finding, is_oxetcd, voters};
-use super::{Diagnostics, Finding, Member};
+use super::{Diagnostics, Finding, Member, State};
+use std::collections::BTreeSet;
 
 pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     findings.extend(misplaced_leader(diagnostics));
     findings.extend(different_max_learners(diagnostics));
     findings.extend(no_free_learner_slot(diagnostics));
+    check_member_lists(diagnostics, findings);
 
     for member in voters(diagnostics).filter(|m| m.metric("oxetcd_replica") == Some(1.0)) {
         let problem = "it has --replica but is a voter, so it counts toward the quorum";
@@ -52,6 +54,36 @@ fn misplaced_leader(diagnostics: &Diagnostics) -> Option<Finding> {
         leader.endpoint, preferred.id
     );
     Some(leader.finding(severity, "priority", problem, remedy))
+}
+
+/// Reports each member that does not list all of the cluster's running members, although it has
+/// applied their additions.
+fn check_member_lists(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
+    let ids = |state: &State| BTreeSet::from_iter(state.members.iter().map(|member| member.id));
+    let listed = diagnostics.members.iter().filter(|member| member.is_listed);
+    let states: Vec<(&Member, &State)> =
+        listed.filter_map(|member| Some((member, member.state.as_ref().ok()?))).collect();
+
+    for (member, state) in states.iter().filter(|(_, state)| !state.members.is_empty()) {
+        let is_missing = |other: &Member, its: &State| {
+            let has_applied_addition = !other.name.is_empty() && its.applied <= state.applied;
+            has_applied_addition && its.cluster == state.cluster && !ids(state).contains(&other.id)
+        };
+        let Some((other, _)) = states.iter().find(|(other, its)| is_missing(other, its)) else {
+            continue;
+        };
+
+        let problem = format!(
+            "it does not list {} as a member, probably because of a lower --max-learners",
+            other.display_name()
+        );
+        let remedy = format!(
+            "run the check again; if this persists, run etcdctl member remove {:x}, move its data \
+             directory away, and let it --join with the other members' --max-learners",
+            member.id
+        );
+        findings.push(member.finding(Critical, "member-list", problem, remedy));
+    }
 }
 
 fn no_free_learner_slot(diagnostics: &Diagnostics) -> Option<Finding> {

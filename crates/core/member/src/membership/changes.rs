@@ -7,6 +7,7 @@ use super::checks;
 use crate::config::request_timeout_ms;
 use crate::context::{Context, context};
 use crate::requests::proposals::Held;
+use crate::status::PeerStatus;
 use crate::telemetry::events::{self, hex};
 use crate::{Member, Principal, Request, Response};
 use api::identity::member_id;
@@ -139,6 +140,9 @@ impl<T> Member<T> {
         request: Request,
     ) -> Result<(), Rejected<T>> {
         let outcome = match &request {
+            Request::MemberAdd(r) if r.is_learner && self.would_split_on_learner() => {
+                Err(api::Error::TooManyLearners)
+            }
             Request::MemberAdd(r) => plan_add(context!(self), r, self.wall_ms()),
             Request::MemberRemove(r) => plan_remove(context!(self), MemberId(r.id)),
             Request::MemberUpdate(r) => plan_update(r),
@@ -164,6 +168,21 @@ impl<T> Member<T> {
                 Err((responder, e))
             }
         }
+    }
+
+    /// Returns whether only some members would accept another learner. Each checks its own
+    /// `--max-learners` when it applies the change, so their member lists would then differ.
+    fn would_split_on_learner(&self) -> bool {
+        let conf = self.applied.conf_state();
+        let accepts = |max_learners: usize| conf.learners.len() < max_learners;
+        let own_verdict = accepts(self.files.store.max_learners);
+
+        conf.voters.iter().chain(&conf.learners).any(|id| match self.comparison.response(*id) {
+            Some(PeerStatus::Running(peer)) => {
+                peer.max_learners.is_some_and(|max| accepts(max) != own_verdict)
+            }
+            _ => false,
+        })
     }
 
     /// Proposes a learner's promotion, forwards the request to the leader, or queues it for a retry

@@ -108,12 +108,19 @@ pub enum Step<'a> {
 /// The reason why a [`Joiner`] cannot proceed. Its text includes the remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    Unreachable { url: String, error: String },
+    Unreachable {
+        url: String,
+        error: String,
+    },
     NoCluster,
-    Restoring { name: String },
+    Restoring {
+        name: String,
+    },
     NoQuorum,
     SeveralClusters,
     TooManyLearners,
+    /// The cluster's members allow this many learners, which is more than this member does.
+    HigherMaxLearners(usize),
     NameTaken(MemberId),
     UrlTaken(MemberId),
     UrlNotLocal(MemberId),
@@ -148,6 +155,11 @@ impl std::fmt::Display for Obstacle {
             Obstacle::TooManyLearners => f.write_str(
                 "the cluster already has --max-learners learners, including replicas; wait for a \
                  promotion, remove a learner, or raise the flag on all members and on this one",
+            ),
+            Obstacle::HigherMaxLearners(max) => write!(
+                f,
+                "the cluster allows more learners than this member, which would then miss some of \
+                 its members; set --max-learners={max}"
             ),
             Obstacle::NameTaken(id) => write!(
                 f,
@@ -459,7 +471,10 @@ impl Joiner {
         // Each member checks its own limit when it applies the change. One that rejects it would
         // have other members than the rest.
         let limits = views(peers).filter_map(|view| view.status.as_ref()?.max_learners);
-        let max_learners = limits.fold(self.max_learners, usize::min);
+        let max_learners = limits.min().unwrap_or(self.max_learners);
+        if max_learners > self.max_learners {
+            return Step::Wait(Obstacle::HigherMaxLearners(max_learners));
+        }
         if view.members.iter().filter(|m| m.is_learner).count() >= max_learners {
             return Step::Wait(Obstacle::TooManyLearners);
         }
@@ -515,6 +530,15 @@ mod tests {
 
     fn restored(status: &mut MemberStatus) {
         status.provenance.lineage = Lineage::from_origin(5);
+    }
+
+    #[test]
+    fn member_with_a_lower_learner_limit_does_not_join() {
+        let new = Joiner { name: None, peer_urls: vec!["4".into()], initial: None, ..joiner() };
+        let peer = || with_status(running(true, true), Some(|peer| peer.max_learners = Some(3)));
+
+        check(&new, [peer(), peer(), peer()], "HigherMaxLearners(3)");
+        check(&Joiner { max_learners: 3, ..new }, [peer(), peer(), peer()], "AddLearnerNode");
     }
 
     fn down() -> PeerState {

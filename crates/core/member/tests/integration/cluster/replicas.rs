@@ -4,7 +4,8 @@ use super::harness::*;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use api::{LogIndex, MemberId};
-use member::{Request, Response};
+use member::status::{MemberStatus, PeerStatus};
+use member::{Input, Request, Response};
 
 /// Starts `voters` and a replica. Returns the cluster, the leader's ID and the replica's ID.
 fn with_replica(voters: &[u64]) -> (Cluster, u64, u64) {
@@ -104,4 +105,20 @@ fn replica_forgets_silent_leader_before_applying_its_own_addition() {
 
     cluster.advance(2 * ELECTION_TICKS * TICK_MS);
     assert_eq!(cluster.node(replica).member.leader(), MemberId::NONE);
+}
+
+#[test]
+fn learner_that_a_peer_would_reject_is_not_proposed() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    cluster.connect_all();
+    cluster.advance(6000);
+
+    let peer = leader % 3 + 1;
+    let status = MemberStatus { max_learners: Some(0), ..cluster.node(peer).member.peer_status() };
+    let statuses = [(MemberId(peer), PeerStatus::Running(Box::new(status)))];
+    cluster.handle(leader, Input::Statuses(statuses.into()));
+
+    let add = Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: url(9), is_learner: true });
+    assert_eq!(cluster.call(leader, add), Err(api::Error::TooManyLearners));
 }
