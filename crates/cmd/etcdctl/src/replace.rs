@@ -264,8 +264,8 @@ impl Replacement<'_> {
         }
 
         Err(Blocked::Fail(Exit::error(format!(
-            "member {:x} is a replica, and this command would end with a voter; to replace a \
-             replica, use member remove and start the new one with --replica and --join",
+            "member {:x} is a replica and stays one, because this command only makes voters; a \
+             replica needs only --replica and --join, and member remove for its predecessor",
             member.id
         ))))
     }

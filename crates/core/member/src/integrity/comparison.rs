@@ -417,6 +417,7 @@ impl<T> Member<T> {
             recovered_from: self.recovered_from,
             candidacy: self.candidacy(),
             max_learners: Some(self.files.store.max_learners),
+            is_replica: self.is_replica(),
             installed_index: self.audit.as_ref().map_or(LogIndex(0), |audit| audit.installed_index),
         }
     }

@@ -52,6 +52,9 @@ pub struct MemberStatus {
     pub candidacy: Candidacy,
     /// The member's `--max-learners`, if it reports it.
     pub max_learners: Option<usize>,
+    /// Whether the member was started with `--replica`.
+    #[serde(default)]
+    pub is_replica: bool,
     /// With an audit log, the index of the latest database snapshot that this process has installed
     /// instead of applying entries. Otherwise 0.
     #[serde(default)]

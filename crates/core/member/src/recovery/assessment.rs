@@ -26,9 +26,13 @@ enum PeerCondition<'a> {
     Incomparable(&'static str),
 }
 
-/// Returns the survivor with the most complete log. All survivors choose the same one.
+/// Returns the survivor with the most complete log, which is a replica only if no other has as
+/// much. All survivors choose the same one.
 fn choose<'a>(survivors: &[&'a MemberStatus]) -> Option<&'a MemberStatus> {
-    survivors.iter().copied().max_by_key(|survivor| (survivor.last, Reverse(survivor.id())))
+    survivors
+        .iter()
+        .copied()
+        .max_by_key(|survivor| (survivor.last, !survivor.is_replica, Reverse(survivor.id())))
 }
 
 /// Returns two survivors that dispute each other's data.
@@ -266,6 +270,16 @@ impl<T> Member<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn replica_is_chosen_only_if_it_has_more_entries() {
+        let voter = MemberStatus::default();
+        let mut replica = MemberStatus { is_replica: true, ..MemberStatus::default() };
+        assert_eq!(choose(&[&voter, &replica]), Some(&voter));
+
+        replica.last.index += 1;
+        assert_eq!(choose(&[&voter, &replica]), Some(&replica));
+    }
     use api::{LogIndex, Term};
 
     fn survivor(id: u64, term: u64, index: u64) -> MemberStatus {
