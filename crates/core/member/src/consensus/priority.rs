@@ -47,6 +47,8 @@ pub struct LeaderPriority {
     tenure: (MemberId, u64),
     /// See [`Candidacy::has_led`].
     has_led: bool,
+    /// When this member was last elected.
+    elected_ms: u64,
     pin: Option<Pin>,
     /// The target of this leader's transfer, while that is in progress.
     target: Option<MemberId>,
@@ -110,7 +112,16 @@ impl LeaderPriority {
             return None;
         }
 
-        let peer = self.peers.get(&id).filter(|peer| peer.caught_up_rounds > 0)?;
+        // A new leader has not finished a round yet.
+        let peer = self.peers.get(&id)?;
+        let has_current_term = cx.raft.progress().any(|(other, progress)| {
+            other == id && cx.raft.term(progress.match_index) == cx.leader_term
+        });
+        let is_new_leader = cx.now_ms < self.elected_ms + 2 * round_ms(cx);
+        if peer.caught_up_rounds == 0 && !(is_new_leader && has_current_term) {
+            return None;
+        }
+
         match peer.candidacy {
             Some(candidacy) => candidacy.can_lead.then_some(candidacy.priority),
             // A Go etcd member has the default priority.
@@ -134,7 +145,8 @@ impl LeaderPriority {
     }
 
     /// Records that this member has been elected. Progress counts only within one term.
-    pub fn on_elected(&mut self) {
+    pub fn on_elected(&mut self, now_ms: u64) {
+        self.elected_ms = now_ms;
         self.has_led = true;
         for peer in self.peers.values_mut() {
             peer.caught_up_rounds = 0;
@@ -219,7 +231,7 @@ impl LeaderPriority {
         }
 
         self.round_commit = cx.raft.basic_status().hard_state.commit;
-        self.round_end_ms = cx.now_ms + ROUND_MS.max(2 * cx.config.tick_ms);
+        self.round_end_ms = cx.now_ms + round_ms(cx);
     }
 
     /// Records the peers' candidacies, and ends a pin that has served its purpose.
@@ -267,6 +279,10 @@ impl LeaderPriority {
         self.target = Some(best.id());
         self.target
     }
+}
+
+fn round_ms(cx: Context) -> u64 {
+    ROUND_MS.max(2 * cx.config.tick_ms)
 }
 
 impl<T> Member<T> {

@@ -316,7 +316,7 @@ impl<T> Member<T> {
         self.outgoing_snapshots.drop_stale_requests(leader_term);
 
         if leader_term.is_some() {
-            self.priority.on_elected();
+            self.priority.on_elected(self.now_ms);
             self.tick_versions();
         }
     }
