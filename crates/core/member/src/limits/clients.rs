@@ -50,10 +50,20 @@ pub(super) struct Account {
 }
 
 impl Clients {
-    /// Starts over with `rules`. Rates start at zero, and holdings are counted again.
-    pub fn set_rules(&mut self, rules: &[Rule]) {
-        self.accounts = rules.iter().map(|_| BTreeMap::new()).collect();
+    /// Switches to new `rules`. Only the rates of those that have changed start at zero.
+    pub fn on_reload(&mut self, old_rules: &[Rule], rules: &[Rule]) {
+        let mut old_accounts = std::mem::take(&mut self.accounts);
+        for rule in rules {
+            let old_position = old_rules.iter().position(|old| old == rule);
+            let kept = old_position.map(|position| std::mem::take(&mut old_accounts[position]));
+            self.accounts.push(kept.unwrap_or_default());
+        }
 
+        // Count all holdings again.
+        for account in self.accounts.iter_mut().flat_map(BTreeMap::values_mut) {
+            account.watchers = 0;
+            account.leases = 0;
+        }
         for ((holder, resource), count) in self.holdings.clone() {
             self.update(rules, holder.requester(), |_, account| *account.held(resource) += count);
         }

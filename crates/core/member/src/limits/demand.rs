@@ -24,8 +24,8 @@ pub struct Demand {
     pub(super) write_bytes: u64,
     pub(super) watchers: u64,
     pub(super) leases: u64,
-    /// What the request adds to each limited scope, by the rule's position.
-    pub(super) storage: BTreeMap<(usize, Scope), Addition>,
+    /// What the request adds to each limited scope.
+    pub(super) storage: BTreeMap<Scope, Addition>,
 }
 
 /// What some puts add to one scope.
@@ -147,12 +147,15 @@ impl Estimator<'_> {
 
         for (position, rule) in self.rules.iter().enumerate() {
             let Some(scope) = rule.scope_of(&put.key) else { continue };
-            let limits_keys = rule.maximums.iter().any(|(resource, _)| *resource == Resource::Keys);
+            let is_counted = self.rules[..position].iter().any(|earlier| earlier.governs(&scope));
+            if is_counted {
+                continue;
+            }
 
-            let size = demand.storage.entry((position, scope)).or_default();
+            let size = demand.storage.entry(scope).or_default();
             size.bytes += bytes + PAIR_OVERHEAD_BYTES;
             size.puts += 1;
-            size.new_keys += u64::from(limits_keys && current_size.is_none());
+            size.new_keys += u64::from(current_size.is_none());
             size.copies += u64::from(put.ignore_value);
             size.longest_value = size.longest_value.max(put.value.len() as u64);
         }
@@ -187,31 +190,25 @@ fn reads_only(range: &pb::RangeRequest, key: &[u8]) -> bool {
     range.key == key && range.range_end.is_empty()
 }
 
-/// Returns whether `txn` only deletes keys and reads those same keys, as Kubernetes's deletes do.
+/// Returns whether `txn` only deletes keys. Like Kubernetes's deletes, it may instead read one of
+/// them if its comparisons fail.
 fn is_deletion(txn: &pb::TxnRequest) -> bool {
-    let deletes = || {
-        operations(txn).filter_map(|op| match op {
-            Op::RequestDeleteRange(delete) => Some(delete),
-            _ => None,
-        })
+    let [pb::RequestOp { request: Some(Op::RequestRange(read)) }] = &txn.failure[..] else {
+        return operations(txn).next().is_some() && operations(txn).all(only_deletes);
     };
-    let is_part_of_deletion = |op: &Op| match op {
+
+    let success = || txn.success.iter().filter_map(|op| op.request.as_ref());
+    let deletes_read_key =
+        |op: &Op| matches!(op, Op::RequestDeleteRange(delete) if reads_only(read, &delete.key));
+    success().all(only_deletes) && success().any(deletes_read_key)
+}
+
+fn only_deletes(op: &Op) -> bool {
+    match op {
         Op::RequestDeleteRange(_) => true,
-        Op::RequestRange(range) => deletes().any(|delete| reads_only(range, &delete.key)),
-        Op::RequestTxn(nested) => is_deletion(nested),
-        Op::RequestPut(_) => false,
-    };
-
-    let is_read = |op: &pb::RequestOp| matches!(op.request, Some(Op::RequestRange(_)));
-    let reads = txn.success.iter().chain(&txn.failure).filter(|op| is_read(op)).count();
-
-    // Without a comparison, the failure branch never runs.
-    let can_delete = !txn.compare.is_empty() || !txn.success.iter().all(is_read);
-
-    can_delete
-        && reads <= deletes().count()
-        && operations(txn).next().is_some()
-        && operations(txn).all(is_part_of_deletion)
+        Op::RequestTxn(nested) => operations(nested).all(only_deletes),
+        Op::RequestRange(_) | Op::RequestPut(_) => false,
+    }
 }
 
 /// Returns whether `txn` is the one that kube-apiserver sends before each compaction.

@@ -39,8 +39,8 @@ use store::{Applied, StoredSize};
 #[derive(Debug, Default)]
 pub struct Limiter {
     rules: Arc<[Rule]>,
-    /// The scopes that have writes in flight, by the rule's position.
-    reservations: BTreeMap<(usize, Scope), Reservation>,
+    /// The scopes that have writes in flight.
+    reservations: BTreeMap<Scope, Reservation>,
     clients: Clients,
     /// The existing leases that were granted through this member since it started.
     leases: BTreeMap<LeaseId, Arc<Holder>>,
@@ -59,7 +59,7 @@ struct Reservation {
 #[derive(Debug)]
 #[must_use]
 pub struct Permit {
-    storage: BTreeMap<(usize, Scope), Addition>,
+    storage: BTreeMap<Scope, Addition>,
     /// The watcher or lease that the request creates.
     holding: Option<(Arc<Holder>, Resource)>,
     granted: Option<LeaseId>,
@@ -87,7 +87,7 @@ impl Limiter {
 
     /// Replaces the rules. Existing watchers, leases and permits remain valid.
     pub fn set_rules(&mut self, rules: Arc<[Rule]>) {
-        self.clients.set_rules(&rules);
+        self.clients.on_reload(&self.rules, &rules);
         self.excesses.on_reload(&self.rules, &rules);
         self.rules = rules;
     }
@@ -153,16 +153,15 @@ impl Limiter {
         demand: &Demand,
         applied: &Applied,
     ) -> Result<(), Refusal> {
-        for (key, added) in &demand.storage {
-            let (position, scope) = key;
-            let rule = &self.rules[*position];
-
+        for (scope, added) in &demand.storage {
             let mut unreserved = Reservation::default();
-            let reservation = self.reservations.get_mut(key).unwrap_or(&mut unreserved);
+            let reservation = self.reservations.get_mut(scope).unwrap_or(&mut unreserved);
             let stored = reservation.stored(scope, applied);
             let pending = added.with_in_flight(reservation.in_flight);
 
-            for &(resource, max) in &rule.maximums {
+            let rules = self.rules.iter().filter(|rule| rule.governs(scope));
+            let limits = rules.flat_map(|rule| rule.maximums.iter().map(move |max| (rule, *max)));
+            for (rule, (resource, max)) in limits {
                 let total = amount(stored, resource) + amount(pending, resource);
                 let grows = resource == Resource::Bytes || added.new_keys > 0;
                 if grows && total > max {

@@ -84,9 +84,20 @@ pub(super) struct Scope {
 impl Rule {
     /// Returns the scope in which the rule counts `key`, if it applies to that key.
     pub(super) fn scope_of(&self, key: &[u8]) -> Option<Scope> {
+        let (name, is_prefix) = self.locate(key)?;
+        Some(Scope { name: name.to_vec(), is_prefix })
+    }
+
+    /// Returns whether `scope` is one of the rule's subjects.
+    pub(super) fn governs(&self, scope: &Scope) -> bool {
+        self.locate(&scope.name) == Some((&scope.name, scope.is_prefix))
+    }
+
+    /// Returns the fields of the scope of `key`, without copying them.
+    fn locate<'a>(&self, key: &'a [u8]) -> Option<(&'a [u8], bool)> {
         match &self.selector {
             Selector::Prefix(prefix) if key.starts_with(prefix.as_bytes()) => {
-                Some(Scope { name: prefix.as_bytes().to_vec(), is_prefix: true })
+                Some((&key[..prefix.len()], true))
             }
             Selector::EachChildOf(prefix) if key.starts_with(prefix.as_bytes()) => {
                 let directory = api::usage::directory(key, prefix.len());
@@ -94,7 +105,7 @@ impl Rule {
                 if self.excepts_child(&child[prefix.len()..]) {
                     return None;
                 }
-                Some(Scope { name: child.to_vec(), is_prefix: directory.is_some() })
+                Some((child, directory.is_some()))
             }
             _ => None,
         }

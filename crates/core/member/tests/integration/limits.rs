@@ -158,7 +158,7 @@ fn writes_in_flight_count_even_across_a_reload() {
     let in_flight = fixture.begin_put("/t/a/1", 1).unwrap();
     assert!(!fixture.put("/t/a/2", 1));
 
-    fixture.limiter.set_rules([rule(Resource::Keys, 1)].into());
+    fixture.limiter.set_rules([rule(Resource::Bytes, 1000), rule(Resource::Keys, 1)].into());
     assert!(!fixture.put("/t/a/2", 1));
 
     fixture.release(in_flight);
@@ -208,6 +208,7 @@ fn only_transactions_that_delete_or_claim_a_compaction_always_pass() {
         (deletion(), get("k"), true),
         (claim(7), get("compact_rev_key"), true),
         (get("k"), deletion(), false),
+        (deletion(), Op::RequestTxn(txn(vec![deletion()], vec![get("k")])), false),
         (deletion(), get("other"), false),
         (deletion(), Op::RequestPut(put("k", 1)), false),
         (claim(1000), get("compact_rev_key"), false),
@@ -241,6 +242,8 @@ fn write_larger_than_the_bandwidth_passes_and_delays_the_next() {
     let mut fixture = Fixture::new(&[rule(Resource::WriteBytes, 1000)]);
     assert!(fixture.put("k", 5000));
 
+    // A change of another limit does not forgive the excess.
+    fixture.limiter.set_rules([rule(Resource::Keys, 1), rule(Resource::WriteBytes, 1000)].into());
     fixture.driver.advance(3900);
     assert!(!fixture.put("k", 1));
     assert!(fixture.call(Request::Txn(txn(vec![get("k")], vec![]))));
