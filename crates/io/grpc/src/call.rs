@@ -83,7 +83,8 @@ pub(crate) enum Step {
     Reading {
         caller: Caller,
         /// The request of a server-streaming call, held until the client half-closes the stream.
-        first: Option<Bytes>,
+        /// It is boxed to keep the future of every other call small.
+        first: Option<Box<Bytes>>,
     },
     /// Waiting for the member's response. A read keeps its `Caller`, because it is repeated if
     /// there is no memory for the response.
@@ -599,16 +600,16 @@ fn poll_unary_request(
 /// the stream.
 fn poll_single_request(
     messages: &mut MessageReader,
-    first: &mut Option<Bytes>,
+    first: &mut Option<Box<Bytes>>,
     cx: &mut Context<'_>,
 ) -> Poll<Result<Bytes, Status>> {
     loop {
-        let kept = first.as_ref().map_or(0, Bytes::len);
+        let kept = first.as_deref().map_or(0, Bytes::len);
         let message = ready!(messages.poll_message_retaining(kept, cx))
             .map_err(crate::streams::read_error_status)?;
 
-        match (message, first.take()) {
-            (Some(message), None) => *first = Some(message),
+        match (message, first.take().map(|first| *first)) {
+            (Some(message), None) => *first = Some(Box::new(message)),
             (None, Some(message)) => return Poll::Ready(Ok(message)),
             (None, None) => {
                 let text = "cardinality violation: received no request message from \
