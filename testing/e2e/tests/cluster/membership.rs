@@ -283,7 +283,8 @@ async fn failed_promotion_says_how_far_the_learner_is_behind() {
     for binary in [oxetcd_binary()].into_iter().chain(go_etcd("3.7")) {
         let dir = TempDir::for_cluster("promote");
         let mut cluster = TestCluster::bootstrap(&[binary], dir.path(), &["--max-learners=2"]);
-        let stopped = cluster.join_as(0, named(&dir, "m2"), true).await;
+        let learner = named(&dir, "m2").with_flags(&["--max-learners=2"]);
+        let stopped = cluster.join_as(0, learner, true).await;
         let stopped_id = cluster.id(stopped).await;
         cluster.kill(stopped);
         let unstarted_id = cluster.add_unstarted_member(0, true).await.member.unwrap().id;

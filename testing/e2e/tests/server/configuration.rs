@@ -139,6 +139,15 @@ fn help_lists_same_flags_as_go() {
     }
     let missing: Vec<&String> = ours.keys().filter(|flag| !go.contains_key(*flag)).collect();
     let additions = [
+        "audit-log-exclude-prefixes",
+        "audit-log-exclude-users",
+        "audit-log-max-backups",
+        "audit-log-max-size",
+        "audit-log-on-stall",
+        "audit-log-path",
+        "audit-log-prefixes",
+        "audit-log-reads",
+        "audit-log-users",
         "autopilot",
         "autopilot-min-history",
         "autopilot-min-voters",
@@ -153,7 +162,10 @@ fn help_lists_same_flags_as_go() {
         "backup-snapshot-interval",
         "backup-url",
         "join",
+        "leader-priority",
+        "limits-file",
         "memory-limit",
+        "replica",
         "restore-allow-empty",
         "restore-identity-file",
         "restore-timeline",

@@ -114,20 +114,28 @@ fn log_has_the_names_of_the_client_certificate() {
 #[test]
 fn filters_select_reads_and_writes_but_hide_no_denial() {
     let dir = TempDir::new("audit-filter");
-    let flags = ["--audit-log-reads", "--audit-log-prefixes=/t/", "--audit-log-exclude-users=bob"];
+    let flags = [
+        "--audit-log-reads",
+        "--audit-log-prefixes=/t/",
+        "--audit-log-exclude-prefixes=/t/noise/",
+        "--audit-log-users=alice,bob,root",
+        "--audit-log-exclude-users=bob",
+    ];
     let (server, etcdctl) = start(&dir, &flags);
+    etcdctl.ok("put /t/anonymous v");
     enable_auth(&etcdctl);
 
     as_user(&etcdctl, "alice").ok("get /t/alice/read");
     as_user(&etcdctl, "root").ok("put /elsewhere v");
+    as_user(&etcdctl, "root").ok("put /t/noise/k v");
     as_user(&etcdctl, "root").ok("del / --prefix");
     as_user(&etcdctl, "bob").ok("put /t/bob/excluded v");
     as_user(&etcdctl, "bob").fails("put /denied v", "permission denied");
     server.stop();
 
     let lines = all_lines(&dir);
-    let of_users = lines.iter().filter(|line| line["user"].is_string());
-    let keys: Vec<&Value> = of_users.map(|line| &line["keys"][0]["key"]).collect();
+    let accesses = lines.iter().filter(|line| line["keys"].is_array() && line["role"].is_null());
+    let keys: Vec<&Value> = accesses.map(|line| &line["keys"][0]["key"]).collect();
     assert_eq!(keys, ["/t/alice/read", "/", "/denied"]);
 }
 
@@ -258,6 +266,35 @@ async fn rotation_loses_no_line_and_follows_a_moved_file() {
     assert_accounted_for(&all_lines(&dir), 72);
     for file in std::fs::read_dir(dir.join("logs")).unwrap() {
         assert!(file.unwrap().metadata().unwrap().len() <= 1_000_000);
+    }
+}
+
+#[tokio::test]
+async fn only_the_newest_rotated_logs_are_kept() {
+    let dir = TempDir::new("audit-backups");
+    let (server, _) = start(&dir, &["--audit-log-max-size=1MB", "--audit-log-max-backups=1"]);
+    put_long_keys(&server, 70).await;
+
+    let read_current = || std::fs::read_to_string(dir.join("logs/audit.log")).ok();
+    wait_until("the last line", || read_current()?.find("\"revision\":71"));
+    let count_files = || std::fs::read_dir(dir.join("logs")).unwrap().count();
+    wait_until("the cleanup", || (count_files() == 2).then_some(()));
+}
+
+#[test]
+fn flags_that_would_lose_lines_or_damage_data_are_refused() {
+    let dir = TempDir::new("audit-flags");
+    let database = format!("--audit-log-path={}", dir.join("data/member/snap/db").display());
+
+    for (flag, message) in [
+        (database.as_str(), "which the member uses"),
+        ("--audit-log-path=/nonexistent/audit.log", "cannot open --audit-log-path"),
+        ("--audit-log-max-size=100", "at least 1MB"),
+        ("--audit-log-exclude-prefixes=/a/,", "an empty item"),
+        ("--audit-log-on-stall=ignore", "must be block or drop"),
+    ] {
+        let failure = launch(&dir).with_flags(&[flag]).try_start().expect_err(flag);
+        assert!(failure.log.contains(message), "{failure}");
     }
 }
 
