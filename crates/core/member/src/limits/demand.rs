@@ -3,10 +3,11 @@
 use super::rules::{Resource, Rule, Scope};
 use crate::{Principal, Request};
 use api::pb::etcdserverpb as pb;
+use bytes::Bytes;
 use pb::request_op::Request as Op;
 use std::collections::BTreeMap;
 use store::auth::{AccessType, AuthInfo};
-use store::{Applied, StoredSize, validate};
+use store::{Applied, validate};
 
 /// Most bytes that a stored pair has beyond its key and value: lengths, revisions and the lease.
 const PAIR_OVERHEAD_BYTES: u64 = 40;
@@ -26,14 +27,14 @@ pub struct Demand {
     pub(super) leases: u64,
     /// What the request adds to each limited scope.
     pub(super) storage: BTreeMap<Scope, Addition>,
+    /// The keys that any branch of the request puts, sorted and without duplicates.
+    keys: Vec<Bytes>,
 }
 
 /// What some puts add to one scope.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Addition {
     pub puts: u64,
-    /// Number of those puts whose keys do not exist now.
-    pub new_keys: u64,
     pub bytes: u64,
     /// Number of puts with `ignore_value`. `bytes` counts the values that their keys have now.
     pub copies: u64,
@@ -46,22 +47,15 @@ impl Addition {
     pub fn merge(self, other: Addition, combine: fn(u64, u64) -> u64) -> Addition {
         Addition {
             puts: combine(self.puts, other.puts),
-            new_keys: combine(self.new_keys, other.new_keys),
             bytes: combine(self.bytes, other.bytes),
             copies: combine(self.copies, other.copies),
             longest_value: self.longest_value.max(other.longest_value),
         }
     }
 
-    /// Returns the most that these puts and those `in_flight` can add, in any order.
-    pub fn with_in_flight(self, in_flight: Addition) -> StoredSize {
-        let all = self.merge(in_flight, u64::saturating_add);
-
-        StoredSize {
-            // An update in flight creates its key again if a delete has overtaken it.
-            keys: self.new_keys + in_flight.puts,
-            bytes: all.bytes + all.copies * all.longest_value,
-        }
+    /// Returns the most bytes that the puts can store, in whichever order they are applied.
+    pub fn max_bytes(self) -> u64 {
+        self.bytes + self.copies * self.longest_value
     }
 }
 
@@ -99,7 +93,17 @@ impl Demand {
             Request::LeaseGrant(_) => demand.leases = 1,
             _ => return None,
         }
+
+        demand.keys.sort_unstable();
+        demand.keys.dedup();
         Some(demand)
+    }
+
+    /// Counts the request's keys in `scope` that do not exist in `applied`.
+    pub(super) fn missing_keys(&self, scope: &Scope, applied: &Applied) -> u64 {
+        let start = self.keys.partition_point(|key| key[..] < scope.name[..]);
+        let in_scope = self.keys[start..].iter().take_while(|key| scope.contains(key));
+        in_scope.filter(|key| applied.pair_size(key).is_none()).count() as u64
     }
 
     /// Returns the demand for a resource that is limited per client.
@@ -116,6 +120,7 @@ impl Demand {
     /// Merges the writes of `other` into this demand, amount by amount.
     fn merge_writes(&mut self, other: Demand, combine: fn(u64, u64) -> u64) {
         self.write_bytes = combine(self.write_bytes, other.write_bytes);
+        self.keys.extend(other.keys);
 
         for (scope, added) in other.storage {
             let size = self.storage.entry(scope).or_default();
@@ -141,9 +146,10 @@ impl Estimator<'_> {
             return;
         }
 
-        let current_size = std::cell::LazyCell::new(|| self.applied.pair_size(&put.key));
-        let bytes = if put.ignore_value { current_size.unwrap_or(sent_bytes) } else { sent_bytes };
+        let copied_bytes = if put.ignore_value { self.applied.pair_size(&put.key) } else { None };
+        let bytes = copied_bytes.unwrap_or(sent_bytes);
         demand.write_bytes += bytes;
+        demand.keys.push(put.key.clone());
 
         for (position, rule) in self.rules.iter().enumerate() {
             let Some(scope) = rule.scope_of(&put.key) else { continue };
@@ -155,7 +161,6 @@ impl Estimator<'_> {
             let size = demand.storage.entry(scope).or_default();
             size.bytes += bytes + PAIR_OVERHEAD_BYTES;
             size.puts += 1;
-            size.new_keys += u64::from(current_size.is_none());
             size.copies += u64::from(put.ignore_value);
             size.longest_value = size.longest_value.max(put.value.len() as u64);
         }

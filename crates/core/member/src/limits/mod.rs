@@ -157,14 +157,24 @@ impl Limiter {
             let mut unreserved = Reservation::default();
             let reservation = self.reservations.get_mut(scope).unwrap_or(&mut unreserved);
             let stored = reservation.stored(scope, applied);
-            let pending = added.with_in_flight(reservation.in_flight);
+            let pending = reservation.in_flight.merge(*added, u64::saturating_add);
+
+            // An update in flight creates its key again if a delete has overtaken it.
+            let other_keys = stored.keys + reservation.in_flight.puts;
+            let is_over = |resource, max| match resource {
+                // Look the keys up only near the limit, because that costs more than the rest.
+                Resource::Keys if other_keys + added.puts <= max => false,
+                Resource::Keys => {
+                    let new_keys = demand.missing_keys(scope, applied).min(added.puts);
+                    new_keys > 0 && other_keys + new_keys > max
+                }
+                _ => stored.bytes + pending.max_bytes() > max,
+            };
 
             let rules = self.rules.iter().filter(|rule| rule.governs(scope));
             let limits = rules.flat_map(|rule| rule.maximums.iter().map(move |max| (rule, *max)));
             for (rule, (resource, max)) in limits {
-                let total = amount(stored, resource) + amount(pending, resource);
-                let grows = resource == Resource::Bytes || added.new_keys > 0;
-                if grows && total > max {
+                if is_over(resource, max) {
                     let violation = Violation { rule, resource, max, subject: &scope.name };
                     self.excesses.record(now_ms, &violation)?;
                 }
@@ -233,9 +243,4 @@ impl Reservation {
         self.stored = Some((applied.index(), stored));
         stored
     }
-}
-
-/// Returns the part of `size` that a storage resource counts.
-fn amount(size: StoredSize, resource: Resource) -> u64 {
-    if resource == Resource::Keys { size.keys } else { size.bytes }
 }

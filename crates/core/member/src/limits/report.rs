@@ -1,14 +1,14 @@
 //! Lists the subjects that are closest to each limit.
 
+use super::Limiter;
 use super::excess::Excesses;
 use super::rules::{Resource, Rule, Selector};
-use super::{Limiter, amount};
 use api::pb::oxetcdpb::LimitUsage;
 use api::usage::{ROWS_MAX, shorten};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use store::{Applied, YieldHook};
+use store::{Applied, StoredSize, YieldHook};
 
 /// A copy of what a report needs from the [`Limiter`], so that requests do not wait for the scan of
 /// the key index.
@@ -123,4 +123,9 @@ impl Ranking<'_> {
         }
         self.rows
     }
+}
+
+/// Returns the part of `size` that a storage resource counts.
+fn amount(size: StoredSize, resource: Resource) -> u64 {
+    if resource == Resource::Keys { size.keys } else { size.bytes }
 }

@@ -81,6 +81,12 @@ pub(super) struct Scope {
     pub is_prefix: bool,
 }
 
+impl Scope {
+    pub fn contains(&self, key: &[u8]) -> bool {
+        if self.is_prefix { key.starts_with(&self.name) } else { key == self.name }
+    }
+}
+
 impl Rule {
     /// Returns the scope in which the rule counts `key`, if it applies to that key.
     pub(super) fn scope_of(&self, key: &[u8]) -> Option<Scope> {
