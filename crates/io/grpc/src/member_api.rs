@@ -31,7 +31,7 @@ pub struct Caller {
     /// An already authenticated identity that is used instead of the token. Lock and Election calls
     /// set it for their internal requests, because they may wait until after the token expires.
     /// Never set from a client's request.
-    pub principal: Option<Principal>,
+    pub principal: Option<Box<Principal>>,
     /// The span of the call, if it is sampled for distributed tracing.
     pub span: Option<Arc<dyn Span>>,
     /// Identifies the client's connection, for fair queuing. It is 0 for an internal call.
@@ -44,7 +44,7 @@ pub struct Caller {
 impl Caller {
     /// Returns the caller for the later requests of this call, which `principal` authorizes.
     pub(crate) fn authenticated(&self, principal: Principal) -> Caller {
-        Caller { principal: Some(principal), span: None, connection: 0, ..self.clone() }
+        Caller { principal: Some(Box::new(principal)), span: None, connection: 0, ..self.clone() }
     }
 
     /// Returns whether the request continues a Lock or Election call, or releases what one has

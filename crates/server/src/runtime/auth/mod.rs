@@ -87,7 +87,7 @@ impl Auth {
     /// Resolves the caller's credentials to a principal. A token takes precedence over a client
     /// certificate.
     pub fn try_authenticate(&self, caller: &Caller, applied: &Applied) -> AuthOutcome {
-        if let Some(principal) = &caller.principal {
+        if let Some(principal) = caller.principal.as_deref() {
             return AuthOutcome::Resolved(principal.clone());
         }
 
