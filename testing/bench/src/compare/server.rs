@@ -94,7 +94,7 @@ impl Certs {
             "--client-cert-auth".to_owned(),
             file("peer-cert-file", "peer.crt"),
             file("peer-key-file", "peer.key"),
-            file("peer-trusted-ca-file", "ca.crt"),
+            file("peer-trusted-ca-file", "peer-ca.crt"),
             "--peer-client-cert-auth".to_owned(),
         ]
     }
