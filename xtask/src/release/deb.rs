@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 
 /// Configuration files that dpkg does not overwrite on upgrade without prompting.
 const CONFFILES: [&str; 1] = ["/etc/default/etcd"];
-const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
+const SCRIPTS: [&str; 4] = ["preinst", "postinst", "prerm", "postrm"];
 /// Install locations of completion scripts, as `(shell, path prefix, suffix)`.
 const COMPLETIONS: [(&str, &str, &str); 3] = [
     ("bash", "usr/share/bash-completion/completions/", ""),
@@ -46,6 +46,8 @@ fn data(release: &Release) -> Result<Tree> {
     for (from, to) in [
         ("packaging/debian/default", "etc/default/etcd"),
         ("contrib/systemd/etcd.service", "usr/lib/systemd/system/etcd.service"),
+        // postinst restores the unit from this copy if the removal of etcd-server has deleted it.
+        ("contrib/systemd/etcd.service", "usr/share/oxetcd/etcd.service"),
         ("contrib/systemd/etcd.sysusers", "usr/lib/sysusers.d/etcd.conf"),
         ("README.md", &format!("{doc}/README.md")),
         ("CHANGELOG.md", &format!("{doc}/CHANGELOG.md")),
