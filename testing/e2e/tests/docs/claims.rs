@@ -1,11 +1,10 @@
-//! Verifies claims in the documentation: the dashboard and alerts use existing metrics, the
-//! hardening guide's commands work, and the tests cited for security advisories exist. Some of
-//! those tests are in this file.
+//! Verifies claims in the documentation: the dashboard and alerts use existing metrics, and the
+//! tests cited for security advisories exist. Some of those tests are in this file.
 
 use crate::tools::{ToolOutput, our_etcdctl};
 use oxetcd_e2e::certs::{CertSpec, TestCa};
 use oxetcd_e2e::paths::{oxetcd_binary, read_source};
-use oxetcd_e2e::process::{Launch, Server, free_ports, run, text};
+use oxetcd_e2e::process::{Launch, free_ports, run, text};
 use oxetcd_e2e::scrape;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::web;
@@ -184,102 +183,6 @@ fn has_curl() -> bool {
         oxetcd_e2e::skipped!("curl is not installed");
     }
     available
-}
-
-/// Returns the `sh` code blocks of a Markdown document.
-fn blocks(doc: &str) -> Vec<&str> {
-    doc.split("```sh\n")
-        .skip(1)
-        .filter_map(|rest| rest.split_once("```"))
-        .map(|(block, _)| block)
-        .collect()
-}
-
-/// Runs shell commands from the hardening guide against `server`.
-fn shell(server: &Server, lines: &[&str]) -> ToolOutput {
-    let script = lines.join("\n").replace("127.0.0.1:2379", &server.client_address());
-    let output = run(Command::new("sh").args(["-euc", &script]));
-    ToolOutput { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
-}
-
-#[test]
-fn hardening_guide_grants_exactly_the_documented_permissions() {
-    if !has_curl() {
-        return;
-    }
-    let doc = read_source("docs/security/hardening.md");
-    let blocks = blocks(&doc);
-    let [helpers, enable_auth, recipes @ .., remove_user] = blocks.as_slice() else {
-        panic!("blocks: {blocks:?}")
-    };
-    let dir = TempDir::new("hardening");
-    let server =
-        Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST]).start();
-    let result = shell(&server, &[&[*helpers, *enable_auth], recipes].concat());
-    assert_eq!(result.code, Some(0), "{result:?}");
-
-    let put = |key: &str| {
-        format!("api kv/put \"{{\\\"key\\\":\\\"$(b64 {key})\\\",\\\"value\\\":\\\"eA==\\\"}}\"")
-    };
-    let get = |key: &str| format!("api kv/range \"{{\\\"key\\\":\\\"$(b64 {key})\\\"}}\"");
-    let is_allowed = |user: &str, line: &str| {
-        let login = format!("TOKEN=$(login {user})");
-        let output = shell(&server, &[helpers, &login, line]);
-        assert!(output.code == Some(0) || output.err.contains("403"), "{user} {line}: {output:?}");
-        output.code == Some(0)
-    };
-    let (app, dashboard, worker, root) = (
-        "app change-me-app",
-        "dashboard change-me-dashboard",
-        "worker-1 change-me-worker",
-        "root change-me-root",
-    );
-    for (user, line, allowed) in [
-        (root, put("/other"), true),
-        (app, put("/app/a"), true),
-        (app, get("/app/a"), true),
-        (app, get("/other"), false),
-        (app, put("/app0"), false),
-        (app, "api auth/user/list '{}'".to_owned(), false),
-        (app, "api maintenance/snapshot '{}'".to_owned(), false),
-        (dashboard, get("/app/a"), true),
-        (dashboard, put("/app/a"), false),
-        (dashboard, get("/other"), false),
-        (worker, put("/app/results/1/x"), true),
-        (worker, get("/app/results/1/x"), false),
-        (worker, put("/app/results/2/x"), false),
-    ] {
-        assert_eq!(is_allowed(user, &line), allowed, "{user}: {line}");
-    }
-    let anonymous = shell(&server, &[helpers, &get("/app/a")]);
-    assert_ne!(anonymous.code, Some(0), "{anonymous:?}");
-
-    // Removing a user also invalidates that user's existing token.
-    let token = format!("LEFT=$(login {worker}); TOKEN=$LEFT");
-    let login = format!("TOKEN=$(login {root})");
-    let after = format!("TOKEN=$LEFT; {}", put("/app/results/1/y"));
-    let after_removal = shell(
-        &server,
-        &[
-            helpers,
-            &token,
-            &put("/app/results/1/y"),
-            "echo before",
-            &login,
-            remove_user,
-            "echo left",
-            &after,
-        ],
-    );
-    assert!(
-        after_removal.out.contains("before")
-            && after_removal.out.contains("left")
-            && after_removal.code != Some(0),
-        "{after_removal:?}"
-    );
-    for path in ["/health", "/livez", "/readyz", "/metrics"] {
-        assert_eq!(web::send(&server.client_address(), "GET", path, &[], "").status, 200, "{path}");
-    }
 }
 
 #[test]

@@ -5,38 +5,99 @@ use oxetcd_e2e::process::stdout_of;
 use oxetcd_e2e::temp::TempDir;
 use std::process::Command;
 
-/// Runs all `sh` blocks of `guide` and returns their output. They get their own network namespace
-/// for their fixed ports, and their own PID namespace, which ends their background processes.
-fn run_guide(guide: &str) -> Option<String> {
+const TLS_GUIDE: &str = "docs/operations/tls.md";
+pub(super) const HARDENING_GUIDE: &str = "docs/security/hardening.md";
+
+/// Returns the `sh` code blocks of `guide`.
+pub(super) fn shell_blocks(guide: &str) -> Vec<String> {
+    let text = read_source(guide);
+    text.split("```").filter_map(|block| block.strip_prefix("sh\n")).map(str::to_owned).collect()
+}
+
+/// Runs `script` and returns its output. It gets its own network namespace for the guides' fixed
+/// ports, and its own PID namespace, which ends its background processes.
+fn run_script(script: &str) -> Option<String> {
     let shell = |script: &str| {
         let mut command = Command::new("unshare");
         command.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-euc"]);
         command.arg(format!("ip link set lo up\n{script}"));
         command
     };
-    if !shell("command -v openssl").output().is_ok_and(|output| output.status.success()) {
-        oxetcd_e2e::skipped!("the guides need root, unshare, ip and openssl");
+    if !shell("hash openssl curl").output().is_ok_and(|output| output.status.success()) {
+        oxetcd_e2e::skipped!("the guides need root, unshare, ip, curl and openssl");
         return None;
     }
-    let (text, dir) = (read_source(guide), TempDir::for_cluster("guide"));
-    let script: String = text.split("```").filter_map(|block| block.strip_prefix("sh\n")).collect();
+
+    let dir = TempDir::for_cluster("guide");
     let inherited = std::env::var("PATH").unwrap_or_default();
     let (programs, tls_setup) = (programs_dir(), source("contrib/tls-setup"));
     let path = format!("{}:{}:{inherited}", programs.display(), tls_setup.display());
     let env =
         [("PATH", &*path), ("ETCDCTL_COMMAND_TIMEOUT", "30s"), ("ETCDCTL_DIAL_TIMEOUT", "30s")];
-    Some(stdout_of(shell(&script).envs(env).current_dir(dir.path())))
+    Some(stdout_of(shell(script).envs(env).current_dir(dir.path())))
 }
 
 #[test]
 fn getting_started_survives_each_loss() {
-    let Some(output) = run_guide("docs/getting-started.md") else { return };
+    let script = shell_blocks("docs/getting-started.md").concat();
+    let Some(output) = run_script(&script) else { return };
     assert!(output.contains("create config/color\ncreate config/size\n"), "{output}");
     assert!(output.ends_with("config/color\nblue\nconfig/size\nlarge\n"), "{output}");
 }
 
 #[test]
-fn tls_guide_connects() {
-    let Some(output) = run_guide("docs/operations/tls.md") else { return };
-    assert!(output.ends_with("OK\ngreeting\nhello\n"), "{output}");
+fn tls_guide_keeps_clients_and_peers_apart_after_renewal() {
+    let probes = r#"
+        for port in 2379 2380; do
+            for name in client server peer; do
+                if curl -fsk --noproxy '*' -o /dev/null --cert certs/$name.crt \
+                    --key certs/$name.key https://127.0.0.1:$port/version; then
+                    echo "$port $name"
+                fi
+            done
+        done"#;
+    let script = shell_blocks(TLS_GUIDE).concat() + probes;
+
+    let Some(output) = run_script(&script) else { return };
+    assert!(output.ends_with("hello\n2379 client\n2379 server\n2380 peer\n"), "{output}");
+}
+
+/// Returns a shell command that fails unless `user` may run an etcdctl command exactly if
+/// `is_allowed`.
+fn permission_check(user: &str, command: &str, is_allowed: bool) -> String {
+    let files = format!("certs/clients/{user}");
+    let etcdctl = format!("ETCDCTL_CERT={files}.crt ETCDCTL_KEY={files}.key etcdctl {command}");
+    let filter = if is_allowed { "" } else { "2>&1 | grep 'permission denied'" };
+    format!("echo '{user}: {command}' >&2\n{etcdctl} {filter}\n")
+}
+
+#[test]
+fn hardening_guide_grants_exactly_the_documented_permissions() {
+    let mut hardening = shell_blocks(HARDENING_GUIDE);
+    let remove_worker = hardening.pop().expect("the guide has no commands");
+    let mut script = shell_blocks(TLS_GUIDE).concat() + &hardening.concat();
+
+    for (user, command, is_allowed) in [
+        ("app", "put /app/a x", true),
+        ("app", "get /app/a", true),
+        ("app", "get /other", false),
+        ("app", "put /app0 x", false),
+        ("app", "user list", false),
+        ("app", "snapshot save app.db", false),
+        ("dashboard", "get /app/a", true),
+        ("dashboard", "put /app/a x", false),
+        ("dashboard", "get /other", false),
+        ("worker-1", "put /app/results/1/x x", true),
+        ("worker-1", "get /app/results/1/x", false),
+        ("worker-1", "put /app/results/2/x x", false),
+    ] {
+        script += &permission_check(user, command, is_allowed);
+    }
+
+    script += &remove_worker;
+    script += &permission_check("worker-1", "put /app/results/1/x x", false);
+    script += "etcdctl put /other x";
+
+    let Some(output) = run_script(&script) else { return };
+    assert!(output.ends_with("OK\n"), "{output}");
 }

@@ -583,6 +583,9 @@ fn tls_setup_generates_working_certificates() {
         (&["http://node"], "give hosts without scheme and port"),
         (&["--days", "soon"], "not a number of days"),
         (&["--user", "a/b"], "a name without"),
+        (&["--client", "root#1"], "a name without"),
+        (&["--renew"], "ca.crt is missing"),
+        (&["--client", "app"], "ca.crt is missing"),
         (&["--oops"], "unknown flag"),
     ] {
         let output = setup(args);
@@ -594,7 +597,7 @@ fn tls_setup_generates_working_certificates() {
     }
     let created = setup(&["node-1.example.com,10.0.0.1", "fe80::1"]);
     assert!(created.status.success(), "{}", text(&created.stderr));
-    for key in ["ca.key", "server.key", "peer.key", "client.key"] {
+    for key in ["ca.key", "peer-ca.key", "server.key", "peer.key", "client.key"] {
         assert_eq!(mode(&dir.join("certs").join(key)), 0o600, "{key}");
     }
     let ca_digest = sha256_hex(&dir.join("certs/ca.crt"));
@@ -622,6 +625,17 @@ fn tls_setup_generates_working_certificates() {
     assert!(setup(&["node-2.example.com"]).status.success());
     assert_eq!(sha256_hex(&dir.join("certs/ca.crt")), ca_digest);
     assert_eq!(text(&put(&client).stdout), "OK\n");
+
+    // A renewal must not turn an application's certificate into root's.
+    assert!(setup(&["--user", "app"]).status.success());
+    assert!(setup(&["--renew"]).status.success());
+    let print_subject = ["x509", "-noout", "-subject", "-in", "certs/client.crt"];
+    let subject = stdout_of(Command::new("openssl").current_dir(dir.path()).args(print_subject));
+    assert!(subject.ends_with("app\n"), "{subject}");
+
+    let beyond_ca = setup(&["--renew", "--days", "4000"]);
+    assert!(text(&beyond_ca.stderr).contains("Rotate the CA"), "{beyond_ca:?}");
+
     fs::remove_file(dir.join("certs/ca.key")).expect("failed to remove the file");
     let output = setup(&[]);
     assert!(text(&output.stderr).contains("restore the key"), "{output:?}");

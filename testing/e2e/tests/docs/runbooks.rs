@@ -1,6 +1,8 @@
 //! Runs each section of docs/operations/runbooks.md and checks the data afterwards. Each machine is
 //! simulated by a directory and an IP address in a network namespace, which requires root.
 
+mod tls;
+
 use crate::tools::{ToolOutput, our_etcdctl, retry_on_election};
 use oxetcd_e2e::cluster::CLUSTER_TIMEOUT;
 use oxetcd_e2e::net::{self, Net};
@@ -15,19 +17,33 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 const DOCUMENT: &str = "docs/operations/runbooks.md";
-const ADDRESSES: [&str; 3] = ["10.0.0.11", "10.0.0.12", "10.0.0.13"];
+const ADDRESSES: [&str; 4] = ["10.0.0.11", "10.0.0.12", "10.0.0.13", "10.0.0.14"];
+const MACHINES: [&str; 5] = ["m1", "m2", "m3", "m4", "admin"];
+/// Index of the machine that has the CAs and runs no member.
+const ADMIN: usize = 4;
+/// User ID that stands in for the `etcd` user, which may not exist on the test machine.
+const ETCD_UID: u32 = 2379;
 /// A key and value that must survive every runbook.
 const KEPT: (&str, &str) = ("/registry/kept", "this");
 /// Paths in the runbooks that are mapped into each simulated machine's own directory.
 const MACHINE_PATHS: [&str; 3] = ["/var/lib/etcd", "/etc/", "/usr/local/bin/"];
+/// Stand-in for `ssh HOST COMMAND`, which maps the admin machine's paths to those of the host.
+const SSH: &str = r#"host=$1
+shift
+exec sh -c "$(echo "$*" | sed "s|/admin/etc/|/$host/etc/|g")""#;
+/// Stand-in for `scp FILE... HOST:PATH`. Like scp, cp keeps the owner of an existing file.
+const SCP: &str = r#"exec cp $(echo "$*" | sed -E 's| (m.):(.*)/admin/| \2/\1/|')"#;
+
+/// Returns the language and contents of each code block in Markdown text.
+fn code_blocks(markdown: &str) -> impl Iterator<Item = (&str, &str)> {
+    markdown.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'))
+}
 
 /// Returns the code block of the document that starts with `prefix`.
 fn block(prefix: &str) -> String {
     let doc = read_source(DOCUMENT);
-    let at = doc
-        .find(&format!("```\n{prefix}"))
-        .unwrap_or_else(|| panic!("no block begins with {prefix}"));
-    doc[at + 4..].split("```").next().expect("split yields at least one item").to_owned()
+    let found = code_blocks(&doc).map(|(_, code)| code).find(|code| code.starts_with(prefix));
+    found.unwrap_or_else(|| panic!("no block begins with {prefix}")).to_owned()
 }
 
 /// Returns the machine index and command of each line in a section's code blocks.
@@ -37,16 +53,14 @@ fn lines(heading: &str) -> Vec<(usize, String)> {
         .split_once(&format!("\n## {heading}\n"))
         .unwrap_or_else(|| panic!("no chapter {heading}"));
     let section = after.split("\n## ").next().expect("split yields at least one item");
-    // Split the section at its Markdown code fences. Every second part is then a code block, whose
-    // lines have the form `m1$ command`.
-    let commands = section.split("```\n").skip(1).step_by(2).flat_map(str::lines).map(|line| {
+
+    // Blocks without a language have lines of the form `m1$ command`.
+    let blocks = code_blocks(section).filter(|(language, _)| language.is_empty());
+    let commands = blocks.flat_map(|(_, code)| code.lines()).map(|line| {
         let (machine, command) =
             line.split_once("$ ").unwrap_or_else(|| panic!("{line}: missing machine prompt"));
-        let n: usize = machine
-            .trim_start_matches('m')
-            .parse()
-            .unwrap_or_else(|_| panic!("{line}: invalid machine name"));
-        (n - 1, command.to_owned())
+        let index = MACHINES.iter().position(|name| *name == machine);
+        (index.unwrap_or_else(|| panic!("{line}: invalid machine name")), command.to_owned())
     });
     let commands: Vec<_> = commands.collect();
     assert!(!commands.is_empty(), "{heading} has no commands");
@@ -73,40 +87,34 @@ struct RunbookEnv {
 }
 
 impl RunbookEnv {
-    /// Starts a cluster of `members` members and writes test data. Without TLS, also saves a
-    /// backup.
+    /// Starts a cluster of `members` members, writes test data and saves a backup.
     fn new(members: usize, secure: bool, settings: &str) -> RunbookEnv {
-        let dir = TempDir::for_cluster("runbook");
-        let none = || (0..members).map(|_| None).collect();
-        let mut env = RunbookEnv {
-            dir,
+        let mut env = RunbookEnv::installed(members, secure, settings);
+        if secure {
+            env.run_section("Set up TLS");
+        } else {
+            for n in 0..members {
+                env.systemctl(n, "start --no-block etcd");
+            }
+            env.wait_for_starts();
+        }
+
+        env.etcdctl(&format!("put {} {}", KEPT.0, KEPT.1));
+        env.run_section("Back up");
+        env.etcdctl("put /registry/later that");
+        env
+    }
+
+    /// Returns configured machines on which no member has started yet.
+    fn installed(members: usize, secure: bool, settings: &str) -> RunbookEnv {
+        let env = RunbookEnv {
+            dir: TempDir::for_cluster("runbook"),
             secure,
-            running: none(),
-            starting: (0..members).map(|_| None).collect(),
+            running: ADDRESSES.map(|_| None).into(),
+            starting: ADDRESSES.map(|_| None).into(),
             members,
         };
         env.install(settings);
-        if secure {
-            let hosts = ADDRESSES.join(",");
-            env.shell_ok(0, &format!("tls-setup --out /backup/pki {hosts}"));
-            for n in 0..members {
-                env.shell_ok(
-                    n,
-                    "cp /backup/pki/ca.crt /backup/pki/server.* /backup/pki/peer.* /etc/etcd/",
-                );
-            }
-        }
-        for n in 0..members {
-            env.systemctl(n, if n + 1 < members { "start --no-block etcd" } else { "start etcd" });
-        }
-        env.etcdctl(&format!("put {} {}", KEPT.0, KEPT.1));
-        if !secure {
-            env.shell_ok(
-                0,
-                "etcdctl --endpoints=http://10.0.0.11:2379 snapshot save /backup/etcd.db",
-            );
-        }
-        env.etcdctl("put /registry/later that");
         env
     }
 
@@ -121,11 +129,15 @@ impl RunbookEnv {
             &shared.join("bin/tls-setup"),
             &format!("exec {} \"$@\"", source("contrib/tls-setup/tls-setup").display()),
         );
-        // Replace `chown` with a stub, because the `etcd` user may not exist on the test machine.
-        // The stub only checks its arguments and that the target directory exists.
-        script(&shared.join("bin/chown"), "[ \"$1 $2\" = '-R etcd:etcd' ] && [ -d \"$3\" ]");
+        let chown = format!(r#"[ "$2" = etcd:etcd ] && command -p chown "$1" {ETCD_UID} "$3""#);
+        script(&shared.join("bin/chown"), &chown);
+
+        std::fs::create_dir(self.machine(ADMIN)).expect("failed to create the directory");
+        script(&shared.join("bin/ssh"), SSH);
+        script(&shared.join("bin/scp"), SCP);
+
         let common = block("ETCD_NAME=m1");
-        for (n, address) in ADDRESSES.iter().enumerate().take(self.members) {
+        for (n, address) in ADDRESSES.iter().enumerate() {
             let for_member = |line: &str| match line.starts_with("ETCD_INITIAL_CLUSTER=") {
                 true if self.members == 1 => {
                     line.split(',').next().expect("split yields at least one item").to_owned()
@@ -136,13 +148,13 @@ impl RunbookEnv {
             let mut file =
                 common.lines().map(for_member).collect::<Vec<_>>().join("\n") + "\n" + settings;
             if self.secure {
-                file = file.replace("http:", "https:") + &secure_settings();
+                file = file.replace("http:", "https:") + &block("ETCD_CERT_FILE");
             }
-            for dir in ["etc/default", "etc/etcd", "var/lib/etcd"] {
+            for dir in ["etc/default", "var/lib/etcd"] {
                 std::fs::create_dir_all(self.machine(n).join(dir))
                     .expect("failed to create the directory");
             }
-            std::fs::write(self.machine(n).join("etc/default/etcd"), file)
+            std::fs::write(self.machine(n).join("etc/default/etcd"), self.map_paths(n, &file))
                 .expect("failed to write the file");
             script(
                 &self.machine(n).join("usr/local/bin/etcd"),
@@ -152,7 +164,7 @@ impl RunbookEnv {
     }
 
     fn machine(&self, n: usize) -> PathBuf {
-        self.dir.join(&format!("m{}", n + 1))
+        self.dir.join(MACHINES[n])
     }
 
     /// Rewrites the absolute paths in `line` to those of simulated machine `n`.
@@ -172,6 +184,10 @@ impl RunbookEnv {
         let path = bin.map(|dir| dir.display().to_string()).join(":") + ":" + &system;
         let mut command = Command::new("env");
         command.current_dir(self.machine(n)).args([format!("PATH={path}"), self.endpoints()]);
+        if self.secure && n == ADMIN {
+            command.args(block("export ETCDCTL_CACERT").split_whitespace().skip(1));
+        }
+
         command.args(["bash", "-e", "-o", "pipefail", "-c", &self.map_paths(n, line)]);
         let output = run(&mut command);
         ToolOutput {
@@ -200,7 +216,13 @@ impl RunbookEnv {
             let retry =
                 output.err.contains("unhealthy cluster") || output.err.contains("unhealthy:");
             if !retry || Instant::now() > deadline {
-                assert_eq!(output.code, Some(0), "m{}$ {line}\n{output:?}\n{}", n + 1, self.logs());
+                assert_eq!(
+                    output.code,
+                    Some(0),
+                    "{}$ {line}\n{output:?}\n{}",
+                    MACHINES[n],
+                    self.logs()
+                );
                 return output.out;
             }
         }
@@ -208,12 +230,10 @@ impl RunbookEnv {
 
     /// Runs etcdctl with all members as endpoints, asserts success and returns its stdout.
     fn etcdctl(&self, line: &str) -> String {
-        let pki = "--cacert /backup/pki/ca.crt --cert /backup/pki/client.crt --key \
-                   /backup/pki/client.key ";
-        self.shell_ok(0, &format!("etcdctl {}{line}", if self.secure { pki } else { "" }))
+        self.shell_ok(ADMIN, &format!("etcdctl {line}"))
     }
 
-    /// Simulates `systemctl start` and `systemctl stop` for the etcd unit on machine `n`.
+    /// Simulates `systemctl` for the etcd unit on machine `n`.
     fn systemctl(&mut self, n: usize, verb: &str) {
         match verb {
             "stop etcd" => {
@@ -224,6 +244,10 @@ impl RunbookEnv {
                 self.running[n] =
                     Some(server.unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
                 self.wait_for_starts();
+            }
+            "restart etcd" => {
+                self.systemctl(n, "stop etcd");
+                self.systemctl(n, "start etcd");
             }
             "start --no-block etcd" => self.starting[n] = Some(self.spawn_server(n)),
             other => panic!("systemctl {other}"),
@@ -252,9 +276,7 @@ impl RunbookEnv {
         let file = std::fs::read_to_string(machine.join("etc/default/etcd"))
             .expect("failed to read the file");
         let settings = file.lines().filter_map(|line| line.split_once('='));
-        launch
-            .env
-            .extend(settings.map(|(name, value)| (name.to_owned(), self.map_paths(n, value))));
+        launch.env.extend(settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
         std::thread::spawn(move || launch.try_start().unwrap_or_else(|failure| panic!("{failure}")))
     }
 
@@ -271,7 +293,15 @@ impl RunbookEnv {
     }
 
     fn run_lines(&mut self, lines: Vec<(usize, String)>) {
-        for (n, line) in lines {
+        for (mut n, mut line) in lines {
+            // The document's introduction gives these two rules for TLS.
+            if self.secure {
+                line = line.replace("http://", "https://");
+                if line.starts_with("etcdctl ") {
+                    n = ADMIN;
+                }
+            }
+
             match line.strip_prefix("systemctl ") {
                 Some(verb) => self.systemctl(n, verb),
                 None => drop(self.shell_ok(n, &line)),
@@ -280,26 +310,24 @@ impl RunbookEnv {
     }
 
     /// Asserts that exactly `running` members are running and that each returns `value` for `key`.
-    fn check(&self, running: usize, flags: &str, key: &str, value: Option<&str>) {
+    fn check(&self, running: usize, key: &str, value: Option<&str>) {
         let indexes: Vec<usize> =
             (0..self.members).filter(|n| self.running[*n].is_some()).collect();
         assert_eq!(indexes.len(), running);
         let scheme = if self.secure { "https" } else { "http" };
         for n in indexes {
             let endpoint = format!("--endpoints={scheme}://{}:2379", ADDRESSES[n]);
-            let found = self
-                .shell_ok(n, &format!("etcdctl {flags} {endpoint} get {key} --print-value-only"));
+            let found = self.etcdctl(&format!("{endpoint} get {key} --print-value-only"));
             assert_eq!(found.trim_end(), value.unwrap_or_default(), "{key} at m{}", n + 1);
         }
     }
 
     /// Asserts that data written before the backup is present and that later data is gone.
     fn check_restored(&self, running: usize) {
-        self.check(running, "", KEPT.0, Some(KEPT.1));
-        self.check(running, "", "/registry/later", None);
+        self.check(running, KEPT.0, Some(KEPT.1));
+        self.check(running, "/registry/later", None);
         // The revision must be bumped past any that watchers of the old cluster have seen.
-        let status =
-            self.shell_ok(0, "etcdctl --endpoints=http://10.0.0.11:2379 endpoint status -w json");
+        let status = self.etcdctl("endpoint status -w json");
         let revision =
             status.split("\"revision\":").nth(1).and_then(|rest| rest.split([',', '}']).next());
         assert!(
@@ -307,16 +335,6 @@ impl RunbookEnv {
             "{status}"
         );
     }
-}
-
-fn secure_settings() -> String {
-    let sides = [("", "server"), ("PEER_", "peer")].map(|(side, file)| {
-        format!(
-            "ETCD_{side}CERT_FILE=/etc/etcd/{file}.crt\nETCD_{side}KEY_FILE=/etc/etcd/{file}.key\
-             \nETCD_{side}TRUSTED_CA_FILE=/etc/etcd/ca.crt\nETCD_{side}CLIENT_CERT_AUTH=true\n"
-        )
-    });
-    sides.concat()
 }
 
 /// Runs `work` in a network namespace with the runbooks' IP addresses, or skips it if that is
@@ -332,7 +350,7 @@ fn backup_runbook_saves_snapshot() {
         let mut env = RunbookEnv::new(3, false, "");
         std::fs::remove_file(env.dir.join("backup/etcd.db")).expect("failed to remove the file");
         env.run_section("Back up");
-        env.check(3, "", KEPT.0, Some(KEPT.1));
+        env.check(3, KEPT.0, Some(KEPT.1));
         assert!(env.dir.join("backup/etcd.db").is_file());
     });
 }
@@ -365,7 +383,7 @@ fn quorum_is_restored_by_restarting_a_member() {
         // Leave the third member down and exclude it from the endpoints.
         env.members = 2;
         env.run_section("Lost quorum");
-        env.check(2, "", "/registry/later", Some("that"));
+        env.check(2, "/registry/later", Some("that"));
     });
 }
 
@@ -374,7 +392,7 @@ fn cluster_is_recovered_in_one_command() {
     oxetcd_e2e::long_test!();
     on_machines(|| {
         let mut env = RunbookEnv::new(3, false, "ETCD_AUTOPILOT=true\n");
-        env.check(3, "", "/registry/later", Some("that"));
+        env.check(3, "/registry/later", Some("that"));
         env.lose_disk(1);
         env.lose_disk(2);
         env.shell_ok(0, "until etcdctl cluster recover --dry-run --command-timeout=1s; do :; done");
@@ -383,8 +401,8 @@ fn cluster_is_recovered_in_one_command() {
         commands[0].1 += " <<<recover";
         env.run_lines(commands);
 
-        env.check(3, "", KEPT.0, Some(KEPT.1));
-        env.check(3, "", "/registry/later", Some("that"));
+        env.check(3, KEPT.0, Some(KEPT.1));
+        env.check(3, "/registry/later", Some("that"));
     });
 }
 
@@ -393,12 +411,12 @@ fn cluster_is_rebuilt_after_permanent_quorum_loss() {
     oxetcd_e2e::long_test!();
     on_machines(|| {
         let mut env = RunbookEnv::new(3, false, "");
-        env.check(3, "", "/registry/later", Some("that"));
+        env.check(3, "/registry/later", Some("that"));
         env.server(1).kill();
         env.server(2).kill();
         env.run_section("Recover stopped members");
-        env.check(3, "", KEPT.0, Some(KEPT.1));
-        env.check(3, "", "/registry/later", Some("that"));
+        env.check(3, KEPT.0, Some(KEPT.1));
+        env.check(3, "/registry/later", Some("that"));
     });
 }
 
@@ -409,7 +427,7 @@ fn autopilot_replaces_a_member() {
         let mut env = RunbookEnv::new(3, false, "ETCD_AUTOPILOT=true\n");
         env.lose_disk(2);
         env.run_section("Replace a member with autopilot");
-        env.check(3, "", "/registry/later", Some("that"));
+        env.check(3, "/registry/later", Some("that"));
     });
 }
 
@@ -418,13 +436,13 @@ fn autopilot_regrows_a_recovered_cluster_without_join() {
     oxetcd_e2e::long_test!();
     on_machines(|| {
         let mut env = RunbookEnv::new(3, false, "ETCD_AUTOPILOT=true\n");
-        env.check(3, "", "/registry/later", Some("that"));
+        env.check(3, "/registry/later", Some("that"));
         env.server(1).kill();
         env.server(2).kill();
         let mut commands = lines("Recover stopped members");
         commands.retain(|(_, line)| !line.contains("ETCD_JOIN"));
         env.run_lines(commands);
-        env.check(3, "", "/registry/later", Some("that"));
+        env.check(3, "/registry/later", Some("that"));
     });
 }
 
@@ -436,7 +454,7 @@ fn a_member_is_replaced() {
         env.lose_disk(2);
         env.run_section("Replace a member");
         env.wait_for_starts();
-        env.check(3, "", "/registry/later", Some("that"));
+        env.check(3, "/registry/later", Some("that"));
         assert_eq!(env.etcdctl("member list").matches("started").count(), 3);
     });
 }
@@ -462,44 +480,9 @@ fn cluster_recovers_from_exceeded_quota() {
             std::thread::sleep(std::time::Duration::from_millis(200));
         }
         env.etcdctl("put /probe ok");
-        env.check(3, "", KEPT.0, Some(KEPT.1));
-        env.check(3, "", "/probe", Some("ok"));
+        env.check(3, KEPT.0, Some(KEPT.1));
+        env.check(3, "/probe", Some("ok"));
         assert_eq!(env.etcdctl("alarm list"), "");
-    });
-}
-
-#[test]
-fn certificates_are_renewed() {
-    oxetcd_e2e::long_test!();
-    on_machines(|| {
-        let mut env = RunbookEnv::new(3, true, "");
-        let before =
-            std::fs::read(env.dir.join("backup/pki/server.crt")).expect("failed to read the file");
-        env.run_section("Renew certificates");
-        assert_ne!(
-            std::fs::read(env.dir.join("backup/pki/server.crt")).expect("failed to read the file"),
-            before
-        );
-        let flags = "--cacert /backup/pki/ca.crt --cert /backup/pki/client.crt --key \
-                     /backup/pki/client.key";
-        env.check(3, flags, KEPT.0, Some(KEPT.1));
-    });
-}
-
-#[test]
-fn ca_is_rotated() {
-    oxetcd_e2e::long_test!();
-    on_machines(|| {
-        let mut env = RunbookEnv::new(3, true, "");
-        env.run_section("Rotate the CA");
-        let new = "--cacert /backup/new/ca.crt --cert /backup/new/client.crt --key \
-                   /backup/new/client.key";
-        env.check(3, new, KEPT.0, Some(KEPT.1));
-        // A client certificate from the old CA is now rejected.
-        let old = "etcdctl --cacert /backup/new/ca.crt --cert /backup/pki/client.crt --key \
-                   /backup/pki/client.key";
-        let output = env.shell(0, &format!("{old} --command-timeout=5s get {}", KEPT.0));
-        assert_ne!(output.code, Some(0), "{output:?}");
     });
 }
 
@@ -509,7 +492,7 @@ fn binaries_are_upgraded() {
     on_machines(|| {
         let mut env = RunbookEnv::new(3, false, "");
         env.run_section("Upgrade and downgrade");
-        env.check(3, "", "/registry/later", Some("that"));
+        env.check(3, "/registry/later", Some("that"));
         for n in 0..3 {
             let program = std::fs::read(env.machine(n).join("usr/local/bin/etcd"))
                 .expect("failed to read the file");
@@ -522,7 +505,7 @@ fn binaries_are_upgraded() {
 }
 
 /// The heading of each runbook, with the test that runs it.
-const TESTS: [(&str, fn()); 12] = [
+const TESTS: [(&str, fn()); 15] = [
     ("Back up", backup_runbook_saves_snapshot),
     ("Restore a cluster of one member", one_member_is_restored),
     ("Restore a cluster of three members", three_members_are_restored),
@@ -532,8 +515,11 @@ const TESTS: [(&str, fn()); 12] = [
     ("Replace a member with autopilot", autopilot_replaces_a_member),
     ("Replace a member", a_member_is_replaced),
     ("The quota is full", cluster_recovers_from_exceeded_quota),
-    ("Renew certificates", certificates_are_renewed),
-    ("Rotate the CA", ca_is_rotated),
+    ("Set up TLS", tls::members_restart_after_renewal),
+    ("Add a member with TLS", tls::hardened_cluster_replaces_and_adds_members),
+    ("Renew certificates", tls::members_restart_after_renewal),
+    ("Rotate the CA", tls::rotation_survives_restarts_and_a_later_renewal),
+    ("Move from one CA to two", tls::cluster_moves_to_two_cas_without_downtime),
     ("Upgrade and downgrade", binaries_are_upgraded),
 ];
 
