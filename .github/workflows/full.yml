@@ -24,6 +24,8 @@ jobs:
           cache: false
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install 1.95 --component clippy && rustup default 1.95
+      # The release stage downloads etcd-server.
+      - run: sudo apt-get update
       # Network namespaces and small file systems need root.
       - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" .ci/full
       - if: always()

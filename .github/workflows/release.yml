@@ -1,4 +1,5 @@
-# Builds all artifacts for a version tag, and attaches them to a draft release.
+# Builds, signs and publishes a version tag. After a failure, choose "Re-run failed jobs".
+# See packaging/README.md for the repository settings that this needs.
 name: Release
 
 on:
@@ -7,6 +8,9 @@ on:
 
 permissions:
   contents: read
+
+# Two runs for one tag could both find that a version is not published yet.
+concurrency: release-${{ github.ref }}
 
 jobs:
   test:
@@ -27,7 +31,11 @@ jobs:
         with:
           persist-credentials: false
       - name: Check that the tag matches the version
-        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          grep -Fx "version = \"$version\"" Cargo.toml
+          grep -Fx "version: $version" contrib/helm/oxetcd/Chart.yaml
+          grep -x "appVersion: .*-oxetcd.$version" contrib/helm/oxetcd/Chart.yaml
       - run: sudo apt-get update && sudo apt-get install --yes busybox-static
       - run: rustup toolchain install 1.95 --component llvm-tools && rustup default 1.95
       - name: Build with profile-guided optimization
@@ -42,10 +50,114 @@ jobs:
         with:
           name: dist-${{ matrix.runner }}
           path: target/dist
+          overwrite: true
 
-  publish:
-    needs: [test, full, build]
+  build-site:
     runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Install tools
+        run: |
+          micromamba create --yes --prefix "$RUNNER_TEMP/tools" --channel conda-forge mdbook=0.5
+          echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
+      - run: rustup toolchain install 1.95 && rustup default 1.95
+      - run: cargo xtask book
+      - uses: actions/upload-pages-artifact@v3
+        with:
+          path: target/book/html
+          retention-days: 30
+
+  # This job publishes first, because it detects a build that differs from an earlier attempt's.
+  registry:
+    env:
+      REGISTRY: ${{ vars.REGISTRY }}
+    needs: [test, full, build, build-site]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    permissions:
+      contents: read
+      packages: write
+      id-token: write
+      attestations: write
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Install tools
+        run: |
+          micromamba create --yes --prefix "$RUNNER_TEMP/tools" --channel conda-forge \
+            crane=0.21 cosign=3.0 kubernetes-helm=4
+          echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: dist-*
+          path: dist
+          merge-multiple: true
+      - name: Log in
+        run: |
+          : "${REGISTRY:?set this repository variable; see packaging/README.md}"
+          crane auth login "$REGISTRY" --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          helm registry login "$REGISTRY" --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+        env:
+          TOKEN: ${{ github.token }}
+      - name: Push and sign the images and the chart
+        id: push
+        run: |
+          prefix=$REGISTRY/${GITHUB_REPOSITORY,,}
+          {
+            echo "prefix=$prefix"
+            packaging/publish images dist "$prefix"
+            packaging/publish chart dist "$prefix"
+          } >>"$GITHUB_OUTPUT"
+      - uses: actions/attest-build-provenance@v3
+        with:
+          subject-name: ${{ steps.push.outputs.prefix }}/etcd
+          subject-digest: ${{ steps.push.outputs.image }}
+          push-to-registry: true
+      - uses: actions/attest-build-provenance@v3
+        with:
+          subject-name: ${{ steps.push.outputs.prefix }}/etcd
+          subject-digest: ${{ steps.push.outputs.image-noshell }}
+          push-to-registry: true
+      - uses: actions/attest-build-provenance@v3
+        with:
+          subject-name: ${{ steps.push.outputs.prefix }}/charts/oxetcd
+          subject-digest: ${{ steps.push.outputs.chart }}
+          push-to-registry: true
+      - run: packaging/publish checksums dist
+      - uses: actions/attest-build-provenance@v3
+        with:
+          subject-checksums: dist/SHA256SUMS
+      - uses: actions/upload-artifact@v4
+        with:
+          name: signed
+          path: dist
+          overwrite: true
+
+  crates:
+    needs: registry
+    runs-on: ubuntu-24.04
+    # The first release waits for the rate limit on new crate names.
+    timeout-minutes: 360
+    environment: crates-io
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 && rustup default 1.95
+      - run: packaging/publish crates
+        env:
+          CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
+
+  release:
+    needs: crates
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
     permissions:
       contents: write
     steps:
@@ -54,11 +166,28 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v4
         with:
-          pattern: dist-*
+          name: signed
           path: dist
-          merge-multiple: true
-      - run: helm package contrib/helm/oxetcd --destination dist
-      - run: (cd dist && sha256sum -- *) >SHA256SUMS
-      - run: gh release create "$GITHUB_REF_NAME" --draft --notes-file CHANGELOG.md SHA256SUMS dist/*
+      - run: packaging/publish release dist "$GITHUB_REF_NAME"
         env:
           GH_TOKEN: ${{ github.token }}
+
+  site:
+    needs: release
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    environment: github-pages
+    permissions:
+      contents: read
+      pages: write
+      id-token: write
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+          fetch-depth: 0
+      # A pre-release, or a fix for an older version, must not replace the site.
+      - id: highest
+        run: echo "tag=$(git tag --list 'v*' --sort=version:refname | grep -v -- - | tail -n 1)" >>"$GITHUB_OUTPUT"
+      - if: steps.highest.outputs.tag == github.ref_name
+        uses: actions/deploy-pages@v4
