@@ -96,6 +96,7 @@ rpcs! { oxetcdpb:
     ActivityRequest -> ActivityResponse = "Usage/Activity", true;
     SizeRequest -> SizeResponse = "Usage/Size", true;
     LimitsRequest -> LimitsResponse = "Usage/Limits", true;
+    InspectRequest -> Inspection = "Usage/Inspect", true;
     AssessRequest -> Assessment = "Recovery/Assess", true;
     RecoverRequest -> Assessment = "Recovery/Recover", false;
 }

@@ -76,5 +76,5 @@ pub use storage::raft_snapshots::PURGE_INTERVAL_MS;
 pub use storage::wal_writer::{WalSynced, WalTask, WalWriter};
 
 pub use telemetry::actions::{Action, ActionCounts};
-pub use telemetry::activity;
 pub use telemetry::stats::{Counters, MemberStats};
+pub use telemetry::{activity, timeline};

@@ -261,6 +261,8 @@ impl<M: MemberApi> Service<M> {
             .allow_on_learner(),
         Method::new("Limits", Access::Admin, unary_service!(oxetcdpb::LimitsRequest, limits))
             .allow_on_learner(),
+        Method::new("Inspect", Access::Admin, unary_service!(oxetcdpb::InspectRequest, inspect))
+            .allow_on_learner(),
     ];
 
     const RECOVERY: &'static [Method<M>] = &[

@@ -26,8 +26,14 @@ pub trait UsageApi: Sync {
         &self,
         caller: Caller,
     ) -> BoxFuture<'_, Result<api::pb::etcdserverpb::ResponseHeader, api::Error>>;
-    /// Returns the watch streams that are furthest behind.
-    fn lagging_watchers(&self) -> BoxFuture<'_, Result<Vec<pb::LaggingWatcher>, api::Error>>;
+    /// Returns the recent traffic, without a header.
+    fn activity(&self) -> BoxFuture<'_, Result<pb::ActivityResponse, api::Error>>;
+    /// Checks that `caller`, or the login in `request`, has the root role, and inspects a member.
+    fn inspect(
+        &self,
+        caller: Caller,
+        request: pb::InspectRequest,
+    ) -> BoxFuture<'_, Result<pb::Inspection, api::Error>>;
     /// Returns the limits and their use, without a header.
     fn limits(&self) -> BoxFuture<'_, Result<pb::LimitsResponse, api::Error>>;
     /// Returns the stored bytes under `prefix`.
@@ -62,7 +68,8 @@ impl UsageRecorder {
         self.activity.lock().record_slow(self.now_ms(), slow);
     }
 
-    fn report(&self) -> pb::ActivityResponse {
+    /// Returns the traffic and the slow requests, and keeps counting for another minute.
+    pub fn report(&self) -> pb::ActivityResponse {
         let mut activity = self.activity.lock();
         self.is_counting.store(true, Ordering::Relaxed);
         activity.report(self.now_ms())
@@ -157,13 +164,15 @@ impl UsageMeter {
 }
 
 impl<M: MemberApi> Services<M> {
+    fn usage(&self) -> Result<&dyn UsageApi, Status> {
+        self.member.usage().ok_or(Status::unimplemented("unknown service oxetcdpb.Usage"))
+    }
+
     async fn usage_for(
         &self,
         caller: &Caller,
     ) -> Result<(&dyn UsageApi, api::pb::etcdserverpb::ResponseHeader), Status> {
-        let usage =
-            self.member.usage().ok_or(Status::unimplemented("unknown service oxetcdpb.Usage"))?;
-
+        let usage = self.usage()?;
         let header = usage.check_admin(caller.clone()).await.map_err(|e| status(&e))?;
         Ok((usage, header))
     }
@@ -174,12 +183,16 @@ impl<M: MemberApi> Services<M> {
         _: pb::ActivityRequest,
     ) -> Result<pb::ActivityResponse, Status> {
         let (usage, header) = self.usage_for(caller).await?;
-        Ok(pb::ActivityResponse {
-            header: Some(header),
-            version: env!("CARGO_PKG_VERSION").into(),
-            lagging_watchers: usage.lagging_watchers().await.map_err(|e| status(&e))?,
-            ..usage.recorder().report()
-        })
+        let response = usage.activity().await.map_err(|e| status(&e))?;
+        Ok(pb::ActivityResponse { header: Some(header), ..response })
+    }
+
+    pub(crate) async fn inspect(
+        &self,
+        caller: &Caller,
+        request: pb::InspectRequest,
+    ) -> Result<pb::Inspection, Status> {
+        self.usage()?.inspect(caller.clone(), request).await.map_err(|e| status(&e))
     }
 
     pub(crate) async fn limits(

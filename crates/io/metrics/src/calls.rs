@@ -179,7 +179,7 @@ meters! {
     in "v3electionpb.Election":
         "Campaign" "unary", "Proclaim" "unary", "Leader" "unary", "Observe" "server_stream", "Resign" "unary",
     in "grpc.health.v1.Health": "Check" "unary", "List" "unary", "Watch" "server_stream",
-    in "oxetcdpb.Usage": "Activity" "unary", "Size" "unary", "Limits" "unary",
+    in "oxetcdpb.Usage": "Activity" "unary", "Size" "unary", "Limits" "unary", "Inspect" "unary",
     in "oxetcdpb.Recovery": "Assess" "unary", "Recover" "unary",
 }
 

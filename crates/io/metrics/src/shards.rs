@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Total number of methods in all gRPC services.
-pub(crate) const METHODS: usize = 57;
+pub(crate) const METHODS: usize = 58;
 /// Number of gRPC status codes.
 pub(crate) const CODES: usize = 17;
 

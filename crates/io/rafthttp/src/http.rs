@@ -230,9 +230,12 @@ impl HttpClient {
 
 /// Formats an error together with its source.
 pub(crate) fn format_error(e: &hyper::Error) -> String {
-    match std::error::Error::source(e) {
-        Some(cause) => format!("{e}: {cause}"),
-        None => e.to_string(),
+    let Some(cause) = std::error::Error::source(e) else { return e.to_string() };
+
+    // With TLS 1.3, a rejection of the client certificate arrives only with the first read.
+    match cause.downcast_ref::<io::Error>().map(tls::format_error) {
+        Some(text) if tls::alert(&text).is_some() => text,
+        _ => format!("{e}: {cause}"),
     }
 }
 

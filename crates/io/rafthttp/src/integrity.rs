@@ -1,10 +1,11 @@
-//! The peer endpoints for comparing state and for repairing a member. Go etcd responds to them with
-//! status 404. The member defines the bodies, and decides who may have its database.
+//! The peer endpoints for comparing, repairing and inspecting members. Go etcd responds to them
+//! with status 404. The member defines the bodies, and decides who may have its database.
 //!
 //! | Request | Response |
 //! |---|---|
 //! | `GET /oxetcd/v1/status` | the status of the process, also before it runs a member |
 //! | `POST /oxetcd/v1/database` | a database snapshot, or status 409 and the reason |
+//! | `GET /oxetcd/v1/inspection` | an `oxetcdpb.Inspection`, or status 409 and the reason |
 
 use crate::client::{PeerClient, PeerError, request};
 use crate::http::{HttpClient, OutgoingBody, RESPONSE_MAX, format_error, next_chunk, read_body};
@@ -17,6 +18,9 @@ use tokio::time::timeout;
 
 pub(crate) const STATUS: &str = "/oxetcd/v1/status";
 pub(crate) const DATABASE: &str = "/oxetcd/v1/database";
+pub(crate) const INSPECTION: &str = "/oxetcd/v1/inspection";
+/// Maximum size of an inspection, in bytes. It usually has about 200 kB, mostly metrics.
+const INSPECTION_MAX: usize = 8 << 20;
 /// Maximum size of a request for the database, in bytes.
 const REQUEST_MAX: usize = 4096;
 
@@ -48,6 +52,33 @@ impl RequestHandler {
             }
             Err(e) => error(StatusCode::CONFLICT, e.message()),
         }
+    }
+
+    /// Serves a peer that inspects this member on behalf of an operator.
+    pub(crate) async fn inspection(&self, request: &Request<Incoming>) -> PeerResponse {
+        if request.method() != Method::GET {
+            return not_allowed(Some("GET"));
+        }
+
+        let content_type = HeaderValue::from_static("application/protobuf");
+        match self.shared.local.inspection().await.unwrap_or(Err(api::Error::Stopped)) {
+            Ok(body) => plain(StatusCode::OK, content_type, body),
+            Err(e) => error(StatusCode::CONFLICT, e.message()),
+        }
+    }
+}
+
+/// Fetches the encoded inspection of the member at `url`.
+///
+/// # Errors
+/// Fails if the request fails, or the peer refuses it or is Go etcd.
+pub async fn inspection(client: &PeerClient, url: &Url) -> Result<Bytes, PeerError> {
+    let request = request(Method::GET, INSPECTION, OutgoingBody::empty())?;
+    let response = client.send(url, request, INSPECTION_MAX).await?;
+
+    match response.status {
+        StatusCode::OK => Ok(response.body),
+        _ => Err(response.unexpected("the peer cannot be inspected")),
     }
 }
 

@@ -19,7 +19,7 @@
 //! | `pipeline`, `snapshot`, `probe` | outgoing requests |
 //! | `serve`, `receive`, `endpoints` | incoming requests |
 //! | `client` | non-raft requests: joining, versions, and forwarding to the leader |
-//! | `integrity` | oxetcd's own endpoints, for comparing and repairing members |
+//! | `integrity` | oxetcd's own endpoints, for comparing, repairing and inspecting members |
 //! | `startup` | the peer port of a process that does not run a member yet |
 //! | `secure` | TLS |
 //! | `http`, `io`, `link`, `meters` | connections, deadlines, per-peer state, counters |
@@ -78,7 +78,7 @@ pub use client::{
     PeerClient, PeerError, Versions, downgrade_enabled, hash_kv, lease_time_to_live, members,
     members_if_joined, post_message, promote, renew_lease, versions,
 };
-pub use integrity::{database, status};
+pub use integrity::{database, inspection, status};
 pub use io::{Acceptor, BoxedIo, Connecting, Connector, Io, Plain};
 pub use local::{
     DbSnapshotSink, DbSnapshotSource, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember,

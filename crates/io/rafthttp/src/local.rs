@@ -131,6 +131,12 @@ pub trait LocalMember: Send + Sync + 'static {
         oneshot::channel().1
     }
 
+    /// Returns the body of the member's inspection response. An error is sent to the requesting
+    /// peer. By default the request fails.
+    fn inspection(&self) -> ReplyReceiver<Result<Bytes, api::Error>> {
+        oneshot::channel().1
+    }
+
     /// Waits until the committed entries are applied, then renews a lease and returns its TTL in
     /// seconds.
     fn renew_lease(&self, id: LeaseId) -> ReplyReceiver<Result<i64, ForwardedLeaseError>>;

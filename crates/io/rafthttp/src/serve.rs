@@ -14,7 +14,7 @@ use crate::endpoints::PROMOTE;
 use crate::http::OutgoingBody;
 use crate::http::next_chunk;
 use crate::idle::{BusyGuard, IdleConnections, TrackedConnection};
-use crate::integrity::{DATABASE, STATUS, status_response};
+use crate::integrity::{DATABASE, INSPECTION, STATUS, status_response};
 use crate::io::{Acceptor, BoxedIo, RespondingFlag, RespondingGuard, TimeoutIo, configure_socket};
 use crate::stream::Outgoing;
 use crate::transport::{Shared, Timeouts};
@@ -227,6 +227,7 @@ impl RequestHandler {
                 None => error(StatusCode::NOT_FOUND, "404 page not found"),
             },
             DATABASE => self.database(request).await,
+            INSPECTION => self.inspection(&request).await,
             "/leases" => return self.lease_renewal(request).await,
             "/leases/internal" => return self.lease_lookup(request).await,
             "/downgrade/enabled" => self.downgrade_enabled(&request).await,

@@ -3,6 +3,7 @@
 use super::Phase;
 use super::db_snapshot::OutgoingSnapshot;
 use super::inbox::Inbox;
+use super::inspection::Inspector;
 use super::responder::Responder;
 use super::shared::Shared;
 use crate::config::Config;
@@ -15,6 +16,7 @@ use archive::{Error, Now, Period, Timeline, names};
 use backup::Repository;
 use backup::upload::{Clock, Host, Origin};
 use disk::RealDisk;
+use member::timeline::{Event, Kind};
 use member::{Call, InitialCluster, Input, Layout, Principal, Provenance, Request};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -174,6 +176,8 @@ impl Host for LocalMember {
     }
 
     fn notify(&self, notice: Notice) {
+        record_event(&self.shared.inspector, &notice);
+
         match notice {
             Notice::Timeline(timeline) => {
                 let timeline = names::timeline(timeline);
@@ -215,6 +219,25 @@ impl Host for LocalMember {
             failures: status.failures,
             damaged_objects: status.damaged_objects,
         });
+    }
+}
+
+/// Adds the notices that matter in an incident to the member's timeline of events.
+fn record_event(inspector: &Inspector, notice: &Notice) {
+    let fault = |text: &str| inspector.record(Event::fault(Kind::Backup, MemberId::NONE, text));
+
+    match notice {
+        Notice::Snapshot(snapshot) => {
+            let revision = snapshot.end.revision;
+            inspector.record_backup(format!("a snapshot of revision {revision} was backed up"));
+        }
+        Notice::Failed(error) => inspector.set_backup_error(Some(error.to_string())),
+        Notice::Recovered => inspector.set_backup_error(None),
+        Notice::Damaged(..) => fault("a backup object was found damaged"),
+        Notice::Ownership(_, OwnershipStatus::Rival(_) | OwnershipStatus::Silenced) => {
+            fault("another cluster uses the backup URL");
+        }
+        _ => {}
     }
 }
 

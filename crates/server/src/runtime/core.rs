@@ -227,6 +227,7 @@ impl Core {
     fn on_members_changed(&mut self) {
         let applied = self.member.applied().clone();
         self.peers.sync_members(&applied);
+        self.shared.inspector.observe(self.member.observation());
 
         self.shared.status.set_learner(self.member.is_learner());
         self.host.on_role(self.member.is_learner());
@@ -299,6 +300,8 @@ impl Core {
             let mut status = self.member.peer_status();
             status.candidacy.can_lead &= self.shared.lifecycle.phase() == Phase::Running;
             *self.shared.peer_status.lock() = status;
+
+            self.shared.inspector.observe(self.member.observation());
         }
     }
 
@@ -430,6 +433,9 @@ impl Core {
                  the flag, or remove the member and add it again as a learner"
             );
         }
+
+        // From here on, changes are new ones and belong in the timeline.
+        self.shared.inspector.observe(self.member.observation());
 
         info!("ready to serve client requests");
         self.host.on_role(self.member.is_learner());

@@ -28,6 +28,7 @@ mod heartbeats;
 pub mod hub;
 mod inbox;
 mod incoming;
+mod inspection;
 pub(crate) mod join;
 mod lifecycle;
 mod limits;

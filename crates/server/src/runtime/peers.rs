@@ -506,6 +506,20 @@ impl LocalMember for PeerHandler {
         receiver
     }
 
+    fn inspection(&self) -> ReplyReceiver<Result<Bytes, api::Error>> {
+        let (mut out, receiver) = oneshot::channel();
+        let shared = self.shared.clone();
+
+        tokio::spawn(async move {
+            let result = tokio::select! {
+                result = super::inspection::for_peer(&shared) => result,
+                () = out.closed() => return,
+            };
+            let _ = out.send(result);
+        });
+        receiver
+    }
+
     fn renew_lease(&self, id: LeaseId) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
         failpoint::point!("beforeServeHTTPLeaseRenew");
 

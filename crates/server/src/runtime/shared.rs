@@ -39,6 +39,9 @@ pub struct Shared {
     pub peer_status: Mutex<member::status::MemberStatus>,
     /// The state of continuous backup, if it is enabled.
     pub backup: Mutex<Option<metrics::BackupStats>>,
+    /// Whether the peer port admits others than members.
+    pub is_peer_port_open: bool,
+    pub inspector: super::inspection::Inspector,
     pub usage: Arc<grpc::UsageRecorder>,
     /// Feature gates: name, stage, and whether it is on.
     pub features: Vec<(String, &'static str, bool)>,

@@ -249,6 +249,8 @@ fn serve(
 
     // Serve clients until the member stops.
     let handler = |worker| wiring.client_handler(worker, &streams, &transport);
+    let inspection_handler = Arc::new(handler(WorkerId(0)));
+    shared.inspector.serve_peers_with(&inspection_handler);
     let spans = collector.as_ref().map(Collector::spans);
     net::serve(config, listeners, connections, handler, (deliveries, spans))?;
 
@@ -256,6 +258,7 @@ fn serve(
     if lifecycle.phase() != Phase::Failed {
         *running.lock() = None;
     }
+    drop(inspection_handler);
     drop(collector);
     drop(stop_threads);
     finish_shutdown(config, &shared, core)
@@ -339,6 +342,8 @@ fn shared_state(
         stats: Mutex::default(),
         peer_status: Mutex::new(member.peer_status()),
         backup: Mutex::default(),
+        is_peer_port_open: security::peer_port_exposure(config).is_some(),
+        inspector: super::inspection::Inspector::new(clock),
         usage: Arc::default(),
         features: config.feature_gates.all().collect(),
         limits: Limits {

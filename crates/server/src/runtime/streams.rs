@@ -354,6 +354,7 @@ impl SnapshotReader {
         let checksum = Bytes::copy_from_slice(&self.digest.finalize());
         messages.push(message(checksum, 0));
         self.log.finish();
+        self.shared.inspector.record_backup("a client downloaded a snapshot");
         metrics::BACKEND_SNAPSHOT.observe_seconds(self.started.elapsed());
         Ok((messages, None))
     }

@@ -371,3 +371,185 @@ impl ::prost::Name for LimitUsage {
         "/oxetcdpb.LimitUsage".into()
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InspectRequest {
+    /// Takes the place of a token or a client certificate, if it is set.
+    #[prost(message, optional, tag = "1")]
+    pub login: ::core::option::Option<Login>,
+    /// The member to inspect, or 0 for the one that receives the call. Any other is asked through its
+    /// peer port, for a client that cannot reach it.
+    #[prost(uint64, tag = "2")]
+    pub member_id: u64,
+    /// Whether to set Inspection.details. They are always set for a peer.
+    #[prost(bool, tag = "3")]
+    pub with_details: bool,
+}
+impl ::prost::Name for InspectRequest {
+    const NAME: &'static str = "InspectRequest";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.InspectRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.InspectRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Inspection {
+    /// What the member has seen since its process started, oldest first. It keeps the last 64 events
+    /// of each kind.
+    #[prost(message, repeated, tag = "1")]
+    pub timeline: ::prost::alloc::vec::Vec<TimelineEvent>,
+    #[prost(message, repeated, tag = "2")]
+    pub peers: ::prost::alloc::vec::Vec<PeerLink>,
+    /// Why the member's latest backup task failed, or empty if it has recovered since.
+    #[prost(string, tag = "3")]
+    pub backup_error: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "4")]
+    pub details: ::core::option::Option<InspectionDetails>,
+}
+impl ::prost::Name for Inspection {
+    const NAME: &'static str = "Inspection";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.Inspection".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.Inspection".into()
+    }
+}
+/// The responses to the other requests that a diagnosis needs. One that took too long is left out.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct InspectionDetails {
+    #[prost(message, optional, tag = "1")]
+    pub status: ::core::option::Option<super::etcdserverpb::StatusResponse>,
+    /// Empty on a learner that is not a replica, as in the response to MemberList.
+    #[prost(message, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<super::etcdserverpb::Member>,
+    /// The /metrics page.
+    #[prost(string, tag = "3")]
+    pub metrics: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "4")]
+    pub activity: ::core::option::Option<ActivityResponse>,
+    #[prost(message, optional, tag = "5")]
+    pub limits: ::core::option::Option<LimitsResponse>,
+}
+impl ::prost::Name for InspectionDetails {
+    const NAME: &'static str = "InspectionDetails";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.InspectionDetails".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.InspectionDetails".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TimelineEvent {
+    /// The time since the event. Unlike a timestamp, it is unaffected by a wrong clock.
+    #[prost(uint64, tag = "1")]
+    pub age_ms: u64,
+    /// "election", "membership", "availability", "alarm", "backup" or "automatic".
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    /// The member that the event concerns, or 0 for the whole cluster.
+    #[prost(uint64, tag = "3")]
+    pub member_id: u64,
+    /// A description, which is the same on all members that see the event.
+    #[prost(string, tag = "4")]
+    pub text: ::prost::alloc::string::String,
+    /// Whether the event is a fault, as opposed to a change or a recovery.
+    #[prost(bool, tag = "5")]
+    pub is_fault: bool,
+}
+impl ::prost::Name for TimelineEvent {
+    const NAME: &'static str = "TimelineEvent";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.TimelineEvent".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.TimelineEvent".into()
+    }
+}
+/// A member's connection to one peer.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerLink {
+    #[prost(uint64, tag = "1")]
+    pub member_id: u64,
+    /// Not set while raft messages flow.
+    #[prost(message, optional, tag = "2")]
+    pub outage: ::core::option::Option<Outage>,
+    /// Why a new connection failed just now, or empty. Existing connections hide such a fault, for
+    /// example a renewed certificate that is not trusted, until a member restarts.
+    #[prost(string, tag = "3")]
+    pub dial_error: ::prost::alloc::string::String,
+    /// What responded on the new connection.
+    #[prost(enumeration = "PeerProcess", tag = "4")]
+    pub process: i32,
+}
+impl ::prost::Name for PeerLink {
+    const NAME: &'static str = "PeerLink";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.PeerLink".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.PeerLink".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Outage {
+    #[prost(uint64, tag = "1")]
+    pub duration_ms: u64,
+    /// Whether the outage may be longer, because the member has never been connected to this peer.
+    #[prost(bool, tag = "2")]
+    pub is_lower_bound: bool,
+}
+impl ::prost::Name for Outage {
+    const NAME: &'static str = "Outage";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.Outage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.Outage".into()
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum PeerProcess {
+    Unknown = 0,
+    GoEtcd = 1,
+    Oxetcd = 2,
+    /// oxetcd without data, which waits to join.
+    Joining = 3,
+    /// oxetcd with data that it cannot start with.
+    Repairing = 4,
+}
+impl PeerProcess {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unknown => "PEER_PROCESS_UNKNOWN",
+            Self::GoEtcd => "PEER_PROCESS_GO_ETCD",
+            Self::Oxetcd => "PEER_PROCESS_OXETCD",
+            Self::Joining => "PEER_PROCESS_JOINING",
+            Self::Repairing => "PEER_PROCESS_REPAIRING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PEER_PROCESS_UNKNOWN" => Some(Self::Unknown),
+            "PEER_PROCESS_GO_ETCD" => Some(Self::GoEtcd),
+            "PEER_PROCESS_OXETCD" => Some(Self::Oxetcd),
+            "PEER_PROCESS_JOINING" => Some(Self::Joining),
+            "PEER_PROCESS_REPAIRING" => Some(Self::Repairing),
+            _ => None,
+        }
+    }
+}

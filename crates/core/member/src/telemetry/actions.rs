@@ -41,6 +41,27 @@ impl Action {
         (Action::RemoveWiped, "remove_wiped"),
         (Action::TransferLeadership, "transfer_leadership"),
     ];
+
+    /// Returns all actions.
+    pub(crate) fn all() -> impl Iterator<Item = Action> {
+        Action::LABELS.iter().map(|(action, _)| *action)
+    }
+
+    /// Returns a sentence about the action that lacks only the member's name at its start.
+    pub(crate) fn description(self) -> &'static str {
+        match self {
+            Action::Reclaim => "shrank its database file",
+            Action::ClearAlarm => "cleared an alarm whose cause was gone",
+            Action::Compact => "compacted the history, because the database neared its quota",
+            Action::Resync => "replaced its database with a peer's",
+            Action::RepairWal => "repaired its WAL",
+            Action::Promote => "promoted a learner that had caught up",
+            Action::Rejoin => "rejoined after it had lost its data",
+            Action::RemoveDead => "removed a dead member",
+            Action::RemoveWiped => "removed a member that had lost its data",
+            Action::TransferLeadership => "transferred leadership to a member of higher priority",
+        }
+    }
 }
 
 /// Number of times that a member took each [`Action`] since it started.

@@ -4,3 +4,4 @@ pub mod actions;
 pub mod activity;
 pub mod events;
 pub mod stats;
+pub mod timeline;

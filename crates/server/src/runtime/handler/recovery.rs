@@ -19,13 +19,7 @@ impl grpc::RecoveryApi for Handler {
         order: Option<Order>,
     ) -> BoxFuture<'_, Result<Assessment, Error>> {
         Box::pin(async move {
-            let principal = match login {
-                Some(login) => {
-                    let tracker = self.track_login(&caller, &login.name);
-                    tracker.run(login::verify_locally(self, login)).await?
-                }
-                None => self.authenticate(caller.clone()).await,
-            };
+            let principal = self.authenticate_without_quorum(&caller, login).await?;
 
             let category =
                 if order.is_some() { Category::Administration } else { Category::Routine };
@@ -36,6 +30,18 @@ impl grpc::RecoveryApi for Handler {
 }
 
 impl Handler {
+    /// Identifies the caller by `login` if there is one, because getting a token needs a quorum.
+    pub(super) async fn authenticate_without_quorum(
+        &self,
+        caller: &Caller,
+        login: Option<Login>,
+    ) -> Result<Principal, Error> {
+        let Some(login) = login else { return Ok(self.authenticate(caller.clone()).await) };
+
+        let tracker = self.track_login(caller, &login.name);
+        tracker.run(login::verify_locally(self, login)).await
+    }
+
     async fn recover_as(
         &self,
         principal: &Principal,

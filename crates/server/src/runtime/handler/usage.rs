@@ -1,9 +1,12 @@
 //! Gives the Usage service access to the member.
 
 use super::Handler;
-use api::Error;
+use crate::runtime::inspection;
 use api::pb::etcdserverpb::ResponseHeader;
-use api::pb::oxetcdpb::{LaggingWatcher, LimitsResponse, SizeResponse};
+use api::pb::oxetcdpb::{
+    ActivityResponse, InspectRequest, Inspection, LimitsResponse, SizeResponse,
+};
+use api::{Error, MemberId};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use grpc::{Caller, MemberApi as _, UsageRecorder};
@@ -55,8 +58,32 @@ impl grpc::UsageApi for Handler {
         Box::pin(self.readers.scan(move |yield_hook| Ok(limits.report(&shared, yield_hook))))
     }
 
-    fn lagging_watchers(&self) -> BoxFuture<'_, Result<Vec<LaggingWatcher>, Error>> {
-        Box::pin(self.streams.lagging())
+    fn activity(&self) -> BoxFuture<'_, Result<ActivityResponse, Error>> {
+        Box::pin(async {
+            Ok(ActivityResponse {
+                version: env!("CARGO_PKG_VERSION").into(),
+                lagging_watchers: self.streams.lagging().await?,
+                ..self.shared.usage.report()
+            })
+        })
+    }
+
+    fn inspect(
+        &self,
+        caller: Caller,
+        request: InspectRequest,
+    ) -> BoxFuture<'_, Result<Inspection, Error>> {
+        Box::pin(async move {
+            let principal = self.authenticate_without_quorum(&caller, request.login).await?;
+            let tracker = self.track_call(&caller, &principal, Category::Routine);
+            tracker.run(self.require_admin(&principal)).await?;
+
+            let id = MemberId(request.member_id);
+            if id == MemberId::NONE || id == self.identity.member_id {
+                return Ok(inspection::of_self(self, request.with_details).await);
+            }
+            inspection::of_peer(&self.shared, id).await
+        })
     }
 
     fn prefix_sizes(&self, prefix: Bytes) -> BoxFuture<'_, Result<SizeResponse, Error>> {

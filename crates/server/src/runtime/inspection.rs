@@ -1,0 +1,237 @@
+//! Serves `oxetcdpb.Usage/Inspect`: the timeline, the links to the peers, and the same of a peer.
+//!
+//! Peers are probed only on request, so an unobserved cluster makes no additional connections.
+
+use super::clock::Clock;
+use super::forward;
+use super::handler::Handler;
+use super::responder::Responder;
+use super::shared::Shared;
+use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::{Inspection, InspectionDetails, PeerLink, PeerProcess};
+use api::{Error, MemberId};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use grpc::{MemberApi as _, UsageApi as _};
+use member::status::PeerStatus;
+use member::timeline::{Event, Kind, Observation, Timeline};
+use member::{Call, Input, Principal, Request, Response};
+use parking_lot::Mutex;
+use prost::Message as _;
+use rafthttp::{PeerClient, Url};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+/// Time allowed for each of the concurrent parts of an inspection. A stalled part must not keep the
+/// others from the operator.
+const PART_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time allowed for connecting to a peer and inspecting it.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which a result is reused, which bounds the work that callers can cause.
+const REUSE: Duration = Duration::from_millis(500);
+
+/// A value that at most one task computes at a time, and that is then reused for [`REUSE`].
+#[derive(Default)]
+struct Cached<T>(tokio::sync::Mutex<Option<(Instant, T)>>);
+
+impl<T: Clone> Cached<T> {
+    async fn get(&self, compute: impl Future<Output = T>) -> T {
+        let mut cached = self.0.lock().await;
+        if let Some((computed_at, value)) = &*cached
+            && computed_at.elapsed() < REUSE
+        {
+            return value.clone();
+        }
+
+        let value = compute.await;
+        *cached = Some((Instant::now(), value.clone()));
+        value
+    }
+}
+
+/// The state from which inspections are served.
+pub struct Inspector {
+    clock: Clock,
+    timeline: Mutex<Timeline>,
+    /// Why the latest backup task failed, unless the backup has recovered since.
+    backup_error: Mutex<Option<String>>,
+    probes: Cached<Vec<PeerLink>>,
+    /// The encoded response to peers.
+    for_peers: Cached<Bytes>,
+    /// Serves the requests of peers. The reference is weak because the handler owns this struct.
+    handler: OnceLock<Weak<Handler>>,
+}
+
+impl Inspector {
+    pub fn new(clock: Clock) -> Inspector {
+        Inspector {
+            clock,
+            timeline: Mutex::default(),
+            backup_error: Mutex::default(),
+            probes: Cached::default(),
+            for_peers: Cached::default(),
+            handler: OnceLock::new(),
+        }
+    }
+
+    /// Lets peers inspect this member for as long as `handler` exists.
+    pub fn serve_peers_with(&self, handler: &Arc<Handler>) {
+        self.handler.get_or_init(|| Arc::downgrade(handler));
+    }
+
+    /// Adds the changes of the member's state to the timeline.
+    pub fn observe(&self, observation: Observation) {
+        self.timeline.lock().observe(self.clock.now_ms(), observation);
+    }
+
+    /// Adds a successful step of a backup to the timeline.
+    pub fn record_backup(&self, text: impl Into<String>) {
+        self.record(Event::change(Kind::Backup, MemberId::NONE, text));
+    }
+
+    /// Adds an event to the timeline.
+    pub fn record(&self, event: Event) {
+        self.timeline.lock().record(self.clock.now_ms(), event);
+    }
+
+    /// Notes that the backup has failed, or with `None` that it has recovered. A series of failures
+    /// is one event.
+    #[cfg(feature = "backup")]
+    pub fn set_backup_error(&self, error: Option<String>) {
+        let previous = std::mem::replace(&mut *self.backup_error.lock(), error.clone());
+
+        match (previous, error) {
+            (None, Some(error)) => {
+                let text = format!("the backup failed: {error}");
+                self.record(Event::fault(Kind::Backup, MemberId::NONE, text));
+            }
+            (Some(_), None) => self.record_backup("the backup resumed"),
+            _ => {}
+        }
+    }
+}
+
+/// Inspects the local member.
+pub async fn of_self(handler: &Handler, with_details: bool) -> Inspection {
+    let inspector = &handler.shared.inspector;
+
+    let probes = inspector.probes.get(probe_peers(handler));
+    let details = async { if with_details { Some(details(handler).await) } else { None } };
+    let (mut peers, details) = tokio::join!(probes, details);
+
+    let backup_error = inspector.backup_error.lock().clone().unwrap_or_default();
+    let now_ms = inspector.clock.now_ms();
+    let timeline = inspector.timeline.lock();
+    for link in &mut peers {
+        link.outage = timeline.outage(now_ms, MemberId(link.member_id));
+    }
+
+    Inspection { timeline: timeline.events(now_ms), peers, backup_error, details }
+}
+
+/// Inspects member `id` through its peer port.
+///
+/// # Errors
+/// The member does not exist, is unreachable, runs Go etcd or refuses.
+pub async fn of_peer(shared: &Shared, id: MemberId) -> Result<Inspection, Error> {
+    let members = shared.applied.load().members();
+    let peer = members.iter().find(|member| member.id == id.0).ok_or(Error::MemberNotFound)?;
+    let client = PeerClient::new(shared.credentials.connector.clone(), PART_TIMEOUT, PEER_TIMEOUT);
+
+    let mut failure = "it has no valid peer URL".to_owned();
+    for url in peer.peer_ur_ls.iter().flat_map(|url| Url::parse(url)) {
+        match rafthttp::inspection(&client, &url).await.map(Inspection::decode) {
+            Ok(Ok(inspection)) => return Ok(inspection),
+            Ok(Err(e)) => failure = e.to_string(),
+            Err(e) => failure = e.to_string(),
+        }
+    }
+    Err(Error::Other(format!("cannot inspect member {id:x}: {failure}").into()))
+}
+
+/// Returns the encoded inspection of the local member for a caller on the peer port.
+///
+/// # Errors
+/// The caller may not be a member, or this member is starting or stopping.
+pub async fn for_peer(shared: &Shared) -> Result<Bytes, Error> {
+    // An inspection names keys and users, which only root may see. After a restart, the member may
+    // not have applied the entry that enabled auth yet.
+    if !shared.status.catch_up().await {
+        return Err(Error::Timeout);
+    }
+    if shared.is_peer_port_open && shared.applied.load().auth().is_enabled() {
+        return Err(Error::PermissionDenied);
+    }
+
+    let inspector = &shared.inspector;
+    let handler = inspector.handler.get().and_then(Weak::upgrade).ok_or(Error::Stopped)?;
+    let encode = async { of_self(&handler, true).await.encode_to_vec().into() };
+    Ok(inspector.for_peers.get(encode).await)
+}
+
+async fn details(handler: &Handler) -> InspectionDetails {
+    let (status, activity, limits) = tokio::join!(
+        timeout(PART_TIMEOUT, status(handler)),
+        timeout(PART_TIMEOUT, handler.activity()),
+        timeout(PART_TIMEOUT, handler.limits()),
+    );
+
+    let page = metrics::scrape(Some(&handler.stats()), &Default::default()).unwrap_or_default();
+    let members =
+        if handler.is_learner() { Vec::new() } else { handler.shared.applied.load().members() };
+
+    InspectionDetails {
+        status: status.ok().flatten(),
+        members,
+        metrics: String::from_utf8_lossy(page.body()).into_owned(),
+        activity: activity.ok().and_then(Result::ok),
+        limits: limits.ok().and_then(Result::ok),
+    }
+}
+
+async fn status(handler: &Handler) -> Option<pb::StatusResponse> {
+    let (out, response) = oneshot::channel();
+    let responder = Responder::callback(move |outcome| {
+        let _ = out.send(outcome);
+    });
+
+    // A full inbox drops the responder, which closes `response`.
+    let request = Request::Status(pb::StatusRequest {});
+    let call = Call::new(responder, Principal::Member, request, handler.shared.limits.max_txn_ops);
+    let _ = handler.inbox.try_send(Input::Call(call).into());
+
+    match response.await {
+        Ok(Ok(Response::Status(status))) => Some(status),
+        _ => None,
+    }
+}
+
+/// Connects to each peer, with the TLS files as they are now.
+async fn probe_peers(handler: &Handler) -> Vec<PeerLink> {
+    let mut peers = handler.shared.applied.load().members();
+    peers.retain(|peer| peer.id != handler.identity.member_id.0);
+
+    // A new client has no connection to reuse.
+    let connector = handler.shared.credentials.connector.clone();
+    let client = PeerClient::new(connector, PART_TIMEOUT, PART_TIMEOUT);
+    join_all(peers.iter().map(|peer| probe(&client, peer))).await
+}
+
+/// Tries all URLs of `peer`. As for raft, one that works is enough.
+async fn probe(client: &PeerClient, peer: &pb::Member) -> PeerLink {
+    let urls: Vec<Url> = peer.peer_ur_ls.iter().flat_map(|url| Url::parse(url)).collect();
+    let results = join_all(urls.iter().map(|url| forward::status(client, url))).await;
+
+    let mut link = PeerLink { member_id: peer.id, ..PeerLink::default() };
+    match results.into_iter().reduce(Result::or) {
+        Some(Ok(None)) => link.set_process(PeerProcess::GoEtcd),
+        Some(Ok(Some(PeerStatus::Running(_)))) => link.set_process(PeerProcess::Oxetcd),
+        Some(Ok(Some(PeerStatus::Joining { .. }))) => link.set_process(PeerProcess::Joining),
+        Some(Ok(Some(PeerStatus::Repairing { .. }))) => link.set_process(PeerProcess::Repairing),
+        Some(Err(e)) => link.dial_error = format!("{:.512}", e.to_string()),
+        None => link.dial_error = "it has no valid peer URL".to_owned(),
+    }
+    link
+}
