@@ -61,6 +61,8 @@ pub struct Attempt {
 #[derive(Clone, Debug)]
 pub struct Client {
     pool: Arc<Pool>,
+    /// The configuration that the user has chosen. That of `pool` may have other endpoints.
+    original: Arc<Config>,
     pub(crate) token_source: Arc<TokenSource>,
     deadline: Option<Instant>,
     require_leader: bool,
@@ -213,6 +215,7 @@ impl Client {
 
         Ok(Client {
             pool: Arc::new(pool),
+            original: Arc::new(config.clone()),
             token_source,
             deadline: None,
             require_leader: false,
@@ -308,7 +311,31 @@ impl Client {
         Client { admission: Some(admission), ..self.clone() }
     }
 
+    /// Returns a client with new connections, which follow `config`.
+    fn with_config(&self, config: &Config) -> Client {
+        let pool = match config.endpoints.iter().find(|url| self.would_expose_credentials(url)) {
+            None => Pool::new(config),
+            Some(url) => {
+                let reason = format!(
+                    "not sending credentials to {url}, which is less secure than the given \
+                     endpoints; advertise an https URL, or add this one to the endpoints"
+                );
+                Pool::refusing(config, reason)
+            }
+        };
+        Client { pool: Arc::new(pool), ..self.clone() }
+    }
+
+    fn would_expose_credentials(&self, endpoint: &str) -> bool {
+        let source = &self.token_source;
+        let has_credentials = source.user.is_some() || source.token().is_some();
+        has_credentials && self.original.is_downgrade(endpoint)
+    }
+
     /// Returns a client that uses only `endpoint`.
+    ///
+    /// If this client has a password or a token, and `endpoint` is a
+    /// [downgrade](Config::is_downgrade), the new client never connects.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {
@@ -319,7 +346,7 @@ impl Client {
     /// ```
     pub fn with_endpoint(&self, endpoint: &str) -> Client {
         let config = Config { endpoints: vec![endpoint.to_owned()], ..self.pool.config().clone() };
-        Client { pool: Arc::new(Pool::new(&config)), ..self.clone() }
+        self.with_config(&config)
     }
 
     /// Returns a client with its own connections that reports its attempts to `observer`.
@@ -332,14 +359,14 @@ impl Client {
     /// ```
     pub fn with_observer(&self, observer: Observer) -> Client {
         let config = Config { observer: Some(observer), ..self.pool.config().clone() };
-        Client { pool: Arc::new(Pool::new(&config)), ..self.clone() }
+        self.with_config(&config)
     }
 
     /// Returns a client with its own connections and its own list of [failures](Self::failures).
     #[doc(hidden)]
     pub fn with_own_failures(&self) -> Client {
         let config = Config { failures: Failures::default(), ..self.pool.config().clone() };
-        Client { pool: Arc::new(Pool::new(&config)), ..self.clone() }
+        self.with_config(&config)
     }
 
     /// Returns a clone that does not share connections with this client.
@@ -423,7 +450,8 @@ impl Client {
             .members
             .into_iter()
             .filter(|member| !member.name.is_empty() && !member.is_learner);
-        let endpoints: Vec<String> = serving.flat_map(|member| member.client_ur_ls).collect();
+        let mut endpoints: Vec<String> = serving.flat_map(|member| member.client_ur_ls).collect();
+        endpoints.retain(|endpoint| !self.would_expose_credentials(endpoint));
 
         self.set_endpoints(&endpoints);
         Ok(self.pool.endpoints())

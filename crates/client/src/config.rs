@@ -166,6 +166,15 @@ impl Address {
     }
 }
 
+/// What protects a connection from others, from weakest to strongest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Protection {
+    None,
+    /// The data does not leave the machine.
+    Local,
+    Tls,
+}
+
 impl Config {
     /// Returns the default configuration with the given endpoints.
     ///
@@ -175,6 +184,35 @@ impl Config {
     /// ```
     pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>) -> Config {
         Config { endpoints: endpoints.into_iter().map(Into::into).collect(), ..Config::default() }
+    }
+
+    /// Returns whether `endpoint` is not among the configured endpoints, and has a weaker transport
+    /// than one of them. TLS is stronger than a Unix socket, which is stronger than plain TCP.
+    ///
+    /// Members may advertise any URL, so check one before you send secrets to it.
+    ///
+    /// ```
+    /// let config = oxetcd_client::Config::new(["https://a:2379"]);
+    /// assert!(config.is_downgrade("http://b:2379"));
+    /// assert!(!config.is_downgrade("https://b:2379"));
+    /// ```
+    pub fn is_downgrade(&self, endpoint: &str) -> bool {
+        if self.endpoints.iter().any(|configured| configured == endpoint) {
+            return false;
+        }
+
+        let protection = self.protection(endpoint);
+        self.endpoints.iter().any(|configured| self.protection(configured) > protection)
+    }
+
+    fn protection(&self, endpoint: &str) -> Protection {
+        match (TlsMode::of(endpoint), Address::parse(endpoint)) {
+            (TlsMode::Tls, _) => Protection::Tls,
+            #[cfg(feature = "tls")]
+            (TlsMode::Either, _) if self.tls.is_some() => Protection::Tls,
+            (_, Address::Unix(_)) => Protection::Local,
+            (_, Address::Tcp(_)) => Protection::None,
+        }
     }
 
     #[cfg(not(feature = "tls"))]
@@ -206,6 +244,23 @@ impl Config {
 mod tests {
     use super::Address::{self, Tcp, Unix};
     use super::TlsMode;
+
+    #[test]
+    fn only_an_unlisted_endpoint_with_a_weaker_transport_is_a_downgrade() {
+        for (configured, endpoint, is_downgrade) in [
+            ("https://a:1", "HTTP://a:1", true),
+            ("https://a:1", "b:1", true),
+            ("https://a:1", "unix:b", true),
+            ("https://a:1,http://b:1", "http://b:1", false),
+            ("https://a:1,http://b:1", "http://c:1", true),
+            ("unix:a", "http://b:1", true),
+            ("unix:a", "https://b:1", false),
+            ("a:1", "http://b:1", false),
+        ] {
+            let config = super::Config::new(configured.split(','));
+            assert_eq!(config.is_downgrade(endpoint), is_downgrade, "{configured} to {endpoint}");
+        }
+    }
 
     #[test]
     fn endpoint_parsing_matches_clientv3() {

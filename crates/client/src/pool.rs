@@ -103,6 +103,13 @@ impl Pool {
         Pool::with_setup(Arc::new(setup), &config.endpoints)
     }
 
+    /// Creates a pool whose dials all fail for this `reason`.
+    pub fn refusing(config: &Config, reason: String) -> Pool {
+        let setup =
+            Setup { config: config.clone(), tls_client: Err(reason), dial_finished: Notify::new() };
+        Pool::with_setup(Arc::new(setup), &config.endpoints)
+    }
+
     /// Returns a pool with the same settings and current endpoints, and no connections.
     pub fn unconnected_copy(&self) -> Pool {
         Pool::with_setup(self.setup.clone(), &self.endpoints())

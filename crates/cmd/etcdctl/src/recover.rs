@@ -8,7 +8,6 @@
 
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
-use crate::web;
 use api::pb::etcdserverpb::Member;
 use api::pb::oxetcdpb::{AssessRequest, Assessment, Login, MemberReport, RecoverRequest};
 use cli::{Call, Exit, Flag, eprint_line, print_line};
@@ -266,15 +265,14 @@ impl Recovery<'_> {
             return Err(rpc_error(error.unwrap_or(Error::DeadlineExceeded)));
         };
 
-        // The password must not travel in clear text if the user has chosen TLS.
-        let has_tls = |url: &String| web::tls_for_endpoint(&self.ctl.context.config, url).is_some();
-        let needs_tls = endpoints.iter().any(has_tls);
-
         let is_new = |member: &Member| respondents.iter().all(|r| r.member_id() != member.id);
         let others = members(&first.assessment).filter(|(member, _)| is_new(member));
         let mut urls: Vec<String> = others.flat_map(|(m, _)| m.client_ur_ls.clone()).collect();
         urls.retain(|url| !endpoints.contains(url));
-        for url in urls.extract_if(.., |url| needs_tls && !has_tls(url)) {
+
+        // The requests carry the password, which the client does not know and cannot protect.
+        let config = &self.ctl.context.config;
+        for url in urls.extract_if(.., |url| self.login.is_some() && config.is_downgrade(url)) {
             eprint_line(format!("Not checking {url}, because it does not use TLS"));
         }
 
