@@ -26,6 +26,7 @@ mod out;
 pub mod progress;
 pub mod prompt;
 mod redact;
+pub mod suggest;
 pub mod table;
 pub mod terminal;
 
@@ -226,7 +227,11 @@ pub fn run_with(program: &'static Program, mut args: Vec<OsString>, before_error
         return print_help(program, &path);
     }
     let Some(action) = command.run else {
-        return print_help(program, &path);
+        let code = print_help(program, &path);
+        if let Some(arg) = parsed.args.first() {
+            suggest::hint_command(&path, &String::from_utf8_lossy(arg));
+        }
+        return code;
     };
     if let Err(text) = check(&path, &parsed) {
         return usage_error(program, &path, &text);
@@ -366,16 +371,19 @@ fn child(command: &'static Command, arg: &str) -> Option<&'static Command> {
     (is_unique && !arg.is_empty()).then_some(first)
 }
 
-/// Prints a hint with the replacement if one of `args` is a removed command or flag.
-fn hint_removed(program: &Program, path: &[&Command], args: &[&str]) {
+/// Prints a hint with the replacement if one of `args` is a removed command or flag. Returns
+/// whether one is.
+fn hint_removed(program: &Program, path: &[&Command], args: &[&str]) -> bool {
     let command = command_path(path.get(1..).unwrap_or_default());
     let row = |old: &str| program.removed.iter().find(|(row, _)| *row == old);
 
     for old in args {
         if let Some((_, new)) = row(&format!("{command} {old}")).or_else(|| row(old)) {
-            return advice::hint(format!("{old} was removed; replacement: {new}"));
+            advice::hint(format!("{old} was removed; replacement: {new}"));
+            return true;
         }
     }
+    false
 }
 
 /// Extracts the flag from one of pflag's unknown flag errors.
@@ -393,7 +401,7 @@ fn unknown_command(program: &'static Program, arg: &str, args: &[OsString]) -> u
     }
 
     let is_similar = |name: &&str| {
-        distance(arg, name) <= SUGGESTED_DISTANCE || name.starts_with(&arg.to_lowercase())
+        suggest::distance(arg, name) <= SUGGESTED_DISTANCE || name.starts_with(&arg.to_lowercase())
     };
     let commands = program.root.commands.iter().filter(|c| !c.hidden && !c.is_extension);
     let suggestions: Vec<&str> = commands.map(Command::name).filter(is_similar).collect();
@@ -413,39 +421,30 @@ fn unknown_command(program: &'static Program, arg: &str, args: &[OsString]) -> u
     // command name as its value, which causes this "unknown command" error.
     let flags = args.iter().filter_map(|arg| arg.to_str()).filter(|arg| arg.starts_with('-'));
     let suspects: Vec<&str> = [arg].into_iter().chain(flags).collect();
-    hint_removed(program, &[], &suspects);
+    let is_removed = hint_removed(program, &[], &suspects);
+
+    // Go's suggestions cover only its own top-level commands.
+    if !is_removed
+        && !suggest::command_name(&program.root, arg)
+            .is_some_and(|name| suggestions.contains(&name))
+    {
+        suggest::hint_command(&[&program.root], arg);
+    }
     1
 }
 
 /// Maximum edit distance at which a command name is suggested.
 const SUGGESTED_DISTANCE: usize = 2;
 
-/// Returns the case-insensitive Levenshtein distance.
-fn distance(a: &str, b: &str) -> usize {
-    let a = a.to_lowercase();
-    let b: Vec<char> = b.to_lowercase().chars().collect();
-
-    // `row[j]` is the distance from the part of `a` seen so far to the first `j` characters of `b`.
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, a_char) in a.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, b_char) in b.iter().enumerate() {
-            let substituted = diagonal + usize::from(a_char != *b_char);
-            diagonal = row[j + 1];
-            row[j + 1] = substituted.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-
-    row.last().copied().unwrap_or_default()
-}
-
 fn usage_error(program: &Program, path: &[&'static Command], text: &str) -> u8 {
     eprint_line(format!("Error: {text}\n{}", usage(program, path)));
     program.repeats_errors.print(text);
 
     if let Some(flag) = unknown_flag(text) {
-        hint_removed(program, path, &[&flag]);
+        let is_removed = hint_removed(program, path, &[&flag]);
+        if !is_removed {
+            suggest::hint_flag(path, &flag);
+        }
     }
     1
 }
