@@ -7,7 +7,7 @@
 
 use super::removed::{REMOVED, Removed, Sources, not_applied};
 use super::table::{Config, FLAGS, Flag, IGNORED};
-use super::{RAFT_TIMEOUT_MIN, defaults, yaml};
+use super::{RAFT_TIMEOUT_MIN, defaults, keys, yaml};
 use crate::logging::{Level, LogRecord};
 use gocompat::flag::{ParseError, Scanner};
 use gocompat::quote;
@@ -151,12 +151,22 @@ fn parse_flag(
     name: &str,
     scanner: &mut Scanner<'_, String>,
 ) -> Result<(), ParseError> {
-    let flag = Flag::lookup(name).ok_or_else(|| ParseError::undefined(name))?;
+    let flag = Flag::lookup(name).ok_or_else(|| unknown_flag(name))?;
     let text = if flag.is_bool() { scanner.bool_value()?.to_string() } else { scanner.value()? };
 
     flag.set(&mut line.config, &text).map_err(|reason| invalid_value(name, &text, &reason))?;
     line.given.insert(flag.name);
     Ok(())
+}
+
+/// Returns Go's error for the unknown flag `name`, followed by a suggestion if a flag is similar.
+fn unknown_flag(name: &str) -> ParseError {
+    match (ParseError::undefined(name), keys::similar_flag(name)) {
+        (ParseError::Invalid(text), Some(similar)) => {
+            ParseError::Invalid(format!("{text}\ndid you mean --{similar}?"))
+        }
+        (error, _) => error,
+    }
 }
 
 /// Reads and checks the value of a flag that etcd 3.7 removed.

@@ -46,6 +46,9 @@ pub fn fill(config: &mut Config, logs: &mut Vec<LogRecord>) {
     config.raft_read_timeout = config.raft_read_timeout.max(RAFT_TIMEOUT_MIN);
     config.raft_write_timeout = config.raft_write_timeout.max(RAFT_TIMEOUT_MIN);
 
+    if !config.join.is_empty() && is_default(&config.initial_advertise_peer_urls, 2380) {
+        advertise_peer_listeners(config);
+    }
     if advertises_defaults(config) {
         match default_host() {
             Some(host) => advertise(config, &host.to_string(), logs),
@@ -56,6 +59,54 @@ pub fn fill(config: &mut Config, logs: &mut Vec<LogRecord>) {
     // This must follow the choice of the advertised peer URLs, which it copies.
     if config.name != DEFAULT_NAME && config.initial_cluster == DEFAULT_INITIAL_CLUSTER {
         config.initial_cluster = initial_cluster_of(config);
+    }
+}
+
+/// Makes a joining member advertise the URLs on which it listens for peers. Go etcd needs no such
+/// default, because it checks the advertised URLs against `--initial-cluster`.
+fn advertise_peer_listeners(config: &mut Config) {
+    let mut urls = Vec::new();
+    for url in &config.listen_peer_urls {
+        let ip = url.host.parse::<IpAddr>().ok();
+        let is_wildcard = ip.is_some_and(|ip| ip.is_unspecified());
+        let is_loopback = ip.is_some_and(|ip| ip.is_loopback()) || url.host == DEFAULT_HOST;
+
+        // The default already leads to a loopback listener on the default port.
+        if is_wildcard {
+            urls.extend(default_host().map(|host| url.with_host(&host.to_string())));
+        } else if !is_loopback || url.port != 2380 {
+            urls.push(url.clone());
+        }
+    }
+
+    if !urls.is_empty() {
+        config.initial_advertise_peer_urls = urls;
+    }
+}
+
+impl Config {
+    /// Returns the URLs of `--join`. An address without a scheme uses TLS if this member's peer
+    /// port does, and port 2380 unless it has one.
+    ///
+    /// # Errors
+    /// An address is invalid.
+    pub fn join_urls(&self) -> Result<Vec<Url>, String> {
+        let uses_tls = self.listen_peer_urls.iter().any(Url::is_tls);
+        let scheme = if uses_tls { "https" } else { "http" };
+
+        let mut urls = Vec::new();
+        for address in self.join.split_terminator(',').map(str::trim) {
+            let text = match gocompat::split_host_port(address) {
+                _ if address.contains("://") || address.is_empty() => address.to_owned(),
+                Some(_) => format!("{scheme}://{address}"),
+                None => format!("{scheme}://{address}:2380"),
+            };
+
+            let invalid =
+                |e| format!("invalid --join: {e}; use a form such as {scheme}://HOST:2380");
+            urls.push(Url::parse(&text).map_err(invalid)?);
+        }
+        Ok(urls)
     }
 }
 

@@ -92,6 +92,16 @@ pub fn match_key(path: &str) -> KeyMatch {
     KeyMatch::Unknown(by_leaf.or(is_similar.then_some(nearest)))
 }
 
+/// Returns the name of the flag that an unknown flag was probably meant for.
+pub fn similar_flag(unknown: &str) -> Option<&'static str> {
+    if let KeyMatch::Setting(flag) | KeyMatch::Typo(flag) = match_key(unknown) {
+        return Some(flag.name).filter(|name| !name.is_empty());
+    }
+
+    let names = FLAGS.iter().map(|flag| flag.name).chain(["config-file", "version"]);
+    cli::suggest::most_similar(unknown, names)
+}
+
 /// The setting whose spelling is most similar to a key.
 struct Nearest {
     flag: &'static Flag,

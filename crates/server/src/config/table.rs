@@ -166,7 +166,7 @@ settings! {
         initial_cluster_state: State, "initial-cluster-state", "new", "initial-cluster-state", "Initial cluster state ('new' when bootstrapping a new cluster or 'existing' when adding new members to an existing cluster). After successful initialization (bootstrapping or adding), flag is ignored on restarts";
         replica: Bool, "replica", "false", "replica", "Run as a read replica: a learner that serves watches and linearizable reads, forwards writes, and is never promoted automatically. Only in oxetcd.";
         leader_priority: Int, "leader-priority", "0", "leader-priority", "A leader transfers its leadership to a caught-up member with a higher value. It may be negative. Elections ignore it. Only in oxetcd.";
-        join: Urls, "join", "", "join", "Peer URLs of one or more members of a running cluster. Without a WAL, this member adds itself as a learner, catches up and becomes a voter. It never bootstraps a cluster, and ignores --initial-cluster. Only in oxetcd.";
+        join: Text, "join", "", "join", "Peer URLs of one or more members of a running cluster, or HOST[:PORT] to use this member's scheme. Without a WAL, this member adds itself as a learner, catches up and becomes a voter. It never bootstraps a cluster, and ignores --initial-cluster. Only in oxetcd.";
         initial_cluster_token: Text, "initial-cluster-token", "etcd-cluster", "initial-cluster-token", "Initial cluster token for the etcd cluster during bootstrap. Specifying this can protect you from unintended cross-cluster interaction when running multiple clusters.";
         advertise_client_urls: Urls, "advertise-client-urls", "http://localhost:2379", "advertise-client-urls", "List of this member's client URLs to advertise to the public. The client URLs advertised should be accessible to machines that talk to etcd cluster. etcd client libraries parse these URLs to connect to the cluster.";
         discovery_token: Text, "discovery-token", "", "discovery-config.token", "V3 discovery: discovery token for the etcd cluster to be bootstrapped.";
@@ -377,6 +377,9 @@ impl Flag {
     /// # Errors
     /// Returns the message that Go's `flag` package or Go etcd gives for the invalid value.
     pub fn set(&self, config: &mut Config, text: &str) -> Result<(), String> {
+        let without_unit = self.convert_unit(text);
+        let text = without_unit.as_deref().unwrap_or(text);
+
         let number = |e: NumberError| e.flag_text().to_owned();
         let parse_duration =
             || gocompat::parse_duration(text).map_err(|_| "parse error".to_owned());
@@ -412,6 +415,24 @@ impl Flag {
         }
 
         Ok(())
+    }
+
+    /// Converts a value with a unit, such as `8GB` or `2s`, to the plain number that Go etcd needs
+    /// for this setting. Returns `None` for any other value.
+    fn convert_unit(&self, text: &str) -> Option<String> {
+        if !text.ends_with(|c: char| c.is_ascii_alphabetic()) {
+            return None;
+        }
+
+        match self.id() {
+            "heartbeat-interval" | "election-timeout" => {
+                const NANOS_PER_MS: i64 = 1_000_000;
+                let nanos = gocompat::parse_duration(text).ok()?;
+                (nanos % NANOS_PER_MS == 0).then(|| (nanos / NANOS_PER_MS).to_string())
+            }
+            id if id.ends_with("-bytes") => Some(parse_size::parse_size(text).ok()?.to_string()),
+            _ => None,
+        }
     }
 }
 
@@ -457,6 +478,34 @@ mod tests {
         assert_eq!(config, Config::default());
         assert_eq!(config.initial_cluster, DEFAULT_INITIAL_CLUSTER);
         assert_eq!(config.name, DEFAULT_NAME);
+    }
+
+    #[test]
+    fn sizes_and_times_may_have_units() {
+        let parsed = |name, text| {
+            let mut config = Config::default();
+            Flag::lookup(name).unwrap().set(&mut config, text).map(|()| config)
+        };
+
+        for (name, text, number) in [
+            ("quota-backend-bytes", "8GB", "8000000000"),
+            ("quota-backend-bytes", "8Gi", "8589934592"),
+            ("quota-backend-bytes", "0x1B", "27"),
+            ("max-request-bytes", "1.5MiB", "1572864"),
+            ("election-timeout", "2.5s", "2500"),
+        ] {
+            assert_eq!(parsed(name, text).unwrap(), parsed(name, number).unwrap(), "{text}");
+        }
+
+        for (name, text) in [
+            ("quota-backend-bytes", "8 apples"),
+            ("quota-backend-bytes", "9EiB"),
+            ("heartbeat-interval", "10us"),
+            ("heartbeat-interval", "-1s"),
+            ("snapshot-count", "10k"),
+        ] {
+            assert!(parsed(name, text).is_err(), "{text}");
+        }
     }
 
     #[test]

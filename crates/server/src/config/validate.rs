@@ -226,6 +226,7 @@ fn check_automatic_membership(config: &Config) -> Result<(), String> {
     if !config.join.is_empty() && uses_discovery {
         return Err("--join cannot be combined with discovery".into());
     }
+    config.join_urls()?;
 
     let joins = !config.join.is_empty() || config.initial_cluster_state == "existing";
     if config.replica && !joins && !super::has_wal(config) {

@@ -128,6 +128,13 @@ pub enum Obstacle {
     LeaderCannotReplace(MemberId),
     Disputed(MemberId),
     NotAuthorized,
+    /// This peer URL of the machine means another machine to the members.
+    LocalOnlyUrl(String),
+    /// The machine has not reached itself at this peer URL.
+    OwnUrlUnusable {
+        url: String,
+        error: String,
+    },
 }
 
 impl std::fmt::Display for Obstacle {
@@ -200,6 +207,17 @@ impl std::fmt::Display for Obstacle {
                  clients; add this member with etcdctl member add --learner, or give the peers \
                  their own CA",
             ),
+            Obstacle::LocalOnlyUrl(url) => write!(
+                f,
+                "the other members cannot reach this machine at {url}; set --listen-peer-urls and \
+                 --initial-advertise-peer-urls to an address that they can reach"
+            ),
+            Obstacle::OwnUrlUnusable { url, error } => write!(
+                f,
+                "the advertised peer URL {url} does not lead to this process ({error}); check \
+                 --listen-peer-urls and --initial-advertise-peer-urls. If only other machines can \
+                 use this URL, run etcdctl member add NAME --learner --peer-urls={url}"
+            ),
         }
     }
 }
@@ -207,6 +225,16 @@ impl std::fmt::Display for Obstacle {
 /// Returns whether a member has published its attributes, which it does at its first start.
 pub fn has_started(member: &pb::Member) -> bool {
     !member.client_ur_ls.is_empty()
+}
+
+/// Returns whether `url` leads to whichever machine dials it.
+fn is_local_only(url: &str) -> bool {
+    let Ok(url) = gocompat::MemberUrl::parse(url) else { return false };
+
+    match url.host.parse::<core::net::IpAddr>() {
+        Ok(ip) => ip.is_loopback() || ip.is_unspecified(),
+        Err(_) => url.host == "localhost",
+    }
 }
 
 fn views(peers: &PeerStates) -> impl Iterator<Item = &ClusterView> {
@@ -463,6 +491,32 @@ impl Joiner {
         Step::Start(id, view, Joined { lineage, vote_floor })
     }
 
+    /// Returns why the members of `view` could not reach this machine. It would then remain a
+    /// learner, and keep others from joining.
+    fn check_own_urls(&self, view: &ClusterView, peers: &PeerStates) -> Option<Obstacle> {
+        let is_local = |urls: &[String]| urls.iter().all(|url| is_local_only(url));
+        let has_remote_member = view.members.iter().any(|member| !is_local(&member.peer_ur_ls));
+        if has_remote_member && is_local(&self.peer_urls) {
+            return Some(Obstacle::LocalOnlyUrl(self.peer_urls.join(",")));
+        }
+
+        // The URLs of an initial member have worked before.
+        if self.initial.is_some() {
+            return None;
+        }
+
+        let mut obstacle = None;
+        for url in &self.peer_urls {
+            let error = match peers.get(url) {
+                None | Some(PeerState::Empty) => return None,
+                Some(PeerState::Unreachable(error)) => error.clone(),
+                Some(PeerState::Running(_)) => "a member already runs there".to_owned(),
+            };
+            obstacle = Some(Obstacle::OwnUrlUnusable { url: url.clone(), error });
+        }
+        obstacle
+    }
+
     fn add_learner<'a>(&self, view: &'a ClusterView, peers: &PeerStates) -> Step<'a> {
         if let Some(other) = view.members.iter().find(|m| Some(&m.name) == self.name.as_ref()) {
             return Step::Wait(Obstacle::NameTaken(MemberId(other.id)));
@@ -482,6 +536,10 @@ impl Joiner {
         let joinable = view.status.as_ref().and_then(|status| status.joinable_urls.as_ref());
         if joinable.is_some_and(|urls| !self.peer_urls.iter().all(|url| urls.contains(url))) {
             return Step::Wait(Obstacle::NotAuthorized);
+        }
+
+        if let Some(obstacle) = self.check_own_urls(view, peers) {
+            return Step::Wait(obstacle);
         }
 
         let id = self.new_id;
@@ -539,6 +597,23 @@ mod tests {
 
         check(&new, [peer(), peer(), peer()], "HigherMaxLearners(3)");
         check(&Joiner { max_learners: 3, ..new }, [peer(), peer(), peer()], "AddLearnerNode");
+    }
+
+    #[test]
+    fn machine_that_the_members_could_not_reach_does_not_add_itself() {
+        let step = |url: &str, own_state| {
+            let new = Joiner { name: None, peer_urls: vec![url.into()], initial: None, ..joiner() };
+            let peers = [("1".into(), running(true, true)), (url.into(), own_state)].into();
+            format!("{:?}", new.next_step(&peers))
+        };
+
+        for url in ["http://localhost:2380", "http://[::1]:2380", "http://0.0.0.0:2380"] {
+            assert!(step(url, Empty).starts_with("Wait(LocalOnlyUrl"), "{url}");
+        }
+        for state in [down(), running(true, true)] {
+            assert!(step("http://m4:2380", state).starts_with("Wait(OwnUrlUnusable"));
+        }
+        assert!(step("http://m4:2380", Empty).starts_with("Propose"));
     }
 
     fn down() -> PeerState {

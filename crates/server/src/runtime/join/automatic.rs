@@ -61,8 +61,12 @@ impl AutomaticJoin {
     /// The cluster's version is incompatible, or the backup cannot be restored.
     pub fn run(self, config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, String> {
         let AutomaticJoin { mut joiner, urls_map, server } = self;
-        let configured = urls_map.values().chain([&config.join]).flat_map(|urls| url_strings(urls));
-        let configured: BTreeSet<String> = configured.collect();
+        let mut configured = BTreeSet::from_iter(url_strings(&config.join_urls()?));
+        configured.extend(urls_map.values().flat_map(|urls| url_strings(urls)));
+        if !config.join.is_empty() {
+            // Find out whether the advertised URLs work, before the cluster learns them.
+            configured.extend(joiner.peer_urls.iter().cloned());
+        }
 
         // This is the dial timeout of the peer transport.
         let timeout = Duration::from_secs(1) + Duration::from_millis(config.election_timeout);
