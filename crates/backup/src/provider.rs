@@ -17,6 +17,11 @@ const MAX_RETRIES: usize = 4;
 /// Time after which a request is no longer repeated. One attempt times out after 30 s.
 const RETRY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(45);
 
+/// Explains a backup URL that names a file, which is most likely a database snapshot.
+pub(crate) const IS_A_FILE: &str = "this is a file, not the directory of a continuous backup; to \
+                                    restore a snapshot file, run etcdutl snapshot restore FILE \
+                                    --data-dir=DIR, and start etcd without --restore-url";
+
 /// Parses and validates a backup URL.
 ///
 /// # Errors
@@ -25,6 +30,7 @@ pub fn parse_url(text: &str) -> Result<Url, Error> {
     let is_supported = ["file:///", "s3://", "gs://", "az://"].iter().any(|s| text.starts_with(s));
     let is_valid = |url: &Url| url.scheme() == "file" || url.has_host() && url.port().is_none();
     let reason = match is_supported.then(|| Url::parse(text).ok()).flatten().filter(is_valid) {
+        None if std::path::Path::new(text).is_file() => IS_A_FILE,
         None => "use file:///DIR, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH",
         Some(url) if url.authority().contains('@') || text.contains(['?', '#']) => {
             "set credentials and options in the provider's environment variables, not in the URL"

@@ -198,6 +198,15 @@ impl ObjectStore for Repository {
         let listed = self.wait(self.client().list_with_delimiter(Some(&self.root)))?;
         let directories = listed.map_err(|e| self.failed("list", &e))?.common_prefixes;
 
+        // A file lists like an empty directory. Some stores keep an empty object for a directory.
+        if directories.is_empty()
+            && self.root.filename().is_some()
+            && let Ok(object) = self.wait(self.client().head(&self.root))?
+            && object.size > 0
+        {
+            return Err(Error::Config(format!("{}: {}", self.url(), provider::IS_A_FILE)));
+        }
+
         Ok(directories.iter().filter_map(|dir| Some(dir.filename()?.to_owned())).collect())
     }
 
