@@ -8,6 +8,7 @@
     )
 )]
 
+mod banner;
 mod signals;
 
 use member::Verify;
@@ -142,7 +143,7 @@ fn version() -> String {
     )
 }
 
-/// Connects the member to signals and to systemd.
+/// Connects the member to signals, to systemd and to the terminal.
 #[derive(Clone, Default)]
 struct Process {
     lifecycle: Lifecycle,
@@ -150,6 +151,8 @@ struct Process {
     signal: Arc<OnceLock<i32>>,
     /// Receives the stages of the start, if systemd supervises the process.
     systemd: Option<mpsc::Sender<Startup>>,
+    /// Learns that the member is ready, if a person has started it.
+    banner: Option<mpsc::Sender<()>>,
 }
 
 impl Process {
@@ -177,6 +180,10 @@ impl Host for Process {
 
     fn on_ready(&self) {
         self.report(Startup::Ready);
+
+        if let Some(banner) = &self.banner {
+            let _ = banner.send(());
+        }
     }
 }
 
@@ -204,7 +211,11 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
     }
 
     LogRecord::new(Level::Info, "Running: ").with("args", cli::command_line()).log();
-    let process = Process { systemd: systemd::report_startup(), ..Process::default() };
+    let process = Process {
+        systemd: systemd::report_startup(),
+        banner: banner::start(&config),
+        ..Process::default()
+    };
     let host = Arc::new(process.clone());
     match server::runtime::run(config, verify, &process.lifecycle, host) {
         Ok(ExitReason::Failed(_)) => ExitCode::FAILURE,
