@@ -264,9 +264,49 @@ pub fn alarm_disarm(call: &mut Call) -> Result<(), Exit> {
     ctl.display.print(Output::Alarm(&disarmed))
 }
 
-fn member_id(arg: &str) -> Result<u64, Exit> {
-    gocompat::parse_uint(arg, 16, 64)
-        .map_err(|e| Exit::arguments(format!("bad member ID arg ({e}), expecting ID in Hex")))
+/// Returns Go's message for an argument of a `member` command that is not an ID.
+fn bad_member_id(parse_error: String) -> String {
+    format!("bad member ID arg ({parse_error}), expecting ID in Hex")
+}
+
+/// Returns the ID of the member that `arg` names by its hexadecimal ID or its name. An ID takes
+/// precedence. If `arg` is neither, `message` turns the parser's error into that of the command.
+fn member_id(ctl: &Ctl, arg: &str, message: fn(String) -> String) -> Result<u64, Exit> {
+    /// Length from which a hexadecimal number is not taken for a name, unlike `db1` or `a`.
+    const ID_DIGITS_MIN: usize = 13;
+
+    let as_id = gocompat::parse_uint(arg, 16, 64).map_err(|e| Exit::arguments(message(e.into())));
+    if arg.is_empty() || as_id.is_ok() && arg.len() >= ID_DIGITS_MIN {
+        return as_id;
+    }
+
+    // A stale list might lack a second member of that name.
+    let request = pb::MemberListRequest { linearizable: true };
+    let silent = ctl.timed().with_observer(std::sync::Arc::new(|_| {}));
+    let members = match ctl.block_on(silent.send(request)) {
+        Ok(response) => response.members,
+        Err(e) => return as_id.map_err(|_| rpc_error(e)),
+    };
+    if members.iter().any(|member| as_id == Ok(member.id)) {
+        return as_id;
+    }
+
+    let named: Vec<&pb::Member> = members.iter().filter(|member| member.name == arg).collect();
+    match named[..] {
+        [member] => Ok(member.id),
+        [] => {
+            if as_id.is_err() {
+                let list = ctl.context.command_line("member list");
+                cli::advice::hint(format!("no member is named {arg:?}; see {list}"));
+            }
+            as_id
+        }
+        _ => {
+            let describe = |m: &&pb::Member| format!("{:x} ({})", m.id, m.peer_ur_ls.join(","));
+            let choices = named.iter().map(describe).collect::<Vec<_>>().join(", ");
+            Err(Exit::arguments(format!("several members are named {arg:?}; use an ID: {choices}")))
+        }
+    }
 }
 
 /// Returns the URLs of the required flag `--peer-urls`.
@@ -354,9 +394,9 @@ pub fn member_remove(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("member ID is not provided"));
     }
-    let id = member_id(&call.arg(0))?;
 
     let ctl = Ctl::open(call)?;
+    let id = member_id(&ctl, &call.arg(0), bad_member_id)?;
     let request = pb::MemberRemoveRequest { id };
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::MemberRemove(id, &response))
@@ -367,10 +407,10 @@ pub fn member_update(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("member ID is not provided"));
     }
-    let id = member_id(&call.arg(0))?;
     let peer_ur_ls = peer_urls(call)?;
 
     let ctl = Ctl::open(call)?;
+    let id = member_id(&ctl, &call.arg(0), bad_member_id)?;
     gocompat::MemberUrl::parse_all(&peer_ur_ls).map_err(Exit::error)?;
     let request = pb::MemberUpdateRequest { id, peer_ur_ls };
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
@@ -382,9 +422,9 @@ pub fn member_promote(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("member ID is not provided"));
     }
-    let id = member_id(&call.arg(0))?;
 
     let ctl = Ctl::open(call)?;
+    let id = member_id(&ctl, &call.arg(0), bad_member_id)?;
     let response = ctl.block_on(ctl.timed().send(pb::MemberPromoteRequest { id }));
 
     let is_behind = response.as_ref().is_err_and(|e| e.is(&api::Error::LearnerNotReady));
@@ -404,9 +444,10 @@ pub fn move_leader(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("move-leader command needs 1 argument"));
     }
-    let target_id = gocompat::parse_uint(&call.arg(0), 16, 64).map_err(Exit::arguments)?;
 
     let ctl = Ctl::open(call)?;
+    let target_id = member_id(&ctl, &call.arg(0), |parse_error| parse_error)?;
+
     // All requests share one deadline.
     let timed = ctl.timed();
     for endpoint in timed.endpoints() {

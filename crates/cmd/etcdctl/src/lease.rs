@@ -25,13 +25,23 @@ fn rpc_error(e: Error) -> Exit {
     Exit::with(2, e.to_string())
 }
 
+/// Parses a TTL: a number of seconds, or a duration such as `1h30m`. A fraction of a second is
+/// rounded up, so that the lease never expires early.
+fn ttl_seconds(arg: &str) -> Result<i64, Exit> {
+    const NANOS_PER_SECOND: u64 = 1_000_000_000;
+
+    if let Ok(nanos @ 1..) = gocompat::parse_duration(arg) {
+        return Ok(nanos.cast_unsigned().div_ceil(NANOS_PER_SECOND).cast_signed());
+    }
+    gocompat::parse_int(arg, 10).map_err(|e| Exit::arguments(format!("bad TTL ({e})")))
+}
+
 /// Runs `lease grant TTL`.
 pub fn grant(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("lease grant command needs TTL argument"));
     }
-    let ttl = gocompat::parse_int(&call.arg(0), 10)
-        .map_err(|e| Exit::arguments(format!("bad TTL ({e})")))?;
+    let ttl = ttl_seconds(&call.arg(0))?;
 
     let ctl = Ctl::open(call)?;
     let response = ctl
