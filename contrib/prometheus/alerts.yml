@@ -131,7 +131,7 @@ groups:
           runbook: docs/operations/alerts.md#etcdalarm
       - alert: EtcdSpaceLow
         expr: |
-          etcd_mvcc_db_total_size_in_use_in_bytes / etcd_server_quota_backend_bytes > 0.85
+          (etcd_mvcc_db_total_size_in_use_in_bytes and oxetcd_scrubs_total or etcd_mvcc_db_total_size_in_bytes) / etcd_server_quota_backend_bytes > 0.85
         for: 10m
         labels:
           severity: warning
