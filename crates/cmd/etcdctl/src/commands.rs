@@ -142,6 +142,7 @@ const COMMANDS: &[Command] = &[
     Command {
         usage: "move-leader <transferee-member-id>",
         short: "Transfers leadership to another etcd cluster member.",
+        long: "Transfers leadership to another etcd cluster member, given its ID or its name.",
         group: CLUSTER,
         run: Some(cluster::move_leader),
         ..Command::EMPTY
@@ -209,13 +210,15 @@ const COMMANDS: &[Command] = &[
     Command {
         usage: "top [options]",
         short: "Shows a live overview of the cluster members",
-        long: "Shows a live overview of the cluster members: role, database size, request rates, \
-               and disk and network latency.\n\nREQ/S, PUT/S and READ/S are request rates since \
-               the previous refresh. FSYNC and PEERS are the p99 latencies of WAL fsyncs and peer \
-               round trips. The first screen shows latencies since each member started.\n\nFor \
-               oxetcd members, it also lists limits, the busiest clients and prefixes, the \
-               largest prefixes, lagging watchers and slow requests. These need the root role. \
-               Press q or Ctrl-C to quit.",
+        long: "Shows a live overview of the cluster: alarms, problems with their fixes, and each \
+               member's role, quota use, request rates and latencies.\n\nREQ/S, PUT/S and READ/S \
+               are request rates since the previous refresh. FSYNC and PEERS are the p99 \
+               latencies of WAL fsyncs and peer round trips. The first screen shows latencies \
+               since each member started. A wider terminal shows more columns.\n\nFor oxetcd \
+               members, it also lists recent events, limits, the busiest clients and prefixes, \
+               the largest prefixes, lagging watchers and slow requests. These need the root \
+               role.\n\nTab selects a table, the left and right arrows sort it, and r reverses \
+               it. Press q or Ctrl-C to quit.",
         group: UTILITY,
         flags: top::FLAGS,
         is_extension: true,
@@ -317,7 +320,8 @@ const CHECK: Command = Command {
                    fixes.\n\nQueries the listed members and the given endpoints. Compares their \
                    versions, clocks (from HTTP Date headers, to the second), data (HashKV at one \
                    revision), revisions, raft indexes, database sizes and quotas. Also checks \
-                   alarms, certificates, learners, the number of voters, uncompacted history, and \
+                   alarms, certificates, trust between peers, the backup, limits, learners, the \
+                   number of voters, uncompacted history, and \
                    the disk and network latencies in /metrics.\n\nUnless --command-timeout is \
                    set, the timeout for hashing grows with the database size.\n\nEach finding is \
                    critical, a warning or a note. The exit code is 1 if any finding is critical. \
@@ -395,6 +399,7 @@ const LEASE: Command = Command {
         Command {
             usage: "grant <ttl>",
             short: "Creates leases",
+            long: "Creates leases. The TTL is a number of seconds, or a duration such as 1h.",
             run: Some(lease::grant),
             ..Command::EMPTY
         },
@@ -443,12 +448,14 @@ const MEMBER: Command = Command {
         Command {
             usage: "remove <memberID>",
             short: "Removes a member from the cluster",
+            long: "Removes a member from the cluster, given its ID or its name.",
             run: Some(cluster::member_remove),
             ..Command::EMPTY
         },
         Command {
             usage: "update <memberID> [options]",
             short: "Updates a member in the cluster",
+            long: "Updates a member in the cluster, given its ID or its name.",
             flags: cluster::MEMBER_UPDATE_FLAGS,
             run: Some(cluster::member_update),
             ..Command::EMPTY
@@ -466,6 +473,7 @@ const MEMBER: Command = Command {
         Command {
             usage: "promote <memberID>",
             short: "Promotes a non-voting member in the cluster",
+            long: "Promotes a non-voting member in the cluster, given its ID or its name.",
             run: Some(cluster::member_promote),
             ..Command::EMPTY
         },

@@ -38,6 +38,7 @@ mod output;
 mod recover;
 mod replace;
 mod snapshot;
+mod text;
 mod top;
 mod txn;
 mod ui;

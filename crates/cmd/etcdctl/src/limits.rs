@@ -4,7 +4,7 @@ use crate::doctor::{self, Member};
 use crate::globals::Ctl;
 use crate::hints;
 use crate::output::Format;
-use crate::top::{aligned, printable};
+use crate::text::{aligned, printable};
 use api::pb::oxetcdpb::{LimitUsage, LimitsResponse};
 use cli::{Call, Exit, print};
 use serde_json::{Value, json};

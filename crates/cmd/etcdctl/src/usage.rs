@@ -31,6 +31,12 @@ pub fn reports(members: &[Member]) -> impl Iterator<Item = (&Member, &ActivityRe
     members.iter().filter_map(|member| Some((member, member.activity.as_ref()?.as_ref().ok()?)))
 }
 
+/// Returns the member to ask for sizes, which it finds by a scan. A follower is preferred.
+pub fn scanner(members: &[Member]) -> Option<&Member> {
+    let reachable = reports(members).map(|(member, _)| member).filter(|member| member.is_direct());
+    reachable.min_by_key(|member| member.role() != "follower")
+}
+
 /// Returns `None` if no member has the service, and an error if all of those denied access.
 pub fn merge(members: &[Member]) -> Option<Result<Usage<'_>, String>> {
     if reports(members).next().is_none() {

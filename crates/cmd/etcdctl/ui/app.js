@@ -1,8 +1,10 @@
 // The page frame: navigation, theme, keyboard shortcuts, and the periodic cluster sample.
 import { Access, Leases } from "./access.js";
 import { call, takeToken } from "./api.js";
+import { plural } from "./format.js";
 import { Keys } from "./keys.js";
 import { Overview } from "./overview.js";
+import { Timeline } from "./timeline.js";
 import { Usage } from "./usage.js";
 import {
   html,
@@ -22,6 +24,7 @@ const PAGES = {
   usage: ["Usage", Usage],
   leases: ["Leases", Leases],
   access: ["Users and roles", Access],
+  timeline: ["Timeline", Timeline],
 };
 
 /** Samples the cluster while the tab is visible. */
@@ -92,6 +95,28 @@ function Boundary({ children }) {
   return error ? html`<${Failure} error=${error} retry=${reset} />` : children;
 }
 
+/** Shows whether keys can be changed, which depends on both `--write` and the cluster. */
+function Mode({ cluster: { writable, alarms, leader, isStale } }) {
+  if (!writable) return html`<${Badge}>Read-only console<//>`;
+  if (!leader || isStale || alarms.includes("CORRUPT"))
+    return html`<${Badge} tone="critical">Writes unavailable<//>`;
+  if (alarms.includes("NOSPACE")) return html`<${Badge} tone="critical">Deletes only<//>`;
+  return html`<${Badge} tone="warning">Editing enabled<//>`;
+}
+
+/** Points from the other pages to a critical problem on the overview. */
+function Trouble({ cluster: { findings, isStale } }) {
+  const critical = findings.filter((finding) => finding.severity === "critical");
+  if (!isStale && critical.length === 0) return null;
+
+  const text = isStale
+    ? "No endpoint has a leader. Writes fail, and the data shown here may be out of date."
+    : `The cluster has ${plural(critical.length, "critical problem")}.`;
+  return html`<div class="notice critical" role="alert">
+    <span>${text}</span><a href="#/overview">See the cause and the fix</a>
+  </div>`;
+}
+
 function App() {
   const { cluster, samples, error } = useCluster();
   const [page, parameters] = useRoute();
@@ -105,10 +130,6 @@ function App() {
       aria-keyshortcuts=${n + 1}
       >${PAGES[name][0]}<kbd aria-hidden="true">${n + 1}</kbd></a
     >`;
-  const isReachable = cluster?.members.some((member) => member.status);
-  const outage = isReachable
-    ? "No endpoint is a voter with a leader. Writes fail, and the keys shown here may be out of date."
-    : "No member is reachable, or access was denied. The findings on the overview give the reasons.";
   return html` <aside>
       <div class="brand"><img src="icon.svg" alt="" />oxetcd</div>
       <nav>${pages.map(tab)}</nav>
@@ -120,10 +141,10 @@ function App() {
       <header>
         <h1 class="grow">${title}</h1>
         ${cluster?.id && html`<span class="muted">Cluster ${cluster.id}</span>`}
-        ${cluster && html`<${Badge} tone=${cluster.writable ? "warning" : ""}>${cluster.writable ? "Writes enabled" : "Read-only"}<//>`}
+        ${cluster && html`<${Mode} cluster=${cluster} />`}
       </header>
       <${Failure} error=${error} />
-      ${cluster && (cluster.isStale || !isReachable) && html`<div class="notice critical" role="alert">${outage}</div>`}
+      ${cluster && page !== "overview" && html`<${Trouble} cluster=${cluster} />`}
       ${
         cluster
           ? html`<${Boundary} key=${page}><${Page} ...${{ cluster, samples, parameters }} /><//>`

@@ -64,3 +64,13 @@ export function duration(seconds) {
   if (seconds < 7200) return `${count(seconds / 60)} min`;
   return seconds < 172800 ? `${count(seconds / 3600)} h` : `${count(seconds / 86400)} days`;
 }
+
+export const ago = (ms) => `${duration(Math.round(ms / 1000))} ago`;
+
+/** Returns the local time `ms` before now, with the date unless it is today. */
+export function timeBefore(ms) {
+  const time = new Date(Date.now() - ms);
+  const isToday = time.toDateString() === new Date().toDateString();
+  const clock = time.toTimeString().slice(0, 5);
+  return isToday ? clock : `${time.toLocaleDateString()} ${clock}`;
+}

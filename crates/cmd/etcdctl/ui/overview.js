@@ -1,8 +1,13 @@
-// The Overview page: health, members, charts and the doctor's findings.
+// The Overview page: problems and their fixes first, then health, members, charts and events.
 import { call, useAction } from "./api.js";
-import { count, duration, plural, size } from "./format.js";
+import { count, duration, plural, size, timeBefore } from "./format.js";
+import { Events } from "./timeline.js";
 import { html } from "./vendor/libraries.js";
 import { Badge, Bar, Card, Chart, Empty, Failure, Table } from "./widgets.js";
+
+const RECENT_EVENTS = 5;
+
+const isProblem = (finding) => finding.severity !== "note";
 
 const Tile = ({ label, value, tone = "", children }) =>
   html` <section class="card tile" aria-label=${label}>
@@ -11,69 +16,89 @@ const Tile = ({ label, value, tone = "", children }) =>
     <div class="muted">${children}</div>
   </section>`;
 
-function Tiles({
-  cluster: { members, leader, voters, healthyVoters, alarms, backupAge, findings },
-}) {
+function Tolerance({ cluster: { leader, voters, healthyVoters } }) {
   const spare = healthyVoters - (Math.floor(voters / 2) + 1);
+
+  let value = `Can lose ${spare}`;
+  let tone = spare > 0 ? "good" : "warning";
+  if (spare < 0 && !leader && voters > 0) {
+    value = "No quorum";
+    tone = "critical";
+  } else if (spare < 0) {
+    value = "Unknown";
+  }
+
+  const detail = voters > 0 && `${healthyVoters} of ${plural(voters, "voter")} healthy`;
+  return html`<${Tile} label="Fault tolerance" value=${value} tone=${tone}>${detail}<//>`;
+}
+
+/** Shows the bytes that count against the quota, as the fullest member counts them. */
+function Database({ quota, statuses, tone }) {
+  if (!quota) {
+    const sizes = statuses.map((status) => status.size);
+    const value = sizes.length ? size(Math.max(...sizes)) : "Unknown";
+    return html`<${Tile} label="Database" value=${value} />`;
+  }
+
+  return html`<${Tile} label="Database" value=${size(quota.used)} tone=${tone}>
+    ${`${quota.percent}% of ${size(quota.max)} quota`}
+    <${Bar} solid=${quota.used / quota.max} />
+  <//>`;
+}
+
+function Backup({ backup: { state, age = 0 }, tone }) {
+  const [value, detail] = {
+    off: ["Off", "Enable with --backup-url"],
+    conflict: ["Conflict", "Another cluster uses the URL"],
+    missing: ["No backup", "No restore point is known"],
+    restorable: [age < 1 ? "< 1 s" : duration(age), "Continuous backup"],
+  }[state];
+  return html`<${Tile} label="Backup age" value=${value} tone=${tone}>${detail}<//>`;
+}
+
+function Tiles({ cluster }) {
+  const { members, leader, alarms, quota, backup, findings } = cluster;
   const statuses = members.map((member) => member.status).filter(Boolean);
-  const [largest] = statuses.toSorted((a, b) => b.size - a.size);
-  const quota = largest?.quota > 0 ? largest.quota : undefined;
-  const toneOf = (check) =>
-    findings.find((finding) => finding.check === check && finding.severity !== "note")?.severity;
-  const tolerance = spare >= 0 ? `Can lose ${spare}` : leader || !voters ? "Unknown" : "No quorum";
-  const hasBackups = members.some(
-    (member) => member.server?.startsWith("oxetcd") && member.hasMetrics,
-  );
+  const isKnown = statuses.length > 0;
+  const absent = isKnown ? "None" : "Unknown";
+
+  const toneOf = (check) => findings.filter(isProblem).find((f) => f.check === check)?.severity;
+  const quotaTone = alarms.includes("NOSPACE") ? "critical" : toneOf("quota");
+  const alarmTone = alarms.length ? "critical" : "good";
+
   return html` <div class="tiles">
-    <${Tile} label="Leader" value=${leader ?? "Unknown"} tone=${leader ? "" : "critical"}
-      >${largest && `Term ${Math.max(...statuses.map((status) => status.term))}`}<//
+    <${Tile} label="Leader" value=${leader ?? absent} tone=${leader ? "" : "critical"}
+      >${isKnown && `Term ${Math.max(...statuses.map((status) => status.term))}`}<//
     >
-    <${Tile}
-      label="Fault tolerance"
-      value=${tolerance}
-      tone=${spare > 0 ? "good" : spare === 0 ? "warning" : "critical"}
-      >${voters > 0 && `${healthyVoters} of ${plural(voters, "voter")} healthy`}<//
-    >
-    <${Tile}
-      label="Database"
-      value=${largest ? size(largest.size) : "Unknown"}
-      tone=${toneOf("quota")}
-    >
-      ${quota && `${count((100 * largest.size) / quota)}% of ${size(quota)} quota`}
-      ${quota && html`<${Bar} solid=${largest.sizeInUse / quota} pale=${(largest.size - largest.sizeInUse) / quota} />`}
-    <//>
-    <${Tile}
-      label="Alarms"
-      value=${largest ? alarms.join(", ") || "None" : "Unknown"}
-      tone=${alarms.length ? "critical" : largest && "good"}
-    />
-    ${
-      hasBackups &&
-      html` <${Tile}
-        label="Backup age"
-        value=${backupAge === null ? "Off" : backupAge < 1 ? "< 1 s" : duration(backupAge)}
-        tone=${toneOf("backup")}
-      >
-        ${backupAge === null ? "Enable with --backup-url" : "Continuous backup"}
-      <//>`
-    }
+    <${Tolerance} cluster=${cluster} />
+    <${Database} quota=${quota} statuses=${statuses} tone=${quotaTone} />
+    <${Tile} label="Alarms" value=${alarms.join(", ") || absent} tone=${isKnown ? alarmTone : ""} />
+    ${backup && html`<${Backup} backup=${backup} tone=${toneOf("backup")} />`}
   </div>`;
 }
 
-const ROLE_TONES = { leader: "good", unreachable: "critical", "no leader": "warning" };
+const ROLE_TONES = {
+  leader: "good",
+  down: "critical",
+  unreachable: "critical",
+  "no leader": "warning",
+};
 const MEMBER_COLUMNS = {
   Member: ({ name, id }) => html`<b title=${`ID ${id}`}>${name}</b>`,
-  Role: ({ role }) => html`<${Badge} tone=${ROLE_TONES[role]}>${role}<//>`,
-  Endpoint: ({ endpoint }) => html`<code>${endpoint}</code>`,
+  Role: ({ role, condition, downMs }) =>
+    html`<${Badge} tone=${ROLE_TONES[role]}>${condition}<//
+      >${downMs !== null && html`<span class="muted"> since ${timeBefore(downMs)}</span>`}`,
+  Endpoint: ({ endpoint, isRelayed }) =>
+    html`<code>${endpoint}</code>${isRelayed && html`<span class="muted"> (relayed)</span>`}`,
   Server: ({ server }) => server,
   ">Revision": ({ status }) => status?.revision,
   ">Lag (entries)": ({ status }) => status && count(status.lag),
-  ">Size": ({ status }) => status && size(status.size),
+  ">File": ({ status }) => status && size(status.size),
   ">In use": ({ status }) => status && size(status.sizeInUse),
 };
 
 function Findings({ findings }) {
-  if (findings.length === 0) return html`<${Empty}>No problems found.<//>`;
+  if (findings.length === 0) return html`<${Empty}>No further problems found.<//>`;
   return findings.map(
     ({ severity, member, problem, remedy }) =>
       html` <div class="finding">
@@ -84,6 +109,14 @@ function Findings({ findings }) {
         </div>
       </div>`,
   );
+}
+
+/** Shows those findings of a full check that are not among the `live` ones. */
+function FullCheck({ findings, time, live }) {
+  const isNew = ({ check, member }) => !live.some((f) => f.check === check && f.member === member);
+  return html`<${Card} title="Full check" note=${time}
+    ><${Findings} findings=${findings.filter(isNew)}
+  /><//>`;
 }
 
 export function Overview({ cluster, samples }) {
@@ -103,8 +136,26 @@ export function Overview({ cluster, samples }) {
   >
     ${doctor.busy ? "Checking…" : "Run full check"}
   </button>`;
-  return html` <${Tiles} cluster=${cluster} />
-    <${Card} title="Members"><${Table} rows=${cluster.members} columns=${MEMBER_COLUMNS} /><//>
+
+  const problems = cluster.findings.filter(isProblem);
+  const notes = cluster.findings.filter((finding) => !isProblem(finding));
+  const events = cluster.timeline.slice(0, RECENT_EVENTS);
+
+  const problemCard = html`<${Card} title="Problems"><${Findings} findings=${problems} /><//>`;
+  const eventCard = html`<${Card}
+    title="Recent events"
+    actions=${html`<a href="#/timeline">All events</a>`}
+  >
+    <${Events} events=${events} />
+  <//>`;
+
+  return html` ${problems.length > 0 && problemCard}
+    <${Failure} error=${doctor.error} />
+    ${doctor.data && html`<${FullCheck} ...${doctor.data} live=${cluster.findings} />`}
+    <${Tiles} cluster=${cluster} />
+    <${Card} title="Members" actions=${fullCheck}
+      ><${Table} rows=${cluster.members} columns=${MEMBER_COLUMNS}
+    /><//>
     <div class="columns">
       <${Card} title="Requests" note="per second, all members"
         >${chart(count, { Reads: column("reads"), Writes: column("writes"), Transactions: column("txns") })}<//
@@ -113,7 +164,6 @@ export function Overview({ cluster, samples }) {
         >${chart(duration, { Requests: column("requestP99"), "WAL fsync": column("fsyncP99") })}<//
       >
     </div>
-    <${Card} title="Findings" actions=${fullCheck}><${Findings} findings=${cluster.findings} /><//>
-    <${Failure} error=${doctor.error} />
-    ${doctor.data && html`<${Card} title="Full check" note=${doctor.data.time}><${Findings} findings=${doctor.data.findings} /><//>`}`;
+    ${events.length > 0 && eventCard}
+    ${notes.length > 0 && html`<${Card} title="Notes"><${Findings} findings=${notes} /><//>`}`;
 }

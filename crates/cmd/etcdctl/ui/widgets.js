@@ -48,11 +48,15 @@ export function Table({ rows, columns, empty }) {
   if (rows.length === 0) return empty && html`<${Empty}>${empty}<//>`;
   const entries = Object.entries(columns);
   const align = (heading) => (heading.startsWith(">") ? "number" : "");
-  const head = entries.map(
-    ([heading]) => html`<th class=${align(heading)}>${heading.replace(">", "")}</th>`,
-  );
+  const label = (heading) => heading.replace(">", "");
+  const head = entries.map(([heading]) => html`<th class=${align(heading)}>${label(heading)}</th>`);
   const cells = (row) =>
-    entries.map(([heading, cell]) => html`<td class=${align(heading)}>${cell(row) ?? "–"}</td>`);
+    entries.map(
+      ([heading, cell]) =>
+        html`<td class=${align(heading)} data-label=${label(heading)}>
+          <div>${cell(row) ?? "–"}</div>
+        </td>`,
+    );
   return html`<div class="scroll">
     <table>
       <thead>

@@ -126,12 +126,11 @@ fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
             }
             let line = split_args(&format!("{flags} {LONG_TIMEOUT} check doctor"));
             let output = run_tool(&our_etcdctl(), dir.path(), &[], &line, b"");
-            assert_eq!(output.out.matches(": follower, version 3.7.5").count(), 2, "{output:?}");
+            assert_eq!(output.out.matches(": follower, ").count(), 2, "{output:?}");
 
             cluster.kill(2);
             let expected = [&["critical unreachable m3"], exposed_among(2)].concat();
             let report = assert_findings(dir.path(), &flags, &expected);
-            let dead = cluster.url(2);
             let found = report["findings"]
                 .as_array()
                 .expect("expected a JSON array")
@@ -141,16 +140,10 @@ fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
                 .as_str()
                 .expect("expected a JSON string")
                 .to_owned();
-            assert_eq!(found, format!("{dead} is unreachable: connection refused"));
+            assert!(found.starts_with("down") && found.contains("refused"), "{found}");
+
             cluster.kill(1);
-            let all = ["critical quorum ", "critical unreachable m2", "critical unreachable m3"];
-            // With auth enabled, only the lost quorum is reported: listing members requires a
-            // login, and a login requires a leader.
-            let mut expected = all[..if auth_enabled { 1 } else { 3 }].to_vec();
-            let survivor = format!("warning peer-access {}", cluster.url(0));
-            if is_exposed {
-                expected.push(&survivor);
-            }
+            let expected = [&["critical quorum "], exposed_among(1)].concat();
             assert_findings(dir.path(), &flags, &expected);
 
             let all = flags.replace(&cluster.url(0), &cluster.urls().join(","));
@@ -385,8 +378,7 @@ fn top_prints_one_plain_frame_without_terminal() {
         let shown = wait_until("two responding members", || {
             let output = run_tool(&our_etcdctl(), dir.path(), &[], &line, b"");
             let head = output.out.lines().next().unwrap_or_default().to_owned();
-            let matches = head
-                .starts_with(&format!("3 members, 2 reachable; leader: {leader}, term "))
+            let matches = head.starts_with(&format!("2 of 3 up; leader: {leader}, term "))
                 && head.ends_with("leases: 0");
             matches.then_some(output)
         });
@@ -395,11 +387,18 @@ fn top_prints_one_plain_frame_without_terminal() {
             !shown.out.contains('\x1b'),
             "the output should have no escape sequences: {shown:?}"
         );
-        let lines: Vec<&str> = shown.out.lines().take_while(|line| !line.is_empty()).collect();
-        assert_eq!(lines.len(), 5, "{shown:?}");
-        assert!(lines[1].starts_with("MEMBER") && lines[1].contains("WATCHERS"), "{shown:?}");
+        assert!(shown.out.lines().all(|line| line.chars().count() <= 80), "{shown:?}");
+
+        let (problems, tables) = shown.out.split_once("\nMEMBER").expect("no table of members");
+        assert!(
+            problems.contains("CRITICAL unreachable") && problems.contains("Fix:"),
+            "{shown:?}"
+        );
+
+        let lines: Vec<&str> = tables.lines().take_while(|line| !line.is_empty()).collect();
+        assert_eq!(lines.len(), 4, "{shown:?}");
         assert_eq!(
-            lines.iter().filter(|line| line.contains("  unreachable  ")).count(),
+            lines.iter().filter(|line| line.contains("  down for ")).count(),
             1,
             "{shown:?}"
         );
@@ -410,7 +409,7 @@ fn top_prints_one_plain_frame_without_terminal() {
     });
 }
 
-/// Runs `top` in a pseudo-terminal created by `script` and quits it by sending `q`.
+/// Runs `top` in a pseudo-terminal created by `script`, sorts, and quits it by sending `q`.
 #[test]
 fn top_quits_on_q_and_restores_terminal() {
     let dir = TempDir::new("top-terminal");
@@ -441,8 +440,12 @@ fn top_quits_on_q_and_restores_terminal() {
         }
     });
     let text = || oxetcd_e2e::process::text(&shown.lock().expect("the mutex is poisoned"));
-    wait_until("a frame", || text().contains("q: quit").then_some(()));
+    wait_until("a frame", || text().contains("MEMBER").then_some(()));
     let mut keyboard = child.stdin.take().expect("stdio should be piped");
+
+    keyboard.write_all(b"\x1b[C").expect("write failed");
+    wait_until("a sorted column", || text().contains('▲').then_some(()));
+
     keyboard.write_all(b"q").expect("write failed");
     let status =
         wait_until("top to exit", || child.try_wait().expect("failed to wait for the process"));

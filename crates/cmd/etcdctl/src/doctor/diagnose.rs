@@ -2,25 +2,23 @@
 //! can be tested without a cluster.
 
 use super::Severity::{self, Critical, Note, Warning};
-use super::{Diagnostics, Finding, Member, Scrape, State};
+use super::{Diagnostics, Finding, Member, Scrape, State, reachability, trust};
 use crate::hints;
+use crate::text::size;
+use api::pb::oxetcdpb::PeerProcess;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Recommended maximum number of voters, from etcd's documentation. More voters slow down writes
 /// for little gain.
 const VOTERS_MAX: usize = 7;
-/// Fraction of the backend quota at which the database size is reported as a warning.
-const QUOTA_WARNING: f64 = 0.8;
-/// Fraction of the backend quota at which the database size is reported as critical.
-const QUOTA_CRITICAL: f64 = 0.95;
 /// A defrag is suggested when free space is at least this fraction of the file and at least
 /// `FREE_BYTES_MIN`.
 const FREE_SHARE: f64 = 0.5;
 const FREE_BYTES_MIN: i64 = 100 << 20;
-/// A server certificate that expires in fewer than this many days is reported as a warning.
-const DAYS_WARNING: i64 = 30;
-/// A server certificate that expires in fewer than this many days is reported as critical.
-const DAYS_CRITICAL: i64 = 3;
+/// A certificate that expires in fewer than this many days is reported as a warning.
+pub(super) const DAYS_WARNING: i64 = 30;
+/// A certificate that expires in fewer than this many days is reported as critical.
+pub(super) const DAYS_CRITICAL: i64 = 3;
 /// Tolerated clock skew, in seconds. Skew affects certificates and log timestamps, but not raft or
 /// leases.
 const CLOCK_SKEW_MAX_S: f64 = 1.0;
@@ -42,12 +40,7 @@ const BACKEND_COMMIT_S: f64 = 0.025;
 /// Round-trip time limit in seconds, equal to the default heartbeat interval of 100 ms.
 const ROUND_TRIP_S: f64 = 0.1;
 
-/// Backup age in seconds that is reported as a warning. A follower's view is up to 30 s old.
-const BACKUP_WARNING_S: f64 = 60.0;
-/// Backup age in seconds that is reported as critical.
-const BACKUP_CRITICAL_S: f64 = 3600.0;
-
-/// Runs all checks and returns the findings, ordered by severity and then by member.
+/// Runs all checks and returns the findings, ordered by severity. Causes precede their effects.
 pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
     // Report a split brain alone. The remaining checks assume a single cluster, so they would
     // advise discarding the data of one side of the split.
@@ -57,13 +50,15 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     check_identities(diagnostics, &mut findings);
+    trust::check(diagnostics, &mut findings);
     check_quorum(diagnostics, &mut findings);
     check_alarms(diagnostics, &mut findings);
+    reachability::check(diagnostics, &mut findings);
+    findings.extend(near_quota(diagnostics));
 
     for member in &diagnostics.members {
-        check_reachable(member, &mut findings);
         if let Ok(state) = &member.state {
-            check_db_size(member, state, &mut findings);
+            check_fragmentation(member, state, &mut findings);
             check_status(diagnostics, member, state, &mut findings);
         }
         check_metrics(member, &mut findings);
@@ -71,11 +66,12 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
     }
 
     check_versions(diagnostics, &mut findings);
+    findings.extend(migration(diagnostics));
     check_hashes(diagnostics, &mut findings);
     check_revisions(diagnostics, &mut findings);
     check_cluster_size(diagnostics, &mut findings);
     check_compaction(diagnostics, &mut findings);
-    check_backup(diagnostics, &mut findings);
+    super::backup::check(diagnostics, &mut findings);
     super::placement::check(diagnostics, &mut findings);
     super::tenancy::check(diagnostics, &mut findings);
 
@@ -127,7 +123,7 @@ pub(super) fn cluster_finding(
     }
 }
 
-fn states(diagnostics: &Diagnostics) -> impl Iterator<Item = (&Member, &State)> {
+pub(super) fn states(diagnostics: &Diagnostics) -> impl Iterator<Item = (&Member, &State)> {
     diagnostics.members.iter().filter_map(|member| Some((member, member.state.as_ref().ok()?)))
 }
 
@@ -177,8 +173,8 @@ fn split_brain(diagnostics: &Diagnostics) -> Option<Finding> {
     );
     let remedy = "if no member was removed just now, --force-new-cluster is the likely cause. \
                   Stop all clients and save a snapshot of each side, because each may have writes \
-                  that the other lacks. Then stop one side, and add its members to the other with \
-                  empty data directories";
+                  that the other lacks. Then stop one side, move its data directories away, and \
+                  let its machines --join the other";
     Some(cluster_finding(Critical, "split-brain", problem, remedy))
 }
 
@@ -214,51 +210,6 @@ fn check_revisions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Reports a continuous backup that lags, or that some members do not take part in.
-fn check_backup(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    let metric = |member: &Member, name| member.scrape.as_ref().ok()?.metrics.sum(name);
-    let age = |member: &Member| metric(member, "oxetcd_backup_age_seconds");
-    let revision = |member: &Member| metric(member, "oxetcd_backup_restorable_revision");
-    let members = || diagnostics.members.iter();
-    let Some(newest_revision) = members().filter_map(revision).reduce(f64::max) else { return };
-
-    // A member that is cut off, or has just started, knows of an older restore point than the rest.
-    // Only the leader learns of damaged objects.
-    let is_leader = |member: &Member| metric(member, "etcd_server_is_leader") == Some(1.0);
-    let informed =
-        members().filter(|member| revision(member) == Some(newest_revision) || is_leader(member));
-    let lag = informed.filter_map(age).fold(0.0, f64::max);
-
-    // Report at most one problem of the backup as a whole. Revision 0 means no restore point.
-    let has_conflict =
-        members().any(|member| metric(member, "oxetcd_backup_conflict") == Some(1.0));
-    if has_conflict {
-        let problem =
-            "another cluster uses the same backup URL, so a restore would not find this one";
-        let remedy = "compare the timelines with etcdctl backup list; then run etcdctl backup \
-                      promote, or give this cluster its own --backup-url";
-        findings.push(cluster_finding(Critical, "backup", problem.to_owned(), remedy));
-    } else if lag > BACKUP_WARNING_S || newest_revision == 0.0 {
-        let problem = if newest_revision > 0.0 {
-            format!("the backup is {lag:.0} s behind: it ends at revision {newest_revision}")
-        } else {
-            format!("no restore point is known, and none was in the last {lag:.0} s")
-        };
-        let severity = if lag > BACKUP_CRITICAL_S { Critical } else { Warning };
-        let remedy = "look for \"backup failed\" in the leader's log; without it, a snapshot is \
-                      still being uploaded";
-        findings.push(cluster_finding(severity, "backup", problem, remedy));
-    }
-
-    // Report each member that has metrics, but none about the backup.
-    for member in members().filter(|member| member.scrape.is_ok() && age(member).is_none()) {
-        let problem = "it has no --backup-url, so the backup is incomplete while it leads";
-        let remedy =
-            "give all members the same backup flags; with Go members, run etcdctl backup upload";
-        findings.push(member.finding(Warning, "backup", problem.to_owned(), remedy));
-    }
-}
-
 /// Reports what a member has done without an operator.
 fn check_actions(member: &Member, findings: &mut Vec<Finding>) {
     let Ok(scrape) = &member.scrape else { return };
@@ -268,7 +219,7 @@ fn check_actions(member: &Member, findings: &mut Vec<Finding>) {
 
     if !taken.is_empty() {
         let problem = format!("automatic actions since the member started: {}", taken.join(", "));
-        let remedy = "see the member's log for the reason of each";
+        let remedy = "the timeline shows when, and the member's log shows why";
         findings.push(member.finding(Note, "automatic", problem, remedy));
     }
 }
@@ -320,7 +271,7 @@ fn check_identities(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
 
 /// Returns whether the member failed the Status call and its metrics, which need no login, show
 /// that it has no leader.
-fn is_leaderless_by_metrics(member: &Member) -> bool {
+pub(super) fn is_leaderless_by_metrics(member: &Member) -> bool {
     let has_leader = || member.scrape.as_ref().ok()?.metrics.sum("etcd_server_has_leader");
     member.state.is_err() && has_leader() == Some(0.0)
 }
@@ -345,6 +296,10 @@ fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
 
     // Report each member that is cut off from an existing leader.
     for (member, _) in current().filter(|(_, state)| state.leader == 0 && !leaders.is_empty()) {
+        if trust::is_affected(diagnostics, member) {
+            continue;
+        }
+
         let problem = "this member has no leader although other members do: it is cut off, and \
                        its data is stale";
         let remedy =
@@ -371,7 +326,7 @@ fn no_voter_responded(diagnostics: &Diagnostics) -> Option<Finding> {
             leaderless.join(", ")
         );
         Some(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY))
-    } else if !diagnostics.is_listed && has_no_status {
+    } else if has_no_status {
         let remedy = "fix the endpoint errors below, or pass other --endpoints";
         Some(cluster_finding(Critical, "unreachable", "no endpoint is reachable", remedy))
     } else if !diagnostics.is_listed && states(diagnostics).all(|(member, _)| member.is_learner) {
@@ -387,31 +342,49 @@ fn no_voter_responded(diagnostics: &Diagnostics) -> Option<Finding> {
 /// Returns a finding if fewer than a quorum of the listed voters responded.
 fn quorum_unreachable(diagnostics: &Diagnostics) -> Option<Finding> {
     let all = voters(diagnostics).count();
-    let up = voters(diagnostics).filter(|member| member.state.is_ok()).count();
+    let up = voters(diagnostics).filter(|member| member.is_running()).count();
     let quorum = all / 2 + 1;
     if all == 0 || up >= quorum {
         return None;
     }
+
+    let silent = || voters(diagnostics).filter(|member| !member.is_running());
+    let describe = |member: &Member| {
+        let silence = reachability::describe_silence(diagnostics, member);
+        format!("{} is {silence}", member.display_name())
+    };
+    let causes = Vec::from_iter(silent().map(describe)).join("; ");
 
     // The Alarm RPC needs consensus. If it succeeded, the voters are unreachable only from this
     // host.
     if diagnostics.alarms.is_some() {
         let problem = format!(
             "only {up} of {all} voters are reachable from this host, but the cluster still has a \
-             quorum"
+             quorum: {causes}"
         );
         let remedy = "set --advertise-client-urls to addresses that this host can reach, or run \
                       the check from another host";
         return Some(cluster_finding(Warning, "reach", problem, remedy));
     }
 
-    let problem = format!("quorum is lost: {up} of {all} voters responded, {quorum} are needed");
+    // A member that rejects a certificate is running, and may well have a quorum with the others.
+    if silent().any(|member| trust::is_affected(diagnostics, member)) {
+        return None;
+    }
+
+    let problem =
+        format!("quorum is lost: {up} of {all} voters are up, {quorum} are needed. {causes}");
     Some(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY))
 }
 
 /// Returns a finding if the voters report no leader, or several `leaders` of one cluster.
 fn no_single_leader(diagnostics: &Diagnostics, leaders: &BTreeSet<u64>) -> Option<Finding> {
-    if leaders.is_empty() {
+    let is_untrusted = voters(diagnostics).any(|member| trust::is_affected(diagnostics, member));
+
+    if leaders.is_empty() && is_untrusted {
+        let problem = "no member that has responded has a leader";
+        Some(cluster_finding(Critical, "leader", problem, "correct the peer certificates"))
+    } else if leaders.is_empty() {
         let remedy = "check the members' logs for elections and the network between their peer \
                       URLs, then run the check again";
         Some(cluster_finding(Critical, "leader", "no member has a leader", remedy))
@@ -424,78 +397,60 @@ fn no_single_leader(diagnostics: &Diagnostics, leaders: &BTreeSet<u64>) -> Optio
     }
 }
 
-/// Parses an entry of the Status errors into the alarm type and the ID of the member that raised
-/// it.
-pub fn parse_alarm(error: &str) -> Option<(String, u64)> {
-    let (id, alarm) = error.strip_prefix("memberID:")?.split_once("alarm:")?;
-    Some((alarm.trim().to_owned(), id.trim().parse().ok()?))
-}
-
 fn check_alarms(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    // If the Alarm RPC failed, use the Status errors, which list all alarms as
-    // `memberID:7 alarm:NOSPACE`.
-    let known: BTreeSet<(String, u64)> = match &diagnostics.alarms {
-        Some(alarms) => alarms.iter().cloned().collect(),
-        None => states(diagnostics)
-            .flat_map(|(_, state)| &state.errors)
-            .filter_map(|error| parse_alarm(error))
-            .collect(),
-    };
+    for (alarm, id) in diagnostics.active_alarms() {
+        let raiser = diagnostics.members.iter().find(|member| member.id == id);
 
-    for (alarm, id) in &known {
-        let raiser = diagnostics.members.iter().find(|member| member.id == *id);
-        let raiser = raiser.map_or_else(|| format!("{id:x}"), Member::display_name);
-
-        let remedy = match alarm.as_str() {
-            "NOSPACE" if diagnostics.members.iter().all(is_oxetcd) => format!(
-                "delete unneeded keys, then run: {} ; the alarm clears itself below 80% of the quota",
-                hints::compaction_command("")
-            ),
-            "NOSPACE" => format!(
-                "delete unneeded keys, then run: {} ; etcdctl defrag --cluster ; etcdctl alarm \
-                 disarm",
-                hints::compaction_command("")
-            ),
-            _ => "remove the corrupted member, clear its data directory and add it again; then \
-                  run etcdctl alarm disarm"
-                .into(),
+        let (problem, remedy) = if alarm == "NOSPACE" {
+            let usage =
+                diagnostics.fullest().map(|(_, quota)| format!(". The database uses {quota}"));
+            let ending = match runs_only_oxetcd(diagnostics) {
+                true => "The alarm clears itself below 80% of the quota",
+                false => "Finally run etcdctl alarm disarm",
+            };
+            (
+                format!("alarm NOSPACE: all members reject writes{}", usage.unwrap_or_default()),
+                format!("{}. {ending}", space_remedy(diagnostics)),
+            )
+        } else {
+            let replace = raiser.map_or("etcdctl member replace".into(), Member::replace_command);
+            (
+                format!("alarm {alarm}: all members reject writes"),
+                format!(
+                    "stop the corrupted member, move its data directory away, and run: {replace} ; \
+                     then run etcdctl alarm disarm"
+                ),
+            )
         };
 
-        let problem = format!("alarm {alarm}: all members reject writes");
-        findings.push(Finding {
-            severity: Critical,
-            check: "alarm",
-            member: raiser,
-            problem,
-            remedy,
-        });
+        let member = diagnostics.name_of(id);
+        findings.push(Finding { severity: Critical, check: "alarm", member, problem, remedy });
     }
 }
 
-/// Reports a member that is unreachable or has never started.
-fn check_reachable(member: &Member, findings: &mut Vec<Finding>) {
-    let Err(reason) = &member.state else { return };
-    if is_leaderless_by_metrics(member) {
-        return;
-    }
-
-    if member.is_listed && member.name.is_empty() {
-        let effect = if member.is_learner { "" } else { ", and counts toward the quorum size" };
-        let problem = format!("member was added but never started{effect}");
-        let remedy =
-            format!("start the member, or remove it: etcdctl member remove {:x}", member.id);
-        findings.push(member.finding(Critical, "unstarted", problem, remedy));
-        return;
-    }
-
-    // Split the failure text, which `hints::explain` formats as `cause; remedy`.
-    let (cause, remedy) = reason.split_once("; ").unwrap_or((reason, "check the member's log"));
-    let problem = format!("{} is unreachable: {cause}", member.endpoint);
-    findings.push(member.finding(Critical, "unreachable", problem, remedy));
+fn runs_only_oxetcd(diagnostics: &Diagnostics) -> bool {
+    diagnostics.members.iter().all(is_oxetcd)
 }
 
-fn size(bytes: i64) -> String {
-    gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0))
+/// Returns how to make room in the database.
+fn space_remedy(diagnostics: &Diagnostics) -> String {
+    let defrag = if runs_only_oxetcd(diagnostics) { "" } else { " ; etcdctl defrag --cluster" };
+    format!(
+        "delete unneeded keys, then run: {}{defrag} ; or raise --quota-backend-bytes on all members",
+        hints::compaction_command("")
+    )
+}
+
+/// Reports the fullest member if it nears its quota. All members hold the same data, so the others
+/// would add nothing, and neither would a warning beside NOSPACE.
+fn near_quota(diagnostics: &Diagnostics) -> Option<Finding> {
+    let (member, quota) = diagnostics.fullest()?;
+    if diagnostics.alarm_types().contains("NOSPACE") {
+        return None;
+    }
+
+    let problem = format!("the database uses {quota}");
+    Some(member.finding(quota.severity()?, "quota", problem, space_remedy(diagnostics)))
 }
 
 /// Returns whether the member's metrics show that it runs oxetcd.
@@ -504,27 +459,7 @@ pub fn is_oxetcd(member: &Member) -> bool {
         || member.metrics().is_some_and(|metrics| metrics.sum("oxetcd_scrubs_total").is_some())
 }
 
-fn check_db_size(member: &Member, state: &State, findings: &mut Vec<Finding>) {
-    // oxetcd counts only the bytes in use against the quota, and Go etcd counts the whole file.
-    let used = if is_oxetcd(member) { state.size_in_use } else { state.size };
-    let quota = state.quota;
-    if quota > 0 && used as f64 >= QUOTA_WARNING * quota as f64 {
-        let severity =
-            if used as f64 >= QUOTA_CRITICAL * quota as f64 { Critical } else { Warning };
-        let percent = used.saturating_mul(100) / quota;
-        let problem = format!(
-            "database size is {} of {}, {percent}% of --quota-backend-bytes",
-            size(used),
-            size(quota)
-        );
-        let defrag = if is_oxetcd(member) { "" } else { " ; etcdctl defrag --cluster" };
-        let remedy = format!(
-            "delete unneeded keys, then run: {}{defrag}; or raise the quota on all members",
-            hints::compaction_command("")
-        );
-        findings.push(member.finding(severity, "quota", problem, remedy));
-    }
-
+fn check_fragmentation(member: &Member, state: &State, findings: &mut Vec<Finding>) {
     let free = state.size - state.size_in_use;
     if free >= FREE_BYTES_MIN && free as f64 >= FREE_SHARE * state.size as f64 {
         let problem = format!("{} of the {} database file is unused", size(free), size(state.size));
@@ -561,8 +496,8 @@ fn check_status(
 
     if member.is_learner && !member.is_replica() {
         let remedy = format!(
-            "when the learner has caught up with the leader, run: etcdctl member promote {:x} ; \
-             then run this check again",
+            "with --join or --autopilot, it becomes a voter once it has caught up; otherwise run: \
+             etcdctl member promote {:x}",
             member.id
         );
         let problem = "this member is a learner: it has no vote, and its data was not compared \
@@ -730,6 +665,25 @@ fn check_versions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     }
 }
 
+/// Reports a cluster that has both Go etcd and oxetcd members. Their versions may be equal.
+fn migration(diagnostics: &Diagnostics) -> Option<Finding> {
+    let members = || diagnostics.members.iter();
+    let is_go = |member: &&Member| {
+        let mut links = members().filter_map(|peer| peer.link_to(member.id));
+        member.is_go() || links.any(|link| link.process() == PeerProcess::GoEtcd)
+    };
+
+    let go = names(members().filter(is_go));
+    let ours = names(members().filter(|member| is_oxetcd(member)));
+    if go.is_empty() || ours.is_empty() {
+        return None;
+    }
+
+    let problem = format!("Go etcd runs on {go}, and oxetcd on {ours}");
+    let remedy = "to finish the migration, replace one binary at a time, with the leader last";
+    Some(cluster_finding(Note, "migration", problem, remedy))
+}
+
 /// Members with the same compact revision, grouped by the hash of their data.
 type MembersByHash<'a> = BTreeMap<u32, Vec<&'a Member>>;
 
@@ -793,8 +747,8 @@ fn blame_minority(by_hash: &MembersByHash<'_>, good: u32, findings: &mut Vec<Fin
                 "this member's data differs from that of {majority} (hash {hash}, not {good})"
             );
             let remedy = format!(
-                "etcdctl member remove {:x}, clear its data directory, and add it again",
-                member.id
+                "stop it, move its data directory away, and run: {}",
+                member.replace_command()
             );
             findings.push(member.finding(Critical, "hash", problem, remedy));
         }
@@ -817,11 +771,24 @@ fn undecided_mismatch(by_hash: &MembersByHash<'_>) -> Finding {
     cluster_finding(Critical, "hash", problem, remedy)
 }
 
+/// Returns the shortest way to add a voter that works in this cluster.
+fn how_to_add(diagnostics: &Diagnostics) -> String {
+    const ADD: &str = "etcdctl member add NAME --peer-urls=URL --learner";
+
+    let Some(member) = voters(diagnostics).find(|member| is_oxetcd(member)) else {
+        return format!("{ADD}, start it, etcdctl member promote NAME");
+    };
+    let join = format!("start etcd on a new machine with --join={}", member.peer_urls.join(","));
+
+    // Such a cluster refuses machines that add themselves.
+    let is_exposed = member.metric("oxetcd_peer_port_exposed") == Some(1.0);
+    if is_exposed { format!("{ADD}, then {join}") } else { join }
+}
+
 /// Checks the number of voters.
 fn check_cluster_size(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let count = voters(diagnostics).count();
-    let add =
-        "etcdctl member add NAME --peer-urls=URL --learner, start it, etcdctl member promote ID";
+    let add = how_to_add(diagnostics);
 
     if count == 1 {
         let problem = "the cluster has one voter and cannot tolerate any failure";
@@ -833,7 +800,7 @@ fn check_cluster_size(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
              {}",
             count - 1
         );
-        let remedy = format!("add a voter ({add}) or remove one (etcdctl member remove ID)");
+        let remedy = format!("add a voter ({add}) or remove one (etcdctl member remove NAME)");
         findings.push(cluster_finding(Warning, "size", problem, remedy));
     }
 
@@ -841,7 +808,7 @@ fn check_cluster_size(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         let quorum = count / 2 + 1;
         let problem =
             format!("the cluster has {count} voters, so each write waits for {quorum} of them");
-        let remedy = format!("use at most {VOTERS_MAX} voters: etcdctl member remove ID");
+        let remedy = format!("use at most {VOTERS_MAX} voters: etcdctl member remove NAME");
         findings.push(cluster_finding(Warning, "size", problem, remedy));
     }
 }
@@ -1102,8 +1069,8 @@ mod tests {
         assert!(!has_finding(&diagnostics, "reach"));
         let findings = diagnose(&diagnostics);
         assert_eq!((findings[0].check, findings[0].severity), ("quorum", Critical));
-        assert_eq!(findings[1].problem, "http://h2:2379 is unreachable: connection refused");
-        assert_eq!(findings[1].remedy, "start it");
+        assert!(findings[0].problem.contains("m2 is unreachable (http://h2:2379: connection ref"));
+        assert_eq!(findings.len(), 1, "the dead members are not reported again");
 
         let mut diagnostics = cluster(3);
         for member in &mut diagnostics.members {

@@ -1,14 +1,16 @@
 //! Collects the data for `check doctor`. Each round queries all endpoints concurrently and gets a
 //! share of the timeout.
 
-use super::{Diagnostics, Hash, Member, Scrape, State};
+use super::{Diagnostics, Hash, Liveness, Member, Scrape, State, reachability};
 use crate::globals::Ctl;
 use crate::hints::{self, HintContext};
 use crate::metrics::Metrics;
 use crate::web;
 use api::pb::etcdserverpb as pb;
-use api::pb::oxetcdpb::{ActivityRequest, LimitsRequest};
-use client::{Address, Client};
+use api::pb::oxetcdpb::{
+    ActivityRequest, InspectRequest, Inspection, LimitsRequest, Login, PeerProcess,
+};
+use client::{Address, Cause, Client, Config};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Number of Status calls used to measure a member's latency.
@@ -32,27 +34,29 @@ const OTHER_CLUSTER_HINT: &str = "the server at this member's client URL belongs
                                   cluster, or has just replaced the member; run the check again, \
                                   and compare the data of both before you empty any data directory";
 
+/// Message for a client URL with a weaker transport than the user's endpoints.
+const DOWNGRADE_HINT: &str = "not contacted, because it is less secure than --endpoints; advertise \
+                              an https URL, or add this one to --endpoints";
+
 /// Collects the status, metrics, alarms and hashes of all members.
 pub async fn examine(ctl: &Ctl) -> Diagnostics {
     let started = Instant::now();
     let share = ctl.timeout() / 10;
 
-    let members = members(ctl).await;
-    let is_listed = members.iter().any(|member| member.is_listed);
-    let mut diagnostics = Diagnostics { members, is_listed, ..Diagnostics::default() };
+    let mut diagnostics = Diagnostics::new(members(ctl).await);
 
     // Listing alarms goes through consensus, so only a member with a leader can do it.
     let with_leader = diagnostics
         .members
         .iter()
-        .filter(|m| !m.is_learner || m.is_replica())
+        .filter(|m| m.is_direct() && (!m.is_learner || m.is_replica()))
         .filter(|m| m.state.as_ref().is_ok_and(|state| state.leader != 0));
     let client = with_leader
         .min_by_key(|m| (!m.is_listed, m.is_learner))
         .map(|m| ctl.client.with_endpoint(&m.endpoint).with_timeout(share * 2));
     let alarms = async { active_alarms(&client?).await };
 
-    let left = ctl.timeout().saturating_sub(started.elapsed()).max(share);
+    let left = ctl.timeout().saturating_sub(started.elapsed()).max(share * 4);
     let hashes = fetch_hashes(ctl, &mut diagnostics, left);
     let (alarms, ()) = tokio::join!(alarms, hashes);
     diagnostics.alarms = alarms;
@@ -62,23 +66,93 @@ pub async fn examine(ctl: &Ctl) -> Diagnostics {
 /// Returns the status and metrics of every cluster member and of any other endpoint that the user
 /// gave. Does not fetch alarms or hashes.
 pub async fn members(ctl: &Ctl) -> Vec<Member> {
-    let started = Instant::now();
-    let share = ctl.timeout() / 10;
-    let given = newest_given_list(ctl, share).await;
-    let members = query_all(ctl, given.as_deref(), share).await;
+    let listed = newest_given_list(ctl, ctl.timeout() / 10).await;
+    members_of(ctl, listed.as_deref()).await
+}
 
-    // The endpoints that the user gave may all have a stale member list. If one of the members just
-    // queried has a newer list, query again with that list.
-    let servers =
-        members.iter().filter_map(|member| Some((member.id, member.state.as_ref().ok()?)));
-    if let Some(newest) = newest_list(servers)
-        && Some(&newest) != given.as_ref()
+/// Like [`members`], but starts from a member list that is already known.
+pub(super) async fn members_of(ctl: &Ctl, listed: Option<&[pb::Member]>) -> Vec<Member> {
+    let share = ctl.timeout() / 10;
+    let mut members = query_all(ctl, listed, share).await;
+
+    // That list may be stale. If one of the members just queried has a newer one, query again.
+    if let Some(newest) = newest_list_of(&members)
+        && Some(&newest[..]) != listed
     {
-        let left = ctl.timeout().saturating_sub(started.elapsed());
-        return query_all(ctl, Some(&newest), share.min(left / 5)).await;
+        members = query_all(ctl, Some(&newest), share).await;
     }
 
+    // The members that have responded know which others are worth asking for. Those add their own
+    // knowledge of the rest.
+    reachability::set_liveness(&mut members);
+    let relayed = members.iter().map(|member| relay(ctl, &members, member, share * 6));
+    let relayed = futures_util::future::join_all(relayed).await;
+    for (member, relayed) in members.iter_mut().zip(relayed) {
+        if let Some(relayed) = relayed {
+            *member = relayed;
+        }
+    }
+
+    reachability::set_liveness(&mut members);
     members
+}
+
+/// Inspects `target` through another of `members`, if it is running but has not responded itself.
+async fn relay(
+    ctl: &Ctl,
+    members: &[Member],
+    target: &Member,
+    timeout: Duration,
+) -> Option<Member> {
+    let direct_error = target.state.clone().err()?;
+    if target.liveness != Liveness::Connected {
+        return None;
+    }
+
+    let reaches_target = |member: &&Member| {
+        member.link_to(target.id).is_some_and(|link| link.process() == PeerProcess::Oxetcd)
+    };
+    let through = members.iter().find(reaches_target)?;
+
+    let client = ctl.client.with_own_failures().with_endpoint(&through.endpoint);
+    let login = if through.role() == "no leader" { login(&ctl.context.config) } else { None };
+    let inspection = inspect(&client.with_timeout(timeout), target.id, login).await?;
+
+    let member = with_details(target.clone(), inspection)?;
+    member.state.is_ok().then_some(Member { direct_error: Some(direct_error), ..member })
+}
+
+fn login(config: &Config) -> Option<Login> {
+    config.user.clone().map(|(name, password)| Login { name, password })
+}
+
+/// Requests the inspection of member `member_id` with all details. `login` replaces the token.
+async fn inspect(client: &Client, member_id: u64, login: Option<Login>) -> Option<Inspection> {
+    let client = if login.is_some() { client.with_token(None) } else { client.clone() };
+    client.send(InspectRequest { login, member_id, with_details: true }).await.ok()
+}
+
+/// Fills in `member` from the details of its inspection. Returns `None` if they lack the status.
+fn with_details(member: Member, mut inspection: Inspection) -> Option<Member> {
+    let details = inspection.details.take()?;
+    let response = parse_status(details.status?, details.members);
+
+    let member = with_status(member, response, Ok(parse_metrics(&details.metrics)));
+    if member.state.is_err() {
+        return Some(member);
+    }
+
+    Some(Member {
+        activity: details.activity.map(Ok),
+        limits: Some(details.limits.ok_or_else(|| "request timed out".to_owned())),
+        inspection: Some(inspection),
+        ..member
+    })
+}
+
+/// Returns the newest member list that any of `members` has reported.
+pub(super) fn newest_list_of(members: &[Member]) -> Option<Vec<pb::Member>> {
+    newest_list(members.iter().filter_map(|member| Some((member.id, member.state.as_ref().ok()?))))
 }
 
 /// Returns the newest member list that any of the given endpoints has.
@@ -129,29 +203,33 @@ async fn active_alarms(client: &Client) -> Option<Vec<(String, u64)>> {
     Some(alarms.collect())
 }
 
-/// Returns the endpoints to query: each member's first client URL, followed by any other endpoints
+/// Returns the endpoints to query: one client URL of each member, followed by any other endpoints
 /// that the user gave.
-fn plan(listed: Option<&[pb::Member]>, given: &[String]) -> Vec<Member> {
+fn plan(listed: Option<&[pb::Member]>, config: &Config) -> Vec<Member> {
+    let uses_tls = |url: &str| web::tls_for_endpoint(config, url).is_some();
+    let is_same = |a: &str, b: &str| authority(a) == authority(b) && uses_tls(a) == uses_tls(b);
+    let is_given = |url: &str| config.endpoints.iter().any(|given| is_same(given, url));
+
     let mut all: Vec<Member> = Vec::new();
     for member in listed.unwrap_or_default() {
+        let urls = member.client_ur_ls.iter();
+        let best_url = urls.min_by_key(|url| (config.is_downgrade(url), !is_given(url)));
         all.push(Member {
             id: member.id,
             name: member.name.clone(),
-            endpoint: member.client_ur_ls.first().cloned().unwrap_or_default(),
+            endpoint: best_url.cloned().unwrap_or_default(),
+            is_advertised: true,
             is_listed: true,
             is_learner: member.is_learner,
+            peer_urls: member.peer_ur_ls.clone(),
             ..Member::default()
         });
     }
 
-    let known: Vec<String> = listed
-        .unwrap_or_default()
-        .iter()
-        .flat_map(|member| &member.client_ur_ls)
-        .map(|url| authority(url))
-        .collect();
-    for endpoint in given.iter().filter(|endpoint| !known.contains(&authority(endpoint))) {
-        all.push(Member { endpoint: endpoint.clone(), ..Member::default() });
+    for endpoint in &config.endpoints {
+        if !all.iter().any(|member| is_same(&member.endpoint, endpoint)) {
+            all.push(Member { endpoint: endpoint.clone(), ..Member::default() });
+        }
     }
 
     all.truncate(ENDPOINTS_MAX);
@@ -163,11 +241,10 @@ fn authority(endpoint: &str) -> String {
 }
 
 /// Queries all listed members and user-given endpoints concurrently. `share` is a fraction of the
-/// command timeout: each query may take `3 * share`, and diagnosing its failure another
-/// `2 * share`.
+/// command timeout: each query may take `3 * share`, and the requests that follow it `4 * share`.
 async fn query_all(ctl: &Ctl, listed: Option<&[pb::Member]>, share: Duration) -> Vec<Member> {
     let mut tasks = tokio::task::JoinSet::new();
-    for (position, member) in plan(listed, ctl.client.endpoints()).into_iter().enumerate() {
+    for (position, member) in plan(listed, &ctl.context.config).into_iter().enumerate() {
         let client = ctl.client.with_endpoint(&member.endpoint).with_timeout(share * 3);
         let context = ctl.context.clone();
         tasks.spawn(async move {
@@ -197,6 +274,7 @@ fn merged(responses: impl Iterator<Item = Member>) -> Vec<Member> {
                     name: existing.name.clone(),
                     is_listed: true,
                     is_learner: existing.is_learner,
+                    peer_urls: existing.peer_urls.clone(),
                     ..member
                 };
             }
@@ -250,6 +328,11 @@ async fn query_member(
         };
     }
 
+    // Reports name keys and users, so this holds even without a password.
+    if context.config.is_downgrade(&member.endpoint) {
+        return Member { state: Err(DOWNGRADE_HINT.into()), ..member };
+    }
+
     // Fetch the status and the metrics concurrently.
     let timeout = share * 3;
     let endpoint = [member.endpoint.clone()];
@@ -261,13 +344,9 @@ async fn query_member(
         Err(format!("no response within {}", gocompat::format_duration(timeout)))
     });
 
-    // Without a status, find out why the member did not respond.
+    let client = client.with_timeout(share * 4);
     let Some(response) = response.flatten() else {
-        let explained =
-            tokio::time::timeout(share * 2, hints::explain(context, &member.endpoint)).await;
-        let reason =
-            explained.unwrap_or_else(|_| "request timed out; check the etcd process".into());
-        return Member { state: Err(reason), scrape, ..member };
+        return without_status(Member { scrape, ..member }, &client, context, share * 2).await;
     };
 
     let mut member = with_status(member, response, scrape);
@@ -276,10 +355,13 @@ async fn query_member(
     }
 
     // Fetch the reports that only oxetcd serves.
-    let client = client.with_timeout(share * 2);
-    let (activity, limits) =
-        tokio::join!(client.send(ActivityRequest {}), client.send(LimitsRequest {}));
+    let (activity, limits, inspection) = tokio::join!(
+        client.send(ActivityRequest {}),
+        client.send(LimitsRequest {}),
+        client.send(InspectRequest::default()),
+    );
 
+    member.inspection = inspection.ok();
     member.limits = match limits {
         Err(client::Error::Rpc { code: client::Code::Unimplemented, .. }) => None,
         limits => Some(limits.map_err(|e| e.to_string())),
@@ -293,6 +375,31 @@ async fn query_member(
     // A refusal of this extension is not a failure of the endpoint.
     context.config.failures.clear(&endpoint);
     member
+}
+
+/// Handles a member whose Status call has failed. Finding out why may take `timeout`.
+async fn without_status(
+    member: Member,
+    client: &Client,
+    context: &HintContext,
+    timeout: Duration,
+) -> Member {
+    // Without a leader there is no token, but oxetcd accepts the password itself.
+    let is_connected = context.config.failures.list().iter().any(|failure| {
+        failure.endpoint == member.endpoint
+            && matches!(failure.cause, Cause::NoResponse | Cause::Rejected { .. })
+    });
+    if is_connected
+        && let Some(login) = login(&context.config)
+        && let Some(inspection) = inspect(&client.with_own_failures(), 0, Some(login)).await
+        && let Some(inspected) = with_details(member.clone(), inspection)
+    {
+        return inspected;
+    }
+
+    let explained = tokio::time::timeout(timeout, hints::explain(context, &member.endpoint)).await;
+    let reason = explained.unwrap_or_else(|_| "request timed out; check the etcd process".into());
+    Member { state: Err(reason), ..member }
 }
 
 /// Adds a Status response to `member`. Records an error if a different member responded, as happens
@@ -362,30 +469,36 @@ async fn status(client: &Client) -> Option<(u64, bool, State)> {
 
     // Learners other than replicas reject MemberList.
     let response = client.send(pb::MemberListRequest { linearizable: false }).await;
-    let mut members = response.unwrap_or_default().members;
+    let (id, is_learner, state) = parse_status(last, response.unwrap_or_default().members);
+
+    let is_idle = (applied_before, revision_before) == (state.index, state.revision);
+    Some((id, is_learner, State { is_idle, round_trip, ..state }))
+}
+
+/// Returns what [`status`] does, without the fields that need several calls.
+fn parse_status(status: pb::StatusResponse, mut members: Vec<pb::Member>) -> (u64, bool, State) {
     members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
 
-    let header = last.header.unwrap_or_default();
-    let downgrade = last.downgrade_info.filter(|info| info.enabled).map(|info| info.target_version);
+    let header = status.header.unwrap_or_default();
+    let downgrade = status.downgrade_info.filter(|info| info.enabled);
     let state = State {
         cluster: header.cluster_id,
-        version: last.version,
-        storage_version: last.storage_version,
-        leader: last.leader,
-        term: last.raft_term,
-        index: last.raft_index,
-        applied: last.raft_applied_index,
+        version: status.version,
+        storage_version: status.storage_version,
+        leader: status.leader,
+        term: status.raft_term,
+        index: status.raft_index,
+        applied: status.raft_applied_index,
         revision: header.revision,
-        is_idle: (applied_before, revision_before) == (last.raft_index, header.revision),
-        size: last.db_size,
-        size_in_use: last.db_size_in_use,
-        quota: last.db_size_quota,
-        errors: last.errors,
-        downgrade,
+        size: status.db_size,
+        size_in_use: status.db_size_in_use,
+        quota: status.db_size_quota,
+        errors: status.errors,
+        downgrade: downgrade.map(|info| info.target_version),
         members,
-        round_trip,
+        ..State::default()
     };
-    Some((header.member_id, last.is_learner, state))
+    (header.member_id, status.is_learner, state)
 }
 
 async fn metrics(endpoint: &str, context: &HintContext) -> Result<Scrape, String> {
@@ -394,27 +507,32 @@ async fn metrics(endpoint: &str, context: &HintContext) -> Result<Scrape, String
     let page = web::fetch(endpoint, tls_settings, "/metrics").await?;
     let after = SystemTime::now();
 
-    let mut scrape = Scrape {
-        clock_offset: page.date.map(|date| offset(date, before, after)),
-        certificate_days: page.cert.as_ref().map(|cert| days_to(cert.not_after)),
-        ..Scrape::default()
-    };
     if page.status != 200 {
         return Err(format!("HTTP status {}", page.status));
     }
 
-    let metrics = Metrics::parse(&page.body);
+    Ok(Scrape {
+        clock_offset: page.date.map(|date| offset(date, before, after)),
+        certificate_days: page.cert.as_ref().map(|cert| days_to(cert.not_after)),
+        ..parse_metrics(&page.body)
+    })
+}
+
+fn parse_metrics(page: &str) -> Scrape {
+    let metrics = Metrics::parse(page);
     let p99 = |name: &str| {
         let histogram = metrics.histogram(name);
         if histogram.count() >= OBSERVATIONS_MIN { histogram.quantile(0.99) } else { None }
     };
 
-    scrape.wal_fsync = p99("etcd_disk_wal_fsync_duration_seconds");
-    scrape.backend_commit = p99("etcd_disk_backend_commit_duration_seconds");
-    scrape.peer_round_trip = p99("etcd_network_peer_round_trip_time_seconds");
-    scrape.cluster_version = metrics.label("etcd_cluster_version", "cluster_version");
-    scrape.metrics = metrics;
-    Ok(scrape)
+    Scrape {
+        wal_fsync: p99("etcd_disk_wal_fsync_duration_seconds"),
+        backend_commit: p99("etcd_disk_backend_commit_duration_seconds"),
+        peer_round_trip: p99("etcd_network_peer_round_trip_time_seconds"),
+        cluster_version: metrics.label("etcd_cluster_version", "cluster_version"),
+        metrics,
+        ..Scrape::default()
+    }
 }
 
 /// Returns the smallest clock offset, in seconds, that explains a `Date` header received between
@@ -452,11 +570,10 @@ fn hash_timeout(left: Duration, is_timeout_given: bool, size: i64) -> Duration {
 
 /// Fetches the hash of every voter that responds, at the newest revision that all of them have.
 async fn fetch_hashes(ctl: &Ctl, diagnostics: &mut Diagnostics, left: Duration) {
-    let voters = diagnostics
-        .members
-        .iter()
-        .enumerate()
-        .filter(|(_, m)| !m.is_learner && (m.is_listed || !diagnostics.is_listed));
+    let voters =
+        diagnostics.members.iter().enumerate().filter(|(_, m)| {
+            m.is_direct() && !m.is_learner && (m.is_listed || !diagnostics.is_listed)
+        });
     let voters: Vec<(usize, &State)> =
         voters.filter_map(|(index, m)| Some((index, m.state.as_ref().ok()?))).collect();
 
@@ -554,7 +671,7 @@ mod tests {
         let all = [1, 2, 3].map(listed);
 
         let query = |given: &[String], ids: &[u64]| {
-            let planned = plan(Some(&all), given).into_iter().zip(ids);
+            let planned = plan(Some(&all), &Config::new(given)).into_iter().zip(ids);
             merged(planned.map(|(member, id)| {
                 with_status(member, (*id, false, State::default()), Ok(Scrape::default()))
             }))
@@ -629,9 +746,9 @@ mod tests {
             pb::Member { id: 3, ..Default::default() },
         ];
 
-        let planned = plan(Some(&listed), &["a:1".into(), "c:1".into()]);
+        let planned = plan(Some(&listed), &Config::new(["a:1", "c:1"]));
         let endpoints: Vec<&str> = planned.iter().map(|member| member.endpoint.as_str()).collect();
         assert_eq!(endpoints, ["http://a:1", "http://b:1", "", "c:1"]);
-        assert_eq!(plan(None, &["c:1".into()]).len(), 1);
+        assert_eq!(plan(None, &Config::new(["c:1"])).len(), 1);
     }
 }

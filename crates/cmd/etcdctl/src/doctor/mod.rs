@@ -8,20 +8,34 @@
 //! ```
 //! Member lists are read without consensus, so each may be stale. The newest one defines the
 //! membership. A check that could not run is itself a finding.
+//!
+//! A member that this host cannot reach, as behind a port-forward, is inspected through one that it
+//! can. `top` and the console use the same data and rules through a [`Sampler`].
 
+mod backup;
 mod diagnose;
 mod gather;
 mod placement;
+mod reachability;
 mod report;
+mod sampler;
+mod summary;
 mod tenancy;
+pub mod timeline;
+mod trust;
 
-pub use diagnose::{diagnose, is_oxetcd, parse_alarm};
+pub use backup::BackupState;
+pub use diagnose::{diagnose, is_oxetcd};
 pub use gather::{examine, members};
+pub use reachability::Liveness;
+pub use report::once_each;
+pub use sampler::Sampler;
 
 use crate::globals::Ctl;
 use crate::hints;
 use crate::metrics::{Interval, Metrics};
 use crate::output::Format;
+use crate::text::size;
 use api::pb::etcdserverpb as pb;
 use cli::{Call, Exit, print};
 use std::time::Duration;
@@ -35,8 +49,18 @@ pub struct Member {
     pub name: String,
     /// The endpoint that was queried, or empty if the member has no client URL.
     pub endpoint: String,
+    /// Whether `endpoint` is one of the member's advertised client URLs.
+    pub is_advertised: bool,
     pub is_listed: bool,
     pub is_learner: bool,
+    pub peer_urls: Vec<String>,
+    /// If the data below was relayed by another member: why `endpoint` did not respond.
+    pub direct_error: Option<String>,
+    /// What the other members know of this one.
+    pub liveness: Liveness,
+    /// The member's timeline and peer links. `None` if it is unreachable, runs Go etcd or denies
+    /// access.
+    pub inspection: Option<api::pb::oxetcdpb::Inspection>,
     pub state: Result<State, String>,
     pub hash: Option<Hash>,
     pub scrape: Result<Scrape, String>,
@@ -48,16 +72,56 @@ pub struct Member {
 }
 
 impl Member {
-    /// Returns `leader`, `follower`, `replica`, `learner`, `no leader` or `unreachable`.
+    /// Returns `leader`, `follower`, `replica`, `learner`, or `no leader`. For a member without a
+    /// status, returns `running` or `down` if its peers know, and otherwise `unreachable`.
     pub fn role(&self) -> &'static str {
         match &self.state {
-            Err(_) => "unreachable",
+            Err(_) => match self.liveness {
+                Liveness::Connected => "running",
+                Liveness::Disconnected(_) => "down",
+                Liveness::Unknown => "unreachable",
+            },
             Ok(state) if state.leader == 0 => "no leader",
             Ok(state) if state.leader == self.id => "leader",
             Ok(_) if self.is_replica() => "replica",
             Ok(_) if self.is_learner => "learner",
             Ok(_) => "follower",
         }
+    }
+
+    /// Returns whether the member has responded at `endpoint`.
+    pub fn is_direct(&self) -> bool {
+        self.state.is_ok() && self.direct_error.is_none()
+    }
+
+    /// Returns whether the member has reported its status, or a peer is connected to it.
+    pub fn is_running(&self) -> bool {
+        self.state.is_ok() || self.liveness == Liveness::Connected
+    }
+
+    /// Returns whether the member's metrics show that it runs Go etcd.
+    pub fn is_go(&self) -> bool {
+        !is_oxetcd(self) && self.metric("etcd_server_version").is_some()
+    }
+
+    /// Returns the implementation and its version, such as `oxetcd 0.1.0` or `Go etcd 3.7.5`.
+    pub fn server(&self) -> Option<String> {
+        let state = self.state.as_ref().ok()?;
+        Some(match &self.activity {
+            Some(Ok(activity)) => format!("oxetcd {}", activity.version),
+            _ if is_oxetcd(self) => "oxetcd".to_owned(),
+            _ if self.is_go() => format!("Go etcd {}", state.version),
+            _ => format!("etcd {}", state.version),
+        })
+    }
+
+    /// Returns the member's use of its quota, if it has one.
+    pub fn quota(&self) -> Option<Quota> {
+        let state = self.state.as_ref().ok()?;
+
+        // oxetcd counts only the bytes in use against the quota, and Go etcd counts the whole file.
+        let used = if is_oxetcd(self) { state.size_in_use } else { state.size };
+        (state.quota > 0).then_some(Quota { used, max: state.quota })
     }
 
     /// Returns whether this is a running read replica. No other learner returns a member list.
@@ -89,7 +153,12 @@ impl Default for Member {
             id: 0,
             name: String::new(),
             endpoint: String::new(),
+            is_advertised: false,
             is_listed: false,
+            peer_urls: Vec::new(),
+            direct_error: None,
+            liveness: Liveness::Unknown,
+            inspection: None,
             is_learner: false,
             state: Err(String::new()),
             hash: None,
@@ -97,6 +166,35 @@ impl Default for Member {
             limits: None,
             scrape: Err(String::new()),
         }
+    }
+}
+
+/// The bytes that count against `--quota-backend-bytes`, and that quota, which is positive.
+#[derive(Clone, Copy, Debug)]
+pub struct Quota {
+    pub used: i64,
+    pub max: i64,
+}
+
+impl Quota {
+    /// Returns the used percentage, rounded down.
+    pub fn percent(self) -> i64 {
+        self.used.saturating_mul(100) / self.max
+    }
+
+    /// Returns how urgent it is to make room, or `None` if there is enough.
+    pub fn severity(self) -> Option<Severity> {
+        match self.percent() {
+            ..80 => None,
+            80..95 => Some(Severity::Warning),
+            95.. => Some(Severity::Critical),
+        }
+    }
+}
+
+impl std::fmt::Display for Quota {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} of its {} quota ({}%)", size(self.used), size(self.max), self.percent())
     }
 }
 

@@ -1,7 +1,12 @@
 //! Formats the `check doctor` report as text or JSON.
 
-use super::{Diagnostics, Finding, Member, Severity, State};
+use super::{Diagnostics, Finding, Member, Severity, timeline};
 use crate::output::Object;
+use crate::text::{self, masked};
+use std::time::Duration;
+
+/// Number of events that the text shows after a critical finding.
+const EVENTS_MAX: usize = 8;
 
 /// Renders the report as text or JSON, with a trailing newline.
 pub fn render(diagnostics: &Diagnostics, findings: &[Finding], as_json: bool) -> String {
@@ -12,20 +17,44 @@ fn count(findings: &[Finding], severity: Severity) -> usize {
     findings.iter().filter(|finding| finding.severity == severity).count()
 }
 
-fn lines(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
-    let mut out = member_summaries(diagnostics);
+/// Joins the findings that differ only in their member.
+pub fn once_each(findings: &[Finding]) -> Vec<Finding> {
+    let mut joined: Vec<Finding> = Vec::new();
     for finding in findings {
-        let severity = match finding.severity {
-            Severity::Critical => "CRITICAL",
-            Severity::Warning => "WARNING ",
-            Severity::Note => "NOTE    ",
+        let is_same = |other: &&mut Finding| {
+            other.problem == finding.problem && other.remedy == finding.remedy
         };
-        let prefix =
-            if finding.member.is_empty() { String::new() } else { format!("{}: ", finding.member) };
-        out += &format!(
-            "{severity} {}: {prefix}{}\n         fix: {}\n",
-            finding.check, finding.problem, finding.remedy
-        );
+        match joined.iter_mut().find(is_same) {
+            Some(same) => same.member = format!("{}, {}", same.member, finding.member),
+            None => joined.push(finding.clone()),
+        }
+    }
+    joined
+}
+
+impl Finding {
+    /// Returns the check, the member and the problem as one line for a terminal.
+    pub fn headline(&self) -> String {
+        let separator = if self.member.is_empty() { "" } else { ": " };
+        masked(&format!("{}: {}{separator}{}", self.check, self.member, self.problem))
+    }
+}
+
+fn lines(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
+    let findings = &once_each(findings);
+
+    let mut out = String::new();
+    for finding in findings {
+        let severity = finding.severity.name().to_uppercase();
+        let remedy = masked(&finding.remedy);
+        out += &format!("{severity:8} {}\n         fix: {remedy}\n\n", finding.headline());
+    }
+
+    for member in &diagnostics.members {
+        out += &(masked(&summary(member)) + "\n");
+    }
+    if findings.iter().any(|finding| finding.severity == Severity::Critical) {
+        out += &recent_events(diagnostics);
     }
 
     let [critical, warnings, notes] = [Severity::Critical, Severity::Warning, Severity::Note]
@@ -40,40 +69,40 @@ fn lines(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
     }
 }
 
-fn member_summaries(diagnostics: &Diagnostics) -> String {
+fn recent_events(diagnostics: &Diagnostics) -> String {
     let mut out = String::new();
-    for member in &diagnostics.members {
-        out += &match &member.state {
-            Ok(state) => format!("{}\n", summary(member, state)),
-            Err(_) => format!("{} ({}) is unreachable\n", member.display_name(), member.endpoint),
-        };
+    for entry in timeline::merge(&diagnostics.members).iter().take(EVENTS_MAX) {
+        let age = text::age(Duration::from_millis(entry.event.age_ms));
+        let observers = entry.observers().join(", ");
+        out += &masked(&format!("{age:>8} ago: {} (seen by {observers})", entry.event.text));
+        out += "\n";
     }
-    out
+
+    if out.is_empty() { out } else { format!("\nRecent events:\n{out}\n") }
 }
 
-fn summary(member: &Member, state: &State) -> String {
-    let role = member.role();
-    let size = |bytes: i64| gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0));
-    format!(
-        "{} ({}): {role}, version {}, revision {}, raft index {}, database {} of {} quota, {} in \
-         use",
-        member.display_name(),
-        member.endpoint,
-        state.version,
-        state.revision,
-        state.index,
-        size(state.size),
-        size(state.quota),
-        size(state.size_in_use),
-    )
+fn summary(member: &Member) -> String {
+    let mut parts = vec![member.condition()];
+    parts.extend(member.server());
+
+    if let Ok(state) = &member.state {
+        parts.push(format!("revision {}, raft index {}", state.revision, state.index));
+        parts.push(format!("{} file", text::size(state.size)));
+    }
+    parts.extend(member.quota().map(|quota| format!("uses {quota}")));
+
+    format!("{} ({}): {}", member.display_name(), member.endpoint, parts.join(", "))
 }
 
-/// Renders the report as `{"members":[…],"findings":[…],"critical":N,"warnings":N,"notes":N}`.
+/// Renders the report as the object that `docs/operations/doctor.md` describes.
 fn json(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
     let list = |items: Vec<String>| format!("[{}]", items.join(","));
+    let events = timeline::merge(&diagnostics.members);
+
     Object::default()
         .raw("members", &list(diagnostics.members.iter().map(member_json).collect()))
         .raw("findings", &list(findings.iter().map(finding_json).collect()))
+        .raw("timeline", &list(events.iter().map(|entry| entry.to_json().to_string()).collect()))
         .number("critical", count(findings, Severity::Critical))
         .number("warnings", count(findings, Severity::Warning))
         .number("notes", count(findings, Severity::Note))
@@ -95,11 +124,17 @@ fn member_json(member: &Member) -> String {
         .text("name", &member.name)
         .text("id", &format!("{:x}", member.id))
         .text("endpoint", &member.endpoint)
-        .raw("reachable", if member.state.is_ok() { "true" } else { "false" })
+        .text("role", member.role())
+        .raw("reachable", if member.is_direct() { "true" } else { "false" })
         .raw("learner", if member.is_learner { "true" } else { "false" });
+
+    if let Some(outage) = member.outage() {
+        object = object.number("downSeconds", outage.duration_ms / 1000);
+    }
 
     if let Ok(state) = &member.state {
         object = object
+            .text("server", &member.server().unwrap_or_default())
             .text("version", &state.version)
             .text("storageVersion", &state.storage_version)
             .text("leader", &format!("{:x}", state.leader))

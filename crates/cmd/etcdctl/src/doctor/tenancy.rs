@@ -3,7 +3,7 @@
 use super::Severity::{Critical, Note, Warning};
 use super::diagnose::{cluster_finding, is_oxetcd, names};
 use super::{Diagnostics, Finding, Member};
-use crate::top::printable;
+use crate::text::printable;
 use crate::{hints, limits};
 use api::pb::oxetcdpb::LimitUsage;
 use std::collections::BTreeMap;

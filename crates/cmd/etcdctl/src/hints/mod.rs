@@ -252,7 +252,8 @@ impl Probe {
                 let needs_user = anonymous.as_ref().is_err_and(|e| e.is(&api::Error::UserEmpty));
                 probe.responds = needs_user || anonymous.is_ok();
 
-                let response = if needs_user {
+                let may_log_in = !context.config.is_downgrade(&failure.endpoint);
+                let response = if needs_user && may_log_in {
                     status(context, &failure.endpoint, true).await
                 } else {
                     anonymous

@@ -2,15 +2,16 @@
 
 use super::action::base64;
 use super::{Console, Failure};
-use crate::doctor::{self, Diagnostics, Finding, Member, State};
-use crate::limits;
+use crate::doctor::{self, BackupState, Diagnostics, Finding, Member, Sampler, State, timeline};
 use crate::metrics::Interval;
 use crate::usage::{self, Rates};
-use api::pb::oxetcdpb::{PrefixSize, SizeRequest};
+use crate::{limits, web};
+use api::pb::oxetcdpb::{LimitsRequest, PrefixSize, SizeRequest};
 use api::usage::ROWS_MAX;
 use bytes::Bytes;
+use client::Address;
+use futures_util::future::join_all;
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -24,94 +25,119 @@ const LATENCY_MAX: f64 = 8.192;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of all members at one time.
-pub struct Sample {
+struct Sample {
     at: Instant,
     members: Vec<Member>,
     overview: Value,
 }
 
+/// What the console remembers of the cluster.
+#[derive(Default)]
+pub struct Monitor {
+    sampler: Sampler,
+    last: Option<Sample>,
+    /// Whether a given endpoint has proved to be an oxetcd member or an advertised URL. Otherwise it
+    /// may be a proxy with a namespace, whose keys differ from those at the advertised URLs.
+    is_given_a_member: bool,
+}
+
 /// Samples all members. Unlike the full check, this reads no database and adds no raft entry.
 pub async fn overview(console: &Console) -> Value {
-    let mut last = console.sample.lock().await;
-    if let Some(sample) = last.as_ref()
+    let mut monitor = console.monitor.lock().await;
+    if let Some(sample) = &monitor.last
         && sample.at.elapsed() < SAMPLE_REUSE
     {
         return sample.overview.clone();
     }
 
-    let (members, ()) = tokio::join!(doctor::members(&console.ctl), select_endpoints(console));
+    let given = console.client.endpoints();
+    let probes =
+        join_all(given.iter().map(|endpoint| serves_linearizable_reads(console, endpoint)));
+    let (diagnostics, ranks) = tokio::join!(monitor.sampler.sample(&console.ctl), probes);
     let now = Instant::now();
 
-    let diagnostics = diagnostics(members);
-    let load = last.as_ref().map(|last| load(&diagnostics.members, last, now));
+    if !monitor.is_given_a_member {
+        monitor.is_given_a_member = is_given_a_member(console, &diagnostics).await;
+    }
+    let fallbacks = if monitor.is_given_a_member { &diagnostics.members[..] } else { &[] };
+    select_endpoints(console, &ranks, fallbacks);
+
+    let load = monitor.last.as_ref().map(|last| load(&diagnostics.members, last, now));
     let overview = summarize(console, &diagnostics, load);
 
-    let sample = last.insert(Sample { at: now, members: diagnostics.members, overview });
+    let sample = monitor.last.insert(Sample { at: now, members: diagnostics.members, overview });
     sample.overview.clone()
 }
 
-/// Derives the doctor's input from the members' statuses alone.
-fn diagnostics(members: Vec<Member>) -> Diagnostics {
-    let is_listed = members.iter().any(|member| member.is_listed);
+/// See [`Monitor::is_given_a_member`].
+async fn is_given_a_member(console: &Console, diagnostics: &Diagnostics) -> bool {
+    let given = Vec::from_iter(console.client.endpoints().iter().map(|url| Address::parse(url)));
+    let mut advertised = diagnostics.members.iter().filter(|member| member.is_advertised);
+    if advertised.any(|member| given.contains(&Address::parse(&member.endpoint))) {
+        return true;
+    }
 
-    // The doctor takes a list of alarms as proof that the cluster has a quorum.
-    let has_quorum = states(&members).any(|(_, state)| state.leader != 0);
-    let alarms = has_quorum.then(|| alarms(&members).collect());
-
-    Diagnostics { members, is_listed, alarms, unhashed: Vec::new() }
-}
-
-/// Returns the type and the member ID of each alarm in the members' statuses.
-fn alarms(members: &[Member]) -> impl Iterator<Item = (String, u64)> {
-    let errors = states(members).flat_map(|(_, state)| &state.errors);
-    errors.filter_map(|error| doctor::parse_alarm(error))
+    // No proxy has the Usage service.
+    let response = console.client.with_timeout(PROBE_TIMEOUT).send(LimitsRequest {}).await;
+    response.is_ok() || response.is_err_and(|e| e.is(&api::Error::PermissionDenied))
 }
 
 /// Returns the overview as the page displays it. `load` is `None` for the first sample.
 fn summarize(console: &Console, diagnostics: &Diagnostics, load: Option<Value>) -> Value {
     let members = &diagnostics.members;
-    let name = |id| {
-        members
-            .iter()
-            .find(|member| member.id == id)
-            .map_or(format!("{id:x}"), Member::display_name)
-    };
+    let committed = states(members).map(|state| state.index).max().unwrap_or(0);
 
-    let is_voter = |member: &Member| member.is_listed && !member.is_learner;
-    let healthy = states(members).filter(|(member, state)| is_voter(member) && state.leader != 0);
-    let committed = states(members).map(|(_, state)| state.index).max().unwrap_or(0);
-    let backup_ages =
-        members.iter().filter_map(|member| member.metrics()?.sum("oxetcd_backup_age_seconds"));
+    let quota = diagnostics.fullest().map(
+        |(_, quota)| json!({"used": quota.used, "max": quota.max, "percent": quota.percent()}),
+    );
+    let backup = diagnostics.backup().map(|state| match state {
+        BackupState::Off => json!({"state": "off"}),
+        BackupState::Conflict => json!({"state": "conflict"}),
+        BackupState::Missing => json!({"state": "missing"}),
+        BackupState::Restorable { age_s, .. } => json!({"state": "restorable", "age": age_s}),
+    });
 
     json!({
         "writable": console.is_writable,
         "isStale": console.is_leaderless.load(Ordering::Relaxed),
-        "id": states(members).next().map(|(_, state)| format!("{:x}", state.cluster)),
-        "leader": leader(members).map(name),
-        "voters": members.iter().filter(|member| is_voter(member)).count(),
-        "healthyVoters": healthy.count(),
-        "alarms": BTreeSet::from_iter(alarms(members).map(|(kind, _)| kind)),
-        "backupAge": backup_ages.reduce(f64::min),
+        "id": states(members).next().map(|state| format!("{:x}", state.cluster)),
+        "leader": diagnostics.leader().map(|(id, _)| diagnostics.name_of(id)),
+        "voters": diagnostics.voter_count(),
+        "healthyVoters": diagnostics.healthy_voter_count(),
+        "alarms": diagnostics.alarm_types(),
+        "quota": quota,
+        "backup": backup,
         "members": Vec::from_iter(members.iter().map(|member| describe(member, committed))),
         "load": load,
         "findings": findings(diagnostics),
+        "timeline": Vec::from_iter(timeline::merge(members).iter().map(timeline::Entry::to_json)),
         "usage": usage_report(members),
     })
 }
 
-/// Directs the user's actions to those of the given endpoints that have a leader, if there are any.
-/// Advertised URLs are not used, because a given endpoint may be a proxy with its own namespace.
-async fn select_endpoints(console: &Console) {
+/// Directs the user's actions to the best of the given endpoints, or to those of `fallbacks` that
+/// are better. `ranks` has the result of [`serves_linearizable_reads`] for each given endpoint.
+fn select_endpoints(console: &Console, ranks: &[Option<bool>], fallbacks: &[Member]) {
     let given = console.client.endpoints();
-    let probes = given.iter().map(|endpoint| serves_linearizable_reads(console, endpoint));
-    let ranks = futures_util::future::join_all(probes).await;
+    let mut candidates = Vec::from_iter(given.iter().zip(ranks.iter().copied()));
+    let best_given = ranks.iter().copied().max().flatten();
 
-    let rank = |index: usize| ranks[index];
-    let best = (0..given.len()).filter_map(rank).max();
-    let selected =
-        (0..given.len()).filter(|index| rank(*index) == best).map(|index| given[index].clone());
+    for member in fallbacks.iter().filter(|member| member.is_listed && member.is_direct()) {
+        let rank = Some(matches!(member.role(), "leader" | "follower" | "replica"));
 
-    console.client.set_endpoints(&Vec::from_iter(selected));
+        // All connections of a client use the transport of its first endpoint.
+        let context = &console.ctl.context;
+        let uses_tls = web::tls_for_endpoint(&context.config, &member.endpoint).is_some();
+        if rank > best_given && uses_tls == context.uses_tls() {
+            candidates.push((&member.endpoint, rank));
+        }
+    }
+
+    let best = candidates.iter().filter_map(|(_, rank)| *rank).max();
+    candidates.retain(|(_, rank)| *rank == best);
+
+    let endpoints = Vec::from_iter(candidates.into_iter().map(|(endpoint, _)| endpoint.clone()));
+    console.client.set_endpoints(&endpoints);
     console.is_leaderless.store(best == Some(false), Ordering::Relaxed);
 }
 
@@ -123,21 +149,8 @@ async fn serves_linearizable_reads(console: &Console, endpoint: &str) -> Option<
     Some(status.leader != 0 && (!status.is_learner || crate::learner::is_replica(&client).await))
 }
 
-fn states(members: &[Member]) -> impl Iterator<Item = (&Member, &State)> {
-    members.iter().filter_map(|member| Some((member, member.state.as_ref().ok()?)))
-}
-
-/// Returns the ID of the leader, if any member knows of one.
-fn leader(members: &[Member]) -> Option<u64> {
-    // A deposed leader may not know it yet, so take the one with the highest term.
-    let self_declared = states(members)
-        .filter(|(member, state)| state.leader == member.id)
-        .max_by_key(|(_, state)| state.term)
-        .map(|(member, _)| member.id);
-
-    // The leader may be unreachable from this machine alone.
-    let reported = states(members).map(|(_, state)| state.leader).find(|id| *id != 0);
-    self_declared.or(reported)
+fn states(members: &[Member]) -> impl Iterator<Item = &State> {
+    members.iter().filter_map(|member| member.state.as_ref().ok())
 }
 
 fn describe(member: &Member, committed: u64) -> Value {
@@ -147,11 +160,10 @@ fn describe(member: &Member, committed: u64) -> Value {
         "name": member.display_name(),
         "endpoint": member.endpoint,
         "role": member.role(),
-        "server": state.map(|state| match &member.activity {
-            Some(Ok(activity)) => format!("oxetcd {}", activity.version),
-            _ if doctor::is_oxetcd(member) => "oxetcd".to_owned(),
-            _ => format!("etcd {}", state.version),
-        }),
+        "condition": member.condition(),
+        "downMs": member.outage().map(|outage| outage.duration_ms),
+        "isRelayed": member.direct_error.is_some(),
+        "server": member.server(),
         "hasMetrics": member.scrape.is_ok(),
         "status": state.map(|state| json!({
             "term": state.term,
@@ -159,7 +171,6 @@ fn describe(member: &Member, committed: u64) -> Value {
             "lag": committed.saturating_sub(state.applied),
             "size": state.size,
             "sizeInUse": state.size_in_use,
-            "quota": state.quota,
         })),
     })
 }
@@ -202,7 +213,7 @@ fn findings(diagnostics: &Diagnostics) -> Vec<Value> {
             "remedy": finding.remedy,
         })
     };
-    doctor::diagnose(diagnostics).into_iter().map(describe).collect()
+    doctor::once_each(&doctor::diagnose(diagnostics)).into_iter().map(describe).collect()
 }
 
 /// Runs all checks of `etcdctl check doctor`.
@@ -253,10 +264,8 @@ fn usage_report(members: &[Member]) -> Option<Value> {
 
 /// Returns the stored bytes under `prefix`. It asks an oxetcd member, and prefers a follower.
 pub async fn sizes(console: &Console, prefix: Bytes) -> Result<Value, Failure> {
-    let member_client = console.sample.lock().await.as_ref().and_then(|sample| {
-        let (member, _) = usage::reports(&sample.members)
-            .min_by_key(|(member, _)| member.role() != "follower")?;
-        Some(console.client.with_endpoint(&member.endpoint))
+    let member_client = console.monitor.lock().await.last.as_ref().and_then(|sample| {
+        Some(console.client.with_endpoint(&usage::scanner(&sample.members)?.endpoint))
     });
 
     let timeout = console.ctl.timeout().max(SCAN_TIMEOUT);

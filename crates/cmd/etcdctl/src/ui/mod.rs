@@ -39,8 +39,8 @@ struct Console {
     client: Client,
     token: String,
     is_writable: bool,
-    /// The last sample of the cluster. The lock makes several tabs share one sample.
-    sample: tokio::sync::Mutex<Option<cluster::Sample>>,
+    /// The lock makes several tabs share one sample of the cluster.
+    monitor: tokio::sync::Mutex<cluster::Monitor>,
     /// Whether no endpoint could serve linearizable reads at the last sample.
     is_leaderless: AtomicBool,
 }
@@ -96,7 +96,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         ctl,
         token: format!("{:032x}", u128::from_le_bytes(random)),
         is_writable,
-        sample: tokio::sync::Mutex::default(),
+        monitor: tokio::sync::Mutex::default(),
         is_leaderless: AtomicBool::new(false),
     }));
 
@@ -114,6 +114,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         ));
         cli::print(format!("http://{address}/#token={}\n", console.token))?;
 
+        // Learn the members now, in case the given endpoint dies before the page is opened.
+        tokio::spawn(cluster::overview(console));
         tokio::spawn(server::serve(console, listener));
         signals.recv().await;
         Ok(())

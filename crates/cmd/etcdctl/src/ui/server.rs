@@ -56,7 +56,8 @@ static ASSETS: &[(&str, &str, &[u8])] = assets! {
     "image/svg+xml": "icon.svg";
     "application/json": "vendor/kubernetes.json";
     "text/javascript": "access.js", "api.js", "app.js", "dialogs.js", "format.js", "keys.js",
-        "kubernetes.js", "overview.js", "usage.js", "value.js", "widgets.js", "vendor/libraries.js";
+        "kubernetes.js", "overview.js", "timeline.js", "usage.js", "value.js", "widgets.js",
+        "vendor/libraries.js";
 };
 
 /// Serves connections until the process exits.

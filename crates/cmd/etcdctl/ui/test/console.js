@@ -50,6 +50,11 @@ async function setUp(pairs = {}, programs = PROGRAMS) {
   return { ...cluster, ...ui, ...(await openPage(ui.url)) };
 }
 
+/** Returns the connection settings of `cluster` with only its first endpoint. */
+const onlyFirst = ({ members, connect }) => ({
+  connect: [`--endpoints=${members[0].url}`, ...connect.slice(1)],
+});
+
 test("requests need the token, a loopback host, the same origin and --write", async () => {
   const cluster = await startCluster([PROGRAMS]);
   const [ui, other] = [await startConsole(cluster), await startConsole(cluster)];
@@ -100,7 +105,10 @@ test("the overview follows a dead member, a lost quorum and a dead cluster", asy
     flags: [`--backup-url=file://${dir}/backup`],
   });
   cluster.ctl("put", "k", "still readable");
-  const { see, press, openKey } = await openPage((await startConsole(cluster)).url);
+
+  // The console is given only the member that dies first.
+  const ui = await startConsole(onlyFirst(cluster), "--write");
+  const { page, see, press, go, openKey } = await openPage(ui.url);
   await see("Can lose 1", "Fault tolerance");
   await see("Continuous backup");
   await see("of 2.15 GB quota");
@@ -109,16 +117,58 @@ test("the overview follows a dead member, a lost quorum and a dead cluster", asy
   await see(/./, "Full check");
   cluster.members[0].process.kill("SIGKILL");
   await see("Can lose 0", "Fault tolerance");
-  await see("unreachable", "Members");
-  await see(/^m1:/, "Findings");
+  await see(/^down for \d+ s/, "Members");
+  await see(/^m1:/, "Problems");
+  assert.equal(await page.getByRole("region").first().getAttribute("aria-label"), "Problems");
+  await eventually(() => ui.api("import", { pairs: [["new", "v"].map(btoa)], overwrite: true }));
+
   cluster.members[1].process.kill("SIGKILL");
   await see("No quorum", "Fault tolerance");
-  await see("quorum is lost", "Findings");
-  await see("may be out of date");
+  await see("quorum is lost", "Problems");
+  await see("Writes unavailable");
+  await go("timeline");
+  for (const text of ["m3 started", "m1 is unreachable", "there is no leader"])
+    await see(text, "Events");
   await openKey("k");
+  await see("may be out of date");
   await see("still readable");
   cluster.members[2].process.kill("SIGKILL");
-  await see("No member is reachable");
+  await go("overview");
+  await see("no endpoint is reachable", "Problems");
+});
+
+test("a healthy cluster behind a port-forward is shown as healthy", async () => {
+  const flags = [`--advertise-client-urls=http://${HOST}:1`];
+  const cluster = await startCluster([PROGRAMS, PROGRAMS, PROGRAMS], { flags });
+  const { page, see } = await openPage((await startConsole(onlyFirst(cluster))).url);
+
+  await see("Can lose 1", "Fault tolerance");
+  await see("their reports were relayed", "Notes");
+  assert.equal(await page.locator(".tile .critical, .finding .critical").count(), 0);
+});
+
+test("no page is wider than a phone's screen", async () => {
+  const long = "long".repeat(30);
+  const { ctl, page, see, go } = await setUp({ [`${long}/k`]: "v" });
+  ctl("put", long, "v", `--lease=${ctl("lease", "grant", "10m").split(" ")[1]}`);
+  ctl("user", "add", long, "--no-password");
+  await page.setViewportSize({ width: 390, height: 844 });
+
+  const overflowing = (all) =>
+    all.filter((element) => element.scrollWidth > element.clientWidth).map((e) => e.textContent);
+  for (const [route, text] of [
+    ["overview", "m1 started"],
+    ["usage", long],
+    ["leases", long],
+    ["access", long],
+    ["timeline", "m1 started"],
+  ]) {
+    await go(route);
+    await see(text);
+    await eventually(async () => {
+      assert.deepEqual(await page.locator("html, .card, .scroll").evaluateAll(overflowing), []);
+    });
+  }
 });
 
 test("reads avoid an endpoint that has stopped responding", async () => {
@@ -135,10 +185,23 @@ test("reads avoid an endpoint that has stopped responding", async () => {
   });
 });
 
-test("an alarm is shown", async () => {
-  const cluster = await startCluster([PROGRAMS], { flags: ["--quota-backend-bytes=1000"] });
+test("NOSPACE and a backup that never succeeded are shown as the server sees them", async () => {
+  const flags = ["--quota-backend-bytes=1000", "--backup-url=file:///dev/null/backup"];
+  const cluster = await startCluster([PROGRAMS], { flags });
   assert.throws(() => cluster.ctl("put", "k", "v"));
-  await (await openPage((await startConsole(cluster)).url)).see("NOSPACE", "Alarms");
+  const { page, see } = await openPage((await startConsole(cluster, "--write")).url);
+
+  await see("NOSPACE", "Alarms");
+  await see("Deletes only");
+  await see("No backup", "Backup age");
+  await see("Not a directory", "Problems");
+
+  await eventually(async () => {
+    const [{ Status: status }] = JSON.parse(cluster.ctl("endpoint", "status", "-w", "json"));
+    const tile = await page.getByRole("region", { name: "Database" }).textContent();
+    assert.ok(status.dbSizeInUse < status.dbSize);
+    assert.ok(tile.includes(`${Math.floor(status.dbSizeInUse / 10)}% of 1 kB`), tile);
+  });
 });
 
 test("markup in keys, values and names is only text", async () => {
@@ -244,7 +307,7 @@ for (const [server, programs] of [
         "z/201",
       ]);
       assert.ok((await reads()) - before <= 8);
-      await see(programs === PROGRAMS ? /^oxetcd \d/ : /^etcd 3/, "Members");
+      await see(programs === PROGRAMS ? /^oxetcd \d/ : /^Go etcd 3/, "Members");
       assert.equal(
         await page.getByText(/^(Usage|Backup age)/).count(),
         programs === PROGRAMS ? 2 : 0,

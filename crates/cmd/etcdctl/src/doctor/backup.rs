@@ -1,0 +1,122 @@
+//! The state of continuous backup, and the doctor's rules for it.
+
+use super::Severity::{Critical, Warning};
+use super::diagnose::{cluster_finding, is_oxetcd};
+use super::{Diagnostics, Finding, Member};
+
+/// Backup age in seconds from which an error counts as a failure, and not as a passing one.
+const FAILING_S: f64 = 5.0;
+/// Backup age in seconds that is reported as a warning. A follower's view is up to 30 s old.
+const WARNING_S: f64 = 60.0;
+/// Backup age in seconds that is reported as critical.
+const CRITICAL_S: f64 = 3600.0;
+
+/// What a restore would find.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum BackupState {
+    /// No member has `--backup-url`.
+    Off,
+    /// Another cluster uses the same URL.
+    Conflict,
+    /// There is no restore point.
+    Missing,
+    /// The changes up to `revision` can be restored. That was all of them `age_s` seconds ago.
+    Restorable { revision: f64, age_s: f64 },
+}
+
+fn age_s(member: &Member) -> Option<f64> {
+    member.metric("oxetcd_backup_age_seconds")
+}
+
+fn revision(member: &Member) -> Option<f64> {
+    member.metric("oxetcd_backup_restorable_revision")
+}
+
+/// Returns the member that knows most about the backup. That is the leader, which uploads it and
+/// alone learns of damaged objects, unless it has yet to list the store.
+fn best_informed(members: &[Member]) -> Option<&Member> {
+    let rank = |member: &&Member| {
+        let age_s = age_s(member).unwrap_or(0.0);
+        let revision = revision(member).unwrap_or(0.0);
+        let is_leader = member.metric("etcd_server_is_leader") == Some(1.0);
+
+        let is_uploading = is_leader && (revision > 0.0 || age_s > FAILING_S);
+        (is_uploading, revision as u64, is_leader, age_s as u64)
+    };
+    members.iter().filter(|member| revision(member).is_some()).max_by_key(rank)
+}
+
+impl Diagnostics {
+    /// Returns the state of the backup, or `None` if no oxetcd member has returned metrics.
+    pub fn backup(&self) -> Option<BackupState> {
+        let members = &self.members;
+        let Some(source) = best_informed(members) else {
+            let is_known = members.iter().any(|m| is_oxetcd(m) && m.metrics().is_some());
+            return is_known.then_some(BackupState::Off);
+        };
+
+        if members.iter().any(|member| member.metric("oxetcd_backup_conflict") == Some(1.0)) {
+            return Some(BackupState::Conflict);
+        }
+
+        Some(match revision(source)? {
+            0.0 => BackupState::Missing,
+            revision => BackupState::Restorable { revision, age_s: age_s(source)? },
+        })
+    }
+}
+
+/// Reports a continuous backup that fails or lags, or that some members do not take part in.
+pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
+    let Some(source) = best_informed(&diagnostics.members) else { return };
+    findings.extend(check_progress(diagnostics, source));
+
+    let members = diagnostics.members.iter();
+    for member in members.filter(|member| member.scrape.is_ok() && age_s(member).is_none()) {
+        let problem = "it has no --backup-url, so the backup is incomplete while it leads";
+        let remedy =
+            "give all members the same backup flags; with Go members, run etcdctl backup upload";
+        findings.push(member.finding(Warning, "backup", problem, remedy));
+    }
+}
+
+/// Returns the problem of the backup as a whole, with the cause that `source` reports.
+fn check_progress(diagnostics: &Diagnostics, source: &Member) -> Option<Finding> {
+    let error = source.inspection.as_ref().map(|inspection| inspection.backup_error.as_str());
+    let error = error.filter(|error| !error.is_empty());
+    let tolerated_s = if error.is_some() { FAILING_S } else { WARNING_S };
+
+    let state = diagnostics.backup()?;
+    let effect = match state {
+        BackupState::Conflict => {
+            let problem =
+                "another cluster uses the same backup URL, so a restore would not find this one";
+            let remedy = "compare the timelines with etcdctl backup list; then run etcdctl backup \
+                          promote, or give this cluster its own --backup-url";
+            return Some(cluster_finding(Critical, "backup", problem, remedy));
+        }
+        BackupState::Missing => "no restore point is known".to_owned(),
+        BackupState::Restorable { revision, age_s } if age_s > tolerated_s => {
+            format!("the backup is {age_s:.0} s behind: it ends at revision {revision}")
+        }
+        BackupState::Restorable { .. } | BackupState::Off => return None,
+    };
+    let severity = if age_s(source)? > CRITICAL_S { Critical } else { Warning };
+
+    let Some(error) = error else {
+        let remedy = match diagnostics.leader() {
+            None => "restore the quorum first, because only a leader uploads",
+            Some(_) => {
+                "look for \"backup failed\" in the leader's log; without it, a snapshot is still \
+                 being uploaded"
+            }
+        };
+        return Some(cluster_finding(severity, "backup", effect, remedy));
+    };
+
+    // The store's errors have the form `cause; remedy`.
+    let (cause, remedy) = error.rsplit_once("; ").unwrap_or((error, "check --backup-url"));
+    let problem = format!("{effect}. The backup is failing on {}: {cause}", source.display_name());
+    let remedy = format!("{remedy}; the backup then resumes by itself");
+    Some(cluster_finding(severity, "backup", problem, remedy))
+}

@@ -1,0 +1,79 @@
+//! Samples a cluster repeatedly, for `top` and the console.
+
+use super::{Diagnostics, Liveness, Member, gather};
+use crate::globals::Ctl;
+use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::Outage;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+/// Remembers the members between samples, so that the given endpoints are needed only at first.
+#[derive(Default)]
+pub struct Sampler {
+    /// The latest member list.
+    listed: Option<Vec<pb::Member>>,
+    /// The endpoints that have responded in any sample.
+    proven: BTreeSet<String>,
+    /// When each member that is down was first seen to be.
+    down_since: BTreeMap<u64, Instant>,
+}
+
+impl Sampler {
+    /// Queries all members. Unlike the doctor, this reads no database and adds no raft entry.
+    pub async fn sample(&mut self, ctl: &Ctl) -> Diagnostics {
+        let mut members = Vec::new();
+        if let Some(listed) = &self.listed {
+            members = gather::members_of(ctl, Some(listed)).await;
+        }
+
+        // A restored cluster has other members at the same endpoints.
+        if members.iter().all(|member| member.state.is_err()) {
+            members = gather::members(ctl).await;
+        }
+        if let Some(newest) = gather::newest_list_of(&members) {
+            self.listed = Some(newest);
+        }
+
+        self.drop_dead_aliases(ctl.client.endpoints(), &mut members);
+        self.time_outages(&mut members);
+
+        // The rules take a list of alarms as proof that the cluster has a quorum.
+        let mut diagnostics = Diagnostics::new(members);
+        if diagnostics.leader().is_some() {
+            diagnostics.alarms = Some(Vec::from_iter(diagnostics.active_alarms()));
+        }
+        diagnostics
+    }
+
+    /// Removes the `given` endpoints that have stopped responding, if the members are known without
+    /// them. A dead member would otherwise appear twice, also under an address such as localhost.
+    fn drop_dead_aliases(&mut self, given: &[String], members: &mut Vec<Member>) {
+        let is_dead_alias = |member: &Member| !member.is_listed && member.state.is_err();
+
+        for endpoint in given {
+            if !members.iter().any(|member| member.endpoint == *endpoint && is_dead_alias(member)) {
+                self.proven.insert(endpoint.clone());
+            }
+        }
+
+        if members.iter().any(|member| member.is_listed && member.state.is_ok()) {
+            members.retain(|m| !is_dead_alias(m) || !self.proven.contains(&m.endpoint));
+        }
+    }
+
+    /// Estimates the outages whose duration no member reports, as in a cluster of Go etcd.
+    fn time_outages(&mut self, members: &mut [Member]) {
+        let previous = std::mem::take(&mut self.down_since);
+
+        for member in members {
+            let Liveness::Disconnected(outage) = &mut member.liveness else { continue };
+            let since = previous.get(&member.id).copied().unwrap_or_else(Instant::now);
+            self.down_since.insert(member.id, since);
+
+            let duration_ms = since.elapsed().as_millis() as u64;
+            if outage.is_none() && previous.contains_key(&member.id) {
+                *outage = Some(Outage { duration_ms, is_lower_bound: true });
+            }
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Facts about the whole cluster. The doctor, `top` and the console all take them from here, so
+//! that they agree.
+
+use super::diagnose::{states, voters};
+use super::{Diagnostics, Member, Quota};
+use std::collections::BTreeSet;
+
+impl Diagnostics {
+    /// Returns the diagnostics of `members`, without alarms and hashes.
+    pub(super) fn new(members: Vec<Member>) -> Diagnostics {
+        Diagnostics {
+            is_listed: members.iter().any(|member| member.is_listed),
+            members,
+            ..Diagnostics::default()
+        }
+    }
+
+    /// Returns the name of member `id`, or the ID if there is no such member.
+    pub fn name_of(&self, id: u64) -> String {
+        let member = self.members.iter().find(|member| member.id == id);
+        member.map_or_else(|| format!("{id:x}"), Member::display_name)
+    }
+
+    /// Returns the ID and the term of the leader, if any member knows of one.
+    pub fn leader(&self) -> Option<(u64, u64)> {
+        // A learner still names its last leader when that one is gone. Only a replica forgets it.
+        let informed = states(self).filter(|(member, _)| !member.is_learner || member.is_replica());
+        let claims = informed.map(|(_, state)| (state.leader, state.term));
+
+        // A deposed leader may not know it yet.
+        claims.filter(|(leader, _)| *leader != 0).max_by_key(|(_, term)| *term)
+    }
+
+    pub fn voter_count(&self) -> usize {
+        voters(self).count()
+    }
+
+    /// Returns the number of voters that take part in consensus.
+    pub fn healthy_voter_count(&self) -> usize {
+        let is_healthy = |member: &&Member| match &member.state {
+            Ok(state) => state.leader != 0,
+            Err(_) => member.is_running() && self.leader().is_some(),
+        };
+        voters(self).filter(is_healthy).count()
+    }
+
+    /// Returns the type and the member ID of each active alarm.
+    pub fn active_alarms(&self) -> BTreeSet<(String, u64)> {
+        if let Some(alarms) = &self.alarms {
+            return alarms.iter().cloned().collect();
+        }
+
+        // Status lists all alarms as errors. A member that is behind may list one that is cleared.
+        let newest = states(self).map(|(_, state)| state).max_by_key(|state| state.applied);
+        let errors = newest.into_iter().flat_map(|state| &state.errors);
+        errors.filter_map(|error| parse_alarm(error)).collect()
+    }
+
+    /// Returns the types of the active alarms.
+    pub fn alarm_types(&self) -> BTreeSet<String> {
+        self.active_alarms().into_iter().map(|(alarm, _)| alarm).collect()
+    }
+
+    /// Returns the member that has used the largest part of its quota.
+    pub fn fullest(&self) -> Option<(&Member, Quota)> {
+        let quotas = self.members.iter().filter_map(|member| Some((member, member.quota()?)));
+        quotas.max_by_key(|(_, quota)| (quota.percent(), quota.used))
+    }
+}
+
+/// Parses an entry of the Status errors into the alarm type and the ID of the member that raised
+/// it.
+fn parse_alarm(error: &str) -> Option<(String, u64)> {
+    let (id, alarm) = error.strip_prefix("memberID:")?.split_once("alarm:")?;
+    Some((alarm.trim().to_owned(), id.trim().parse().ok()?))
+}

@@ -1,0 +1,46 @@
+//! Formats names, sizes, times and tables for people.
+
+use std::time::Duration;
+
+/// Maximum number of characters that [`printable`] keeps.
+const NAME_CHARS_MAX: usize = 60;
+
+/// Replaces control characters. Clients and peers choose names and error messages, which must not
+/// reach the terminal as control sequences.
+pub fn masked(text: &str) -> String {
+    text.replace(char::is_control, "?")
+}
+
+/// Returns the start of a name, [`masked`].
+pub fn printable(name: &[u8]) -> String {
+    masked(&String::from_utf8_lossy(name)).chars().take(NAME_CHARS_MAX).collect()
+}
+
+/// Formats a number of bytes, such as `2.1 GB`.
+pub fn size(bytes: i64) -> String {
+    gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0))
+}
+
+/// Formats a duration with one unit, such as `45 s` or `3 min`.
+pub fn age(duration: Duration) -> String {
+    match duration.as_secs() {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds @ 7200..172_800 => format!("{} h", seconds / 3600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// Pads each column to its widest cell and separates columns with two spaces.
+pub fn aligned(rows: &[Vec<String>]) -> String {
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..rows[0].len()).map(width).collect();
+
+    let line = |row: &Vec<String>| {
+        let cells: Vec<String> =
+            row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
+        cells.join("  ").trim_end().to_owned() + "\n"
+    };
+    rows.iter().map(line).collect()
+}

@@ -1,0 +1,403 @@
+//! What `top` shows: a summary, the problems with their fixes, and the tables.
+
+use super::Sample;
+use super::table::{Cell, Order, Table};
+use crate::doctor::{self, BackupState, Diagnostics, Finding, Member, Severity, timeline};
+use crate::metrics::Interval;
+use crate::usage::{self, Rates, Usage};
+use crate::{limits, text};
+use api::pb::oxetcdpb::{LimitUsage, PrefixSize};
+use ratatui::style::Style;
+use ratatui::text::{Line, Span};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Number of rows that a table shows unless it is selected or lists the members.
+const PREVIEW_ROWS: usize = 5;
+/// Indentation of the second and later lines of a wrapped text.
+const INDENT: &str = "  ";
+
+const GOOD: Style = Style::new().green();
+const WARNING: Style = Style::new().yellow();
+const CRITICAL: Style = Style::new().red().bold();
+
+/// The user's choices, which outlive a page. Tables are identified by [`Table::name`].
+#[derive(Default)]
+pub struct View {
+    pub selected: Option<&'static str>,
+    pub orders: BTreeMap<&'static str, Order>,
+}
+
+/// The contents of one refresh.
+#[derive(Debug, Default)]
+pub struct Page {
+    summary: Vec<Span<'static>>,
+    /// The critical findings and the warnings.
+    problems: Vec<Finding>,
+    /// The tables that have rows. The first lists the members.
+    pub tables: Vec<Table>,
+    /// Says whose usage is missing from the tables.
+    footnote: Option<String>,
+}
+
+impl Page {
+    pub(super) fn new(now: &Sample, before: Option<&Sample>, sizes: &[PrefixSize]) -> Page {
+        let members = &now.diagnostics.members;
+
+        let mut problems = doctor::once_each(&doctor::diagnose(&now.diagnostics));
+        problems.retain(|finding| finding.severity != Severity::Note);
+
+        let mut tables = vec![
+            member_table(now, before),
+            timeline_table(members),
+            Table::new(limits::HEADER, limits::merge(members).iter().map(limit_row)),
+        ];
+        let footnote = match usage::merge(members) {
+            Some(Ok(usage)) => {
+                tables.extend(usage_tables(&usage, sizes));
+                let missing = usage.missing.join(", ");
+                (!missing.is_empty()).then(|| format!("Traffic is not available from {missing}."))
+            }
+            Some(Err(denied)) => Some(denied),
+            None => None,
+        };
+        tables.retain(|table| !table.rows.is_empty());
+
+        Page { summary: summary(now), problems, tables, footnote }
+    }
+
+    /// Renders the page within `width` columns. Also returns the first line of the selected table.
+    pub fn lines(&self, view: &View, width: usize) -> (Vec<Line<'static>>, usize) {
+        let mut lines = wrap(&self.summary, width);
+
+        for finding in &self.problems {
+            let style = if finding.severity == Severity::Critical { CRITICAL } else { WARNING };
+            let label = Span::styled(finding.severity.name().to_uppercase(), style);
+            let fix = Span::styled("Fix:", Style::new().cyan());
+
+            lines.push(Line::default());
+            lines.extend(wrap(&[label, finding.headline().into()], width));
+            lines.extend(wrap(&[fix, finding.remedy.clone().into()], width));
+        }
+
+        let mut selected_line = 0;
+        for (position, table) in self.tables.iter().enumerate() {
+            let is_selected = view.selected == Some(table.name());
+            let rows_max = if is_selected || position == 0 { usize::MAX } else { PREVIEW_ROWS };
+            let order = view.orders.get(table.name()).copied().unwrap_or_default();
+            let mut rendered = table.lines(order, rows_max, width);
+
+            lines.push(Line::default());
+            if is_selected {
+                selected_line = lines.len();
+                rendered[0].style = Style::new().reversed();
+            }
+            lines.extend(rendered);
+        }
+
+        if let Some(footnote) = &self.footnote {
+            lines.push(Line::default());
+            lines.extend(wrap(&[footnote.clone().into()], width));
+        }
+        (lines, selected_line)
+    }
+
+    /// Renders the page as plain text.
+    pub fn to_text(&self, width: usize) -> String {
+        let (lines, _) = self.lines(&View::default(), width);
+        lines.iter().map(|line| format!("{line}\n")).collect()
+    }
+}
+
+/// Joins `spans` with spaces, and breaks them into lines of at most `width` columns.
+fn wrap(spans: &[Span<'_>], width: usize) -> Vec<Line<'static>> {
+    let mut lines = Vec::new();
+    let mut line = Line::default();
+
+    for span in spans {
+        for word in words(&span.content, width.saturating_sub(INDENT.len())) {
+            let word = Span::styled(word, span.style);
+            if line.width() + 1 + word.width() > width {
+                lines.push(std::mem::replace(&mut line, Line::from(INDENT)));
+            } else if line.width() > 0 {
+                line.push_span(" ");
+            }
+            line.push_span(word);
+        }
+    }
+
+    lines.push(line);
+    lines
+}
+
+/// Splits `text` at spaces, and also where a word would exceed `width` columns.
+fn words(text: &str, width: usize) -> Vec<String> {
+    let mut words = Vec::new();
+    for word in text::masked(text).split_whitespace() {
+        let mut part = String::new();
+        for character in word.chars() {
+            // The next character may be two columns wide.
+            if Span::raw(&part).width() + 2 > width {
+                words.push(std::mem::take(&mut part));
+            }
+            part.push(character);
+        }
+        words.push(part);
+    }
+    words
+}
+
+fn summary(sample: &Sample) -> Vec<Span<'static>> {
+    let diagnostics = &sample.diagnostics;
+    if diagnostics.members.iter().all(|member| member.state.is_err()) {
+        return vec![Span::styled("No member has returned its status.", CRITICAL)];
+    }
+
+    let count = diagnostics.members.len();
+    let up = diagnostics.members.iter().filter(|member| member.is_running()).count();
+    let style = if up == count { GOOD } else { CRITICAL };
+    let mut spans = vec![Span::styled(format!("{up} of {count} up;"), style)];
+
+    spans.push(match diagnostics.leader() {
+        Some((id, term)) => format!("leader: {}, term {term};", diagnostics.name_of(id)).into(),
+        None => Span::styled("no leader;", CRITICAL),
+    });
+
+    let alarms = Vec::from_iter(diagnostics.alarm_types());
+    spans.push(match alarms.is_empty() {
+        true => "no alarms;".into(),
+        false => Span::styled(format!("alarms: {};", alarms.join(", ")), CRITICAL),
+    });
+
+    spans.extend(backup_summary(diagnostics));
+    let leases = sample.leases.map_or("?".to_owned(), |leases| leases.to_string());
+    spans.push(format!("leases: {leases}").into());
+    spans
+}
+
+fn backup_summary(diagnostics: &Diagnostics) -> Option<Span<'static>> {
+    Some(match diagnostics.backup()? {
+        BackupState::Off => "backup: off;".into(),
+        BackupState::Conflict => Span::styled("backup: conflict;", CRITICAL),
+        BackupState::Missing => Span::styled("backup: none;", WARNING),
+        BackupState::Restorable { age_s, .. } => {
+            format!("backup: {} old;", age(age_s * 1e3)).into()
+        }
+    })
+}
+
+fn member_table(now: &Sample, before: Option<&Sample>) -> Table {
+    let earlier = before.map_or(&[][..], |before| &before.diagnostics.members);
+    let elapsed = before.map_or(Duration::ZERO, |before| now.at - before.at);
+    let members = now.diagnostics.members.iter();
+    let rows = members.map(|member| member_row(member, member.since(earlier, elapsed)));
+
+    let header = "MEMBER|ROLE|SERVER|REVISION|INDEX|FILE|IN USE|QUOTA|WATCHERS|REQ/S|PUT/S|READ/S|\
+                  FSYNC|PEERS";
+    let optional = &["INDEX", "PEERS", "READ/S", "FILE", "WATCHERS", "PUT/S", "IN USE", "SERVER"];
+    Table { optional, ..Table::new(header, rows) }
+}
+
+fn member_row(member: &Member, interval: Option<Interval<'_>>) -> Vec<Cell> {
+    let state = member.state.as_ref().ok();
+    let rate = |method| Cell::number(interval.as_ref().and_then(|i| i.rate(method)), count);
+    let p99 = |name| Cell::number(interval.as_ref().and_then(|i| i.p99(name)), latency);
+
+    let role_style = match member.role() {
+        "leader" => GOOD,
+        "down" | "unreachable" | "no leader" => CRITICAL,
+        _ => Style::new(),
+    };
+    let quota = member.quota();
+    let quota_style = match quota.and_then(|quota| quota.severity()) {
+        Some(Severity::Critical) => CRITICAL,
+        Some(_) => WARNING,
+        None => Style::new(),
+    };
+    let percent = quota.map(|quota| quota.percent() as f64);
+
+    vec![
+        Cell::text(member.display_name()),
+        Cell::text(member.condition()).styled(role_style),
+        Cell::text(member.server().as_deref().unwrap_or("-")),
+        Cell::number(state.map(|state| state.revision as f64), count),
+        Cell::number(state.map(|state| state.index as f64), count),
+        Cell::number(state.map(|state| state.size as f64), size),
+        Cell::number(state.map(|state| state.size_in_use as f64), size),
+        Cell::number(percent, |percent| format!("{percent}%")).styled(quota_style),
+        Cell::number(member.metric("etcd_debugging_mvcc_watcher_total"), count),
+        rate(None),
+        rate(Some("Put")),
+        rate(Some("Range")),
+        p99("etcd_disk_wal_fsync_duration_seconds"),
+        p99("etcd_network_peer_round_trip_time_seconds"),
+    ]
+}
+
+fn timeline_table(members: &[Member]) -> Table {
+    let row = |entry: timeline::Entry<'_>| {
+        let style = if entry.event.is_fault { WARNING } else { Style::new() };
+        vec![
+            Cell::text(&entry.event.text).styled(style),
+            Cell::number(entry.event.age_ms as f64, age),
+            Cell::text(entry.observers().join(",")),
+        ]
+    };
+    Table::new("EVENT|AGO|SEEN BY", timeline::merge(members).into_iter().map(row))
+}
+
+fn limit_row(row: &LimitUsage) -> Vec<Cell> {
+    let style = if row.recent_excess > 0 { WARNING } else { Style::new() };
+    let numbers = [None, None, None, Some(row.used), Some(row.max), None, Some(row.recent_excess)];
+
+    let cell = |(text, number): (String, Option<u64>)| match number {
+        Some(number) => Cell::number(number as f64, |_| text.clone()).styled(style),
+        None => Cell::text(text).styled(style),
+    };
+    limits::cells(row).into_iter().zip(numbers).map(cell).collect()
+}
+
+fn usage_tables(usage: &Usage<'_>, sizes: &[PrefixSize]) -> [Table; 5] {
+    let name = |bytes: &[u8]| Cell::text(String::from_utf8_lossy(bytes));
+
+    let traffic = |(subject, rates): &(&bytes::Bytes, Rates)| {
+        vec![
+            name(subject),
+            Cell::number(rates.requests, |rate| format!("{rate:.1}")),
+            Cell::number(rates.received_bytes, size),
+            Cell::number(rates.sent_bytes, size),
+        ]
+    };
+
+    let sizes = sizes.iter().map(|prefix| {
+        vec![
+            name(&prefix.name),
+            Cell::number(prefix.keys as f64, count),
+            Cell::number(prefix.bytes as f64, size),
+            Cell::number(prefix.history_bytes as f64, size),
+        ]
+    });
+
+    let watchers = usage.watchers.iter().map(|(member, watcher)| {
+        let behind = Cell::number(watcher.revisions_behind as f64, count);
+        vec![Cell::text(&watcher.client), Cell::text(member), name(&watcher.key), behind]
+    });
+
+    let slow = usage.slow.iter().map(|(member, call)| {
+        vec![
+            Cell::text(format!("{} {}", call.method, call.request)),
+            Cell::text(member),
+            Cell::text(&call.client),
+            Cell::number(call.duration_ms as f64 / 1e3, latency),
+            Cell::number(call.age_ms as f64, age),
+        ]
+    });
+
+    [
+        Table::new("BUSIEST CLIENT|REQ/S|RECEIVED/S|SENT/S", usage.clients.iter().map(traffic)),
+        Table::new("BUSIEST PREFIX|REQ/S|RECEIVED/S|SENT/S", usage.prefixes.iter().map(traffic)),
+        Table::new("LARGEST PREFIX|KEYS|CURRENT|HISTORY", sizes),
+        Table::new("LAGGING WATCHER|MEMBER|KEY|REVISIONS BEHIND", watchers),
+        Table::new("SLOW REQUEST|MEMBER|CLIENT|DURATION|AGO", slow),
+    ]
+}
+
+fn count(number: f64) -> String {
+    format!("{number:.0}")
+}
+
+fn size(bytes: f64) -> String {
+    text::size(bytes as i64).replace(' ', "")
+}
+
+fn age(milliseconds: f64) -> String {
+    text::age(Duration::from_millis(milliseconds as u64))
+}
+
+fn latency(seconds: f64) -> String {
+    if seconds.is_finite() { format!("{:.0}ms", seconds * 1e3) } else { ">8s".into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::doctor::{Scrape, State};
+    use crate::metrics::Metrics;
+    use std::time::Instant;
+
+    /// Returns a sample of one oxetcd member whose file exceeds its quota.
+    fn sample(at: Instant, puts: u32, quick_syncs: u32, slow_syncs: u32) -> Sample {
+        let metrics = Metrics::parse(&format!(
+            "oxetcd_scrubs_total 0\n\
+             grpc_server_handled_total{{grpc_method=\"Put\"}} {puts}\n\
+             etcd_debugging_mvcc_watcher_total 3\n\
+             etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"0.002\"}} {quick_syncs}\n\
+             etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {}\n",
+            quick_syncs + slow_syncs
+        ));
+        let state = State {
+            leader: 1,
+            term: 2,
+            size: 120,
+            size_in_use: 99,
+            quota: 100,
+            ..State::default()
+        };
+
+        let member = Member {
+            id: 1,
+            name: "m1".into(),
+            is_listed: true,
+            state: Ok(state),
+            scrape: Ok(Scrape { metrics, ..Scrape::default() }),
+            ..Member::default()
+        };
+        let diagnostics =
+            Diagnostics { members: vec![member], is_listed: true, ..Diagnostics::default() };
+        Sample { at, diagnostics, leases: Some(4) }
+    }
+
+    fn member_line(now: &Sample, before: Option<&Sample>) -> String {
+        let text = Page::new(now, before, &[]).to_text(200);
+        let line = text.lines().last().unwrap();
+        Vec::from_iter(line.split_whitespace()).join(" ")
+    }
+
+    #[test]
+    fn first_page_has_no_rates_and_counts_the_bytes_in_use_against_the_quota() {
+        let line = member_line(&sample(Instant::now(), 100, 99, 1), None);
+        assert_eq!(line, "m1 leader oxetcd 0 0 120B 99B 99% 3 - - - 2ms -");
+    }
+
+    #[test]
+    fn rates_and_latencies_cover_the_sample_interval() {
+        let before = sample(Instant::now(), 100, 100, 0);
+        let later = before.at + Duration::from_secs(2);
+
+        let busy = sample(later, 300, 100, 10);
+        assert!(member_line(&busy, Some(&before)).ends_with(" 100 100 0 >8s -"));
+
+        let restarted = sample(later, 0, 0, 0);
+        assert!(member_line(&restarted, Some(&before)).ends_with(" 0 0 0 - -"));
+    }
+
+    #[test]
+    fn alarm_comes_first_and_everything_fits_80_columns() {
+        let mut now = sample(Instant::now(), 0, 0, 0);
+        now.diagnostics.members[0].name = "long".repeat(30);
+        now.diagnostics.alarms = Some(vec![("NOSPACE".into(), 1)]);
+
+        let page = Page::new(&now, None, &[]);
+        let text = page.to_text(80);
+        assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+
+        let (problems, _) = text.split_once("MEMBER").unwrap();
+        assert_eq!(problems.matches("CRITICAL").count(), 1, "{text}");
+        assert!(problems.contains("NOSPACE") && problems.contains("Fix:"), "{text}");
+
+        // No width may cause a panic.
+        for width in 0..10 {
+            page.to_text(width);
+        }
+    }
+}

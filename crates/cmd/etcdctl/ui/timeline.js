@@ -1,0 +1,35 @@
+// The Timeline page: the events that the members have seen, also before the console was opened.
+import { ago, timeBefore } from "./format.js";
+import { html, useState } from "./vendor/libraries.js";
+import { Badge, Card, Choice, Table } from "./widgets.js";
+
+const KINDS = ["all", "election", "membership", "availability", "alarm", "backup", "automatic"];
+
+const COLUMNS = {
+  Time: ({ ageMs }) => html`${timeBefore(ageMs)} <span class="muted">${ago(ageMs)}</span>`,
+  Kind: ({ kind, isFault }) => html`<${Badge} tone=${isFault ? "critical" : ""}>${kind}<//>`,
+  Event: ({ text }) => text,
+  "Seen by": ({ seenBy }) => seenBy.join(", "),
+};
+
+export const Events = ({ events, empty }) =>
+  html`<${Table} rows=${events} columns=${COLUMNS} empty=${empty} />`;
+
+export function Timeline({ cluster: { timeline } }) {
+  const [kind, setKind] = useState("all");
+  const events = timeline.filter((event) => kind === "all" || event.kind === kind);
+
+  const empty = timeline.length
+    ? "There are no events of this kind."
+    : "The timeline needs a reachable oxetcd member and, with authentication, the root role.";
+  const filter = html`<${Choice}
+    label="Kind"
+    options=${KINDS}
+    value=${kind}
+    onChange=${setKind}
+  />`;
+
+  return html`<${Card} title="Events" note="since each member started" actions=${filter}>
+    <${Events} events=${events} empty=${empty} />
+  <//>`;
+}
