@@ -12,3 +12,5 @@ mod etcdutl_cluster;
 mod etcdutl_rescue;
 mod exit_status;
 mod hints;
+mod incidents;
+mod mistakes;

@@ -1,0 +1,236 @@
+//! Tests that the doctor and `top` name the cause and the fix of an incident, and that they keep
+//! credentials safe while they look for it.
+
+use crate::tools::{Etcdctl, wait_until};
+use oxetcd_e2e::certs::{CertSpec, TestCa};
+use oxetcd_e2e::cluster::{self, TestCluster};
+use oxetcd_e2e::paths::{Reference, oxetcd_binary};
+use oxetcd_e2e::process::{Launch, free_port};
+use oxetcd_e2e::temp::TempDir;
+use oxetcd_e2e::{http, net};
+use serde_json::Value;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+
+/// The JSON report of `check doctor`.
+struct Report(Value);
+
+impl Report {
+    /// Waits until the doctor's critical findings and warnings are those of `checks`.
+    fn wait_for(etcdctl: &Etcdctl, checks: &[&str]) -> Report {
+        wait_until(&format!("the findings {checks:?}"), || {
+            let output = etcdctl.run("check doctor -w json");
+            let report = Report(serde_json::from_str(&output.out).ok()?);
+            println!("{}", report.0["findings"]);
+
+            let is_expected = report.problems().map(|finding| &finding["check"]).eq(checks);
+            is_expected.then_some(report)
+        })
+    }
+
+    /// Returns the findings, without notes and without those that depend on the machine's speed.
+    fn problems(&self) -> impl Iterator<Item = &Value> {
+        self.0["findings"].as_array().unwrap().iter().filter(|finding| {
+            let is_timing = ["disk", "network"].iter().any(|check| finding["check"] == *check);
+            finding["severity"] != "note" && !is_timing
+        })
+    }
+
+    #[track_caller]
+    fn assert_first_problem(&self, texts: &[&str]) {
+        let finding = self.problems().next().unwrap().to_string();
+        for text in texts {
+            assert!(finding.contains(text), "{text} is not in {finding}");
+        }
+    }
+}
+
+/// Waits until the timeline has an event with `text`.
+fn wait_for_event(etcdctl: &Etcdctl, text: &str) {
+    wait_until(text, || {
+        let report: Value = serde_json::from_str(&etcdctl.run("check doctor -w json").out).ok()?;
+        report["timeline"].to_string().contains(text).then_some(())
+    });
+}
+
+/// Starts members whose advertised client URLs lead nowhere, as seen through a port-forward.
+fn hidden_cluster(binaries: &[PathBuf], dir: &Path, flags: &[&str]) -> TestCluster {
+    let hide = |(launch, binary): (Launch, &PathBuf)| {
+        let advertised = format!("--advertise-client-urls=http://127.0.0.1:{}", free_port());
+        launch.with_binary(binary).with_flags(&[&advertised]).with_flags(flags)
+    };
+
+    let launches = cluster::plan(&binaries[0], dir, binaries.len());
+    TestCluster::from_launches(launches.into_iter().zip(binaries).map(hide).collect())
+}
+
+#[test]
+fn port_forward_shows_a_healthy_cluster_a_dead_member_and_a_lost_quorum() {
+    let dir = TempDir::for_cluster("forwarded");
+    let mut cluster = hidden_cluster(&vec![oxetcd_binary(); 3], dir.path(), &[]);
+    let etcdctl = Etcdctl::new(&cluster.url(0));
+
+    etcdctl.wait_for_finding("their reports were relayed");
+    Report::wait_for(&etcdctl, &[]);
+    wait_for_event(&etcdctl, "m3 started");
+
+    cluster.kill(2);
+    let report = Report::wait_for(&etcdctl, &["unreachable"]);
+    report.assert_first_problem(&["m3", "down for ", "refused", "member replace"]);
+    wait_for_event(&etcdctl, "m3 is unreachable");
+
+    cluster.kill(1);
+    let report = Report::wait_for(&etcdctl, &["quorum"]);
+    report.assert_first_problem(&["m2 is down for", "m3 is down for", "cluster recover"]);
+    wait_for_event(&etcdctl, "there is no leader");
+}
+
+#[test]
+fn go_members_are_recognized_also_behind_a_port_forward() {
+    let Some(reference) = Reference::find() else { return };
+    let binaries = [oxetcd_binary(), reference.program("3.7", "etcd"), oxetcd_binary()];
+    let dir = TempDir::for_cluster("forwarded-go");
+    let mut cluster = hidden_cluster(&binaries, dir.path(), &[]);
+
+    Etcdctl::new(&cluster.url(0)).wait_for_finding("Go etcd runs on m2, and oxetcd on m1, m3");
+
+    let through_go = Etcdctl::new(&cluster.url(1));
+    Report::wait_for(&through_go, &[]);
+    cluster.kill(2);
+    Report::wait_for(&through_go, &["unreachable"]).assert_first_problem(&["m3", "down"]);
+}
+
+#[test]
+fn only_root_can_inspect_and_it_needs_no_quorum() {
+    let dir = TempDir::for_cluster("inspect-auth");
+    let binaries = vec![oxetcd_binary(); 2];
+    let mut cluster = TestCluster::bootstrap(&binaries, dir.path(), &["--bcrypt-cost=4"]);
+    let anonymous = Etcdctl::new(&cluster.url(0));
+
+    let peer_address = cluster.launch(0).peer_url().replace("http://", "");
+    for line in ["user add root:secret", "user add alice:secret", "auth enable"] {
+        anonymous.ok(line);
+    }
+    let (status, body) = http::get(&peer_address, "/oxetcd/v1/inspection");
+    assert!(status.contains("409") && body.contains("permission denied"), "{status} {body}");
+
+    cluster.kill(1);
+    let impatient = anonymous.with("--dial-timeout=1s --command-timeout=3s");
+    impatient.with("--user=root:secret").wait_for_finding("m2 is down for");
+
+    for user in ["root:wrong", "alice:secret"] {
+        let output = impatient.run(&format!("--user={user} check doctor"));
+        assert!(!output.out.contains("m2"), "{output:?}");
+    }
+}
+
+#[test]
+fn untrusted_peer_certificate_is_found_before_and_after_a_restart() {
+    let dir = TempDir::for_cluster("peer-trust");
+    let trusted = TestCa::new(dir.path(), "trusted");
+    let foreign = TestCa::new(dir.path(), "foreign");
+
+    // Issuing a certificate under the same name replaces its files.
+    let install = |ca: &TestCa, name: &str| ca.issue(&CertSpec::both(name, name, &["127.0.0.1"]));
+    let launches = cluster::plan_with(&vec![oxetcd_binary(); 3], dir.path(), |n, launch| {
+        let pair = install(&trusted, &format!("peer{n}"));
+        let [cert, key] = pair.flags("peer-cert-file", "peer-key-file");
+        let ca = format!("--peer-trusted-ca-file={}", trusted.file());
+        launch.with_tls(false, true).with_flags(&[&cert, &key, &ca])
+    });
+    let mut cluster = TestCluster::from_launches(launches);
+    let etcdctl = Etcdctl::new(&cluster.url(0));
+    Report::wait_for(&etcdctl, &[]);
+
+    let cause = "of m3 is rejected by m1, m2 (certificate signed by unknown authority)";
+    install(&foreign, "peer2");
+    etcdctl.wait_for_finding(&format!("{cause}. Old connections still work"));
+    Report::wait_for(&etcdctl, &["peer-trust"]).assert_first_problem(&["--peer-trusted-ca-file"]);
+
+    cluster.kill(2);
+    let _restarted = cluster.launch(2).spawn();
+    etcdctl.wait_for_finding(&format!("{cause}. These members cannot replicate"));
+    Report::wait_for(&etcdctl, &["peer-trust"]);
+
+    install(&trusted, "peer2");
+    Report::wait_for(&etcdctl, &[]);
+}
+
+#[test]
+fn failing_backup_shows_the_error_of_a_leader_behind_a_port_forward() {
+    net::run(None, async {
+        let dir = TempDir::for_cluster("failing-backup");
+        let obstacle = dir.join("volume");
+        std::fs::write(&obstacle, "").unwrap();
+
+        let url = format!("--backup-url=file://{}/backup", obstacle.display());
+        let cluster = hidden_cluster(&vec![oxetcd_binary(); 3], dir.path(), &[&url]);
+        let follower = (cluster.leader().await + 1) % 3;
+        let etcdctl = Etcdctl::new(&cluster.url(follower));
+
+        etcdctl.wait_for_finding("Not a directory");
+        let report = Report::wait_for(&etcdctl, &["backup"]);
+        report.assert_first_problem(&["no restore point"]);
+        assert!(etcdctl.ok("top --interval=200ms").contains("backup: none"));
+
+        std::fs::remove_file(&obstacle).unwrap();
+        Report::wait_for(&etcdctl, &[]);
+        for text in ["the backup failed", "the backup resumed", "was backed up"] {
+            wait_for_event(&etcdctl, text);
+        }
+    });
+}
+
+#[test]
+fn timeline_has_alarms_membership_changes_and_automatic_actions() {
+    let dir = TempDir::for_cluster("timeline");
+    let first = Launch::new(&oxetcd_binary(), &dir.join("m1"))
+        .with_flags(&["--quota-backend-bytes=1kB"])
+        .start();
+    let etcdctl = Etcdctl::new(&first.client_url());
+
+    let join = format!("--join={}", first.launch().peer_url());
+    etcdctl.wait_for_finding(&join);
+    let _second =
+        Launch::new(&oxetcd_binary(), &dir.join("m2")).with_flags(&["--name=m2", &join]).start();
+    for text in ["is the leader of term", "was added at", "became a voter", "promoted a learner"] {
+        wait_for_event(&etcdctl, text);
+    }
+
+    etcdctl.fails("put k v", "database space exceeded");
+    wait_for_event(&etcdctl, "NOSPACE was raised");
+    Report::wait_for(&etcdctl, &["alarm", "size"]).assert_first_problem(&["quota", "compaction"]);
+}
+
+#[test]
+fn no_command_connects_to_a_plain_advertised_url_with_credentials() {
+    let dir = TempDir::new("downgrade");
+    let eavesdropper = TcpListener::bind("127.0.0.1:0").unwrap();
+    eavesdropper.set_nonblocking(true).unwrap();
+
+    let advertised =
+        format!("--advertise-client-urls=http://{}", eavesdropper.local_addr().unwrap());
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data"))
+        .with_tls(true, false)
+        .with_flags(&["--auto-tls", "--bcrypt-cost=4", &advertised])
+        .start();
+
+    let anonymous = Etcdctl::new(&server.client_url()).with("--insecure-skip-tls-verify");
+    anonymous.ok("user add root:secret");
+    anonymous.ok("auth enable");
+    let root = anonymous.with("--user=root:secret");
+
+    for line in ["check doctor", "top --interval=200ms", "limits"] {
+        root.ok(line);
+        assert!(eavesdropper.accept().is_err(), "{line} connected");
+    }
+
+    for line in ["endpoint health", "endpoint status", "endpoint hashkv", "defrag"] {
+        // On a busy machine, the short timeout may already end the request for the members.
+        wait_until(line, || {
+            let output = root.run(&format!("{line} --cluster --command-timeout=1s"));
+            assert!(eavesdropper.accept().is_err(), "{line} connected");
+            output.err.contains("not sending credentials").then_some(())
+        });
+    }
+}
