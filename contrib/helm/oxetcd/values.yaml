@@ -1,28 +1,64 @@
+# The names cannot change after the installation, because they also name the volume claims.
+nameOverride: ""
+fullnameOverride: ""
+# Added to all resources. The labels are also added to pods.
+commonLabels: {}
+commonAnnotations: {}
+
+# Uses the headless Service name and the pod selector of Bitnami's chart.
+bitnamiLayout: false
+
 image:
+  # An optional prefix for the repository.
+  registry: ""
   # The project publishes no image, so build one and push it to your registry. The hook jobs need
   # the variant with a shell.
   repository: registry.example.com/oxetcd/etcd
   # Defaults to the chart's appVersion.
   tag: ""
+  # Such as sha256:0123..., which takes precedence over the tag.
+  digest: ""
   pullPolicy: IfNotPresent
   # Such as [{name: registry-login}].
   pullSecrets: []
+# Added to image.pullSecrets.
+imagePullSecrets: []
 
-# Number of members: 1, 3, 5 or 7. Change it with `helm upgrade`, never with `kubectl scale`.
+# Number of members: 1, 3, 5 or 7. Change it here, never with `kubectl scale`.
 replicas: 3
 
 clusterDomain: cluster.local
 
+# The Service for clients. It never exposes the peer port. Empty fields get Kubernetes' defaults.
+service:
+  type: ClusterIP
+  port: 2379
+  nodePort: 0
+  clusterIP: ""
+  externalIPs: []
+  externalTrafficPolicy: ""
+  loadBalancerClass: ""
+  loadBalancerIP: ""
+  loadBalancerSourceRanges: []
+  sessionAffinity: ""
+  labels: {}
+  annotations: {}
+
 # TLS cannot be turned on or off after the installation, because members store their peer URLs.
 tls:
-  enabled: false
+  # Without existing secrets or cert-manager, a job generates the certificates once.
+  enabled: true
+  # Additional names for the server certificate, such as those of a load balancer. Only cert-manager
+  # applies a change after the installation.
+  extraDnsNames: []
+  extraIPs: []
   # Whether clients must present a certificate from the CA of the server secret.
   clientCertAuth: true
-  # Existing secrets with tls.crt, tls.key and ca.crt. They are not used with cert-manager.
+  # Existing secrets with tls.crt, tls.key and ca.crt. They must not share a CA.
   serverSecret: ""
   peerSecret: ""
   # Whether a peer's address must match its certificate, which needs reverse DNS for a wildcard. Turn
-  # it off if only members have certificates from the peer CA. It is always off with cert-manager.
+  # it off if only members have certificates from the peer CA. It applies only with peerSecret.
   verifyPeerAddresses: true
   certManager:
     enabled: false
@@ -31,8 +67,15 @@ tls:
     issuerRef: {}
 
 auth:
-  # An existing secret whose `password` key is the root password. Setting it enables authentication.
+  # An existing secret with the root password. Setting it enables authentication.
   rootPasswordSecret: ""
+  rootPasswordKey: password
+  jwt:
+    # An existing secret with a private key. Setting it replaces simple tokens with JWTs.
+    secret: ""
+    key: key
+    signMethod: RS256
+    ttl: 10m
 
 # Autopilot is always on, because it lets all pods share their flags.
 autopilot:
@@ -59,12 +102,18 @@ restore:
   identitySecret: ""
   allowEmpty: false
 
-quotaBytes: 2147483648
+# Bytes, or a quantity. The volume must be larger, and should hold twice the quota plus 2 GB.
+quotaBytes: 2Gi
 # How much history to keep. Use "0" if the clients compact, as Kubernetes does.
 autoCompactionRetention: 1h
 
+# Kubernetes rejects changes after the installation, except to expandedSize.
 persistence:
   size: 10Gi
+  # The size to which you have resized all volume claims. It only permits a larger quota.
+  expandedSize: ""
+  labels: {}
+  annotations: {}
   # Empty selects the default class.
   storageClass: ""
 
@@ -72,8 +121,32 @@ persistence:
 resources:
   requests: {cpu: 100m, memory: 512Mi}
 
+# Each probe accepts all fields of a Kubernetes probe.
+startupProbe:
+  enabled: true
+  httpGet: {path: /livez, port: metrics}
+  periodSeconds: 5
+  timeoutSeconds: 5
+  # A member does not respond while it waits for its peers or restores, so allow an hour.
+  failureThreshold: 720
+livenessProbe:
+  enabled: true
+  httpGet: {path: /livez, port: metrics}
+  periodSeconds: 10
+  timeoutSeconds: 15
+  failureThreshold: 8
+# Without this probe, a rolling update does not wait for a member before it stops the next one.
+readinessProbe:
+  enabled: true
+  httpGet: {path: /readyz, port: metrics}
+  periodSeconds: 5
+  timeoutSeconds: 15
+terminationGracePeriodSeconds: 30
+
 # `required` never puts two members on one node. `preferred` also works on small test clusters.
 antiAffinity: preferred
+# A podAntiAffinity here replaces antiAffinity. The other kinds add to it.
+affinity: {}
 nodeSelector: {}
 tolerations: []
 topologySpreadConstraints: []
@@ -83,8 +156,12 @@ podLabels: {}
 # With {type: OnDelete}, you restart each pod yourself.
 updateStrategy: {type: RollingUpdate}
 
-# The jobs that enable authentication and remove members.
+# The jobs that create certificates, prepare upgrades and enable authentication, and the test pod.
 hooks:
+  # Creates the generated secrets. It is not used with existing secrets or cert-manager.
+  # Any image with kubectl on its PATH works. Choose one that you trust, because it sees the keys.
+  kubectlImage: {registry: "", repository: rancher/kubectl, tag: v1.33.5, digest: ""}
+  podLabels: {}
   podAnnotations: {}
   resources:
     requests: {cpu: 10m, memory: 32Mi}
@@ -97,7 +174,14 @@ podSecurityContext:
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
 serviceAccount:
+  create: true
+  name: ""
   annotations: {}
 
 podDisruptionBudget:
@@ -106,6 +190,8 @@ podDisruptionBudget:
 # Lets only members connect to the peer port, which gives full control of the cluster.
 networkPolicy:
   enabled: true
+  # Sources that may reach the client and metrics ports, such as [{podSelector: {}}]. Empty allows all.
+  allowFrom: []
 
 # Needs the Prometheus Operator.
 serviceMonitor:

@@ -1,150 +1,129 @@
 {{/* The name of the StatefulSet and the client Service. It leaves space for suffixes. */}}
 {{- define "oxetcd.name" -}}
-{{- ternary .Release.Name (printf "%s-oxetcd" .Release.Name) (contains "etcd" .Release.Name) | trunc 52 | trimSuffix "-" -}}
+{{- $suffixed := printf "%s-%s" .Release.Name (.Values.nameOverride | default "oxetcd") -}}
+{{- $name := ternary .Release.Name $suffixed (contains (.Values.nameOverride | default "etcd") .Release.Name) -}}
+{{- .Values.fullnameOverride | default $name | trunc 52 | trimSuffix "-" -}}
 {{- end }}
 
 {{- define "oxetcd.labels" -}}
-app.kubernetes.io/name: oxetcd
+app.kubernetes.io/name: {{ .Values.nameOverride | default "oxetcd" | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
 {{/* Selects the members, but not the pods of the hook jobs. */}}
 {{- define "oxetcd.selector" -}}
 {{ include "oxetcd.labels" . }}
-app.kubernetes.io/component: member
+app.kubernetes.io/component: {{ ternary "etcd" "member" .Values.bitnamiLayout }}
 {{- end }}
 
-{{/* The metadata of a resource. Takes a list of the context and a suffix for the name. */}}
+{{/*
+The metadata of a resource. Takes a list of the context, a suffix for the name and, optionally, a
+dict with any of `name`, `labels` and `annotations`.
+*/}}
 {{- define "oxetcd.metadata" -}}
 {{- $ := first . -}}
+{{- $own := index (append . dict) 2 -}}
+{{- $standard := dict
+  "app.kubernetes.io/managed-by" $.Release.Service
+  "app.kubernetes.io/version" $.Chart.AppVersion
+  "helm.sh/chart" (printf "%s-%s" $.Chart.Name $.Chart.Version | replace "+" "_") -}}
 metadata:
-  name: {{ include "oxetcd.name" $ }}{{ last . }}
+  name: {{ $own.name | default (print (include "oxetcd.name" $) (index . 1)) | quote }}
   namespace: {{ $.Release.Namespace | quote }}
-  labels:
-    {{- include "oxetcd.labels" $ | nindent 4 }}
+  labels: {{ merge (include "oxetcd.labels" $ | fromYaml) ($own.labels | default dict) $.Values.commonLabels $standard | toJson }}
+  {{- with merge dict ($own.annotations | default dict) $.Values.commonAnnotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+{{- end }}
+
+{{- define "oxetcd.serviceAccount" -}}
+{{ .Values.serviceAccount.name | default (ternary (include "oxetcd.name" .) "default" .Values.serviceAccount.create) | quote }}
+{{- end }}
+
+{{- define "oxetcd.serviceURL" -}}
+{{ include "oxetcd.scheme" . }}://{{ include "oxetcd.name" . }}.{{ .Release.Namespace }}.svc:{{ .Values.service.port }}
+{{- end }}
+
+{{- define "oxetcd.peerService" -}}
+{{ include "oxetcd.name" . }}-{{ ternary "headless" "peers" .Values.bitnamiLayout }}
+{{- end }}
+
+{{/* The Prometheus job. The alert rules need one per cluster, with "etcd" in its name. */}}
+{{- define "oxetcd.metricsJob" -}}
+{{- $job := printf "%s/%s" .Release.Namespace (include "oxetcd.name" .) -}}
+{{ ternary $job (print $job "/etcd") (contains "etcd" $job) }}
 {{- end }}
 
 {{/* The DNS domain of the pods. */}}
 {{- define "oxetcd.domain" -}}
-{{ include "oxetcd.name" . }}-peers.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{ include "oxetcd.peerService" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
 {{- define "oxetcd.scheme" -}}
 {{ ternary "https" "http" .Values.tls.enabled }}
 {{- end }}
 
+{{/* Is not empty if the chart's own job creates the TLS secrets. */}}
+{{- define "oxetcd.generatesCertificates" -}}
+{{ if and .Values.tls.enabled (not .Values.tls.certManager.enabled) (not .Values.tls.peerSecret) }}true{{ end }}
+{{- end }}
+
+{{/* The names in a certificate. Takes a list of the context and "server", "peer" or "client". */}}
+{{- define "oxetcd.certificateNames" -}}
+{{- $ := first . -}}
+{{- $name := include "oxetcd.name" $ -}}
+{{- $pods := printf "*.%s" (include "oxetcd.domain" $) -}}
+{{- if eq (last .) "server" -}}
+{{- $service := printf "%s.%s" $name $.Release.Namespace -}}
+{{- $names := list $pods $name $service (print $service ".svc") (print $service ".svc." $.Values.clusterDomain) -}}
+{{- $addresses := list -}}
+{{- /* Loopback serves `kubectl port-forward`, but an external issuer may refuse it. */ -}}
+{{- if not $.Values.tls.certManager.issuerRef -}}
+{{- $names = append $names "localhost" -}}
+{{- $addresses = list "127.0.0.1" -}}
+{{- end -}}
+dnsNames: {{ concat $names $.Values.tls.extraDnsNames | toJson }}
+{{- with concat $addresses $.Values.tls.extraIPs }}
+ipAddresses: {{ toJson . }}
+{{- end }}
+{{- else -}}
+{{- /* A certificate without a subject needs a name. A client's must match no server. */ -}}
+dnsNames: [{{ ternary $pods "client.invalid" (eq (last .) "peer") | quote }}]
+{{- end -}}
+{{- end }}
+
+{{/* The name of a TLS secret. Takes a list of the context and "server" or "peer". */}}
+{{- define "oxetcd.tlsSecret" -}}
+{{- $ := first . -}}
+{{ get $.Values.tls (print (last .) "Secret") | default (print (include "oxetcd.name" $) "-" (last .)) }}
+{{- end }}
+
 {{/* The volume of a TLS secret. Takes a list of the context and "server" or "peer". */}}
 {{- define "oxetcd.tlsVolume" -}}
-{{- $ := first . -}}
-{{- $key := printf "%sSecret" (last .) -}}
 - name: {{ last . }}-tls
   secret:
     defaultMode: 0440
-    {{- if $.Values.tls.certManager.enabled }}
-    secretName: {{ include "oxetcd.name" $ }}-{{ last . }}
-    {{- else }}
-    secretName: {{ get $.Values.tls $key | required (printf "tls.enabled needs tls.%s or tls.certManager.enabled" $key) | quote }}
-    {{- end }}
+    secretName: {{ include "oxetcd.tlsSecret" . | quote }}
 {{- end }}
 
 {{/* The fields that all pods share. */}}
 {{- define "oxetcd.pod" -}}
-automountServiceAccountToken: false
-{{- /* A Service named etcd would otherwise define ETCD_* variables. */}}
+{{- /* A Service named etcd would otherwise define ETCD_* variables. */ -}}
 enableServiceLinks: false
 securityContext: {{ toJson .Values.podSecurityContext }}
-imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+imagePullSecrets: {{ concat .Values.image.pullSecrets .Values.imagePullSecrets | toJson }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}
 priorityClassName: {{ quote .Values.priorityClassName }}
 {{- end }}
 
-{{/* The fields that all containers share. */}}
+{{/* The fields that all containers share. Takes a list of the context and the values of an image. */}}
 {{- define "oxetcd.container" -}}
-image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
-imagePullPolicy: {{ .Values.image.pullPolicy }}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
-{{- end }}
-
-{{/*
-A hook job that runs a shell script with etcdctl configured. Takes a list of the context, the job's
-name, its hooks and the script. The script must be safe to repeat.
-*/}}
-{{- define "oxetcd.job" -}}
 {{- $ := first . -}}
-{{- $endpoints := list -}}
-{{- range until (int $.Values.replicas) -}}
-{{- $endpoints = append $endpoints (printf "%s://%s-%d.%s:2379" (include "oxetcd.scheme" $) (include "oxetcd.name" $) . (include "oxetcd.domain" $)) -}}
-{{- end -}}
-apiVersion: batch/v1
-kind: Job
-{{ include "oxetcd.metadata" (list $ (printf "-%s" (index . 1))) }}
-  annotations:
-    helm.sh/hook: {{ index . 2 }}
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-spec:
-  {{- if hasPrefix "pre-" (index . 2) }}
-  # End within Helm's default timeout, so that nothing changes after the upgrade has failed.
-  activeDeadlineSeconds: 240
-  {{- else }}
-  # Outlast a slow first start or restore.
-  backoffLimit: 30
-  {{- end }}
-  template:
-    metadata:
-      annotations: {{ toJson $.Values.hooks.podAnnotations }}
-      labels:
-        {{- include "oxetcd.labels" $ | nindent 8 }}
-    spec:
-      restartPolicy: Never
-      {{- include "oxetcd.pod" $ | nindent 6 }}
-      containers:
-        - name: etcdctl
-          {{- include "oxetcd.container" $ | nindent 10 }}
-          command:
-            - /bin/sh
-            - -euc
-            - |
-              {{- last . | nindent 14 }}
-          resources: {{ toJson $.Values.hooks.resources }}
-          env:
-            - {name: ETCDCTL_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
-            - {name: ETCDCTL_DIAL_TIMEOUT, value: 60s}
-            - {name: ETCDCTL_COMMAND_TIMEOUT, value: 60s}
-            {{- with $.Values.auth.rootPasswordSecret }}
-            - {name: ETCDCTL_USER, value: root}
-            - name: ETCDCTL_PASSWORD
-              valueFrom:
-                secretKeyRef: {name: {{ quote . }}, key: password}
-            {{- end }}
-      {{- if $.Values.tls.enabled }}
-            - {name: ETCDCTL_CACERT, value: /run/etcd/server/ca.crt}
-            - {name: ETCDCTL_CERT, value: /run/etcd/server/tls.crt}
-            - {name: ETCDCTL_KEY, value: /run/etcd/server/tls.key}
-          volumeMounts:
-            - {name: server-tls, mountPath: /run/etcd/server, readOnly: true}
-      volumes:
-        {{- include "oxetcd.tlsVolume" (list $ "server") | nindent 8 }}
-      {{- end }}
-{{- end }}
-
-{{- define "oxetcd.enableAuth" -}}
-status=$(etcdctl auth status)
-case $status in *"Status: true"*) exit 0 ;; esac
-etcdctl user get root 2>/dev/null || etcdctl user add root --new-user-password="$ETCDCTL_PASSWORD"
-etcdctl auth enable
-{{- end }}
-
-{{/* Removes the members of the pods that a lower `replicas` deletes. */}}
-{{- define "oxetcd.scaleDown" -}}
-members=$(etcdctl member list)
-echo "$members" | while IFS=, read -r id _ _ url _; do
-  # Match the URL, because a member that has never started has no name.
-  case $url in
-    *://{{ include "oxetcd.name" . }}-[{{ .Values.replicas }}-9].{{ include "oxetcd.domain" . }}:2380) etcdctl member remove "$id" ;;
-  esac
-done
+{{- $image := last . -}}
+image: "{{ with $image.registry }}{{ . }}/{{ end }}{{ $image.repository }}:{{ $image.tag | default $.Chart.AppVersion }}{{ with $image.digest }}@{{ . }}{{ end }}"
+imagePullPolicy: {{ $.Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext: {{ toJson $.Values.securityContext }}
 {{- end }}

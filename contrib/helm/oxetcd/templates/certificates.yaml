@@ -37,13 +37,7 @@ spec:
     organizations: [{{ $name }}]
   usages: [digital signature, server auth, client auth]
   privateKey: {algorithm: ECDSA}
-  dnsNames:
-    - "*.{{ include "oxetcd.domain" $ }}"
-    {{- if eq $side "server" }}
-    - {{ $name }}
-    - {{ $name }}.{{ $.Release.Namespace }}.svc
-    - {{ $name }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}
-    {{- end }}
+  {{- include "oxetcd.certificateNames" (list $ $side) | nindent 2 }}
   issuerRef: {{ $issuer | default (dict "name" (printf "%s-%s-ca" $name $side)) | toJson }}
 {{- end }}
 {{- end }}

@@ -8,6 +8,13 @@ spec:
       {{- include "oxetcd.selector" . | nindent 6 }}
   ingress:
     - ports: [{port: 2379}, {port: 2381}]
+      {{- with .Values.networkPolicy.allowFrom }}
+      from:
+        - podSelector:
+            matchLabels:
+              {{- include "oxetcd.labels" $ | nindent 14 }}
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
     - ports: [{port: 2380}]
       from:
         - podSelector:

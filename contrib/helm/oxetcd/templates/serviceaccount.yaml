@@ -1,4 +1,5 @@
+{{- if .Values.serviceAccount.create }}
 apiVersion: v1
 kind: ServiceAccount
-{{ include "oxetcd.metadata" (list . "") }}
-  annotations: {{ toJson .Values.serviceAccount.annotations }}
+{{ include "oxetcd.metadata" (list . "" .Values.serviceAccount) }}
+{{- end }}

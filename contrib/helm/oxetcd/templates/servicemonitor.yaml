@@ -1,10 +1,7 @@
 {{- if .Values.serviceMonitor.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
-{{ include "oxetcd.metadata" (list . "") }}
-    {{- with .Values.serviceMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+{{ include "oxetcd.metadata" (list . "" .Values.serviceMonitor) }}
 spec:
   selector:
     matchLabels:
@@ -12,7 +9,6 @@ spec:
   endpoints:
     - port: metrics
       interval: {{ quote .Values.serviceMonitor.interval }}
-      # The alert rules need one job per cluster.
       relabelings:
-        - {action: replace, targetLabel: job, replacement: "{{ .Release.Namespace }}/{{ include "oxetcd.name" . }}"}
+        - {action: replace, targetLabel: job, replacement: {{ include "oxetcd.metricsJob" . | quote }}}
 {{- end }}

@@ -1,20 +1,8 @@
 {{- $name := include "oxetcd.name" . }}
 {{- $domain := include "oxetcd.domain" . }}
 {{- $scheme := include "oxetcd.scheme" . }}
-{{- if not (regexMatch "^[a-z][-a-z0-9]*$" $name) }}
-{{- fail "the release name must begin with a letter and contain no dots, because it names a Service" }}
-{{- end }}
-{{- with .Values.tls }}
-{{- if and (not .enabled) (or .certManager.enabled .serverSecret .peerSecret) }}
-{{- fail "TLS secrets and tls.certManager need tls.enabled=true" }}
-{{- end }}
-{{- end }}
-{{- $peerURL := printf "--initial-advertise-peer-urls=%s://$(POD_NAME).%s:2380" $scheme $domain }}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- if not (has $peerURL (first .spec.template.spec.containers).command) }}
-{{- fail "tls.enabled and clusterDomain cannot change, because members store their peer URLs; restore a backup into a new release" }}
-{{- end }}
-{{- end }}
+{{- include "oxetcd.validateValues" . }}
+{{- include "oxetcd.validateUpgrade" . }}
 {{- $members := list }}
 {{- range until (int .Values.replicas) }}
 {{- $members = append $members (printf "%s-%d=%s://%s-%d.%s:2380" $name . $scheme $name . $domain) }}
@@ -23,7 +11,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 {{ include "oxetcd.metadata" (list . "") }}
 spec:
-  serviceName: {{ $name }}-peers
+  serviceName: {{ include "oxetcd.peerService" . }}
   replicas: {{ .Values.replicas }}
   # Ordered startup would deadlock, because the first member is not ready without a quorum.
   podManagementPolicy: Parallel
@@ -35,18 +23,20 @@ spec:
       {{- include "oxetcd.selector" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "oxetcd.selector" . | nindent 8 }}
-        {{- with .Values.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+      labels: {{ merge (include "oxetcd.selector" . | fromYaml) .Values.podLabels .Values.commonLabels | toJson }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
-      serviceAccountName: {{ $name }}
+      serviceAccountName: {{ include "oxetcd.serviceAccount" . }}
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       {{- include "oxetcd.pod" . | nindent 6 }}
       topologySpreadConstraints: {{ toJson .Values.topologySpreadConstraints }}
       {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "oxetcd.selector" . | fromYaml)) }}
       affinity:
+        {{- range $kind, $rules := .Values.affinity }}
+        {{ $kind }}: {{ toJson $rules }}
+        {{- end }}
+        {{- if not (hasKey .Values.affinity "podAntiAffinity") }}
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -56,9 +46,10 @@ spec:
             - weight: 100
               podAffinityTerm: {{ toJson $term }}
           {{- end }}
+        {{- end }}
       containers:
         - name: etcd
-          {{- include "oxetcd.container" . | nindent 10 }}
+          {{- include "oxetcd.container" (list . .Values.image) | nindent 10 }}
           command:
             - /usr/local/bin/etcd
             - --name=$(POD_NAME)
@@ -67,12 +58,12 @@ spec:
             - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
             - --advertise-client-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2379
             - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
-            - {{ $peerURL }}
+            - --initial-advertise-peer-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2380
             - --listen-metrics-urls=http://0.0.0.0:2381
             - --initial-cluster={{ join "," $members }}
             - --autopilot=true
             - --autopilot-min-history={{ .Values.autopilot.minHistory }}
-            - --quota-backend-bytes={{ int64 .Values.quotaBytes }}
+            - --quota-backend-bytes={{ include "oxetcd.bytes" .Values.quotaBytes }}
             - --auto-compaction-retention={{ .Values.autoCompactionRetention }}
             {{- if .Values.tls.enabled }}
             - --cert-file=/run/etcd/server/tls.crt
@@ -85,9 +76,14 @@ spec:
             - --peer-key-file=/run/etcd/peer/tls.key
             - --peer-trusted-ca-file=/run/etcd/peer/ca.crt
             - --peer-client-cert-auth=true
-            {{- if or .Values.tls.certManager.enabled (not .Values.tls.verifyPeerAddresses) }}
+            {{- if not (and .Values.tls.peerSecret .Values.tls.verifyPeerAddresses) }}
             # Only members have certificates from this CA, so their addresses need no DNS check.
             - --peer-skip-client-san-verification=true
+            {{- end }}
+            {{- end }}
+            {{- with .Values.auth.jwt }}
+            {{- if .secret }}
+            - --auth-token=jwt,priv-key=/run/etcd/jwt/{{ .key }},sign-method={{ .signMethod }},ttl={{ .ttl }}
             {{- end }}
             {{- end }}
             {{- with .Values.backup }}
@@ -134,21 +130,15 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # A member does not respond while it waits for its peers or restores, so allow an hour.
-          startupProbe:
-            httpGet: {path: /livez, port: metrics}
-            periodSeconds: 5
-            timeoutSeconds: 5
-            failureThreshold: 720
-          livenessProbe:
-            httpGet: {path: /livez, port: metrics}
-            periodSeconds: 10
-            timeoutSeconds: 15
-            failureThreshold: 8
-          readinessProbe:
-            httpGet: {path: /readyz, port: metrics}
-            periodSeconds: 5
-            timeoutSeconds: 15
+          {{- range $kind, $probe := pick .Values "startupProbe" "livenessProbe" "readinessProbe" }}
+          {{- if $probe.enabled }}
+          {{- /* A probe has one handler, so a custom one replaces the default. */}}
+          {{- if or $probe.exec $probe.tcpSocket $probe.grpc }}
+          {{- $probe = omit $probe "httpGet" }}
+          {{- end }}
+          {{ $kind }}: {{ omit $probe "enabled" | toJson }}
+          {{- end }}
+          {{- end }}
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
@@ -161,6 +151,9 @@ spec:
             {{- end }}
             {{- if .Values.restore.identitySecret }}
             - {name: restore-identity, mountPath: /run/etcd/restore, readOnly: true}
+            {{- end }}
+            {{- if .Values.auth.jwt.secret }}
+            - {name: jwt, mountPath: /run/etcd/jwt, readOnly: true}
             {{- end }}
             {{- range .Values.extraVolumeMounts }}
             - {{ toJson . }}
@@ -178,12 +171,21 @@ spec:
         - name: restore-identity
           secret: {secretName: {{ quote . }}, defaultMode: 0440}
         {{- end }}
+        {{- with .Values.auth.jwt.secret }}
+        - name: jwt
+          secret: {secretName: {{ quote . }}, defaultMode: 0440}
+        {{- end }}
         {{- range .Values.extraVolumes }}
         - {{ toJson . }}
         {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
+        {{- range $field, $value := pick .Values.persistence "labels" "annotations" }}
+        {{- if $value }}
+        {{ $field }}: {{ toJson $value }}
+        {{- end }}
+        {{- end }}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.persistence.storageClass }}

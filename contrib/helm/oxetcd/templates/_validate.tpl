@@ -1,0 +1,99 @@
+{{/* Converts a number or a Kubernetes quantity to bytes. The schema has checked its syntax. */}}
+{{- define "oxetcd.bytes" -}}
+{{- if kindIs "string" . -}}
+{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
+{{- $number := regexFind "^[0-9.]+" . -}}
+{{ mulf $number (get $units (trimPrefix $number .)) | int64 }}
+{{- else -}}
+{{ int64 . }}
+{{- end -}}
+{{- end }}
+
+{{- define "oxetcd.volumeBytes" -}}
+{{ include "oxetcd.bytes" (.Values.persistence.expandedSize | default .Values.persistence.size) }}
+{{- end }}
+
+{{/* Rejects combinations of values that the schema cannot express. */}}
+{{- define "oxetcd.validateValues" -}}
+{{- $name := include "oxetcd.name" . }}
+{{- if not (regexMatch "^[a-z][-a-z0-9]*$" $name) }}
+{{- fail (printf "%q cannot name a Service; set fullnameOverride to lowercase letters, digits and dashes, beginning with a letter" $name) }}
+{{- end }}
+
+{{- with .Values.tls }}
+{{- if and (not .enabled) (or .certManager.enabled .serverSecret .peerSecret) }}
+{{- fail "TLS secrets and tls.certManager need tls.enabled=true" }}
+{{- else if and .certManager.enabled (or .serverSecret .peerSecret) }}
+{{- fail "tls.certManager.enabled would ignore tls.serverSecret and tls.peerSecret; choose one source of certificates" }}
+{{- else if and .certManager.issuerRef (not .certManager.enabled) }}
+{{- fail "tls.certManager.issuerRef needs tls.certManager.enabled=true" }}
+{{- else if ne (empty .serverSecret) (empty .peerSecret) }}
+{{- fail "set both tls.serverSecret and tls.peerSecret, or neither to generate the certificates" }}
+{{- else if and .peerSecret (eq .serverSecret .peerSecret) }}
+{{- fail "tls.serverSecret equals tls.peerSecret, so any client could join as a member; issue the peer certificate from a separate CA" }}
+{{- else if eq (get .certManager.issuerRef "name") (print $name "-peer-ca") }}
+{{- fail "tls.certManager.issuerRef names the peer CA, so any client could join as a member; use a separate CA" }}
+{{- else if and $.Values.bitnamiLayout .enabled (not .peerSecret) }}
+{{- fail "Bitnami's members would not trust new CAs; set tls.enabled=false, or name their certificates in tls.serverSecret and tls.peerSecret" }}
+{{- end }}
+{{- end }}
+
+{{- with .Values.service }}
+{{- if and .nodePort (eq .type "ClusterIP") }}
+{{- fail "service.nodePort needs service.type=NodePort or LoadBalancer" }}
+{{- else if and (eq .clusterIP "None") (ne (int .port) 2379) }}
+{{- fail "a headless Service cannot map ports; set service.port=2379" }}
+{{- end }}
+{{- end }}
+
+{{- $quota := include "oxetcd.bytes" .Values.quotaBytes | int64 }}
+{{- $volume := include "oxetcd.volumeBytes" . | int64 }}
+{{- if ge $quota $volume }}
+{{- fail (printf "quotaBytes (%d) does not fit the volume (%d bytes), so the disk would fill up first; lower it, or raise persistence.size (persistence.expandedSize for resized claims) to twice the quota plus 2 GB" $quota $volume) }}
+{{- end }}
+
+{{- /* The last occurrence of a flag wins, so these would bypass the checks or abandon the data. */}}
+{{- $reserved := dict
+  "quota-backend-bytes" "set quotaBytes instead"
+  "data-dir" "members would start without their data"
+  "config-file" "members would ignore all flags of the chart"
+  "force-new-cluster" "every pod would form its own cluster; use `etcdctl cluster recover`" }}
+{{- range $flag, $reason := $reserved }}
+{{- range $.Values.extraArgs }}
+{{- if regexMatch (printf "^--%s(=|$)" $flag) . }}
+{{- fail (printf "remove --%s from extraArgs: %s" $flag $reason) }}
+{{- end }}
+{{- end }}
+{{- range $.Values.extraEnv }}
+{{- if eq .name (print "ETCD_" (upper $flag | replace "-" "_")) }}
+{{- fail (printf "remove %s from extraEnv: %s" .name $reason) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- range $label, $_ := include "oxetcd.selector" . | fromYaml }}
+{{- if hasKey (merge dict $.Values.commonLabels $.Values.podLabels $.Values.hooks.podLabels) $label }}
+{{- fail (printf "remove the label %s from the values, because the chart selects members by it" $label) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/*
+Rejects an upgrade that Kubernetes would refuse only after the prepare job has removed members and
+Helm has changed the Services. It checks nothing under `helm template`.
+*/}}
+{{- define "oxetcd.validateUpgrade" -}}
+{{- with (lookup "apps/v1" "StatefulSet" .Release.Namespace (include "oxetcd.name" .)).spec }}
+{{- $claim := (.volumeClaimTemplates | default (list dict) | first).spec | default dict }}
+{{- $size := dig "resources" "requests" "storage" "0" $claim }}
+{{- range list
+  (list "headless Service" .serviceName (include "oxetcd.peerService" $) "bitnamiLayout")
+  (list "pod selector" (toJson .selector.matchLabels) (include "oxetcd.selector" $ | fromYaml | toJson) "nameOverride")
+  (list "volume size" (include "oxetcd.bytes" $size) (include "oxetcd.bytes" $.Values.persistence.size) "persistence.size")
+  (list "storage class" (get $claim "storageClassName") $.Values.persistence.storageClass "persistence.storageClass") }}
+{{- if ne (index . 1) (index . 2) }}
+{{- fail (printf "the %s cannot change from '%s' to '%s'; set %s to match" (first .) (index . 1) (index . 2) (last .)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
