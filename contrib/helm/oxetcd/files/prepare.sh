@@ -64,7 +64,12 @@ for member in $members; do
   case $ordinal in '' | *[!0-9]*) continue ;; esac
 
   if [ "$ordinal" -ge "$REPLICAS" ]; then
-    surplus="$surplus ${member%%,*}"
+    # Remove unhealthy members first, because the quorum may need the healthy ones until then.
+    if ETCDCTL_ENDPOINTS=${url%:*}:2379 etcdctl endpoint health; then
+      surplus="$surplus ${member%%,*}"
+    else
+      surplus="${member%%,*} $surplus"
+    fi
   elif [ "$is_learner" = false ]; then
     remaining_voters=$((remaining_voters + 1))
   fi
