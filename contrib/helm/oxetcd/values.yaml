@@ -200,6 +200,19 @@ serviceMonitor:
   # kube-prometheus-stack selects monitors by a `release` label.
   labels: {}
 
+# The alert rules for this release. Needs serviceMonitor.enabled.
+prometheusRule:
+  enabled: false
+  labels: {}
+  # Names of alerts to leave out.
+  disabledAlerts: []
+
+# A ConfigMap for Grafana's dashboard sidecar. One dashboard shows all clusters.
+dashboard:
+  enabled: false
+  labels: {grafana_dashboard: "1"}
+  annotations: {}
+
 # Additional etcd flags, such as --election-timeout=2000.
 extraArgs: []
 extraEnv: []
