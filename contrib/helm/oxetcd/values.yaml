@@ -5,7 +5,7 @@ fullnameOverride: ""
 commonLabels: {}
 commonAnnotations: {}
 
-# Uses the headless Service name and the pod selector of Bitnami's chart.
+# Uses the headless Service name and the pod selector of Bitnami's chart. See values-bitnami.yaml.
 bitnamiLayout: false
 
 image:

@@ -2,6 +2,7 @@
 {{- $domain := include "oxetcd.domain" . }}
 {{- $scheme := include "oxetcd.scheme" . }}
 {{- include "oxetcd.validateValues" . }}
+{{- include "oxetcd.validateBitnami" . }}
 {{- include "oxetcd.validateUpgrade" . }}
 {{- $members := list }}
 {{- range until (int .Values.replicas) }}
