@@ -12,6 +12,9 @@ etcd:
     imageTag: 3.7.5-oxetcd.0.1.0
     dataDir: /var/lib/etcd
     extraArgs:
+      # Keeps client certificates off the peer port; see README.md.
+      - name: peer-cert-allowed-hostname
+        value: localhost
       - name: quota-backend-bytes
         value: "8589934592"
       - name: auto-compaction-mode

@@ -1,6 +1,6 @@
 # A three-member TLS cluster for applications in Kubernetes. Create the certificates first:
 #   contrib/tls-setup/tls-setup '*.etcd.default.svc.cluster.local' etcd.default.svc etcd-client.default.svc
-#   kubectl create secret generic etcd-tls --from-file=certs/ca.crt \
+#   kubectl create secret generic etcd-tls --from-file=certs/ca.crt --from-file=certs/peer-ca.crt \
 #     --from-file=certs/server.crt --from-file=certs/server.key --from-file=certs/peer.crt --from-file=certs/peer.key
 apiVersion: v1
 kind: Service
@@ -105,7 +105,8 @@ spec:
             - --client-cert-auth=true
             - --peer-cert-file=/etc/etcd/peer.crt
             - --peer-key-file=/etc/etcd/peer.key
-            - --peer-trusted-ca-file=/etc/etcd/ca.crt
+            # Peers have their own CA, because the peer port gives full control of the cluster.
+            - --peer-trusted-ca-file=/etc/etcd/peer-ca.crt
             - --peer-client-cert-auth=true
             - --listen-metrics-urls=http://0.0.0.0:2381
             - --feature-gates=InitialCorruptCheck=true

@@ -32,6 +32,8 @@ spec:
         - --listen-client-urls=https://127.0.0.1:2379,https://10.0.0.1:2379
         - --listen-metrics-urls=http://127.0.0.1:2381
         - --listen-peer-urls=https://10.0.0.1:2380
+        # Added to kubeadm's flags. It keeps client certificates off the peer port; see README.md.
+        - --peer-cert-allowed-hostname=localhost
         - --peer-cert-file=/etc/kubernetes/pki/etcd/peer.crt
         - --peer-client-cert-auth=true
         - --peer-key-file=/etc/kubernetes/pki/etcd/peer.key
