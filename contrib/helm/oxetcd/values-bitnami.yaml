@@ -9,8 +9,8 @@ replicas: 3
 # persistence.size and persistence.storageClass
 persistence: {size: 8Gi, storageClass: ""}
 
-# auth.client.secureTransport and auth.peer.secureTransport
-tls: {enabled: false}
+# auth.client.secureTransport and auth.peer.secureTransport; auth.client.enableAuthentication
+tls: {enabled: false, clientCertAuth: false}
 
 auth:
   # auth.rbac. Use "" if authentication is off, because this setting would turn it on.
@@ -19,7 +19,9 @@ auth:
   # auth.token. With the same key, clients keep their tokens.
   jwt: {secret: etcd-jwt-token, key: jwt-token.pem}
 
-# autoCompactionRetention. Bitnami's chart keeps all history by default.
+# The values of the same names. Bitnami's chart keeps all history by default. This one still compacts
+# near the quota, down to autopilot.minHistory.
+autoCompactionMode: periodic
 autoCompactionRetention: "0"
 
 # ETCD_QUOTA_BACKEND_BYTES in extraEnvVars

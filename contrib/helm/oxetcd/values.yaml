@@ -11,8 +11,8 @@ bitnamiLayout: false
 image:
   # An optional prefix for the repository.
   registry: ""
-  # The project publishes no image, so build one and push it to your registry. The hook jobs need
-  # the variant with a shell.
+  # In the source tree this is a placeholder: build an image, and push it to your registry. The hook
+  # jobs need the variant with a shell.
   repository: registry.example.com/oxetcd/etcd
   # Defaults to the chart's appVersion.
   tag: ""
@@ -106,6 +106,8 @@ restore:
 quotaBytes: 2Gi
 # How much history to keep. Use "0" if the clients compact, as Kubernetes does.
 autoCompactionRetention: 1h
+# With `revision`, the retention is a number of revisions.
+autoCompactionMode: periodic
 
 # Kubernetes rejects changes after the installation, except to expandedSize.
 persistence:
@@ -159,7 +161,8 @@ updateStrategy: {type: RollingUpdate}
 # The jobs that create certificates, prepare upgrades and enable authentication, and the test pod.
 hooks:
   # Creates the generated secrets. It is not used with existing secrets or cert-manager.
-  # Any image with kubectl on its PATH works. Choose one that you trust, because it sees the keys.
+  # Any image with kubectl on its PATH works. Choose one that you trust, because it sees the keys,
+  # and pin it with `digest`.
   kubectlImage: {registry: "", repository: rancher/kubectl, tag: v1.33.5, digest: ""}
   podLabels: {}
   podAnnotations: {}

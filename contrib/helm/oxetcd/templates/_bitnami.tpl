@@ -34,6 +34,17 @@
 {{- end }}
 {{- end }}
 
+{{- $needsCertificate := or (eq (get $env "ETCD_CLIENT_CERT_AUTH") "true") (hasKey $env "ETCD_TRUSTED_CA_FILE") }}
+{{- if and $.Values.tls.enabled (ne $needsCertificate $.Values.tls.clientCertAuth) }}
+{{- fail (printf "the need for client certificates would change; set tls.clientCertAuth=%t" $needsCertificate) }}
+{{- end }}
+
+{{- $mode := get $env "ETCD_AUTO_COMPACTION_MODE" | default "periodic" }}
+{{- $retention := get $env "ETCD_AUTO_COMPACTION_RETENTION" | default "0" }}
+{{- if or (ne $mode $.Values.autoCompactionMode) (ne $retention (toString $.Values.autoCompactionRetention)) }}
+{{- fail (printf "the retained history would change; use --set-string autoCompactionMode=%s,autoCompactionRetention=%s" $mode $retention) }}
+{{- end }}
+
 {{- $quota := get $env "ETCD_QUOTA_BACKEND_BYTES" | int64 }}
 {{- if gt $quota (include "oxetcd.bytes" $.Values.quotaBytes | int64) }}
 {{- fail (printf "a lower quota could stop all writes; set quotaBytes=%d" $quota) }}

@@ -65,6 +65,7 @@ spec:
             - --autopilot=true
             - --autopilot-min-history={{ .Values.autopilot.minHistory }}
             - --quota-backend-bytes={{ include "oxetcd.bytes" .Values.quotaBytes }}
+            - --auto-compaction-mode={{ .Values.autoCompactionMode }}
             - --auto-compaction-retention={{ .Values.autoCompactionRetention }}
             {{- if .Values.tls.enabled }}
             - --cert-file=/run/etcd/server/tls.crt
