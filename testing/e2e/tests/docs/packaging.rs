@@ -621,13 +621,19 @@ fn tls_setup_generates_working_certificates() {
     let client: Vec<&str> = client.split_whitespace().collect();
     assert_eq!(text(&put(&client).stdout), "OK\n");
     assert!(!put(&client[..1]).status.success(), "a put without a client certificate should fail");
+
+    let peer_digest = sha256_hex(&dir.join("certs/peer.crt"));
+    let refusal = text(&setup(&["--user", "app"]).stderr);
+    assert!(refusal.contains("no longer be valid for node-1.example.com,10.0.0.1"), "{refusal}");
+    assert_eq!(sha256_hex(&dir.join("certs/peer.crt")), peer_digest);
+
     // A second run issues new certificates from the same CA, which the running member reloads.
-    assert!(setup(&["node-2.example.com"]).status.success());
+    assert!(setup(&["node-1.example.com,node-2.example.com,10.0.0.1,fe80::1"]).status.success());
     assert_eq!(sha256_hex(&dir.join("certs/ca.crt")), ca_digest);
     assert_eq!(text(&put(&client).stdout), "OK\n");
 
     // A renewal must not turn an application's certificate into root's.
-    assert!(setup(&["--user", "app"]).status.success());
+    assert!(setup(&["--renew", "--user", "app"]).status.success());
     assert!(setup(&["--renew"]).status.success());
     let print_subject = ["x509", "-noout", "-subject", "-in", "certs/client.crt"];
     let subject = stdout_of(Command::new("openssl").current_dir(dir.path()).args(print_subject));
