@@ -184,11 +184,13 @@ impl RunbookEnv {
         let path = bin.map(|dir| dir.display().to_string()).join(":") + ":" + &system;
         let mut command = Command::new("env");
         command.current_dir(self.machine(n)).args([format!("PATH={path}"), self.endpoints()]);
+        let mut script = line.to_owned();
         if self.secure && n == ADMIN {
+            script.insert_str(0, &block("members="));
             command.args(block("export ETCDCTL_CACERT").split_whitespace().skip(1));
         }
 
-        command.args(["bash", "-e", "-o", "pipefail", "-c", &self.map_paths(n, line)]);
+        command.args(["bash", "-e", "-o", "pipefail", "-c", &self.map_paths(n, &script)]);
         let output = run(&mut command);
         ToolOutput {
             code: output.status.code(),

@@ -65,6 +65,16 @@ fn renew(env: &mut RunbookEnv) {
     assert!(installed_certificates(env).iter().all(|new| !before.contains(new)));
 }
 
+/// Runs a section's commands on the admin machine, and continues after failures as a pasted block
+/// does. Skips etcdctl, which changes nothing.
+fn paste(env: &RunbookEnv, heading: &str, prelude: &str) {
+    for (n, line) in lines(heading) {
+        if n == ADMIN && !line.starts_with("etcdctl ") {
+            env.shell(n, &format!("{prelude}\n{line}"));
+        }
+    }
+}
+
 #[test]
 fn debian_defaults_match_the_runbook() {
     let defaults = read_source("packaging/debian/default");
@@ -91,18 +101,48 @@ pub(super) fn members_restart_after_renewal() {
 }
 
 #[test]
-fn renewal_installs_nothing_from_the_wrong_cas() {
+fn renewal_installs_nothing_with_a_missing_address_or_the_wrong_cas() {
     oxetcd_e2e::long_test!();
     on_machines(|| {
         let env = RunbookEnv::new(3, true, "");
         let before = installed_certificates(&env);
-        env.shell_ok(ADMIN, "rm -r certs && tls-setup --out certs");
 
-        // A pasted block continues after a command has failed.
-        for (n, line) in lines("Renew certificates") {
-            env.shell(n, &line);
+        for mistake in [
+            "rm certs/{server,peer}.crt && tls-setup --out certs 10.0.0.11,10.0.0.12",
+            "rm -r certs && tls-setup --out certs 10.0.0.11,10.0.0.12,10.0.0.13",
+        ] {
+            env.shell_ok(ADMIN, mistake);
+            paste(&env, "Renew certificates", "");
+            assert_eq!(installed_certificates(&env), before, "{mistake}");
         }
-        assert_eq!(installed_certificates(&env), before);
+    });
+}
+
+#[test]
+fn old_ca_stays_trusted_if_a_member_misses_its_new_certificate_or_key() {
+    oxetcd_e2e::long_test!();
+    on_machines(|| {
+        for (heading, setup) in [
+            ("Rotate the CA", "tls-setup --out certs 10.0.0.11,10.0.0.12,10.0.0.13"),
+            ("Move from one CA to two", CREATE_ONE_CA),
+        ] {
+            for missed in ["peer.*", "peer.key"] {
+                let env = RunbookEnv::installed(3, true, "");
+                env.shell_ok(ADMIN, setup);
+                env.shell_ok(ADMIN, "cp -r certs old");
+                for n in 0..3 {
+                    env.shell_ok(n, "install -Dt /etc/etcd ../admin/old/{*ca.crt,server.*,peer.*}");
+                }
+
+                // Before each command, m3 gets its old files back.
+                paste(&env, heading, &format!("scp old/{missed} m3:/etc/etcd/"));
+
+                let verify = "openssl verify -trusted /etc/etcd/peer-ca.crt";
+                for n in 0..3 {
+                    env.shell_ok(n, &format!("{verify} ../admin/{{old,certs}}/peer.crt"));
+                }
+            }
+        }
     });
 }
 
@@ -114,7 +154,7 @@ pub(super) fn rotation_survives_restarts_and_a_later_renewal() {
         env.shell_ok(ADMIN, "cp -r certs old");
         for (n, line) in lines("Rotate the CA") {
             env.shell_ok(n, &line);
-            if line.contains("scp") {
+            if line.contains("copy_to_all") {
                 env.systemctl(0, "restart etcd");
             }
         }
