@@ -278,7 +278,7 @@ fn hardened_cluster_recovers_from_lost_quorum() {
         env.lose_disk(1);
         env.lose_disk(2);
 
-        let user = "--user=root:change-me";
+        let user = "--user=root:$(cat root-password)";
         let dry_run = format!("etcdctl cluster recover {user} --dry-run --command-timeout=2s");
         env.shell_ok(ADMIN, &format!("until {dry_run}; do :; done"));
 
