@@ -59,10 +59,10 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
       - name: Install tools
         run: |
-          micromamba create --yes --prefix "$RUNNER_TEMP/tools" --channel conda-forge mdbook=0.5
+          "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/tools" \
+            --override-channels --channel conda-forge mdbook=0.5
           echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
       - run: rustup toolchain install 1.95 && rustup default 1.95
       - run: cargo xtask book
@@ -72,12 +72,14 @@ jobs:
           retention-days: 30
 
   # This job publishes first, because it detects a build that differs from an earlier attempt's.
+  # It can sign and push, so it uses only GitHub's own actions, and the runner's conda.
   registry:
     env:
       REGISTRY: ${{ vars.REGISTRY }}
     needs: [test, full, build, build-site]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
+    environment: registry
     permissions:
       contents: read
       packages: write
@@ -87,11 +89,10 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
       - name: Install tools
         run: |
-          micromamba create --yes --prefix "$RUNNER_TEMP/tools" --channel conda-forge \
-            crane=0.21 cosign=3.0 kubernetes-helm=4
+          "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/tools" \
+            --override-channels --channel conda-forge crane=0.21 cosign=3.0 kubernetes-helm=4
           echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
       - uses: actions/download-artifact@v4
         with:
