@@ -270,8 +270,12 @@ impl<T: Responder> Member<T> {
             self.advance()?;
         }
 
-        // Large writes can exceed the limit many times over between two ticks.
-        if self.raft.storage().bytes() > self.config.tuning.max_log_bytes {
+        // Large writes can exceed the limit many times over between two ticks. As in Go etcd, the
+        // log is also compacted by the time that a raft snapshot is on disk.
+        let storage = self.raft.storage();
+        let is_too_large = storage.bytes() > self.config.tuning.max_log_bytes;
+        let has_new_snapshot = self.raft_snapshots.index() > storage.snapshot().metadata.index;
+        if is_too_large || has_new_snapshot {
             self.compact_log();
         }
         self.start_log_reads();

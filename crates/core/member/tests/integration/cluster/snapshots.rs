@@ -509,3 +509,18 @@ fn damaged_database_is_kept_before_a_snapshot_replaces_it() {
     let kept = disk.read_whole(&kept).unwrap();
     assert!(kept.windows(ONLY_COPY.len()).any(|bytes| bytes == ONLY_COPY.as_bytes()));
 }
+
+/// etcd's `TestV3WatchRestoreSnapshotUnsync` depends on this order.
+#[test]
+fn log_is_compacted_with_a_raft_snapshot_without_waiting_for_a_tick() {
+    let mut cluster = Cluster::with_catchup_entries(10, &[1]);
+    let leader = cluster.leader();
+
+    for _ in 0..1100 {
+        cluster.put(leader, "k");
+    }
+    cluster.run_jobs();
+
+    let first_index = cluster.node(leader).member.raft().storage().first_index();
+    assert!(first_index.0 > 900, "the log starts at {first_index}");
+}
