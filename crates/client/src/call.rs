@@ -451,7 +451,7 @@ impl Client {
             .into_iter()
             .filter(|member| !member.name.is_empty() && !member.is_learner);
         let mut endpoints: Vec<String> = serving.flat_map(|member| member.client_ur_ls).collect();
-        endpoints.retain(|endpoint| !self.would_expose_credentials(endpoint));
+        endpoints.retain(|url| !self.would_expose_credentials(&self.pool.config().as_dialed(url)));
 
         self.set_endpoints(&endpoints);
         Ok(self.pool.endpoints())

@@ -205,6 +205,18 @@ impl Config {
         self.endpoints.iter().any(|configured| self.protection(configured) > protection)
     }
 
+    /// Returns `endpoint` as a client with this configuration would dial it. If its first endpoint
+    /// has no TLS, none of its connections has.
+    pub(crate) fn as_dialed(&self, endpoint: &str) -> String {
+        let first = self.endpoints.first();
+        let has_tls = first.is_some_and(|first| self.protection(first) == Protection::Tls);
+
+        match Address::parse(endpoint) {
+            Address::Tcp(address) if !has_tls => format!("http://{address}"),
+            _ => endpoint.to_owned(),
+        }
+    }
+
     fn protection(&self, endpoint: &str) -> Protection {
         match (TlsMode::of(endpoint), Address::parse(endpoint)) {
             (TlsMode::Tls, _) => Protection::Tls,
@@ -260,6 +272,12 @@ mod tests {
             let config = super::Config::new(configured.split(','));
             assert_eq!(config.is_downgrade(endpoint), is_downgrade, "{configured} to {endpoint}");
         }
+    }
+
+    #[test]
+    fn https_url_is_a_downgrade_for_a_client_that_would_dial_it_without_tls() {
+        let config = super::Config::new(["unix:a"]);
+        assert!(config.is_downgrade(&config.as_dialed("https://b:1")));
     }
 
     #[test]
