@@ -34,19 +34,29 @@ const REUSE: Duration = Duration::from_millis(500);
 
 /// A value that at most one task computes at a time, and that is then reused for [`REUSE`].
 #[derive(Default)]
-struct Cached<T>(tokio::sync::Mutex<Option<(Instant, T)>>);
+struct Cached<T>(tokio::sync::Mutex<CacheState<T>>);
+
+#[derive(Default)]
+enum CacheState<T> {
+    #[default]
+    Empty,
+    Started(Instant),
+    Computed(Instant, T),
+}
 
 impl<T: Clone> Cached<T> {
     async fn get(&self, compute: impl Future<Output = T>) -> T {
-        let mut cached = self.0.lock().await;
-        if let Some((computed_at, value)) = &*cached
-            && computed_at.elapsed() < REUSE
-        {
-            return value.clone();
+        let mut state = self.0.lock().await;
+        match *state {
+            CacheState::Computed(at, ref value) if at.elapsed() < REUSE => return value.clone(),
+            // The previous caller has disconnected, which must not allow more work.
+            CacheState::Started(at) => tokio::time::sleep_until((at + REUSE).into()).await,
+            CacheState::Computed(..) | CacheState::Empty => {}
         }
 
+        *state = CacheState::Started(Instant::now());
         let value = compute.await;
-        *cached = Some((Instant::now(), value.clone()));
+        *state = CacheState::Computed(Instant::now(), value.clone());
         value
     }
 }
