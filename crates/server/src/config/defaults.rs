@@ -66,21 +66,27 @@ pub fn fill(config: &mut Config, logs: &mut Vec<LogRecord>) {
 /// default, because it checks the advertised URLs against `--initial-cluster`.
 fn advertise_peer_listeners(config: &mut Config) {
     let mut urls = Vec::new();
+    let mut loopback_urls = Vec::new();
     for url in &config.listen_peer_urls {
         let ip = url.host.parse::<IpAddr>().ok();
         let is_wildcard = ip.is_some_and(|ip| ip.is_unspecified());
         let is_loopback = ip.is_some_and(|ip| ip.is_loopback()) || url.host == DEFAULT_HOST;
 
-        // The default already leads to a loopback listener on the default port.
         if is_wildcard {
             urls.extend(default_host().map(|host| url.with_host(&host.to_string())));
-        } else if !is_loopback || url.port != 2380 {
+        } else if is_loopback {
+            loopback_urls.push(url.clone());
+        } else {
             urls.push(url.clone());
         }
     }
 
+    // The default already leads to a plain listener at this address.
+    let is_covered = loopback_urls.iter().any(|url| url.as_str() == "http://127.0.0.1:2380");
     if !urls.is_empty() {
         config.initial_advertise_peer_urls = urls;
+    } else if !loopback_urls.is_empty() && !is_covered {
+        config.initial_advertise_peer_urls = loopback_urls;
     }
 }
 
