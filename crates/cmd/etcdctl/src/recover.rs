@@ -270,9 +270,9 @@ impl Recovery<'_> {
         let mut urls: Vec<String> = others.flat_map(|(m, _)| m.client_ur_ls.clone()).collect();
         urls.retain(|url| !endpoints.contains(url));
 
-        // The requests carry the password, which the client does not know and cannot protect.
+        // The requests may carry the password, and the responses decide which data survives.
         let config = &self.ctl.context.config;
-        for url in urls.extract_if(.., |url| self.login.is_some() && config.is_downgrade(url)) {
+        for url in urls.extract_if(.., |url| config.is_downgrade(url)) {
             eprint_line(format!("Not checking {url}, because it does not use TLS"));
         }
 

@@ -111,19 +111,21 @@ function Findings({ findings }) {
   );
 }
 
-/** Shows those findings of a full check that are not among the `live` ones. */
-function FullCheck({ findings, time, live }) {
+/** Runs the full check, and keeps the findings that the overview does not show by itself. */
+async function runFullCheck() {
+  const { findings } = await call("doctor");
+  const { findings: live } = await call("overview");
+
   const isNew = ({ check, member }) => !live.some((f) => f.check === check && f.member === member);
-  return html`<${Card} title="Full check" note=${time}
-    ><${Findings} findings=${findings.filter(isNew)}
-  /><//>`;
+  return { findings: findings.filter(isNew), time: new Date().toLocaleTimeString() };
+}
+
+function FullCheck({ findings, time }) {
+  return html`<${Card} title="Full check" note=${time}><${Findings} findings=${findings} /><//>`;
 }
 
 export function Overview({ cluster, samples }) {
-  const doctor = useAction(async () => ({
-    ...(await call("doctor")),
-    time: new Date().toLocaleTimeString(),
-  }));
+  const doctor = useAction(runFullCheck);
   const column = (name) => samples.map((sample) => sample[name]);
   const chart = (format, series) =>
     cluster.members.some((member) => member.hasMetrics)
@@ -151,7 +153,7 @@ export function Overview({ cluster, samples }) {
 
   return html` ${problems.length > 0 && problemCard}
     <${Failure} error=${doctor.error} />
-    ${doctor.data && html`<${FullCheck} ...${doctor.data} live=${cluster.findings} />`}
+    ${doctor.data && html`<${FullCheck} ...${doctor.data} />`}
     <${Tiles} cluster=${cluster} />
     <${Card} title="Members" actions=${fullCheck}
       ><${Table} rows=${cluster.members} columns=${MEMBER_COLUMNS}

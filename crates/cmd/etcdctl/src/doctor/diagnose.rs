@@ -75,8 +75,30 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
     super::placement::check(diagnostics, &mut findings);
     super::tenancy::check(diagnostics, &mut findings);
 
+    for finding in &mut findings {
+        finding.remedy = with_connection_flags(&finding.remedy, &diagnostics.connection_flags);
+    }
     findings.sort_by_key(|finding| finding.severity);
     findings
+}
+
+/// Adds `flags` to each etcdctl command in `remedy`. A pasted command would otherwise act on
+/// whichever cluster runs at the default endpoint.
+fn with_connection_flags(remedy: &str, flags: &str) -> String {
+    let others = flags.split(" --").filter(|flag| !flag.starts_with("endpoints="));
+    let without_endpoints = Vec::from_iter(others).join(" --");
+
+    let mut parts = remedy.split("etcdctl ");
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for command in parts {
+        let flags = if command.starts_with("--endpoints=") { &without_endpoints } else { flags };
+
+        // A prompt inside `$(…)` would be invisible. `--user` is always the last flag.
+        let needs_password = text.ends_with("$(") && flags.contains(" --user=");
+        let password = if needs_password { ":PASSWORD" } else { "" };
+        text += &format!("etcdctl{flags}{password} {command}");
+    }
+    text
 }
 
 impl Member {
@@ -372,6 +394,20 @@ fn quorum_unreachable(diagnostics: &Diagnostics) -> Option<Finding> {
         return None;
     }
 
+    // Only a refused connection suggests that no process runs. Anything else may be a partition.
+    let possibly_running = silent().filter(|member| !describe(member).contains("refused")).count();
+    if possibly_running >= quorum {
+        let problem = format!(
+            "quorum is lost as seen from here: {up} of {all} voters are up, {quorum} are needed. \
+             {causes}. After a partition, those may still be serving"
+        );
+        let remedy = format!(
+            "first check on their machines whether they run, and if so repair the network. \
+             Otherwise {QUORUM_REMEDY}"
+        );
+        return Some(cluster_finding(Critical, "quorum", problem, remedy));
+    }
+
     let problem =
         format!("quorum is lost: {up} of {all} voters are up, {quorum} are needed. {causes}");
     Some(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY))
@@ -401,30 +437,60 @@ fn check_alarms(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     for (alarm, id) in diagnostics.active_alarms() {
         let raiser = diagnostics.members.iter().find(|member| member.id == id);
 
-        let (problem, remedy) = if alarm == "NOSPACE" {
-            let usage =
-                diagnostics.fullest().map(|(_, quota)| format!(". The database uses {quota}"));
+        let mut problem = format!("alarm {alarm}: all members reject writes");
+        let remedy = if alarm != "NOSPACE" {
+            corruption_remedy(diagnostics, raiser)
+        } else if raiser.is_some_and(is_limited_by_index) {
+            problem += ". The key index has used up its memory";
+            format!(
+                "delete unneeded keys, then run: {} ; or give it more memory (--memory-limit)",
+                hints::compaction_command("")
+            )
+        } else {
+            if let Some((_, quota)) = diagnostics.fullest() {
+                problem += &format!(". The database uses {quota}");
+            }
             let ending = match runs_only_oxetcd(diagnostics) {
                 true => "The alarm clears itself below 80% of the quota",
                 false => "Finally run etcdctl alarm disarm",
             };
-            (
-                format!("alarm NOSPACE: all members reject writes{}", usage.unwrap_or_default()),
-                format!("{}. {ending}", space_remedy(diagnostics)),
-            )
-        } else {
-            let replace = raiser.map_or("etcdctl member replace".into(), Member::replace_command);
-            (
-                format!("alarm {alarm}: all members reject writes"),
-                format!(
-                    "stop the corrupted member, move its data directory away, and run: {replace} ; \
-                     then run etcdctl alarm disarm"
-                ),
-            )
+            format!("{}. {ending}", space_remedy(diagnostics))
         };
 
-        let member = diagnostics.name_of(id);
+        let member = if id == 0 { String::new() } else { diagnostics.name_of(id) };
         findings.push(Finding { severity: Critical, check: "alarm", member, problem, remedy });
+    }
+}
+
+/// Returns how much of its memory the member's key index uses, if that is over 80%.
+fn high_index_percent(member: &Member) -> Option<f64> {
+    let used = member.metric("oxetcd_index_memory_bytes")?;
+    let limit = member.metric("oxetcd_index_memory_limit_bytes")?;
+    Some(100.0 * used / limit).filter(|percent| *percent > 80.0)
+}
+
+/// Returns whether the member's key index is nearer to its limit than its database is.
+fn is_limited_by_index(member: &Member) -> bool {
+    let quota_percent = member.quota().map_or(0, |quota| quota.percent());
+    high_index_percent(member).is_some_and(|percent| percent > quota_percent as f64)
+}
+
+/// Returns how to recover from a CORRUPT alarm. Go etcd blames no member if no majority agrees.
+fn corruption_remedy(diagnostics: &Diagnostics, blamed: Option<&Member>) -> String {
+    let others_have_quorum = |blamed: &&Member| {
+        let others = voters(diagnostics).filter(|m| m.id != blamed.id && m.is_running());
+        2 * others.count() > diagnostics.voter_count()
+    };
+
+    match blamed.filter(others_have_quorum) {
+        Some(member) => format!(
+            "stop the corrupted member, move its data directory away, and run: {} ; then run \
+             etcdctl alarm disarm",
+            member.replace_command()
+        ),
+        None => "stop no member, because no intact majority is known. Start any that are down; \
+                 otherwise save a snapshot of each member, and restore the right one or a backup"
+            .to_owned(),
     }
 }
 
@@ -551,11 +617,7 @@ fn check_fault_gauges(member: &Member, scrape: &Scrape, findings: &mut Vec<Findi
         findings.push(member.finding(Critical, "disk-full", problem.to_owned(), remedy));
     }
 
-    if let Some(used) = scrape.metrics.sum("oxetcd_index_memory_bytes")
-        && let Some(limit) = scrape.metrics.sum("oxetcd_index_memory_limit_bytes")
-        && used > 0.8 * limit
-    {
-        let percent = 100.0 * used / limit;
+    if let Some(percent) = high_index_percent(member) {
         let problem =
             format!("its key index uses {percent:.0}% of its memory; 100% raises NOSPACE");
         let remedy = "delete unneeded keys and compact, or give it more memory (--memory-limit)";
@@ -1215,5 +1277,44 @@ mod tests {
         assert_eq!(with(100_004, 5), []);
         assert_eq!(with(100_005, 5), one(Note, "compaction", ""));
         assert_eq!(with(9_100_005, 9_000_006), []);
+    }
+
+    #[test]
+    fn commands_in_remedies_go_to_the_examined_cluster() {
+        let remedy = "run: etcdctl a $(etcdctl b) ; etcdctl --endpoints=m2 c";
+        assert_eq!(
+            with_connection_flags(remedy, " --endpoints=prod --user=u"),
+            "run: etcdctl --endpoints=prod --user=u a $(etcdctl --endpoints=prod --user=u:PASSWORD \
+             b) ; etcdctl --user=u --endpoints=m2 c"
+        );
+    }
+
+    #[test]
+    fn silent_majority_may_be_a_partition() {
+        let mut diagnostics = Diagnostics { alarms: None, ..cluster(3) };
+        for member in &mut diagnostics.members[1..] {
+            member.state = Err("request timed out; check it".into());
+        }
+        assert!(diagnose(&diagnostics)[0].remedy.starts_with("first check on their machines"));
+    }
+
+    #[test]
+    fn corrupted_member_is_stopped_only_if_a_quorum_remains() {
+        for (voters, blamed, advice) in [(3, 1, "stop the"), (2, 1, "stop no"), (3, 0, "stop no")] {
+            let alarms = Some(vec![("CORRUPT".to_owned(), blamed)]);
+            let findings = diagnose(&Diagnostics { alarms, ..cluster(voters) });
+            assert!(findings[0].remedy.starts_with(advice), "{findings:?}");
+        }
+    }
+
+    #[test]
+    fn nospace_from_the_key_index_asks_for_memory() {
+        let page = "oxetcd_index_memory_bytes 100\noxetcd_index_memory_limit_bytes 100\n";
+        let metrics = crate::metrics::Metrics::parse(page);
+
+        let mut diagnostics = cluster(3);
+        diagnostics.alarms = Some(vec![("NOSPACE".into(), 1)]);
+        diagnostics.members[0].scrape = Ok(Scrape { metrics, ..Scrape::default() });
+        assert!(diagnose(&diagnostics)[0].remedy.contains("--memory-limit"));
     }
 }

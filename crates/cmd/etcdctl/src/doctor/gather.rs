@@ -23,6 +23,11 @@ const ENDPOINTS_MAX: usize = 64;
 /// Slowest `HashKV` rate that the default timeout allows for, in bytes of database per second. It
 /// corresponds to a throttled member on a slow disk.
 const HASH_BYTES_PER_SECOND: u64 = 2_000_000;
+/// Minimum timeout of an inspection, in which a member waits up to a second for a silent peer.
+const INSPECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+/// Message for a member whose relayed inspection has no status.
+const HUNG_HINT: &str = "its process runs, but does not report its status; check its log, its disk \
+                         and its CPU";
 /// Message for a client URL that reaches a different member, in the `cause; remedy` format of
 /// hints.
 const WRONG_MEMBER_HINT: &str = "this member's advertised client URL leads to another member; set \
@@ -43,7 +48,7 @@ pub async fn examine(ctl: &Ctl) -> Diagnostics {
     let started = Instant::now();
     let share = ctl.timeout() / 10;
 
-    let mut diagnostics = Diagnostics::new(members(ctl).await);
+    let mut diagnostics = Diagnostics::new(ctl, members(ctl).await);
 
     // Listing alarms goes through consensus, so only a member with a leader can do it.
     let with_leader = diagnostics
@@ -85,7 +90,8 @@ pub(super) async fn members_of(ctl: &Ctl, listed: Option<&[pb::Member]>) -> Vec<
     // The members that have responded know which others are worth asking for. Those add their own
     // knowledge of the rest.
     reachability::set_liveness(&mut members);
-    let relayed = members.iter().map(|member| relay(ctl, &members, member, share * 6));
+    let timeout = (share * 6).max(INSPECT_TIMEOUT_MIN);
+    let relayed = members.iter().map(|member| relay(ctl, &members, member, timeout));
     let relayed = futures_util::future::join_all(relayed).await;
     for (member, relayed) in members.iter_mut().zip(relayed) {
         if let Some(relayed) = relayed {
@@ -93,7 +99,13 @@ pub(super) async fn members_of(ctl: &Ctl, listed: Option<&[pb::Member]>) -> Vec<
         }
     }
 
+    // Open peer connections do not show that a hung member works.
     reachability::set_liveness(&mut members);
+    for member in &mut members {
+        if member.is_hung && member.state.is_err() && member.liveness == Liveness::Connected {
+            member.liveness = Liveness::Unknown;
+        }
+    }
     members
 }
 
@@ -118,7 +130,9 @@ async fn relay(
     let login = if through.role() == "no leader" { login(&ctl.context.config) } else { None };
     let inspection = inspect(&client.with_timeout(timeout), target.id, login).await?;
 
-    let member = with_details(target.clone(), inspection)?;
+    let Some(member) = with_details(target.clone(), inspection) else {
+        return Some(Member { is_hung: true, state: Err(HUNG_HINT.into()), ..target.clone() });
+    };
     member.state.is_ok().then_some(Member { direct_error: Some(direct_error), ..member })
 }
 
@@ -344,7 +358,7 @@ async fn query_member(
         Err(format!("no response within {}", gocompat::format_duration(timeout)))
     });
 
-    let client = client.with_timeout(share * 4);
+    let client = client.with_timeout((share * 4).max(INSPECT_TIMEOUT_MIN));
     let Some(response) = response.flatten() else {
         return without_status(Member { scrape, ..member }, &client, context, share * 2).await;
     };
@@ -384,12 +398,13 @@ async fn without_status(
     context: &HintContext,
     timeout: Duration,
 ) -> Member {
+    let mut failures = context.config.failures.list();
+    failures.retain(|failure| failure.endpoint == member.endpoint);
+    let is_hung = failures.iter().any(|failure| matches!(failure.cause, Cause::NoResponse));
+    let is_rejected = failures.iter().any(|f| matches!(f.cause, Cause::Rejected { .. }));
+
     // Without a leader there is no token, but oxetcd accepts the password itself.
-    let is_connected = context.config.failures.list().iter().any(|failure| {
-        failure.endpoint == member.endpoint
-            && matches!(failure.cause, Cause::NoResponse | Cause::Rejected { .. })
-    });
-    if is_connected
+    if (is_hung || is_rejected)
         && let Some(login) = login(&context.config)
         && let Some(inspection) = inspect(&client.with_own_failures(), 0, Some(login)).await
         && let Some(inspected) = with_details(member.clone(), inspection)
@@ -399,7 +414,7 @@ async fn without_status(
 
     let explained = tokio::time::timeout(timeout, hints::explain(context, &member.endpoint)).await;
     let reason = explained.unwrap_or_else(|_| "request timed out; check the etcd process".into());
-    Member { state: Err(reason), ..member }
+    Member { state: Err(reason), is_hung, ..member }
 }
 
 /// Adds a Status response to `member`. Records an error if a different member responded, as happens

@@ -58,6 +58,8 @@ pub struct Member {
     pub direct_error: Option<String>,
     /// What the other members know of this one.
     pub liveness: Liveness,
+    /// Whether the process has accepted a request for its status, and has not responded.
+    pub is_hung: bool,
     /// The member's timeline and peer links. `None` if it is unreachable, runs Go etcd or denies
     /// access.
     pub inspection: Option<api::pb::oxetcdpb::Inspection>,
@@ -158,6 +160,7 @@ impl Default for Member {
             peer_urls: Vec::new(),
             direct_error: None,
             liveness: Liveness::Unknown,
+            is_hung: false,
             inspection: None,
             is_learner: false,
             state: Err(String::new()),
@@ -261,6 +264,8 @@ pub struct Diagnostics {
     pub alarms: Option<Vec<(String, u64)>>,
     /// For each voting member whose `HashKV` request returned no hash, the reason.
     pub unhashed: Vec<String>,
+    /// The user's connection flags for the commands in remedies, each preceded by a space.
+    pub connection_flags: String,
 }
 
 /// Severity of a finding, ordered from most to least severe.

@@ -1,5 +1,6 @@
 //! Samples a cluster repeatedly, for `top` and the console.
 
+use super::diagnose::voters;
 use super::{Diagnostics, Liveness, Member, gather};
 use crate::globals::Ctl;
 use api::pb::etcdserverpb as pb;
@@ -37,9 +38,11 @@ impl Sampler {
         self.drop_dead_aliases(ctl.client.endpoints(), &mut members);
         self.time_outages(&mut members);
 
-        // The rules take a list of alarms as proof that the cluster has a quorum.
-        let mut diagnostics = Diagnostics::new(members);
-        if diagnostics.leader().is_some() {
+        // The rules take a list of alarms as proof of a quorum. A known leader alone is none,
+        // because members remember it for an election timeout.
+        let mut diagnostics = Diagnostics::new(ctl, members);
+        let down = voters(&diagnostics).filter(|member| member.role() == "down").count();
+        if diagnostics.leader().is_some() && 2 * down < diagnostics.voter_count() {
             diagnostics.alarms = Some(Vec::from_iter(diagnostics.active_alarms()));
         }
         diagnostics

@@ -3,14 +3,16 @@
 
 use super::diagnose::{states, voters};
 use super::{Diagnostics, Member, Quota};
+use crate::globals::Ctl;
 use std::collections::BTreeSet;
 
 impl Diagnostics {
     /// Returns the diagnostics of `members`, without alarms and hashes.
-    pub(super) fn new(members: Vec<Member>) -> Diagnostics {
+    pub(super) fn new(ctl: &Ctl, members: Vec<Member>) -> Diagnostics {
         Diagnostics {
             is_listed: members.iter().any(|member| member.is_listed),
             members,
+            connection_flags: ctl.context.connection_flags.clone(),
             ..Diagnostics::default()
         }
     }

@@ -5,7 +5,7 @@ use api::pb::oxetcdpb::TimelineEvent;
 use serde_json::{Value, json};
 
 /// Maximum time between two members' reports of one event, in milliseconds. A member that restarts
-/// much later reports the current leader and the dead members as events of its own.
+/// much later reports the dead members as events of its own.
 const SPREAD_MAX_MS: u64 = 60_000;
 
 /// An event, with the time at which the first member saw it.
@@ -62,7 +62,10 @@ fn find_same<'e, 'a>(
     member: &Member,
     event: &TimelineEvent,
 ) -> Option<&'e mut Entry<'a>> {
-    let is_recent = |entry: &&mut Entry<'_>| entry.event.age_ms - event.age_ms <= SPREAD_MAX_MS;
+    // An election is identified by its term, however late a member learns of it.
+    let is_election = event.kind == "election" && !event.is_fault;
+    let is_recent =
+        |entry: &&mut Entry<'_>| is_election || entry.event.age_ms - event.age_ms <= SPREAD_MAX_MS;
 
     for entry in entries.iter_mut().rev().take_while(is_recent) {
         if entry.event.kind != event.kind || entry.event.member_id != event.member_id {

@@ -3,8 +3,8 @@
 //! Members keep their connections for months, so a bad certificate has no effect until a restart.
 //! Each oxetcd member therefore opens a new connection to each peer when it is inspected.
 
-use super::Severity::{Critical, Warning};
-use super::diagnose::{DAYS_CRITICAL, DAYS_WARNING, cluster_finding};
+use super::Severity::{Critical, Note, Warning};
+use super::diagnose::{DAYS_CRITICAL, DAYS_WARNING, cluster_finding, names};
 use super::{Diagnostics, Finding, Member};
 use api::pb::oxetcdpb::PeerLink;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,11 +52,27 @@ pub(super) fn is_affected(diagnostics: &Diagnostics, member: &Member) -> bool {
 
 pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     findings.extend(untrusted_certificates(diagnostics));
+    findings.extend(unchecked_members(diagnostics));
     check_links(diagnostics, findings);
 
     for member in &diagnostics.members {
         check_files(member, findings);
     }
+}
+
+/// Names the members with peer TLS that have not tested their links.
+fn unchecked_members(diagnostics: &Diagnostics) -> Option<Finding> {
+    let unchecked = names(diagnostics.members.iter().filter(|member| {
+        let uses_tls = member.peer_urls.iter().any(|url| url.starts_with("https:"));
+        uses_tls && member.is_running() && member.inspection.is_none()
+    }));
+    if unchecked.is_empty() || diagnostics.members.len() == 1 {
+        return None;
+    }
+
+    let problem = format!("new peer connections from {unchecked} were not tested");
+    let remedy = "run the check again, as root if auth is enabled; Go etcd cannot run this test";
+    Some(cluster_finding(Note, "peer-trust", problem, remedy))
 }
 
 fn untrusted_certificates(diagnostics: &Diagnostics) -> Option<Finding> {
@@ -82,7 +98,7 @@ fn untrusted_certificates(diagnostics: &Diagnostics) -> Option<Finding> {
     let problem = format!("the peer certificate {clauses} ({reason}). {effect}");
     let remedy = "restart no member yet. Install a --peer-cert-file that is valid for the peer URL, \
                   from a CA in every member's --peer-trusted-ca-file, or correct that CA file; \
-                  oxetcd reloads both at once";
+                  oxetcd reloads both, but Go etcd needs a restart for a CA file";
     Some(cluster_finding(Critical, "peer-trust", problem, remedy))
 }
 

@@ -36,9 +36,12 @@ struct Sample {
 pub struct Monitor {
     sampler: Sampler,
     last: Option<Sample>,
-    /// Whether a given endpoint has proved to be an oxetcd member or an advertised URL. Otherwise it
-    /// may be a proxy with a namespace, whose keys differ from those at the advertised URLs.
+    /// Whether a given endpoint has proved to be an oxetcd member or an advertised URL. Otherwise
+    /// it may be a proxy with a namespace, whose keys differ from those at the advertised URLs.
     is_given_a_member: bool,
+    /// Whether a given endpoint has ever been another server than those at the advertised URLs. Two
+    /// servers with default flags have equal IDs, and both advertise `localhost`.
+    has_seen_other_server: bool,
 }
 
 /// Samples all members. Unlike the full check, this reads no database and adds no raft entry.
@@ -59,7 +62,12 @@ pub async fn overview(console: &Console) -> Value {
     if !monitor.is_given_a_member {
         monitor.is_given_a_member = is_given_a_member(console, &diagnostics).await;
     }
-    let fallbacks = if monitor.is_given_a_member { &diagnostics.members[..] } else { &[] };
+    let is_other_server = |member: &Member| !member.is_listed && member.state.is_ok();
+    monitor.has_seen_other_server |=
+        diagnostics.is_listed && diagnostics.members.iter().any(is_other_server);
+
+    let may_fail_over = monitor.is_given_a_member && !monitor.has_seen_other_server;
+    let fallbacks = if may_fail_over { &diagnostics.members[..] } else { &[] };
     select_endpoints(console, &ranks, fallbacks);
 
     let load = monitor.last.as_ref().map(|last| load(&diagnostics.members, last, now));
