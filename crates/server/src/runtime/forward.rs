@@ -83,13 +83,12 @@ fn new_client(connector: Arc<dyn Connector>) -> PeerClient {
     PeerClient::new(connector, dial_timeout, timeout)
 }
 
-/// Sends `query` to all `members` at once, trying each member's peer URLs in turn. A member for
-/// which all of them fail maps to `None`.
+/// Sends `query` to all `members` at once, trying each member's peer URLs in turn.
 async fn query_members<T: Send + 'static, F: Future<Output = Result<T, PeerError>> + Send>(
     members: Vec<pb::Member>,
     client: &PeerClient,
     query: impl Fn(PeerClient, Url) -> F + Copy + Send + 'static,
-) -> BTreeMap<MemberId, Option<T>> {
+) -> BTreeMap<MemberId, Result<T, NoResponse>> {
     let mut tasks = JoinSet::new();
     for member in members {
         let client = client.clone();
@@ -97,25 +96,51 @@ async fn query_members<T: Send + 'static, F: Future<Output = Result<T, PeerError
         tasks.spawn(async move {
             let urls =
                 Url::parse_list(member.peer_ur_ls.iter().map(String::as_str)).unwrap_or_default();
+
+            let mut failure = NoResponse::Unreachable;
             for url in urls {
-                if let Ok(response) = query(client.clone(), url).await {
-                    return (id, Some(response));
+                match query(client.clone(), url.clone()).await {
+                    Ok(response) => return (id, Ok(response)),
+                    Err(error) if is_tls_rejection(&url, &error) => failure = NoResponse::Untrusted,
+                    Err(_) => {}
                 }
             }
-            (id, None)
+            (id, Err(failure))
         });
     }
 
     tasks.join_all().await.into_iter().collect()
 }
 
+/// Why none of a member's peer URLs has responded.
+enum NoResponse {
+    Unreachable,
+    /// See [`PeerStatus::Untrusted`].
+    Untrusted,
+}
+
+/// Returns whether `error` shows that a process runs at `url`, and that one side has rejected the
+/// other's TLS.
+fn is_tls_rejection(url: &Url, error: &PeerError) -> bool {
+    let text = error.to_string();
+    if text.contains("timed out") || text.contains("timeout") {
+        return false;
+    }
+
+    // A server checks the client's certificate only after the client has finished its handshake,
+    // and may then close the connection without an alert.
+    let uses_tls = matches!(url.scheme, gocompat::Scheme::Https | gocompat::Scheme::Unixs);
+    let has_finished_handshake = uses_tls && !text.starts_with("dial ");
+    has_finished_handshake || text.contains("tls: ") || text.contains("x509: ")
+}
+
 /// Fetches the server version of every member, including this one.
 async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, Option<String>> {
     let members = shared.applied.load().members();
-    query_members(members, client, |client, url| async move {
+    let responses = query_members(members, client, |client, url| async move {
         Ok(rafthttp::versions(&client, &url).await?.server)
-    })
-    .await
+    });
+    responses.await.into_iter().map(|(id, version)| (id, version.ok())).collect()
 }
 
 /// Fetches the status of the process at `url`. Returns `None` if it is Go etcd.
@@ -136,7 +161,13 @@ async fn statuses(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, Pe
 
     let responses =
         query_members(peers, client, |client, url| async move { status(&client, &url).await });
-    responses.await.into_iter().filter_map(|(id, status)| Some((id, status??))).collect()
+
+    let statuses = responses.await.into_iter().filter_map(|(id, response)| match response {
+        Ok(status) => Some((id, status?)),
+        Err(NoResponse::Untrusted) => Some((id, PeerStatus::Untrusted)),
+        Err(NoResponse::Unreachable) => None,
+    });
+    statuses.collect()
 }
 
 async fn run_job(job: Job, shared: Arc<Shared>, client: PeerClient, inbox: Inbox) {

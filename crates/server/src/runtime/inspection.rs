@@ -240,6 +240,7 @@ async fn probe(client: &PeerClient, peer: &pb::Member) -> PeerLink {
         Some(Ok(Some(PeerStatus::Running(_)))) => link.set_process(PeerProcess::Oxetcd),
         Some(Ok(Some(PeerStatus::Joining { .. }))) => link.set_process(PeerProcess::Joining),
         Some(Ok(Some(PeerStatus::Repairing { .. }))) => link.set_process(PeerProcess::Repairing),
+        Some(Ok(Some(PeerStatus::Untrusted))) => link.set_process(PeerProcess::Unknown),
         Some(Err(e)) => link.dial_error = format!("{:.512}", e.to_string()),
         None => link.dial_error = "it has no valid peer URL".to_owned(),
     }

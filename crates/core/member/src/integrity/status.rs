@@ -26,6 +26,10 @@ pub enum PeerStatus {
         secret_hash: [u8; 32],
     },
     Running(Box<MemberStatus>),
+    /// A process runs there, but it and the local member do not accept each other's TLS. The local
+    /// member concludes this; no peer sends it.
+    #[serde(skip)]
+    Untrusted,
 }
 
 /// The state of a running member.
@@ -90,7 +94,9 @@ impl PeerStatus {
     pub fn into_running(self) -> Option<MemberStatus> {
         match self {
             PeerStatus::Running(member) => Some(*member),
-            PeerStatus::Joining { .. } | PeerStatus::Repairing { .. } => None,
+            PeerStatus::Joining { .. } | PeerStatus::Repairing { .. } | PeerStatus::Untrusted => {
+                None
+            }
         }
     }
 }

@@ -248,10 +248,11 @@ impl AutoMembership {
             may_shrink = true;
         }
 
-        // A member that is being repaired, or that has another history, is silent but has data.
+        // A member that is being repaired, or that has another history or a bad certificate, is
+        // silent but has data.
         let has_data = |id: MemberId| match comparison.response(id) {
             Some(PeerStatus::Running(status)) => status.id() == id,
-            Some(PeerStatus::Repairing { .. }) => true,
+            Some(PeerStatus::Repairing { .. } | PeerStatus::Untrusted) => true,
             Some(PeerStatus::Joining { .. }) | None => false,
         };
 

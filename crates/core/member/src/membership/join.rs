@@ -140,6 +140,11 @@ pub enum Obstacle {
 impl std::fmt::Display for Obstacle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
+            Obstacle::Unreachable { url, error } if error.contains("certificate") => write!(
+                f,
+                "{url} is running, but TLS between the members fails ({error}); check \
+                 --peer-cert-file and --peer-trusted-ca-file on both"
+            ),
             Obstacle::Unreachable { url, error } => write!(
                 f,
                 "{url} may hold the cluster's data but is not available ({error}); start that \

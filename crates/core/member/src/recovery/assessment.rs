@@ -81,6 +81,12 @@ fn classify_peer<'a>(
                  stop that member",
             );
         }
+        Some(PeerStatus::Untrusted) => {
+            return PeerCondition::Incomparable(
+                "is running and may have a quorum, but TLS between the members fails; see etcdctl \
+                 check doctor, or stop the process at its peer URL if that is not the member",
+            );
+        }
         None if cx.is_connected(id, cx.now_ms) => {
             return PeerCondition::Incomparable(
                 "is connected but reports no status; if it runs Go etcd, stop the survivors \

@@ -76,6 +76,8 @@ impl Event {
 pub struct Observation {
     local_id: MemberId,
     local_name: String,
+    /// Whether an operator has recovered the cluster from this member.
+    is_recovered: bool,
     /// Whether the member has applied what was committed before it started. Until then, changes of
     /// its members and alarms are old ones.
     is_caught_up: bool,
@@ -107,6 +109,7 @@ impl<T> Member<T> {
         Observation {
             local_id: self.member_id,
             local_name: self.config.name.clone(),
+            is_recovered: self.recovered_from.is_some(),
             is_caught_up: self.versions.published,
             leader: has_leader.then_some((status.leader, status.hard_state.term)),
             members: members.map(|member| (MemberId(member.id), member)).collect(),
@@ -171,7 +174,10 @@ impl Timeline {
     /// Records what has changed since the previous call.
     pub fn observe(&mut self, now_ms: u64, current: Observation) {
         if self.previous.is_none() {
-            let text = format!("{} started", current.local_name);
+            let mut text = format!("{} started", current.local_name);
+            if current.is_recovered {
+                text += ", in the cluster that was recovered from it";
+            }
             self.record(now_ms, Event::change(Kind::Availability, current.local_id, text));
         }
         let previous = self.previous.take().unwrap_or_default();
