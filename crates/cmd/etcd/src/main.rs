@@ -18,7 +18,9 @@ use server::config::{self, Config, Invocation, LoadError, LoadedConfig};
 use server::logging::{self, Level, LogRecord, Settings};
 use server::runtime::{ExitReason, Host, Lifecycle};
 use server::systemd::{self, Startup};
-use std::os::unix::process::CommandExt as _;
+use std::convert::Infallible;
+use std::ffi::{CString, OsString};
+use std::os::unix::ffi::OsStringExt as _;
 use std::process::ExitCode;
 use std::sync::{Arc, OnceLock, mpsc};
 
@@ -241,17 +243,21 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
 fn restart() -> ExitCode {
     LogRecord::new(Level::Warn, "restarting to repair the database").log();
 
-    let mut args = std::env::args_os();
-    let name = args.next().unwrap_or_default();
-    let error = match std::env::current_exe() {
-        Ok(program) => std::process::Command::new(program).arg0(name).args(args).exec(),
-        Err(error) => error,
-    };
-
+    let Err(error) = exec_self();
     LogRecord::new(Level::Fatal, "failed to restart; start the member again to repair it")
         .with_str("error", &error.to_string())
         .log();
     ExitCode::FAILURE
+}
+
+/// Executes this program again. `Command::exec` would stop ignoring SIGPIPE first, and a thread
+/// that writes to a closed connection at that moment would kill the process.
+fn exec_self() -> std::io::Result<Infallible> {
+    let to_c_string = |text: OsString| CString::new(text.into_vec());
+    let program = to_c_string(std::env::current_exe()?.into())?;
+    let args: Vec<CString> = std::env::args_os().map(to_c_string).collect::<Result<_, _>>()?;
+
+    Ok(nix::unistd::execv(&program, &args)?)
 }
 
 /// Logs a panic from any thread and exits, because the server cannot run correctly without that

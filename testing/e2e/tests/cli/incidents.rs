@@ -157,6 +157,58 @@ fn untrusted_peer_certificate_is_found_before_and_after_a_restart() {
 }
 
 #[test]
+fn members_that_reject_a_certificate_are_not_taken_for_lost() {
+    let dir = TempDir::for_cluster("untrusted-survivor");
+    let trusted = TestCa::new(dir.path(), "trusted");
+    let foreign = TestCa::new(dir.path(), "foreign");
+
+    let install = |ca: &TestCa, name: &str, host| ca.issue(&CertSpec::both(name, name, &[host]));
+    let launches = cluster::plan_with(&vec![oxetcd_binary(); 3], dir.path(), |n, launch| {
+        let pair = install(&trusted, &format!("peer{n}"), "127.0.0.1");
+        let [cert, key] = pair.flags("peer-cert-file", "peer-key-file");
+        let ca = format!("--peer-trusted-ca-file={}", trusted.file());
+        let hidden = format!("--advertise-client-urls=http://127.0.0.1:{}", free_port());
+        launch.with_tls(false, true).with_flags(&[&cert, &key, &ca, &hidden])
+    });
+    let mut cluster = TestCluster::from_launches(launches);
+    let etcdctl = Etcdctl::new(&cluster.url(0)).with("--command-timeout=2s");
+    cluster.kill(0);
+
+    for (ca, host) in [(&foreign, "127.0.0.1"), (&trusted, "192.0.2.1")] {
+        install(ca, "peer0", host);
+        let _restarted = cluster.launch(0).spawn();
+
+        wait_until("the refusal", || {
+            let output = etcdctl.run("cluster recover --dry-run");
+            assert_ne!(output.code, Some(0), "{output:?}");
+            output.err.contains("is running and may have a quorum").then_some(())
+        });
+    }
+}
+
+/// A client that disconnects causes a SIGPIPE, and a recovery executes the program again.
+#[test]
+fn member_survives_sigpipe_while_it_restarts_itself() {
+    let dir = TempDir::for_cluster("sigpipe");
+    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 2], dir.path(), &[]);
+    let etcdctl = Etcdctl::new(&cluster.url(0));
+    cluster.kill(1);
+
+    let impatient = etcdctl.with("--command-timeout=1s");
+    let is_recoverable = || impatient.run("cluster recover --dry-run").code == Some(0);
+    wait_until("the loss of the leader", || is_recoverable().then_some(()));
+
+    let script = format!("while kill -PIPE {}; do :; done", cluster.server(0).pid());
+    let mut signals = std::process::Command::new("sh").args(["-c", &script]).spawn().unwrap();
+    let output = etcdctl.run("cluster recover --yes --command-timeout=40s");
+    signals.kill().unwrap();
+    signals.wait().unwrap();
+
+    assert_eq!(output.code, Some(0), "{output:?}");
+    wait_for_event(&etcdctl, "recovered from it");
+}
+
+#[test]
 fn failing_backup_shows_the_error_of_a_leader_behind_a_port_forward() {
     net::run(None, async {
         let dir = TempDir::for_cluster("failing-backup");
