@@ -20,7 +20,7 @@ use tokio::process::Command;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Flags of `lock`.
-pub static LOCK_FLAGS: &[Flag] = &[Flag::new("ttl", Kind::Int, "10", "timeout for session")];
+pub static LOCK_FLAGS: &[Flag] = &[Flag::new("ttl", Kind::Seconds, "10", "timeout for session")];
 /// Flags of `elect`.
 pub static ELECT_FLAGS: &[Flag] = &[Flag::switch("listen", "observation mode").short('l')];
 /// Session TTL of `elect`, in seconds: how long a crashed leader's key remains (clientv3's

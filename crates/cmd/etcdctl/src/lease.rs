@@ -25,13 +25,10 @@ fn rpc_error(e: Error) -> Exit {
     Exit::with(2, e.to_string())
 }
 
-/// Parses a TTL: a number of seconds, or a duration such as `1h30m`. A fraction of a second is
-/// rounded up, so that the lease never expires early.
+/// Parses a TTL: a number of seconds, or a duration such as `1h30m`.
 fn ttl_seconds(arg: &str) -> Result<i64, Exit> {
-    const NANOS_PER_SECOND: u64 = 1_000_000_000;
-
-    if let Ok(nanos @ 1..) = gocompat::parse_duration(arg) {
-        return Ok(nanos.cast_unsigned().div_ceil(NANOS_PER_SECOND).cast_signed());
+    if let Some(seconds) = cli::units::duration_seconds(arg) {
+        return Ok(seconds);
     }
     gocompat::parse_int(arg, 10).map_err(|e| Exit::arguments(format!("bad TTL ({e})")))
 }

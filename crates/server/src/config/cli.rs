@@ -84,6 +84,11 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
     let mut loaded = LoadedConfig { config, logs: Vec::new(), failure: None };
 
     if let Some(extra) = rest.first() {
+        if extra == "true" || extra == "false" {
+            let hint =
+                format!("a boolean flag takes its value after an equals sign: --FLAG={extra}");
+            loaded.logs.push(LogRecord::new(Level::Warn, &hint));
+        }
         loaded.failure = Some(LoadError::Verify(format!("{} is not a valid flag", quote(extra))));
         return Invocation::Run(Box::new(loaded));
     }

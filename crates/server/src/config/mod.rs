@@ -130,7 +130,7 @@ impl Config {
             Ok(revisions) if revisions >= 0 => revisions,
             // A retention that is not a plain number is parsed as a duration, such as `5m`. In
             // revision mode, the duration in nanoseconds becomes the number of revisions to keep.
-            _ => gocompat::parse_duration(text)
+            _ => ::cli::units::parse_duration(text)
                 .map_err(|e| format!("error parsing CompactionRetention: {e}"))?,
         };
 

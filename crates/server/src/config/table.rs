@@ -382,7 +382,7 @@ impl Flag {
 
         let number = |e: NumberError| e.flag_text().to_owned();
         let parse_duration =
-            || gocompat::parse_duration(text).map_err(|_| "parse error".to_owned());
+            || cli::units::parse_duration(text).map_err(|_| "parse error".to_owned());
 
         match self.slot {
             Slot::Text(field) => *field(config) = text.to_owned(),
@@ -430,6 +430,7 @@ impl Flag {
                 let nanos = gocompat::parse_duration(text).ok()?;
                 (nanos % NANOS_PER_MS == 0).then(|| (nanos / NANOS_PER_MS).to_string())
             }
+            "auth-token-ttl" => Some(cli::units::duration_seconds(text)?.to_string()),
             id if id.ends_with("-bytes") => Some(parse_size::parse_size(text).ok()?.to_string()),
             _ => None,
         }
@@ -493,6 +494,8 @@ mod tests {
             ("quota-backend-bytes", "0x1B", "27"),
             ("max-request-bytes", "1.5MiB", "1572864"),
             ("election-timeout", "2.5s", "2500"),
+            ("auth-token-ttl", "5m", "300"),
+            ("autopilot-remove-dead-after", "2d", "48h"),
         ] {
             assert_eq!(parsed(name, text).unwrap(), parsed(name, number).unwrap(), "{text}");
         }

@@ -16,6 +16,8 @@ pub enum Kind {
     Uint32,
     Float,
     Duration,
+    /// An `Int` that counts seconds, and may also be written as a duration.
+    Seconds,
     /// A comma separated list; a repeated flag appends.
     List,
 }
@@ -102,7 +104,11 @@ impl Value {
             Kind::Uint => Value::Uint(gocompat::parse_uint(text, 0, 64)?),
             Kind::Uint32 => Value::Uint(gocompat::parse_uint(text, 0, 32)?),
             Kind::Float => Value::Float(float(text)?),
-            Kind::Duration => Value::Duration(gocompat::parse_duration(text)?),
+            Kind::Duration => Value::Duration(crate::units::parse_duration(text)?),
+            Kind::Seconds => match crate::units::duration_seconds(text) {
+                Some(seconds) => Value::Int(seconds),
+                None => Value::Int(gocompat::parse_int(text, 0)?),
+            },
             Kind::List => Value::List(gocompat::split_csv(text)?),
         })
     }

@@ -161,7 +161,7 @@ fn head(flag: &FlagHelp) -> String {
     match flag.kind {
         Kind::Bool => name,
         Kind::Text => name + " string",
-        Kind::Int => name + " int",
+        Kind::Int | Kind::Seconds => name + " int",
         Kind::Uint => name + " uint",
         Kind::Uint32 => name + " uint32",
         Kind::Float => name + " float",

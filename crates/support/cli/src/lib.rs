@@ -29,6 +29,7 @@ mod redact;
 pub mod suggest;
 pub mod table;
 pub mod terminal;
+pub mod units;
 
 pub use flags::{Flag, Kind, Parsed, Value, parse};
 pub use help::{flag_usages, flag_usages_and_help, usage};
@@ -507,9 +508,9 @@ mod tests {
 
     #[test]
     fn edit_distance_ignores_case() {
-        assert_eq!(distance("set", "get"), 1);
-        assert_eq!(distance("Get", "get"), 0);
-        assert_eq!(distance("", "abc"), 3);
-        assert_eq!(distance("user", "set"), 2);
+        assert_eq!(suggest::distance("set", "get"), 1);
+        assert_eq!(suggest::distance("Get", "get"), 0);
+        assert_eq!(suggest::distance("", "abc"), 3);
+        assert_eq!(suggest::distance("user", "set"), 2);
     }
 }

@@ -37,9 +37,10 @@ fn lease_ttl_may_be_a_duration() {
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let etcdctl = Etcdctl::new(&server.client_url());
 
-    for (ttl, seconds) in [("1h", 3600), ("1m0.2s", 61), ("90", 90)] {
+    for (ttl, seconds) in [("1h", 3600), ("1m0.2s", 61), ("90", 90), ("1d", 86400)] {
         assert!(etcdctl.ok(&format!("lease grant {ttl}")).contains(&format!("TTL({seconds}s)")));
     }
+    etcdctl.ok("lock --ttl=1m name true");
 }
 
 #[test]

@@ -233,9 +233,9 @@ fn config_errors_match_go() {
         ("--pre-vote=maybe", 2, "invalid boolean value \"maybe\" for -pre-vote: parse error"),
         ("--max-txn-ops=-1", 2, "invalid value \"-1\" for flag -max-txn-ops: parse error"),
         (
-            "--heartbeat-interval=1s",
+            "--heartbeat-interval=1x",
             2,
-            "invalid value \"1s\" for flag -heartbeat-interval: parse error",
+            "invalid value \"1x\" for flag -heartbeat-interval: parse error",
         ),
         (
             "--warning-apply-duration=1",
