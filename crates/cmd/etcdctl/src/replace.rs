@@ -330,6 +330,7 @@ impl Replacement<'_> {
         let others = members.iter().filter(|m| m.id != new.id);
         let peers: Vec<&str> = others.flat_map(|m| &m.peer_ur_ls).map(String::as_str).collect();
         let peers = peers.join(",");
+        let peers = crate::text::shell_quoted(&peers);
         print_line(format!("Start it with an empty data directory and --join={peers}, or with:"))?;
 
         let mut members = members.to_vec();

@@ -16,6 +16,11 @@ pub fn printable(name: &[u8]) -> String {
     masked(&String::from_utf8_lossy(name)).chars().take(NAME_CHARS_MAX).collect()
 }
 
+/// Quotes an argument of a suggested command. A client can put shell syntax into a member's URL.
+pub fn shell_quoted(argument: &str) -> String {
+    shlex::try_quote(&masked(argument)).unwrap_or_default().into_owned()
+}
+
 /// Formats a number of bytes, such as `2.1 GB`.
 pub fn size(bytes: i64) -> String {
     gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0))

@@ -28,7 +28,8 @@ function Tolerance({ cluster: { leader, voters, healthyVoters } }) {
     value = "Unknown";
   }
 
-  const detail = voters > 0 && `${healthyVoters} of ${plural(voters, "voter")} healthy`;
+  const health = `${healthyVoters} of ${plural(voters, "voter")} healthy`;
+  const detail = voters > 0 && (leader ? health : "No reachable member has a leader");
   return html`<${Tile} label="Fault tolerance" value=${value} tone=${tone}>${detail}<//>`;
 }
 

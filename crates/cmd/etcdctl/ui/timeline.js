@@ -6,7 +6,8 @@ import { Badge, Card, Choice, Table } from "./widgets.js";
 const KINDS = ["all", "election", "membership", "availability", "alarm", "backup", "automatic"];
 
 const COLUMNS = {
-  Time: ({ ageMs }) => html`${timeBefore(ageMs)} <span class="muted">${ago(ageMs)}</span>`,
+  Time: ({ ageMs }) =>
+    html`<span class="time">${timeBefore(ageMs)} <span class="muted">${ago(ageMs)}</span></span>`,
   Kind: ({ kind, isFault }) => html`<${Badge} tone=${isFault ? "critical" : ""}>${kind}<//>`,
   Event: ({ text }) => text,
   "Seen by": ({ seenBy }) => seenBy.join(", "),

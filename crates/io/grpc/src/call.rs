@@ -189,9 +189,10 @@ impl<M: MemberApi> ActiveCall<M> {
         let response_bytes = outcome.as_ref().ok().map(Body::message_bytes);
         let slow = self.log_record.log(call_metrics, self.server.limits.slow_call, response_bytes);
 
-        // Lock and Campaign are expected to wait.
+        // Lock and Campaign are expected to wait, and so is Inspect while a peer is silent.
         if let Some(slow) = slow
             && !self.method.is_open_ended
+            && self.method.name != "Inspect"
             && let Some(usage) = self.server.services.member.usage()
         {
             usage.recorder().record_slow(slow);

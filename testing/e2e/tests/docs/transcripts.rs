@@ -12,8 +12,9 @@ use oxetcd_e2e::temp::TempDir;
 use std::path::Path;
 
 const DOCUMENT: &str = "docs/operations/mistakes.md";
-/// The server addresses that appear in the document, in order.
-const DOC_ADDRESSES: [&str; 3] = ["127.0.0.1:2379", "127.0.0.1:22379", "127.0.0.1:32379"];
+/// The document's client addresses in order, and then the peer addresses of the last two members.
+const DOC_ADDRESSES: [&str; 5] =
+    ["127.0.0.1:2379", "127.0.0.1:22379", "127.0.0.1:32379", "127.0.0.1:22380", "127.0.0.1:32380"];
 /// Number of retries for a command whose output differs, which a stalled machine can cause.
 const ATTEMPTS: usize = 20;
 
@@ -89,6 +90,8 @@ impl Fixture {
         let mut cluster =
             TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], &dir, &[]);
         self.addresses = (0..3).map(|n| cluster.server(n).client_address()).collect();
+        self.addresses.extend([1, 2].map(|n| cluster.launch(n).peer_url().replace("http://", "")));
+
         cluster.kill(1);
         cluster.kill(2);
         self.cluster = Some(cluster);
@@ -162,7 +165,9 @@ impl Fixture {
 /// Masks the parts of the output that vary between runs.
 fn normalize(text: &str) -> String {
     let mut out = String::new();
-    for line in mask_keeping_hints(text).lines() {
+
+    // A member that was killed before it connected has been down "for over" some time.
+    for line in mask_keeping_hints(text).replace("down for over", "down for").lines() {
         let words: Vec<String> = line.split(' ').map(normalize_word).collect();
         out += &(words.join(" ") + "\n");
     }

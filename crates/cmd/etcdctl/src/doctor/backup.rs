@@ -1,6 +1,6 @@
 //! The state of continuous backup, and the doctor's rules for it.
 
-use super::Severity::{Critical, Warning};
+use super::Severity::{Critical, Note, Warning};
 use super::diagnose::{cluster_finding, is_oxetcd};
 use super::{Diagnostics, Finding, Member};
 
@@ -103,14 +103,15 @@ fn check_progress(diagnostics: &Diagnostics, source: &Member) -> Option<Finding>
     };
     let severity = if age_s(source)? > CRITICAL_S { Critical } else { Warning };
 
+    let lacks_leader = source.metric("etcd_server_has_leader") == Some(0.0);
+    if lacks_leader && diagnostics.leader().is_none() {
+        let remedy = "restore the quorum first, because only a leader uploads";
+        return Some(cluster_finding(Note, "backup", effect, remedy));
+    }
+
     let Some(error) = error else {
-        let remedy = match diagnostics.leader() {
-            None => "restore the quorum first, because only a leader uploads",
-            Some(_) => {
-                "look for \"backup failed\" in the leader's log; without it, a snapshot is still \
-                 being uploaded"
-            }
-        };
+        let remedy = "check that the store at --backup-url responds to the leader, and look for \
+                      \"backup failed\" in its log; a large snapshot may also still be uploading";
         return Some(cluster_finding(severity, "backup", effect, remedy));
     };
 

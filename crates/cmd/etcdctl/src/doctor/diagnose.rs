@@ -4,7 +4,7 @@
 use super::Severity::{self, Critical, Note, Warning};
 use super::{Diagnostics, Finding, Member, Scrape, State, reachability, trust};
 use crate::hints;
-use crate::text::size;
+use crate::text::{shell_quoted, size};
 use api::pb::oxetcdpb::PeerProcess;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -78,15 +78,20 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
     for finding in &mut findings {
         finding.remedy = with_connection_flags(&finding.remedy, &diagnostics.connection_flags);
     }
-    findings.sort_by_key(|finding| finding.severity);
+    findings.sort_by_key(|finding| (finding.severity, finding.is_latency()));
     findings
+}
+
+/// Returns the connection `flags` other than `--endpoints`.
+pub(super) fn without_endpoints(flags: &str) -> String {
+    let others = flags.split(" --").filter(|flag| !flag.starts_with("endpoints="));
+    Vec::from_iter(others).join(" --")
 }
 
 /// Adds `flags` to each etcdctl command in `remedy`. A pasted command would otherwise act on
 /// whichever cluster runs at the default endpoint.
 fn with_connection_flags(remedy: &str, flags: &str) -> String {
-    let others = flags.split(" --").filter(|flag| !flag.starts_with("endpoints="));
-    let without_endpoints = Vec::from_iter(others).join(" --");
+    let without_endpoints = without_endpoints(flags);
 
     let mut parts = remedy.split("etcdctl ");
     let mut text = parts.next().unwrap_or_default().to_owned();
@@ -164,8 +169,8 @@ pub(super) fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String
 /// Remedy for a lost quorum. It does not say which surviving member to recover from, because only
 /// the members' WALs show which has the most data.
 const QUORUM_REMEDY: &str = "start the members that are down; only if they are permanently lost, \
-                             run etcdctl cluster recover, or stop all remaining members and pass \
-                             all their data directories to etcdutl recover, which picks the newest";
+                             run etcdctl cluster recover (with Go etcd, stop the remaining members \
+                             and pass all their data directories to etcdutl recover)";
 
 /// Finds two groups with the same cluster ID and different leaders, where one group does not list
 /// the other group's leader.
@@ -443,18 +448,23 @@ fn check_alarms(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         } else if raiser.is_some_and(is_limited_by_index) {
             problem += ". The key index has used up its memory";
             format!(
-                "delete unneeded keys, then run: {} ; or give it more memory (--memory-limit)",
+                "give it more memory (--memory-limit), or delete unneeded keys and then run: {}",
                 hints::compaction_command("")
             )
         } else {
-            if let Some((_, quota)) = diagnostics.fullest() {
+            // The full member may not be among those that have responded.
+            if let Some((_, quota)) = diagnostics.fullest()
+                && raiser.is_some_and(|raiser| raiser.state.is_ok())
+            {
                 problem += &format!(". The database uses {quota}");
             }
-            let ending = match runs_only_oxetcd(diagnostics) {
-                true => "The alarm clears itself below 80% of the quota",
-                false => "Finally run etcdctl alarm disarm",
-            };
-            format!("{}. {ending}", space_remedy(diagnostics))
+
+            if runs_only_oxetcd(diagnostics) {
+                problem += ". The alarm clears itself below 80%";
+                space_remedy(diagnostics)
+            } else {
+                space_remedy(diagnostics) + " ; etcdctl alarm disarm"
+            }
         };
 
         let member = if id == 0 { String::new() } else { diagnostics.name_of(id) };
@@ -500,11 +510,16 @@ fn runs_only_oxetcd(diagnostics: &Diagnostics) -> bool {
 
 /// Returns how to make room in the database.
 fn space_remedy(diagnostics: &Diagnostics) -> String {
-    let defrag = if runs_only_oxetcd(diagnostics) { "" } else { " ; etcdctl defrag --cluster" };
-    format!(
-        "delete unneeded keys, then run: {}{defrag} ; or raise --quota-backend-bytes on all members",
-        hints::compaction_command("")
-    )
+    const CHOICE: &str = "raise --quota-backend-bytes on all members, or delete unneeded keys";
+
+    let compact = hints::compaction_command("");
+    if runs_only_oxetcd(diagnostics) {
+        return format!("{CHOICE} and then run: {compact}");
+    }
+
+    let reaches_all = diagnostics.members.iter().all(Member::is_direct);
+    let place = if reaches_all { "" } else { ", on a host that reaches the members," };
+    format!("{CHOICE} and then{place} run: {compact} ; etcdctl defrag --cluster")
 }
 
 /// Reports the fullest member if it nears its quota. All members hold the same data, so the others
@@ -529,8 +544,10 @@ fn check_fragmentation(member: &Member, state: &State, findings: &mut Vec<Findin
     let free = state.size - state.size_in_use;
     if free >= FREE_BYTES_MIN && free as f64 >= FREE_SHARE * state.size as f64 {
         let problem = format!("{} of the {} database file is unused", size(free), size(state.size));
-        let remedy =
-            format!("to reclaim the space, run: etcdctl --endpoints={} defrag", member.endpoint);
+        let remedy = format!(
+            "to reclaim the space, run: etcdctl --endpoints={} defrag",
+            shell_quoted(&member.endpoint)
+        );
         findings.push(member.finding(Note, "fragmentation", problem, remedy));
     }
 }
@@ -840,7 +857,11 @@ fn how_to_add(diagnostics: &Diagnostics) -> String {
     let Some(member) = voters(diagnostics).find(|member| is_oxetcd(member)) else {
         return format!("{ADD}, start it, etcdctl member promote NAME");
     };
-    let join = format!("start etcd on a new machine with --join={}", member.peer_urls.join(","));
+    let urls = shell_quoted(&member.peer_urls.join(","));
+    let join = format!(
+        "start etcd on a new machine with --join={urls} and its own --name, --listen-peer-urls, \
+         --listen-client-urls and --advertise-client-urls"
+    );
 
     // Such a cluster refuses machines that add themselves.
     let is_exposed = member.metric("oxetcd_peer_port_exposed") == Some(1.0);
@@ -1316,5 +1337,14 @@ mod tests {
         diagnostics.alarms = Some(vec![("NOSPACE".into(), 1)]);
         diagnostics.members[0].scrape = Ok(Scrape { metrics, ..Scrape::default() });
         assert!(diagnose(&diagnostics)[0].remedy.contains("--memory-limit"));
+    }
+
+    #[test]
+    fn urls_in_commands_are_quoted() {
+        let mut diagnostics = cluster(1);
+        diagnostics.members[0].peer_urls = vec!["http://a$(id):2380".into()];
+
+        let command = diagnostics.members[0].replace_command();
+        assert!(command.ends_with("--peer-urls='http://a$(id):2380'"), "{command}");
     }
 }

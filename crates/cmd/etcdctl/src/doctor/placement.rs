@@ -51,7 +51,8 @@ fn misplaced_leader(diagnostics: &Diagnostics) -> Option<Finding> {
     );
     let remedy = format!(
         "to transfer leadership now, run: etcdctl --endpoints={} move-leader {:x}",
-        leader.endpoint, preferred.id
+        crate::text::shell_quoted(&leader.endpoint),
+        preferred.id
     );
     Some(leader.finding(severity, "priority", problem, remedy))
 }

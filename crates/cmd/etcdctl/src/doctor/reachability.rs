@@ -52,7 +52,8 @@ impl Member {
 
     /// Returns the command that replaces this member with an empty one at the same peer URLs.
     pub(super) fn replace_command(&self) -> String {
-        format!("etcdctl member replace {:x} --peer-urls={}", self.id, self.peer_urls.join(","))
+        let urls = text::shell_quoted(&self.peer_urls.join(","));
+        format!("etcdctl member replace {:x} --peer-urls={urls}", self.id)
     }
 
     /// Returns whether this member is connected to member `id`, if it has said so.
@@ -89,6 +90,11 @@ fn liveness(members: &[Member], id: u64) -> Liveness {
         Some(false) => {}
     }
 
+    // A member that takes part in a TLS handshake is not down.
+    if observers().any(|observer| trust::has_failed_handshake(observer, id)) {
+        return Liveness::Unknown;
+    }
+
     // The member was up until its last peer lost it. A peer that started later knows only a bound.
     let outages = || observers().filter_map(|observer| observer.link_to(id)?.outage);
     let exact = outages().filter(|outage| !outage.is_lower_bound).min_by_key(|o| o.duration_ms);
@@ -121,7 +127,8 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
             findings.push(member.finding(Critical, "unreachable", problem, remedy));
         } else {
             let remedy = format!(
-                "start it, or restore its network; only if its data is lost, run: {}",
+                "start it, or if it runs, check its log and its network; only if its data is lost, \
+                 run: {}",
                 member.replace_command()
             );
             let problem = describe_silence(diagnostics, member);

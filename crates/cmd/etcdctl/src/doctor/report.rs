@@ -17,14 +17,18 @@ fn count(findings: &[Finding], severity: Severity) -> usize {
     findings.iter().filter(|finding| finding.severity == severity).count()
 }
 
-/// Joins the findings that differ only in their member.
+/// Joins the findings that differ only in their member, and the latencies that share a remedy.
 pub fn once_each(findings: &[Finding]) -> Vec<Finding> {
     let mut joined: Vec<Finding> = Vec::new();
     for finding in findings {
         let is_same = |other: &&mut Finding| {
-            other.problem == finding.problem && other.remedy == finding.remedy
+            other.remedy == finding.remedy
+                && (other.problem == finding.problem || other.is_latency())
         };
         match joined.iter_mut().find(is_same) {
+            Some(same) if same.problem != finding.problem => {
+                same.problem += &format!("; {}: {}", finding.member, finding.problem);
+            }
             Some(same) => same.member = format!("{}, {}", same.member, finding.member),
             None => joined.push(finding.clone()),
         }
@@ -33,6 +37,11 @@ pub fn once_each(findings: &[Finding]) -> Vec<Finding> {
 }
 
 impl Finding {
+    /// Returns whether this is about a latency. Those persist, and must not hide an incident.
+    pub fn is_latency(&self) -> bool {
+        matches!(self.check, "disk" | "network")
+    }
+
     /// Returns the check, the member and the problem as one line for a terminal.
     pub fn headline(&self) -> String {
         let separator = if self.member.is_empty() { "" } else { ": " };

@@ -1,10 +1,12 @@
 //! Samples a cluster repeatedly, for `top` and the console.
 
-use super::diagnose::voters;
+use super::diagnose::{voters, without_endpoints};
 use super::{Diagnostics, Liveness, Member, gather};
 use crate::globals::Ctl;
+use crate::text::shell_quoted;
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::Outage;
+use client::Address;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
@@ -35,12 +37,13 @@ impl Sampler {
             self.listed = Some(newest);
         }
 
+        let connection_flags = working_connection_flags(ctl, &members);
         self.drop_dead_aliases(ctl.client.endpoints(), &mut members);
         self.time_outages(&mut members);
 
         // The rules take a list of alarms as proof of a quorum. A known leader alone is none,
         // because members remember it for an election timeout.
-        let mut diagnostics = Diagnostics::new(ctl, members);
+        let mut diagnostics = Diagnostics { connection_flags, ..Diagnostics::new(ctl, members) };
         let down = voters(&diagnostics).filter(|member| member.role() == "down").count();
         if diagnostics.leader().is_some() && 2 * down < diagnostics.voter_count() {
             diagnostics.alarms = Some(Vec::from_iter(diagnostics.active_alarms()));
@@ -78,5 +81,21 @@ impl Sampler {
                 *outage = Some(Outage { duration_ms, is_lower_bound: true });
             }
         }
+    }
+}
+
+/// Returns the user's connection flags, with another endpoint if all of theirs have failed.
+fn working_connection_flags(ctl: &Ctl, members: &[Member]) -> String {
+    let flags = &ctl.context.connection_flags;
+    let has_failed = |given: &String| {
+        let mut failed = members.iter().filter(|member| !member.is_direct());
+        failed.any(|member| Address::parse(&member.endpoint) == Address::parse(given))
+    };
+
+    match members.iter().find(|m| m.is_listed && !m.is_learner && m.is_direct()) {
+        Some(voter) if ctl.client.endpoints().iter().all(has_failed) => {
+            format!(" --endpoints={}{}", shell_quoted(&voter.endpoint), without_endpoints(flags))
+        }
+        _ => flags.clone(),
     }
 }

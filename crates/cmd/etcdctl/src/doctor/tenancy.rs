@@ -66,12 +66,13 @@ fn over_limit(row: &LimitUsage) -> Option<Finding> {
     );
     let action = match row.resource.as_str() {
         "bytes" => {
-            format!("delete its unneeded keys, then run: {} ", hints::compaction_command(""))
+            let compact = hints::compaction_command("");
+            format!("have it write less, or delete its unneeded keys and then run: {compact}")
         }
         "keys" => "delete its unneeded keys".to_owned(),
         _ => "fix or stop that client".to_owned(),
     };
-    let remedy = format!("{action}; or raise the limit in --limits-file on all members");
+    let remedy = format!("raise the limit in --limits-file on all members, or {action}");
     Some(cluster_finding(severity, "limit", problem, remedy))
 }
 

@@ -32,6 +32,11 @@ fn rejection<'a>(dialer: &Member, link: &'a PeerLink) -> Option<Rejection<'a>> {
     reason.contains("certificate").then_some(rejection)
 }
 
+/// Returns whether a certificate was rejected when `dialer` connected to member `id`.
+pub(super) fn has_failed_handshake(dialer: &Member, id: u64) -> bool {
+    dialer.link_to(id).is_some_and(|link| rejection(dialer, link).is_some())
+}
+
 /// Returns each reported link with the member that has dialed.
 fn links(diagnostics: &Diagnostics) -> impl Iterator<Item = (&Member, &PeerLink)> {
     let listed = diagnostics.members.iter().filter(|member| member.is_listed);

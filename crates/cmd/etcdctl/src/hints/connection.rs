@@ -30,9 +30,9 @@ pub fn hint(context: &HintContext, endpoint: &str, cause: &Cause) -> String {
             )
         }
         Cause::DialTimeout(waited) => format!(
-            "no connection within {}: the address is wrong, a firewall drops the traffic, or the \
-             host is down; use another member (--endpoints=HOST:2379), or --dial-timeout=10s on a \
-             slow network",
+            "no connection within {}: the address is wrong, a firewall drops the traffic, the \
+             host is down, or the member still waits to join its cluster; see its log, use another \
+             member (--endpoints=HOST:2379), or --dial-timeout=10s on a slow network",
             gocompat::format_duration(*waited)
         ),
         Cause::NotTls => format!(
@@ -53,7 +53,8 @@ pub fn hint(context: &HintContext, endpoint: &str, cause: &Cause) -> String {
         ),
         Cause::PrefaceTimeout(waited) => format!(
             "the server accepted the connection but sent nothing for {}: it is suspended, hung or \
-             not etcd; check the process, or use another member: --endpoints=HOST:2379",
+             not etcd, or still waits to join its cluster; check the process and its log, or use \
+             another member: --endpoints=HOST:2379",
             gocompat::format_duration(*waited)
         ),
         Cause::UnknownAuthority(cert) => unknown_authority(context, cert.as_ref()),

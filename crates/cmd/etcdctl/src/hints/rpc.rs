@@ -207,11 +207,11 @@ fn no_space_hint(context: &HintContext, probe: &Probe) -> String {
     }
 
     format!(
-        "the database is full: {} of {} (--quota-backend-bytes), with {} in use; delete unneeded \
-         keys, then run: {commands}",
-        size(status.db_size),
+        "the database is full: {} of {} (--quota-backend-bytes) are in use, in a file of {}; \
+         delete unneeded keys, then run: {commands}",
+        size(status.db_size_in_use),
         size(status.db_size_quota),
-        size(status.db_size_in_use)
+        size(status.db_size)
     )
 }
 

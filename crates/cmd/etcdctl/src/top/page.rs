@@ -47,6 +47,14 @@ impl Page {
         let mut problems = doctor::once_each(&doctor::diagnose(&now.diagnostics));
         problems.retain(|finding| finding.severity != Severity::Note);
 
+        // Several problems may not fit on the screen, so the first line names them all.
+        let mut summary = summary(now);
+        if problems.len() > 1 {
+            let checks = Vec::from_iter(problems.iter().map(|finding| finding.check));
+            let text = format!("{} problems: {};", checks.len(), checks.join(", "));
+            summary.insert(0, Span::styled(text, WARNING));
+        }
+
         let mut tables = vec![
             member_table(now, before),
             timeline_table(members),
@@ -63,7 +71,7 @@ impl Page {
         };
         tables.retain(|table| !table.rows.is_empty());
 
-        Page { summary: summary(now), problems, tables, footnote }
+        Page { summary, problems, tables, footnote }
     }
 
     /// Renders the page within `width` columns. Also returns the first line of the selected table.

@@ -140,13 +140,16 @@ impl Screen {
         self.scroll = self.scroll.min(lines.len().saturating_sub(body.height.into()));
         let visible = lines.split_off(self.scroll);
 
+        let has_more = visible.len() > usize::from(body.height);
+        let help = if has_more { format!("{HELP} (more below)") } else { HELP.to_owned() };
+
         let terminal = match &mut self.terminal {
             Some(terminal) => terminal,
             None => self.terminal.insert(blank_terminal(self.area)?),
         };
         terminal.draw(|frame| {
             frame.render_widget(Paragraph::new(visible), body);
-            frame.render_widget(Line::styled(HELP, Style::new().reversed()), footer);
+            frame.render_widget(Line::styled(help, Style::new().reversed()), footer);
         })?;
         Ok(())
     }
