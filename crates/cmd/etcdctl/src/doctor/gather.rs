@@ -592,6 +592,11 @@ async fn fetch_hashes(ctl: &Ctl, diagnostics: &mut Diagnostics, left: Duration) 
     let voters: Vec<(usize, &State)> =
         voters.filter_map(|(index, m)| Some((index, m.state.as_ref().ok()?))).collect();
 
+    // A lone survivor has no peer to be compared with, and cannot log the user in.
+    if matches!(voters[..], [(_, state)] if state.leader == 0) {
+        return;
+    }
+
     // Hash at the lowest revision among the voters that have a leader, if there are any. A member
     // without a leader may be stuck at a revision that those voters have already compacted.
     let lowest_revision = |has_leader: bool| {
