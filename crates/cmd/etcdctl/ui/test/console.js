@@ -235,7 +235,7 @@ test("markup in keys, values and names is only text", async () => {
   await see(`+${attack}`);
   await press("\\xff\\x00\\x5c");
   await see("000000 00 01");
-  assert.ok(await page.getByText("Edit").isDisabled());
+  assert.ok(await page.getByText("Edit", { exact: true }).isDisabled());
   await openKey("aliases");
   await press("Text");
   await openKey("broken");
