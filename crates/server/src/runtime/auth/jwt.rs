@@ -114,7 +114,7 @@ impl Jwt {
         let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
 
         let ttl_ns = option("ttl")
-            .map_or(Ok(TTL_DEFAULT_NS), gocompat::parse_duration)
+            .map_or(Ok(TTL_DEFAULT_NS), cli::units::parse_duration)
             .map_err(|e| invalid(&e))?;
 
         let read = |path: &str| tls::read_file(path).map_err(|e| invalid(&e));
