@@ -68,13 +68,25 @@ impl Connector for PeerConnector {
     }
 }
 
+/// Converts a failed handshake. Unless the connection was merely closed, the text contains `tls: `,
+/// by which a member tells a running peer from a lost one. Not all of Go's messages have that.
+fn handshake_error(error: tls::HandshakeError) -> io::Error {
+    let is_closed = error.reason == tls::HandshakeErrorKind::Closed;
+    let prefix = match error.peer_cert {
+        _ if error.text.contains("tls: ") || is_closed => "",
+        Some(_) => "tls: failed to verify certificate: ",
+        None => "tls: ",
+    };
+    io::Error::other(format!("{prefix}{}", error.text))
+}
+
 impl ConnectorState {
     async fn encrypt(&self, host: &str, raw: BoxedIo) -> io::Result<BoxedIo> {
         let client = self.client.get_or_init(|| Client::new(self.live.clone(), &[]));
         let client = client.as_ref().map_err(|err| io::Error::other(err.clone()))?;
 
         let host = gocompat::without_zone(host);
-        let stream = client.connect(host, raw).await.map_err(io::Error::other)?;
+        let stream = client.handshake(host, raw).await.map_err(handshake_error)?;
         Ok(Box::new(stream))
     }
 

@@ -129,8 +129,7 @@ fn is_tls_rejection(url: &Url, error: &PeerError) -> bool {
 
     // A server checks the client's certificate only after the client has finished its handshake,
     // and may then close the connection without an alert.
-    let uses_tls = matches!(url.scheme, gocompat::Scheme::Https | gocompat::Scheme::Unixs);
-    let has_finished_handshake = uses_tls && !text.starts_with("dial ");
+    let has_finished_handshake = url.scheme.is_tls() && !text.starts_with("dial ");
     has_finished_handshake || text.contains("tls: ") || text.contains("x509: ")
 }
 

@@ -174,15 +174,21 @@ fn members_that_reject_a_certificate_are_not_taken_for_lost() {
     let etcdctl = Etcdctl::new(&cluster.url(0)).with("--command-timeout=2s");
     cluster.kill(0);
 
-    for (ca, host) in [(&foreign, "127.0.0.1"), (&trusted, "192.0.2.1")] {
+    for (ca, host, flags) in [
+        (&foreign, "127.0.0.1", &[][..]),
+        (&trusted, "192.0.2.1", &[]),
+        (&trusted, "127.0.0.1", &["--peer-cert-allowed-cn=other"]),
+        (&trusted, "127.0.0.1", &["--peer-cert-allowed-hostname=other"]),
+    ] {
         install(ca, "peer0", host);
-        let _restarted = cluster.launch(0).spawn();
+        let _restarted = cluster.launch(0).clone().with_flags(flags).spawn();
 
         wait_until("the refusal", || {
             let output = etcdctl.run("cluster recover --dry-run");
             assert_ne!(output.code, Some(0), "{output:?}");
             output.err.contains("is running and may have a quorum").then_some(())
         });
+        etcdctl.wait_for_finding("CRITICAL peer-trust");
     }
 }
 

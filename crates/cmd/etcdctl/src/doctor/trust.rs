@@ -23,11 +23,18 @@ struct Rejection<'a> {
 fn rejection<'a>(dialer: &Member, link: &'a PeerLink) -> Option<Rejection<'a>> {
     let is_latent = link.outage.is_none();
 
-    if let Some((_, reason)) = link.dial_error.split_once("x509: ") {
+    let error = &link.dial_error;
+    let own_verdict = error.split_once("x509: ").or(error.split_once("to verify certificate: "));
+    if let Some((_, reason)) = own_verdict {
         return Some(Rejection { holder: link.member_id, verifier: dialer.id, reason, is_latent });
     }
 
-    let (_, reason) = link.dial_error.split_once("remote error: tls: ")?;
+    let reason = match error.split_once("remote error: tls: ") {
+        Some((_, alert)) => alert,
+        // A peer checks the dialer's address after the handshake, and sends no alert.
+        None if error.contains("close_notify") => "wrong address in certificate?",
+        None => return None,
+    };
     let rejection = Rejection { holder: dialer.id, verifier: link.member_id, reason, is_latent };
     reason.contains("certificate").then_some(rejection)
 }
@@ -102,8 +109,8 @@ fn untrusted_certificates(diagnostics: &Diagnostics) -> Option<Finding> {
     };
     let problem = format!("the peer certificate {clauses} ({reason}). {effect}");
     let remedy = "restart no member yet. Install a --peer-cert-file that is valid for the peer URL, \
-                  from a CA in every member's --peer-trusted-ca-file, or correct that CA file; \
-                  oxetcd reloads both, but Go etcd needs a restart for a CA file";
+                  from a CA in every member's --peer-trusted-ca-file, or correct that CA file \
+                  or --peer-cert-allowed-*. Files are reloaded, except for Go etcd's CA file";
     Some(cluster_finding(Critical, "peer-trust", problem, remedy))
 }
 
