@@ -41,7 +41,7 @@
 
 {{- $mode := get $env "ETCD_AUTO_COMPACTION_MODE" | default "periodic" }}
 {{- $retention := get $env "ETCD_AUTO_COMPACTION_RETENTION" | default "0" }}
-{{- if or (ne $mode $.Values.autoCompactionMode) (ne $retention (toString $.Values.autoCompactionRetention)) }}
+{{- if or (ne $mode $.Values.autoCompactionMode) (ne $retention (include "oxetcd.retention" $)) }}
 {{- fail (printf "the retained history would change; use --set-string autoCompactionMode=%s,autoCompactionRetention=%s" $mode $retention) }}
 {{- end }}
 

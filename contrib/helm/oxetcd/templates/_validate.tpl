@@ -13,6 +13,11 @@
 {{ include "oxetcd.bytes" (.Values.persistence.expandedSize | default .Values.persistence.size) }}
 {{- end }}
 
+{{/* A large number from a values file would otherwise be printed with an exponent. */}}
+{{- define "oxetcd.retention" -}}
+{{ toJson .Values.autoCompactionRetention | trimAll "\"" }}
+{{- end }}
+
 {{/* Rejects combinations of values that the schema cannot express. */}}
 {{- define "oxetcd.validateValues" -}}
 {{- $name := include "oxetcd.name" . }}
@@ -48,8 +53,26 @@
 
 {{- $quota := include "oxetcd.bytes" .Values.quotaBytes | int64 }}
 {{- $volume := include "oxetcd.volumeBytes" . | int64 }}
-{{- if ge $quota $volume }}
+{{- if lt $quota 1000000 }}
+{{- fail (printf "quotaBytes is only %d bytes; add a unit, as in 8Gi" $quota) }}
+{{- else if ge $quota $volume }}
 {{- fail (printf "quotaBytes (%d) does not fit the volume (%d bytes), so the disk would fill up first; lower it, or raise persistence.size (persistence.expandedSize for resized claims) to twice the quota plus 2 GB" $quota $volume) }}
+{{- end }}
+
+{{- if and (eq .Values.autoCompactionMode "revision") (regexMatch "[a-z]" (include "oxetcd.retention" .)) }}
+{{- fail "with autoCompactionMode=revision, set autoCompactionRetention to a number of revisions" }}
+{{- end }}
+
+{{- range $url := list .Values.backup.url .Values.restore.url }}
+{{- $lacksVolume := hasPrefix "file://" $url }}
+{{- range $.Values.extraVolumeMounts }}
+{{- if hasPrefix (print "file://" (clean .mountPath) "/") (print $url "/") }}
+{{- $lacksVolume = false }}
+{{- end }}
+{{- end }}
+{{- if $lacksVolume }}
+{{- fail (printf "%s is on no shared volume; mount one there with extraVolumes and extraVolumeMounts" $url) }}
+{{- end }}
 {{- end }}
 
 {{- /* The last occurrence of a flag wins, so these would bypass the checks or abandon the data. */}}

@@ -66,7 +66,7 @@ spec:
             - --autopilot-min-history={{ .Values.autopilot.minHistory }}
             - --quota-backend-bytes={{ include "oxetcd.bytes" .Values.quotaBytes }}
             - --auto-compaction-mode={{ .Values.autoCompactionMode }}
-            - --auto-compaction-retention={{ .Values.autoCompactionRetention }}
+            - --auto-compaction-retention={{ include "oxetcd.retention" . }}
             {{- if .Values.tls.enabled }}
             - --cert-file=/run/etcd/server/tls.crt
             - --key-file=/run/etcd/server/tls.key
