@@ -348,8 +348,8 @@ fn no_voter_responded(diagnostics: &Diagnostics) -> Option<Finding> {
 
     if has_no_status && !leaderless.is_empty() {
         let problem = format!(
-            "{} is running but has no leader: a majority of the voters is down or unreachable. No \
-             further details are available, because logging in requires a leader",
+            "{} is running but has no leader: a majority of the voters is down or unreachable, \
+             and may still be serving. Without a leader, it gives no further details",
             leaderless.join(", ")
         );
         Some(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY))

@@ -15,7 +15,7 @@ use std::time::Instant;
 pub struct Sampler {
     /// The latest member list.
     listed: Option<Vec<pb::Member>>,
-    /// The endpoints that have responded in any sample.
+    /// The given endpoints that have led to a listed member in any sample.
     proven: BTreeSet<String>,
     /// When each member that is down was first seen to be.
     down_since: BTreeMap<u64, Instant>,
@@ -37,7 +37,11 @@ impl Sampler {
             self.listed = Some(newest);
         }
 
-        let connection_flags = working_connection_flags(ctl, &members);
+        let is_proven = ctl.client.endpoints().iter().any(|given| self.proven.contains(given));
+        let connection_flags = match is_proven {
+            true => working_connection_flags(ctl, &members),
+            false => ctl.context.connection_flags.clone(),
+        };
         self.drop_dead_aliases(ctl.client.endpoints(), &mut members);
         self.time_outages(&mut members);
 
@@ -57,7 +61,7 @@ impl Sampler {
         let is_dead_alias = |member: &Member| !member.is_listed && member.state.is_err();
 
         for endpoint in given {
-            if !members.iter().any(|member| member.endpoint == *endpoint && is_dead_alias(member)) {
+            if !members.iter().any(|member| member.endpoint == *endpoint && !member.is_listed) {
                 self.proven.insert(endpoint.clone());
             }
         }

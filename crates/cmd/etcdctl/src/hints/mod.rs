@@ -16,6 +16,7 @@
 mod connection;
 mod rpc;
 
+use crate::text::shell_quoted;
 use api::pb::etcdserverpb as pb;
 use cli::{Call, Parsed, Value};
 use client::{Cause, Client, Config, Failure, Failures, Protocol, TlsMode};
@@ -81,10 +82,13 @@ pub fn format_connection_flags(parsed: &Parsed, prefix: &str) -> String {
         let value = parsed.value(&flag_name)?;
         Some(match value {
             Value::Text(text) if name == "user" => {
-                format!(" --user={}", text.split(':').next().unwrap_or_default())
+                format!(" --user={}", shell_quoted(text.split(':').next().unwrap_or_default()))
             }
-            Value::Text(text) => format!(" --{name}={text}"),
-            Value::List(list) => format!(" --{name}={}", list.join(",")),
+            Value::Text(text) => format!(" --{name}={}", shell_quoted(text)),
+            Value::List(list) => {
+                let items = Vec::from_iter(list.iter().map(|item| shell_quoted(item)));
+                format!(" --{name}={}", items.join(","))
+            }
             Value::Bool(value) => format!(" --{name}={value}"),
             Value::Int(_) | Value::Uint(_) | Value::Float(_) | Value::Duration(_) => return None,
         })
@@ -344,7 +348,7 @@ mod tests {
     fn connection_flags_omit_passwords() {
         let flags: Vec<&'static Flag> = globals::FLAGS.iter().chain(mirror::FLAGS).collect();
         let args = "--user=u:secret --password=secret --endpoints=a,b --insecure-skip-tls-verify \
-                    --hex --dest-user=d:secret --dest-cacert=ca";
+                    --hex --dest-user=d:secret --dest-cacert=c$a";
         let args: Vec<OsString> = args.split(' ').map(OsString::from).collect();
         let parsed = parse(&flags, &args).expect("flags are valid");
 
@@ -352,7 +356,7 @@ mod tests {
             format_connection_flags(&parsed, ""),
             " --endpoints=a,b --insecure-skip-tls-verify=true --user=u"
         );
-        assert_eq!(format_connection_flags(&parsed, "dest-"), " --cacert=ca --user=d");
+        assert_eq!(format_connection_flags(&parsed, "dest-"), " --cacert='c$a' --user=d");
     }
 
     #[test]

@@ -84,7 +84,7 @@ fn timeout_hint(context: &HintContext, probe: &Probe) -> String {
         Some(status) if status.leader == 0 => format!(
             "this member is running but has no leader: a majority of the voters is down or \
              unreachable; start them (run {doctor} to see which), or if they are permanently \
-             lost, see etcdutl recover --help"
+             lost, see etcdctl cluster recover --help"
         ),
         Some(status) => format!(
             "this member has a leader ({:x}) but did not respond within {}: it is overloaded, or \
@@ -203,6 +203,14 @@ fn no_space_hint(context: &HintContext, probe: &Probe) -> String {
              probably full; writes resume when its data and WAL directories have free space",
             size(status.db_size),
             size(status.db_size_quota)
+        );
+    }
+
+    if status.db_size < status.db_size_quota / 2 {
+        return format!(
+            "NOSPACE is active although this member has room; run {} to see which member raised it \
+             and why. To make room, delete unneeded keys, then run: {commands}",
+            context.command_line("check doctor")
         );
     }
 
