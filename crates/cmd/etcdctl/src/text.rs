@@ -18,7 +18,9 @@ pub fn printable(name: &[u8]) -> String {
 
 /// Quotes an argument of a suggested command. A client can put shell syntax into a member's URL.
 pub fn shell_quoted(argument: &str) -> String {
-    shlex::try_quote(&masked(argument)).unwrap_or_default().into_owned()
+    // The commas of a list need no quotes.
+    let quote = |item| shlex::try_quote(&masked(item)).unwrap_or_default().into_owned();
+    Vec::from_iter(argument.split(',').map(quote)).join(",")
 }
 
 /// Formats a number of bytes, such as `2.1 GB`.

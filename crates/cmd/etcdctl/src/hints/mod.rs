@@ -85,10 +85,7 @@ pub fn format_connection_flags(parsed: &Parsed, prefix: &str) -> String {
                 format!(" --user={}", shell_quoted(text.split(':').next().unwrap_or_default()))
             }
             Value::Text(text) => format!(" --{name}={}", shell_quoted(text)),
-            Value::List(list) => {
-                let items = Vec::from_iter(list.iter().map(|item| shell_quoted(item)));
-                format!(" --{name}={}", items.join(","))
-            }
+            Value::List(list) => format!(" --{name}={}", shell_quoted(&list.join(","))),
             Value::Bool(value) => format!(" --{name}={value}"),
             Value::Int(_) | Value::Uint(_) | Value::Float(_) | Value::Duration(_) => return None,
         })
