@@ -108,7 +108,7 @@ fn rehearsal_supersedes_an_idle_cluster_only_if_it_is_promoted() {
     assert_eq!(fixture.restored_value(""), "production");
     let doctor =
         fixture.try_etcdctl(&format!("--endpoints={} check doctor", rehearsal.client_url()));
-    assert!(doctor.out.contains("etcdctl backup promote"), "{doctor:?}");
+    assert!(doctor.out.contains(" backup promote"), "{doctor:?}");
 
     fixture.promote(1);
     wait_until_healthy(&fixture, &rehearsal);

@@ -163,7 +163,7 @@ fn identical_flags_bootstrap_repair_and_grow_a_cluster_with_tls_and_auth() {
     assert_eq!(etcdctl(&first, &format!("{ROOT} get k")), "k\nv\n");
 
     let stranger = joining(&dir, "stranger", &first).with_flags(&[&trusted]).spawn();
-    expect_log(&stranger, "is not available");
+    expect_log(&stranger, "TLS between the members fails");
     let _fourth = pods[3].start();
     first.kill();
     let after = voters(&pods[0].start(), ROOT);
