@@ -72,9 +72,11 @@ async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
         streams.push(stream);
     }
 
-    for mut stream in streams {
+    for (position, mut stream) in streams.into_iter().enumerate() {
         if let Err(status) = stream.next::<pb::LeaseKeepAliveResponse>().await {
-            assert_eq!(status.message(), "etcdserver: invalid auth token");
+            // A keepalive's own deadline closely follows the end of that wait, and may fire first.
+            let is_late = position > 0 && status.message() == "etcdserver: request timed out";
+            assert!(is_late || status.message() == "etcdserver: invalid auth token", "{status}");
         }
     }
 
