@@ -130,6 +130,10 @@ impl LogRecord {
 /// The wait is bounded because the panicking thread may hold the lock itself.
 const FATAL_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum length of a text field, in bytes. A slow request is logged with its contents, which can
+/// take megabytes. Any thread that logs waits for such a line, even the one that sends heartbeats.
+const FIELD_BYTES_MAX: usize = 64 << 10;
+
 static LOGGER: OnceLock<Logger> = OnceLock::new();
 
 /// The process-wide logger: its level, format and outputs.
@@ -290,9 +294,18 @@ impl Logger {
         }
     }
 
-    fn write(&self, level: Level, caller: &str, message: &str, fields: Map<String, Value>) {
+    fn write(&self, level: Level, caller: &str, message: &str, mut fields: Map<String, Value>) {
         if level < self.level {
             return;
+        }
+
+        for value in fields.values_mut() {
+            if let Value::String(text) = value
+                && text.len() > FIELD_BYTES_MAX
+            {
+                let start = &text[..text.floor_char_boundary(FIELD_BYTES_MAX)];
+                *text = format!("{start}... (truncated from {} bytes)", text.len());
+            }
         }
 
         let now = jiff::Zoned::now();

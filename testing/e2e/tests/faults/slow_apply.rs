@@ -33,7 +33,11 @@ async fn assert_term_survives(cluster: &TestCluster, slow: pb::TxnRequest, count
     }
     cluster.wait_for_revision(leader, revision + count).await;
     cluster.assert_consistent().await;
-    assert_eq!(cluster.term().await, term);
+
+    let log = cluster.server(leader).log();
+    let longest_line = log.lines().map(str::len).max().unwrap_or(0);
+    assert!(longest_line < 200_000, "a log line of {longest_line} bytes blocks other threads");
+    assert_eq!(cluster.term().await, term, "{log}");
 }
 
 #[tokio::test]
