@@ -123,14 +123,15 @@ enum NoResponse {
 /// other's TLS.
 fn is_tls_rejection(url: &Url, error: &PeerError) -> bool {
     let text = error.to_string();
-    if text.contains("timed out") || text.contains("timeout") {
-        return false;
+    if text.contains("tls: ") {
+        return true;
     }
 
     // A server checks the client's certificate only after the client has finished its handshake,
     // and may then close the connection without an alert.
     let has_finished_handshake = url.scheme.is_tls() && !text.starts_with("dial ");
-    has_finished_handshake || text.contains("tls: ") || text.contains("x509: ")
+    let is_timeout = text.contains("timed out") || text.contains("timeout");
+    has_finished_handshake && !is_timeout
 }
 
 /// Fetches the server version of every member, including this one.
@@ -259,5 +260,20 @@ pub fn member(info: MemberInfo) -> pb::Member {
         peer_ur_ls: info.peer_urls,
         client_ur_ls: info.client_urls,
         is_learner: info.is_learner,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_name_does_not_hide_a_tls_rejection() {
+        let url = Url::parse("https://timeout.example:2380").unwrap();
+
+        for (cause, is_rejection) in [("tls: bad certificate", true), ("i/o timeout", false)] {
+            let error = PeerError::Failed(format!("dial {url}: {cause}"));
+            assert_eq!(is_tls_rejection(&url, &error), is_rejection, "{cause}");
+        }
     }
 }
