@@ -190,6 +190,8 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("checkpointVouchesForPages", "the index checkpoint is trusted without page checksums"),
     ("forcedEntriesKeepOldTerm", "--force-new-cluster appends entries with a decreasing term"),
     ("repairDiscardsOldFiles", "a repair deletes the files that it replaces"),
+    ("untrustedPeerIsLost", "a recovery leaves out running members with which TLS fails"),
+    ("silenceCountsAsAbsence", "a member is removed as dead during the restart that fixes it"),
     ("backupUncoveredTimeAccepted", "a time after the end of a timeline restores its last state"),
     ("backupCopyContinuesTimeline", "a copy of a data directory writes to its original's timeline"),
     (

@@ -18,6 +18,8 @@ const RECOVERY_MS: u64 = 90_000;
 const OBSERVATION_MS: u64 = 25_000;
 /// Read errors that end within this time must not lead to a repair.
 const PASSING_ERROR_MS: u64 = 9000;
+/// `--autopilot-remove-dead-after`, in the episode that sets it.
+const DEAD_AFTER_MS: u64 = 15_000;
 /// The time at which a machine starts that only an operator will start.
 const NEVER: u64 = u64::MAX;
 /// The start of the error for a cluster that is safe, but still unhealthy after [`RECOVERY_MS`].
@@ -80,6 +82,7 @@ const EPISODE_KINDS: &[(&str, Episode)] = &[
     ("some members are restored", World::restore_some),
     ("the first member loses its disk and starts alone", World::start_first_alone),
     ("the quorum is lost", World::lose_quorum),
+    ("a peer certificate is rejected", World::reject_certificate),
 ];
 
 impl World {
@@ -784,6 +787,54 @@ impl World {
         self.run_for(10_000)?;
         (1..MACHINES).for_each(|m| self.start_within(m, 3000));
         Ok(Expectation::Recovery)
+    }
+
+    /// One member's certificate is rejected for longer than autopilot waits for a dead member, and
+    /// another member may go down meanwhile. The operator then restarts it with a good certificate.
+    fn reject_certificate(
+        &mut self,
+        [rejected, other, _]: [usize; 3],
+    ) -> Result<Expectation, String> {
+        (0..MACHINES).for_each(|m| self.protect(m));
+        let process = self.machines[rejected].process().ok_or("a healthy member has stopped")?;
+        self.untrusted = Some(process.member.identity().member_id);
+
+        self.restart_all_removing_dead_after(Some(DEAD_AFTER_MS));
+        self.run_for(DEAD_AFTER_MS + 5000)?;
+        self.check_recovery_is_refused()?;
+
+        if self.rng.one_in(3) {
+            self.let_lag(other)?;
+            self.check_recovery_is_refused()?;
+            self.start_within(other, 1000);
+        }
+
+        self.let_lag(rejected)?;
+        self.untrusted = None;
+        self.start_within(rejected, 1000);
+        self.recover("a rejected certificate")?;
+
+        self.restart_all_removing_dead_after(None);
+        Ok(Expectation::Recovery)
+    }
+
+    fn restart_all_removing_dead_after(&mut self, dead_after_ms: Option<u64>) {
+        self.stop_all();
+        for m in 0..MACHINES {
+            self.machines[m].flags.remove_dead_after_ms = dead_after_ms;
+            self.start_within(m, 1000);
+        }
+    }
+
+    /// Checks that `etcdctl cluster recover` fails, whichever member the operator asks.
+    fn check_recovery_is_refused(&self) -> Result<(), String> {
+        for (m, machine) in self.machines.iter().enumerate() {
+            let Some(process) = machine.process() else { continue };
+            if process.member.assess_recovery().obstacle.is_empty() {
+                return Err(format!("m{m} would recover the cluster without its running peers"));
+            }
+        }
+        Ok(())
     }
 
     /// Two machines lose their disks, and the operator makes the third a new cluster.

@@ -62,6 +62,8 @@ pub struct Flags {
     /// `--restore-url` with `--restore-allow-empty`.
     pub restores: bool,
     pub autopilot: bool,
+    /// `--autopilot-remove-dead-after`.
+    pub remove_dead_after_ms: Option<u64>,
     pub force_new_cluster: bool,
     /// Whether the database is large enough to have an index checkpoint.
     pub has_checkpoint: bool,
@@ -155,9 +157,16 @@ impl Machine {
     }
 
     fn member_config(&self, rng: &mut Rng) -> Config {
+        // The server requires three voters to remain, which would rule out every removal here.
+        let autopilot = Autopilot {
+            remove_dead_after_ms: self.flags.remove_dead_after_ms,
+            min_voters: MACHINES - 1,
+            ..Autopilot::default()
+        };
+
         let tuning = Tuning {
             scrub_interval_ms: Some(5000),
-            autopilot: self.flags.autopilot.then(Autopilot::default),
+            autopilot: self.flags.autopilot.then_some(autopilot),
             joins_by_itself: self.flags.autopilot,
             ..Tuning::default()
         };

@@ -47,6 +47,8 @@ pub const MUTANTS: &[&str] = &[
     "checkpointVouchesForPages",
     "forcedEntriesKeepOldTerm",
     "repairDiscardsOldFiles",
+    "untrustedPeerIsLost",
+    "silenceCountsAsAbsence",
 ];
 
 /// How often each kind of event has occurred in a run.

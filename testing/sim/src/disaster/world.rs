@@ -58,6 +58,8 @@ pub struct World {
     pub protected: BTreeSet<MemberId>,
     /// Whether no file is damaged, and no fault lasts long enough to justify a repair.
     pub forbids_repairs: bool,
+    /// The member whose peer certificate the others reject. Only running members are affected.
+    pub untrusted: Option<MemberId>,
     calls: BTreeMap<Responder, Pending>,
     next_serial: u64,
     pub report: Report,
@@ -81,6 +83,7 @@ impl World {
                 initial,
                 restores: is_grown && number == 0,
                 autopilot: true,
+                remove_dead_after_ms: None,
                 force_new_cluster: false,
                 has_checkpoint,
                 catchup_entries,
@@ -100,6 +103,7 @@ impl World {
             is_writing: true,
             protected: BTreeSet::new(),
             forbids_repairs: false,
+            untrusted: None,
             calls: BTreeMap::new(),
             next_serial: 0,
             report: Report::new(),
@@ -564,7 +568,16 @@ impl World {
         (0..MACHINES).find(runs)
     }
 
+    /// Returns whether TLS fails between members `a` and `b`.
+    fn is_tls_failing(&self, a: MemberId, b: MemberId) -> bool {
+        self.untrusted.is_some_and(|untrusted| [a, b].contains(&untrusted))
+    }
+
     fn send(&mut self, to: Identity, message: Message) {
+        if self.is_tls_failing(message.from, to.member_id) {
+            return;
+        }
+
         if let Some(process) = self.find(to).and_then(|m| self.machines[m].process_mut()) {
             // Encoding drops the fields that the wire does not carry.
             let message = Message::decode(message.encode().into()).expect("the message is valid");
@@ -574,6 +587,10 @@ impl World {
 
     /// Transfers a database snapshot. Returns whether it has arrived.
     fn send_snapshot(&mut self, to: Identity, message: Message, database: &[u8]) -> bool {
+        if self.is_tls_failing(message.from, to.member_id) {
+            return false;
+        }
+
         let Some(m) = self.find(to) else { return false };
         let index = message.snapshot.as_ref().expect("a MsgSnap has a snapshot").metadata.index;
 
@@ -643,11 +660,11 @@ impl World {
         processes.filter(move |process| process.member.identity().cluster_id == cluster_id)
     }
 
-    /// Returns the start time of each running peer of member `own`.
+    /// Returns the start time of each running peer that member `own` can connect to.
     fn active_peers(&self, own: Identity) -> BTreeMap<MemberId, u64> {
         self.processes_in(own.cluster_id)
             .map(|process| (process.member.identity().member_id, process.started_ms))
-            .filter(|(id, _)| *id != own.member_id)
+            .filter(|(id, _)| *id != own.member_id && !self.is_tls_failing(own.member_id, *id))
             .collect()
     }
 
@@ -693,7 +710,13 @@ impl World {
         let peers = peers.filter(|peer| peer.id != own.identity().member_id.0);
 
         let status = |peer: pb::Member| {
-            Some((MemberId(peer.id), self.resolve(m, &peer.peer_ur_ls[0]).status()?))
+            let id = MemberId(peer.id);
+            let status = self.resolve(m, &peer.peer_ur_ls[0]).status()?;
+
+            if self.is_tls_failing(own.identity().member_id, id) {
+                return Some((id, PeerStatus::Untrusted));
+            }
+            Some((id, status))
         };
         peers.filter_map(status).collect()
     }

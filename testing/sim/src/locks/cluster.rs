@@ -91,6 +91,7 @@ impl Node {
             initial: Some(machine::initial_cluster(number, MACHINES)),
             restores: false,
             autopilot: false,
+            remove_dead_after_ms: None,
             force_new_cluster: false,
             has_checkpoint: false,
             // No member ever needs a database snapshot.

@@ -68,7 +68,10 @@ struct PeerMonitor {
 struct PeerHealth {
     /// Whether the peer has sent a message in this round.
     responded: bool,
+    /// Time since the peer's last raft message.
     silent_ms: u64,
+    /// The part of `silent_ms` since a process with the peer's data was last found at its peer URL.
+    absent_ms: u64,
     caught_up_ms: u64,
 }
 
@@ -133,7 +136,7 @@ impl AutoMembership {
         if !is_round_over {
             return None;
         }
-        self.end_round(cx);
+        self.end_round(cx, comparison);
 
         // Raft drops a conf change while an earlier one is unapplied, so an accepted one was
         // decided on the latest configuration.
@@ -142,11 +145,11 @@ impl AutoMembership {
         }
 
         self.find_wiped(cx, provenance, comparison)
-            .or_else(|| self.find_dead(cx, provenance, comparison, autopilot))
+            .or_else(|| self.find_dead(cx, provenance, autopilot))
             .or_else(|| self.find_stable_learner(cx))
     }
 
-    fn end_round(&mut self, cx: Context) {
+    fn end_round(&mut self, cx: Context, comparison: &Comparison) {
         let round_ms = round_ms(cx);
         let monitor = &mut self.monitor;
         let before = std::mem::take(&mut monitor.peers);
@@ -154,11 +157,21 @@ impl AutoMembership {
         for (id, progress) in cx.raft.progress().filter(|(id, _)| *id != cx.member_id) {
             let mut health = PeerHealth::default();
             match before.get(&id) {
-                Some(old) if !old.responded => health.silent_ms = old.silent_ms + round_ms,
+                Some(old) if !old.responded => {
+                    health.silent_ms = old.silent_ms + round_ms;
+                    health.absent_ms = old.absent_ms + round_ms;
+                }
                 Some(old) if progress.match_index >= monitor.commit => {
                     health.caught_up_ms = old.caught_up_ms + round_ms;
                 }
                 _ => {}
+            }
+
+            if failpoint::mutant!("silenceCountsAsAbsence") {
+                health.absent_ms = health.silent_ms;
+            }
+            if is_present_with_data(comparison, id) {
+                health.absent_ms = 0;
             }
             monitor.peers.insert(id, health);
         }
@@ -239,7 +252,6 @@ impl AutoMembership {
         &self,
         cx: Context,
         provenance: &Provenance,
-        comparison: &Comparison,
         autopilot: Autopilot,
     ) -> Option<Proposed> {
         let voters = &cx.applied.conf_state().voters;
@@ -248,24 +260,20 @@ impl AutoMembership {
             may_shrink = true;
         }
 
-        // A member that is being repaired, or that has another history or a bad certificate, is
-        // silent but has data.
-        let has_data = |id: MemberId| match comparison.response(id) {
-            Some(PeerStatus::Running(status)) => status.id() == id,
-            Some(PeerStatus::Repairing { .. } | PeerStatus::Untrusted) => true,
-            Some(PeerStatus::Joining { .. }) | None => false,
-        };
-
-        let candidates = self.removable(cx, provenance, autopilot.remove_dead_after_ms?);
+        // Only absence counts. Otherwise a member that has long been silent would be removed
+        // during the restart that fixes it.
+        let dead_after_ms = autopilot.remove_dead_after_ms?;
+        let candidates = self.removable(cx, provenance, dead_after_ms);
         let (id, peer) = candidates
             .into_iter()
-            .filter(|(id, _)| !has_data(*id) && (may_shrink || !voters.contains(id)))
-            .max_by_key(|(_, peer)| peer.silent_ms)?;
+            .filter(|(_, peer)| peer.absent_ms >= dead_after_ms)
+            .filter(|(id, _)| may_shrink || !voters.contains(id))
+            .max_by_key(|(_, peer)| peer.absent_ms)?;
 
         Some(Proposed {
             change: conf_change(ConfChangeKind::RemoveNode, id, String::new()),
             action: Action::RemoveDead,
-            reason: format!("it has not responded for {}", duration_text(peer.silent_ms)),
+            reason: format!("it has not responded for {}", duration_text(peer.absent_ms)),
         })
     }
 
@@ -416,6 +424,16 @@ impl<T> Member<T> {
 
 fn round_ms(cx: Context) -> u64 {
     cx.config.election_timeout_ms()
+}
+
+/// Returns whether the last fetch of statuses found a process that may have the data of member `id`.
+/// It sends no raft messages if it is being repaired, or has another history or a bad certificate.
+fn is_present_with_data(comparison: &Comparison, id: MemberId) -> bool {
+    match comparison.response(id) {
+        Some(PeerStatus::Running(status)) => status.id() == id,
+        Some(PeerStatus::Repairing { .. } | PeerStatus::Untrusted) => true,
+        Some(PeerStatus::Joining { .. }) | None => false,
+    }
 }
 
 /// Returns whether learner `id` may become a voter without an operator.

@@ -81,6 +81,9 @@ fn classify_peer<'a>(
                  stop that member",
             );
         }
+        Some(PeerStatus::Untrusted) if failpoint::mutant!("untrustedPeerIsLost") => {
+            return PeerCondition::Absent("does not respond");
+        }
         Some(PeerStatus::Untrusted) => {
             return PeerCondition::Incomparable(
                 "is running and may have a quorum, but TLS between the members fails; see etcdctl \
