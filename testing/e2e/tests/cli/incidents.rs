@@ -192,6 +192,58 @@ fn members_that_reject_a_certificate_are_not_taken_for_lost() {
     }
 }
 
+#[test]
+fn key_that_does_not_match_its_certificate_is_found_before_a_restart() {
+    let dir = TempDir::new("stale-key");
+    let ca = TestCa::new(dir.path(), "ca");
+    let install = |name| ca.issue(&CertSpec::both(name, name, &["127.0.0.1"]));
+
+    let pair = install("server");
+    let [cert, key] = pair.flags("cert-file", "key-file");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data"))
+        .with_tls(true, false)
+        .with_flags(&[&cert, &key])
+        .start();
+    let etcdctl = Etcdctl::new(&server.client_url()).with(&format!("--cacert={}", ca.file()));
+
+    std::fs::copy(install("other").key, &pair.key).unwrap();
+    Report::wait_for(&etcdctl, &["certificate"]).assert_first_problem(&["would not restart"]);
+
+    install("server");
+    Report::wait_for(&etcdctl, &[]);
+}
+
+#[test]
+fn peer_url_that_accepts_no_new_connections_is_found() {
+    net::run(None, async {
+        let dir = TempDir::for_cluster("peer-link");
+        let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
+        let leader = cluster.leader().await;
+        let follower_id = cluster.id((leader + 1) % 3).await;
+        let etcdctl = Etcdctl::new(&cluster.url(leader));
+
+        // The follower still dials its peers, and thus keeps its leader.
+        let wrong_url = format!("http://127.0.0.1:{}", free_port());
+        etcdctl.ok(&format!("member update {follower_id:x} --peer-urls={wrong_url}"));
+
+        etcdctl.wait_for_finding("peer-link");
+    });
+}
+
+#[test]
+fn suspended_member_is_not_taken_for_healthy() {
+    let dir = TempDir::for_cluster("suspended");
+    let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
+    let etcdctl = Etcdctl::new(&cluster.url(0));
+
+    // The first report counts, because the peers' connections to the member are still open then.
+    cluster.server(2).pause();
+    let output = etcdctl.run("check doctor");
+    assert_ne!(output.code, Some(0), "{output:?}");
+
+    Report::wait_for(&etcdctl, &["unreachable"]).assert_first_problem(&["m3"]);
+}
+
 /// A client that disconnects causes a SIGPIPE, and a recovery executes the program again.
 #[test]
 fn member_survives_sigpipe_while_it_restarts_itself() {
