@@ -17,6 +17,12 @@ pub struct Sampler {
     listed: Option<Vec<pb::Member>>,
     /// The given endpoints that have led to a listed member in any sample.
     proven: BTreeSet<String>,
+    /// The members' endpoints that have responded in the same sample as a given endpoint, or as
+    /// another of this set.
+    ///
+    /// Equal IDs do not identify the cluster. After a port-forward has ended, the advertised
+    /// `localhost:2379` may lead to a local server that was started with the same flags.
+    confirmed: BTreeSet<String>,
     /// When each member that is down was first seen to be.
     down_since: BTreeMap<u64, Instant>,
 }
@@ -30,9 +36,12 @@ impl Sampler {
         }
 
         // A restored cluster has other members at the same endpoints.
-        if members.iter().all(|member| member.state.is_err()) {
+        let is_any_responding = members.iter().any(|member| member.state.is_ok());
+        if !is_any_responding || !self.is_given_cluster(ctl, &members) {
             members = gather::members(ctl).await;
         }
+
+        self.confirm_endpoints(&members);
         if let Some(newest) = gather::newest_list_of(&members) {
             self.listed = Some(newest);
         }
@@ -53,6 +62,21 @@ impl Sampler {
             diagnostics.alarms = Some(Vec::from_iter(diagnostics.active_alarms()));
         }
         diagnostics
+    }
+
+    /// Returns whether a given or confirmed endpoint is among the `members` that have responded.
+    fn is_given_cluster(&self, ctl: &Ctl, members: &[Member]) -> bool {
+        let is_confirmed =
+            |member: &Member| member.is_direct() && self.confirmed.contains(&member.endpoint);
+        !have_given_endpoints_failed(ctl, members) || members.iter().any(is_confirmed)
+    }
+
+    /// Confirms the endpoints that have responded, unless one of them leads to an unlisted server.
+    fn confirm_endpoints(&mut self, members: &[Member]) {
+        let responding = || members.iter().filter(|member| member.is_direct());
+        if responding().all(|member| member.is_listed) {
+            self.confirmed.extend(responding().map(|member| member.endpoint.clone()));
+        }
     }
 
     /// Removes the `given` endpoints that have stopped responding, if the members are known without
@@ -88,16 +112,21 @@ impl Sampler {
     }
 }
 
-/// Returns the user's connection flags, with another endpoint if all of theirs have failed.
-fn working_connection_flags(ctl: &Ctl, members: &[Member]) -> String {
-    let flags = &ctl.context.connection_flags;
+/// Returns whether all of the user's endpoints have failed to respond.
+fn have_given_endpoints_failed(ctl: &Ctl, members: &[Member]) -> bool {
     let has_failed = |given: &String| {
         let mut failed = members.iter().filter(|member| !member.is_direct());
         failed.any(|member| Address::parse(&member.endpoint) == Address::parse(given))
     };
+    ctl.client.endpoints().iter().all(has_failed)
+}
+
+/// Returns the user's connection flags, with another endpoint if all of theirs have failed.
+fn working_connection_flags(ctl: &Ctl, members: &[Member]) -> String {
+    let flags = &ctl.context.connection_flags;
 
     match members.iter().find(|m| m.is_listed && !m.is_learner && m.is_direct()) {
-        Some(voter) if ctl.client.endpoints().iter().all(has_failed) => {
+        Some(voter) if have_given_endpoints_failed(ctl, members) => {
             format!(" --endpoints={}{}", shell_quoted(&voter.endpoint), without_endpoints(flags))
         }
         _ => flags.clone(),

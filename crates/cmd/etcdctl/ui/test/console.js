@@ -4,6 +4,7 @@ import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { request } from "node:http";
 import { after, test as baseTest } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { parseKey, showKey, toBytes } from "../format.js";
 import { decodeKubernetes, isKubernetes } from "../kubernetes.js";
 import {
@@ -16,6 +17,7 @@ import {
   dir,
   eventually,
   incidents,
+  nextPort,
   openPage,
   run,
   start,
@@ -145,6 +147,39 @@ test("a healthy cluster behind a port-forward is shown as healthy", async () => 
   await see("Can lose 1", "Fault tolerance");
   await see("their reports were relayed", "Notes");
   assert.equal(await page.locator(".tile .critical, .finding .critical").count(), 0);
+});
+
+test("the console does not fail over to another cluster at an advertised URL", async () => {
+  // These flags give both clusters the same IDs, as the default flags do.
+  const advertised = `http://${HOST}:${nextPort()}`;
+  const flags = [
+    `--advertise-client-urls=${advertised}`,
+    "--initial-advertise-peer-urls=http://localhost:2380",
+    "--initial-cluster=m1=http://localhost:2380",
+  ];
+  const cluster = await startCluster([PROGRAMS], { flags });
+  const ui = await startConsole(cluster, "--write");
+  await ui.api("overview");
+
+  cluster.members[0].process.kill("SIGKILL");
+  start(`${PROGRAMS}/etcd`, [
+    "--name=m1",
+    "--data-dir=unrelated",
+    `--listen-client-urls=${advertised}`,
+    `--listen-peer-urls=http://${HOST}:${nextPort()}`,
+    ...flags,
+  ]);
+  const readUnrelated = () => run(`${PROGRAMS}/etcdctl`, [`--endpoints=${advertised}`, "get", "k"]);
+  await eventually(readUnrelated);
+
+  // The console reuses a sample for a second.
+  await ui.api("overview");
+  await sleep(1100);
+  assert.match(JSON.stringify(await ui.api("overview")), /no endpoint is reachable/);
+
+  const response = await ui.post("import", { pairs: [["k", "v"].map(btoa)], overwrite: true });
+  assert.notEqual(response.status, 200);
+  assert.equal(readUnrelated(), "");
 });
 
 test("no page is wider than a phone's screen", async () => {
