@@ -193,6 +193,27 @@ fn members_that_reject_a_certificate_are_not_taken_for_lost() {
 }
 
 #[test]
+fn certificate_for_a_wrong_address_is_found_when_go_members_reject_it() {
+    let Some(reference) = Reference::find() else { return };
+    let go = reference.program("3.7", "etcd");
+    let dir = TempDir::for_cluster("peer-trust-go");
+    let ca = TestCa::new(dir.path(), "ca");
+
+    let install = |name: &str, host| ca.issue(&CertSpec::both(name, name, &[host]));
+    let launches =
+        cluster::plan_with(&[oxetcd_binary(), go.clone(), go], dir.path(), |n, launch| {
+            let pair = install(&format!("peer{n}"), "127.0.0.1");
+            let [cert, key] = pair.flags("peer-cert-file", "peer-key-file");
+            let trusted = format!("--peer-trusted-ca-file={}", ca.file());
+            launch.with_tls(false, true).with_flags(&[&cert, &key, &trusted])
+        });
+    let cluster = TestCluster::from_launches(launches);
+
+    install("peer0", "192.0.2.1");
+    Etcdctl::new(&cluster.url(0)).wait_for_finding("of m1 is rejected by m2, m3 (wrong address");
+}
+
+#[test]
 fn key_that_does_not_match_its_certificate_is_found_before_a_restart() {
     let dir = TempDir::new("stale-key");
     let ca = TestCa::new(dir.path(), "ca");

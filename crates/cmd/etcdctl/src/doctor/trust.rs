@@ -9,6 +9,9 @@ use super::{Diagnostics, Finding, Member};
 use api::pb::oxetcdpb::PeerLink;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The reason that is shown if a peer gives none.
+const GUESSED_REASON: &str = "wrong address in certificate?";
+
 /// A peer certificate that a member has not accepted.
 struct Rejection<'a> {
     /// The ID of the member that has presented the certificate.
@@ -32,11 +35,33 @@ fn rejection<'a>(dialer: &Member, link: &'a PeerLink) -> Option<Rejection<'a>> {
     let reason = match error.split_once("remote error: tls: ") {
         Some((_, alert)) => alert,
         // A peer checks the dialer's address after the handshake, and sends no alert.
-        None if error.contains("close_notify") => "wrong address in certificate?",
+        None if is_closed_after_handshake(dialer, link) => GUESSED_REASON,
         None => return None,
     };
     let rejection = Rejection { holder: dialer.id, verifier: link.member_id, reason, is_latent };
     reason.contains("certificate").then_some(rejection)
+}
+
+/// Returns whether the peer completed a TLS handshake, and then closed the connection without a
+/// response.
+fn is_closed_after_handshake(dialer: &Member, link: &PeerLink) -> bool {
+    // How hyper reports that depends on the timing, and on whether the peer runs Go etcd. Errors
+    // before the end of the handshake begin with "dial".
+    const PREFIXES: [&str; 5] = [
+        "connection closed",
+        "connection error",
+        "channel closed",
+        "operation was canceled",
+        "error writing",
+    ];
+
+    let Ok(state) = &dialer.state else { return false };
+    let Some(peer) = state.members.iter().find(|peer| peer.id == link.member_id) else {
+        return false;
+    };
+
+    let uses_tls = peer.peer_ur_ls.iter().all(|url| url.starts_with("https:"));
+    uses_tls && PREFIXES.iter().any(|prefix| link.dial_error.starts_with(prefix))
 }
 
 /// Returns whether a certificate was rejected when `dialer` connected to member `id`.
@@ -90,7 +115,8 @@ fn unchecked_members(diagnostics: &Diagnostics) -> Option<Finding> {
 fn untrusted_certificates(diagnostics: &Diagnostics) -> Option<Finding> {
     let rejections = Vec::from_iter(rejections(diagnostics));
     // The verifier's own reason is longer and more exact than the alert that it sends.
-    let reason = rejections.iter().map(|r| r.reason).max_by_key(|reason| reason.len())?;
+    let reasons = rejections.iter().map(|rejection| rejection.reason);
+    let reason = reasons.max_by_key(|reason| (*reason != GUESSED_REASON, reason.len()))?;
 
     let mut verifiers_of = BTreeMap::<String, BTreeSet<String>>::new();
     for rejection in &rejections {
