@@ -86,6 +86,7 @@ fn liveness(members: &[Member], id: u64) -> Liveness {
     let observers = || members.iter().filter(|member| member.is_listed && member.id != id);
     match observers().filter_map(|observer| observer.is_connected_to(id)).max() {
         None => return Liveness::Unknown,
+        Some(true) if fails_all_requests(members, id) => return Liveness::Unknown,
         Some(true) => return Liveness::Connected,
         Some(false) => {}
     }
@@ -99,6 +100,23 @@ fn liveness(members: &[Member], id: u64) -> Liveness {
     let outages = || observers().filter_map(|observer| observer.link_to(id)?.outage);
     let exact = outages().filter(|outage| !outage.is_lower_bound).min_by_key(|o| o.duration_ms);
     Liveness::Disconnected(exact.or_else(|| outages().max_by_key(|outage| outage.duration_ms)))
+}
+
+/// Returns whether member `id` has responded neither to this host nor to the probe of any peer. The
+/// connections to a suspended process stay open for some seconds.
+fn fails_all_requests(members: &[Member], id: u64) -> bool {
+    let has_responded = members.iter().any(|member| member.id == id && member.state.is_ok());
+    if has_responded || is_host_outside(members) {
+        return false;
+    }
+
+    let probes = Vec::from_iter(members.iter().filter_map(|peer| peer.link_to(id)));
+    !probes.is_empty() && probes.iter().all(|link| !link.dial_error.is_empty())
+}
+
+/// Returns whether no advertised client URL works, as from outside the cluster's network.
+fn is_host_outside(members: &[Member]) -> bool {
+    !members.iter().any(|member| member.is_advertised && member.is_direct())
 }
 
 /// Reports each member that has not responded, unless one of `findings` already explains that.
@@ -191,9 +209,7 @@ fn without_usable_data(diagnostics: &Diagnostics, member: &Member) -> Option<Fin
 fn check_hidden(diagnostics: &Diagnostics, hidden: &[&Member], findings: &mut Vec<Finding>) {
     let Some(first) = hidden.first() else { return };
 
-    // If no advertised URL works, this host is outside the cluster's network, which is no fault.
-    let is_outside = !diagnostics.members.iter().any(|m| m.is_advertised && m.is_direct());
-    if is_outside {
+    if is_host_outside(&diagnostics.members) {
         let (cause, _) = first.failure().unwrap_or_default();
         let effect = match hidden.iter().all(|member| member.state.is_ok()) {
             true => "their reports were relayed, and their data was not compared",
