@@ -63,21 +63,31 @@
 {{- fail "with autoCompactionMode=revision, set autoCompactionRetention to a number of revisions" }}
 {{- end }}
 
+{{- /* A backup on an emptyDir or an ephemeral volume would be deleted with its pod. */}}
+{{- $lastingVolumes := list }}
+{{- range .Values.extraVolumes }}
+{{- if not (or (hasKey . "emptyDir") (hasKey . "ephemeral")) }}
+{{- $lastingVolumes = append $lastingVolumes .name }}
+{{- end }}
+{{- end }}
+
 {{- range $url := list .Values.backup.url .Values.restore.url }}
 {{- $lacksVolume := hasPrefix "file://" $url }}
 {{- range $.Values.extraVolumeMounts }}
 {{- if hasPrefix (print "file://" (clean .mountPath) "/") (print $url "/") }}
-{{- $lacksVolume = false }}
+{{- $lacksVolume = and (eq $url $.Values.backup.url) (not (has .name $lastingVolumes)) }}
 {{- end }}
 {{- end }}
 {{- if $lacksVolume }}
-{{- fail (printf "%s is on no shared volume; mount one there with extraVolumes and extraVolumeMounts" $url) }}
+{{- fail (printf "%s is on no shared volume; mount one that outlives the pods there, with extraVolumes and extraVolumeMounts" $url) }}
 {{- end }}
 {{- end }}
 
 {{- /* The last occurrence of a flag wins, so these would bypass the checks or abandon the data. */}}
 {{- $reserved := dict
   "quota-backend-bytes" "set quotaBytes instead"
+  "auto-compaction-mode" "set autoCompactionMode instead"
+  "auto-compaction-retention" "set autoCompactionRetention instead"
   "data-dir" "members would start without their data"
   "config-file" "members would ignore all flags of the chart"
   "force-new-cluster" "every pod would form its own cluster; use `etcdctl cluster recover`" }}
