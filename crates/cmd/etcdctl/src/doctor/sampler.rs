@@ -16,13 +16,13 @@ pub struct Sampler {
     /// The latest member list.
     listed: Option<Vec<pb::Member>>,
     /// The given endpoints that have led to a listed member in any sample.
-    proven: BTreeSet<String>,
+    member_aliases: BTreeSet<String>,
     /// The members' endpoints that have responded in the same sample as a given endpoint, or as
     /// another of this set.
     ///
     /// Equal IDs do not identify the cluster. After a port-forward has ended, the advertised
     /// `localhost:2379` may lead to a local server that was started with the same flags.
-    confirmed: BTreeSet<String>,
+    fallbacks: BTreeSet<String>,
     /// When each member that is down was first seen to be.
     down_since: BTreeMap<u64, Instant>,
 }
@@ -41,13 +41,14 @@ impl Sampler {
             members = gather::members(ctl).await;
         }
 
-        self.confirm_endpoints(&members);
+        self.add_fallbacks(&members);
         if let Some(newest) = gather::newest_list_of(&members) {
             self.listed = Some(newest);
         }
 
-        let is_proven = ctl.client.endpoints().iter().any(|given| self.proven.contains(given));
-        let connection_flags = match is_proven {
+        let is_given_a_member =
+            ctl.client.endpoints().iter().any(|given| self.member_aliases.contains(given));
+        let connection_flags = match is_given_a_member {
             true => working_connection_flags(ctl, &members),
             false => ctl.context.connection_flags.clone(),
         };
@@ -64,18 +65,19 @@ impl Sampler {
         diagnostics
     }
 
-    /// Returns whether a given or confirmed endpoint is among the `members` that have responded.
+    /// Returns whether a given endpoint or a fallback is among the `members` that have responded.
     fn is_given_cluster(&self, ctl: &Ctl, members: &[Member]) -> bool {
-        let is_confirmed =
-            |member: &Member| member.is_direct() && self.confirmed.contains(&member.endpoint);
-        !have_given_endpoints_failed(ctl, members) || members.iter().any(is_confirmed)
+        let is_fallback =
+            |member: &Member| member.is_direct() && self.fallbacks.contains(&member.endpoint);
+        !have_given_endpoints_failed(ctl, members) || members.iter().any(is_fallback)
     }
 
-    /// Confirms the endpoints that have responded, unless one of them leads to an unlisted server.
-    fn confirm_endpoints(&mut self, members: &[Member]) {
+    /// Remembers the endpoints that have responded, if each is the advertised URL of its member.
+    /// Otherwise the user may have a tunnel into a network where these URLs lead to other servers.
+    fn add_fallbacks(&mut self, members: &[Member]) {
         let responding = || members.iter().filter(|member| member.is_direct());
-        if responding().all(|member| member.is_listed) {
-            self.confirmed.extend(responding().map(|member| member.endpoint.clone()));
+        if responding().all(|member| member.is_advertised) {
+            self.fallbacks.extend(responding().map(|member| member.endpoint.clone()));
         }
     }
 
@@ -86,12 +88,12 @@ impl Sampler {
 
         for endpoint in given {
             if !members.iter().any(|member| member.endpoint == *endpoint && !member.is_listed) {
-                self.proven.insert(endpoint.clone());
+                self.member_aliases.insert(endpoint.clone());
             }
         }
 
         if members.iter().any(|member| member.is_listed && member.state.is_ok()) {
-            members.retain(|m| !is_dead_alias(m) || !self.proven.contains(&m.endpoint));
+            members.retain(|m| !is_dead_alias(m) || !self.member_aliases.contains(&m.endpoint));
         }
     }
 
