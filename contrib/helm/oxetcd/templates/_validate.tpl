@@ -63,18 +63,22 @@
 {{- fail "with autoCompactionMode=revision, set autoCompactionRetention to a number of revisions" }}
 {{- end }}
 
-{{- /* A backup on an emptyDir or an ephemeral volume would be deleted with its pod. */}}
+{{- /* A backup on an emptyDir or an ephemeral volume would be deleted with its pod. A volume
+with only a name is an emptyDir. A restore only reads, so any volume will do. */}}
 {{- $lastingVolumes := list }}
 {{- range .Values.extraVolumes }}
-{{- if not (or (hasKey . "emptyDir") (hasKey . "ephemeral")) }}
+{{- if not (or (hasKey . "emptyDir") (hasKey . "ephemeral") (eq (len .) 1)) }}
 {{- $lastingVolumes = append $lastingVolumes .name }}
 {{- end }}
 {{- end }}
 
 {{- range $url := list .Values.backup.url .Values.restore.url }}
 {{- $lacksVolume := hasPrefix "file://" $url }}
+{{- $innermost := "" }}
 {{- range $.Values.extraVolumeMounts }}
-{{- if hasPrefix (print "file://" (clean .mountPath) "/") (print $url "/") }}
+{{- $prefix := print "file://" (clean .mountPath) "/" }}
+{{- if and (hasPrefix $prefix (print $url "/")) (hasPrefix $innermost $prefix) }}
+{{- $innermost = $prefix }}
 {{- $lacksVolume = and (eq $url $.Values.backup.url) (not (has .name $lastingVolumes)) }}
 {{- end }}
 {{- end }}
