@@ -46,7 +46,27 @@ def adapt_cluster(text):
     text = replace(REPLACED, "", text)
     text = replace(r"\*etcdserver\.EtcdServer", "*Process\n\tGiven MemberConfig", text)
     text = replace(r"m\.Name = mcfg\.Name$", r"\g<0>; m.Given = mcfg", text)
+    text = read_the_leader_once(text)
+    text = reconnect_after_restart(text)
     return without_unused_imports(text)
+
+
+def read_the_leader_once(text):
+    """CheckLeaderTransition returns 0 if the old leader steps down between two calls, which here take milliseconds."""
+    return replace(
+        r"for m\.Server\.Lead\(\) == 0 \|\| \(m\.Server\.Lead\(\) == oldLead\) (.*?)return m\.Server\.Lead\(\)",
+        r"lead := m.Server.Lead(); for ; lead == 0 || lead == oldLead; lead = m.Server.Lead() \1return lead",
+        text,
+    )
+
+
+def reconnect_after_restart(text):
+    """Processes stay down for longer, so gRPC's backoff can outlast the timeout of the next request."""
+    return replace(
+        r"^\terr := m\.Launch\(\)$",
+        r"\g<0>; if m.Client != nil { m.Client.ActiveConnection().ResetConnectBackoff() }",
+        text,
+    )
 
 
 def lengthen_ticks(text):
