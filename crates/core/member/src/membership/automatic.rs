@@ -426,7 +426,7 @@ fn round_ms(cx: Context) -> u64 {
     cx.config.election_timeout_ms()
 }
 
-/// Returns whether the last fetch of statuses found a process that may have the data of member `id`.
+/// Returns whether the last status fetch found a process that may have the data of member `id`.
 /// It sends no raft messages if it is being repaired, or has another history or a bad certificate.
 fn is_present_with_data(comparison: &Comparison, id: MemberId) -> bool {
     match comparison.response(id) {
