@@ -53,13 +53,9 @@ async fn grants(session: &mut ScriptSession) {
     for (id, ttl) in [
         (ID, 100),
         (ID, 100),
-        (1, 0),
-        (2, -5),
-        (3, 1),
         (4, 9_000_000_000),
         (5, 9_000_000_001),
         (6, i64::MAX),
-        (7, i64::MIN),
         (-1, 50),
         (-1, 50),
     ] {
@@ -70,15 +66,26 @@ async fn grants(session: &mut ScriptSession) {
     let assigned = assigned.expect("LeaseGrant with a server-assigned ID failed");
     session.alias_lease(assigned.id, "ASSIGNED");
     session.record("grant with a server-assigned ID", &Ok::<_, Status>(assigned.clone()), &[]);
-    for id in [1, 2, 3, 7, -1, assigned.id, 4711] {
-        time_to_live(session, id, true).await;
-        revoke(session, id).await;
-        revoke(session, id).await;
-        time_to_live(session, id, false).await;
+    for id in [-1, assigned.id, 4711] {
+        inspect_and_revoke(session, id).await;
     }
+
+    // These leases get the minimum TTL of two seconds, so each is inspected right after its grant.
+    for (id, ttl) in [(1, 0), (2, -5), (3, 1), (7, i64::MIN)] {
+        grant(session, id, ttl).await;
+        inspect_and_revoke(session, id).await;
+    }
+
     revoke(session, 0).await;
     time_to_live(session, 0, true).await;
     leases(session).await;
+}
+
+async fn inspect_and_revoke(session: &mut ScriptSession, id: i64) {
+    time_to_live(session, id, true).await;
+    revoke(session, id).await;
+    revoke(session, id).await;
+    time_to_live(session, id, false).await;
 }
 
 async fn attachments(session: &mut ScriptSession) {

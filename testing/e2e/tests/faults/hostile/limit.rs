@@ -243,6 +243,11 @@ async fn revoke_large_leases(server: &Server) -> Vec<TcpStream> {
     for lease in 1..=200 {
         grant(&client, lease, 3600).await;
         fill_lease(&client, lease, 29).await;
+
+        // All leases must expire together, however long the filling takes.
+        if lease % 10 == 0 {
+            renew(&client, 1..=100).await;
+        }
     }
 
     let revoke = |id, n| {
@@ -296,7 +301,7 @@ async fn count_keys(client: &Wire) -> i64 {
 
 #[tokio::test]
 async fn expiry_of_many_large_leases_stays_below_the_limit() {
-    /// Several times as long as it takes to fill the leases.
+    /// Many times as long as it takes to fill the leases between two renewals.
     const TTL_SECONDS: i64 = 150;
 
     oxetcd_e2e::long_test!();
@@ -328,6 +333,15 @@ async fn grant(client: &Wire, id: i64, ttl: i64) {
     let grant = pb::LeaseGrantRequest { id, ttl };
     let _: pb::LeaseGrantResponse =
         client.unary("/etcdserverpb.Lease/LeaseGrant", &grant).await.unwrap();
+}
+
+async fn renew(client: &Wire, ids: impl Iterator<Item = i64>) {
+    for id in ids {
+        let keepalive = pb::LeaseKeepAliveRequest { id };
+        let renewed: pb::LeaseKeepAliveResponse =
+            client.unary(request::KEEP_ALIVE, &keepalive).await.unwrap();
+        assert!(renewed.ttl > 0, "lease {id} has expired");
+    }
 }
 
 /// Attaches 128 keys to a lease in each of `batches` transactions.
