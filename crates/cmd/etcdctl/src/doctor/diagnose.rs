@@ -280,10 +280,10 @@ fn check_identities(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
                      replicate to each other",
                     endpoints.join(", ")
                 );
-                let remedy = "if they are meant to be one cluster, save a snapshot of the one whose \
-                              data you want, stop all these servers, and restore the snapshot for \
-                              each member with its own --name and --initial-advertise-peer-urls \
-                              and a common --initial-cluster";
+                let remedy = "if they are meant to be one cluster, stop their clients, save a \
+                              snapshot of each server, and stop the servers. Then restore the \
+                              snapshot that you want for each member, with its own --name and \
+                              --initial-advertise-peer-urls and a common --initial-cluster";
                 findings.push(cluster_finding(Critical, "duplicate-id", problem, remedy));
             }
         }
