@@ -105,7 +105,7 @@ fn liveness(members: &[Member], id: u64) -> Liveness {
 /// Returns whether member `id` has responded neither to this host nor to the probe of any peer. The
 /// connections to a suspended process stay open for some seconds.
 ///
-/// This is never the case behind a port-forward, where one slow probe would be the only evidence.
+/// Returns `false` behind a port-forward, where one slow probe would be the only evidence.
 fn fails_all_requests(members: &[Member], id: u64) -> bool {
     let has_responded = members.iter().any(|member| member.id == id && member.state.is_ok());
     if has_responded || is_host_outside(members) {

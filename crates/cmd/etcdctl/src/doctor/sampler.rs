@@ -35,7 +35,8 @@ impl Sampler {
             members = gather::members_of(ctl, Some(listed)).await;
         }
 
-        // A restored cluster has other members at the same endpoints.
+        // Start again from the given endpoints if the list leads nowhere, as after a restore, or
+        // only to servers that may belong to another cluster.
         let is_any_responding = members.iter().any(|member| member.state.is_ok());
         if !is_any_responding || !self.is_given_cluster(ctl, &members) {
             members = gather::members(ctl).await;
