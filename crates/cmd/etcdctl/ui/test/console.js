@@ -182,6 +182,32 @@ test("the console does not fail over to another cluster at an advertised URL", a
   assert.equal(readUnrelated(), "");
 });
 
+test("the console does not fail over if it reached a member only through a tunnel", async () => {
+  const cluster = await startCluster([PROGRAMS, PROGRAMS, PROGRAMS]);
+  const [first] = cluster.members;
+
+  // The first member now advertises a URL that leads nowhere, as seen through a port-forward.
+  const advertised = `http://${HOST}:${nextPort()}`;
+  const [program, ...flags] = first.process.spawnargs;
+  first.process.kill();
+  await once(first.process, "exit");
+  const tunneled = start(program, [...flags, `--advertise-client-urls=${advertised}`]);
+  await eventually(() => assert.ok(cluster.ctl("member", "list").includes(advertised)));
+
+  const ui = await startConsole({ connect: [`--endpoints=${first.url}`] }, "--write");
+  await eventually(async () => assert.equal((await ui.api("overview")).healthyVoters, 3));
+
+  // The other two still respond, but so would a local cluster that was started with their flags.
+  tunneled.kill();
+  await eventually(async () =>
+    assert.match(JSON.stringify(await ui.api("overview")), /no endpoint is reachable/),
+  );
+
+  const response = await ui.post("import", { pairs: [["k", "v"].map(btoa)], overwrite: true });
+  assert.notEqual(response.status, 200);
+  assert.equal(cluster.ctl("get", "k"), "");
+});
+
 test("no page is wider than a phone's screen", async () => {
   const long = "long".repeat(30);
   const { ctl, page, see, go } = await setUp({ [`${long}/k`]: "v" });
