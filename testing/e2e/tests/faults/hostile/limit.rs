@@ -243,11 +243,6 @@ async fn revoke_large_leases(server: &Server) -> Vec<TcpStream> {
     for lease in 1..=200 {
         grant(&client, lease, 3600).await;
         fill_lease(&client, lease, 29).await;
-
-        // All leases must expire together, however long the filling takes.
-        if lease % 10 == 0 {
-            renew(&client, 1..=100).await;
-        }
     }
 
     let revoke = |id, n| {
@@ -313,6 +308,11 @@ async fn expiry_of_many_large_leases_stays_below_the_limit() {
     }
     for lease in 1..=100 {
         fill_lease(&client, lease, 29).await;
+
+        // All leases must expire together, however long the filling takes.
+        if lease % 10 == 0 {
+            renew(&client, 1..=100).await;
+        }
     }
 
     let count = pb::RangeRequest { count_only: true, ..request::all_keys() };
