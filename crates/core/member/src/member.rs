@@ -171,11 +171,10 @@ impl<T> Member<T> {
         self.tick_quota();
         self.tick_disk_monitor();
 
-        if let Some(replica) = &mut self.replica
-            && replica.tick(context!(self))
-        {
-            self.raft.forget_leader();
+        if let Some(replica) = &mut self.replica {
+            replica.tick(context!(self));
         }
+        self.forget_silent_leader();
 
         self.tick_auto_membership();
         self.tick_membership();

@@ -207,6 +207,18 @@ impl<T> Member<T> {
         // Ignore errors such as stale terms or proposals without a leader, because raft tolerates
         // message loss.
         let _refused = self.raft.step(message);
+
+        // Raft follows the sender of a `MsgSnap`, however long ago it arrived.
+        self.forget_silent_leader();
+    }
+
+    /// Makes a replica stop reporting a leader that it no longer hears from.
+    pub(crate) fn forget_silent_leader(&mut self) {
+        if let Some(replica) = &self.replica
+            && replica.has_silent_leader(context!(self))
+        {
+            self.raft.forget_leader();
+        }
     }
 
     /// Returns whether the entries of a peer's message fit in the WAL and, during a snapshot

@@ -22,7 +22,8 @@ const MARK: Bytes = Bytes::from_static(b"replica");
 /// The state of a member that was started as a replica.
 #[derive(Debug, Default)]
 pub struct Replica {
-    /// Ticks since the leader's last message. Unlike the clock, they exclude process pauses.
+    /// Ticks since a leader's last append or heartbeat. Unlike the clock, they exclude process
+    /// pauses.
     silent_ticks: u64,
 }
 
@@ -40,10 +41,9 @@ impl Replica {
     /// Inspects a peer's message before raft steps it. Returns `false` if it must be dropped.
     pub fn admit(&mut self, cx: Context, message: &mut Message) -> bool {
         // Raft's leader cannot identify the sender, because this message may be the one to set it.
-        let is_from_a_leader = matches!(
-            message.kind,
-            MessageType::MsgApp | MessageType::MsgHeartbeat | MessageType::MsgSnap
-        );
+        // A `MsgSnap` does not count, because it may have waited long for its database's check.
+        let is_from_a_leader =
+            matches!(message.kind, MessageType::MsgApp | MessageType::MsgHeartbeat);
         if is_from_a_leader && message.term >= cx.raft.basic_status().hard_state.term {
             self.silent_ticks = 0;
         }
@@ -62,21 +62,21 @@ impl Replica {
         cx.raft.term(commit) == Some(message.term)
     }
 
-    /// Counts a tick, and returns whether the leader has been silent for the longest election
-    /// timeout that a voter can draw.
-    pub fn tick(&mut self, cx: Context) -> bool {
+    /// Counts a tick of silence, unless this member has been promoted.
+    pub fn tick(&mut self, cx: Context) {
         // A replica that is joining or removed is no learner, but does not campaign either.
         let is_voter = cx.applied.conf_state().voters.contains(&cx.member_id);
-        if cx.raft.leader() == MemberId::NONE || is_voter {
-            self.silent_ticks = 0;
-            return false;
-        }
+        self.silent_ticks = if is_voter { 0 } else { self.silent_ticks + 1 };
+    }
+
+    /// Returns whether raft follows a leader that has been silent for the longest election timeout
+    /// that a voter can draw.
+    pub fn has_silent_leader(&self, cx: Context) -> bool {
         if failpoint::mutant!("replicaKeepsSilentLeader") {
             return false;
         }
 
-        self.silent_ticks += 1;
-        self.silent_ticks >= 2 * cx.config.election_ticks
+        cx.raft.leader() != MemberId::NONE && self.silent_ticks >= 2 * cx.config.election_ticks
     }
 }
 

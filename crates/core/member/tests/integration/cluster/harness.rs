@@ -545,3 +545,28 @@ pub fn save_db_snapshot(disk: &SimDisk, message: &Message, applied: &store::Appl
     file.sync_all().unwrap();
     disk.sync_dir(dir).unwrap();
 }
+
+/// Writes enough entries that a `.snap` file is due, then partitions member `lagging` until it
+/// needs a database snapshot.
+pub fn fall_behind(cluster: &mut Cluster, leader: u64, lagging: u64) {
+    for n in 0..1100 {
+        cluster.put(leader, &format!("k{}", n % 50));
+    }
+    cluster.advance(6000);
+    assert!(
+        cluster.node(lagging).jobs.is_empty() == cluster.stalled.contains(&lagging),
+        "a flush job should start only once the WAL is synced"
+    );
+
+    cluster.isolated.insert(lagging);
+    for n in 0..3000 {
+        cluster.put(leader, &format!("k{}", n % 50));
+    }
+
+    // Run the pending flush jobs of all members except `lagging`, whose jobs are set aside. Those
+    // jobs cover only the first 1000 entries, so the next flush is due immediately.
+    let kept = std::mem::take(&mut cluster.node(lagging).jobs);
+    cluster.run_jobs();
+    cluster.node(lagging).jobs = kept;
+    cluster.advance(6000);
+}

@@ -108,6 +108,34 @@ fn replica_forgets_silent_leader_before_applying_its_own_addition() {
 }
 
 #[test]
+fn snapshot_that_passes_its_check_late_does_not_restore_a_silent_leader() {
+    let (mut cluster, leader, replica) = with_replica(&[1]);
+    cluster.put(leader, "k");
+    cluster.advance(1000);
+    fall_behind(&mut cluster, leader, replica);
+
+    for _ in 0..20 {
+        cluster.isolated.clear();
+        cluster.advance(TICK_MS);
+        cluster.run_jobs();
+        if cluster.snapshots > 0 {
+            break;
+        }
+    }
+    assert_eq!(cluster.snapshots, 1);
+
+    // The leader falls silent while the replica compares the snapshot with its own data.
+    cluster.isolated.insert(replica);
+    cluster.advance(2 * ELECTION_TICKS * TICK_MS);
+
+    for job in ["check", "install"] {
+        cluster.run_jobs();
+        assert_eq!(cluster.node(replica).member.leader(), MemberId::NONE, "after the {job}");
+    }
+    assert_eq!(cluster.hashes().len(), 1);
+}
+
+#[test]
 fn learner_that_a_peer_would_reject_is_not_proposed() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();

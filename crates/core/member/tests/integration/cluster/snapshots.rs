@@ -265,31 +265,6 @@ fn removing_snapshot_recipient_resumes_log_compaction() {
     );
 }
 
-/// Writes enough entries that a `.snap` file is due, then partitions member `lagging` until it
-/// needs a database snapshot.
-fn fall_behind(cluster: &mut Cluster, leader: u64, lagging: u64) {
-    for n in 0..1100 {
-        cluster.put(leader, &format!("k{}", n % 50));
-    }
-    cluster.advance(6000);
-    assert!(
-        cluster.node(lagging).jobs.is_empty() == cluster.stalled.contains(&lagging),
-        "a flush job should start only once the WAL is synced"
-    );
-
-    cluster.isolated.insert(lagging);
-    for n in 0..3000 {
-        cluster.put(leader, &format!("k{}", n % 50));
-    }
-
-    // Run the pending flush jobs of all members except `lagging`, whose jobs are set aside. Those
-    // jobs cover only the first 1000 entries, so the next flush is due immediately.
-    let kept = std::mem::take(&mut cluster.node(lagging).jobs);
-    cluster.run_jobs();
-    cluster.node(lagging).jobs = kept;
-    cluster.advance(6000);
-}
-
 /// Runs the flush jobs of all members except `lagging`, and delivers a database snapshot to that
 /// member.
 fn deliver_db_snapshot(cluster: &mut Cluster, lagging: u64) {
