@@ -712,11 +712,11 @@ fn milliseconds(seconds: f64) -> String {
 /// Checks that all members have the same cluster ID and versions, and reports an ongoing downgrade.
 fn check_versions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let distinct = |field: fn(&State) -> &String| {
-        states(diagnostics).map(|(_, state)| field(state).clone()).collect::<BTreeSet<_>>()
+        // Go etcd 3.5 reports no storage version, nor does a member of a cluster that just formed.
+        let versions = states(diagnostics).map(|(_, state)| field(state).clone());
+        versions.filter(|version| !version.is_empty()).collect::<BTreeSet<_>>()
     };
-    let join = |all: BTreeSet<String>| {
-        all.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join(", ")
-    };
+    let join = |all: BTreeSet<String>| Vec::from_iter(all).join(", ");
 
     if clusters(diagnostics).len() > 1 {
         let problem = "the endpoints belong to different clusters";
@@ -980,6 +980,16 @@ mod tests {
     fn a_healthy_cluster_of_three_or_five_has_no_findings() {
         assert_eq!(finding_keys(&cluster(3)), []);
         assert_eq!(finding_keys(&cluster(5)), []);
+    }
+
+    #[test]
+    fn a_missing_storage_version_is_not_a_different_one() {
+        let mut diagnostics = cluster(3);
+        diagnostics.members[1].state.as_mut().unwrap().storage_version.clear();
+        assert_eq!(finding_keys(&diagnostics), []);
+
+        diagnostics.members[2].state.as_mut().unwrap().storage_version = "3.6.0".into();
+        assert_eq!(finding_keys(&diagnostics), one(Note, "storage-version", ""));
     }
 
     #[test]
