@@ -160,7 +160,6 @@ impl World {
         self.report.overlapping_db_snapshots += u64::from(node.install_pending);
         node.install_pending = true;
 
-        self.process(id).heard_us = self.queue.now_us();
         self.enqueue(id, Input::raft(message));
     }
 }

@@ -105,7 +105,8 @@ pub struct Process {
     /// Simulation time at which `Member::step` is next scheduled to run, in microseconds.
     pub wake_us: Option<u64>,
     pub started_us: u64,
-    /// Time at which the latest raft message arrived, or at which the process started.
+    /// Time at which the latest raft message other than a snapshot arrived, or at which the process
+    /// started.
     pub heard_us: u64,
     /// Time of the latest step, on the machine's clock.
     pub stepped_ms: u64,
