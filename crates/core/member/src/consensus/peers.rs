@@ -208,7 +208,8 @@ impl<T> Member<T> {
         // message loss.
         let _refused = self.raft.step(message);
 
-        // Raft follows the sender of a `MsgSnap`, however long ago it arrived.
+        // Raft follows the sender of a `MsgSnap`, however long ago it was sent. Undo that before
+        // the leader is published to clients.
         self.forget_silent_leader();
     }
 

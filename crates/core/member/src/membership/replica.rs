@@ -40,11 +40,11 @@ impl Replica {
 
     /// Inspects a peer's message before raft steps it. Returns `false` if it must be dropped.
     pub fn admit(&mut self, cx: Context, message: &mut Message) -> bool {
-        // Raft's leader cannot identify the sender, because this message may be the one to set it.
-        // A `MsgSnap` does not count, because it may have waited long for its database's check.
-        let is_from_a_leader =
+        // The sender is not compared with `raft.leader()`, because this message may set that.
+        // A `MsgSnap` does not count, because receiving and checking its database can take long.
+        let shows_live_leader =
             matches!(message.kind, MessageType::MsgApp | MessageType::MsgHeartbeat);
-        if is_from_a_leader && message.term >= cx.raft.basic_status().hard_state.term {
+        if shows_live_leader && message.term >= cx.raft.basic_status().hard_state.term {
             self.silent_ticks = 0;
         }
 
@@ -64,7 +64,8 @@ impl Replica {
 
     /// Counts a tick of silence, unless this member has been promoted.
     pub fn tick(&mut self, cx: Context) {
-        // A replica that is joining or removed is no learner, but does not campaign either.
+        // Test for a voter, not for a learner: a replica that is joining or removed is neither, and
+        // does not campaign.
         let is_voter = cx.applied.conf_state().voters.contains(&cx.member_id);
         self.silent_ticks = if is_voter { 0 } else { self.silent_ticks + 1 };
     }

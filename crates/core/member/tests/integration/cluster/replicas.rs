@@ -114,8 +114,8 @@ fn snapshot_that_passes_its_check_late_does_not_restore_a_silent_leader() {
     cluster.advance(1000);
     fall_behind(&mut cluster, leader, replica);
 
+    cluster.isolated.clear();
     for _ in 0..20 {
-        cluster.isolated.clear();
         cluster.advance(TICK_MS);
         cluster.run_jobs();
         if cluster.snapshots > 0 {
@@ -127,12 +127,17 @@ fn snapshot_that_passes_its_check_late_does_not_restore_a_silent_leader() {
     // The leader falls silent while the replica compares the snapshot with its own data.
     cluster.isolated.insert(replica);
     cluster.advance(2 * ELECTION_TICKS * TICK_MS);
+    assert_eq!(cluster.hashes().len(), 2, "the snapshot should not be installed yet");
 
     for job in ["check", "install"] {
         cluster.run_jobs();
         assert_eq!(cluster.node(replica).member.leader(), MemberId::NONE, "after the {job}");
     }
     assert_eq!(cluster.hashes().len(), 1);
+
+    cluster.isolated.clear();
+    cluster.advance(ELECTION_TICKS * TICK_MS);
+    assert_eq!(cluster.node(replica).member.leader(), MemberId(leader));
 }
 
 #[test]
