@@ -125,7 +125,9 @@ impl Status {
     /// `false` after the request timeout.
     ///
     /// Go etcd serves no requests before that, which means never if there is no leader. Here, a
-    /// member without a leader stops waiting one request timeout after the process started.
+    /// member without a leader stops waiting one request timeout after it has loaded its data.
+    /// Loading does not count, or a member with a large database would serve stale data before
+    /// the leader could reach it.
     pub async fn catch_up(&self) -> bool {
         let started = Instant::now();
         let mut backoff = auth::BACKOFF_MIN;
