@@ -102,7 +102,8 @@ restore:
   identitySecret: ""
   allowEmpty: false
 
-# Bytes, or a quantity. The volume must be larger, and should hold twice the quota plus 2 GB.
+# Bytes, or a size such as 8Gi or 8GB. The volume must be larger, and should hold twice the quota
+# plus 2 GB.
 quotaBytes: 2Gi
 # How much history to keep. Use "0" if the clients compact, as Kubernetes does.
 autoCompactionRetention: 1h

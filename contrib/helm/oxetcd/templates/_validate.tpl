@@ -3,7 +3,7 @@
 {{- if kindIs "string" . -}}
 {{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
 {{- $number := regexFind "^[0-9.]+" . -}}
-{{ mulf $number (get $units (trimPrefix $number .)) | int64 }}
+{{ mulf $number (get $units (trimPrefix $number . | trimSuffix "B")) | int64 }}
 {{- else -}}
 {{ int64 . }}
 {{- end -}}
