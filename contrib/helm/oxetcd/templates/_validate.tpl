@@ -64,11 +64,13 @@
 {{- end }}
 
 {{- /* A backup on an emptyDir or an ephemeral volume would be deleted with its pod. A volume
-with only a name is an emptyDir. A restore only reads, so any volume will do. */}}
-{{- $lastingVolumes := list }}
+with only a name is an emptyDir. On a hostPath, each node would hold the part that it wrote as the
+leader, and a restore would take an old part for the whole. A restore only reads, so any volume
+will do. */}}
+{{- $sharedVolumes := list }}
 {{- range .Values.extraVolumes }}
-{{- if not (or (hasKey . "emptyDir") (hasKey . "ephemeral") (eq (len .) 1)) }}
-{{- $lastingVolumes = append $lastingVolumes .name }}
+{{- if not (or (hasKey . "emptyDir") (hasKey . "ephemeral") (hasKey . "hostPath") (eq (len .) 1)) }}
+{{- $sharedVolumes = append $sharedVolumes .name }}
 {{- end }}
 {{- end }}
 
@@ -79,11 +81,11 @@ with only a name is an emptyDir. A restore only reads, so any volume will do. */
 {{- $prefix := print "file://" (clean .mountPath) "/" }}
 {{- if and (hasPrefix $prefix (print $url "/")) (hasPrefix $innermost $prefix) }}
 {{- $innermost = $prefix }}
-{{- $lacksVolume = and (eq $url $.Values.backup.url) (not (has .name $lastingVolumes)) }}
+{{- $lacksVolume = and (eq $url $.Values.backup.url) (not (has .name $sharedVolumes)) }}
 {{- end }}
 {{- end }}
 {{- if $lacksVolume }}
-{{- fail (printf "%s is on no shared volume; mount one that outlives the pods there, with extraVolumes and extraVolumeMounts" $url) }}
+{{- fail (printf "%s is on no shared volume; mount one there that all nodes share and that outlives the pods, such as a ReadWriteMany claim, with extraVolumes and extraVolumeMounts" $url) }}
 {{- end }}
 {{- end }}
 
