@@ -11,9 +11,32 @@ permissions:
   contents: read
 
 jobs:
-  full:
+  list:
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 5
+    outputs:
+      stages: ${{ steps.list.outputs.stages }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - id: list
+        shell: bash
+        run: |
+          stages=$(.ci/full --help | sed -n 's/^Stages: //p' | jq -Rce 'split(" ")')
+          echo "stages=$stages" >>"$GITHUB_OUTPUT"
+
+  # One job for each stage, because together they can exceed a job's limit of six hours.
+  stage:
+    needs: list
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: ${{ fromJSON(needs.list.outputs.stages) }}
+    env:
+      STAGE: ${{ matrix.stage }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 200
     steps:
       - uses: actions/checkout@v4
         with:
@@ -27,11 +50,11 @@ jobs:
       # The release stage downloads etcd-server.
       - run: sudo apt-get update
       # Network namespaces and small file systems need root.
-      - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" .ci/full
+      - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" .ci/full "$STAGE"
       - if: always()
         uses: actions/upload-artifact@v4
         with:
-          name: full-results
+          name: full-results-${{ matrix.stage }}
           path: |
             target/ci/results.tsv
             target/ci/full-logs
