@@ -22,7 +22,8 @@ pub struct Status {
     /// Whether the member has applied the attributes entry that it proposes at startup, and
     /// therefore everything that was committed while it was down.
     caught_up: AtomicBool,
-    started: Instant,
+    /// When the member had loaded its data and could first hear from a leader.
+    loaded_at: Instant,
     /// Whether this member has been removed from the cluster.
     removed: AtomicBool,
     /// Whether the core thread is idle and the published state can serve linearizable reads
@@ -42,7 +43,7 @@ impl Status {
             is_replica: member.is_replica(),
             healthy: watch::Sender::new(true),
             caught_up: AtomicBool::new(false),
-            started: Instant::now(),
+            loaded_at: Instant::now(),
             removed: AtomicBool::new(false),
             can_read_locally: AtomicBool::new(false),
             timeout,
@@ -118,22 +119,22 @@ impl Status {
 
     /// Returns whether the member has just started and may not have heard from the leader yet.
     pub fn is_starting(&self) -> bool {
-        !self.is_caught_up() && self.started.elapsed() < self.timeout
+        !self.is_caught_up() && self.loaded_at.elapsed() < self.timeout
     }
 
     /// Waits until this member has caught up after startup and may serve from local state. Returns
     /// `false` after the request timeout.
     ///
-    /// Go etcd serves no requests before that, which means never if there is no leader. Here, a
-    /// member without a leader stops waiting one request timeout after it has loaded its data.
-    /// Loading does not count, or a member with a large database would serve stale data before
-    /// the leader could reach it.
+    /// A member without a leader cannot catch up, so Go etcd never serves. Here, the wait returns
+    /// `true` once such a member has had its data loaded for one request timeout, and the caller
+    /// serves stale data. The time spent loading is excluded, because a member with a large
+    /// database would otherwise give up before the leader could reach it.
     pub async fn catch_up(&self) -> bool {
         let started = Instant::now();
         let mut backoff = auth::BACKOFF_MIN;
 
         while !self.caught_up.load(Ordering::Acquire) {
-            if !*self.leader.borrow() && self.started.elapsed() >= self.timeout {
+            if !*self.leader.borrow() && self.loaded_at.elapsed() >= self.timeout {
                 return true;
             }
             if started.elapsed() >= self.timeout {
