@@ -73,6 +73,22 @@ async fn replica_serves_all_requests_under_a_go_leader() {
 }
 
 #[test]
+fn replica_restarted_without_a_leader_serves_its_old_data() {
+    let dir = TempDir::for_cluster("replica-alone");
+    let (voter, replica) = voter_and_replica(&oxetcd_binary(), &dir);
+    let etcdctl = Etcdctl::new(&replica.client_url());
+    etcdctl.ok("put k v");
+
+    let launch = replica.launch().clone();
+    voter.kill();
+    replica.stop();
+    let _restarted = launch.spawn();
+
+    assert_eq!(etcdctl.ok("get k --consistency=s"), "k\nv\n");
+    etcdctl.fails("get k --command-timeout=1s", "deadline exceeded");
+}
+
+#[test]
 fn kube_apiserver_runs_against_only_a_replica() {
     oxetcd_e2e::long_test!();
     let Some(binary) = service("kube-apiserver") else { return };

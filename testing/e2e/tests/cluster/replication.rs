@@ -1,5 +1,6 @@
 //! Tests multi-process clusters, both oxetcd-only and mixed with Go etcd members.
 
+use crate::tools::Etcdctl;
 use api::pb::{etcdserverpb as pb, raftpb};
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster};
 use oxetcd_e2e::http::exchange_bytes;
@@ -397,4 +398,21 @@ async fn restarted_member_serves_only_after_catching_up() {
         starting.await.expect("the task panicked").expect("the server failed to start").stop();
         cluster.start(2);
     }
+}
+
+/// Go etcd serves nothing in this state, so its data cannot be read until a quorum returns.
+#[test]
+fn member_restarted_without_a_quorum_serves_only_serializable_reads() {
+    let dir = TempDir::for_cluster("restart-alone");
+    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 2], dir.path(), &[]);
+    let etcdctl = Etcdctl::new(&cluster.url(0));
+    etcdctl.ok("put k v");
+
+    // A crash could lose the commit index, and with it the put until a leader commits it again.
+    cluster.kill(1);
+    cluster.stop(0);
+    let _restarted = cluster.launch(0).spawn();
+
+    assert_eq!(etcdctl.ok("get k --consistency=s"), "k\nv\n");
+    etcdctl.fails("get k --command-timeout=1s", "deadline exceeded");
 }
