@@ -1,7 +1,7 @@
-//! Tests that the doctor and `top` name the cause and the fix of an incident, and that they keep
-//! credentials safe while they look for it.
+//! Tests that the doctor, `top` and the console name the cause and the fix of an incident, and that
+//! they keep credentials safe while they look for it.
 
-use crate::tools::{Etcdctl, wait_until};
+use crate::tools::{Etcdctl, RunningTool, our_etcdctl, wait_until};
 use oxetcd_e2e::certs::{CertSpec, TestCa};
 use oxetcd_e2e::cluster::{self, TestCluster};
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
@@ -51,6 +51,24 @@ fn wait_for_event(etcdctl: &Etcdctl, text: &str) {
         let report: Value = serde_json::from_str(&etcdctl.run("check doctor -w json").out).ok()?;
         report["timeline"].to_string().contains(text).then_some(())
     });
+}
+
+/// Starts `etcdctl ui` with `flags`, and returns the data of its overview page as JSON text.
+fn console_overview(endpoint: &str, flags: &str) -> String {
+    let line = format!("ui --port=0 --dial-timeout=30s --command-timeout=30s {flags}");
+    let mut console = RunningTool::start(&our_etcdctl(), endpoint, &line);
+    let link = console.next();
+    let (address, token) = link.trim_start_matches("http://").split_once("/#token=").unwrap();
+
+    let action = r#"{"action": "overview"}"#;
+    let request = format!(
+        "POST /api HTTP/1.0\r\nHost: {address}\r\nAuthorization: Bearer {token}\r\n\
+         Content-Length: {}\r\n\r\n{action}",
+        action.len()
+    );
+    let (status, body) = http::exchange(address, &request);
+    assert!(status.contains("200"), "{status} {body}");
+    body
 }
 
 /// Starts members whose advertised client URLs lead nowhere, as seen through a port-forward.
@@ -146,6 +164,10 @@ fn untrusted_peer_certificate_is_found_before_and_after_a_restart() {
     install(&foreign, "peer2");
     etcdctl.wait_for_finding(&format!("{cause}. Old connections still work"));
     Report::wait_for(&etcdctl, &["peer-trust"]).assert_first_problem(&["--peer-trusted-ca-file"]);
+
+    for page in [etcdctl.ok("top --interval=200ms"), console_overview(&cluster.url(0), "")] {
+        assert!(page.contains("peer-trust") && page.contains("--peer-trusted-ca-file"), "{page}");
+    }
 
     cluster.kill(2);
     let _restarted = cluster.launch(2).spawn();
@@ -355,6 +377,9 @@ fn no_command_connects_to_a_plain_advertised_url_with_credentials() {
         root.ok(line);
         assert!(eavesdropper.accept().is_err(), "{line} connected");
     }
+
+    console_overview(&server.client_url(), "--insecure-skip-tls-verify --user=root:secret");
+    assert!(eavesdropper.accept().is_err(), "the console connected");
 
     for line in ["endpoint health", "endpoint status", "endpoint hashkv", "defrag"] {
         // On a busy machine, the short timeout may already end the request for the members.
