@@ -331,6 +331,7 @@ mod tests {
     use super::*;
     use crate::doctor::{Scrape, State};
     use crate::metrics::Metrics;
+    use ratatui::style::Color;
     use std::time::Instant;
 
     /// Returns a sample of one oxetcd member whose file exceeds its quota.
@@ -387,6 +388,22 @@ mod tests {
 
         let restarted = sample(later, 0, 0, 0);
         assert!(member_line(&restarted, Some(&before)).ends_with(" 0 0 0 - -"));
+    }
+
+    #[test]
+    fn healthy_state_is_green_and_an_alarm_is_red() {
+        let mut now = sample(Instant::now(), 0, 0, 0);
+        now.diagnostics.alarms = Some(vec![("NOSPACE".into(), 1)]);
+
+        let (lines, _) = Page::new(&now, None, &[]).lines(&View::default(), 80);
+        let color_of = |word: &str| {
+            let mut spans = lines.iter().flat_map(|line| &line.spans);
+            spans.find(|span| span.content == word).expect(word).style.fg
+        };
+
+        assert_eq!(color_of("up;"), Some(Color::Green));
+        assert_eq!(color_of("NOSPACE;"), Some(Color::Red));
+        assert_eq!(color_of("CRITICAL"), Some(Color::Red));
     }
 
     #[test]
