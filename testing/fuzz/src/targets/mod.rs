@@ -25,6 +25,7 @@ pub static TARGETS: &[Target] = &[
     text::VERSIONS,
     settings::COMMAND_LINE,
     settings::CONFIG_FILE,
+    settings::LIMITS_FILE,
     settings::VALUES,
     settings::URLS,
     settings::JWT,

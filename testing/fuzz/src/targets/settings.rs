@@ -123,6 +123,46 @@ pub const CONFIG_FILE: Target = Target {
     ..EMPTY
 };
 
+pub const LIMITS_FILE: Target = Target {
+    name: "limits-file",
+    shape: Shape::Text(&[
+        "\n  - ",
+        "\n    ",
+        ": ",
+        ", ",
+        "{",
+        "}",
+        "[",
+        "]",
+        "&a",
+        "*a",
+        "\"*\"",
+        "prefix: ",
+        "each-child-of: ",
+        "user: ",
+        "except: ",
+        "bytes: ",
+        "leases: ",
+        "EiB",
+        "1e99",
+        "-1",
+        "18446744073709551616",
+    ]),
+    corpus: || {
+        texts(&[
+            "limits: []",
+            "limits:\n  - name: a\n    each-child-of: /t/\n    except: [x]\n    bytes: 1.5MiB\n",
+            "limits: [{name: a, prefix: /a, keys: 7, mode: enforce}]",
+            "limits: [{name: a, user: \"*\", leases: 1}, {name: b, certificate: c, watchers: 0}]",
+        ])
+    },
+    run: |input| {
+        let parsed = config::limits::parse(&String::from_utf8_lossy(input));
+        checked_ok(parsed).is_some()
+    },
+    ..EMPTY
+};
+
 pub const VALUES: Target = Target {
     name: "setting-values",
     shape: Shape::Text(&[
