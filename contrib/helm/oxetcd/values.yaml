@@ -84,6 +84,7 @@ autopilot:
 
 backup:
   # Such as s3://bucket/path. Pass credentials with extraEnvFrom or serviceAccount.annotations.
+  # A file:// URL needs a volume that all pods share and that outlives them, so not a hostPath.
   url: ""
   retention: 72h
   snapshotInterval: 6h

@@ -1,4 +1,4 @@
-{{/* Converts a number or a Kubernetes quantity to bytes. The schema has checked its syntax. */}}
+{{/* Converts a number, or a size such as 8Gi or 8GB, to bytes. The schema has checked its syntax. */}}
 {{- define "oxetcd.bytes" -}}
 {{- if kindIs "string" . -}}
 {{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
@@ -65,8 +65,8 @@
 
 {{- /* A backup on an emptyDir or an ephemeral volume would be deleted with its pod. A volume
 with only a name is an emptyDir. On a hostPath, each node would hold the part that it wrote as the
-leader, and a restore would take an old part for the whole. A restore only reads, so any volume
-will do. */}}
+leader, and a restore would take an old part for the latest state. A restore only reads, so any
+volume will do. */}}
 {{- $sharedVolumes := list }}
 {{- range .Values.extraVolumes }}
 {{- if not (or (hasKey . "emptyDir") (hasKey . "ephemeral") (hasKey . "hostPath") (eq (len .) 1)) }}
@@ -85,7 +85,7 @@ will do. */}}
 {{- end }}
 {{- end }}
 {{- if $lacksVolume }}
-{{- fail (printf "%s is on no shared volume; mount one there that all nodes share and that outlives the pods, such as a ReadWriteMany claim, with extraVolumes and extraVolumeMounts" $url) }}
+{{- fail (printf "%s is on no shared volume; mount a ReadWriteMany claim or an nfs volume there, with extraVolumes and extraVolumeMounts. A backup cannot use an emptyDir or a hostPath; if all nodes share the host directory, mount it through a claim" $url) }}
 {{- end }}
 {{- end }}
 
