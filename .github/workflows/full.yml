@@ -23,7 +23,7 @@ jobs:
       - id: list
         shell: bash
         run: |
-          stages=$(.ci/full --help | sed -n 's/^Stages: //p' | jq -Rce 'split(" ")')
+          stages=$(.ci/full --help | sed -n 's/^Stages: //p' | jq -Rnce 'input | split(" ") | select(length > 0)')
           echo "stages=$stages" >>"$GITHUB_OUTPUT"
 
   # One job for each stage, because together they can exceed a job's limit of six hours.
