@@ -53,8 +53,8 @@ fn wait_for_event(etcdctl: &Etcdctl, text: &str) {
     });
 }
 
-/// Starts `etcdctl ui` with `flags`, and returns the data of its overview page as JSON text.
-fn console_overview(endpoint: &str, flags: &str) -> String {
+/// Starts `etcdctl ui` with `flags`, and returns the data of its overview page.
+fn console_overview(endpoint: &str, flags: &str) -> Value {
     let line = format!("ui --port=0 --dial-timeout=30s --command-timeout=30s {flags}");
     let mut console = RunningTool::start(&our_etcdctl(), endpoint, &line);
     let link = console.next();
@@ -68,7 +68,7 @@ fn console_overview(endpoint: &str, flags: &str) -> String {
     );
     let (status, body) = http::exchange(address, &request);
     assert!(status.contains("200"), "{status} {body}");
-    body
+    serde_json::from_str(&body).unwrap()
 }
 
 /// Starts members whose advertised client URLs lead nowhere, as seen through a port-forward.
@@ -165,7 +165,9 @@ fn untrusted_peer_certificate_is_found_before_and_after_a_restart() {
     etcdctl.wait_for_finding(&format!("{cause}. Old connections still work"));
     Report::wait_for(&etcdctl, &["peer-trust"]).assert_first_problem(&["--peer-trusted-ca-file"]);
 
-    for page in [etcdctl.ok("top --interval=200ms"), console_overview(&cluster.url(0), "")] {
+    let top = etcdctl.ok("top --interval=200ms");
+    let console = console_overview(&cluster.url(0), "")["findings"].to_string();
+    for page in [top, console] {
         assert!(page.contains("peer-trust") && page.contains("--peer-trusted-ca-file"), "{page}");
     }
 
@@ -378,7 +380,9 @@ fn no_command_connects_to_a_plain_advertised_url_with_credentials() {
         assert!(eavesdropper.accept().is_err(), "{line} connected");
     }
 
-    console_overview(&server.client_url(), "--insecure-skip-tls-verify --user=root:secret");
+    let flags = "--insecure-skip-tls-verify --user=root:secret";
+    let overview = console_overview(&server.client_url(), flags);
+    assert_eq!(overview["healthyVoters"], 1, "{overview}");
     assert!(eavesdropper.accept().is_err(), "the console connected");
 
     for line in ["endpoint health", "endpoint status", "endpoint hashkv", "defrag"] {
