@@ -408,7 +408,7 @@ fn member_restarted_without_a_quorum_serves_only_serializable_reads() {
     let etcdctl = Etcdctl::new(&cluster.url(0));
     etcdctl.ok("put k v");
 
-    // A crash could lose the commit index, and with it the put until a leader commits it again.
+    // Member 0 stops gracefully, because a crash could lose its commit index and hide the put.
     cluster.kill(1);
     cluster.stop(0);
     let _restarted = cluster.launch(0).spawn();
