@@ -286,7 +286,7 @@ fn proxy_for(authority: &str) -> Option<&'static gocompat::Url> {
 pub async fn connect_tcp(authority: &str) -> io::Result<TcpStream> {
     match proxy_for(authority) {
         Some(proxy) => tunnel(proxy, authority).await,
-        None => oxetcd_dial::dial(resolve(authority).await?, None).await,
+        None => oxetcd_net::dial(resolve(authority).await?, None).await,
     }
 }
 
@@ -310,8 +310,8 @@ async fn tunnel(proxy: &gocompat::Url, authority: &str) -> io::Result<TcpStream>
     let address = gocompat::join_host_port(host, port);
 
     let connect = async {
-        let mut stream = oxetcd_dial::dial(resolve(&address).await?, None).await?;
-        oxetcd_dial::http_connect(&mut stream, proxy, authority).await.map(|()| stream)
+        let mut stream = oxetcd_net::dial(resolve(&address).await?, None).await?;
+        oxetcd_net::http_connect(&mut stream, proxy, authority).await.map(|()| stream)
     };
 
     connect.await.map_err(|e| {
@@ -343,7 +343,7 @@ async fn open(
                     let addresses = resolve(host)
                         .await
                         .map_err(|e| failed(Cause::Unresolved(e.to_string()), &e))?;
-                    oxetcd_dial::dial(addresses, None).await.map_err(connect_error)?
+                    oxetcd_net::dial(addresses, None).await.map_err(connect_error)?
                 }
             };
 

@@ -13,6 +13,7 @@
 use crate::member_api::{Caller, MemberApi, WatchOutput, WatchStream};
 use crate::response_body::{Body, StreamEncoder, StreamOptions};
 use crate::services::Services;
+use crate::streams::aborted_status;
 use api::Error;
 use api::pb::{etcdserverpb as pb, mvccpb, v3electionpb as elect, v3lockpb as lock};
 use api::recipes::{self, Contender, QueueStatus, Release};
@@ -20,12 +21,12 @@ use api::recipes::{created_at, oldest, op, prefix_end, revision_of, watch_after}
 use bytes::Bytes;
 use member::{Principal, Request, Response};
 use mvccpb::event::EventType;
+use oxetcd_net::producer;
 use pb::request_op::Request as Op;
 use pb::watch_create_request::FilterType;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 /// TTL in seconds of the lease that is granted when the request specifies none (Go etcd's
@@ -423,43 +424,30 @@ impl<M: MemberApi> Services<M> {
 
     pub fn observe(&self, caller: Caller, r: elect::LeaderRequest, options: StreamOptions) -> Body {
         let prefix = recipes::key_prefix(&r.name);
-        let (out, leaders) = mpsc::channel(1);
         let services = self.clone();
 
-        tokio::spawn(async move {
-            let observe = async {
+        let leaders = producer::spawn(1, aborted_status, |out| async move {
+            let first = match services.read_with_retry(&caller, &oldest(&prefix)).await {
+                Ok(first) => first,
+                Err(Error::Stopped) => return Err(aborted_status()),
+                Err(error) if member::limits::is_refusal(&error) => return Err(unknown(error)),
                 // If the first read is refused, Go etcd ends the stream with OK.
-                let first = match services.read_with_retry(&caller, &oldest(&prefix)).await {
-                    Ok(first) => first,
-                    Err(error) if member::limits::is_refusal(&error) => {
-                        let _ = out.send(Err(unknown(error))).await;
-                        return;
-                    }
-                    Err(_) => return,
-                };
-
-                let principal =
-                    services.member.authenticate(caller.clone()).await.without_auth_revision();
-                let caller = caller.authenticated(principal);
-                let observer =
-                    Observer { services: &services, caller, prefix, out: &out, last_sent: None };
-                let Err(error) = observer.run(first).await;
-
-                let status = if error == Error::Stopped {
-                    crate::services::status(&error)
-                } else {
-                    unknown(error)
-                };
-                let _ = out.send(Err(status)).await;
+                Err(_) => return Ok(()),
             };
 
-            tokio::select! {
-                () = observe => {}
-                () = out.closed() => {}
+            let principal =
+                services.member.authenticate(caller.clone()).await.without_auth_revision();
+            let caller = caller.authenticated(principal);
+            let observer =
+                Observer { services: &services, caller, prefix, out: &out, last_sent: None };
+
+            match observer.run(first).await {
+                Err(Error::Stopped) => Err(aborted_status()),
+                Err(error) => Err(unknown(error)),
             }
         });
 
-        StreamEncoder::body(ReceiverStream::new(leaders), options)
+        StreamEncoder::body(leaders, options)
     }
 }
 
@@ -468,7 +456,7 @@ struct Observer<'a, M> {
     services: &'a Services<M>,
     caller: Caller,
     prefix: Bytes,
-    out: &'a mpsc::Sender<Result<elect::LeaderResponse, Status>>,
+    out: &'a mpsc::Sender<elect::LeaderResponse>,
     /// Key and modification revision of the last response, which is not repeated after a
     /// compaction.
     last_sent: Option<(Bytes, i64)>,
@@ -544,7 +532,7 @@ impl<M: MemberApi> Observer<'_, M> {
 
         self.last_sent = version;
         let response = elect::LeaderResponse { header, kv: Some(kv) };
-        self.out.send(Ok(response)).await.map_err(|_| Error::Canceled)
+        self.out.send(response).await.map_err(|_| Error::Canceled)
     }
 }
 

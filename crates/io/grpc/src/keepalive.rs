@@ -10,10 +10,11 @@ use crate::member_api::{Caller, MemberApi, ResponseReceiver};
 use crate::messages::{MessageReader, ReadError};
 use crate::response_body::{Body, StreamEncoder, StreamOptions};
 use crate::services::{Services, status, unexpected};
-use crate::streams::{count_failure, malformed, read_error_status};
+use crate::streams::{aborted_status, count_failure, malformed, read_error_status};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use member::{Request, Response};
+use oxetcd_net::producer::{self, ProducerStream};
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -56,7 +57,7 @@ enum ReadState {
     /// Waiting for the second request.
     Second(MessageReader),
     /// A separate task reads the requests and submits them to the member.
-    Spawned(mpsc::Receiver<Result<Queued, Status>>),
+    Spawned(ProducerStream<Queued, Status>),
     Ended,
 }
 
@@ -99,13 +100,13 @@ fn read(
     message.map(api::wire::decode).transpose().map_err(|e| malformed(&e))
 }
 
-/// Reads and submits keepalives until the request stream ends or the response stream is dropped.
+/// Reads and submits keepalives until the request stream ends.
 async fn read_loop<M: MemberApi>(
     services: Services<M>,
     caller: Caller,
     mut requests: MessageReader,
-    submitted: mpsc::Sender<Result<Queued, Status>>,
-) {
+    submitted: mpsc::Sender<Queued>,
+) -> Result<(), Status> {
     let account = Account::new(requests.owner());
     loop {
         // Wait for room in the queue. When memory is short, wait for an empty queue instead of
@@ -115,23 +116,16 @@ async fn read_loop<M: MemberApi>(
         let reserved = tokio::select! {
             biased;
             reserved = submitted.reserve_many(slots) => reserved,
-            err = requests.stalled() => {
-                drop(requests);
-                let _ = submitted.send(Err(err)).await;
-                return;
-            }
+            err = requests.stalled() => return Err(err),
         };
-        let Some(permit) = reserved.ok().and_then(|mut permits| permits.next()) else { return };
+        let permit = reserved.ok().and_then(|mut permits| permits.next());
+        let permit = permit.ok_or_else(aborted_status)?;
 
         // Read one keepalive and submit it.
-        let message = tokio::select! {
-            message = requests.message() => message,
-            () = submitted.closed() => return,
-        };
-        match submit(&services, &caller, message) {
-            Ok(Some(receiver)) => permit.send(Ok((receiver, charge))),
-            Ok(None) => return,
-            Err(err) => return permit.send(Err(err)),
+        let message = requests.message().await;
+        match submit(&services, &caller, message)? {
+            Some(receiver) => permit.send((receiver, charge)),
+            None => return Ok(()),
         }
     }
 }
@@ -174,9 +168,11 @@ impl<M: MemberApi> KeepAlive<M> {
     }
 
     fn spawn_reader(&self, requests: MessageReader) -> ReadState {
-        let (out, submitted) = mpsc::channel(queue_limit(&self.caller));
-        tokio::spawn(read_loop(self.services.clone(), self.caller.clone(), requests, out));
-        ReadState::Spawned(submitted)
+        let services = self.services.clone();
+        let caller = self.caller.clone();
+        let read = |submitted| read_loop(services, caller, requests, submitted);
+
+        ReadState::Spawned(producer::spawn(queue_limit(&self.caller), aborted_status, read))
     }
 }
 

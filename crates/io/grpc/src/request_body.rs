@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use http_body::{Body, Frame};
 use hyper::body::Incoming;
+use oxetcd_net::producer::ProducerStream;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use tokio::sync::mpsc;
 use tonic::Status;
 
 /// The request body of a gRPC call, from the network or from the in-process gateway.
@@ -15,7 +15,7 @@ pub enum RequestBody {
     /// A single length-prefixed message.
     One(Option<Bytes>),
     /// A stream of length-prefixed messages, which may end with an error.
-    Many(mpsc::Receiver<Result<Bytes, Status>>),
+    Many(ProducerStream<Bytes, Status>),
 }
 
 impl Body for RequestBody {
@@ -41,7 +41,7 @@ impl Body for RequestBody {
         match self {
             RequestBody::Network(body) => body.is_end_stream(),
             RequestBody::One(message) => message.is_none(),
-            RequestBody::Many(messages) => messages.is_closed() && messages.is_empty(),
+            RequestBody::Many(_) => false,
         }
     }
 }

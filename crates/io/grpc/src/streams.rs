@@ -248,6 +248,12 @@ impl Stream for WatchResponseStream {
     }
 }
 
+/// Returns the status of a stream whose producing task was aborted, as it is when its thread stops.
+/// The code is Unavailable, so that the client tries another endpoint.
+pub fn aborted_status() -> Status {
+    status(&api::Error::Stopped)
+}
+
 /// Forwards a watch stream's requests to the member until either side closes. Responses continue
 /// after a half-close. Only dropping the response side ends the stream.
 pub(crate) async fn forward(

@@ -13,12 +13,12 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use oxetcd_net::producer::ProducerStream;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 /// How long an idle connection may be reused. The peer closes it after 5 s.
@@ -31,7 +31,7 @@ pub(crate) enum OutgoingBody {
     /// A complete body. `None` if it is empty or was already sent.
     Full(Option<Bytes>),
     /// A streamed body. An error closes the connection, so that the peer sees a truncated body.
-    Chunked(mpsc::Receiver<io::Result<Bytes>>),
+    Chunked(ProducerStream<Bytes, io::Error>),
 }
 
 impl OutgoingBody {
@@ -58,9 +58,7 @@ impl Body for OutgoingBody {
                 let bytes = bytes.take();
                 Poll::Ready(bytes.map(|bytes| Ok(Frame::data(bytes))))
             }
-            OutgoingBody::Chunked(chunks) => {
-                chunks.poll_recv(cx).map(|item| item.map(|item| item.map(Frame::data)))
-            }
+            OutgoingBody::Chunked(chunks) => chunks.poll_recv(cx).map_ok(Frame::data),
         }
     }
 
@@ -154,7 +152,7 @@ impl HttpClient {
 
         if let Some(proxy) = self.dialer.connector.forward_proxy(url) {
             *request.uri_mut() = format!("http://{host}{}", request.uri()).parse()?;
-            if let Some(credentials) = oxetcd_dial::proxy_authorization(proxy) {
+            if let Some(credentials) = oxetcd_net::proxy_authorization(proxy) {
                 let credentials = HeaderValue::from_str(&credentials)?;
                 request.headers_mut().insert(PROXY_AUTHORIZATION, credentials);
             }

@@ -44,11 +44,9 @@ impl RequestHandler {
 
         match self.shared.local.database(body).await.unwrap_or(Err(api::Error::Stopped)) {
             Ok(db) => {
-                let (chunks, body) = tokio::sync::mpsc::channel(crate::snapshot::QUEUE);
-                let feeding =
-                    async move { crate::snapshot::feed(&chunks, Bytes::new(), &db).await };
+                let (feeding, body) = crate::snapshot::streamed_body(Bytes::new(), db);
                 self.shared.spawn(feeding);
-                PeerResponse::new(Body::new(OutgoingBody::Chunked(body)))
+                PeerResponse::new(Body::new(body))
             }
             Err(e) => error(StatusCode::CONFLICT, e.message()),
         }

@@ -112,7 +112,7 @@ pub(crate) async fn tcp_to(address: (&str, u16), from: Option<IpAddr>) -> io::Re
         }
     }
 
-    let stream = oxetcd_dial::dial(found, from).await?;
+    let stream = oxetcd_net::dial(found, from).await?;
     configure_socket(&stream)?;
     Ok(stream)
 }

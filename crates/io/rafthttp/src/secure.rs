@@ -110,9 +110,9 @@ impl ConnectorState {
             let (host, port) = url
                 .address()
                 .ok_or_else(|| io::Error::other("peer URL does not have the form host:port"))?;
-            oxetcd_dial::socks5_connect(&mut stream, proxy, host, port).await?;
+            oxetcd_net::socks5_connect(&mut stream, proxy, host, port).await?;
         } else if url.scheme.is_tls() {
-            oxetcd_dial::http_connect(&mut stream, proxy, &url.host).await?;
+            oxetcd_net::http_connect(&mut stream, proxy, &url.host).await?;
         }
 
         Ok(stream)

@@ -8,6 +8,8 @@
 //! * The body never stalls for 2 s, because the receiver closes the connection after 5 s. To
 //!   achieve this, each chunk is held back until the next has been read, and is sent byte by byte
 //!   while the disk is slow.
+//! * The body ends cleanly only after the last byte of the database, because Go etcd stores any
+//!   complete body without checking its length.
 //! * Each transfer reports success or failure exactly once, unless its peer is removed or a
 //!   transfer of a later term replaces it.
 
@@ -21,6 +23,7 @@ use crate::url::Url;
 use api::raft::Message;
 use api::{LogIndex, Term};
 use bytes::{Bytes, BytesMut};
+use oxetcd_net::producer;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +36,7 @@ use tokio::time::{Instant, timeout};
 const CHUNK_SIZE: u64 = 128 << 10;
 /// Maximum number of database snapshot reads, of up to `CHUNK_SIZE` bytes each, that are queued for
 /// the network.
-pub(crate) const QUEUE: usize = 2;
+const QUEUE: usize = 2;
 /// While a disk read is pending, one byte is sent at this interval to keep the connection open.
 const TRICKLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The transfer fails if the peer accepts no data for this long. Go etcd waits for the TCP timeout
@@ -186,16 +189,11 @@ async fn post(
     }
     let sent = head.len() + usize::try_from(db.len()).unwrap_or(usize::MAX);
 
-    let (chunks, body) = mpsc::channel(QUEUE);
+    let (feeding, body) = streamed_body(head.freeze(), db.clone());
     let mut client = HttpClient::new(link.shared.dialer.clone(), None, Some(WRITE_TIMEOUT));
 
     let exchange = async {
-        let post = request(
-            link,
-            "/raft/snapshot",
-            "application/octet-stream",
-            OutgoingBody::Chunked(body),
-        );
+        let post = request(link, "/raft/snapshot", "application/octet-stream", body);
         let response = client.send(url, post).await?;
         match timeout(BODY_TIMEOUT, check_post_response(link, url, response)).await {
             Ok(checked) => checked,
@@ -206,24 +204,33 @@ async fn post(
     };
 
     // The response timeout starts only after the whole body has been queued.
-    let feeding = async {
-        feed(&chunks, head.freeze(), db).await;
-        drop(chunks);
+    let timed_out = async {
+        feeding.await;
         tokio::time::sleep(RESPONSE_TIMEOUT).await;
     };
 
     tokio::select! {
         result = exchange => result.map(|()| sent),
-        () = feeding => Err(PostError::Other(format!("no response from peer within {} s of sending the snapshot", RESPONSE_TIMEOUT.as_secs()))),
+        () = timed_out => Err(PostError::Other(format!("no response from peer within {} s of sending the snapshot", RESPONSE_TIMEOUT.as_secs()))),
     }
 }
 
-/// Writes `head` and then the database snapshot to an HTTP body.
-pub(crate) async fn feed(
-    chunks: &mpsc::Sender<io::Result<Bytes>>,
+/// Returns a future that feeds `head` and then the database snapshot to an HTTP body, and that
+/// body. The body fails if the future is dropped before it completes.
+pub(crate) fn streamed_body(
     head: Bytes,
-    db: &Arc<dyn DbSnapshotSource>,
-) {
+    db: Arc<dyn DbSnapshotSource>,
+) -> (impl Future<Output = ()>, OutgoingBody) {
+    let aborted = || io::Error::other("the database snapshot transfer was aborted");
+    let (feeding, chunks) = producer::pair(QUEUE, aborted, |chunks| feed(chunks, head, db));
+    (feeding, OutgoingBody::Chunked(chunks))
+}
+
+async fn feed(
+    chunks: mpsc::Sender<Bytes>,
+    head: Bytes,
+    db: Arc<dyn DbSnapshotSource>,
+) -> io::Result<()> {
     // The latest chunk is held back, so that there is something to send while the disk is slow.
     let mut withheld = head;
     let mut offset = 0;
@@ -235,13 +242,11 @@ pub(crate) async fn feed(
         });
 
         // Wait for the read, and meanwhile send single bytes to keep the connection open.
-        let read = loop {
+        let next = loop {
             match timeout(TRICKLE_INTERVAL, &mut reading).await {
-                Ok(read) => break read.unwrap_or_else(|e| Err(io::Error::other(e))),
+                Ok(read) => break read.map_err(io::Error::other)??,
                 Err(_) if withheld.len() > 1 => {
-                    if chunks.send(Ok(withheld.split_to(1))).await.is_err() {
-                        return;
-                    }
+                    chunks.send(withheld.split_to(1)).await.map_err(io::Error::other)?;
                 }
                 // No held-back bytes are left to trickle out as a keepalive, so just keep waiting
                 // for the disk.
@@ -249,23 +254,13 @@ pub(crate) async fn feed(
             }
         };
 
-        // Send the held-back bytes and hold back the new chunk, or send the error and stop.
-        let next = match read {
-            Ok(next) => next,
-            Err(e) => {
-                let _ = chunks.send(Err(e)).await;
-                return;
-            }
-        };
+        // Send the held-back bytes and hold back the new chunk.
         let previous = std::mem::replace(&mut withheld, next);
-        if chunks.send(Ok(previous)).await.is_err() {
-            return;
-        }
+        chunks.send(previous).await.map_err(io::Error::other)?;
         offset += len;
     }
 
-    // If the receiver was dropped, the request has failed and reports its own error.
-    let _ = chunks.send(Ok(withheld)).await;
+    chunks.send(withheld).await.map_err(io::Error::other)
 }
 
 fn read(db: &dyn DbSnapshotSource, offset: u64, len: u64) -> io::Result<Bytes> {

@@ -18,6 +18,7 @@ use futures_util::{TryFutureExt as _, TryStreamExt as _, stream};
 use grpc::{ChunkStream, Owner, StreamStep, Unsent};
 use member::fair::{Class, Flow};
 use member::{Principal, Request, access};
+use oxetcd_net::producer;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use std::collections::VecDeque;
@@ -171,10 +172,9 @@ pub fn range_rest(
     mut cursor: RangeCursor,
     owner: Owner,
 ) -> ChunkStream<Bytes> {
-    let (sender, mut parts) = mpsc::channel(1);
     let flow = Flow { user: cursor.user, client: owner.id(), class: Class::Read };
 
-    tokio::spawn(async move {
+    let read_parts = move |sender: mpsc::Sender<Bytes>| async move {
         let mut compactions = shared.applied.compactions();
         let revision = cursor.pin().revision();
 
@@ -183,7 +183,7 @@ pub fn range_rest(
         let mut reservation = None;
         let mut is_compacted = false;
 
-        while cursor.bytes_left() > 0 && !sender.is_closed() {
+        while cursor.bytes_left() > 0 {
             // Wait until the client can take a part, unless memory for all parts is reserved.
             if reservation.is_none() {
                 tokio::select! {
@@ -193,20 +193,11 @@ pub fn range_rest(
                         is_compacted = true;
                         continue;
                     }
-                    slot = sender.reserve() => if slot.is_err() { return },
+                    slot = sender.reserve() => if slot.is_err() { return Err(api::Error::Canceled) },
                 }
             }
 
-            let (part, advanced) = match read_part(shared.clone(), &readers, flow, cursor).await {
-                Ok(read) => read,
-                Err(e) => {
-                    // Free the memory first, because the client may never take the error.
-                    drop(buffered);
-                    drop(reservation);
-                    let _ = sender.send(Err(e)).await;
-                    return;
-                }
-            };
+            let (part, advanced) = read_part(shared.clone(), &readers, flow, cursor).await?;
             cursor = advanced;
 
             if reservation.is_some() {
@@ -215,10 +206,10 @@ pub fn range_rest(
                 if let Ok(slot) = sender.try_reserve()
                     && let Some(oldest) = buffered.pop_front()
                 {
-                    slot.send(Ok(oldest));
+                    slot.send(oldest);
                 }
             } else {
-                let _ = sender.send(Ok(part)).await;
+                let _ = sender.send(part).await;
             }
         }
 
@@ -229,11 +220,12 @@ pub fn range_rest(
         }
 
         for part in buffered {
-            let _ = sender.send(Ok(part)).await;
+            let _ = sender.send(part).await;
         }
-    });
+        Ok(())
+    };
 
-    Box::pin(stream::poll_fn(move |cx| parts.poll_recv(cx)))
+    Box::pin(producer::spawn(1, || api::Error::Stopped, read_parts))
 }
 
 /// Reads the next part of a large Range response on a reader thread, and returns it with the

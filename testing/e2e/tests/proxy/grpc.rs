@@ -474,6 +474,19 @@ async fn keepalives_are_coalesced_while_one_is_in_flight() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn malformed_keepalive_fails_the_stream() {
+    let dir = TempDir::new("proxy-malformed-keepalive");
+    let server = member(&dir);
+    let proxy = proxy(&server.client_address(), &[]);
+    let client = Wire::connect(&proxy.url()).await;
+
+    let mut stream = client.stream(request::KEEP_ALIVE, vec![0xff].into(), &[]);
+
+    let status = stream.next::<pb::LeaseKeepAliveResponse>().await.expect_err("ended with OK");
+    assert_eq!(status.code(), tonic::Code::Internal);
+}
+
 #[test]
 fn proxy_advertises_max_concurrent_streams() {
     let dir = TempDir::new("proxy-streams");

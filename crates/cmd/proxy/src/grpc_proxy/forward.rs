@@ -4,15 +4,15 @@
 //! Responses are therefore read at once, into memory that is charged to their client.
 
 use super::call::{CallContext, REQUEST_MAX};
-use super::response::{self, FrameResult};
+use super::response;
 use bytes::Bytes;
 use grpc::{Account, Owner, RequestReader};
 use http::header::{CONTENT_LENGTH, HOST};
 use http::{Request, Response};
-use http_body::Body as _;
+use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt as _, Full, StreamBody};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::UnboundedReceiverStream;
+use oxetcd_net::producer;
+use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -68,27 +68,26 @@ fn read_ahead(upstream: Body, context: CallContext) -> Body {
         return upstream;
     }
 
-    let (queue, frames) = mpsc::unbounded_channel();
-    tokio::spawn(async move {
-        tokio::select! {
-            result = copy_frames(upstream, &context.owner, &queue) => if let Err(status) = result {
+    // The memory budget limits the queue, so its length needs no limit.
+    let frames =
+        producer::spawn(Semaphore::MAX_PERMITS, grpc::aborted_status, |queue| async move {
+            let result = copy_frames(upstream, &context.owner, &queue).await;
+            if result.is_err() {
                 context.owner.evict();
-                let _ = queue.send(Err(status));
-            },
-            () = queue.closed() => {}
-        }
+            }
 
-        // The call is in flight until now.
-        drop(context);
-    });
+            // The call is in flight until now.
+            drop(context);
+            result
+        });
 
-    Body::new(StreamBody::new(UnboundedReceiverStream::new(frames)))
+    Body::new(StreamBody::new(frames))
 }
 
 async fn copy_frames(
     mut upstream: Body,
     owner: &Owner,
-    queue: &mpsc::UnboundedSender<FrameResult>,
+    queue: &mpsc::Sender<Frame<Bytes>>,
 ) -> Result<(), Status> {
     let account = Account::new(owner);
     while let Some(frame) = upstream.frame().await {
@@ -97,7 +96,7 @@ async fn copy_frames(
             Ok(data) => response::charged_frame(&account, data.to_vec())?,
             Err(trailers) => trailers,
         };
-        let _ = queue.send(Ok(frame));
+        let _ = queue.send(frame).await;
     }
     Ok(())
 }

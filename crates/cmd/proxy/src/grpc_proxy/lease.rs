@@ -6,12 +6,14 @@
 
 use api::pb::etcdserverpb as pb;
 use client::{Client, Method};
+use oxetcd_net::producer;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
 
 const KEEP_ALIVE: Method = Method { path: "/etcdserverpb.Lease/LeaseKeepAlive", repeatable: true };
@@ -99,50 +101,36 @@ impl LeaseProxy {
     pub fn serve(
         &self,
         options: &StreamOptions,
-        mut requests: grpc::RequestReader,
-    ) -> ReceiverStream<RenewalResult> {
-        let (out, responses) = mpsc::channel(RESPONSES_MAX);
+        requests: grpc::RequestReader,
+    ) -> impl Stream<Item = RenewalResult> + Unpin + use<> {
         let shared = self.shared(options);
-
-        tokio::spawn(async move {
-            // Keep the stream to the cluster open after the client stops sending, because a client
-            // that half-closes still expects its outstanding responses.
-            let held = shared.clone();
-
-            // Passes the pending result of each keepalive from the request reader to
-            // `send_responses`, in request order.
-            let (queue, queued) = mpsc::channel(RESPONSES_MAX);
-            let read_requests = async move {
-                while let Ok(Some(request)) = requests.next::<pb::LeaseKeepAliveRequest>().await {
-                    let renewal = shared.renew(request.id);
-                    let Ok(Ok(())) = requests.pause_for(queue.send(renewal)).await else { return };
-                }
-            };
-
-            tokio::select! {
-                ((), ()) = async { tokio::join!(read_requests, send_responses(queued, &out)) } => {}
-                () = out.closed() => {}
-            }
-            drop(held);
+        let renewals = producer::spawn(RESPONSES_MAX, grpc::aborted_status, {
+            let shared = shared.clone();
+            |renewals| read_requests(shared, requests, renewals)
         });
 
-        ReceiverStream::new(responses)
+        Box::pin(renewals.then(move |renewal| {
+            // Keep the stream to the cluster open after the client stops sending, because a client
+            // that half-closes still expects its outstanding responses.
+            let _keep_open = &shared;
+            async { renewal?.await.unwrap_or_else(|_| Err(Status::unavailable(STREAM_CLOSED))) }
+        }))
     }
 }
 
-/// Sends responses in request order, stopping after the first error.
-async fn send_responses(
-    mut queued: mpsc::Receiver<oneshot::Receiver<RenewalResult>>,
-    out: &mpsc::Sender<RenewalResult>,
-) {
-    while let Some(waiter) = queued.recv().await {
-        let result = waiter.await.unwrap_or_else(|_| Err(Status::unavailable(STREAM_CLOSED)));
-        let has_failed = result.is_err();
-        let is_closed = out.send(result).await.is_err();
-        if is_closed || has_failed {
-            return;
+/// Starts a renewal for each of a client's requests, and passes its pending result to `renewals`.
+async fn read_requests(
+    shared: Arc<SharedStream>,
+    mut requests: grpc::RequestReader,
+    renewals: mpsc::Sender<oneshot::Receiver<RenewalResult>>,
+) -> Result<(), Status> {
+    while let Some(request) = requests.next::<pb::LeaseKeepAliveRequest>().await? {
+        let renewal = shared.renew(request.id);
+        if requests.pause_for(renewals.send(renewal)).await?.is_err() {
+            break;
         }
     }
+    Ok(())
 }
 
 impl SharedStream {

@@ -15,10 +15,10 @@ use grpc::{Account, RequestReader};
 use http::{Request, Response};
 use http_body::Frame;
 use http_body_util::BodyExt as _;
+use oxetcd_net::producer;
 use prost::Message as _;
 use std::sync::{Arc, Weak};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -56,16 +56,12 @@ pub async fn range_stream(
     let client = transfer.context.upstream_client().with_admission(waiting);
     let upstream = Box::pin(client.range_stream(range)).await?;
 
-    let (out, chunks) = mpsc::channel(1);
-    tokio::spawn(async move {
-        tokio::select! {
-            () = unprefix_chunks(upstream, &namespace, &admission, &out) => {}
-            () = out.closed() => {}
-        }
+    let chunks = producer::spawn(1, grpc::aborted_status, |out| async move {
+        unprefix_chunks(upstream, &namespace, &admission, &out).await
     });
 
     let account = Account::new(&transfer.context.owner);
-    let response = response::streaming(ReceiverStream::new(chunks), account, reader.is_gzip());
+    let response = response::streaming(chunks, account, reader.is_gzip());
     Ok(transfer.end_with(response))
 }
 
@@ -117,20 +113,17 @@ async fn unprefix_chunks(
     mut upstream: client::Stream<pb::RangeStreamResponse>,
     namespace: &Namespace,
     admission: &ReadAdmission,
-    out: &mpsc::Sender<Result<Outgoing<()>, Status>>,
-) {
+    out: &mpsc::Sender<Outgoing<()>>,
+) -> Result<(), Status> {
     while let Ok(slot) = out.reserve().await {
-        let mut chunk = match upstream.next().await {
-            Ok(Some(chunk)) => chunk,
-            Ok(None) => return,
-            Err(error) => return slot.send(Err(error.into())),
-        };
+        let Some(mut chunk) = upstream.next().await? else { break };
         if let Some(range) = &mut chunk.range_response {
             namespace.unprefix_range(range);
         }
 
         let encoded_fields = admission.count_until_read(chunk.encode_to_vec());
         admission.release(&READS);
-        slot.send(Ok(Outgoing { message: (), encoded_fields }));
+        slot.send(Outgoing { message: (), encoded_fields });
     }
+    Ok(())
 }

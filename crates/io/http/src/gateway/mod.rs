@@ -32,6 +32,7 @@ use grpc::handler::{
 };
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use oxetcd_net::producer;
 use prost_reflect::MessageDescriptor;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -97,9 +98,8 @@ pub(crate) async fn serve<M: MemberApi>(
     let mut values = ValueReader::new(&request.conn.owner, source, limit);
     let requests = match method_type {
         MethodType::BidiStreaming => {
-            let (out, requests) = mpsc::channel(READ_AHEAD);
-            tokio::spawn(forward_requests(values, input, out));
-            RequestBody::Many(requests)
+            let forward = |out| forward_requests(values, input, out);
+            RequestBody::Many(producer::spawn(READ_AHEAD, grpc::aborted_status, forward))
         }
         MethodType::Unary | MethodType::ServerStreaming => {
             match read_single_request(&mut values, input).await {
@@ -168,28 +168,17 @@ async fn decode_json(descriptor: MessageDescriptor, value: Bytes) -> Result<Byte
 async fn forward_requests(
     mut values: ValueReader,
     descriptor: MessageDescriptor,
-    out: mpsc::Sender<Result<Bytes, Status>>,
-) {
-    loop {
-        let value = tokio::select! {
-            value = values.next() => value,
-            () = out.closed() => return,
-        };
-        let value = match value {
-            Ok(Some(value)) => value,
-            Ok(None) => return,
-            Err(err) => {
-                let _ = out.send(Err(err)).await;
-                return;
-            }
-        };
+    out: mpsc::Sender<Bytes>,
+) -> Result<(), Status> {
+    while let Some(value) = values.next().await? {
+        let Ok(message) = decode_json(descriptor.clone(), value).await else { break };
 
-        let Ok(message) = decode_json(descriptor.clone(), value).await else { return };
-        let request = with_reservation(values.owner(), message);
+        let request = with_reservation(values.owner(), message)?;
         if out.send(request).await.is_err() {
-            return;
+            break;
         }
     }
+    Ok(())
 }
 
 /// Builds the gRPC request head, copying the HTTP headers that etcd recognizes as metadata.

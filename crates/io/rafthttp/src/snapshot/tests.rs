@@ -1,4 +1,5 @@
 use super::*;
+use http_body_util::BodyExt as _;
 use parking_lot::{Condvar, Mutex};
 
 /// A database snapshot whose reads block until the test releases them.
@@ -44,61 +45,56 @@ fn bytes(n: usize) -> Vec<u8> {
     (0..n).map(|i| (i % 251) as u8).collect()
 }
 
+/// Returns the task that feeds a body with "head" and `db`, and that body.
+fn start(db: Arc<GatedSnapshot>) -> (AbortHandle, OutgoingBody) {
+    let (feeding, body) = streamed_body(Bytes::from_static(b"head"), db);
+    (tokio::spawn(feeding).abort_handle(), body)
+}
+
+async fn next_chunk(body: &mut OutgoingBody) -> Bytes {
+    body.frame().await.unwrap().unwrap().into_data().unwrap()
+}
+
 #[tokio::test]
 async fn body_is_head_followed_by_database() {
-    let db: Arc<dyn DbSnapshotSource> = GatedSnapshot::new(bytes(300_000), true);
-    let (sender, mut chunks) = mpsc::channel(QUEUE);
-    let feeding =
-        tokio::spawn(async move { feed(&sender, Bytes::from_static(b"head"), &db).await });
+    let (_, body) = start(GatedSnapshot::new(bytes(300_000), true));
 
-    let mut body = Vec::new();
-    while let Some(chunk) = chunks.recv().await {
-        body.extend_from_slice(&chunk.unwrap());
-    }
-    feeding.await.unwrap();
-
-    assert_eq!(body, [b"head".to_vec(), bytes(300_000)].concat());
+    let sent = body.collect().await.unwrap().to_bytes();
+    assert_eq!(sent, [b"head".to_vec(), bytes(300_000)].concat());
 }
 
 #[tokio::test]
 async fn slow_disk_trickles_bytes() {
     let slow = GatedSnapshot::new(bytes(10), false);
-    let db: Arc<dyn DbSnapshotSource> = slow.clone();
-    let (sender, mut chunks) = mpsc::channel(QUEUE);
-    let feeding =
-        tokio::spawn(async move { feed(&sender, Bytes::from_static(b"head"), &db).await });
+    let (_, mut body) = start(slow.clone());
 
     let begin = Instant::now();
-    assert_eq!(chunks.recv().await.unwrap().unwrap(), "h");
+    assert_eq!(next_chunk(&mut body).await, "h");
     assert!(begin.elapsed() < 2 * TRICKLE_INTERVAL);
 
     *slow.open.lock() = true;
     slow.opened.notify_all();
-    let mut rest = Vec::new();
-    while let Some(chunk) = chunks.recv().await {
-        rest.extend_from_slice(&chunk.unwrap());
-    }
-    feeding.await.unwrap();
-
+    let rest = body.collect().await.unwrap().to_bytes();
     assert_eq!(rest, [b"ead".to_vec(), bytes(10)].concat());
 }
 
 #[tokio::test]
 async fn read_error_aborts_body() {
-    let db: Arc<dyn DbSnapshotSource> = Arc::new(GatedSnapshot {
+    let (_, body) = start(Arc::new(GatedSnapshot {
         fails_at: CHUNK_SIZE,
         bytes: bytes(300_000),
         open: Mutex::new(true),
         opened: Condvar::new(),
-    });
-    let (sender, mut chunks) = mpsc::channel(QUEUE);
-    let feeding = tokio::spawn(async move { feed(&sender, Bytes::new(), &db).await });
+    }));
 
-    let mut last = None;
-    while let Some(chunk) = chunks.recv().await {
-        last = Some(chunk);
-    }
-    feeding.await.unwrap();
+    assert_eq!(body.collect().await.unwrap_err().to_string(), "bad sector");
+}
 
-    assert_eq!(last.unwrap().unwrap_err().to_string(), "bad sector");
+#[tokio::test]
+async fn aborted_transfer_does_not_end_as_a_complete_body() {
+    let (feeding, mut body) = start(GatedSnapshot::new(bytes(1 << 20), true));
+    next_chunk(&mut body).await;
+
+    feeding.abort();
+    assert!(body.collect().await.is_err());
 }

@@ -1,6 +1,7 @@
-//! Outgoing TCP connections, either direct or through an HTTP or SOCKS5 proxy.
+//! Connection handling that the client port, the peer port and the client library share.
 
 mod dial;
+pub mod producer;
 mod tunnel;
 
 pub use dial::dial;
