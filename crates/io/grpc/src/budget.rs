@@ -34,10 +34,10 @@
 //! * Reservations of up to [`EXEMPT_BYTES`] bytes are always granted. They are covered by the cost
 //!   of their stream.
 
-use crate::conn_limit::Activity;
 use crate::services::status;
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
+use oxetcd_net::Activity;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

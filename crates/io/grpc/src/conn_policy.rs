@@ -21,9 +21,9 @@
 //! because h2 flushes only between frames and always after it has read.
 
 use crate::budget::{CONNECTIONS, Owner, Reservation};
-use crate::conn_limit::Slot;
 use crate::frames::{self, Frame, GoAway, Kind, PREFACE, Scanner};
 use crate::inbound::Inbound;
+use oxetcd_net::Slot;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice};

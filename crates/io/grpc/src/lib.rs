@@ -24,7 +24,6 @@ mod call;
 mod call_metrics;
 mod cancellation;
 mod concurrency;
-mod conn_limit;
 mod conn_policy;
 mod copying_puts;
 #[doc(hidden)]
@@ -57,11 +56,11 @@ mod usage;
 mod watch_ledger;
 
 pub use budget::{Account, Charge, Owner, reserved_memory, set_memory_pool};
-pub use conn_limit::ConnectionLimit;
 pub use dispatch::{BufferedResponse, bare_token, parse_grpc_timeout};
 pub use footprint::watcher_footprint;
 pub use gzip::deflate;
 pub use member_api::{Caller, ChunkStream, MemberApi, ResponseReceiver, WatchOutput, WatchStream};
+pub use oxetcd_net::ConnectionLimit;
 pub use recovery::RecoveryApi;
 pub use relay::{Relay, RelayFuture, RequestReader, relay};
 pub use responses::{StreamStep, Unsent};

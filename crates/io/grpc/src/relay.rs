@@ -2,7 +2,6 @@
 //! enforcement are shared with a member's client port.
 
 use crate::budget::Owner;
-use crate::conn_limit::Slot;
 use crate::conn_policy::PolicyStream;
 use crate::footprint::decoded_footprint;
 use crate::messages::MessageReader;
@@ -17,6 +16,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use oxetcd_net::Slot;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::Pin;

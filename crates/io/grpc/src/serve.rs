@@ -1,7 +1,6 @@
 //! Accepts and serves client connections, with limits and graceful shutdown.
 
-use crate::conn_limit::{ConnectionLimit, Slot};
-use crate::conn_policy::{HTTP1_HEAD_MAX, PolicyStream};
+use crate::conn_policy::{HTTP1_HEAD_MAX, PolicyStream, log_idle_closed};
 use crate::dispatch::{ConnectionHandler, ConnectionInfo, ServerState};
 use crate::handler::HttpHandler;
 use crate::hpack::HEADER_LIST_MAX;
@@ -12,6 +11,7 @@ use crate::spans::CallTracer;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
+use oxetcd_net::{ConnectionLimit, Slot};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,6 +45,10 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of election timeouts without a leader after which streams that require one are closed (Go
 /// etcd's `maxNoLeaderCnt`).
 const NO_LEADER_MAX: u32 = 3;
+/// How long a connection may be idle before it can be closed at the connection limit. It covers a
+/// TLS handshake across continents, so that a burst of new clients does not close each other's
+/// connections.
+const IDLE_GRACE: Duration = Duration::from_secs(2);
 /// Delay before retrying after a failed accept.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -188,9 +192,12 @@ pub async fn accept(
 
         // Accept first, because an idle connection is closed only for a client that waits.
         let slot = tokio::select! {
-            slot = limit.acquire() => slot,
+            slot = limit.acquire(IDLE_GRACE) => slot,
             _ = stop.wait_for(|stop| *stop) => break,
         };
+        if slot.has_closed_idle {
+            log_idle_closed();
+        }
 
         let security = security.clone();
         let connection = Connection { stream, protocols, security, slot };

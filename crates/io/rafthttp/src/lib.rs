@@ -55,7 +55,6 @@ pub mod codec;
 pub mod decoders;
 mod endpoints;
 mod http;
-mod idle;
 mod integrity;
 mod io;
 mod link;

@@ -13,7 +13,6 @@ use crate::check::{CLUSTER_ID, CheckError, PEER_URLS, SERVER_FROM, compatible, p
 use crate::endpoints::PROMOTE;
 use crate::http::OutgoingBody;
 use crate::http::next_chunk;
-use crate::idle::{BusyGuard, IdleConnections, TrackedConnection};
 use crate::integrity::{DATABASE, INSPECTION, STATUS, status_response};
 use crate::io::{Acceptor, BoxedIo, RespondingFlag, RespondingGuard, TimeoutIo, configure_socket};
 use crate::stream::Outgoing;
@@ -28,6 +27,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use oxetcd_net::{Activity, ConnectionLimit, Slot};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -36,12 +36,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 /// Maximum number of connections per listener. A peer uses about ten. At the limit, a new
 /// connection replaces the longest idle one, or waits if none is idle.
 const CONNECTIONS_MAX: usize = 1024;
+/// An idle connection can be replaced at once, so that clients that poll `/version` cannot lock out
+/// members.
+const IDLE_GRACE: Duration = Duration::ZERO;
 /// Timeout for a TLS handshake, as in Go etcd.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying after a failed accept.
@@ -88,8 +90,7 @@ impl Listener {
 
 /// Accepts and serves peer connections until the task is aborted.
 pub(crate) async fn listen(shared: Arc<Shared>, listener: Listener, acceptor: Arc<dyn Acceptor>) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let idle = IdleConnections::default();
+    let limit = ConnectionLimit::new(CONNECTIONS_MAX);
 
     loop {
         let (raw, remote) = match listener.accept().await {
@@ -101,20 +102,12 @@ pub(crate) async fn listen(shared: Arc<Shared>, listener: Listener, acceptor: Ar
             }
         };
 
-        if slots.available_permits() == 0 {
-            idle.evict_oldest();
-        }
-        // The semaphore is never closed.
-        let Ok(slot) = slots.clone().acquire_owned().await else { return };
-
-        let (tracked, evicted) = idle.register();
-        let connection = connection(shared.clone(), acceptor.clone(), raw, remote, tracked);
-        tokio::spawn(async move {
-            tokio::select! {
-                () = connection => {}
-                () = evicted.notified() => {}
-            }
-            drop(slot);
+        let Slot { permit, activity, .. } = limit.acquire(IDLE_GRACE).await;
+        let connection =
+            connection(shared.clone(), acceptor.clone(), raw, remote, activity.clone());
+        activity.spawn(async move {
+            connection.await;
+            drop(permit);
         });
     }
 }
@@ -124,11 +117,11 @@ async fn connection(
     acceptor: Arc<dyn Acceptor>,
     raw: BoxedIo,
     remote: Option<SocketAddr>,
-    tracked: Arc<TrackedConnection>,
+    activity: Arc<Activity>,
 ) {
     let from = remote.map_or_else(|| "unix".to_owned(), |address| address.to_string());
     let result = match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(raw, remote)).await {
-        Ok(Ok(io)) => serve(shared, io, tracked).await,
+        Ok(Ok(io)) => serve(shared, io, activity).await,
         Ok(Err(e)) => {
             match e.get_ref().and_then(|inner| inner.downcast_ref::<tls::Rejected>()) {
                 Some(rejected) => rejected.log("peer", &from),
@@ -148,16 +141,11 @@ async fn connection(
 
 /// Serves a single connection that does not count against any listener's limit.
 pub(crate) async fn serve_one(shared: Arc<Shared>, io: BoxedIo) -> Result<(), String> {
-    let (tracked, _evicted) = IdleConnections::default().register();
-    serve(shared, io, tracked).await
+    serve(shared, io, Arc::default()).await
 }
 
 /// Serves one connection until it closes.
-async fn serve(
-    shared: Arc<Shared>,
-    io: BoxedIo,
-    tracked: Arc<TrackedConnection>,
-) -> Result<(), String> {
+async fn serve(shared: Arc<Shared>, io: BoxedIo, activity: Arc<Activity>) -> Result<(), String> {
     let responding = RespondingFlag::default();
     let Timeouts { read, write } = shared.timeouts;
     let io = TokioIo::new(TimeoutIo::new(io, responding.clone(), Some(read), Some(write)));
@@ -167,7 +155,7 @@ async fn serve(
             shared: shared.clone(),
             responding: responding.clone(),
             responding_guard: None,
-            tracked: tracked.clone(),
+            activity: activity.clone(),
             busy: None,
         }
         .handle(request)
@@ -190,8 +178,17 @@ pub(crate) struct RequestHandler {
     responding: RespondingFlag,
     /// Suspends the read timeout. Set once the request has been read.
     responding_guard: Option<RespondingGuard>,
-    tracked: Arc<TrackedConnection>,
+    activity: Arc<Activity>,
     busy: Option<BusyGuard>,
+}
+
+/// A guard that marks its connection as idle again when the response has been sent.
+struct BusyGuard(Arc<Activity>);
+
+impl Drop for BusyGuard {
+    fn drop(&mut self) {
+        self.0.set_idle();
+    }
 }
 
 impl RequestHandler {
@@ -245,7 +242,8 @@ impl RequestHandler {
     /// Protects the connection from being evicted as idle until the response ends.
     pub(crate) fn mark_busy(&mut self) {
         if self.busy.is_none() {
-            self.busy = Some(self.tracked.mark_busy());
+            self.activity.set_busy();
+            self.busy = Some(BusyGuard(self.activity.clone()));
         }
     }
 

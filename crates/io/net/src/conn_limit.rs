@@ -1,4 +1,4 @@
-//! Limits the number of client connections, so that they cannot use up the file descriptors.
+//! Limits the connections of a listener, so that they cannot use up the file descriptors.
 //!
 //! A connection is *idle* until it has sent a complete request. An HTTP/1 connection is also idle
 //! between two requests. At the limit, a new connection takes the place of the one that has been
@@ -14,9 +14,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
-/// How long a connection may be idle before it can be closed. It covers a TLS handshake across
-/// continents, so that a burst of new clients does not close each other's connections.
-const GRACE: Duration = Duration::from_secs(2);
 /// Interval at which a waiting connection looks for an idle one.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The ticket of a connection that is not idle.
@@ -41,14 +38,17 @@ struct IdleConnections {
 
 /// The right to keep one connection open.
 #[derive(Debug)]
-pub(crate) struct Slot {
+pub struct Slot {
+    /// Frees the slot when it is dropped.
     pub permit: OwnedSemaphorePermit,
     pub activity: Arc<Activity>,
+    /// Whether an idle connection was closed while the new one waited for this slot.
+    pub has_closed_idle: bool,
 }
 
-/// Whether a connection is idle.
-#[derive(Debug)]
-pub(crate) struct Activity {
+/// Whether a connection is idle. The default value belongs to no limit.
+#[derive(Debug, Default)]
+pub struct Activity {
     idle: Arc<Mutex<IdleConnections>>,
     /// Its key in [`IdleConnections`], or [`BUSY`].
     ticket: AtomicU64,
@@ -80,11 +80,13 @@ impl ConnectionLimit {
         })
     }
 
-    /// Waits for the slot of a connection that has been accepted.
-    pub(crate) async fn acquire(&self) -> Slot {
+    /// Waits for the slot of a connection that has been accepted. At the limit, this closes the
+    /// longest idle connection, once that has been idle for `grace`.
+    pub async fn acquire(&self, grace: Duration) -> Slot {
+        let mut has_closed_idle = false;
         let permit = loop {
             if self.reserved.available_permits() + self.shared.available_permits() == 0 {
-                self.close_oldest_idle();
+                has_closed_idle |= self.close_oldest_idle(grace);
             }
             if let Ok(permit) = timeout(RETRY_INTERVAL, self.next_permit()).await {
                 break permit;
@@ -94,7 +96,7 @@ impl ConnectionLimit {
         let ticket = AtomicU64::new(BUSY);
         let activity =
             Arc::new(Activity { idle: self.idle.clone(), ticket, task: OnceLock::new() });
-        Slot { permit, activity }
+        Slot { permit, activity, has_closed_idle }
     }
 
     async fn next_permit(&self) -> OwnedSemaphorePermit {
@@ -106,24 +108,23 @@ impl ConnectionLimit {
         permit.expect("the semaphores are never closed")
     }
 
-    fn close_oldest_idle(&self) {
+    /// Returns whether a connection was closed.
+    fn close_oldest_idle(&self, grace: Duration) -> bool {
         let mut idle = self.idle.lock();
-        let Some(oldest) = idle.by_ticket.first_entry() else { return };
+        let Some(oldest) = idle.by_ticket.first_entry() else { return false };
         let (since, _) = oldest.get();
-        if since.elapsed() < GRACE {
-            return;
+        if since.elapsed() < grace {
+            return false;
         }
 
         // Dropping an `Activity` takes the lock.
         let (_, activity) = oldest.remove();
         drop(idle);
 
-        if let Some(activity) = activity.upgrade()
-            && let Some(task) = activity.task.get()
-        {
-            crate::conn_policy::log_idle_closed();
-            task.abort();
-        }
+        let Some(activity) = activity.upgrade() else { return false };
+        let Some(task) = activity.task.get() else { return false };
+        task.abort();
+        true
     }
 }
 
@@ -166,9 +167,11 @@ impl Drop for Activity {
 mod tests {
     use super::*;
 
+    const GRACE: Duration = Duration::from_secs(2);
+
     /// Opens a connection that stays open until it is closed for being idle.
     async fn connect(limit: &ConnectionLimit) -> Arc<Activity> {
-        let slot = limit.acquire().await;
+        let slot = limit.acquire(GRACE).await;
         let activity = slot.activity.clone();
 
         activity.clone().spawn(async move {
@@ -196,12 +199,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn request_makes_a_connection_the_last_to_be_closed() {
+        let limit = ConnectionLimit::new(2);
+        let started = Instant::now();
+        let old = [connect(&limit).await, connect(&limit).await];
+        old[0].set_busy();
+        old[0].set_idle();
+
+        let slot = limit.acquire(Duration::ZERO).await;
+
+        assert!(slot.has_closed_idle);
+        assert_eq!(started.elapsed(), Duration::ZERO);
+        assert_eq!(old.map(|activity| is_open(&activity)), [true, false]);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn new_connection_waits_while_all_are_busy() {
         let limit = ConnectionLimit::new(1);
         let busy = connect(&limit).await;
         busy.set_busy();
 
-        assert!(timeout(100 * GRACE, limit.acquire()).await.is_err());
+        assert!(timeout(100 * GRACE, limit.acquire(GRACE)).await.is_err());
 
         busy.set_idle();
         connect(&limit).await;
