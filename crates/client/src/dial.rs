@@ -9,6 +9,7 @@
 use crate::cause::Cause;
 use crate::config::{Address, Config, TlsClient};
 use hyper_util::rt::TokioIo;
+use oxetcd_net::BoxedIo;
 use rustix::net::sockopt;
 use std::future::{Ready, ready};
 use std::io;
@@ -49,16 +50,12 @@ const DIALING: &str = "transport: Error while dialing: ";
 /// Prefix of grpc-go's error message for a server that sends no HTTP/2 preface.
 const NO_PREFACE: &str = "error reading server preface: ";
 
-/// A byte stream: TCP or a Unix socket, with or without TLS.
-pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
-
 type Io = TokioIo<MonitoredStream>;
 
 /// Stream wrapper that reports the result of the first read, and marks the connection as lost when
 /// dropped.
 struct MonitoredStream {
-    inner: Box<dyn Transport>,
+    inner: BoxedIo,
     first_read: Option<oneshot::Sender<Result<Option<Cause>, String>>>,
     lost: Arc<AtomicBool>,
 }
@@ -326,7 +323,7 @@ async fn open(
     address: &Address,
     tls_client: Option<&TlsClient>,
     may_proxy: bool,
-) -> Result<(Box<dyn Transport>, String, String), DialError> {
+) -> Result<(BoxedIo, String, String), DialError> {
     let failed = |cause: Cause, e: &io::Error| DialError {
         text: format!("{DIALING}{}: {}", dial_text(address), go_text(e)),
         cause,
@@ -379,7 +376,7 @@ async fn maybe_wrap_tls<S>(
     stream: S,
     address: &Address,
     tls_client: Option<&TlsClient>,
-) -> Result<Box<dyn Transport>, DialError>
+) -> Result<BoxedIo, DialError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {

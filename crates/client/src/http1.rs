@@ -3,12 +3,13 @@
 //! Each request uses its own connection. There are no retries, and the caller sets the timeout.
 
 use crate::Address;
-use crate::dial::{Transport, connect_tcp};
+use crate::dial::connect_tcp;
 use http::header::{CONNECTION, CONTENT_TYPE, HOST};
 use http::{HeaderMap, Request, StatusCode};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use oxetcd_net::BoxedIo;
 use std::error::Error as _;
 use std::fmt;
 use std::future::poll_fn;
@@ -115,7 +116,7 @@ pub async fn send(
     }
     let request = request.body(json.to_owned()).map_err(Error::InvalidRequest)?;
 
-    let stream: Box<dyn Transport> = match address {
+    let stream: BoxedIo = match address {
         Address::Tcp(authority) => Box::new(connect_tcp(authority).await.map_err(Error::Connect)?),
         Address::Unix(path) => Box::new(UnixStream::connect(path).await.map_err(Error::Connect)?),
     };
@@ -130,7 +131,7 @@ pub async fn send(
     Ok(Response { cert, ..response })
 }
 
-async fn exchange(stream: Box<dyn Transport>, request: Request<String>) -> Result<Response, Error> {
+async fn exchange(stream: BoxedIo, request: Request<String>) -> Result<Response, Error> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(Error::Exchange)?;

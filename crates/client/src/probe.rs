@@ -1,9 +1,10 @@
 //! Detects a server's protocol, to explain why it closed a connection without sending anything.
 
 use crate::config::Address;
+use oxetcd_net::BoxedIo;
 use std::io;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
 /// The HTTP/2 client preface and an empty SETTINGS frame, which start every gRPC connection.
@@ -80,10 +81,7 @@ async fn responds_to_tls(address: &Address) -> io::Result<bool> {
     })
 }
 
-trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
-
-async fn connect(address: &Address) -> io::Result<Box<dyn Io>> {
+async fn connect(address: &Address) -> io::Result<BoxedIo> {
     Ok(match address {
         Address::Tcp(host) => Box::new(crate::connect_tcp(host).await?),
         Address::Unix(path) => Box::new(UnixStream::connect(path).await?),

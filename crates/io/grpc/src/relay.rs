@@ -5,8 +5,7 @@ use crate::budget::Owner;
 use crate::conn_policy::PolicyStream;
 use crate::footprint::decoded_footprint;
 use crate::messages::MessageReader;
-use crate::secure::{Secured, Socket};
-use crate::serve::{Connection, Limits, Stream, builder};
+use crate::serve::{Connection, Limits, builder};
 use crate::streams::{malformed, read_error_status};
 use api::wire::{self, Message};
 use bytes::Bytes;
@@ -16,13 +15,9 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use oxetcd_net::Slot;
 use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -148,18 +143,7 @@ pub async fn relay(
         };
 
         let activity = connection.slot.activity.clone();
-        let opened = match connection.stream {
-            Stream::Tcp(stream) => TcpStream::from_std(stream).map(|stream| {
-                activity.spawn(server.connect(stream, connection.security, connection.slot));
-            }),
-            Stream::Unix(stream) => UnixStream::from_std(stream).map(|stream| {
-                activity.spawn(server.connect(stream, connection.security, connection.slot));
-            }),
-        };
-
-        if let Err(e) = opened {
-            tracing::warn!(error = %e, "failed to serve a client connection");
-        }
+        activity.spawn(server.serve_connection(connection));
     }
 }
 
@@ -171,30 +155,14 @@ struct Server<R> {
 }
 
 impl<R: Relay> Server<R> {
-    async fn connect<S: Socket>(self, stream: S, security: Arc<crate::Security>, slot: Slot) {
-        let remote = stream.remote();
-        match security.accept(stream, &self.handshakes).await {
-            Some(Secured::Plain(stream)) => {
-                self.serve_connection(stream, false, remote, slot).await
-            }
-            Some(Secured::Tls(stream, _)) => {
-                self.serve_connection(stream, true, remote, slot).await
-            }
-            None => {}
-        }
-    }
+    async fn serve_connection(self, connection: Connection) {
+        let Connection { stream, security, slot, .. } = connection;
+        let Some(secured) = security.accept(stream, &self.handshakes).await else { return };
+        let is_encrypted = secured.conn.is_encrypted;
+        let remote = secured.conn.remote.as_deref().copied();
 
-    async fn serve_connection<S>(
-        self,
-        stream: S,
-        is_encrypted: bool,
-        remote: Option<SocketAddr>,
-        slot: Slot,
-    ) where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
         let min_time = Some(self.limits.min_client_ping_interval());
-        let (stream, cork) = tls::cork(stream);
+        let (stream, cork) = tls::cork(secured.io);
         let stream = PolicyStream::new(stream, min_time, remote).with_slot(slot);
 
         let relay = self.relay;

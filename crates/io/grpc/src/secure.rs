@@ -3,12 +3,15 @@
 
 use crate::conn_policy::PREFACE_TIMEOUT;
 use crate::dispatch::ConnectionInfo;
+use crate::serve::Stream;
+use futures_util::future::BoxFuture;
 use member::access::Origin;
+use oxetcd_net::{BoxedIo, Io};
 use rustix::net::RecvFlags;
 use std::io;
 use std::sync::Arc;
 use tls::{HandshakeLimiter, Rejected, ReverseLookup, Server, ServerStream, check_address};
-use tokio::io::{AsyncRead, AsyncWrite, Interest};
+use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
@@ -46,13 +49,20 @@ impl std::fmt::Debug for Security {
 }
 
 /// A client connection that is ready for requests, after its TLS handshake if it has one.
-pub(crate) enum Secured<S> {
-    Plain(S),
-    Tls(Box<ServerStream<S>>, ConnectionInfo),
+pub(crate) struct Secured {
+    pub io: BoxedIo,
+    pub conn: ConnectionInfo,
+}
+
+impl Secured {
+    fn plain(stream: impl Socket) -> Secured {
+        let conn = ConnectionInfo::plain(&stream);
+        Secured { io: Box::new(stream), conn }
+    }
 }
 
 /// A TCP or Unix socket connected to a client.
-pub(crate) trait Socket: AsyncRead + AsyncWrite + Unpin + Send + Sync + 'static {
+pub(crate) trait Socket: Io + Sync {
     /// Returns the first byte without consuming it, or `None` if the client disconnected without
     /// sending any.
     fn peek(&self) -> impl Future<Output = io::Result<Option<u8>>> + Send;
@@ -106,21 +116,40 @@ impl Socket for UnixStream {
 }
 
 impl Security {
-    /// Performs the TLS handshake if one is needed. Returns `None` if the client disconnected or
-    /// was rejected. Rejections are logged.
-    pub(crate) async fn accept<S: Socket>(
-        &self,
-        stream: S,
-        handshakes: &HandshakeLimiter,
-    ) -> Option<Secured<S>> {
+    /// Registers `stream` with the current runtime, and performs the TLS handshake if one is needed.
+    /// Returns `None` if the client disconnected or was rejected. Rejections are logged.
+    ///
+    /// The future is boxed, so that an open connection does not keep the handshake's memory.
+    pub(crate) fn accept<'a>(
+        &'a self,
+        stream: Stream,
+        handshakes: &'a HandshakeLimiter,
+    ) -> BoxFuture<'a, Option<Secured>> {
+        let log = |e: io::Error| tracing::warn!(error = %e, "failed to serve a client connection");
+
+        Box::pin(async move {
+            match stream {
+                Stream::Tcp(stream) => {
+                    let socket = TcpStream::from_std(stream).map_err(log).ok()?;
+                    self.secure(socket, handshakes).await
+                }
+                Stream::Unix(stream) => {
+                    let socket = UnixStream::from_std(stream).map_err(log).ok()?;
+                    self.secure(socket, handshakes).await
+                }
+            }
+        })
+    }
+
+    async fn secure<S: Socket>(&self, stream: S, handshakes: &HandshakeLimiter) -> Option<Secured> {
         match self {
-            Security::Plain => Some(Secured::Plain(stream)),
+            Security::Plain => Some(Secured::plain(stream)),
             Security::Tls(policy) => policy.accept(stream, handshakes).await,
             Security::Either(policy) => {
                 let first_byte = timeout(PREFACE_TIMEOUT, stream.peek());
                 match handshakes.await_first_message(first_byte).await {
                     Ok(Ok(Ok(Some(HANDSHAKE)))) => policy.accept(stream, handshakes).await,
-                    Ok(Ok(Ok(Some(_)))) => Some(Secured::Plain(stream)),
+                    Ok(Ok(Ok(Some(_)))) => Some(Secured::plain(stream)),
                     // The client disconnected, timed out, or was evicted in favor of newer
                     // connections.
                     Ok(Ok(Ok(None) | Err(_)) | Err(_)) | Err(_) => None,
@@ -142,11 +171,7 @@ fn certificate_name(names: &tls::CertNames) -> Option<String> {
 }
 
 impl TlsPolicy {
-    async fn accept<S: Socket>(
-        &self,
-        stream: S,
-        handshakes: &HandshakeLimiter,
-    ) -> Option<Secured<S>> {
+    async fn accept<S: Socket>(&self, stream: S, handshakes: &HandshakeLimiter) -> Option<Secured> {
         let remote = stream.remote();
         let local = stream.local();
 
@@ -159,7 +184,7 @@ impl TlsPolicy {
         };
 
         match result {
-            Ok((stream, conn)) => Some(Secured::Tls(Box::new(stream), conn)),
+            Ok((stream, conn)) => Some(Secured { io: Box::new(stream), conn }),
             Err(rejected) => {
                 let remote = remote.map_or_else(|| "@".to_owned(), |address| address.to_string());
                 rejected.log("client", &remote);

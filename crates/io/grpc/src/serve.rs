@@ -5,7 +5,7 @@ use crate::dispatch::{ConnectionHandler, ConnectionInfo, ServerState};
 use crate::handler::HttpHandler;
 use crate::hpack::HEADER_LIST_MAX;
 use crate::member_api::MemberApi;
-use crate::secure::{Secured, Security, Socket};
+use crate::secure::{Secured, Security};
 use crate::services::Services;
 use crate::spans::CallTracer;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -16,7 +16,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{mpsc, watch};
 
 /// Number of bytes by which a message may exceed `--max-request-bytes` (Go etcd's
@@ -263,18 +263,10 @@ pub async fn serve<M: MemberApi>(
             connection = connections.recv() => connection,
             _ = stop.wait_for(|stop| *stop) => break,
         };
-        let Some(Connection { stream, protocols, security, slot }) = connection else { break };
+        let Some(connection) = connection else { break };
 
-        let watcher = graceful.watcher();
-        let opened = match stream {
-            Stream::Tcp(stream) => TcpStream::from_std(stream)
-                .map(|stream| server.connect(stream, (protocols, security), watcher, slot)),
-            Stream::Unix(stream) => UnixStream::from_std(stream)
-                .map(|stream| server.connect(stream, (protocols, security), watcher, slot)),
-        };
-        if let Err(e) = opened {
-            tracing::warn!(error = %e, "failed to serve a client connection");
-        }
+        let activity = connection.slot.activity.clone();
+        activity.spawn(server.clone().serve_connection(connection, graceful.watcher()));
     }
 
     drop(connections);
@@ -362,54 +354,18 @@ impl Builders {
 }
 
 impl<M: MemberApi> Server<M> {
-    fn connect<S: Socket>(
-        &self,
-        stream: S,
-        (protocols, security): (Protocols, Arc<Security>),
-        watcher: Watcher,
-        slot: Slot,
-    ) {
-        let activity = slot.activity.clone();
+    /// Performs the TLS handshake, if any, and serves HTTP until the connection closes.
+    async fn serve_connection(self, connection: Connection, watcher: Watcher) {
+        let Connection { stream, protocols, security, slot } = connection;
 
-        if let Security::Plain = *security {
-            // Spawn a separate, smaller future that does not include the TLS handshake state.
-            let conn = ConnectionInfo::plain(&stream);
-            activity.spawn(self.clone().serve_connection(stream, protocols, conn, watcher, slot));
-            return;
-        }
+        let mut stop = self.state.stop.clone();
+        let secured = tokio::select! {
+            biased;
+            secured = security.accept(stream, &self.handshakes) => secured,
+            _ = stop.wait_for(|stop| *stop) => return,
+        };
+        let Some(Secured { io: stream, conn }) = secured else { return };
 
-        let server = self.clone();
-        activity.spawn(async move {
-            let mut stop = server.state.stop.clone();
-            let secured = tokio::select! {
-                secured = security.accept(stream, &server.handshakes) => secured,
-                _ = stop.wait_for(|stop| *stop) => return,
-            };
-
-            match secured {
-                Some(Secured::Plain(stream)) => {
-                    let conn = ConnectionInfo::plain(&stream);
-                    server.serve_connection(stream, protocols, conn, watcher, slot).await;
-                }
-                Some(Secured::Tls(stream, conn)) => {
-                    server.serve_connection(stream, protocols, conn, watcher, slot).await
-                }
-                None => {}
-            }
-        });
-    }
-
-    /// Serves HTTP on a connection whose TLS handshake, if any, is complete.
-    async fn serve_connection<S>(
-        self,
-        stream: S,
-        protocols: Protocols,
-        conn: ConnectionInfo,
-        watcher: Watcher,
-        slot: Slot,
-    ) where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
         // Go etcd serves TLS connections with net/http, which does not limit pings.
         let min_time = (!conn.is_encrypted).then(|| self.state.limits.min_client_ping_interval());
         let (stream, cork) = tls::cork(stream);

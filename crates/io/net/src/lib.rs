@@ -8,3 +8,13 @@ mod tunnel;
 pub use conn_limit::{Activity, ConnectionLimit, Slot};
 pub use dial::dial;
 pub use tunnel::{http_connect, proxy_authorization, socks5_connect};
+
+use tokio::io::{AsyncRead, AsyncWrite};
+
+/// A byte stream: TCP or a Unix socket, with or without TLS.
+pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
+
+/// The one stream type that is given to hyper, because hyper and h2 are compiled again for each
+/// such type. The dynamic call is cheap beside the system call that follows it.
+pub type BoxedIo = Box<dyn Io>;

@@ -5,6 +5,7 @@
 //! idle pooled connections and connections to peers that disappeared.
 
 use crate::url::{Scheme, Url};
+pub use oxetcd_net::BoxedIo;
 use parking_lot::Mutex;
 use rustix::net::sockopt;
 use std::collections::BTreeMap;
@@ -25,12 +26,6 @@ use tokio::time::{Instant, Sleep};
 pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// TCP keepalive idle time, and the interval between keepalive probes.
 const KEEPALIVE: Duration = Duration::from_secs(30);
-
-/// A bidirectional byte stream.
-pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
-
-pub type BoxedIo = Box<dyn Io>;
 
 /// A future that resolves to an established connection.
 pub type Connecting = Pin<Box<dyn Future<Output = io::Result<BoxedIo>> + Send>>;

@@ -78,7 +78,7 @@ pub use client::{
     members_if_joined, post_message, promote, renew_lease, versions,
 };
 pub use integrity::{database, inspection, status};
-pub use io::{Acceptor, BoxedIo, Connecting, Connector, Io, Plain};
+pub use io::{Acceptor, BoxedIo, Connecting, Connector, Plain};
 pub use local::{
     DbSnapshotSink, DbSnapshotSource, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember,
     MemberInfo, PeerIdentity, ReplyReceiver,
