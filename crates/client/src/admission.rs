@@ -1,7 +1,6 @@
 //! Lets a proxy refuse or delay a response message by its size, before the message is buffered.
 
 use crate::codec::Codec;
-use api::wire::Message;
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body::{Body as _, Frame};
@@ -91,9 +90,8 @@ impl CheckedBody {
 
     /// Returns a new decoder for the remaining messages, each of at most `message_max` bytes. Call
     /// this only between two messages.
-    pub fn decoder<R: Message>(&self, message_max: usize) -> Streaming<R> {
-        let codec = Codec::<(), R>::default();
-        Streaming::new_response(codec, self.clone(), StatusCode::OK, None, Some(message_max))
+    pub fn decoder(&self, message_max: usize) -> Streaming<Bytes> {
+        Streaming::new_response(Codec, self.clone(), StatusCode::OK, None, Some(message_max))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::admission::{Admission, CheckedBody, CheckedChannel};
 use crate::cause::{Cause, Failure, Failures};
-use crate::codec::Codec;
+use crate::codec::{AnyRequest, Codec, decode};
 use crate::config::{Config, Observer};
 use crate::dial::{Connection, ConnectionClosed};
 use crate::error::{Error, rpc_text};
@@ -13,14 +13,16 @@ use crate::token::TokenSource;
 use api::pb::etcdserverpb as pb;
 use api::wire::Message;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use http::uri::PathAndQuery;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tokio_stream::Stream as Items;
+use tokio_stream::{Stream as Items, StreamExt as _};
 use tonic::client::Grpc;
 use tonic::metadata::MetadataValue;
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 /// Maximum number of attempts per call (clientv3's default).
 const ATTEMPTS_MAX: usize = 100;
@@ -74,7 +76,7 @@ pub struct Client {
 /// A stream of response messages from the server.
 #[derive(Debug)]
 pub struct Stream<R> {
-    inner: Streaming<R>,
+    inner: Streaming<Bytes>,
     /// The body that `inner` decodes, if the client has an [`Admission`].
     checked_body: Option<CheckedBody>,
     /// Maximum size of a message, in bytes.
@@ -127,7 +129,8 @@ impl<R: Message> Stream<R> {
     /// # Errors
     /// Returns the server's error, `Unavailable` if the connection broke, or `DeadlineExceeded`.
     pub async fn next(&mut self) -> Result<Option<R>, Error> {
-        let received = within(self.deadline, self.inner.message()).await;
+        let receiving = async { self.inner.message().await?.map(decode).transpose() };
+        let received = within(self.deadline, receiving).await;
         let mut message = match received {
             Some(Ok(message)) => message,
             Some(Err(status)) if !timed_out(&status, self.deadline) => {
@@ -480,8 +483,9 @@ impl Client {
         let method = Method { path: "/etcdserverpb.Auth/Authenticate", repeatable: true };
         let request = pb::AuthenticateRequest { name, password };
 
-        match self.call_with_retries::<_, pb::AuthenticateResponse>(method, request).await {
+        match self.call_with_retries(method, Arc::new(request)).await {
             Ok(response) => {
+                let response: pb::AuthenticateResponse = decode(response)?;
                 self.token_source.set_token(response.token);
                 Ok(())
             }
@@ -512,20 +516,29 @@ impl Client {
     #[doc(hidden)]
     pub async fn unary<Q, R>(&self, method: Method, request: Q) -> Result<R, Error>
     where
-        Q: Message + Clone,
+        Q: Message,
         R: Message,
     {
-        let mut rejections = 0;
-        loop {
-            let logins = self.token_source.logins();
-            match self.call_with_retries(method, request.clone()).await {
-                Err(e) if rejections < LOGINS_MAX && self.token_source.should_refresh(&e) => {
-                    Box::pin(self.refresh_token_with_backoff(logins, rejections)).await?;
-                    rejections += 1;
+        let response = self.call(method, Arc::new(request)).await?;
+        Ok(decode(response)?)
+    }
+
+    /// Sends a unary request, logs in again if its token is rejected, and returns the encoded
+    /// response. The future is boxed, so that it is compiled only in this crate.
+    fn call(&self, method: Method, request: AnyRequest) -> BoxFuture<'_, Result<Bytes, Error>> {
+        Box::pin(async move {
+            let mut rejections = 0;
+            loop {
+                let logins = self.token_source.logins();
+                match self.call_with_retries(method, request.clone()).await {
+                    Err(e) if rejections < LOGINS_MAX && self.token_source.should_refresh(&e) => {
+                        Box::pin(self.refresh_token_with_backoff(logins, rejections)).await?;
+                        rejections += 1;
+                    }
+                    outcome => return outcome,
                 }
-                outcome => return outcome,
             }
-        }
+        })
     }
 
     /// Refreshes the token after a delay that grows exponentially with `rejections`, the number of
@@ -541,11 +554,7 @@ impl Client {
         self.refresh_token(logins).await
     }
 
-    async fn call_with_retries<Q, R>(&self, method: Method, request: Q) -> Result<R, Error>
-    where
-        Q: Message + Clone,
-        R: Message,
-    {
+    async fn call_with_retries(&self, method: Method, request: AnyRequest) -> Result<Bytes, Error> {
         let mut attempt = 0;
         loop {
             self.observe(method, attempt, None, None);
@@ -617,20 +626,16 @@ impl Client {
         self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
     }
 
-    async fn attempt<Q, R>(&self, method: Method, request: Q) -> Result<R, AttemptError>
-    where
-        Q: Message,
-        R: Message,
-    {
+    async fn attempt(&self, method: Method, request: AnyRequest) -> Result<Bytes, AttemptError> {
         let conn = self.connection().await.map_err(AttemptError::unconnected)?;
-        let request_bytes = request.encoded_len();
+        let request_bytes = request.size();
 
         let call = async {
-            self.check_size(&request)?;
+            self.check_size(request_bytes)?;
             let mut grpc = self.grpc(&conn);
             grpc.ready().await.map_err(|_| Status::from_error(Box::new(ConnectionClosed)))?;
             let path = PathAndQuery::from_static(method.path);
-            grpc.unary(self.request(request)?, path, Codec::<Q, R>::default()).await
+            grpc.unary(self.request(request)?, path, Codec).await
         };
 
         match within(self.deadline, call).await {
@@ -647,15 +652,17 @@ impl Client {
     #[doc(hidden)]
     pub async fn server_stream<Q, R>(&self, method: Method, request: Q) -> Result<Stream<R>, Error>
     where
-        Q: Message + Clone,
+        Q: Message,
         R: Message,
     {
+        let request: AnyRequest = Arc::new(request);
         let mut attempt = 0;
         let mut token_refreshes = 0;
 
         loop {
             let logins = self.token_source.logins();
-            let failed = match self.open(method, tokio_stream::once(request.clone())).await {
+            let requests = Box::pin(tokio_stream::once(request.clone()));
+            let failed = match self.open(method, requests).await {
                 Ok(stream) => return Ok(stream),
                 Err(failed) => failed,
             };
@@ -690,27 +697,18 @@ impl Client {
         Q: Message,
         R: Message,
     {
-        self.open(method, requests).await.map_err(Error::from)
+        let requests = requests.map(|request| Arc::new(request) as AnyRequest);
+        self.open(method, Box::pin(requests)).await.map_err(Error::from)
     }
 
-    async fn open<Q, R>(
+    async fn open<R>(
         &self,
         method: Method,
-        requests: impl Items<Item = Q> + Send + 'static,
-    ) -> Result<Stream<R>, AttemptError>
-    where
-        Q: Message,
-        R: Message,
-    {
+        requests: BoxStream<'static, AnyRequest>,
+    ) -> Result<Stream<R>, AttemptError> {
         let conn = self.connection().await.map_err(AttemptError::unconnected)?;
 
-        let call = async {
-            let mut grpc = self.grpc(&conn);
-            grpc.ready().await.map_err(|_| Status::from_error(Box::new(ConnectionClosed)))?;
-            let path = PathAndQuery::from_static(method.path);
-            grpc.streaming(self.request(requests)?, path, Codec::<Q, R>::default()).await
-        };
-
+        let call = self.start_stream(&conn, method, requests);
         match within(self.deadline, call).await {
             Some(Ok(response)) => {
                 self.clear_failures();
@@ -728,6 +726,24 @@ impl Client {
             Some(Err(status)) => Err(self.attempt_error(status, conn, 0)),
             None => Err(self.timeout_error(conn)),
         }
+    }
+
+    /// Starts a streaming call on `conn`. The future is boxed, so that it is compiled only in this
+    /// crate.
+    fn start_stream(
+        &self,
+        conn: &Connection,
+        method: Method,
+        requests: BoxStream<'static, AnyRequest>,
+    ) -> BoxFuture<'static, Result<Response<Streaming<Bytes>>, Status>> {
+        let mut grpc = self.grpc(conn);
+        let request = self.request(requests);
+        let path = PathAndQuery::from_static(method.path);
+
+        Box::pin(async move {
+            grpc.ready().await.map_err(|_| Status::from_error(Box::new(ConnectionClosed)))?;
+            grpc.streaming(request?, path, Codec).await
+        })
     }
 
     fn attempt_error(
@@ -810,8 +826,7 @@ impl Client {
         Ok(request)
     }
 
-    fn check_size(&self, request: &impl Message) -> Result<(), Status> {
-        let size = request.encoded_len();
+    fn check_size(&self, size: usize) -> Result<(), Status> {
         let max = self.pool.config().send_bytes_max;
         if size <= max {
             return Ok(());
