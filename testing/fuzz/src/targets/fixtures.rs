@@ -1,12 +1,10 @@
 //! Fixtures for the fuzz targets: a simulated disk, a store and a member.
 
 use api::raft::{Entry, EntryKind};
-use api::{ClusterId, LogIndex, MemberId, Term};
+use api::{LogIndex, Term};
 use disk::{OpenOptions, SharedDisk, SimDisk, SimOptions};
-use member::{
-    BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
-};
-use member::{Fatal, Member, WalWriter};
+use driver::Driver;
+use member::{BootConfig, Config, Fatal};
 use std::path::Path;
 use store::Store;
 
@@ -45,68 +43,22 @@ pub fn store() -> Store {
     Store::open(disk, Path::new(DB), store_options()).expect("failed to create a store")
 }
 
-/// Maximum number of operations in a transaction that a booted member accepts.
-pub const MAX_TXN_OPS: usize = 16;
-
-fn config() -> Config {
-    Config {
-        name: "m1".into(),
-        client_urls: vec!["http://10.0.0.1:2379".into()],
-        tick_ms: 100,
-        election_ticks: 10,
-        pre_vote: true,
-        seed: 1,
-        snapshot_count: 100_000,
-        catchup_entries: 10,
-        release_entries: RELEASE_ENTRIES,
-        release_delay_ms: RELEASE_DELAY_MS,
-        max_snapshots: 2,
-        max_wals: 2,
-        max_request_bytes: 64 << 10,
-        max_txn_ops: MAX_TXN_OPS,
-        quota_bytes: 0,
-        auto_compaction: None,
-        compaction_batch: 100,
-        compaction_sleep_ms: 10,
-        strict_reconfig_check: true,
-        lease_checkpoint_ms: None,
-        tuning: Tuning::default(),
-        flush_bytes: 1 << 20,
-        flush_interval_ms: 5000,
-        max_unwritten_bytes: usize::MAX,
-    }
-}
-
 /// Boots a member on `disk` as one of `cluster_size` initial members.
 ///
 /// # Errors
 /// Fails if the existing files are not a valid data directory.
-pub fn boot(
-    disk: &SharedDisk,
-    cluster_size: u64,
-    force: bool,
-) -> Result<(Member<u64>, WalWriter), Fatal> {
-    let initial_member = |id: u64| InitialMember {
-        id: MemberId(id),
-        name: format!("m{id}"),
-        peer_urls: vec![format!("http://10.0.0.{id}:2380")],
-    };
+pub fn boot(disk: &SharedDisk, cluster_size: u64, force: bool) -> Result<Driver, Fatal> {
+    let ids: Vec<u64> = (1..=cluster_size).collect();
     let boot = BootConfig {
-        disk: disk.clone(),
-        data_dir: "/data".into(),
-        wal_dir: None,
         wal: wal::WalOptions { segment_bytes: 16 << 10, ..wal::WalOptions::default() },
         store: store_options(),
-        member: config(),
-        initial: Ok(InitialCluster {
-            cluster_id: ClusterId(7),
-            id: MemberId(1),
-            members: (1..=cluster_size).map(initial_member).collect(),
-        }),
-        joined: Default::default(),
+        member: Config { max_request_bytes: 64 << 10, max_txn_ops: 16, ..driver::member_config() },
+        initial: Ok(driver::initial_cluster(&ids)),
         force_new_cluster: force.then(|| vec!["http://10.0.0.1:2380".into()]),
-        now_ms: 0,
-        wall_ms: 1_700_000_000_000,
+        ..driver::boot_config(disk.clone())
     };
-    Member::boot(boot).map(|(member, log, _)| (member, log))
+
+    let mut driver = Driver::boot(boot)?;
+    driver.allows_rejected_reads = true;
+    Ok(driver)
 }

@@ -1,7 +1,7 @@
 //! Fuzzes a complete member with client requests, raft messages and data directory contents.
 
 use super::apply::{populated_db, requests, sample_put};
-use super::fixtures::{MAX_TXN_OPS, boot, disk, read, write};
+use super::fixtures::{boot, disk, read, write};
 use super::peers::{append, snapshot};
 use super::ports::{decode, methods};
 use super::{EMPTY, checked_ok};
@@ -11,102 +11,29 @@ use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageTy
 use api::{ClusterId, LogIndex, MemberId, Revision, Term};
 use bytes::Bytes;
 use disk::SharedDisk;
+use driver::Driver;
 use grpc::decoders::Decoded;
-use member::{Fatal, Member, Output, Principal, Request, WalWriter};
+use member::{Fatal, Request};
 use prost::Message as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use store::watch::{Effect, Hub, Input, StreamId};
 
-type RunningMember = (Member<u64>, WalWriter);
+/// Advances the clock by `ms`, runs the member, and checks its error responses. The member acts on
+/// a completed flush only in the next call, so that other inputs can arrive in between.
+fn drive(node: &mut Driver, ms: u64) -> Result<(), Fatal> {
+    node.now_ms += ms;
+    node.try_run()?;
 
-/// Passes a client request to the member without stepping it.
-fn submit((member, _): &mut RunningMember, now_ms: u64, responder: u64, request: Request) {
-    let call = member::Call::new(responder, Principal::Member, request, MAX_TXN_OPS);
-    member
-        .handle(now_ms, member::Input::Call(call))
-        .expect("a client request must not stop the member");
-}
-
-/// Passes a raft message to the member without stepping it.
-fn receive((member, _): &mut RunningMember, now_ms: u64, message: Message) {
-    member
-        .handle(now_ms, member::Input::raft(message))
-        .expect("receiving a message must not stop the member");
-}
-
-/// Steps the member until it waits for neither the WAL nor an apply job. Returns its other outputs,
-/// and drops its messages to peers.
-fn step_until_idle(
-    (member, log): &mut RunningMember,
-    now_ms: u64,
-) -> Result<Vec<Output<u64>>, Fatal> {
-    let mut outputs = Vec::new();
-
-    loop {
-        let effects = member.step(now_ms)?;
-        let mut inputs = Vec::new();
-
-        for output in effects.outputs {
-            match output {
-                Output::Apply(job) => inputs.push(member::Input::ApplyDone(Box::new(job.run()?))),
-                other => outputs.push(other),
-            }
-        }
-
-        if !effects.wal_tasks.is_empty() {
-            for task in effects.wal_tasks {
-                log.execute(task)?;
-            }
-            inputs.push(member::Input::WalSynced(Box::new(log.sync()?)));
-        }
-
-        if inputs.is_empty() {
-            return Ok(outputs);
-        }
-        for input in inputs {
-            member.handle(now_ms, input)?;
-        }
-    }
-}
-
-/// Advances the member to time `now_ms`, and synchronously runs the WAL writes, apply jobs, reads
-/// and backend flushes that it requests. Returns the number of client requests that completed.
-fn drive(node: &mut RunningMember, now_ms: u64) -> Result<usize, String> {
-    let outputs = step_until_idle(node, now_ms).map_err(|e| e.to_string())?;
-    let (member, _) = node;
-
-    let mut completed = 0;
-    for output in outputs {
-        match output {
-            Output::Reply { result, .. } => {
-                completed += 1;
-                drop(checked_ok(result));
-            }
-            Output::Read { request, .. } => {
-                completed += 1;
-                match member::read::run(member.applied(), request, &|_| true) {
-                    Err(
-                        e @ (store::Error::Fatal(_)
-                        | store::Error::Damaged(_)
-                        | store::Error::Unreadable(_)
-                        | store::Error::Locked(_)),
-                    ) => {
-                        return Err(e.to_string());
-                    }
-                    result => drop(checked_ok(result)),
-                }
-            }
-            Output::Flush(job) => {
-                let done = job.run(&|_| ()).map_err(|e| e.to_string())?;
-                let input = member::Input::FlushDone(Box::new(done));
-                member.handle(now_ms, input).map_err(|e| e.to_string())?;
-            }
-            _ => {}
-        }
+    for (_, result) in node.responses.drain(..) {
+        drop(checked_ok(result));
     }
 
-    Ok(completed)
+    for job in node.jobs.drain(..) {
+        let done = job.run(&|_| ())?;
+        node.member.handle(node.now_ms, member::Input::FlushDone(Box::new(done)))?;
+    }
+    Ok(())
 }
 
 // ---- clients ----
@@ -188,19 +115,17 @@ fn transaction(range: pb::RangeRequest, put: pb::PutRequest) -> pb::TxnRequest {
 }
 
 /// Boots a single member, waits until it is the leader, and creates a key and a lease.
-fn boot_leader() -> RunningMember {
+fn boot_leader() -> Driver {
     let disk = disk();
     let mut node = boot(&disk, 1, false).expect("failed to boot a new member");
     let put = pb::PutRequest { key: bytes("k"), value: bytes("v"), ..Default::default() };
-    let mut now_ms = 0;
-    while node.0.leader() == MemberId::NONE {
-        now_ms += 100;
-        drive(&mut node, now_ms).expect("failed to step the member");
-        assert!(now_ms < 60_000, "a single member should elect itself");
+    while node.member.leader() == MemberId::NONE {
+        drive(&mut node, 100).expect("failed to step the member");
+        assert!(node.now_ms < 60_000, "a single member should elect itself");
     }
-    submit(&mut node, now_ms, 1, Request::Put(put));
-    submit(&mut node, now_ms, 2, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 5 }));
-    drive(&mut node, now_ms).expect("failed to step the member");
+    node.enqueue("put", Request::Put(put));
+    node.enqueue("grant", Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 5 }));
+    drive(&mut node, 0).expect("failed to step the member");
     node
 }
 
@@ -214,16 +139,15 @@ fn calls(input: &[u8]) -> bool {
         Some(Decoded::Request(request)) => request,
     };
     let mut node = boot_leader();
-    let mut now_ms = 10_000;
-    for responder in 10..12 {
-        submit(&mut node, now_ms, responder, (*request).clone());
-        drive(&mut node, now_ms).expect("a client request must not stop the member");
-        now_ms += 1000;
-        drive(&mut node, now_ms).expect("a client request must not stop the member");
+    node.now_ms = 10_000;
+    for _ in 0..2 {
+        node.enqueue("input", (*request).clone());
+        drive(&mut node, 0).expect("a client request must not stop the member");
+        drive(&mut node, 1000).expect("a client request must not stop the member");
     }
     let put = pb::PutRequest { key: bytes("after"), ..Default::default() };
-    submit(&mut node, now_ms, 20, Request::Put(put));
-    drive(&mut node, now_ms).expect("a client request must not stop the member");
+    node.enqueue("put", Request::Put(put));
+    drive(&mut node, 0).expect("a client request must not stop the member");
     true
 }
 
@@ -408,16 +332,16 @@ fn steps(input: &[u8]) -> bool {
     let db_snapshot_path = Path::new("/data/member/snap")
         .join(member::db_snapshot_name(LogIndex(requests().len() as u64 + 1)));
     write(&disk, &db_snapshot_path, populated_db());
-    let mut now_ms = 100;
+    node.now_ms = 100;
     let mut accepted = false;
     for message in sequence.messages {
         let Ok(message) = Message::decode(message) else { continue };
         accepted = true;
-        receive(&mut node, now_ms, message);
-        if checked_ok(drive(&mut node, now_ms)).is_none() {
+        node.handle(member::Input::raft(message));
+        if checked_ok(drive(&mut node, 0)).is_none() {
             return false;
         }
-        now_ms += 300;
+        node.now_ms += 300;
     }
     accepted
 }
@@ -450,11 +374,11 @@ fn directory() -> &'static Directory {
         let leader_append = append(3, vec![put_at(4), put_at(5)]);
         let leader_append = Message { log_term: Term(1), commit: LogIndex(5), ..leader_append };
         for now_ms in [100, 200] {
-            receive(&mut node, now_ms, leader_append.clone());
-            drive(&mut node, now_ms).expect("failed to step the member");
+            node.now_ms = now_ms;
+            node.handle(member::Input::raft(leader_append.clone()));
+            drive(&mut node, 0).expect("failed to step the member");
         }
-        let (member, log) = node;
-        member.stop(log, &mut Vec::new()).expect("failed to stop the member");
+        node.stop();
         let mut log = read(&disk, Path::new(SEGMENT));
         log.truncate(log.iter().rposition(|b| *b != 0).map_or(0, |at| at + 1).next_multiple_of(8));
         Directory { database: read(&disk, Path::new(DATABASE)), snaps: snaps(&disk), wal: log }
@@ -482,9 +406,10 @@ fn boot_from_wal(input: &[u8]) -> bool {
             snaps.iter().for_each(|(path, bytes)| write(&disk, path, bytes));
         }
         let Some(mut node) = checked_ok(boot(&disk, 3, force)) else { continue };
-        let result = (1..20).try_for_each(|n| drive(&mut node, n * 200).map(drop));
-        let (member, log) = node;
-        if checked_ok(result).is_none() || checked_ok(member.stop(log, &mut Vec::new())).is_none() {
+        let result = (1..20).try_for_each(|_| drive(&mut node, 200));
+        if checked_ok(result).is_none()
+            || checked_ok(node.member.stop(node.wal, &mut Vec::new())).is_none()
+        {
             continue;
         }
         accepted = true;

@@ -634,10 +634,7 @@ impl World {
             let effects = process.member.step(now_ms)?;
 
             if !effects.wal_tasks.is_empty() {
-                for task in effects.wal_tasks {
-                    process.wal.execute(task)?;
-                }
-                let synced = process.wal.sync()?;
+                let synced = process.wal.execute_and_sync(effects.wal_tasks)?;
                 process.inbox.push(Input::WalSynced(Box::new(synced)));
             }
 

@@ -5,7 +5,9 @@ use crate::disaster::machine::{self, Flags, MACHINES, Machine, Responder, State}
 use crate::rng::Rng;
 use api::MemberId;
 use api::raft::Message;
-use member::{Call, Fatal, Input, Member, Output, Principal, Request, Response, WalWriter};
+use driver::{Caller, Driver};
+use member::fair::Flow;
+use member::{Call, Fatal, Input, Principal, Request, Response};
 use store::Applied;
 
 /// Maximum number of operations in a transaction (`--max-txn-ops`).
@@ -15,9 +17,8 @@ const MAX_TXN_OPS: usize = 128;
 pub type Reply = (Responder, Result<Response, api::Error>);
 
 struct Node {
-    member: Member<Responder>,
-    wal: WalWriter,
-    inbox: Vec<Input<Responder>>,
+    driver: Driver<Responder>,
+    inbox: Vec<Input<Caller<Responder>>>,
     /// The time until which it exchanges no messages.
     cut_off_until_ms: u64,
 }
@@ -43,7 +44,7 @@ impl Cluster {
 
     /// Returns the state of node `n`.
     pub fn applied(&self, n: usize) -> &Applied {
-        self.nodes[n].member.applied()
+        self.nodes[n].driver.member.applied()
     }
 
     /// Returns the state of the node that has applied the most.
@@ -60,7 +61,8 @@ impl Cluster {
     pub fn send(&mut self, n: usize, request: Request) -> Responder {
         self.last_responder += 1;
 
-        let call = Call::new(self.last_responder, Principal::Member, request, MAX_TXN_OPS);
+        let caller = Caller { name: self.last_responder, flow: Flow::default() };
+        let call = Call::new(caller, Principal::Member, request, MAX_TXN_OPS);
         self.nodes[n].inbox.push(Input::Call(call));
         self.last_responder
     }
@@ -78,8 +80,9 @@ impl Cluster {
 
         let mut replies = Vec::new();
         for (n, node) in self.nodes.iter_mut().enumerate() {
-            let messages = node.step(now_ms, &mut replies)?;
-            self.in_flight.extend(messages.into_iter().map(|message| (n, message)));
+            node.run(now_ms)?;
+            replies.append(&mut node.driver.responses);
+            self.in_flight.extend(node.driver.messages.drain(..).map(|message| (n, message)));
         }
         Ok(replies)
     }
@@ -101,52 +104,18 @@ impl Node {
         let state = State::Down { until_ms: 0 };
         let machine = Machine { number, disk, flags, state, advice: String::new() };
 
-        let (member, wal, _) = Member::boot(machine.boot_config(0, rng))?;
-        Ok(Node { member, wal, inbox: Vec::new(), cut_off_until_ms: 0 })
+        let mut driver = Driver::boot(machine.boot_config(0, rng))?;
+        driver.runs_flush_jobs = true;
+        Ok(Node { driver, inbox: Vec::new(), cut_off_until_ms: 0 })
     }
 
-    /// Runs the member until its inbox is empty, and returns its messages.
-    fn step(&mut self, now_ms: u64, replies: &mut Vec<Reply>) -> Result<Vec<Message>, Fatal> {
-        let mut messages = Vec::new();
-
-        loop {
-            for input in std::mem::take(&mut self.inbox) {
-                self.member.handle(now_ms, input)?;
-            }
-            let effects = self.member.step(now_ms)?;
-            messages.extend(effects.messages);
-
-            if !effects.wal_tasks.is_empty() {
-                for task in effects.wal_tasks {
-                    self.wal.execute(task)?;
-                }
-                self.inbox.push(Input::WalSynced(Box::new(self.wal.sync()?)));
-            }
-            for output in effects.outputs {
-                self.carry_out(output, replies)?;
-            }
-
-            if self.inbox.is_empty() {
-                return Ok(messages);
-            }
+    /// Passes the inbox to the member, and runs it until it is idle.
+    fn run(&mut self, now_ms: u64) -> Result<(), Fatal> {
+        self.driver.now_ms = now_ms;
+        for input in self.inbox.drain(..) {
+            self.driver.member.handle(now_ms, input)?;
         }
-    }
 
-    fn carry_out(
-        &mut self,
-        output: Output<Responder>,
-        replies: &mut Vec<Reply>,
-    ) -> Result<(), Fatal> {
-        match output {
-            Output::Apply(job) => self.inbox.push(Input::ApplyDone(Box::new(job.run()?))),
-            Output::Flush(job) => self.inbox.push(Input::FlushDone(Box::new(job.run(&|_| ())?))),
-            Output::Reply { responder, result } => replies.push((responder, result)),
-            Output::Read { responder, request, .. } => {
-                let response = member::read::run(self.member.applied(), request, &|_| true)?;
-                replies.push((responder, Ok(response)));
-            }
-            _ => {}
-        }
-        Ok(())
+        self.driver.try_run()
     }
 }

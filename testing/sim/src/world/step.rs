@@ -240,10 +240,7 @@ fn step_with_inline_wal(
             return Ok(outputs);
         }
 
-        for task in effects.wal_tasks {
-            wal.execute(task)?;
-        }
-        let synced = wal.sync()?;
+        let synced = wal.execute_and_sync(effects.wal_tasks)?;
         member.handle(now_ms, Input::WalSynced(Box::new(synced)))?;
     }
 }

@@ -30,10 +30,7 @@ impl<T> Member<T> {
                 return Ok(());
             }
 
-            for task in tasks {
-                wal.execute(task)?;
-            }
-            let synced = wal.sync()?;
+            let synced = wal.execute_and_sync(tasks)?;
             self.on_wal_synced(synced);
         }
     }

@@ -268,6 +268,17 @@ impl WalWriter {
         assert!(state.commit <= last, "{state:?} commits past the end of the WAL at {last}");
     }
 
+    /// Calls [`WalWriter::execute`] for each task, and then [`WalWriter::sync`].
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn execute_and_sync(&mut self, tasks: Vec<WalTask>) -> Result<WalSynced, Fatal> {
+        for task in tasks {
+            self.execute(task)?;
+        }
+        self.sync()
+    }
+
     /// Syncs the WAL if required, and returns the result of all tasks since the previous call.
     ///
     /// # Errors

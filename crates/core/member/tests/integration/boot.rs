@@ -1,46 +1,15 @@
 //! Tests of member startup on data directories left by a crash or modified by an operator.
 
-use crate::driver::Driver;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, MessageType};
 use api::{ClusterId, Identity, LogIndex, MemberId, Revision, Term};
 use disk::{Crash, OpenOptions, SimDisk, SimOptions};
-use member::{
-    BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
-};
+use driver::{Driver, initial_cluster};
+use member::{BootConfig, InitialCluster};
 use member::{Input, Request};
 use prost::Message as _;
 use std::path::Path;
 use wal::WalSnapshot;
-
-fn config() -> Config {
-    Config {
-        name: "m1".into(),
-        client_urls: vec!["http://10.0.0.1:2379".into()],
-        tick_ms: 100,
-        election_ticks: 10,
-        pre_vote: true,
-        seed: 1,
-        snapshot_count: 100_000,
-        catchup_entries: 10,
-        release_entries: RELEASE_ENTRIES,
-        release_delay_ms: RELEASE_DELAY_MS,
-        max_snapshots: 2,
-        max_wals: 2,
-        max_request_bytes: 1 << 20,
-        max_txn_ops: 128,
-        quota_bytes: 0,
-        auto_compaction: None,
-        compaction_batch: 100,
-        compaction_sleep_ms: 10,
-        strict_reconfig_check: true,
-        lease_checkpoint_ms: None,
-        tuning: Tuning::default(),
-        flush_bytes: 1 << 20,
-        flush_interval_ms: 5000,
-        max_unwritten_bytes: usize::MAX,
-    }
-}
 
 fn boot(disk: &SimDisk, initial: InitialCluster, force: bool) -> Driver {
     try_boot(disk, initial, force).unwrap()
@@ -52,17 +21,9 @@ fn try_boot(disk: &SimDisk, initial: InitialCluster, force: bool) -> Result<Driv
 
 fn boot_config(disk: &SimDisk, initial: InitialCluster, force: bool) -> BootConfig {
     BootConfig {
-        disk: disk.shared(),
-        data_dir: "/data".into(),
-        wal_dir: None,
-        wal: wal::WalOptions { segment_bytes: 64 << 10, ..wal::WalOptions::default() },
-        store: store::Options::default(),
-        member: config(),
         initial: Ok(initial),
-        joined: Default::default(),
-        force_new_cluster: force.then(|| vec!["http://10.0.0.1:2380".into()]),
-        now_ms: 0,
-        wall_ms: 1_700_000_000_000,
+        force_new_cluster: force.then(|| vec!["http://10.0.0.1:2381".into()]),
+        ..driver::boot_config(disk.shared())
     }
 }
 
@@ -73,19 +34,6 @@ fn crash(disk: &SimDisk) {
 
 fn disk() -> SimDisk {
     SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX })
-}
-
-fn initial_cluster(ids: &[u64]) -> InitialCluster {
-    let initial_member = |id: &u64| InitialMember {
-        id: MemberId(*id),
-        name: format!("m{id}"),
-        peer_urls: vec![format!("http://10.0.0.{id}:1")],
-    };
-    InitialCluster {
-        cluster_id: ClusterId(7),
-        id: MemberId(1),
-        members: ids.iter().map(initial_member).collect(),
-    }
 }
 
 /// Builds a `MsgApp` from member 2, the leader of term 2, with entries that follow the `count`
@@ -129,7 +77,7 @@ fn rejoined_member_with_empty_wal_restarts_with_its_original_flags() {
 
     let mut config = boot_config(&disk, initial_cluster(&[1, 2, 3]), false);
     config.member.tuning.autopilot = Some(member::Autopilot::default());
-    let Driver { member, .. } = Driver::boot(config).unwrap();
+    let Driver { member, .. }: Driver = Driver::boot(config).unwrap();
     assert_eq!((member.identity(), member.raft().last_index()), (identity(5), LogIndex(0)));
 }
 
@@ -161,7 +109,7 @@ fn force_new_cluster_keeps_uncommitted_entries() {
     let disk = disk();
     let mut driver = boot(&disk, initial_cluster(&[1, 2]), false);
 
-    let context = store::member_json(MemberId(9), &["http://10.0.0.9:1".into()], "m9");
+    let context = store::member_json(MemberId(9), &["http://10.0.0.9:2380".into()], "m9");
     let change = ConfChange {
         id: 0,
         kind: ConfChangeKind::AddNode,
@@ -266,7 +214,7 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
 
     let change = |index, kind, node_id: u64| {
         let context =
-            store::member_json(MemberId(node_id), &[format!("http://10.0.0.{node_id}:1")], "");
+            store::member_json(MemberId(node_id), &[format!("http://10.0.0.{node_id}:2380")], "");
         let data =
             ConfChange { id: index, kind, node_id: MemberId(node_id), context: context.into() }
                 .encode()
@@ -373,7 +321,7 @@ fn wal_membership_overrides_stale_members_bucket() {
             .unwrap();
     let mut tx = db.begin().unwrap();
     for id in [2, 3, 9] {
-        let json = store::member_json(MemberId(id), &[format!("http://10.0.0.{id}:1")], "")
+        let json = store::member_json(MemberId(id), &[format!("http://10.0.0.{id}:2380")], "")
             .replace("]", r#"],"isLearner":true"#);
         tx.put(b"members", format!("{id:x}").into(), json.into(), bolt::Fill::Half).unwrap();
     }
@@ -405,7 +353,7 @@ fn later_conf_change_implies_earlier_one_is_committed() {
     let mut driver = boot(&disk, initial_cluster(&[1, 2, 3]), false);
 
     let change = |id: u64| {
-        let context = store::member_json(MemberId(id), &[format!("http://10.0.0.{id}:1")], "");
+        let context = store::member_json(MemberId(id), &[format!("http://10.0.0.{id}:2380")], "");
         ConfChange {
             id: 0,
             kind: ConfChangeKind::AddNode,
@@ -510,7 +458,7 @@ fn crash_during_large_deletions() -> SimDisk {
 #[test]
 fn replay_flushes_between_large_deletions() {
     let disk = crash_during_large_deletions();
-    let Driver { member, .. } = Driver::boot(config_with_little_memory(&disk)).unwrap();
+    let Driver { member, .. }: Driver = Driver::boot(config_with_little_memory(&disk)).unwrap();
 
     assert_eq!(member.applied().revision(), Revision(20_021));
     assert!(member.applied().db_snapshot_point().revision > Revision(20_001));
@@ -525,6 +473,6 @@ fn replay_of_a_diverged_member_leaves_its_backend_unchanged() {
     disk.shared().write_atomically(&layout.quarantine(), marker).unwrap();
     let before = disk.read_whole(&layout.db);
 
-    assert!(matches!(Driver::boot(config), Err(member::Fatal::Diverged(..))));
+    assert!(matches!(Driver::<&str>::boot(config), Err(member::Fatal::Diverged(..))));
     assert!(disk.read_whole(&layout.db) == before);
 }

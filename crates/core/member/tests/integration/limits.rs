@@ -1,9 +1,9 @@
 //! Tests the limiter against a real store, on a simulated clock.
 
-use crate::driver::Driver;
 use crate::tuning::{boot, disk};
 use api::pb::etcdserverpb as pb;
 use api::recipes::op;
+use driver::Driver;
 use member::access::Requester;
 use member::limits::{Demand, Limiter, NameKind, Permit, Refusal, Resource, Rule, Selector};
 use member::{Principal, Request, Tuning};

@@ -3,7 +3,6 @@
 mod audit;
 mod boot;
 mod cluster;
-mod driver;
 mod limits;
 mod physical_compactions;
 mod repair_plans;

@@ -1,14 +1,11 @@
 //! Tests that a physical Compact request completes only after its deletions are flushed to the
 //! backend.
 
-use crate::driver::Driver;
+use api::MemberId;
 use api::pb::etcdserverpb as pb;
-use api::{ClusterId, MemberId};
 use disk::{SharedDisk, SimDisk, SimOptions};
-use member::{
-    BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
-};
-use member::{Request, Response};
+use driver::Driver;
+use member::{BootConfig, Config, Request, Response};
 
 const BATCH: usize = 10;
 const PAUSE_MS: u64 = 20_000;
@@ -16,53 +13,15 @@ const FLUSH_BYTES: usize = 100_000;
 
 fn boot(disk: SharedDisk) -> BootConfig {
     let member = Config {
-        name: "m1".into(),
-        client_urls: vec!["http://127.0.0.1:2379".into()],
-        tick_ms: 100,
-        election_ticks: 10,
-        pre_vote: true,
-        seed: 1,
         snapshot_count: 10_000,
-        catchup_entries: 10,
-        release_entries: RELEASE_ENTRIES,
-        release_delay_ms: RELEASE_DELAY_MS,
-        max_snapshots: 2,
-        max_wals: 2,
-        max_request_bytes: 1 << 20,
-        max_txn_ops: 128,
-        quota_bytes: 0,
-        auto_compaction: None,
         compaction_batch: BATCH,
         compaction_sleep_ms: PAUSE_MS,
-        strict_reconfig_check: true,
-        lease_checkpoint_ms: None,
-        tuning: Tuning::default(),
         flush_bytes: FLUSH_BYTES,
-        flush_interval_ms: 5000,
-        max_unwritten_bytes: usize::MAX,
+        ..driver::member_config()
     };
+    let wal = wal::WalOptions { segment_bytes: 16 << 10, ..wal::WalOptions::default() };
 
-    BootConfig {
-        disk,
-        data_dir: "/data".into(),
-        wal_dir: None,
-        wal: wal::WalOptions { segment_bytes: 16 << 10, ..wal::WalOptions::default() },
-        store: store::Options::default(),
-        member,
-        initial: Ok(InitialCluster {
-            cluster_id: ClusterId(1),
-            id: MemberId(2),
-            members: vec![InitialMember {
-                id: MemberId(2),
-                name: "m1".into(),
-                peer_urls: vec!["http://127.0.0.1:2380".into()],
-            }],
-        }),
-        joined: Default::default(),
-        force_new_cluster: None,
-        now_ms: 0,
-        wall_ms: 1_700_000_000_000,
-    }
+    BootConfig { wal, member, ..driver::boot_config(disk) }
 }
 
 fn leader() -> Driver {

@@ -1,14 +1,11 @@
 //! Tests the effect of each setting in `member::Tuning`.
 
-use crate::driver::{Caller, Driver};
 use api::pb::etcdserverpb as pb;
-use api::{ClusterId, LogIndex, MemberId};
+use api::{LogIndex, MemberId};
 use disk::{SharedDisk, SimDisk, SimOptions};
+use driver::{Caller, Driver};
 use member::{APPLY_GAP_MAX, Request, Response};
-use member::{
-    BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
-    Tuning,
-};
+use member::{BootConfig, Config, FlushJob, Tuning};
 use store::lessor::CHECKPOINT_MS;
 
 const TICK_MS: u64 = 100;
@@ -27,55 +24,16 @@ pub fn disk() -> SharedDisk {
 
 pub fn boot(disk: SharedDisk, tuning: Tuning) -> BootConfig {
     let member = Config {
-        name: "m1".into(),
-        client_urls: vec!["http://127.0.0.1:2379".into()],
         tick_ms: TICK_MS,
-        election_ticks: 10,
-        pre_vote: true,
-        seed: 1,
-        snapshot_count: 100_000,
-        catchup_entries: 10,
-        release_entries: RELEASE_ENTRIES,
-        release_delay_ms: RELEASE_DELAY_MS,
-        max_snapshots: 2,
-        max_wals: 2,
-        max_request_bytes: 1 << 20,
-        max_txn_ops: 128,
-        quota_bytes: 0,
-        auto_compaction: None,
         compaction_batch: 100_000,
         compaction_sleep_ms: 1,
-        strict_reconfig_check: true,
-        lease_checkpoint_ms: None,
         tuning,
         flush_bytes: usize::MAX,
         flush_interval_ms: u64::MAX / 2,
-        max_unwritten_bytes: usize::MAX,
+        ..driver::member_config()
     };
 
-    let initial_members = vec![InitialMember {
-        id: MemberId(1),
-        name: "m1".into(),
-        peer_urls: vec!["http://127.0.0.1:2380".into()],
-    }];
-
-    BootConfig {
-        disk,
-        data_dir: "/data".into(),
-        wal_dir: None,
-        wal: wal::WalOptions::default(),
-        store: store::Options::default(),
-        member,
-        initial: Ok(InitialCluster {
-            cluster_id: ClusterId(7),
-            id: MemberId(1),
-            members: initial_members,
-        }),
-        joined: Default::default(),
-        force_new_cluster: None,
-        now_ms: 0,
-        wall_ms: 1_700_000_000_000,
-    }
+    BootConfig { wal: wal::WalOptions::default(), member, ..driver::boot_config(disk) }
 }
 
 fn put(bytes: usize) -> Request {
@@ -482,11 +440,11 @@ fn bystander_overtakes_a_flood_of_writes() {
     }
 
     for _ in 0..FLOOD {
-        driver.enqueue_from(Caller { name: "flood", client: 1 }, put(1));
+        driver.enqueue_from(Caller::new("flood", 1), put(1));
     }
     let get = Request::Range(pb::RangeRequest { key: "k".into(), ..Default::default() });
     for request in [put(1), get] {
-        driver.enqueue_from(Caller { name: "bystander", client: 2 }, request);
+        driver.enqueue_from(Caller::new("bystander", 2), request);
     }
 
     for _ in 0..95 {

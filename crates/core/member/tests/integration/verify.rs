@@ -1,69 +1,15 @@
 //! Tests that each `ETCD_VERIFY` check runs when it is enabled, and only then.
 
-use crate::driver::Driver;
 use api::pb::etcdserverpb as pb;
-use api::{ClusterId, MemberId};
 use disk::{Crash, SimDisk, SimOptions};
-use member::{
-    BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
-    Verify,
-};
-use member::{Layout, Request};
+use driver::Driver;
+use member::{Layout, Request, Verify};
 use std::path::Path;
 
 const ALL: Verify = Verify { files: true, state: true };
 
 fn boot(disk: &SimDisk) -> Driver {
-    let initial_member = InitialMember {
-        id: MemberId(1),
-        name: "m1".into(),
-        peer_urls: vec!["http://10.0.0.1:1".into()],
-    };
-
-    let boot = BootConfig {
-        disk: disk.shared(),
-        data_dir: "/data".into(),
-        wal_dir: None,
-        wal: wal::WalOptions { segment_bytes: 64 << 10, ..wal::WalOptions::default() },
-        store: store::Options::default(),
-        member: Config {
-            name: "m1".into(),
-            client_urls: Vec::new(),
-            tick_ms: 100,
-            election_ticks: 10,
-            pre_vote: true,
-            seed: 1,
-            snapshot_count: 100_000,
-            catchup_entries: 10,
-            release_entries: RELEASE_ENTRIES,
-            release_delay_ms: RELEASE_DELAY_MS,
-            max_snapshots: 2,
-            max_wals: 2,
-            max_request_bytes: 1 << 20,
-            max_txn_ops: 128,
-            quota_bytes: 0,
-            auto_compaction: None,
-            compaction_batch: 100,
-            compaction_sleep_ms: 10,
-            strict_reconfig_check: true,
-            lease_checkpoint_ms: None,
-            tuning: Tuning::default(),
-            flush_bytes: 1 << 20,
-            flush_interval_ms: 5000,
-            max_unwritten_bytes: usize::MAX,
-        },
-        initial: Ok(InitialCluster {
-            cluster_id: ClusterId(7),
-            id: MemberId(1),
-            members: vec![initial_member],
-        }),
-        joined: Default::default(),
-        force_new_cluster: None,
-        now_ms: 0,
-        wall_ms: 1_700_000_000_000,
-    };
-
-    Driver::boot(boot).unwrap()
+    Driver::boot(driver::boot_config(disk.shared())).unwrap()
 }
 
 /// Returns the disk of a cleanly stopped member, with some puts flushed to the backend.

@@ -2,14 +2,11 @@
 
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
-use api::{ClusterId, MemberId, Revision};
+use api::{MemberId, Revision};
 use disk::{SimDisk, SimOptions};
 use member::fair::Flow;
 use member::{ApplyJob, Call, ForwardAttempt, Input, Member, Output, Principal, Request, Response};
-use member::{
-    BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
-    Tuning,
-};
+use member::{BootConfig, Config, FlushJob, InitialCluster, Tuning};
 use member::{WalTask, WalWriter};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -125,26 +122,12 @@ pub fn config(id: u64, catchup_entries: u64, tuning: Tuning) -> Config {
         client_urls: vec![format!("http://10.0.0.{id}:2379")],
         tick_ms: TICK_MS,
         election_ticks: ELECTION_TICKS,
-        pre_vote: true,
         seed: id,
         snapshot_count: 1000,
         catchup_entries,
-        release_entries: RELEASE_ENTRIES,
-        release_delay_ms: RELEASE_DELAY_MS,
-        max_snapshots: 2,
-        max_wals: 2,
-        max_request_bytes: 1 << 20,
         max_txn_ops: MAX_TXN_OPS,
-        quota_bytes: 0,
-        auto_compaction: None,
-        compaction_batch: 100,
-        compaction_sleep_ms: 10,
-        strict_reconfig_check: true,
-        lease_checkpoint_ms: None,
         tuning,
-        flush_bytes: 1 << 20,
-        flush_interval_ms: 5000,
-        max_unwritten_bytes: usize::MAX,
+        ..driver::member_config()
     }
 }
 
@@ -165,31 +148,19 @@ pub fn boot_with(
     member: Config,
 ) -> Result<(Member<Caller>, WalWriter), member::Fatal> {
     let id = member.seed;
-    let initial_members: Vec<_> = initial_members
-        .iter()
-        .map(|id| InitialMember { id: MemberId(*id), name: format!("m{id}"), peer_urls: url(*id) })
-        .collect();
+    let initial = InitialCluster { id: MemberId(id), ..driver::initial_cluster(initial_members) };
 
     let boot = BootConfig {
-        disk: disk.shared(),
-        data_dir: "/data".into(),
-        wal_dir: None,
-        wal: wal::WalOptions { segment_bytes: 64 << 10, ..wal::WalOptions::default() },
         store: store::Options {
             max_learners: 1,
             quota_bytes: member.quota_bytes,
             ..store::Options::default()
         },
         member,
-        initial: Ok(InitialCluster {
-            cluster_id: ClusterId(7),
-            id: MemberId(id),
-            members: initial_members,
-        }),
-        joined: Default::default(),
-        force_new_cluster: None,
+        initial: Ok(initial),
         now_ms,
         wall_ms: 1_700_000_000_000 + now_ms,
+        ..driver::boot_config(disk.shared())
     };
 
     let (member, wal, _) = Member::boot(boot)?;
@@ -334,10 +305,7 @@ impl Cluster {
         }
 
         let Node { wal, wal_backlog, .. } = self.node(id);
-        for task in wal_backlog.drain(..) {
-            wal.execute(task).unwrap();
-        }
-        let synced = wal.sync().unwrap();
+        let synced = wal.execute_and_sync(std::mem::take(wal_backlog)).unwrap();
 
         self.handle(id, Input::WalSynced(Box::new(synced)));
         true
