@@ -1,5 +1,4 @@
 //! Integration tests of the Raft implementation.
 
 mod interaction;
-mod oracle;
 mod rules;
