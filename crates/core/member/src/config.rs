@@ -1,7 +1,19 @@
 //! The settings of a member.
 
 use crate::Policy;
-use crate::requests::backpressure;
+
+/// Maximum number of committed but unapplied entries before proposals are rejected (etcd
+/// `maxGapBetweenApplyAndCommitIndex`).
+pub const APPLY_GAP_MAX: u64 = 5000;
+/// Default of [`Tuning::stall_bytes`]: roughly 10,000 typical Kubernetes puts.
+pub(crate) const MIN_BYTE_BUDGET: usize = 32 << 20;
+/// Number of committed but unapplied entries at which writes are delayed. It is below
+/// `APPLY_GAP_MAX`, where proposals are rejected, to leave headroom for requests that are never
+/// delayed.
+pub(crate) const UNAPPLIED_MAX: u64 = APPLY_GAP_MAX - APPLY_GAP_MAX / 5;
+/// Number of small writes that take about a millisecond of CPU time. A batch that takes as long as
+/// its WAL sync bounds the wait of other requests, and still shares the cost of the sync.
+const BATCH_ENTRIES: u64 = 128;
 
 /// Configuration of a member. Times are in milliseconds.
 #[derive(Clone, Debug)]
@@ -147,7 +159,7 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Tuning {
         Tuning {
-            batch_entries: backpressure::BATCH_ENTRIES,
+            batch_entries: BATCH_ENTRIES,
             snapshot_bytes: 256 << 20,
             max_log_bytes: 256 << 20,
             max_index_bytes: usize::MAX,
@@ -168,8 +180,8 @@ impl Default for Tuning {
             drop_v2_data: false,
             // Deleting this many keys takes about 20 ms.
             deletes_per_step: 10_000,
-            stall_bytes: backpressure::MIN_BYTE_BUDGET,
-            stall_entries: backpressure::UNAPPLIED_MAX,
+            stall_bytes: MIN_BYTE_BUDGET,
+            stall_entries: UNAPPLIED_MAX,
             initial_election_tick_advance: true,
             autopilot: None,
             leader_priority: 0,

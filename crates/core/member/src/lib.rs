@@ -35,8 +35,9 @@ mod recovery;
 mod requests;
 mod storage;
 mod telemetry;
+mod text;
 
-pub use config::{Autopilot, Config, Tuning};
+pub use config::{APPLY_GAP_MAX, Autopilot, Config, Tuning};
 pub use event_loop::{Effects, Input, Output};
 pub use fatal::Fatal;
 pub use member::Member;
@@ -60,7 +61,6 @@ pub use reads::watch_access::WatchAccess;
 pub use reads::{coalesce, read, watch};
 
 pub use requests::access::Principal;
-pub use requests::admit::APPLY_GAP_MAX;
 pub use requests::call::{Call, Responder};
 pub use requests::forward::ForwardAttempt;
 pub use requests::ids::IdGenerator;

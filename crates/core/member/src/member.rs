@@ -26,6 +26,7 @@ use crate::requests::{backpressure, forward, leases};
 use crate::storage::{backend_writer, compaction, disk_monitor, disk_space};
 use crate::storage::{quota, raft_snapshots, upkeep};
 use crate::telemetry::events;
+use crate::text::duration_text;
 use crate::{Config, Counters, Effects, IdGenerator, Outcome, Output, Principal, Request, WalTask};
 use api::{ClusterId, Identity, LogIndex, MemberId, Term};
 use raft::RawNode;
@@ -167,7 +168,8 @@ impl<T> Member<T> {
 
         // The disk's log line and the quota also react to a request that did not fit. The disk
         // monitor forgets that request when it measures the disk again.
-        self.events.log_disk_space_change(!self.space.has_space(), &self.files.layout);
+        let layout = &self.files.layout;
+        self.events.log_disk_space_change(!self.space.has_space(), &layout.wal, &layout.db);
         self.tick_quota();
         self.tick_disk_monitor();
 
@@ -295,7 +297,7 @@ impl<T> Member<T> {
         self.counters.reads_failed += timed_out.len() as u64;
         if !timed_out.is_empty() {
             tracing::warn!(
-                timeout = events::duration_text(request_timeout_ms(&self.config)),
+                timeout = duration_text(request_timeout_ms(&self.config)),
                 "timed out waiting for read index response (local node might have slow network)"
             );
         }

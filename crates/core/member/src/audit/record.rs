@@ -1,7 +1,7 @@
 //! One line of the audit log. A record has no field that could hold a value, a password or a token.
 
 use crate::access::{Origin, Requester};
-use crate::telemetry::events::hex;
+use crate::text::hex;
 use crate::{Request, Response, limits};
 use api::pb::etcdserverpb as pb;
 use api::{Error, MemberId};

@@ -6,6 +6,7 @@
 //! is short, and happens between two jobs. A member without peers sends no heartbeats, so it may
 //! run the same jobs on its own thread.
 
+use crate::telemetry::events::BackendSize;
 use crate::{Fatal, Tuning};
 use api::pb::etcdserverpb::AlarmType;
 use api::raft::{Entry, EntryKind, Message};
@@ -57,6 +58,10 @@ impl StoreStatus {
             unflushed_bytes: store.unflushed_bytes(),
             compaction_phase: store.compaction_phase(),
         }
+    }
+
+    pub(crate) fn backend_size(&self) -> BackendSize {
+        BackendSize { total: self.size, in_use: self.size_in_use }
     }
 }
 

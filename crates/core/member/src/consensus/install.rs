@@ -169,7 +169,7 @@ impl<T> Member<T> {
     pub(crate) fn start_install(&mut self, metadata: SnapshotMetadata) {
         events::log_incoming_snapshot(
             context!(self),
-            &self.raft_snapshots,
+            self.raft_snapshots.index(),
             &metadata,
             "applying snapshot",
         );
@@ -188,7 +188,7 @@ impl<T> Member<T> {
 
         events::log_incoming_snapshot(
             context!(self),
-            &self.raft_snapshots,
+            self.raft_snapshots.index(),
             metadata,
             "applied snapshot",
         );

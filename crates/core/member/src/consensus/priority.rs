@@ -14,7 +14,7 @@
 use crate::context::{Context, context};
 use crate::lifecycle::phase::Phase;
 use crate::status::{Candidacy, MemberStatus};
-use crate::telemetry::events::{duration_text, hex};
+use crate::text::{duration_text, hex};
 use crate::{APPLY_GAP_MAX, Action, Member};
 use api::raft::{Message, MessageType};
 use api::{LogIndex, MemberId, Term};

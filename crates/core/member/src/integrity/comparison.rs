@@ -12,7 +12,7 @@ use super::lineage::{Difference, ProvenanceState};
 use crate::context::{Context, context};
 use crate::repair::Divergence;
 use crate::status::{self, DatabaseRequest, MemberStatus, PeerStatus};
-use crate::telemetry::events::hex;
+use crate::text::hex;
 use crate::{Fatal, Member, Provenance};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId};
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,7 +8,7 @@
 //! get its vote. Go etcd's messages carry neither value, and are checked only against the log.
 
 use crate::context::Context;
-use crate::telemetry::events::hex;
+use crate::text::hex;
 use crate::{Fatal, Layout, Member, Provenance, WalTask, repair};
 use api::raft::{Entry, Message, MessageType};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId, Term};

@@ -14,7 +14,7 @@ use super::lineage::Difference;
 use crate::consensus::install::Files;
 use crate::context::context;
 use crate::status::PeerStatus;
-use crate::telemetry::events::hex;
+use crate::text::hex;
 use crate::{Fatal, Member, Provenance, repair};
 use api::raft::{Message, MessageType};
 use api::{Identity, LogIndex, LogPosition, MemberId, Revision};

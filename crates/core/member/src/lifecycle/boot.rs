@@ -24,7 +24,8 @@ use crate::storage::backend_writer::BackendWriter;
 use crate::storage::compaction;
 use crate::storage::disk_space::DiskSpace;
 use crate::storage::raft_snapshots::RaftSnapshots;
-use crate::telemetry::events::{self, BackendSize, hex, size_text};
+use crate::telemetry::events::{self, BackendSize};
+use crate::text::{hex, size_text};
 use crate::{
     Action, Config, Fatal, IdGenerator, Layout, Member, Output, Provenance, WalTask, WalWriter, v2,
 };

@@ -18,7 +18,7 @@ use crate::context::{Context, context};
 use crate::integrity::comparison::Comparison;
 use crate::join::has_started;
 use crate::status::PeerStatus;
-use crate::telemetry::events::{duration_text, hex};
+use crate::text::{duration_text, hex};
 use crate::{Action, Autopilot, Member, Output, Provenance};
 use api::raft::{ConfChange, ConfChangeKind, EntryKind, Message, MessageType};
 use api::{LogIndex, MemberId, Term};

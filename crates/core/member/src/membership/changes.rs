@@ -8,7 +8,8 @@ use crate::config::request_timeout_ms;
 use crate::context::{Context, context};
 use crate::requests::proposals::Held;
 use crate::status::PeerStatus;
-use crate::telemetry::events::{self, hex};
+use crate::telemetry::events;
+use crate::text::{TRANSFER_TIMED_OUT, hex};
 use crate::{Member, Principal, Request, Response};
 use api::identity::member_id;
 use api::pb::etcdserverpb as pb;
@@ -20,10 +21,6 @@ use std::collections::BTreeMap;
 /// Timeout for membership changes. Go etcd has no server-side timeout for them, so a client would
 /// wait forever for a change that raft dropped.
 const CHANGE_TIMEOUT_MS: u64 = 60_000;
-
-/// The error for a leadership transfer that did not finish (etcd `ErrTimeoutLeaderTransfer`).
-pub(crate) const TRANSFER_TIMED_OUT: &str =
-    "etcdserver: request timed out, leader transfer took too long";
 
 /// A client request that waits for its membership change to be applied.
 #[derive(Debug)]

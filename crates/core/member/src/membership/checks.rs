@@ -5,7 +5,7 @@
 
 use crate::Request;
 use crate::context::Context;
-use crate::telemetry::events::hex;
+use crate::text::hex;
 use api::{LogIndex, MemberId};
 use tracing::{error, warn};
 

@@ -4,7 +4,7 @@
 //! confirmed the leader's commit index, and *confirmed* until that index is applied. All waiting
 //! reads share one request, and several requests can be in flight.
 
-use crate::telemetry::events::duration_text;
+use crate::text::duration_text;
 use crate::{IdGenerator, Principal, Request};
 use api::LogIndex;
 use std::collections::VecDeque;

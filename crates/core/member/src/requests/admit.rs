@@ -10,16 +10,13 @@ use crate::fair::Class;
 use crate::lifecycle::phase::Phase;
 use crate::reads::read_index::PendingRead;
 use crate::telemetry::events;
-use crate::{Member, Output, Principal, Request, Response, access};
+use crate::{APPLY_GAP_MAX, Member, Output, Principal, Request, Response, access};
 use api::MemberId;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use store::auth::AuthInfo;
 use store::{PreparedValues, validate};
 
-/// Maximum number of committed but unapplied entries before proposals are rejected (etcd
-/// `maxGapBetweenApplyAndCommitIndex`).
-pub const APPLY_GAP_MAX: u64 = 5000;
 /// Maximum number of committed but unapplied entries before lease revocations, compactions and
 /// alarms are rejected (etcd `maxPriorityGap`).
 const APPLY_GAP_PRIORITY_MAX: u64 = 10_000;
@@ -247,7 +244,7 @@ impl<T> Member<T> {
 
     /// Proposes the NOSPACE alarm, and fails the request once the alarm is active.
     pub(crate) fn reject_over_quota(&mut self, responder: T) {
-        events::log_quota_exceeded(context!(self), self.apply.status());
+        events::log_quota_exceeded(context!(self), self.apply.status().backend_size());
         let alarm = self.nospace_alarm();
         self.propose_as(Waiter::NoSpace(responder), |q| q.alarm = Some(alarm));
     }

@@ -21,16 +21,10 @@
 //! instead (`raft.go`, `applyc`).
 
 use crate::fair::{FairQueue, Flow};
-use crate::{APPLY_GAP_MAX, Call, Tuning};
+use crate::{Call, Tuning};
 use api::raft::{Message, MessageType};
 use std::collections::BTreeMap;
 
-/// Default of [`Tuning::stall_bytes`]: roughly 10,000 typical Kubernetes puts.
-pub const MIN_BYTE_BUDGET: usize = 32 << 20;
-/// Number of committed but unapplied entries at which writes are delayed. It is below
-/// `APPLY_GAP_MAX`, where proposals are rejected, to leave headroom for requests that are never
-/// delayed.
-pub const UNAPPLIED_MAX: u64 = APPLY_GAP_MAX - APPLY_GAP_MAX / 5;
 /// Maximum total size of delayed writes, in bytes. Further writes bypass the queue, and the
 /// member's memory limit admits or rejects them.
 const WAITING_MAX: usize = 128 << 20;
@@ -41,9 +35,6 @@ const RECEIVED_BYTES_MIN: usize = 4 << 20;
 /// reject it and the client learns of the stall.
 const MAX_DELAY_MS: u64 = 1_000;
 
-/// Number of small writes that take about a millisecond of CPU time. A batch that takes as long as
-/// its WAL sync bounds the wait of other requests, and still shares the cost of the sync.
-pub const BATCH_ENTRIES: u64 = 128;
 /// Number of one client's delayed writes that proceed together, so that their responses share a
 /// packet.
 const CLIENT_QUANTUM: usize = 16;
@@ -231,6 +222,7 @@ impl<C> Backpressure<C> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::{APPLY_GAP_MAX, MIN_BYTE_BUDGET, UNAPPLIED_MAX};
     use api::raft::Entry;
 
     const MAX_UNWRITTEN_BYTES: usize = 512 << 20;

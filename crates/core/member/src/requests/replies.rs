@@ -5,6 +5,7 @@ use super::proposals::{Internal, Waiter};
 use crate::consensus::apply::EntryResult;
 use crate::context::context;
 use crate::telemetry::events;
+use crate::text::minor_text;
 use crate::{Member, Output, Response};
 use api::pb::etcdserverpb as pb;
 use api::version::Version;
@@ -52,7 +53,7 @@ impl<T> Member<T> {
             // between them. That must not stop the writes of the whole cluster.
             None if self.is_compacting() => {}
             None => {
-                events::log_quota_exceeded(context!(self), self.apply.status());
+                events::log_quota_exceeded(context!(self), self.apply.status().backend_size());
                 let alarm = self.nospace_alarm();
                 self.propose_internal(Internal::Alarm, |q| q.alarm = Some(alarm));
             }
@@ -146,7 +147,7 @@ impl<T> Member<T> {
                     && let Some(version) = version
                 {
                     tracing::info!(
-                        cluster_version = events::minor_text(version),
+                        cluster_version = minor_text(version),
                         "cluster version is updated"
                     );
                 }

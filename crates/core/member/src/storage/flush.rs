@@ -108,7 +108,11 @@ impl<T> Member<T> {
         let mut snapshot_file = None;
         if self.raft_snapshots.is_due(self.now_ms, &self.config, index) {
             if index > self.raft_snapshots.index() {
-                events::log_snapshot_triggered(context!(self), &self.raft_snapshots);
+                events::log_snapshot_triggered(
+                    context!(self),
+                    self.raft_snapshots.index(),
+                    self.raft_snapshots.is_forced(),
+                );
             }
             snapshot_file = self.raft_snapshots.take(&self.applied);
         }
@@ -198,7 +202,7 @@ impl<T> Member<T> {
             self.events.log_defragment_finished(
                 self.now_ms,
                 &self.files.layout.db,
-                self.apply.status(),
+                self.apply.status().backend_size(),
             );
         }
 

@@ -8,7 +8,7 @@
 use crate::config::request_timeout_ms;
 use crate::context::{Context, context};
 use crate::requests::proposals::Internal;
-use crate::telemetry::events::{duration_text, hex, size_text};
+use crate::text::{duration_text, hex, size_text};
 use crate::{Action, Member};
 use api::pb::etcdserverpb::{self as pb, AlarmType};
 use api::{MemberId, Revision};

@@ -9,7 +9,7 @@
 
 use crate::consensus::apply::StoreStatus;
 use crate::consensus::install::Files;
-use crate::telemetry::events::size_text;
+use crate::text::size_text;
 use crate::{Action, Config, Counters, Member, WalTask};
 use std::ops::Range;
 use std::sync::Arc;

@@ -3,18 +3,19 @@
 //! Where Go etcd logs the same event, the message, level and field names are Go's, because log
 //! pipelines and etcd's own tests match on them. The logger turns the underscores of field names
 //! into hyphens. Nothing that the member decides depends on this module.
+//!
+//! The components call this module, so it must not import them. They pass plain values and a
+//! [`Context`].
 
+use crate::Policy;
 use crate::config::request_timeout_ms;
-use crate::consensus::apply::StoreStatus;
 use crate::context::Context;
-use crate::storage::raft_snapshots::RaftSnapshots;
-use crate::{Layout, Policy};
+use crate::text::{TRANSFER_TIMED_OUT, duration_text, hex, minor_text, size_text};
 use api::pb::etcdserverpb::AlarmType;
 use api::raft::{Message, SnapshotMetadata};
 use api::version::Version;
-use api::{ClusterId, MemberId, Revision};
+use api::{ClusterId, LogIndex, MemberId, Revision};
 use std::path::Path;
-use std::time::Duration;
 use store::Store;
 use tracing::{info, warn};
 
@@ -42,15 +43,9 @@ impl EventLog {
         defragmenting(path, size);
     }
 
-    pub(crate) fn log_defragment_finished(
-        &mut self,
-        now_ms: u64,
-        path: &Path,
-        status: StoreStatus,
-    ) {
+    pub(crate) fn log_defragment_finished(&mut self, now_ms: u64, path: &Path, after: BackendSize) {
         let Some((started_ms, before)) = self.defragment.take() else { return };
 
-        let after = BackendSize { total: status.size, in_use: status.size_in_use };
         let took_ms = now_ms - started_ms;
         defragmented(path, before, after, Some(took_ms));
     }
@@ -78,12 +73,12 @@ impl EventLog {
     }
 
     /// Logs when the disk becomes full, and when it has space again.
-    pub(crate) fn log_disk_space_change(&mut self, is_disk_full: bool, layout: &Layout) {
+    pub(crate) fn log_disk_space_change(&mut self, is_disk_full: bool, wal_dir: &Path, db: &Path) {
         if is_disk_full != self.disk_full {
             self.disk_full = is_disk_full;
 
-            let wal_dir = layout.wal.display();
-            let path = layout.db.display();
+            let wal_dir = wal_dir.display();
+            let path = db.display();
             if is_disk_full {
                 warn!(
                     %wal_dir,
@@ -159,34 +154,14 @@ impl EventLog {
 /// Size of the backend file and of its pages in use, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BackendSize {
-    total: i64,
-    in_use: i64,
+    pub total: i64,
+    pub in_use: i64,
 }
 
 impl BackendSize {
     pub fn of(store: &Store) -> BackendSize {
         BackendSize { total: store.size(), in_use: store.size_in_use() }
     }
-}
-
-/// Formats a member or cluster ID as etcd does.
-pub(crate) fn hex(id: impl std::fmt::LowerHex) -> String {
-    format!("{id:x}")
-}
-
-/// Formats a byte count in human-readable form, such as `2.1 GB`.
-pub(crate) fn size_text(bytes: i64) -> String {
-    gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0))
-}
-
-/// Formats milliseconds as a Go duration, such as `1.5s`.
-pub(crate) fn duration_text(ms: u64) -> String {
-    gocompat::format_duration(Duration::from_millis(ms))
-}
-
-/// Formats a version without its patch level, such as `3.7`.
-pub(crate) fn minor_text(version: Version) -> String {
-    format!("{}.{}", version.major, version.minor)
 }
 
 pub(crate) fn defragmenting(path: &Path, size: BackendSize) {
@@ -304,11 +279,7 @@ pub(crate) fn log_transfer_ended(cx: Context, target: MemberId, started_ms: u64)
             "leadership transfer finished"
         );
     } else {
-        warn!(
-            local_member_id,
-            error = crate::membership::changes::TRANSFER_TIMED_OUT,
-            "leadership transfer failed"
-        );
+        warn!(local_member_id, error = TRANSFER_TIMED_OUT, "leadership transfer failed");
     }
 }
 
@@ -335,13 +306,13 @@ fn auto_compaction_fields(cx: Context) -> (&'static str, Option<String>, Option<
     }
 }
 
-pub(crate) fn log_snapshot_triggered(cx: Context, raft_snapshots: &RaftSnapshots) {
+pub(crate) fn log_snapshot_triggered(cx: Context, snapshot_index: LogIndex, is_forced: bool) {
     info!(
         local_member_id = hex(cx.member_id),
         local_member_applied_index = cx.applied.index().0,
-        local_member_snapshot_index = raft_snapshots.index().0,
+        local_member_snapshot_index = snapshot_index.0,
         local_member_snapshot_count = cx.config.snapshot_count,
-        snapshot_forced = raft_snapshots.is_forced(),
+        snapshot_forced = is_forced,
         "triggering snapshot"
     );
 }
@@ -350,12 +321,12 @@ pub(crate) fn log_snapshot_triggered(cx: Context, raft_snapshots: &RaftSnapshots
 /// the applied state.
 pub(crate) fn log_incoming_snapshot(
     cx: Context,
-    raft_snapshots: &RaftSnapshots,
+    snapshot_index: LogIndex,
     snapshot: &SnapshotMetadata,
     message: &str,
 ) {
     info!(
-        current_snapshot_index = raft_snapshots.index().0,
+        current_snapshot_index = snapshot_index.0,
         current_applied_index = cx.applied.index().0,
         incoming_leader_snapshot_index = snapshot.index.0,
         incoming_leader_snapshot_term = snapshot.term.0,
@@ -365,7 +336,7 @@ pub(crate) fn log_incoming_snapshot(
 
 /// Logs that a request exceeded the quota, unless NOSPACE is already active: clients keep
 /// retrying under the alarm.
-pub(crate) fn log_quota_exceeded(cx: Context, status: StoreStatus) {
+pub(crate) fn log_quota_exceeded(cx: Context, size: BackendSize) {
     if cx.has_alarm(AlarmType::Nospace) {
         return;
     }
@@ -373,8 +344,8 @@ pub(crate) fn log_quota_exceeded(cx: Context, status: StoreStatus) {
     warn!(
         quota_size_bytes = cx.config.quota_bytes,
         quota_size = size_text(cx.config.quota_bytes),
-        current_db_size_bytes = status.size,
-        current_db_size_in_use_bytes = status.size_in_use,
+        current_db_size_bytes = size.total,
+        current_db_size_in_use_bytes = size.in_use,
         error = "etcdserver: no space",
         "message exceeded backend quota; raising alarm"
     );
