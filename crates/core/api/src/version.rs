@@ -9,8 +9,6 @@ pub const CLUSTER: &str = "3.7.0";
 pub const MIN_CLUSTER: &str = "3.0.0";
 /// The storage schema version that this build writes to `meta/storageVersion`.
 pub const STORAGE: &str = "3.7.0";
-/// The oxetcd release version.
-pub const OXETCD: &str = env!("CARGO_PKG_VERSION");
 
 /// A `major.minor.patch` version as etcd prints and compares it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

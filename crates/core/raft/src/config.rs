@@ -68,8 +68,6 @@ pub struct Config {
     pub max_inflight_bytes: u64,
     /// Whether a leader steps down as soon as it applies its own removal or demotion.
     pub step_down_on_removal: bool,
-    /// Whether a follower drops proposals instead of forwarding them to the leader.
-    pub disable_proposal_forwarding: bool,
     /// Whether this node's forwarded proposals carry its term, so that a leader of any other term
     /// ignores them. A proposal that is missing from the committed entries of its term is then
     /// known to be lost. etcd-io/raft never sets the term, but honors it. Conf changes are not
@@ -105,7 +103,6 @@ impl Default for Config {
             max_inflight_msgs: 512,
             max_inflight_bytes: 0,
             step_down_on_removal: false,
-            disable_proposal_forwarding: false,
             fence_proposals: false,
             batch_appends: false,
             disable_conf_change_validation: false,

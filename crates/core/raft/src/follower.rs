@@ -64,18 +64,6 @@ impl Raft {
             return Err(Error::ProposalDropped);
         }
 
-        if self.config.disable_proposal_forwarding {
-            emit!(
-                self.logs,
-                Info,
-                "{:x} not forwarding to leader {:x} at term {}; dropping proposal",
-                self.id,
-                self.leader,
-                self.term
-            );
-            return Err(Error::ProposalDropped);
-        }
-
         self.send(Message { to: self.leader, ..m });
         Ok(())
     }

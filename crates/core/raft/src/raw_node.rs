@@ -15,6 +15,7 @@
 //! advances the commit index may be lost, but not if a later one survives. Otherwise members of an
 //! older configuration could win an election.
 
+use crate::MemoryStorage;
 use crate::confchange::{ChangeError, ConfChangeV2};
 use crate::config::{
     BasicStatus, Config, Error, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Ready, Role, SoftState,
@@ -24,7 +25,6 @@ use crate::logging::LogLine;
 use crate::progress::Progress;
 use crate::state::Raft;
 use crate::tracker::MemberConfig;
-use crate::{MemoryStorage, ReadOnlyOption};
 use api::raft::{ConfChange, ConfState, Entry, EntryKind, HardState, Message, MessageType};
 use api::{LogIndex, LogPosition, MemberId, Term};
 use bytes::Bytes;
@@ -105,36 +105,17 @@ impl RawNode {
         self.propose_entry(Entry { kind: EntryKind::ConfChangeV2, data, ..Entry::default() })
     }
 
-    /// Proposes several entries together, so that they share one message per follower. Either all
-    /// are accepted or none.
-    ///
-    /// # Errors
-    /// See [`RawNode::propose`].
-    pub fn propose_batch(&mut self, data: impl IntoIterator<Item = Bytes>) -> Result<(), Error> {
-        let entries: Vec<Entry> =
-            data.into_iter().map(|data| Entry { data, ..Entry::default() }).collect();
-        if entries.is_empty() {
-            return Ok(());
-        }
-
-        self.propose_entries(entries)
-    }
-
     fn propose_entry(&mut self, entry: Entry) -> Result<(), Error> {
-        self.propose_entries(vec![entry])
-    }
-
-    fn propose_entries(&mut self, entries: Vec<Entry>) -> Result<(), Error> {
         if self.raft.role == Role::Leader {
-            return self.raft.propose(entries);
+            return self.raft.propose(vec![entry]);
         }
 
         // A fenced proposal carries this term, so that a leader of any other term ignores it.
-        let is_fenced = self.raft.config.fence_proposals
-            && entries.iter().all(|entry| entry.kind == EntryKind::Normal);
+        let is_fenced = self.raft.config.fence_proposals && entry.kind == EntryKind::Normal;
         let term = if is_fenced { self.raft.term } else { Term(0) };
 
-        let message = Message { entries, term, ..self.local_message(MessageType::MsgProp) };
+        let message =
+            Message { entries: vec![entry], term, ..self.local_message(MessageType::MsgProp) };
         self.raft.step(message)
     }
 
@@ -419,11 +400,6 @@ impl RawNode {
     /// Returns the active configuration of voters and learners.
     pub fn member_config(&self) -> &MemberConfig {
         &self.raft.tracker.config
-    }
-
-    /// Returns how this node confirms linearizable reads.
-    pub fn read_only_option(&self) -> ReadOnlyOption {
-        self.raft.config.read_only
     }
 
     /// Returns the durable part of the log.

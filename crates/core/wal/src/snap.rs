@@ -3,9 +3,9 @@
 //!
 //! Files are created atomically: a file is complete and synced before it gets its final name.
 
+use crate::WalError;
 use crate::error::io_at;
 use crate::segment::hex16;
-use crate::{WalError, WalSnapshot};
 use api::LogIndex;
 use api::pb::snappb;
 use api::raft::Snapshot;
@@ -92,28 +92,6 @@ impl Snapshotter {
         Ok(names)
     }
 
-    /// Returns the newest readable raft snapshot that the WAL records. Corrupted files get a
-    /// `.broken` suffix.
-    pub fn newest_available(&self, recorded: &[WalSnapshot]) -> Result<Option<Snapshot>, WalError> {
-        for name in self.list()? {
-            match self.load(&name) {
-                Ok(snapshot) => {
-                    let position = (snapshot.metadata.term, snapshot.metadata.index);
-                    let is_recorded = recorded.iter().any(|r| (r.term, r.index) == position);
-                    if is_recorded {
-                        return Ok(Some(snapshot));
-                    }
-                }
-                Err(WalError::Corrupt { path, reason, .. }) => {
-                    self.rename_broken(&path, &reason)?
-                }
-                Err(e) => return Err(e),
-            }
-        }
-
-        Ok(None)
-    }
-
     /// Deletes the oldest `.snap` files in excess of `max` (0 keeps all). Also deletes received
     /// database snapshots at or below the `applied` index, which are obsolete.
     ///
@@ -165,15 +143,6 @@ impl Snapshotter {
         }
 
         if names.is_empty() { Ok(()) } else { self.sync_dir() }
-    }
-
-    fn rename_broken(&self, path: &Path, reason: &str) -> Result<(), WalError> {
-        let mut broken = path.as_os_str().to_owned();
-        broken.push(".broken");
-        self.disk.rename(path, Path::new(&broken)).map_err(io_at(path, "rename"))?;
-        tracing::warn!(path = %path.display(), broken_path = %broken.display(), error = reason, "renamed to a broken snap file");
-
-        self.sync_dir()
     }
 
     fn sync_dir(&self) -> Result<(), WalError> {

@@ -466,7 +466,7 @@ fn truncation_is_tolerated_only_in_last_segment() {
 }
 
 #[test]
-fn snap_files_round_trip_and_corrupted_ones_are_renamed() {
+fn snap_files_round_trip_and_corrupted_ones_are_rejected() {
     let (sim, disk) = sim(1);
     let dir = Path::new("/m/snap");
     let snaps = Snapshotter::new(disk.clone(), dir);
@@ -485,14 +485,11 @@ fn snap_files_round_trip_and_corrupted_ones_are_renamed() {
     sim.reboot(Crash::Lose);
 
     assert_eq!(snaps.list().unwrap()[0], "0000000000000002-0000000000000007.snap");
-    let recorded = [at(5, 2), at(6, 2)];
-    assert_eq!(snaps.newest_available(&recorded).unwrap(), Some(make(LogIndex(6))));
+    let name = "0000000000000002-0000000000000006.snap";
+    assert_eq!(snaps.load(name).unwrap(), make(LogIndex(6)));
 
-    sim.corrupt(&dir.join("0000000000000002-0000000000000006.snap"), 20, 1);
-    assert_eq!(snaps.newest_available(&recorded).unwrap(), Some(make(LogIndex(5))));
-    assert!(
-        sim.list().iter().any(|p| p.ends_with("0000000000000002-0000000000000006.snap.broken"))
-    );
+    sim.corrupt(&dir.join(name), 20, 1);
+    assert!(matches!(snaps.load(name), Err(WalError::Corrupt { .. })));
 
     disk.open(&dir.join("tmp123"), disk::OpenOptions::create()).unwrap();
     disk.open(&dir.join("0000000000000004.snap.db"), disk::OpenOptions::create()).unwrap();
@@ -514,7 +511,7 @@ fn snap_files_round_trip_and_corrupted_ones_are_renamed() {
     snaps.purge(1, LogIndex(8), LogIndex(5)).unwrap();
     assert_eq!(
         snaps.list().unwrap().len(),
-        2,
+        3,
         "snapshot 5 must be kept because it is the newest in the WAL"
     );
 
@@ -524,7 +521,7 @@ fn snap_files_round_trip_and_corrupted_ones_are_renamed() {
         sim.list().iter().any(|p| p.ends_with("0000000000000009.snap.db")),
         "a database snapshot ahead of the applied index must be kept"
     );
-    assert_eq!(sim.list().len(), 3);
+    assert_eq!(sim.list().len(), 2);
 }
 
 /// Appends and syncs entries one at a time, each with a `HardState` that commits the previous one,

@@ -248,10 +248,7 @@ fn snap(input: &[u8]) -> bool {
     let name = "0000000000000002-0000000000000009.snap";
     write(&disk, &PathBuf::from(SNAP_DIR).join(name), input);
     let snapshotter = wal::snap::Snapshotter::new(disk, Path::new(SNAP_DIR));
-    let loaded = checked_ok(snapshotter.load(name));
-    let recorded = [WalSnapshot { index: LogIndex(9), term: Term(2), conf_state: None }];
-    drop(snapshotter.newest_available(&recorded));
-    loaded.is_some()
+    checked_ok(snapshotter.load(name)).is_some()
 }
 
 fn fix_snap_checksum(input: &mut Vec<u8>) {

@@ -351,7 +351,9 @@ fn proposal_batch_uses_one_message_and_one_ack() {
     let acked = ack(&raw, 2, 1);
     step(&mut raw, acked);
 
-    raw.propose_batch(["a", "b", "c"].map(Into::into)).expect("the leader accepts proposals");
+    let entries = ["a", "b", "c"].map(|data| Entry { data: data.into(), ..Entry::default() });
+    let proposal = Message { entries: entries.into(), ..from(2, MessageType::MsgProp, 0) };
+    raw.step(proposal).expect("the leader accepts proposals");
     let messages = raw.ready().messages;
 
     let sent = of_kind(&messages, MessageType::MsgApp);
@@ -364,8 +366,6 @@ fn proposal_batch_uses_one_message_and_one_ack() {
     let acks: Vec<_> =
         of_kind(&append.responses, MessageType::MsgAppResp).iter().map(|m| m.index).collect();
     assert_eq!(acks, [LogIndex(4)]);
-
-    assert_eq!(raw.propose_batch([]), Ok(()), "an empty batch is a no-op");
 }
 
 #[test]
