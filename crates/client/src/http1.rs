@@ -1,10 +1,10 @@
-//! An HTTP/1.1 client for a member's non-gRPC endpoints, such as `/metrics` and the JSON gateway.
+//! An HTTP/1.1 client for a member's non-gRPC endpoints, such as `/metrics`.
 //!
 //! Each request uses its own connection. There are no retries, and the caller sets the timeout.
 
 use crate::Address;
 use crate::dial::connect_tcp;
-use http::header::{CONNECTION, CONTENT_TYPE, HOST};
+use http::header::{CONNECTION, HOST};
 use http::{HeaderMap, Request, StatusCode};
 use http_body::Body as _;
 use hyper::body::Incoming;
@@ -22,7 +22,7 @@ use tokio::net::UnixStream;
 pub enum Error {
     /// The TLS files are invalid, or there is no trusted CA. Holds Go's error text.
     TlsConfig(String),
-    /// The method, path or host is not valid in HTTP.
+    /// The path or host is not valid in HTTP.
     InvalidRequest(http::Error),
     /// The connection could not be established.
     Connect(io::Error),
@@ -94,27 +94,20 @@ pub fn tls_client(settings: tls::Settings) -> Result<tls::Client, Error> {
     tls::Client::new(certs, &["http/1.1"]).map_err(Error::TlsConfig)
 }
 
-/// Sends a request, over TLS if `tls_client` is given, and waits for the response headers. An empty
-/// `json` sends no body.
+/// Sends a GET request, over TLS if `tls_client` is given, and waits for the response headers.
 ///
 /// # Errors
 /// Fails if the connection fails or the response is malformed. An error status is not a failure.
-pub async fn send(
+pub async fn get(
     address: &Address,
     tls_client: Option<&tls::Client>,
-    method: &str,
     path: &str,
-    json: &str,
 ) -> Result<Response, Error> {
-    let mut request = Request::builder()
-        .method(method)
-        .uri(path)
+    let request = Request::get(path)
         .header(HOST, address.http_authority())
-        .header(CONNECTION, "close");
-    if !json.is_empty() {
-        request = request.header(CONTENT_TYPE, "application/json");
-    }
-    let request = request.body(json.to_owned()).map_err(Error::InvalidRequest)?;
+        .header(CONNECTION, "close")
+        .body(String::new())
+        .map_err(Error::InvalidRequest)?;
 
     let stream: BoxedIo = match address {
         Address::Tcp(authority) => Box::new(connect_tcp(authority).await.map_err(Error::Connect)?),
@@ -174,7 +167,7 @@ mod tests {
             lines.get_mut().write_all(raw.as_bytes()).await.unwrap();
         });
 
-        let mut response = send(&address, None, "GET", "/metrics", "").await?;
+        let mut response = get(&address, None, "/metrics").await?;
         Ok((response.status.as_u16(), response.body(limit).await?))
     }
 

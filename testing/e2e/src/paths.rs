@@ -69,7 +69,7 @@ impl Reference {
         self.existing(self.root.join(version).join(program))
     }
 
-    /// Returns the path of a Go tool: `bbolt`, `etcd-dump-db` or `etcd-dump-logs`.
+    /// Returns the path of a Go tool: `bbolt` or `etcd-dump-logs`.
     pub fn tool(&self, name: &str) -> PathBuf {
         self.existing(self.root.join("tools").join(name))
     }

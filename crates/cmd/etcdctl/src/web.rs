@@ -38,9 +38,8 @@ pub async fn fetch(
     let tls_client = tls_config.map(http1::tls_client).transpose().map_err(|e| e.to_string())?;
     let address = Address::parse(endpoint);
 
-    let mut response = http1::send(&address, tls_client.as_ref(), "GET", path, "")
-        .await
-        .map_err(|e| e.to_string())?;
+    let mut response =
+        http1::get(&address, tls_client.as_ref(), path).await.map_err(|e| e.to_string())?;
     let body = response.body(RESPONSE_BYTES_MAX).await.map_err(|e| e.to_string())?;
 
     Ok(HttpResponse {

@@ -48,12 +48,9 @@ mod tests {
         let committed = std::fs::read_to_string(path).unwrap_or_default();
 
         assert!(committed == page(), "docs/man/etcdutl.1 is stale: run `cargo xtask docs`");
-        for usage in [
-            "snapshot restore <filename>",
-            "bbolt surgery freelist rebuild",
-            "auth reset\\-root",
-            "recover <data",
-        ] {
+        for usage in
+            ["snapshot restore <filename>", "bbolt check", "auth reset\\-root", "recover <data"]
+        {
             assert!(committed.contains(&format!(".SS etcdutl {usage}")), "{usage}");
         }
     }

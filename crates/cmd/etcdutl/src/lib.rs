@@ -2,7 +2,7 @@
 //!
 //! * `status`, `hashkv`, `restore`, `split`, `defrag`, `migrate`, `recover`, `auth`, `bbolt` and
 //!   `check` implement the commands listed in [`PROGRAM`].
-//! * [`dump`] implements the `etcd-dump-*` developer tools.
+//! * [`dump`] implements the `etcd-dump-logs` program.
 //! * [`snapshot_status`] and [`snapshot_restore`] also back the two legacy `etcdctl snapshot`
 //!   commands.
 //!

@@ -3,7 +3,6 @@
 use crate::Error;
 use crate::db::Inner;
 use crate::page::{BUCKET_FLAG, Meta, Page, u64_at};
-use crate::reverse::RangeRev;
 use crate::snapshot::DbSnapshot;
 use bytes::Bytes;
 use std::io;
@@ -235,22 +234,6 @@ impl View {
         Ok(Range::new(self.clone(), root, start, end))
     }
 
-    /// Iterates over the bucket's pairs within the bounds in descending order.
-    pub fn range_rev(
-        &self,
-        bucket: &[u8],
-        start: Bound<&[u8]>,
-        end: Bound<&[u8]>,
-    ) -> Result<RangeRev, Error> {
-        let root = self.bucket(bucket)?.cloned();
-        Ok(RangeRev::new(self.clone(), root, start, end))
-    }
-
-    /// Returns whether the bucket exists.
-    pub fn bucket_exists(&self, name: &[u8]) -> Result<bool, Error> {
-        Ok(self.bucket(name)?.is_some())
-    }
-
     /// Returns the bucket's sequence number, or `None` if the bucket does not exist.
     pub fn sequence(&self, name: &[u8]) -> Result<Option<u64>, Error> {
         let root = self.0.meta.root;
@@ -273,7 +256,28 @@ impl View {
 
     /// Returns the pair with the greatest key in the bucket.
     pub fn last(&self, bucket: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
-        self.range_rev(bucket, Bound::Unbounded, Bound::Unbounded)?.next().transpose()
+        let Some(root) = self.bucket(bucket)? else { return Ok(None) };
+        let page = self.load(root)?;
+        self.last_below(&page, 0)
+    }
+
+    /// Returns the last pair under `page`, which has `depth` ancestors. Skips empty leaves.
+    fn last_below(&self, page: &Page, depth: usize) -> Result<Option<(Bytes, Bytes)>, Error> {
+        if depth >= DEPTH_MAX {
+            return Err(Error::too_deep(page.id));
+        }
+        if page.is_leaf() {
+            let last = page.count().checked_sub(1);
+            return Ok(last.map(|index| (page.key(index), page.value(index))));
+        }
+
+        for index in (0..page.count()).rev() {
+            let child = self.page_for_scan(page.child(index))?;
+            if let Some(pair) = self.last_below(&child, depth + 1)? {
+                return Ok(Some(pair));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns a database snapshot of this view, with the same bytes that bbolt's `Tx.WriteTo`

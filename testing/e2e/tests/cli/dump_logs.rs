@@ -1,21 +1,16 @@
-//! Tests `etcd-dump-logs` and `etcd-dump-metrics`. Go's `etcd-dump-logs` 3.7.5 panics on any entry
-//! other than a configuration change, so outputs are compared only for WALs without such entries.
-//! Other output is checked against the requests that were sent.
+//! Tests `etcd-dump-logs`. Go's version 3.7.5 panics on any entry other than a configuration
+//! change, so outputs are compared only for WALs without such entries. Other output is checked
+//! against the requests that were sent.
 
 use crate::tools::{ToolOutput, our_etcdctl, our_etcdutl, run_tool, split_args};
-use oxetcd_e2e::certs::{CertSpec, TestCa};
 use oxetcd_e2e::cluster::initial_cluster;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
 use oxetcd_e2e::process::Launch;
 use oxetcd_e2e::temp::TempDir;
-use std::path::PathBuf;
-
-fn tool(name: &str) -> PathBuf {
-    our_etcdutl().with_file_name(name)
-}
 
 fn dump(dir: &TempDir, line: &str) -> ToolOutput {
-    run_tool(&tool("etcd-dump-logs"), dir.path(), &[], &split_args(line), b"")
+    let program = our_etcdutl().with_file_name("etcd-dump-logs");
+    run_tool(&program, dir.path(), &[], &split_args(line), b"")
 }
 
 /// Runs a fixed set of commands against `server` and returns a directory that has the resulting
@@ -294,108 +289,4 @@ fn conf_change_output_matches_go() {
         let changes = dump(&dir, &format!("-start-index 1 {label}")).out;
         assert_eq!(changes.matches("\tconf\tmethod=ConfChangeAddNode id=").count(), 3, "{changes}");
     }
-}
-
-#[test]
-fn metrics_are_listed_by_name_and_help() {
-    let dir = TempDir::new("dump-metrics");
-    let mut servers = vec![oxetcd_binary()];
-    servers.extend(Reference::find().map(|reference| reference.program("3.7", "etcd")));
-    let tool = tool("etcd-dump-metrics");
-    for (n, server) in servers.iter().enumerate() {
-        let server = Launch::new(server, &dir.join(&format!("data{n}"))).start();
-        let line = format!("-addr {}/metrics", server.client_url());
-        let output = run_tool(&tool, dir.path(), &[], &split_args(&line), b"");
-        assert_eq!((output.code, output.err.as_str()), (Some(0), ""), "{output:?}");
-        assert!(
-            output
-                .out
-                .starts_with("# server version: etcd_server_version{server_version=\"3.7.5\"}\n\n"),
-            "{output:?}"
-        );
-        // Check only that a description exists, because oxetcd's wording may differ from Go etcd's.
-        let leader = output
-            .out
-            .split("\n\n# name: \"etcd_server_has_leader\"\n# description: \"")
-            .nth(1)
-            .expect("the metric is missing");
-        let (help, rest) = leader.split_once("\"\n# type: ").expect("the metric has no type");
-        assert!(
-            help.len() > 10 && rest.starts_with("\"gauge\"\netcd_server_has_leader\n\n"),
-            "{leader}"
-        );
-        let handled = output
-            .out
-            .split("# name: \"grpc_server_handled_total\"")
-            .nth(1)
-            .expect("the metric is missing");
-        assert!(
-            handled.starts_with("\n# description: \"")
-                && handled.contains("\n# gRPC codes: \n#  - \""),
-            "{handled}"
-        );
-        let puts = handled
-            .lines()
-            .filter(|line| line.contains("grpc_code=\"CODE\"") && line.contains("=\"Put\""));
-        assert_eq!(puts.count(), 1, "{handled}");
-        let names: Vec<&str> =
-            output.out.lines().filter(|line| line.starts_with("# name: ")).collect();
-        assert!(names.len() > 100 && names.is_sorted(), "{names:?}");
-    }
-    for (line, code, text) in [
-        ("-addr ftp://127.0.0.1:1/metrics", 1, "is not a valid http:// or https:// URL"),
-        ("-addr http://127.0.0.1:1/metrics", 1, "failed to write test key: "),
-        ("-download-ver v3.6.0", 1, "downloading is not supported."),
-        (
-            "-addr http://127.0.0.1:1 -download-ver v3.6.0",
-            1,
-            "specify either 'addr' or 'download-ver'",
-        ),
-        ("-no-such-flag", 2, "flag provided but not defined: -no-such-flag"),
-    ] {
-        let output = run_tool(&tool, dir.path(), &[], &split_args(line), b"");
-        assert!(output.code == Some(code) && output.err.contains(text), "{line}: {output:?}");
-    }
-}
-
-#[test]
-fn metrics_are_fetched_over_https_from_a_trusted_server() {
-    let dir = TempDir::new("dump-metrics-tls");
-    let ca = TestCa::new(dir.path(), "ca");
-    let pair =
-        ca.issue(&CertSpec::both("server", "etcd", &["127.0.0.1"])).flags("cert-file", "key-file");
-    let launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_tls(true, false);
-    let server = launch.with_flags(&[&pair[0], &pair[1]]).start();
-    let dump = |trusted: &TestCa| {
-        let (file, line) = (trusted.file(), format!("-addr {}/metrics", server.client_url()));
-        run_tool(
-            &tool("etcd-dump-metrics"),
-            dir.path(),
-            &[("SSL_CERT_FILE", &file)],
-            &split_args(&line),
-            b"",
-        )
-    };
-    let refused = dump(&TestCa::new(dir.path(), "other"));
-    assert!(refused.code == Some(1) && refused.err.contains("unknown authority"), "{refused:?}");
-    let output = dump(&ca);
-    assert!(
-        output.code == Some(0) && output.out.contains("# name: \"etcd_server_has_leader\""),
-        "{output:?}"
-    );
-}
-
-/// Without `-addr`, the tool starts its own two-member cluster so that peer metrics are included.
-#[test]
-fn metrics_of_two_members_are_listed() {
-    oxetcd_e2e::long_test!();
-    let dir = TempDir::new("dump-metrics-two");
-    assert!(oxetcd_binary().exists());
-    let output = run_tool(&tool("etcd-dump-metrics"), dir.path(), &[], &[], b"");
-    assert_eq!((output.code, output.err.as_str()), (Some(0), ""), "{output:?}");
-    let count = "\netcd_network_peer_round_trip_time_seconds_count{To=\"REMOTE_PEER_NODE_ID\"}\n";
-    assert_eq!(output.out.matches(count).count(), 1, "{output:?}");
-    assert!(output.out.contains(
-        "\netcd_network_active_peers{Local=\"LOCAL_NODE_ID\",Remote=\"REMOTE_PEER_NODE_ID\"}\n"
-    ));
 }

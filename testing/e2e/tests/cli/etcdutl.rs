@@ -434,7 +434,7 @@ fn removed_backup_command_hints_at_snapshot_save() {
     );
 }
 
-/// Like their Go counterparts, etcdutl and the dump tools exit on SIGPIPE when their output pipe is
+/// Like their Go counterparts, etcdutl and etcd-dump-logs exit on SIGPIPE when their output pipe is
 /// closed. The listed commands cover each code path that prints output.
 #[test]
 fn closed_stdout_causes_sigpipe_exit() {
@@ -457,17 +457,7 @@ fn closed_stdout_causes_sigpipe_exit() {
                 "nonsense",
             ][..],
         ),
-        (
-            "etcd-dump-db",
-            &[
-                "list-bucket source",
-                "iterate-bucket source key",
-                "scan-keys source 1",
-                "hash source",
-            ],
-        ),
         ("etcd-dump-logs", &["source", "-raw source", "-help", "no-such-folder"]),
-        ("etcd-dump-metrics", &["-help"]),
     ] {
         for line in lines {
             let program = our_etcdutl().with_file_name(program);

@@ -251,9 +251,9 @@ fn reset_root_keeps_members_consistent() {
                 output.code == Some(0) && output.out.contains("The cluster has 2 other members"),
                 "{output:?}"
             );
-            let dump = our_etcdutl().with_file_name("etcd-dump-db");
-            let line = format!("iterate-bucket {} authUsers", dir.display());
-            run_tool(&dump, folder.path(), &[], &split_args(&line), b"").out
+            let db = dir.join("member/snap/db");
+            let line = format!("bbolt get {} authUsers root --format ascii-encoded", db.display());
+            utl(&folder, &line, "").out
         })
         .collect();
     assert!(

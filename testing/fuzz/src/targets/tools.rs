@@ -213,15 +213,14 @@ pub const DATABASE_PAGES: Target = Target {
     ..EMPTY
 };
 
-/// Runs all page inspection commands and several `bbolt surgery` commands on the input file.
+/// Runs all page inspection commands on the input file.
 fn database_pages(input: &[u8]) -> bool {
     let temp_dir = TempDir::new();
-    let (file, copy) = (temp_dir.join("a-db"), temp_dir.join("copy"));
+    let file = temp_dir.join("db");
     std::fs::write(&file, input).expect("failed to write the database file");
     let tool = |line: &str| {
         let args = line.split(' ').map(|arg| match arg {
             "FILE" => file.clone(),
-            "COPY" => copy.clone(),
             arg => arg.into(),
         });
         cli::run(&etcdutl::PROGRAM, args.collect())
@@ -237,20 +236,9 @@ fn database_pages(input: &[u8]) -> bool {
         "bbolt inspect FILE",
         "bbolt keys FILE key",
         "bbolt get FILE meta term",
-        "bbolt surgery meta validate FILE",
-        "bbolt surgery clear-page-elements FILE --pageId 3 --from-index 1 --to-index 2 --output \
-         COPY",
-        "bbolt surgery revert-meta-page FILE --output COPY",
-        "bbolt surgery freelist rebuild FILE --output COPY",
+        "bbolt get FILE key missing",
     ] {
         assert!(tool(line) <= 1, "{line}");
-        // Remove the output file, because the commands refuse to overwrite it.
-        drop(std::fs::remove_file(&copy));
-    }
-    for args in [["list-bucket", ""], ["hash", ""], ["scan-keys", "0"], ["iterate-bucket", "key"]] {
-        let args = [OsString::from(args[0]), file.clone(), OsString::from(args[1])];
-        let args = args.into_iter().filter(|arg| !arg.is_empty()).collect();
-        assert!(cli::run(&etcdutl::dump::DB, args) <= 1);
     }
     tool("bbolt check FILE") == 0
 }
@@ -260,19 +248,6 @@ pub const DUMPED_RECORDS: Target = Target {
     shape: Shape::Proto(0),
     corpus: super::apply::requests,
     run: |input| {
-        let (key, value) = input.split_at(input.len().min(17));
-        for bucket in ["key", "lease", "auth", "authRoles", "authUsers", "meta", "members"] {
-            drop(checked_ok(etcdutl::dump::decoders::format_decoded(
-                bucket.as_bytes(),
-                key,
-                value,
-            )));
-            drop(checked_ok(etcdutl::dump::decoders::format_decoded(
-                bucket.as_bytes(),
-                &[b'_'; 17],
-                input,
-            )));
-        }
         drop(checked_ok(etcdutl::decoders::parse_member(input)));
         etcdutl::dump::decoders::decode_normal_entry(&input.to_vec().into()).is_some()
     },
@@ -372,7 +347,7 @@ pub const METRICS: Target = Target {
     ]),
     corpus: || {
         texts(&[
-            "# HELP a b\n# TYPE a gauge\na{To=\"x\"} 1\n",
+            "# HELP a b\n# TYPE a gauge\na{To=\"x\"} 1\na_bucket{le=\"+Inf\"} 1\n",
             "# HELP a b\n# TYPE a histogram\na_bucket{le=\"1\"} 1\na_bucket{le=\"+Inf\"} 2\n",
         ])
     },
@@ -383,9 +358,7 @@ pub const METRICS: Target = Target {
             histogram.quantile(0.99).is_none_or(|bound| !bound.is_nan()),
             "a quantile should not be NaN"
         );
-        let listing = etcdutl::dump::decoders::listing(&String::from_utf8_lossy(input));
-        assert!(listing.starts_with("# server version: "));
-        listing.contains("# name: ")
+        histogram.count() > 0.0
     },
     ..EMPTY
 };

@@ -1,18 +1,16 @@
-//! The `bbolt` command line tool, as an `etcdutl` subcommand like in etcd 3.8. Commands inspect
-//! database files and modify only copies.
+//! The read-only commands of the `bbolt` tool and its `compact`, as an `etcdutl` subcommand like in
+//! etcd 3.8. No command modifies its source file.
 
-mod bench;
 mod compact;
 mod inspect;
 mod page;
 mod stats;
-mod surgery;
 
 use crate::file;
 use crate::pages::RawDb;
 use cli::{Call, Command, Exit, Flag, Kind, Out};
 use sha2::{Digest as _, Sha256};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 const FORMAT: &str = "Output format one of: auto|ascii-encoded|hex|bytes|redacted";
 
@@ -139,14 +137,6 @@ pub const COMMAND: Command = Command {
             run: Some(compact::run),
             ..Command::EMPTY
         },
-        Command {
-            usage: "bench",
-            short: "run synthetic benchmark against bbolt",
-            flags: bench::FLAGS,
-            run: Some(bench::run),
-            ..Command::EMPTY
-        },
-        surgery::COMMAND,
     ],
     ..Command::EMPTY
 };
@@ -209,30 +199,6 @@ pub(crate) fn text_or_hex(bytes: &[u8]) -> String {
 /// Encodes bytes as lowercase hex.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Copies `source` to a new file for modification. Fails if `target` exists, so that the source can
-/// never be overwritten.
-fn copy(source: &Path, target: &Path) -> Result<std::fs::File, String> {
-    use std::os::unix::fs::OpenOptionsExt as _;
-
-    let failed = |path: &Path, e: &std::io::Error| match e.kind() {
-        std::io::ErrorKind::AlreadyExists => {
-            format!(
-                "output file {} already exists",
-                gocompat::quote(path.as_os_str().as_encoded_bytes())
-            )
-        }
-        _ => format!("open {}: {}", path.display(), gocompat::format_os_error(e)),
-    };
-
-    let mut from = std::fs::File::open(source).map_err(|e| failed(source, &e))?;
-    let mut options = std::fs::OpenOptions::new();
-    options.read(true).write(true).create_new(true).mode(0o600);
-    let mut to = options.open(target).map_err(|e| failed(target, &e))?;
-
-    std::io::copy(&mut from, &mut to).map_err(|e| failed(target, &e))?;
-    Ok(to)
 }
 
 /// Prints each item as a line on standard output.

@@ -40,7 +40,7 @@ pub fn pages(call: &mut Call) -> Result<(), Exit> {
 
 /// Returns the free pages from the stored freelist or, if there is none, all unreachable pages.
 fn free(raw: &RawDb) -> Result<BTreeSet<u64>, String> {
-    let (_, meta) = raw.newest_meta().ok_or("invalid database")?;
+    let meta = raw.newest_meta().ok_or("invalid database")?;
     if meta.has_freelist() {
         let page = raw.page(meta.freelist)?;
         let (_, ids) = page.freelist();

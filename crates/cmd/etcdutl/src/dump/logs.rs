@@ -11,7 +11,7 @@ use api::{LogIndex, MemberId};
 use bytes::Bytes;
 use cli::{Exit, Out, eprint};
 use disk::RealDisk;
-use gocompat::flag::{Flag, Kind, ParsedFlags};
+use gocompat::flag::{self, Flag, Kind, ParseError, ParsedFlags};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, Value};
 use std::ffi::OsString;
@@ -80,8 +80,16 @@ const FLAGS: &[Flag] = &[
 ];
 
 /// Runs `etcd-dump-logs` with `args`, which exclude the program name, and returns the exit code.
+/// Prints the usage instead for `-help` or an invalid flag, like Go's `flag.Parse`.
 pub fn run(args: Vec<OsString>) -> u8 {
-    super::run_tool("etcd-dump-logs", FLAGS, args, dump)
+    let (message, code) = match flag::parse(FLAGS, args) {
+        Ok(parsed) => return cli::finish(dump(&parsed)),
+        Err(ParseError::Help) => (String::new(), 0),
+        Err(ParseError::Invalid(reason)) => (reason + "\n", 2),
+    };
+
+    eprint(message + &flag::usage("etcd-dump-logs", FLAGS));
+    code
 }
 
 fn dump(flags: &ParsedFlags) -> Result<(), Exit> {

@@ -1,5 +1,4 @@
-//! Protobuf text formats as Go prints them. gogo/protobuf, whose format WAL dumps use, prints
-//! `a:1 b:<c:"x" > `. Its successor, protobuf-go, prints `a:1 b:{c:"x"}`.
+//! The text format of gogo/protobuf, which WAL dumps use: `a:1 b:<c:"x" > `.
 
 use prost_reflect::{
     DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage as _,
@@ -75,33 +74,6 @@ pub fn quote_octal(bytes: &[u8]) -> String {
             b'\\' => text += "\\\\",
             b' '..=b'~' => text.push(*byte as char),
             byte => text += &format!("\\{byte:03o}"),
-        }
-    }
-    text + "\""
-}
-
-/// Quotes bytes as protobuf-go does: valid UTF-8 is kept, and control characters and invalid bytes
-/// are hex-escaped.
-pub fn quote_hex(bytes: &[u8]) -> String {
-    let mut text = String::from("\"");
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '\n' => text += "\\n",
-                '\r' => text += "\\r",
-                '\t' => text += "\\t",
-                '"' => text += "\\\"",
-                '\\' => text += "\\\\",
-                c if (c as u32) < 0x20 || c as u32 == 0x7f => {
-                    text += &format!("\\x{:02x}", c as u32)
-                }
-                c if (0x80..0xa0).contains(&(c as u32)) => text += &format!("\\u{:04x}", c as u32),
-                c => text.push(c),
-            }
-        }
-
-        for byte in chunk.invalid() {
-            text += &format!("\\x{byte:02x}");
         }
     }
     text + "\""

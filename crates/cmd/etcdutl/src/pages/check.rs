@@ -34,7 +34,7 @@ pub fn check(
     from: Option<u64>,
     format_key: KeyFormatter,
 ) -> Result<Vec<String>, String> {
-    let (_, meta) = raw.newest_meta().ok_or("invalid database")?;
+    let meta = raw.newest_meta().ok_or("invalid database")?;
     let mut check = Check {
         raw,
         high_water_mark: meta.high_water_mark,

@@ -1,4 +1,4 @@
-//! Decodes and encodes bbolt meta pages, including invalid ones.
+//! Decodes bbolt meta pages, including invalid ones.
 //!
 //! ```text
 //! magic u32 | version u32 | page size u32 | flags u32 | root u64 | sequence u64 | freelist u64
@@ -15,7 +15,7 @@ const CHECKSUMMED_BYTES: usize = 56;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 /// Freelist page ID that means no freelist is stored.
-pub const NO_FREELIST: u64 = u64::MAX;
+const NO_FREELIST: u64 = u64::MAX;
 
 /// The fields of a bbolt meta page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,13 +75,8 @@ impl Meta {
         bytes
     }
 
-    /// Encodes the fields into `page`, after the page header.
-    pub fn write_to(&self, page: &mut [u8]) {
-        page[HEADER..HEADER + BYTES].copy_from_slice(&self.bytes());
-    }
-
     /// Computes the checksum of the current field values.
-    pub fn compute_checksum(&self) -> u64 {
+    fn compute_checksum(&self) -> u64 {
         let mut hash = fnv::FnvHasher::default();
         hash.write(&self.bytes()[..CHECKSUMMED_BYTES]);
         hash.finish()
@@ -102,16 +97,6 @@ impl Meta {
         } else {
             None
         }
-    }
-
-    /// Returns a copy with the magic number, version and flags reset and the checksum recomputed.
-    pub fn repaired(mut self) -> Meta {
-        self.magic = MAGIC;
-        self.version = VERSION;
-        self.flags = 4;
-
-        self.checksum = self.compute_checksum();
-        self
     }
 
     /// Returns whether the database has a stored freelist.

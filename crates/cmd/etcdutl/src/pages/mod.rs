@@ -16,7 +16,7 @@ mod meta;
 mod tree;
 
 pub use check::check;
-pub use meta::{Meta, NO_FREELIST};
+pub use meta::Meta;
 pub use tree::{Bucket, Root};
 
 use crate::file;
@@ -178,18 +178,6 @@ impl Page {
         let pages = id_bytes.chunks_exact(8).filter_map(|id| read_u64(id, 0));
         (count, pages.take(usize::try_from(count).unwrap_or(usize::MAX)))
     }
-
-    pub fn set_id(&mut self, id: u64) {
-        self.bytes[..8].copy_from_slice(&id.to_le_bytes());
-    }
-
-    pub fn set_count(&mut self, count: u16) {
-        self.bytes[10..12].copy_from_slice(&count.to_le_bytes());
-    }
-
-    pub fn set_overflow(&mut self, overflow: u32) {
-        self.bytes[12..16].copy_from_slice(&overflow.to_le_bytes());
-    }
 }
 
 /// Maximum number of pages past the end of a truncated file that are tried and reported
@@ -201,7 +189,7 @@ impl RawDb {
     ///
     /// # Errors
     /// Fails if the file cannot be opened.
-    pub fn open_unvalidated(path: &Path) -> Result<RawDb, Exit> {
+    fn open_unvalidated(path: &Path) -> Result<RawDb, Exit> {
         let failed = |e: std::io::Error| {
             Exit::error(format!("open {}: {}", path.display(), gocompat::format_os_error(&e)))
         };
@@ -243,7 +231,7 @@ impl RawDb {
             return Err(file::locked_error(path));
         }
 
-        let Some((_, meta)) = raw.newest_meta() else {
+        let Some(meta) = raw.newest_meta() else {
             let fault = raw.meta(0).ok().and_then(|meta| meta.validation_error());
             let fault = fault.unwrap_or("the file is too short");
             return Err(Exit::error(format!(
@@ -291,25 +279,23 @@ impl RawDb {
     ///
     /// # Errors
     /// Fails if the file is too short.
-    pub fn meta(&self, meta_id: u64) -> Result<Meta, String> {
+    fn meta(&self, meta_id: u64) -> Result<Meta, String> {
         match meta_id {
             0 => self.meta_at(0),
             _ => self.meta_at(self.meta_at(0)?.page_size.into()),
         }
     }
 
-    /// Returns the page ID and contents of the newest valid meta page.
-    pub fn newest_meta(&self) -> Option<(u64, Meta)> {
+    /// Returns the newest valid meta page.
+    pub fn newest_meta(&self) -> Option<Meta> {
         let valid = |meta_id| {
             let meta = self.meta(meta_id).ok()?;
             meta.validation_error().is_none().then_some(meta)
         };
 
         match (valid(0), valid(1)) {
-            (Some(first), Some(second)) if second.txid > first.txid => Some((1, second)),
-            (Some(first), _) => Some((0, first)),
-            (None, Some(second)) => Some((1, second)),
-            (None, None) => None,
+            (Some(first), Some(second)) if second.txid > first.txid => Some(second),
+            (first, second) => first.or(second),
         }
     }
 

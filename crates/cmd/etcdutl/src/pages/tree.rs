@@ -123,7 +123,7 @@ impl RawDb {
     /// # Errors
     /// Fails if neither meta page is valid.
     pub fn root_bucket(&self) -> Result<Bucket, String> {
-        let (_, meta) = self.newest_meta().ok_or("invalid database")?;
+        let meta = self.newest_meta().ok_or("invalid database")?;
         Ok(Bucket { root: Root::Page(meta.root), sequence: meta.sequence })
     }
 

@@ -106,7 +106,7 @@ impl HttpService {
         let is_secure = TlsMode::of(&self.endpoint) != TlsMode::Plain;
         let tls_client = if is_secure { self.metrics_tls.as_ref() } else { None };
 
-        let mut response = http1::send(&address, tls_client, "GET", "/metrics", "").await?;
+        let mut response = http1::get(&address, tls_client, "/metrics").await?;
         response.body(METRICS_MAX).await
     }
 }
