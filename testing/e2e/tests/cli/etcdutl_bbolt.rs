@@ -241,3 +241,34 @@ fn corruption_reports_match_go() {
         "bbolt: {matching} matching corruption reports; Go's tools panicked {go_panics} times"
     );
 }
+
+#[test]
+fn bbolt_get_reads_only_the_path_to_its_key() {
+    let dir = create_fixture("bbolt-get", &oxetcd_binary());
+    let bbolt = |line: &str| run(&our_etcdutl(), &dir, &format!("bbolt {line}"));
+    let get = |key: &str| bbolt(&format!("get db key {key} --parse-format hex"));
+
+    let keys = bbolt("keys db key --format hex").out;
+    for key in keys.lines() {
+        assert_eq!(get(key).code, Some(0), "{key}");
+    }
+    for missing in ["00", "ff"] {
+        assert!(get(missing).err.contains("key not found"), "{missing}");
+    }
+    let last_key = keys.lines().last().expect("the bucket is empty");
+    let intact = get(last_key);
+
+    // Erase the leaf of a much older revision.
+    let info = bbolt("info db").out;
+    let page_size = info.trim_start_matches("Page Size:").trim();
+    let mut file = std::fs::read(dir.join("db")).expect("failed to read the file");
+    for page in file.chunks_mut(page_size.parse().expect("expected a number")) {
+        if page.windows(5).any(|bytes| bytes == b"wide0") {
+            page.fill(0);
+        }
+    }
+    std::fs::write(dir.join("db"), file).expect("failed to write the file");
+    assert_eq!(bbolt("keys db key").code, Some(1));
+
+    assert_eq!(comparable(&get(last_key)), comparable(&intact));
+}

@@ -81,22 +81,15 @@ pub fn get(call: &mut Call) -> Result<(), Exit> {
 
     let raw = open_source(call)?;
     let bucket = raw.bucket(buckets).map_err(Exit::error)?;
+    let leaf = raw.leaf_for(&bucket.root, &key).map_err(Exit::error)?;
+    let found = leaf.find(&key).map_err(Exit::error)?;
 
-    let mut found = None;
-    raw.for_each_element(&bucket.root, &mut |element| {
-        if element.key == key.as_slice() && !element.is_bucket {
-            found = Some(element.value.to_vec());
-        }
-        Ok(())
-    })
-    .map_err(Exit::error)?;
-
-    let Some(value) = found else {
+    let Some(element) = found.filter(|element| !element.is_bucket) else {
         let quoted = gocompat::quote(&key);
         let hex = super::hex(&key);
         return Err(Exit::error(format!("Error key not found for key: {quoted} hex: \"{hex}\"")));
     };
-    let text = format_bytes(&value, call.parsed.text("format")).map_err(Exit::error)?;
+    let text = format_bytes(element.value, call.parsed.text("format")).map_err(Exit::error)?;
     print([text])
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 /// Maximum tree depth. A deeper tree is treated as corrupted.
 const DEPTH_MAX: usize = 64;
+const TOO_DEEP: &str = "the B+tree is too deep and probably contains a cycle";
 
 /// The root of a bucket's tree.
 #[derive(Clone, Debug)]
@@ -48,6 +49,39 @@ impl Bucket {
     }
 }
 
+impl Page {
+    /// Returns the element of a leaf that has `key`.
+    ///
+    /// # Errors
+    /// Fails if an element points outside the page.
+    pub fn find(&self, key: &[u8]) -> Result<Option<Element<'_>>, String> {
+        for index in 0..self.count() {
+            let element = self.element(index)?;
+            if element.key == key {
+                return Ok(Some(element));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the ID of the child of a branch whose subtree would contain `key`.
+    fn child_for(&self, key: &[u8]) -> Result<u64, String> {
+        let mut child = None;
+        for index in 0..self.count() {
+            let element = self.element(index)?;
+            if index > 0 && element.key > key {
+                break;
+            }
+            child = Some(element.child);
+        }
+        child.ok_or_else(|| format!("page {}: the branch has no elements", self.id()))
+    }
+}
+
+fn unexpected_type(page: &Page) -> String {
+    format!("page {}: unexpected page type {} in a tree", page.id(), page.kind())
+}
+
 /// Callback for a tree walk. Receives a page, or its read error, and the page IDs from the root
 /// down to that page.
 pub type Visit<'a> = &'a mut dyn FnMut(Result<&Page, String>, &[u64]) -> Result<(), String>;
@@ -68,7 +102,7 @@ impl RawDb {
     fn walk_below(&self, id: u64, ancestors: &mut Vec<u64>, visit: Visit) -> Result<(), String> {
         ancestors.push(id);
         let page = match ancestors.len() > DEPTH_MAX {
-            true => Err("the B+tree is too deep and probably contains a cycle".to_owned()),
+            true => Err(TOO_DEEP.to_owned()),
             false => self.page(id),
         };
 
@@ -113,7 +147,7 @@ impl RawDb {
                     Ok(())
                 }
                 Kind::Branch => Ok(()),
-                other => Err(format!("page {}: unexpected page type {other} in a tree", page.id())),
+                _ => Err(unexpected_type(page)),
             }
         })
     }
@@ -134,16 +168,32 @@ impl RawDb {
     pub fn bucket(&self, names: &[Vec<u8>]) -> Result<Bucket, String> {
         let mut bucket = self.root_bucket()?;
         for name in names {
-            let mut found = None;
-            self.for_each_element(&bucket.root, &mut |element| {
-                if element.is_bucket && element.key == name.as_slice() {
-                    found = Some(Bucket::from_value(element.value)?);
-                }
-                Ok(())
-            })?;
-            bucket = found.ok_or("bucket not found")?;
+            let leaf = self.leaf_for(&bucket.root, name)?;
+            let element = leaf.find(name)?.filter(|element| element.is_bucket);
+            bucket = Bucket::from_value(element.ok_or("bucket not found")?.value)?;
         }
         Ok(bucket)
+    }
+
+    /// Returns the leaf that would contain `key`. Reads only the pages on the path to it.
+    ///
+    /// # Errors
+    /// Fails if one of those pages is invalid.
+    pub fn leaf_for(&self, root: &Root, key: &[u8]) -> Result<Page, String> {
+        let read = |id| self.page(id).map_err(|reason| format!("page {id}: {reason}"));
+        let mut page = match root {
+            Root::Page(id) => read(*id)?,
+            Root::Inline(page) => page.clone(),
+        };
+
+        for _ in 0..DEPTH_MAX {
+            match page.kind() {
+                Kind::Leaf => return Ok(page),
+                Kind::Branch => page = read(page.child_for(key)?)?,
+                _ => return Err(unexpected_type(&page)),
+            }
+        }
+        Err(TOO_DEEP.to_owned())
     }
 
     /// Returns the names and headers of a bucket's direct child buckets.
