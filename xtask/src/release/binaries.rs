@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Names of the binaries in a release.
-pub const NAMES: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
+const NAMES: [&str; 4] = ["etcd", "etcdctl", "etcdutl", "etcd-dump-logs"];
+/// The cargo packages that contain the binaries.
+pub const PACKAGES: [&str; 3] = ["oxetcd-etcd", "oxetcd-etcdctl", "oxetcd-etcdutl"];
 
 /// A CPU architecture, named as in Go and Debian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,7 +101,7 @@ impl Binaries {
         let read = |name: &'static str| match std::fs::read(dir.join(name)) {
             Ok(bytes) => Ok((name, bytes)),
             Err(e) => Err(format!(
-                "{}: {e}; build the three programs: {}",
+                "{}: {e}; build these programs: {}",
                 dir.join(name).display(),
                 NAMES.join(", ")
             )),
@@ -187,7 +189,7 @@ pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
     // Select all three packages even for the profiling build, which needs only `etcd`. Otherwise
     // cargo would enable different dependency features, and symbol names in the PGO profile would
     // not match the release build.
-    cargo.args(NAMES.iter().map(|name| format!("--package=oxetcd-{name}")));
+    cargo.args(PACKAGES.map(|name| format!("--package={name}")));
     match pgo {
         Pgo::Generate => cargo.args(["--bin", "etcd"]).env("OXETCD_BUILD_COUNTS", "1"),
         Pgo::None | Pgo::Use(_) => cargo.args(NAMES.iter().flat_map(|name| ["--bin", name])),

@@ -1,8 +1,8 @@
 //! A software bill of materials (SBOM) in CycloneDX format, with the crates and the JavaScript
-//! libraries that the three binaries are built from.
+//! libraries that the binaries are built from.
 
 use super::Release;
-use super::binaries::NAMES;
+use super::binaries::PACKAGES;
 use crate::Result;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ pub fn make(release: &Release) -> Result<(String, Vec<u8>)> {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.args(["tree", "--locked", "--edges=normal", "--prefix=none", "--format={l}|{p}"]);
     cargo.args(["--target", release.arch.target()]);
-    cargo.args(NAMES.iter().map(|name| format!("--package=oxetcd-{name}")));
+    cargo.args(PACKAGES.map(|name| format!("--package={name}")));
     let output = cargo.current_dir(&release.root).output()?;
     if !output.status.success() {
         return Err(format!("cargo tree: {}", String::from_utf8_lossy(&output.stderr)).into());

@@ -18,7 +18,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const PROGRAMS: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
+const PROGRAMS: [&str; 4] = ["etcd", "etcd-dump-logs", "etcdctl", "etcdutl"];
 /// A fixed `SOURCE_DATE_EPOCH` (2001-09-09) that cannot be confused with a real file time.
 const EPOCH: &str = "1000000000";
 
@@ -60,6 +60,7 @@ fn programs() -> &'static Path {
             ("etcd", etcd),
             ("etcdctl", others.join("etcdctl")),
             ("etcdutl", others.join("etcdutl")),
+            ("etcd-dump-logs", others.join("etcd-dump-logs")),
         ] {
             let to = dir.join(name);
             if !is_installed("strip")
@@ -123,7 +124,7 @@ fn tarball_is_reproducible_and_installs_as_in_tutorials() {
     let line = "tar -xf etcd-v*.tar.gz && mkdir bin && mv etcd-v*-linux-*/etcd* bin/ && ls bin && \
                 ls etcd-v*/README.md";
     let shown = stdout_of(Command::new("sh").arg("-c").arg(line).current_dir(out.path()));
-    assert_eq!(shown.lines().take(3).collect::<Vec<_>>(), PROGRAMS);
+    assert_eq!(shown.lines().take(PROGRAMS.len()).collect::<BTreeSet<_>>(), PROGRAMS.into());
     let version = stdout_of(Command::new(out.join("bin/etcd")).arg("--version"));
     assert!(version.starts_with("etcd Version: 3.7.5\n"), "{version}");
     let dir = name.trim_end_matches(".tar.gz");
@@ -201,6 +202,7 @@ fn debian_package_is_valid_and_installs() {
         "usr/bin/etcd",
         "usr/bin/etcdctl",
         "usr/bin/etcdutl",
+        "usr/bin/etcd-dump-logs",
         "DEBIAN/postinst",
         "DEBIAN/prerm",
         "DEBIAN/postrm",
