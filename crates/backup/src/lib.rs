@@ -7,11 +7,9 @@
 //! | [`repository`] | Lists, reads and writes objects in S3, GCS, Azure or a directory |
 //! | [`keys`] | Loads age and authentication keys |
 //! | [`upload`] | Runs an uploader and its tasks on threads |
-//! | [`external`] | Feeds an uploader from the client API of any etcd |
 //!
-//! All functions block, except for those in [`external`].
+//! All functions block.
 
-pub mod external;
 pub mod keys;
 mod provider;
 pub mod repository;

@@ -4,8 +4,8 @@
 use crate::{Repository, unix_ms};
 use api::{ClusterId, Term};
 use archive::format::WriteKeys;
-use archive::upload::{Config, Confirmation, Notice, Outcome, Source, Status, Task, TaskKind};
-use archive::upload::{TimedDelta, Uploader, Worker};
+use archive::upload::{Config, Notice, Outcome, Source, Status, Task, TaskKind};
+use archive::upload::{Uploader, Worker};
 use archive::{Error, Now, Timeline};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -32,11 +32,11 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Checks the limits. `prefix` precedes the names of the flags in the error.
+    /// Checks the limits.
     ///
     /// # Errors
     /// A value is too small.
-    pub fn validated(self, prefix: &str) -> Result<Settings, Error> {
+    pub fn validated(self) -> Result<Settings, Error> {
         let is_off_or_long = |d: Duration| d.is_zero() || d.as_secs() >= 1;
         let limits = [
             (self.interval >= POLL_INTERVAL, "interval must be at least 50ms"),
@@ -47,7 +47,7 @@ impl Settings {
         ];
 
         match limits.iter().find(|(holds, _)| !holds) {
-            Some((_, rule)) => Err(Error::Config(format!("{prefix}{rule}"))),
+            Some((_, rule)) => Err(Error::Config(format!("--backup-{rule}"))),
             None => Ok(self),
         }
     }
@@ -72,9 +72,9 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The process that an uploader runs in.
+/// The member that an uploader runs in.
 pub trait Host: Source + Send + Sync + 'static {
-    /// Returns whether this process is responsible for uploading.
+    /// Returns whether this member is responsible for uploading.
     fn is_leader(&self) -> bool;
     fn notify(&self, notice: Notice);
     fn set_status(&self, status: Status);
@@ -83,24 +83,22 @@ pub trait Host: Source + Send + Sync + 'static {
 /// Where an uploader starts.
 pub struct Origin {
     pub cluster_id: ClusterId,
-    /// See [`Timeline::is_external`].
-    pub is_external: bool,
     /// The state before the first delta.
     pub base: Point,
     /// See [`Uploader::new`].
     pub proven: Option<Timeline>,
-    /// See [`Config::contradicted`].
-    pub contradicted: Option<Timeline>,
 }
 
-enum Input {
-    Applied { now: Now, leader_term: Option<Term>, deltas: PendingDeltas },
-    Polled { deltas: Vec<TimedDelta>, confirmation: Confirmation },
+/// The arguments of one call of [`Uploader::record_applied`].
+struct Batch {
+    now: Now,
+    leader_term: Option<Term>,
+    deltas: PendingDeltas,
 }
 
 /// A running uploader.
 pub struct Service {
-    inputs: mpsc::SyncSender<Input>,
+    inputs: mpsc::SyncSender<Batch>,
     thread: JoinHandle<()>,
     shared: Arc<Shared>,
 }
@@ -125,8 +123,6 @@ impl Service {
     ) -> Result<Service, Error> {
         let config = Config {
             cluster_id: origin.cluster_id,
-            is_external: origin.is_external,
-            contradicted: origin.contradicted,
             nonce: crate::random()? as u32,
             key_id: settings.keys.id(),
             interval_ms: millis(settings.interval),
@@ -148,12 +144,7 @@ impl Service {
     /// [`Uploader::record_applied`].
     pub fn record(&self, leader_term: Option<Term>, deltas: PendingDeltas) {
         let now = self.shared.host.now();
-        let _ = self.inputs.try_send(Input::Applied { now, leader_term, deltas });
-    }
-
-    /// Queues the result of a standalone uploader's poll. Never blocks.
-    pub(crate) fn record_poll(&self, deltas: Vec<TimedDelta>, confirmation: Confirmation) {
-        let _ = self.inputs.try_send(Input::Polled { deltas, confirmation });
+        let _ = self.inputs.try_send(Batch { now, leader_term, deltas });
     }
 
     /// Uploads the remaining changes for up to three seconds, and cancels the unfinished requests.
@@ -179,7 +170,7 @@ struct Driver {
 }
 
 impl Driver {
-    fn run(mut self, inputs: &mpsc::Receiver<Input>) {
+    fn run(mut self, inputs: &mpsc::Receiver<Batch>) {
         let shared = self.shared.clone();
         let host = &shared.host;
         let (sender, results) = mpsc::channel();
@@ -236,15 +227,11 @@ impl Driver {
     }
 
     /// Passes the queued inputs to the uploader. Returns `false` once the service is stopping.
-    fn receive(&mut self, inputs: &mpsc::Receiver<Input>) -> bool {
+    fn receive(&mut self, inputs: &mpsc::Receiver<Batch>) -> bool {
         loop {
             match inputs.try_recv() {
-                Ok(Input::Applied { now, leader_term, deltas }) => {
+                Ok(Batch { now, leader_term, deltas }) => {
                     self.uploader.record_applied(now, leader_term, deltas.encode());
-                }
-                Ok(Input::Polled { deltas, confirmation }) => {
-                    deltas.into_iter().for_each(|delta| self.uploader.record(delta));
-                    self.uploader.confirm(confirmation);
                 }
                 Err(e) => return e == mpsc::TryRecvError::Empty,
             }

@@ -11,8 +11,6 @@ pub struct Timeline {
     /// One more than the highest number that the store had when the timeline was claimed.
     pub number: u32,
     pub cluster_id: ClusterId,
-    /// Whether a client made the backup, in which case positions are not raft indexes.
-    pub is_external: bool,
     pub nonce: u32,
 }
 

@@ -26,9 +26,6 @@ pub struct Claim {
     pub lineage: Lineage,
     /// Unix time in milliseconds.
     pub time_ms: u64,
-    /// Whether a standalone uploader has found that the cluster contradicts the current timeline.
-    /// A later uploader cannot check that again once the cluster has been compacted.
-    pub has_forked: bool,
 }
 
 /// A cluster's statement that it has taken the place of one that no longer runs.
@@ -71,10 +68,14 @@ impl Record {
     /// Lists the records in `store`.
     ///
     /// # Errors
-    /// The store failed.
+    /// The store failed, or has an unsupported kind of timeline.
     pub fn list(store: &dyn ObjectStore) -> Result<BTreeSet<Record>, Error> {
-        let listed = store.list(names::CONTROL, "")?;
-        Ok(listed.iter().filter_map(|(name, _)| names::parse_record(name)).collect())
+        let mut records = BTreeSet::new();
+        for (name, _) in store.list(names::CONTROL, "")? {
+            check_supported(store, &name)?;
+            records.extend(names::parse_record(&name));
+        }
+        Ok(records)
     }
 
     /// Adds the record to `store`.
@@ -116,7 +117,7 @@ impl Inventory {
     /// Lists all objects. Those with unknown names are ignored.
     ///
     /// # Errors
-    /// The store failed.
+    /// The store failed, or has an unsupported kind of timeline.
     pub fn load(store: &dyn ObjectStore) -> Result<Inventory, Error> {
         Inventory::load_recent(store, &|_, _| 0)
     }
@@ -124,7 +125,7 @@ impl Inventory {
     /// Like [`Inventory::load`], but skips the change files, of which there may be many.
     ///
     /// # Errors
-    /// The store failed.
+    /// The store failed, or has an unsupported kind of timeline.
     pub fn load_snapshots(store: &dyn ObjectStore) -> Result<Inventory, Error> {
         Inventory::load_recent(store, &|_, _| u64::MAX)
     }
@@ -139,6 +140,7 @@ impl Inventory {
 
         // Each kind is listed after the kinds that are written later and refer to it.
         for name in store.directories()? {
+            check_supported(store, &name)?;
             let Some(timeline) = names::parse_timeline(&name) else { continue };
             let mut catalog = Catalog::default();
 
@@ -305,6 +307,21 @@ impl Inventory {
         }
         (history, limits.into_keys().collect())
     }
+}
+
+/// Fails if `name` refers to an unsupported kind of timeline. A restore that ignored it could take
+/// an older timeline for the latest one, or start an empty cluster.
+fn check_supported(store: &dyn ObjectStore, name: &str) -> Result<(), Error> {
+    if !names::has_unsupported_timeline(name) {
+        return Ok(());
+    }
+
+    Err(Error::Config(format!(
+        "{} has an unsupported kind of timeline ({name}); use another URL, or move away all \
+         directories and records with {} in their names",
+        store.url(),
+        names::UNSUPPORTED_SUFFIX
+    )))
 }
 
 /// Adds the objects in one `directory` of a timeline that end at or after `position`.

@@ -12,7 +12,6 @@
 //! | `catalog`, `inventory` | What the names say about one timeline, and about all of them |
 //! | `clock` | When a change was made, given that a clock may be wrong |
 //! | [`upload`] | Which timeline a cluster writes, and what it uploads, checks and deletes |
-//! | [`external`] | Turns what a client can see of a cluster into changes |
 //! | [`restore`], [`output`] | Rebuilds a database, and makes it a snapshot or a data directory |
 //!
 //! Invariants:
@@ -26,7 +25,6 @@
 mod catalog;
 mod clock;
 mod error;
-pub mod external;
 pub mod format;
 mod inventory;
 pub mod names;

@@ -20,6 +20,8 @@ pub const SNAPSHOTS: &str = "snapshots";
 pub const CHANGES: &str = "changes";
 /// The directory of a timeline's marks.
 pub const MARKS: &str = "marks";
+/// The suffix of a timeline whose positions are not raft indexes.
+pub(crate) const UNSUPPORTED_SUFFIX: &str = "-external";
 
 /// Formats Unix milliseconds in RFC 3339, such as `2026-01-31T12:00:00.000Z`.
 pub fn time(unix_ms: u64) -> String {
@@ -51,9 +53,8 @@ fn parse_hex(text: &str) -> Option<u64> {
 
 /// Returns the directory name of a timeline.
 pub fn timeline(timeline: Timeline) -> String {
-    let Timeline { number, cluster_id, is_external, nonce } = timeline;
-    let suffix = if is_external { "-external" } else { "" };
-    format!("{number:04}-{:016x}-{nonce:08x}{suffix}", cluster_id.0)
+    let Timeline { number, cluster_id, nonce } = timeline;
+    format!("{number:04}-{:016x}-{nonce:08x}", cluster_id.0)
 }
 
 /// Parses the result of [`timeline`].
@@ -63,10 +64,15 @@ pub fn parse_timeline(name: &str) -> Option<Timeline> {
         number: fields.next()?.parse().ok()?,
         cluster_id: ClusterId(parse_hex(fields.next()?)?),
         nonce: parse_hex(fields.next()?)?.try_into().ok()?,
-        is_external: fields.next().is_some(),
     };
 
     (timeline(parsed) == name).then_some(parsed)
+}
+
+/// Returns whether the name of a directory or a record refers to an unsupported kind of timeline.
+pub(crate) fn has_unsupported_timeline(name: &str) -> bool {
+    let mut stems = name.split('_').filter_map(|field| field.strip_suffix(UNSUPPORTED_SUFFIX));
+    stems.any(|stem| parse_timeline(stem).is_some())
 }
 
 /// Formats a position so that positions sort as text.
@@ -160,12 +166,11 @@ pub fn parse_object(timeline: Timeline, name: &str, size: u64) -> Option<Object>
 pub fn record(record: &Record) -> String {
     let name = match *record {
         Record::Claim(claim) => format!(
-            "{}_claim_{}-{}-{}{}",
+            "{}_claim_{}-{}-{}",
             timeline(claim.timeline),
             point(claim.point, claim.term_hash),
             claim.lineage,
             compact_time(claim.time_ms),
-            if claim.has_forked { "-forked" } else { "" },
         ),
         Record::Succession(Succession { successor, predecessor, position, is_same_history }) => {
             let verb = if is_same_history { "continues" } else { "replaces" };
@@ -219,10 +224,9 @@ fn parse_claim(timeline: &str, details: &str) -> Option<Claim> {
     let (point, term_hash) = parse_point(&mut fields)?;
     let lineage = Lineage(parse_hex(fields.next()?)?);
     let time_ms = parse_time(fields.next()?)?;
-    let has_forked = fields.next().is_some();
 
     let timeline = parse_timeline(timeline)?;
-    Some(Claim { timeline, point, term_hash, lineage, time_ms, has_forked })
+    Some(Claim { timeline, point, term_hash, lineage, time_ms })
 }
 
 /// Parses `latest`, a revision, or an RFC 3339 time.

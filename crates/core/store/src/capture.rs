@@ -7,16 +7,13 @@
 use crate::backend::Record;
 use crate::index::Rev;
 use crate::{Applied, Store, schema};
-use api::pb::leasepb;
-use api::pb::mvccpb::{self, KeyValue};
 use api::{Revision, Term};
 use bytes::Bytes;
-use prost::Message as _;
 
 /// A point in the history of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Point {
-    /// The raft index, or a counter for a backup that is made through the client API.
+    /// The raft index.
     pub position: u64,
     pub revision: Revision,
     /// The term of the entry at `position`, or 0 if unknown.
@@ -67,23 +64,6 @@ impl Write {
     pub(crate) fn record(rev: Rev, tombstone: bool, value: Bytes) -> Write {
         let key = schema::revision_key(rev, tombstone).into();
         Write { bucket: schema::KEY, key, value: Some(value) }
-    }
-
-    /// Returns the write that caused a watch event. `sub` counts the earlier events of its
-    /// revision.
-    pub fn of_event(event: mvccpb::Event, sub: i64) -> Write {
-        let tombstone = event.r#type() == mvccpb::event::EventType::Delete;
-        let kv = event.kv.unwrap_or_default();
-        let rev = Rev { main: Revision(kv.mod_revision), sub };
-        let kv = if tombstone { KeyValue { key: kv.key, ..KeyValue::default() } } else { kv };
-        Write::record(rev, tombstone, kv.encode_to_vec().into())
-    }
-
-    /// Returns the write that grants lease `id` for `ttl` seconds, or revokes it if that is `None`.
-    pub fn lease(id: i64, ttl: Option<i64>) -> Write {
-        let lease = ttl.map(|ttl| leasepb::Lease { id, ttl, remaining_ttl: 0 });
-        let value = lease.map(|lease| lease.encode_to_vec().into());
-        Write { bucket: schema::LEASE, key: id.to_be_bytes().to_vec().into(), value }
     }
 
     /// Returns the size of the key and the value, in bytes.

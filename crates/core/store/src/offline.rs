@@ -1,14 +1,12 @@
 //! Reads and rewrites database files that no member has open, for restores and splits.
 
 use crate::applied::decode_kv;
-use crate::auth::Auth;
-use crate::backend::Backend;
 use crate::capture::Write;
 use crate::index::Rev;
 use crate::{Error, schema};
-use api::Revision;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
+use api::{LogIndex, Revision};
 use bolt::{Db, Fill, View, WriteTx, YieldHook};
 use bytes::Bytes;
 use prost::Message as _;
@@ -33,11 +31,18 @@ pub fn compact_revision(view: &View) -> Result<Revision, bolt::Error> {
     Ok(newest)
 }
 
-/// Returns the newest record of the `key` bucket.
+/// Returns the index of the last applied entry, or 0 if there is none.
 ///
 /// # Errors
 /// The database cannot be read.
-pub fn last_record(view: &View) -> Result<Option<Write>, bolt::Error> {
+pub fn consistent_index(view: &View) -> Result<LogIndex, bolt::Error> {
+    let stored = view.get(schema::META.as_bytes(), schema::CONSISTENT_INDEX)?;
+    let bytes = stored.and_then(|bytes| bytes.as_ref().try_into().ok());
+    Ok(LogIndex(bytes.map_or(0, u64::from_be_bytes)))
+}
+
+/// Returns the newest record of the `key` bucket.
+fn last_record(view: &View) -> Result<Option<Write>, bolt::Error> {
     let last = view.last(schema::KEY.as_bytes())?;
     Ok(last.and_then(|(key, value)| Write::new(schema::KEY, key, Some(value))))
 }
@@ -69,30 +74,6 @@ pub fn members(view: &View) -> Result<Vec<pb::Member>, bolt::Error> {
         });
     }
     Ok(all)
-}
-
-/// Returns the auth revision, and whether authentication is enabled.
-///
-/// # Errors
-/// The database cannot be read, or has an invalid user or role.
-pub fn auth_status(view: &View) -> Result<(u64, bool), Error> {
-    let auth = Auth::load(&Backend::new(view.clone()))?;
-    Ok((auth.revision(), auth.is_enabled()))
-}
-
-/// Returns the IDs of all leases. Skips invalid records.
-///
-/// # Errors
-/// The database cannot be read.
-pub fn lease_ids(view: &View) -> Result<BTreeSet<i64>, bolt::Error> {
-    let mut ids = BTreeSet::new();
-    for pair in view.range(schema::LEASE.as_bytes(), Unbounded, Unbounded)? {
-        let (key, _) = pair?;
-        if let Ok(id) = key[..].try_into() {
-            ids.insert(i64::from_be_bytes(id));
-        }
-    }
-    Ok(ids)
 }
 
 /// Raises the revision to `to` and marks it compacted, as `etcdutl snapshot restore

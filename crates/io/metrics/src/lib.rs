@@ -107,17 +107,6 @@ pub fn scrape(
     result
 }
 
-/// Builds the response to a `/metrics` request with `headers` for a process that only uploads a
-/// backup.
-///
-/// # Errors
-/// Returns the reason if the metrics cannot be encoded.
-pub fn scrape_backup(stats: &BackupStats, headers: &HeaderMap) -> Result<Response<Bytes>, String> {
-    let mut families = Families::default();
-    stats::backup(&mut families, stats);
-    encode(&families.0, headers)
-}
-
 /// Returns the names of a member's metric families, including those that have no series until
 /// there is a peer, an alarm or a failure.
 pub fn family_names() -> Vec<String> {

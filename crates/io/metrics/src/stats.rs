@@ -54,7 +54,7 @@ pub struct BackupStats {
     pub damaged_objects: u64,
 }
 
-pub(crate) fn backup(families: &mut Families, stats: &BackupStats) {
+fn backup(families: &mut Families, stats: &BackupStats) {
     let help = "Time since this process last knew all changes to be restorable.";
     families.gauge("oxetcd_backup_age_seconds", help, stats.age.as_secs_f64());
 

@@ -17,7 +17,7 @@ impl Config {
             buffer_bytes: self.backup_buffer_bytes.min(self.memory_plan().backup_buffer() as u64),
             keys: backup::keys::for_writing(&self.backup_recipients, &self.backup_auth_key_file)?,
         };
-        settings.validated("--backup-")
+        settings.validated()
     }
 }
 

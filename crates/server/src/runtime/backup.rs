@@ -53,11 +53,9 @@ pub fn start(
 
     let origin = Origin {
         cluster_id: identity.cluster_id,
-        is_external: false,
         // The deltas of the entries that the boot has replayed are still to come.
         base: shared.applied.load().db_snapshot_point(),
         proven: host.load_timeline(),
-        contradicted: None,
     };
 
     // A member that has failed must upload nothing more, because its state may be wrong.
@@ -98,7 +96,7 @@ impl LocalMember {
     fn location(&self) -> Option<String> {
         let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         let directory = std::fs::metadata(&self.layout.member).ok()?;
-        let Provenance { identity, lineage, .. } = self.provenance()?;
+        let Provenance { identity, lineage, .. } = self.provenance();
 
         let device = directory.dev();
         let inode = directory.ino();
@@ -141,11 +139,11 @@ impl Source for LocalMember {
             })
         })?;
 
-        Ok(Confirmation { point: self.shared.applied.load().point(), at: Some(requested_at) })
+        Ok(Confirmation { point: self.shared.applied.load().point(), at: requested_at })
     }
 
-    fn provenance(&self) -> Option<Provenance> {
-        Some(self.shared.peer_status.lock().provenance.clone())
+    fn provenance(&self) -> Provenance {
+        self.shared.peer_status.lock().provenance.clone()
     }
 
     fn database(&self) -> Result<Database, Error> {
@@ -154,7 +152,7 @@ impl Source for LocalMember {
         let (snapshot, point) = self.call(request, Responder::Backup)?;
 
         let is_current = point.position >= confirmation.point.position;
-        let start = if is_current { confirmation.at } else { None };
+        let start = if is_current { Some(confirmation.at) } else { None };
         Ok(Database {
             point,
             period: Period { start, end: self.now() },

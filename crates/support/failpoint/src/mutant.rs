@@ -202,7 +202,6 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("backupTrustsClock", "a change gets the uploader's time although the store's clock differs"),
     ("backupTimeOrderAssumed", "a restore by time ignores that the times are out of order"),
     ("backupRetentionTrustsClock", "a clock that jumps forward makes the backup expire"),
-    ("backupAuthChangeIgnored", "the standalone uploader continues after a change of users"),
     ("backupAcceptsPlaintext", "a restore with a decryption key uses unencrypted objects"),
     ("backupKeyChangeIgnored", "no snapshot is uploaded after the keys have changed"),
     ("lockCleanupNotFenced", "the cleanup of a canceled Lock deletes the key of a later call"),

@@ -73,6 +73,27 @@ async fn backup_restores_to_a_revision_a_time_and_a_snapshot_file() {
 }
 
 #[test]
+fn user_that_was_deleted_from_an_idle_compacted_cluster_stays_deleted() {
+    let fixture = Fixture::local();
+    let server = fixture.member("data").start();
+    fixture.on(&server, "user add root --no-password");
+    fixture.on(&server, "put k v");
+    fixture.sync(&server);
+
+    let idle = now();
+    let is_covered =
+        || fixture.try_etcdctl(&format!("backup verify $URL --to {idle}")).code == Some(0);
+    wait_until("a mark", || is_covered().then_some(()));
+
+    fixture.on(&server, "compact 2 --physical");
+    fixture.on(&server, "user delete root");
+    server.stop();
+
+    assert_eq!(fixture.on(&fixture.inspect(""), "user list"), "");
+    assert_eq!(fixture.on(&fixture.inspect(&format!("--to {idle}")), "user list"), "root\n");
+}
+
+#[test]
 fn retention_deletes_only_what_kept_points_do_not_need() {
     let fixture = Fixture::local();
     let flags = ["--backup-snapshot-interval=1s", "--backup-retention=1s"];

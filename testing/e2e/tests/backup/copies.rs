@@ -10,13 +10,13 @@ const SILENCED: &str = "belongs to another cluster, so this one is not backed up
 
 impl Fixture {
     /// Returns the role of each timeline, oldest first.
-    pub(super) fn roles(&self) -> Vec<String> {
+    fn roles(&self) -> Vec<String> {
         let timelines = self.timelines();
         timelines.iter().map(|timeline| timeline["role"].as_str().unwrap().to_owned()).collect()
     }
 
     /// Promotes the timeline at this `index`.
-    pub(super) fn promote(&self, index: usize) {
+    fn promote(&self, index: usize) {
         let timeline = self.timelines().remove(index);
         self.etcdctl(&format!("backup promote $URL {}", timeline["timeline"].as_str().unwrap()));
     }

@@ -4,7 +4,6 @@ mod commands;
 mod copies;
 mod damage;
 mod disaster;
-mod external;
 mod health;
 mod kubernetes;
 mod model;

@@ -6,7 +6,7 @@ use api::pb::authpb::UserAddOptions;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster};
-use oxetcd_e2e::paths::{go_etcd, oxetcd_binary};
+use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::Server;
 use oxetcd_e2e::request::{self, Op as _};
 use oxetcd_e2e::rng::Rng;
@@ -53,19 +53,11 @@ struct Writer {
     state: State,
     /// The last state of each earlier revision, starting with revision 1.
     history: Vec<State>,
-    /// Each set of users that has existed, with a revision at which it did.
-    users_seen: BTreeSet<(i64, BTreeSet<String>)>,
 }
 
 impl Writer {
     fn new(members: Vec<Wire>) -> Writer {
-        Writer {
-            members,
-            rng: Rng::new(1),
-            state: State::default(),
-            history: Vec::new(),
-            users_seen: BTreeSet::new(),
-        }
+        Writer { members, rng: Rng::new(1), state: State::default(), history: Vec::new() }
     }
 
     async fn send(&mut self, path: &'static str, request: impl Message) {
@@ -113,8 +105,6 @@ impl Writer {
     }
 
     async fn step(&mut self, step: i64) {
-        self.users_seen.insert((self.revision(), self.state.users.clone()));
-
         match self.rng.below(12) {
             0 | 1 if self.state.leases.len() < 4 => {
                 self.state.leases.insert(step, 5000 + step);
@@ -207,47 +197,4 @@ async fn restores_match_the_model_after_leader_kills_and_store_outages() {
         assert_eq!(State::of(&server).await, history[index], "revision {}", index + 1);
     }
     println!("100 restores match the model, out of {last} revisions");
-}
-
-/// The uploader cannot place a change of users exactly, so it refuses the revisions around one. It
-/// learns of leases without keys late.
-#[tokio::test(flavor = "multi_thread")]
-async fn restores_of_a_standalone_backup_match_the_model_or_refuse() {
-    oxetcd_e2e::long_test!();
-    let fixture = Fixture::local();
-    let server =
-        fixture.plain("data").with_binary(&go_etcd("3.7").unwrap_or_else(oxetcd_binary)).start();
-    let _uploader = fixture.upload(&server, &[]);
-
-    let mut writer = Writer::new(vec![Wire::connect(&server.client_url()).await]);
-    for step in 1..=300 {
-        writer.step(step).await;
-        if writer.rng.one_in(3) {
-            fixture.sync(&server);
-        }
-    }
-    writer.users_seen.insert((writer.revision(), writer.state.users.clone()));
-    let last = writer.state.clone();
-
-    let deadline = Instant::now() + CLUSTER_TIMEOUT;
-    while State::of(&fixture.inspect("")).await != last {
-        assert!(Instant::now() < deadline, "the backup never gets the last leases and users");
-    }
-
-    let mut matches = 0;
-    for (revision, expected) in (1..).zip(&writer.history).step_by(3) {
-        let verified = fixture.try_etcdctl(&format!("backup verify $URL --to {revision}"));
-        if verified.code != Some(0) {
-            assert!(verified.err.contains("restorable ranges"), "{verified:?}");
-            continue;
-        }
-
-        let restored = State::of(&fixture.inspect(&format!("--to {revision}"))).await;
-        assert_eq!(restored.keys, expected.keys, "revision {revision}");
-        assert!(writer.users_seen.contains(&(revision, restored.users)), "revision {revision}");
-        let mut leases = restored.keys.values().map(|kv| kv.lease).filter(|lease| *lease != 0);
-        assert!(leases.all(|lease| restored.leases.contains_key(&lease)), "revision {revision}");
-        matches += 1;
-    }
-    assert!(matches > writer.history.len() / 6, "only {matches} restores have succeeded");
 }

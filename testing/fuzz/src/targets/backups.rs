@@ -2,13 +2,15 @@
 
 use super::{EMPTY, checked_ok, texts};
 use crate::{Shape, Target};
-use api::pb::mvccpb::{Event, KeyValue};
+use api::pb::leasepb::Lease;
+use api::pb::mvccpb::KeyValue;
 use api::{ClusterId, Revision, Term};
 use archive::format::{self, AuthKeys, ChangeReader, ReadKeys};
 use archive::restore::{self, Backup, Observer, Request};
 use archive::upload::Retention;
 use archive::{Kind, Link, Object, Role, SimStore, TimeRange, Timeline, names};
 use backup::keys::{self, Identities};
+use prost::Message as _;
 use std::io;
 use std::sync::Arc;
 use store::capture::{Delta, Point, Write};
@@ -55,7 +57,7 @@ fn use_listing(text: &str) -> bool {
     for path in text.lines() {
         store.write(path, Some(vec![0]));
     }
-    let backup = Backup::open(store, &Quiet).expect("the store is up");
+    let Some(backup) = checked_ok(Backup::open(store, &Quiet)) else { return false };
     let inventory = &backup.inventory;
 
     for target in text.lines().filter_map(|line| checked_ok(names::parse_target(line))) {
@@ -129,7 +131,7 @@ pub const OBJECTS: Target = Target {
 fn object(is_encrypted: bool, size: u64) -> Object {
     Object {
         end: point(4),
-        timeline: Timeline { number: 1, cluster_id: ClusterId(1), is_external: false, nonce: 1 },
+        timeline: Timeline { number: 1, cluster_id: ClusterId(1), nonce: 1 },
         time: TimeRange::default(),
         kind: Kind::Changes(Link::to(point(1))),
         uptime_ms: 0,
@@ -152,22 +154,34 @@ pub const CHANGES: Target = Target {
     ..EMPTY
 };
 
-fn changes() -> Vec<u8> {
-    let delta = |n: i64| {
-        let kv = KeyValue {
-            key: "k".into(),
-            create_revision: 2,
-            mod_revision: n,
-            version: n - 1,
-            value: "v".into(),
-            lease: 1,
-        };
-        let event = Event { r#type: i32::from(n == 4), kv: Some(kv), prev_kv: None };
-        Delta {
-            point: point(n),
-            writes: vec![Write::lease(1, Some(60)), Write::of_event(event, 0)],
-        }
+/// Returns a delta that grants a lease, and puts a key with it. Revision 4 deletes the key instead.
+fn delta(revision: i64) -> Delta {
+    let lease = Lease { id: 1, ttl: 60, remaining_ttl: 0 };
+    let grant = Write {
+        bucket: "lease",
+        key: lease.id.to_be_bytes().to_vec().into(),
+        value: Some(lease.encode_to_vec().into()),
     };
+
+    let mut key = [&revision.to_be_bytes()[..], b"_", &[0; 8]].concat();
+    let mut kv = KeyValue {
+        key: "k".into(),
+        create_revision: 2,
+        mod_revision: revision,
+        version: revision - 1,
+        value: "v".into(),
+        lease: lease.id,
+    };
+    if revision == 4 {
+        key.push(b't');
+        kv = KeyValue { key: kv.key, ..KeyValue::default() };
+    }
+    let record = Write { bucket: "key", key: key.into(), value: Some(kv.encode_to_vec().into()) };
+
+    Delta { point: point(revision), writes: vec![grant, record] }
+}
+
+fn changes() -> Vec<u8> {
     let deltas = [2, 3, 4].map(delta);
     let timed = deltas.iter().map(|delta| (delta, TimeRange { earliest_ms: 1, latest_ms: 2 }));
 

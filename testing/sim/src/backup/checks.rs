@@ -11,10 +11,6 @@ use member::{InitialCluster, InitialMember, Layout};
 use std::path::Path;
 use store::Store;
 
-/// The error that a time may have while the clocks agree within their tolerance, and that the
-/// standalone uploader's times may always have, in milliseconds.
-const IMPRECISION_MS: u64 = 2000 + STEP_MS;
-
 struct Quiet;
 
 impl Observer for Quiet {}
@@ -115,7 +111,7 @@ impl World {
         let (revision, state) = load(&disk, &restored.path)?;
         let expected = self.expected(target, must_succeed);
         let is_restored_state =
-            |entry: &&LogEntry| entry.revision == revision && self.is_same(&state, entry);
+            |entry: &&LogEntry| entry.revision == revision && entry.state == state;
         if !expected.iter().any(is_restored_state) {
             let revisions = Vec::from_iter(expected.iter().map(|entry| entry.revision.0));
             let target = match target {
@@ -135,21 +131,13 @@ impl World {
     /// Returns the states that a restore to `target` may have. `is_complete` is whether the backup
     /// is said to have all changes.
     fn expected(&self, target: Target, is_complete: bool) -> Vec<&LogEntry> {
-        let imprecision_ms = if self.is_standalone { IMPRECISION_MS } else { 0 };
-
         match target {
-            // A standalone uploader reports health while its next poll is due.
-            Target::Latest if is_complete && self.is_standalone => {
-                self.states_between(self.true_ms - 5000 - STEP_MS, self.true_ms)
-            }
             Target::Latest if is_complete => self.log.last().into_iter().collect(),
             Target::Latest => self.log.iter().collect(),
             Target::Revision(revision) => {
                 self.log.iter().filter(|entry| entry.revision == revision).collect()
             }
-            Target::Time(unix_ms) => {
-                self.states_between(unix_ms - imprecision_ms, unix_ms + imprecision_ms)
-            }
+            Target::Time(unix_ms) => self.states_between(unix_ms, unix_ms),
         }
     }
 
@@ -161,35 +149,14 @@ impl World {
         self.log[first..last.max(first)].iter().collect()
     }
 
-    /// Returns whether a `restored` state is that of `entry`. A standalone uploader learns of
-    /// leases late, but it must know those that have keys.
-    fn is_same(&self, restored: &State, entry: &LogEntry) -> bool {
-        if !self.is_standalone {
-            return *restored == entry.state;
-        }
-
-        let mut attached = restored.keys.values().map(|(_, lease, _)| lease);
-        restored.keys == entry.state.keys
-            && restored.auth_revision == entry.state.auth_revision
-            && attached.all(|lease| *lease == 0 || restored.leases.contains_key(lease))
-    }
-
-    /// Checks that a restore of the latest state has exactly production's state, with all leases.
+    /// Checks that a restore of the latest state has exactly production's state.
     pub fn check_complete(&mut self) -> Result<(), String> {
         let (disk, _) =
             self.restore_member(Target::Latest, new_disk(0)).map_err(|e| e.to_string())?;
         let (_, restored) = load(&disk.shared(), Path::new(DB))?;
 
         let expected = &self.log.last().expect("the log is never empty").state;
-
-        // A standalone uploader misses a new TTL if the lease was granted again between two polls.
-        let is_same = if self.is_standalone {
-            restored.leases.keys().eq(expected.leases.keys())
-                && State { leases: expected.leases.clone(), ..restored.clone() } == *expected
-        } else {
-            restored == *expected
-        };
-        if !is_same {
+        if restored != *expected {
             return Err(format!(
                 "an idle cluster has {expected:?}, but its backup has {restored:?}"
             ));

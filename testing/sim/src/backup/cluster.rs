@@ -2,14 +2,13 @@
 
 use super::keys::Keys;
 use super::source::{self, Instant};
-use super::standalone::{self, Standalone};
 use crate::rng::Rng;
 use api::pb::authpb::UserAddOptions;
 use api::pb::etcdserverpb as pb;
 use api::raft::Entry;
 use api::{ClusterId, Identity, Lineage, LogIndex, MemberId, Revision, Term};
 use archive::upload::{Config, Confirmation, Notice, Outcome, Status, Task, TaskKind, Uploader};
-use archive::{Error, Now, Object, Period, Timeline};
+use archive::{Error, Now, Period, Timeline};
 use bytes::Bytes;
 use disk::{SimDisk, SimOptions};
 use member::Provenance;
@@ -18,7 +17,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use store::capture::{Delta, Point};
+use store::capture::Point;
 use store::{Applied, Store};
 
 /// The path of the database on a cluster's disk.
@@ -78,13 +77,11 @@ pub struct Flags {
 
 /// One run of an uploader.
 pub struct Process {
-    pub uploader: Uploader,
+    uploader: Uploader,
     /// The true time at which it started.
     started_ms: u64,
     /// The timeline that it has saved in its data directory.
     saved: Option<Timeline>,
-    /// Set for `etcdctl backup upload`.
-    pub standalone: Option<Standalone>,
     pub running: Vec<Task>,
     /// Results that are on their way back from the store.
     pub finished: Vec<(TaskKind, Result<Outcome, Error>)>,
@@ -98,8 +95,6 @@ pub struct Cluster {
     pub applied: Arc<Applied>,
     provenance: Provenance,
     term: Term,
-    /// All deltas since the start.
-    pub deltas: Vec<Delta>,
 
     pub processes: Vec<Process>,
     pub leader: usize,
@@ -125,7 +120,6 @@ impl Cluster {
             term: applied.term().max(Term(1)),
             applied,
             provenance: image.provenance.clone(),
-            deltas: Vec::new(),
             processes: Vec::new(),
             leader: 0,
             true_ms,
@@ -176,29 +170,9 @@ impl Cluster {
             uploader: Uploader::new(config, base, saved),
             started_ms: self.true_ms,
             saved,
-            standalone: None,
             running: Vec::new(),
             finished: Vec::new(),
         }
-    }
-
-    /// Replaces the uploader with a standalone one. `tip` is the end of the current timeline.
-    pub fn start_standalone(&mut self, rng: &mut Rng, tip: Option<Object>) {
-        self.processes = vec![self.new_process(rng, None)];
-        self.leader = 0;
-        let standalone = Standalone::start(self, self.now(0));
-        let contradicted = tip.filter(|tip| standalone::contradicts(self, tip.end));
-
-        let config = Config {
-            cluster_id: self.id(),
-            is_external: true,
-            contradicted: contradicted.map(|tip| tip.timeline),
-            nonce: rng.next_u64() as u32,
-            key_id: self.flags.keys.for_writing().id(),
-            ..self.flags.config.clone()
-        };
-        self.processes[0].uploader = Uploader::new(config, standalone.confirmation().point, None);
-        self.processes[0].standalone = Some(standalone);
     }
 
     pub fn id(&self) -> ClusterId {
@@ -210,7 +184,7 @@ impl Cluster {
     }
 
     /// Returns the clocks of a member.
-    pub fn now(&self, member: usize) -> Now {
+    fn now(&self, member: usize) -> Now {
         Now {
             monotonic_ms: self.true_ms - self.processes[member].started_ms,
             unix_ms: self.true_ms.saturating_add_signed(self.clock_offset_ms),
@@ -313,12 +287,8 @@ impl Cluster {
         for member in 0..self.processes.len() {
             let now = self.now(member);
             let leader_term = (member == self.leader).then_some(self.term);
-            let process = &mut self.processes[member];
-            if process.standalone.is_none() {
-                process.uploader.record_applied(now, leader_term, deltas.clone());
-            }
+            self.processes[member].uploader.record_applied(now, leader_term, deltas.clone());
         }
-        self.deltas.extend(deltas);
     }
 
     // ---- Uploaders ----
@@ -353,21 +323,11 @@ impl Cluster {
             bytes = source::read_database(&self.applied);
         }
 
-        if let Some(standalone) = &mut self.processes[member].standalone {
-            let database = Cell::new(bytes.and_then(|bytes| standalone.download(now, bytes)));
-            return Instant {
-                now,
-                confirmation: standalone.confirmation(),
-                provenance: None,
-                database,
-            };
-        }
-
         let point = self.applied.db_snapshot_point();
         Instant {
             now,
-            confirmation: Confirmation { point: self.applied.point(), at: Some(now) },
-            provenance: Some(self.provenance.clone()),
+            confirmation: Confirmation { point: self.applied.point(), at: now },
+            provenance: self.provenance.clone(),
             database: Cell::new(bytes.map(|bytes| source::database(bytes, point, Period::at(now)))),
         }
     }

@@ -4,8 +4,10 @@ use super::cluster::{Cluster, Image, new_disk};
 use super::keys::Keys;
 use super::world::{CLUSTER_ID, World};
 use api::Lineage;
+use api::pb::leasepb::Lease;
 use archive::restore::Target;
 use archive::{Kind, Link, Object, Record, Role, Timeline, format, names};
+use prost::Message as _;
 use std::collections::BTreeSet;
 use store::capture::{Delta, Point, Write};
 
@@ -74,11 +76,7 @@ impl World {
     /// Waits without writes until production reports health.
     fn wait_for_health(&mut self) -> Result<(), String> {
         let write_every = std::mem::take(&mut self.write_every);
-        self.run_until("health", |world| world.is_healthy() || world.is_taken_for_a_rollback())?;
-        if !self.is_healthy() {
-            self.count("promotions after a copy that production has not met");
-            self.promote_production()?;
-        }
+        self.run_until("health", World::is_healthy)?;
 
         self.write_every = write_every;
         Ok(())
@@ -109,26 +107,7 @@ impl World {
         let saved = production.saved();
 
         production.start(&mut self.rng, &saved);
-        if self.is_standalone {
-            self.start_standalone(&mut production);
-        }
         self.production = Some(production);
-    }
-
-    /// Returns whether production is a rival because a copy's standalone uploader has claimed a
-    /// timeline, and production's has stopped before it could object. The backup then looks as if
-    /// production had been rolled back, so an operator must decide.
-    fn is_taken_for_a_rollback(&mut self) -> bool {
-        if !self.is_standalone || !self.production().status().has_conflict {
-            return false;
-        }
-
-        let inventory = self.inventory();
-        let roles = inventory.roles();
-        inventory.records.iter().any(|record| match record {
-            Record::Claim(claim) => claim.has_forked && roles[&claim.timeline] == Role::Pending,
-            _ => false,
-        })
     }
 
     /// Does what the leader's log advises: promotes production's timeline.
@@ -171,10 +150,12 @@ impl World {
     // ---- Ordinary operation ----
 
     fn traffic(&mut self) -> Result<(), String> {
-        self.is_watch_stalled = self.rng.one_in(2);
+        let restores_midway = self.rng.one_in(2);
         self.run_up_to(8000)?;
 
-        self.is_watch_stalled = false;
+        if restores_midway {
+            self.check_restore(Target::Latest)?;
+        }
         self.run_up_to(40_000)
     }
 
@@ -184,9 +165,7 @@ impl World {
             let mut production = self.production.take().expect("production is running");
             let member = self.rng.below(production.processes.len() as u64) as usize;
 
-            if self.is_standalone {
-                self.start_standalone(&mut production);
-            } else if self.rng.one_in(3) {
+            if self.rng.one_in(3) {
                 production.elect(&mut self.rng);
             } else {
                 let keeps_proof = !self.rng.one_in(3);
@@ -304,9 +283,6 @@ impl World {
     /// Starts a copy while production is down. Nothing can tell it from a restart until production
     /// returns.
     fn copy_during_downtime(&mut self) -> Result<(), String> {
-        if self.is_standalone {
-            return Ok(());
-        }
         self.wait_for_health()?;
         let mut production = self.production.take().expect("production is running");
         let image = production.image();
@@ -343,9 +319,6 @@ impl World {
     /// Starts a rehearsal while production is down. Production returns, writes and goes down again,
     /// and then the rehearsal's machines reboot.
     fn rehearsal_during_downtime(&mut self) -> Result<(), String> {
-        if self.is_standalone {
-            return Ok(());
-        }
         self.wait_until_complete()?;
         let Some(restored) = self.restore_cluster(Target::Latest)? else { return Ok(()) };
         let mut production = self.production.take().expect("production is running");
@@ -403,7 +376,6 @@ impl World {
 
     /// Destroys production, and starts it without `--restore-url` by mistake.
     fn empty_cluster(&mut self) -> Result<(), String> {
-        // A standalone uploader recognizes such a cluster only by its lower revision.
         self.put();
         self.wait_until_complete()?;
         self.production = None;
@@ -435,9 +407,6 @@ impl World {
 
         let mut production = Cluster::open(&image, self.flags.clone(), self.true_ms);
         production.start(&mut self.rng, &saved);
-        if self.is_standalone {
-            self.start_standalone(&mut production);
-        }
         self.production = Some(production);
         self.log_state();
 
@@ -520,8 +489,14 @@ impl World {
     /// Writes a change file that follows `tip` and is sealed with `forged_keys`. Returns its path.
     fn write_forged_change(&self, tip: Object, forged_keys: Keys) -> Result<String, String> {
         let end = Point { position: tip.end.position + 1, fingerprint: 1, ..tip.end };
-        let writes = vec![Write::lease(99, Some(99))];
-        let forged = Delta { point: end, writes };
+        let lease = Lease { id: 99, ttl: 99, remaining_ttl: 0 };
+        let grant = Write {
+            bucket: "lease",
+            key: lease.id.to_be_bytes().to_vec().into(),
+            value: Some(lease.encode_to_vec().into()),
+        };
+        let forged = Delta { point: end, writes: vec![grant] };
+
         let object = Object {
             end,
             kind: Kind::Changes(Link::to(tip.end)),

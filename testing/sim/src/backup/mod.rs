@@ -14,7 +14,6 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `cluster` | a state machine and the uploaders of its members |
-//! | `standalone` | the client that `etcdctl backup upload` is |
 //! | `world` | time, the store, and the log of production's states |
 //! | `episodes` | what operators and faults do |
 //! | `checks` | restores, and their comparison with that log |
@@ -24,7 +23,6 @@ mod cluster;
 mod episodes;
 mod keys;
 pub(crate) mod source;
-mod standalone;
 mod world;
 
 use std::collections::BTreeMap;
@@ -41,7 +39,6 @@ pub const MUTANTS: &[&str] = &[
     "backupTrustsClock",
     "backupTimeOrderAssumed",
     "backupRetentionTrustsClock",
-    "backupAuthChangeIgnored",
     "backupAcceptsPlaintext",
     "backupKeyChangeIgnored",
 ];

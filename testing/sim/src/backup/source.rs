@@ -11,7 +11,7 @@ use store::capture::Point;
 pub struct Instant {
     pub now: Now,
     pub confirmation: Confirmation,
-    pub provenance: Option<Provenance>,
+    pub provenance: Provenance,
     /// The database, if the task is a snapshot and the cluster can provide one.
     pub database: Cell<Option<Database>>,
 }
@@ -25,7 +25,7 @@ impl Source for Instant {
         Ok(self.confirmation)
     }
 
-    fn provenance(&self) -> Option<Provenance> {
+    fn provenance(&self) -> Provenance {
         self.provenance.clone()
     }
 

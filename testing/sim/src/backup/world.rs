@@ -6,7 +6,7 @@ use super::keys::Keys;
 use crate::rng::Rng;
 use api::{ClusterId, Lineage, Revision};
 use archive::upload::{Config, Task, TaskKind, Worker};
-use archive::{Inventory, Role, SimStore};
+use archive::{Inventory, SimStore};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -39,16 +39,12 @@ pub struct World {
     pub outage_until_ms: u64,
 
     pub flags: Flags,
-    /// Whether `etcdctl backup upload` makes the backup.
-    pub is_standalone: bool,
     /// The cluster that the operator cares about, unless it is down.
     pub production: Option<Cluster>,
     /// Copies and rehearsals that use the same URL.
     pub others: Vec<Cluster>,
     /// One step in this many applies a request. 0 means that the clusters are idle.
     pub write_every: u64,
-    /// Whether the standalone uploader's watch delivers nothing.
-    pub is_watch_stalled: bool,
 
     pub log: Vec<LogEntry>,
     /// The true time until which a restore may fail although the leader reports health, because it
@@ -63,12 +59,10 @@ pub struct World {
 impl World {
     pub fn new(seed: u64, verbose: bool) -> World {
         let mut rng = Rng::new(seed);
-        let is_standalone = rng.one_in(4);
+        let has_five_members = rng.one_in(4);
 
         let config = Config {
             cluster_id: CLUSTER_ID,
-            is_external: false,
-            contradicted: None,
             nonce: 0,
             key_id: 0,
             interval_ms: 300,
@@ -77,8 +71,16 @@ impl World {
             retention_ms: [0, 20_000, 60_000][rng.below(3) as usize],
             buffer_bytes: 8 << (10 + rng.below(8)),
         };
+
+        let members = if has_five_members {
+            5
+        } else if rng.one_in(2) {
+            1
+        } else {
+            3
+        };
         let flags = Flags {
-            members: if is_standalone || rng.one_in(2) { 1 } else { 3 },
+            members,
             config,
             keys: Keys { encryption: rng.below(2) as u8, is_authenticated: rng.one_in(3) },
         };
@@ -93,11 +95,9 @@ impl World {
             store_offset_ms: 0,
             outage_until_ms: 0,
             flags,
-            is_standalone,
             production: None,
             others: Vec::new(),
             write_every: 3,
-            is_watch_stalled: false,
             log: Vec::new(),
             unchecked_until_ms: 0,
             unknowable: 0..0,
@@ -134,20 +134,7 @@ impl World {
     pub fn start(&mut self, image: &Image) -> Cluster {
         let mut cluster = Cluster::open(image, self.flags.clone(), self.true_ms);
         cluster.start(&mut self.rng, &[]);
-
-        if self.is_standalone {
-            self.start_standalone(&mut cluster);
-        }
         cluster
-    }
-
-    /// Starts a new `etcdctl backup upload` for `cluster`.
-    pub fn start_standalone(&mut self, cluster: &mut Cluster) {
-        let inventory = self.inventory();
-        let current = inventory.roles().into_iter().find(|(_, role)| *role == Role::Current);
-        let tip = current.and_then(|(timeline, _)| inventory.catalogs.get(&timeline)?.tip());
-
-        cluster.start_standalone(&mut self.rng, tip);
     }
 
     /// Adds production's state to the log if it is new.
@@ -211,9 +198,6 @@ impl World {
         if self.write_every > 0 && self.rng.one_in(self.write_every) {
             cluster.write(&mut self.rng);
         }
-        if self.is_standalone {
-            self.poll_cluster(cluster);
-        }
 
         for member in 0..cluster.processes.len() {
             for notice in cluster.step(member) {
@@ -229,25 +213,6 @@ impl World {
             }
         }
         Ok(())
-    }
-
-    /// Lets the standalone uploader of `cluster` receive events, and poll at its interval.
-    fn poll_cluster(&mut self, cluster: &mut Cluster) {
-        let now = cluster.now(0);
-        let process = &mut cluster.processes[0];
-        let standalone = process.standalone.as_mut().expect("the uploader is standalone");
-
-        if !self.is_watch_stalled {
-            standalone.receive(now, &cluster.deltas);
-        }
-
-        if now.monotonic_ms.is_multiple_of(cluster.flags.config.interval_ms) {
-            let state = State::of(&cluster.applied);
-            for delta in standalone.poll(now, cluster.applied.revision(), &state) {
-                process.uploader.record(delta);
-            }
-            process.uploader.confirm(standalone.confirmation());
-        }
     }
 
     fn run_task(&mut self, cluster: &mut Cluster, member: usize, task: Task) -> Result<(), String> {

@@ -80,8 +80,6 @@ impl World {
         if processes.get(&id).is_none_or(|process| process.incarnation != incarnation) {
             let config = Config {
                 cluster_id: ClusterId(CLUSTER_ID),
-                is_external: false,
-                contradicted: None,
                 nonce: rng.next_u64() as u32,
                 key_id: 0,
                 interval_ms: 300,
@@ -214,8 +212,8 @@ impl World {
 
         Instant {
             now,
-            confirmation: Confirmation { point: applied.point(), at: Some(now) },
-            provenance: Some(self.process(id).member.provenance().clone()),
+            confirmation: Confirmation { point: applied.point(), at: now },
+            provenance: self.process(id).member.provenance().clone(),
             database: Cell::new(database),
         }
     }

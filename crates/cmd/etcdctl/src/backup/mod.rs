@@ -3,8 +3,6 @@
 mod control;
 mod list;
 mod prefix;
-mod upload;
-mod upload_metrics;
 
 use archive::output::{self, DataDir};
 use archive::restore::{Backup, Choice, Observer as _, REVISION_LIMIT, Request, Restored, open_db};
@@ -50,11 +48,11 @@ const TEMP_DIR: Flag = Flag::new(
 
 pub const COMMAND: Command = Command {
     usage: "backup <subcommand>",
-    short: "Lists, verifies, restores and uploads continuous backups",
-    long: "Lists, verifies, restores and uploads continuous backups, such as those of etcd \
+    short: "Lists, verifies and restores continuous backups",
+    long: "Lists, verifies and restores the continuous backups of etcd \
            --backup-url.\n\nA URL is file:///DIR, s3://BUCKET/PATH, gs://BUCKET/PATH or \
            az://CONTAINER/PATH. Credentials come from the provider's environment variables or \
-           instance identity. Only restore-prefix and upload connect to a cluster.",
+           instance identity. Only restore-prefix connects to a cluster.",
     commands: &[
         list::COMMAND,
         Command {
@@ -98,7 +96,6 @@ pub const COMMAND: Command = Command {
         prefix::COMMAND,
         control::SNAPSHOT,
         control::PROMOTE,
-        upload::COMMAND,
     ],
     is_extension: true,
     ..Command::EMPTY

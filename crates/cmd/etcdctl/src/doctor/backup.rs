@@ -75,7 +75,7 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     for member in members.filter(|member| member.scrape.is_ok() && age_s(member).is_none()) {
         let problem = "it has no --backup-url, so the backup is incomplete while it leads";
         let remedy =
-            "give all members the same backup flags; with Go members, run etcdctl backup upload";
+            "give all members the same backup flags; with Go members, run etcdctl snapshot save";
         findings.push(member.finding(Warning, "backup", problem, remedy));
     }
 }

@@ -24,7 +24,7 @@ use std::fmt;
 use std::io::{self, Read, Write};
 
 /// Size of the checksum at the end of an etcd snapshot, in bytes.
-pub const SNAPSHOT_CHECKSUM_BYTES: u64 = 32;
+pub(crate) const SNAPSHOT_CHECKSUM_BYTES: u64 = 32;
 const BUFFER_BYTES: usize = 128 << 10;
 
 /// The reason why an object is unusable, worded for the operator.

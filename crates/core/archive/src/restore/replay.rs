@@ -30,7 +30,7 @@ pub(super) struct Job<'a> {
 
 /// The result of a [`Job`].
 pub(super) struct Replayed {
-    /// Whether the database has grown much by history that the cluster may have compacted.
+    /// Whether the database has grown much by history that the cluster has compacted.
     pub has_excess_history: bool,
 }
 
@@ -76,10 +76,7 @@ impl Job<'_> {
         replay.commit().map_err(|e| (last, e.into()))?;
 
         let has_grown = replay.db.size() > snapshot_bytes + snapshot_bytes / GROWTH_PARTS;
-
-        // A standalone uploader does not see compactions.
-        let may_be_compacted = replay.has_compaction || snapshot.timeline.is_external;
-        Ok(Replayed { has_excess_history: has_grown && may_be_compacted })
+        Ok(Replayed { has_excess_history: has_grown && replay.has_compaction })
     }
 
     /// Writes an etcd snapshot to the path, without its SHA-256. The object's own checksum covers

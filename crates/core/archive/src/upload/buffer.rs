@@ -4,7 +4,7 @@ use crate::Period;
 use crate::format::MAX_WRITE_BYTES;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use store::capture::{Delta, Point, Write};
+use store::capture::{Delta, Point};
 
 /// Estimated memory use of a delta or a write beyond its keys and values, in bytes.
 const OVERHEAD_BYTES: usize = 160;
@@ -19,13 +19,9 @@ pub struct TimedDelta {
 impl TimedDelta {
     /// Returns the estimated memory use in bytes.
     pub(super) fn bytes(&self) -> usize {
-        OVERHEAD_BYTES + memory_use(&self.delta.writes)
+        let writes = self.delta.writes.iter().map(|write| write.size() + OVERHEAD_BYTES);
+        OVERHEAD_BYTES + writes.sum::<usize>()
     }
-}
-
-/// Returns the estimated memory use of `writes`, in bytes.
-pub(crate) fn memory_use(writes: &[Write]) -> usize {
-    writes.iter().map(|write| write.size() + OVERHEAD_BYTES).sum()
 }
 
 /// The deltas of consecutive positions after `base`.

@@ -12,7 +12,6 @@ mod stored;
 mod tasks;
 
 pub use buffer::TimedDelta;
-pub(crate) use buffer::memory_use;
 pub use ownership::OwnershipStatus;
 pub use retention::{Expired, Retention};
 pub use tasks::{
@@ -46,9 +45,8 @@ const FULL_LISTING_EVERY: u64 = 20;
 const LISTING_PAGE: usize = 1000;
 /// Number of listing intervals after which a listing no longer shows that the backup exists.
 const LISTING_LIFETIME: u64 = 3;
-/// How long a standalone uploader may go without reading its cluster before the backup counts as
-/// behind, in milliseconds.
-const CONFIRMATION_LIFETIME_MS: u64 = 5000;
+/// Minimum time for which a listing shows that the backup exists, in milliseconds.
+const MIN_LISTING_LIFETIME_MS: u64 = 5000;
 /// Time between two readings of the store's clock, in milliseconds.
 const CLOCK_INTERVAL_MS: u64 = 600_000;
 /// Maximum time from becoming the leader to the first check of the objects, in milliseconds.
@@ -66,10 +64,6 @@ const WARNING_INTERVAL_MS: u64 = 10_000;
 #[derive(Clone, Debug)]
 pub struct Config {
     pub cluster_id: ClusterId,
-    /// See [`Timeline::is_external`].
-    pub is_external: bool,
-    /// For a standalone uploader, the timeline that the cluster's history is known to contradict.
-    pub contradicted: Option<Timeline>,
     /// A random number for the names of new timelines.
     pub nonce: u32,
     /// See [`WriteKeys::id`](crate::format::WriteKeys::id).
@@ -254,7 +248,7 @@ impl Uploader {
             // Only the leader applies its own entries promptly. Others may be catching up.
             let start = match self.confirmation {
                 _ if leader_term == Some(delta.point.term) => Some(now),
-                Some(last) if last.point.position < delta.point.position => last.at,
+                Some(last) if last.point.position < delta.point.position => Some(last.at),
                 _ => None,
             };
             self.record(TimedDelta { delta, period: Period { start, end: now } });
@@ -262,7 +256,7 @@ impl Uploader {
     }
 
     /// Buffers one delta.
-    pub fn record(&mut self, timed: TimedDelta) {
+    fn record(&mut self, timed: TimedDelta) {
         let term = timed.delta.point.term;
         self.buffer.push(timed);
 
@@ -274,7 +268,7 @@ impl Uploader {
     }
 
     /// Notes the result of a linearizable read.
-    pub fn confirm(&mut self, confirmation: Confirmation) {
+    fn confirm(&mut self, confirmation: Confirmation) {
         let position = confirmation.point.position;
         if self.confirmation.is_none_or(|last| last.point.position <= position) {
             self.confirmation = Some(confirmation);
@@ -359,13 +353,7 @@ impl Uploader {
             None => 0,
         };
 
-        let mut until_ms = first_missing_ms.min(self.listing_expires_ms);
-        if self.config.is_external {
-            let confirmed = self.confirmation.and_then(|confirmation| confirmation.at);
-            until_ms =
-                until_ms.min(confirmed.map_or(0, |at| at.monotonic_ms + CONFIRMATION_LIFETIME_MS));
-        }
-        until_ms
+        first_missing_ms.min(self.listing_expires_ms)
     }
 
     // ---- Tasks ----
@@ -512,7 +500,7 @@ impl Uploader {
         }
         let end = self.stored.restorable()?.end;
         let start = match self.confirmation {
-            Some(last) if last.point.position <= end.position => last.at,
+            Some(last) if last.point.position <= end.position => Some(last.at),
             _ => None,
         };
 
@@ -761,7 +749,7 @@ impl Uploader {
         };
         self.schedule.delay(TaskKind::List, now, delay_ms);
 
-        let lifetime_ms = usual_ms.saturating_mul(LISTING_LIFETIME).max(CONFIRMATION_LIFETIME_MS);
+        let lifetime_ms = usual_ms.saturating_mul(LISTING_LIFETIME).max(MIN_LISTING_LIFETIME_MS);
         self.listing_expires_ms = started.monotonic_ms.saturating_add(lifetime_ms);
     }
 

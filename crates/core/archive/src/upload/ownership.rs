@@ -206,9 +206,6 @@ impl Ownership {
 
             let relation = if Some(timeline) == self.claimed {
                 Relation::Live
-            } else if history.config.is_external {
-                // A standalone uploader cannot tell its cluster from a copy, so it trusts no other.
-                Relation::Unknown
             } else {
                 history.relation(timeline)
             };
@@ -238,20 +235,18 @@ impl Ownership {
 
     /// Returns the claim of a new timeline.
     fn claim(&mut self, now: Now, history: &History<'_>) -> Record {
-        let Config { cluster_id, is_external, nonce, .. } = *history.config;
+        let Config { cluster_id, nonce, .. } = *history.config;
         let number = history.listing.inventory.newest_number().saturating_add(1);
-        let timeline = Timeline { number, cluster_id, is_external, nonce };
+        let timeline = Timeline { number, cluster_id, nonce };
         self.claimed = Some(timeline);
 
         let point = history.listing.confirmation.point;
-        let provenance = history.listing.provenance.as_ref();
         Record::Claim(Claim {
             timeline,
             point,
-            term_hash: provenance.map_or(0, |provenance| provenance.term_hash(point.term)),
+            term_hash: history.listing.provenance.term_hash(point.term),
             lineage: history.lineage(),
             time_ms: now.unix_ms,
-            has_forked: history.config.contradicted.is_some(),
         })
     }
 }
@@ -286,17 +281,16 @@ impl History<'_> {
     }
 
     fn lineage(&self) -> Lineage {
-        self.listing.provenance.as_ref().map_or(Lineage::UNKNOWN, |provenance| provenance.lineage)
+        self.listing.provenance.lineage
     }
 
     fn lineage_of(&self, timeline: Timeline) -> Lineage {
         self.inventory().claim(timeline).map_or(Lineage::UNKNOWN, |claim| claim.lineage)
     }
 
-    /// Returns whether `timeline` has this cluster's ID, and the same kind of uploader.
+    /// Returns whether `timeline` has this cluster's ID.
     fn has_own_id(&self, timeline: Timeline) -> bool {
         timeline.cluster_id == self.config.cluster_id
-            && timeline.is_external == self.config.is_external
     }
 
     /// Returns how one stored point relates to this history.
@@ -325,7 +319,7 @@ impl History<'_> {
 
     /// Compares `stored`, whose term has `term_hash`, with the terms that this member remembers.
     fn relation_by_terms(&self, stored: Point, term_hash: u32) -> Relation {
-        let Some(provenance) = &self.listing.provenance else { return Relation::Unknown };
+        let provenance = &self.listing.provenance;
         let in_log = |p: Point| LogPosition { term: p.term, index: LogIndex(p.position) };
         let committed = in_log(self.listing.confirmation.point);
 
@@ -380,7 +374,7 @@ impl History<'_> {
     /// Returns whether this history has all changes of `timeline`.
     fn contains(&self, timeline: Timeline) -> bool {
         let Some((end, term_hash)) = self.end_of(timeline) else { return false };
-        if self.config.is_external || self.relation(timeline) == Relation::Foreign {
+        if self.relation(timeline) == Relation::Foreign {
             return false;
         }
 
@@ -425,7 +419,7 @@ impl History<'_> {
             }
 
             let objection = Record::Objection { claimant, objector: own };
-            let is_other = self.config.is_external || self.relation(claimant) == Relation::Foreign;
+            let is_other = self.relation(claimant) == Relation::Foreign;
             if is_other && !self.inventory().records.contains(&objection) {
                 objections.push(objection);
             }
@@ -491,17 +485,15 @@ impl History<'_> {
         }
 
         // A loser may also be in the past that this cluster shares with the winner.
-        let has_log = !self.config.is_external;
-        let is_winner = has_log && heads.iter().any(|head| self.relation(*head).is_own());
+        let is_winner = heads.iter().any(|head| self.relation(*head).is_own());
         if is_winner {
             return true;
         }
 
         // `--force-new-cluster` changes the lineage, but neither the ID nor the log.
         let is_id_unique = heads.iter().all(|head| head.cluster_id != self.config.cluster_id);
-        let is_in_log = |claim: &Claim| {
-            has_log && self.relation_of_point(claim.point, claim.term_hash).is_own()
-        };
+        let is_in_log =
+            |claim: &Claim| self.relation_of_point(claim.point, claim.term_hash).is_own();
         let is_own =
             |claim: &Claim| self.has_own_id(claim.timeline) && (is_id_unique || is_in_log(claim));
 
@@ -518,13 +510,9 @@ impl History<'_> {
         let Some(claim) = self.inventory().claim(own) else { return false };
         let has_same_lineage = self.lineage_of(predecessor) == self.lineage();
 
-        let has_forked = if self.config.is_external {
-            self.config.contradicted == Some(predecessor) || self.has_known_fork(predecessor)
-        } else {
-            self.has_own_id(predecessor)
-                && has_same_lineage
-                && self.relation(predecessor) == Relation::Foreign
-        };
+        let has_forked = self.has_own_id(predecessor)
+            && has_same_lineage
+            && self.relation(predecessor) == Relation::Foreign;
         let began_empty = self.lineage().origin() == Lineage::EMPTY
             && self.lineage_of(predecessor).conflicts_with(self.lineage());
 
@@ -536,22 +524,5 @@ impl History<'_> {
         predecessor.is_related_to(self.config.cluster_id)
             && claim.point.revision >= end.revision
             && !(has_forked || began_empty || has_succeeded_before)
-    }
-
-    /// Returns whether a cluster with this ID has been found to differ from `timeline` since that
-    /// was claimed. A standalone uploader must assume that it is the cluster that it reads.
-    fn has_known_fork(&self, timeline: Timeline) -> bool {
-        let roles = self.inventory().roles();
-        let is_fork = |claim: &Claim| match roles.get(&claim.timeline) {
-            // An operator has decided against it.
-            Some(Role::Retired) => true,
-            // It ran beside the cluster of `timeline`, which is more likely to be this one.
-            Some(Role::Refused) => false,
-            _ => claim.has_forked,
-        };
-
-        self.inventory().claims().any(|claim| {
-            claim.timeline > timeline && self.has_own_id(claim.timeline) && is_fork(&claim)
-        })
     }
 }

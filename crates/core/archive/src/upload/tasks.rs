@@ -24,8 +24,8 @@ pub trait Source {
     /// The cluster has no quorum. It then neither claims a timeline nor objects to a claim.
     fn confirm(&self) -> Result<Confirmation, Error>;
 
-    /// Returns the member's provenance, or `None` for a standalone uploader.
-    fn provenance(&self) -> Option<Provenance>;
+    /// Returns the member's provenance.
+    fn provenance(&self) -> Provenance;
 
     /// Takes a database snapshot.
     ///
@@ -41,8 +41,8 @@ pub trait Source {
 #[derive(Clone, Copy, Debug)]
 pub struct Confirmation {
     pub point: Point,
-    /// A time before all later changes, if one is known.
-    pub at: Option<Now>,
+    /// A time before all later changes.
+    pub at: Now,
 }
 
 /// A database, without the checksum of a snapshot file.
@@ -93,7 +93,7 @@ pub struct Listing {
     pub(super) inventory: Inventory,
     /// The result of a read after the listing. Objects beyond it cannot be from this cluster.
     pub(super) confirmation: Confirmation,
-    pub(super) provenance: Option<Provenance>,
+    pub(super) provenance: Provenance,
     pub(super) clock: Option<StoreClock>,
 }
 
@@ -315,7 +315,7 @@ impl Worker<'_> {
 
     /// Returns the [`Object::term_hash`] of an object that ends at `end`.
     fn term_hash(&self, end: Point) -> u32 {
-        let Some(provenance) = self.source.provenance() else { return 0 };
+        let provenance = self.source.provenance();
         let position = LogPosition { term: end.term, index: LogIndex(end.position) };
 
         match provenance.term_hash(end.term) {

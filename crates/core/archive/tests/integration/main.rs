@@ -9,7 +9,7 @@ use archive::{Kind, Object, TimeRange, Timeline};
 use store::capture::Point;
 
 fn timeline(number: u32) -> Timeline {
-    Timeline { number, cluster_id: ClusterId(7 << 32), is_external: false, nonce: 0 }
+    Timeline { number, cluster_id: ClusterId(7 << 32), nonce: 0 }
 }
 
 /// Returns a snapshot whose position, revision, time and uptime are all `n`.

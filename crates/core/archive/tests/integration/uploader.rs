@@ -1,16 +1,20 @@
 //! The uploader's timing and takeover rules, in simulated time.
 
-use api::{ClusterId, Revision, Term};
+use api::raft::Entry;
+use api::{ClusterId, Identity, Lineage, LogIndex, MemberId, Revision, Term};
 use archive::format::WriteKeys;
 use archive::upload::{Config, Confirmation, Database, Notice, Source, Task, TaskKind};
 use archive::upload::{Uploader, Worker};
 use archive::{Catalog, Error, Inventory, Now, Period, Record, Role, SimStore, Timeline, names};
+use member::Provenance;
 use std::collections::BTreeMap;
 use store::capture::{Delta, Point};
 
 /// Time between two writes, and the latency of the store.
 const STEP_MS: u64 = 100;
 const SNAPSHOT_MS: u64 = 20_000;
+/// The term of the first write.
+const FIRST_TERM: Term = Term(2);
 
 /// The cluster after the write at one position.
 #[derive(Clone, Copy)]
@@ -23,11 +27,17 @@ impl Source for At {
     }
 
     fn confirm(&self) -> Result<Confirmation, Error> {
-        Ok(Confirmation { point: self.0, at: Some(self.now()) })
+        Ok(Confirmation { point: self.0, at: self.now() })
     }
 
-    fn provenance(&self) -> Option<member::Provenance> {
-        None
+    fn provenance(&self) -> Provenance {
+        let identity = Identity { cluster_id: ClusterId(1), member_id: MemberId(1) };
+        let election = Entry { term: FIRST_TERM, index: LogIndex(1), ..Entry::default() };
+        let request = Entry { index: LogIndex(2), data: "request".into(), ..election.clone() };
+
+        let mut provenance = Provenance::new(identity, Lineage::EMPTY);
+        provenance.record_committed(Term(1), &[election, request]);
+        provenance
     }
 
     fn database(&self) -> Result<Database, Error> {
@@ -39,8 +49,6 @@ impl Source for At {
 fn config(nonce: u32) -> Config {
     Config {
         cluster_id: ClusterId(1),
-        is_external: false,
-        contradicted: None,
         nonce,
         key_id: 0,
         interval_ms: 1000,
@@ -54,8 +62,8 @@ fn config(nonce: u32) -> Config {
 /// Three uploaders whose cluster applies one write per step.
 #[derive(Default)]
 struct Cluster {
-    /// Whether there is one standalone uploader instead.
-    is_external: bool,
+    /// Number of times that all machines have rebooted. Each may start a new timeline.
+    reboots: usize,
     position: u64,
     term: Term,
     leader: usize,
@@ -74,7 +82,7 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Cluster {
-        let mut cluster = Cluster::default();
+        let mut cluster = Cluster { term: FIRST_TERM, ..Cluster::default() };
         (0..3).for_each(|n| cluster.restart(n));
 
         cluster.run(60);
@@ -87,23 +95,13 @@ impl Cluster {
         At(Point { position, revision, term: self.term, fingerprint: position })
     }
 
-    /// Returns a cluster that a standalone uploader has backed up, and the backup's timeline.
-    fn standalone() -> (Cluster, Timeline) {
-        let mut cluster = Cluster { is_external: true, ..Cluster::default() };
-        cluster.reconnect(None);
-        cluster.run(60);
-
-        let timeline = cluster.saved[&0];
-        (cluster, timeline)
-    }
-
-    /// Starts a new session of the standalone uploader.
-    fn reconnect(&mut self, contradicted: Option<Timeline>) {
-        let nonce = self.position as u32;
-        let config = Config { is_external: true, contradicted, ..config(nonce) };
-
-        self.members.insert(0, Uploader::new(config, self.at().0, None));
-        self.tasks.clear();
+    /// Restarts all members without proof that they are not copies.
+    fn reboot(&mut self) {
+        self.reboots += 1;
+        self.saved.clear();
+        for n in 0..3 {
+            self.restart(n);
+        }
     }
 
     fn roles(&self) -> Vec<Role> {
@@ -126,7 +124,7 @@ impl Cluster {
         self.store.set_down(false);
         let mut catalogs = Inventory::load(&self.store).unwrap().catalogs;
 
-        assert!(catalogs.len() <= 1 || self.is_external, "{:?}", catalogs.keys());
+        assert!(catalogs.len() <= 1 + self.reboots, "{:?}", catalogs.keys());
         catalogs.pop_first().map(|(_, catalog)| catalog).unwrap_or_default()
     }
 
@@ -266,38 +264,27 @@ fn emptied_store_gets_a_new_timeline() {
 }
 
 #[test]
-fn standalone_uploader_takes_over_after_an_interrupted_claim() {
-    let (mut cluster, _) = Cluster::standalone();
+fn rebooted_cluster_takes_over_after_an_interrupted_claim() {
+    let mut cluster = Cluster::new();
 
-    cluster.reconnect(None);
+    cluster.reboot();
     cluster.run(2);
-    cluster.reconnect(None);
+    cluster.reboot();
     cluster.run(60);
 
     assert_eq!(cluster.roles(), [Role::Superseded, Role::Pending, Role::Current]);
 }
 
 #[test]
-fn rollback_is_remembered_after_a_compaction_has_removed_its_evidence() {
-    let (mut cluster, good) = Cluster::standalone();
+fn reboot_does_not_undo_a_promotion() {
+    let mut cluster = Cluster::new();
+    let first = cluster.saved[&0];
+    cluster.reboot();
+    cluster.run(60);
+    Inventory::load(&cluster.store).unwrap().promote(first).put(&cluster.store).unwrap();
 
-    cluster.reconnect(Some(good));
-    cluster.run(2);
-    cluster.reconnect(None);
+    cluster.reboot();
     cluster.run(60);
 
-    assert_eq!(cluster.roles(), [Role::Rival, Role::Pending, Role::Rival]);
-}
-
-#[test]
-fn restarted_standalone_uploader_does_not_undo_a_promotion() {
-    let (mut cluster, good) = Cluster::standalone();
-    cluster.reconnect(None);
-    cluster.run(60);
-    Inventory::load(&cluster.store).unwrap().promote(good).put(&cluster.store).unwrap();
-
-    cluster.reconnect(None);
-    cluster.run(60);
-
-    assert_eq!(cluster.roles(), [Role::Rival, Role::Retired, Role::Rival]);
+    assert_eq!(cluster.roles(), [Role::Current, Role::Retired]);
 }
