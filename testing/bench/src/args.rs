@@ -1,39 +1,21 @@
 //! Typed access to parsed command-line flags, such as counts, sizes and non-negative durations.
 
-use cli::{Flag, Parsed, Value, parse};
-use std::ffi::OsString;
+use cli::{Flag, Parsed, Value};
 use std::time::Duration;
-
-/// The `--help` flag, which every command accepts.
-const HELP: &Flag = &Flag::switch("help", "").short('h');
 
 /// A parsed and validated command line.
 #[derive(Clone, Debug)]
 pub struct ParsedArgs {
     parsed: Parsed,
-    /// The positional arguments.
-    pub args: Vec<String>,
 }
 
 impl ParsedArgs {
-    /// Parses `argv` against `flags`. Fails with pflag's error text, or if a value is out of range
-    /// for this tool.
-    pub fn parse(
-        flags: impl Iterator<Item = &'static Flag>,
-        argv: &[String],
-    ) -> Result<ParsedArgs, String> {
-        let flags: Vec<&'static Flag> = flags.chain([HELP]).collect();
-        let argv: Vec<OsString> = argv.iter().map(OsString::from).collect();
-        let parsed = parse(&flags, &argv)?;
-        flags.iter().try_for_each(|flag| check(flag, &parsed))?;
-        let args =
-            parsed.args.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect();
-        Ok(ParsedArgs { parsed, args })
-    }
-
-    /// Returns whether `--help` was given.
-    pub fn help_requested(&self) -> bool {
-        self.parsed.is_true(HELP.name)
+    /// Validates the values of `flags`. Fails if one is out of range for this tool.
+    pub fn new(flags: &[Flag], parsed: Parsed) -> Result<ParsedArgs, String> {
+        for flag in flags {
+            check(flag, &parsed)?;
+        }
+        Ok(ParsedArgs { parsed })
     }
 
     /// Returns all values of a list flag.
@@ -41,10 +23,9 @@ impl ParsedArgs {
         self.parsed.list(name)
     }
 
-    /// Returns the value of a string flag or the first value of a list flag, or an empty string if
-    /// there is none.
+    /// Returns the value of a string flag.
     pub fn text(&self, name: &str) -> &str {
-        self.list(name).first().map_or_else(|| self.parsed.text(name), String::as_str)
+        self.parsed.text(name)
     }
 
     /// Returns the value of an integer flag.
@@ -65,11 +46,6 @@ impl ParsedArgs {
         usize::try_from(self.int(name)).unwrap_or_default()
     }
 
-    /// Returns the value of a floating-point flag.
-    pub fn float(&self, name: &str) -> f64 {
-        self.parsed.float(name)
-    }
-
     /// Returns the value of a boolean flag.
     pub fn is_true(&self, name: &str) -> bool {
         self.parsed.is_true(name)
@@ -81,7 +57,7 @@ impl ParsedArgs {
     }
 }
 
-/// Rejects negative durations, and unsigned values such as connection or thread counts that do not
+/// Rejects negative durations, and unsigned values such as node or client counts that do not
 /// fit in 32 bits.
 fn check(flag: &Flag, parsed: &Parsed) -> Result<(), String> {
     let invalid = |value: &str, reason: String| {
@@ -111,35 +87,26 @@ mod tests {
     const FLAGS: &[Flag] = &[
         Flag::new("total", Kind::Int, "10000", ""),
         Flag::new("clients", Kind::Uint, "1", ""),
-        Flag::new("rw-ratio", Kind::Float, "1", ""),
-        Flag::new("consistency", Kind::Text, "l", ""),
-        Flag::switch("sequential-keys", ""),
         Flag::new("run", Kind::Duration, "0s", ""),
         Flag::new("endpoints", Kind::List, "127.0.0.1:2379", ""),
     ];
 
     fn read(line: &str) -> Result<ParsedArgs, String> {
-        ParsedArgs::parse(
-            FLAGS.iter(),
-            &line.split_whitespace().map(str::to_owned).collect::<Vec<_>>(),
-        )
+        let flags: Vec<_> = FLAGS.iter().collect();
+        let args: Vec<_> = line.split_whitespace().map(Into::into).collect();
+        ParsedArgs::new(FLAGS, cli::parse(&flags, &args)?)
     }
 
     #[test]
     fn parses_values_by_flag_type() {
-        let line = "--total=-5 --clients 7 key --sequential-keys --endpoints a,b --endpoints=c \
-                    --run 1m30s end -- --x";
+        let line = "--total=-5 --clients 7 --endpoints a,b --endpoints=c --run 1m30s";
         let parsed = read(line).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(
             (parsed.int("total"), parsed.count("total"), parsed.size("clients")),
             (-5, 0, 7)
         );
-        assert_eq!((parsed.float("rw-ratio"), parsed.is_true("sequential-keys")), (1.0, true));
-        assert_eq!((parsed.text("consistency"), parsed.text("endpoints")), ("l", "a"));
         assert_eq!(parsed.list("endpoints"), ["a", "b", "c"]);
-        assert_eq!(parsed.args, ["key", "end", "--x"]);
         assert_eq!(parsed.duration("run"), Duration::from_secs(90));
-        assert!(!parsed.help_requested() && read("-h").is_ok_and(|parsed| parsed.help_requested()));
     }
 
     #[test]

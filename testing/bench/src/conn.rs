@@ -161,14 +161,14 @@ impl Conn {
     }
 
     /// Authenticates and attaches the new token to all later requests.
-    pub async fn log_in(&mut self) -> Result<(), Failure> {
+    async fn log_in(&mut self) -> Result<(), Failure> {
         let token = self.token().await?;
         self.pool.set_token(token)
     }
 
     /// Logs in again if `failure` is an auth token error. Returns whether the call should be
     /// retried.
-    pub async fn reauthenticate(&mut self, failure: &Failure) -> bool {
+    async fn reauthenticate(&mut self, failure: &Failure) -> bool {
         const TOKEN_ERRORS: [&str; 3] = [
             "etcdserver: invalid auth token",
             "etcdserver: revision of auth store is old",

@@ -57,10 +57,9 @@ impl Control {
         Ok(response.header.map_or(0, |header| header.revision))
     }
 
-    /// Compacts the history up to `revision`. If `physical` is set, waits until the old revisions
-    /// are removed from disk.
-    pub fn compact(&mut self, revision: i64, physical: bool) -> Result<(), Failure> {
-        let request = pb::CompactionRequest { revision, physical };
+    /// Compacts the history up to `revision`, and waits until it is removed from disk.
+    pub fn compact(&mut self, revision: i64) -> Result<(), Failure> {
+        let request = pb::CompactionRequest { revision, physical: true };
         self.call::<_, pb::CompactionResponse>(Rpc::Compact, &request).map(|_| ())
     }
 

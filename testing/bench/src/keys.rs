@@ -7,43 +7,24 @@ const VARINT_MAX: usize = 10;
 
 /// Encodes a key like etcd's `benchmark` tool: a zigzag varint of the key number, padded with zeros
 /// to the key size.
-///
-/// That tool reuses its buffer, so bytes of an earlier, longer varint remain after a shorter one.
-/// `KeyEncoder::fresh` clears them, so that a key space of size n has exactly n keys.
 #[derive(Clone, Debug)]
 pub struct KeyEncoder {
     buffer: Vec<u8>,
-    reuse: bool,
 }
 
 impl KeyEncoder {
-    /// Creates an encoder that does not clear its buffer between keys, so a key keeps the trailing
-    /// bytes of an earlier, longer varint. This reproduces the keys of etcd's `benchmark` tool.
-    pub fn reusing(size: usize) -> KeyEncoder {
-        KeyEncoder { buffer: vec![0; size.max(1)], reuse: true }
+    /// Creates an encoder for keys of `size` bytes.
+    pub fn new(size: usize) -> KeyEncoder {
+        KeyEncoder { buffer: vec![0; size.max(1)] }
     }
 
-    /// Creates an encoder that clears its buffer before each key.
-    pub fn fresh(size: usize) -> KeyEncoder {
-        KeyEncoder { buffer: vec![0; size.max(1)], reuse: false }
-    }
-
-    /// Returns the key for `number`, or `None` if its varint exceeds the key size (where etcd's
-    /// `benchmark` tool panics).
+    /// Returns the key for `number`, or `None` if its varint exceeds the key size.
     pub fn key(&mut self, number: i64) -> Option<&[u8]> {
         let (varint, len) = varint(number);
-        if !self.reuse {
-            self.buffer.fill(0);
-        }
+        self.buffer.fill(0);
         self.buffer.get_mut(..len)?.copy_from_slice(&varint[..len]);
         Some(&self.buffer)
     }
-}
-
-/// Returns whether every key number below `space` fits in keys of `size` bytes.
-pub fn fits(size: usize, space: u64) -> bool {
-    let last = i64::try_from(space.saturating_sub(1)).unwrap_or(i64::MAX);
-    varint(last).1 <= size
 }
 
 fn varint(number: i64) -> ([u8; VARINT_MAX], usize) {
@@ -90,11 +71,6 @@ impl Random {
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// Returns a random number in `[0, 1)`.
-    pub fn unit(&mut self) -> f64 {
-        (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
-    }
-
     /// Returns `len` random bytes.
     pub fn bytes(&mut self, len: usize) -> Bytes {
         let mut bytes = Vec::with_capacity(len + 8);
@@ -121,24 +97,13 @@ mod tests {
             (99_999, &[0xbe, 0x9a, 0x0c, 0]),
         ];
         for (number, key) in table {
-            assert_eq!(KeyEncoder::fresh(4).key(number), Some(key), "{number}");
+            assert_eq!(KeyEncoder::new(4).key(number), Some(key), "{number}");
         }
     }
 
     #[test]
-    fn reused_buffer_keeps_bytes_of_longer_varint() {
-        let mut reused = KeyEncoder::reusing(4);
-        reused.key(99_999);
-        assert_eq!(reused.key(1), Some(&[2, 0x9a, 0x0c, 0][..]));
-        let mut fresh = KeyEncoder::fresh(4);
-        fresh.key(99_999);
-        assert_eq!(fresh.key(1), Some(&[2, 0, 0, 0][..]));
-    }
-
-    #[test]
     fn rejects_number_too_large_for_key_size() {
-        assert_eq!(KeyEncoder::fresh(1).key(64), None);
-        assert!(fits(1, 64) && !fits(1, 65) && fits(3, 1 << 20) && !fits(3, (1 << 20) + 1));
+        assert_eq!(KeyEncoder::new(1).key(64), None);
     }
 
     #[test]
@@ -150,6 +115,5 @@ mod tests {
             assert_eq!(drawn, two.below(bound));
         }
         assert_eq!(one.bytes(13).len(), 13);
-        assert!((0.0..1.0).contains(&one.unit()));
     }
 }

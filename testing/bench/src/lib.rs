@@ -1,13 +1,9 @@
-//! A load generator with the workloads and reports of etcd's `benchmark` tool. It can also compare
-//! two servers side by side and measure *floors*: the cost of gRPC and group commit alone, without
-//! any etcd logic.
+//! A load generator that compares two servers, or sends the load of a Kubernetes cluster.
 //!
 //! ```text
-//! commands ──► runner ── load threads: pacer → workloads → conn → wire ──► members
-//!     │          └─► samples ─► report
-//!     ├─► compare: starts the servers itself, alternating, one at a time; rows, medians, ratios
-//!     ├─► kubernetes: the load of a Kubernetes cluster, checked against a model and a pass rule
-//!     └─► floors: bare gRPC, bare group commit
+//! commands ─┬─► compare: starts the servers itself, alternating, one at a time
+//!           │      └─► runner: pacer → workloads → conn → wire ──► members
+//!           └─► kubernetes: checks a running cluster against a model and a pass rule
 //! ```
 //! Design rules:
 //!
@@ -19,20 +15,15 @@
     deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe")
 )]
 
-/// Like `print!`, but terminates the process with SIGPIPE on a closed pipe, and with exit code 1 on
-/// any other write error.
-macro_rules! out {
+/// Like `println!`, but terminates the process with SIGPIPE on a closed pipe, and with exit code 1
+/// on any other write error.
+macro_rules! outln {
     ($($arguments:tt)*) => {
-        if cli::print(format!($($arguments)*)).is_err() {
+        if cli::print_line(format!($($arguments)*)).is_err() {
             cli::eprint_line("Error: cannot write to standard output");
             std::process::exit(1);
         }
     };
-}
-
-/// Like `println!`, but handles write errors as `out!` does.
-macro_rules! outln {
-    ($($arguments:tt)*) => { out!("{}\n", format_args!($($arguments)*)) };
 }
 
 /// Like `eprint!`, but terminates the process with SIGPIPE on a closed pipe.
@@ -51,15 +42,10 @@ pub mod commands;
 pub mod compare;
 pub mod conn;
 pub mod control;
-pub mod floors;
 pub mod keys;
 pub mod kubernetes;
-pub mod number;
 pub mod pacer;
-pub mod perfdash;
 pub mod procs;
-pub mod progress;
-pub mod report;
 pub mod runner;
 pub mod samples;
 pub mod skim;

@@ -17,13 +17,6 @@ static ALLOCATOR_OPTIONS: &[u8; 63] =
     b"background_thread:false,dirty_decay_ms:-1,oversize_threshold:0\0";
 
 fn main() -> ExitCode {
-    let args: Result<Vec<String>, _> =
-        std::env::args_os().skip(1).map(std::ffi::OsString::into_string).collect();
-    match args {
-        Ok(args) => bench::commands::run(&args),
-        Err(arg) => {
-            cli::eprint_line(format!("Error: argument {arg:?} is not UTF-8"));
-            ExitCode::from(255)
-        }
-    }
+    let args = std::env::args_os().skip(1).collect();
+    ExitCode::from(cli::run(&bench::commands::PROGRAM, args))
 }

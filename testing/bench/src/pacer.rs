@@ -1,7 +1,6 @@
 //! Controls when requests are sent.
 //!
-//! *Closed loop*: a worker sends its next request after the previous response. An optional rate
-//! limit is a token bucket (etcd's `benchmark` tool uses a burst of 1).
+//! *Closed loop*: a worker sends its next request after the previous response.
 //!
 //! *Open loop*: at rate r, request k is due at start + k/r, regardless of the server's speed. A
 //! late worker takes the oldest due request, and latency is measured from its due time. A server
@@ -25,38 +24,16 @@ const GRANT_MAX: u64 = 1 << 16;
 /// Interval for checking, at the end of a run, whether all due requests have been sent.
 const BACKLOG_CHECK: Duration = Duration::from_millis(1);
 
-/// The rate control for one load thread's requests.
+/// The rate control for a run's requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Pace {
     /// No rate limit. Each worker sends its next request as soon as it has a response.
     Unlimited,
-    /// A token bucket that allows `rate` requests per second and bursts of `burst`. Latency is
-    /// measured from the actual send time.
-    TokenBucket { rate: f64, burst: u64 },
     /// Exactly `rate` requests per second. Latency is measured from the scheduled send time.
     OpenLoop { rate: f64 },
 }
 
-impl Pace {
-    /// Returns the per-thread pacing when `threads` threads share this rate.
-    pub fn shared_by(self, threads: usize) -> Pace {
-        let share = |rate: f64| rate / threads.max(1) as f64;
-        match self {
-            Pace::Unlimited => Pace::Unlimited,
-            Pace::TokenBucket { rate, burst } => Pace::TokenBucket { rate: share(rate), burst },
-            Pace::OpenLoop { rate } => Pace::OpenLoop { rate: share(rate) },
-        }
-    }
-
-    fn rate(self) -> Option<f64> {
-        match self {
-            Pace::Unlimited => None,
-            Pace::TokenBucket { rate, .. } | Pace::OpenLoop { rate } => Some(rate),
-        }
-    }
-}
-
-/// Issues send permits to the workers of one load thread.
+/// Issues send permits to the workers of a run.
 #[derive(Debug)]
 pub struct Pacer {
     pace: Pace,
@@ -69,12 +46,8 @@ pub struct Pacer {
 impl Pacer {
     /// Creates a pacer whose first request is due at `start`.
     pub fn new(pace: Pace, start: Instant) -> Pacer {
-        // The token bucket starts full, as with Go's `rate.NewLimiter`. Start one token short of
-        // `burst`, because `tick` adds a token immediately.
-        let granted =
-            if let Pace::TokenBucket { burst, .. } = pace { burst.saturating_sub(1) } else { 0 };
-        let permits = Semaphore::new(granted as usize);
-        Pacer { pace, start, permits, taken: Cell::new(0), granted: Cell::new(granted) }
+        let permits = Semaphore::new(0);
+        Pacer { pace, start, permits, taken: Cell::new(0), granted: Cell::new(0) }
     }
 
     /// Waits for a send permit and returns the instant from which latency is measured. Returns
@@ -86,47 +59,36 @@ impl Pacer {
         self.permits.acquire().await.ok()?.forget();
         let number = self.taken.get();
         self.taken.set(number + 1);
-        Some(match self.pace {
-            Pace::OpenLoop { .. } => self.due(number),
-            _ => Instant::now(),
-        })
+        Some(self.due(number))
     }
 
     /// Returns the scheduled send time of request `number`.
     pub fn due(&self, number: u64) -> Instant {
-        match self.pace.rate() {
-            Some(rate) => self.start + Duration::from_secs_f64(number as f64 / rate),
-            None => self.start,
+        match self.pace {
+            Pace::OpenLoop { rate } => self.start + Duration::from_secs_f64(number as f64 / rate),
+            Pace::Unlimited => self.start,
         }
     }
 
     /// Releases permits until `end`, or forever if it is `None`. Must be polled concurrently with
     /// the workers.
     pub async fn tick(&self, timer: &mut PreciseTimer, end: Option<Instant>) {
-        let Some(rate) = self.pace.rate() else {
+        if self.pace == Pace::Unlimited {
             if let Some(end) = end {
                 timer.sleep_until(end).await;
                 self.close();
             }
             return std::future::pending().await;
-        };
-        let interval = Duration::from_secs_f64(1.0 / rate);
+        }
+
         let mut next = self.start;
         loop {
-            if let Some(end) = end.filter(|end| next >= *end) {
-                // Give a waiting worker time to take the bucket's last permit before the semaphore
-                // closes.
-                if let Pace::TokenBucket { .. } = self.pace {
-                    timer.sleep_until(end).await;
-                }
+            if end.is_some_and(|end| next >= end) {
                 self.finish().await;
                 return std::future::pending().await;
             }
             timer.sleep_until(next).await;
-            next = match self.pace {
-                Pace::TokenBucket { burst, .. } => self.refill(next, interval, burst),
-                _ => self.release_due(end),
-            };
+            next = self.release_due(end);
         }
     }
 
@@ -141,23 +103,6 @@ impl Pacer {
         }
         self.granted.set(self.granted.get() + released);
         self.permits.add_permits(released as usize);
-        next
-    }
-
-    /// Adds the tokens that have accrued, up to the bucket's capacity `burst`, and returns when the
-    /// next one is due.
-    fn refill(&self, due: Instant, interval: Duration, burst: u64) -> Instant {
-        let mut next = due;
-        let now = Instant::now();
-        while next <= now {
-            if (self.permits.available_permits() as u64) < burst {
-                self.permits.add_permits(1);
-                self.granted.set(self.granted.get() + 1);
-                next += interval;
-            } else {
-                next = now + interval;
-            }
-        }
         next
     }
 
@@ -177,10 +122,7 @@ impl Pacer {
 
     /// Returns the number of open-loop requests that are due but not yet sent.
     pub fn backlog(&self) -> u64 {
-        match self.pace {
-            Pace::OpenLoop { .. } => self.granted.get().saturating_sub(self.taken.get()),
-            _ => 0,
-        }
+        self.granted.get().saturating_sub(self.taken.get())
     }
 }
 
@@ -285,32 +227,5 @@ mod tests {
             .await;
         assert_eq!(permits.len(), 10);
         assert!(permits.iter().all(|(due, sent)| due == sent), "{permits:?}");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn token_bucket_with_burst_one_does_not_catch_up() {
-        let ms = Duration::from_millis;
-        let run = collect_permits(Pace::TokenBucket { rate: 100.0, burst: 1 }, ms(300), ms(30));
-        let permits = LocalSet::new().run_until(run).await;
-        assert!((9..=11).contains(&permits.len()), "{permits:?}");
-        assert!(
-            permits.iter().all(|(origin, sent)| origin == sent),
-            "latency should be measured from the send time"
-        );
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn token_bucket_starts_full() {
-        let ms = Duration::from_millis;
-        let run = collect_permits(Pace::TokenBucket { rate: 100.0, burst: 5 }, ms(100), ms(1));
-        let permits = LocalSet::new().run_until(run).await;
-        let early = permits.iter().filter(|(_, sent)| *sent < ms(10)).count();
-        assert_eq!((early, permits.len()), (5, 5 + 9), "{permits:?}");
-    }
-
-    #[test]
-    fn threads_share_a_rate() {
-        assert_eq!(Pace::OpenLoop { rate: 100.0 }.shared_by(4), Pace::OpenLoop { rate: 25.0 });
-        assert_eq!(Pace::Unlimited.shared_by(4), Pace::Unlimited);
     }
 }

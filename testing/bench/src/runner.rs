@@ -1,5 +1,4 @@
-//! Runs a workload on load threads. Each thread has a single-threaded runtime and its own
-//! connections and workers.
+//! Runs a workload on the calling thread, with a single-threaded runtime.
 
 use crate::conn::Conn;
 use crate::pacer::{Pace, Pacer, PreciseTimer};
@@ -9,8 +8,8 @@ use crate::wire::{Failure, Target};
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Barrier};
 use std::time::Duration;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::Instant;
@@ -29,18 +28,30 @@ pub struct Plan {
     pub conns: usize,
     /// Number of workers. Worker `i` uses connection `i % conns`.
     pub clients: usize,
-    /// Number of load threads.
-    pub threads: usize,
     /// Total number of requests, or `None` to limit the run by time only.
     pub total: Option<u64>,
     pub duration: Option<Duration>,
     /// A flag that ends the run early when it is set.
     pub stop: Option<Arc<AtomicBool>>,
     pub pace: Pace,
-    /// Whether to record per-second statistics.
-    pub sample: bool,
     /// IDs of the server processes whose CPU time and memory are measured.
     pub servers: Vec<u32>,
+}
+
+impl Plan {
+    /// Returns a closed-loop plan without a stop condition.
+    pub fn new(target: &Target, conns: usize, clients: usize) -> Plan {
+        Plan {
+            target: target.clone(),
+            conns,
+            clients,
+            total: None,
+            duration: None,
+            stop: None,
+            pace: Pace::Unlimited,
+            servers: Vec::new(),
+        }
+    }
 }
 
 /// A benchmark workload, which defines the requests to send and how to validate the responses.
@@ -55,8 +66,8 @@ pub trait Workload: Send + Sync + 'static {
         1
     }
 
-    /// Creates the state of worker `id`. This is not measured.
-    async fn prepare(&self, id: usize, conn: &mut Conn) -> Result<Self::Worker, Failure>;
+    /// Creates the state of a worker. This is not measured.
+    async fn prepare(&self, conn: &mut Conn) -> Result<Self::Worker, Failure>;
 
     /// Sends request number `sequence` and validates the response. Returns the index of the sample
     /// series and the result.
@@ -66,10 +77,6 @@ pub trait Workload: Send + Sync + 'static {
         conn: &mut Conn,
         sequence: u64,
     ) -> (usize, Result<(), Failure>);
-
-    /// Cleans up the worker's state on the server. This counts toward the run time, as in etcd's
-    /// `benchmark` tool.
-    async fn finish(&self, _worker: Self::Worker, _conn: &mut Conn) {}
 }
 
 /// The measurements of a run.
@@ -91,20 +98,13 @@ impl Outcome {
     pub fn succeeded(&self) -> u64 {
         self.series.iter().map(Samples::len).sum()
     }
-
-    /// Returns the number of failed requests.
-    pub fn failed(&self) -> u64 {
-        self.series.iter().map(Samples::failed).sum()
-    }
 }
 
-/// State shared by all load threads.
+/// State shared by all workers.
 struct Shared<W> {
     plan: Plan,
     workload: Arc<W>,
     issued: Arc<AtomicU64>,
-    ready: Barrier,
-    threads: usize,
 }
 
 /// Runs `workload` to completion according to `plan`.
@@ -119,23 +119,14 @@ pub fn run_with_progress<W: Workload>(
     workload: &Arc<W>,
     issued: &Arc<AtomicU64>,
 ) -> io::Result<Outcome> {
-    let threads = plan.threads.clamp(1, plan.conns.max(1));
-    let (issued, ready) = (issued.clone(), Barrier::new(threads));
     let shared =
-        Arc::new(Shared { plan: plan.clone(), workload: workload.clone(), issued, ready, threads });
-    let start = |thread| {
-        let shared = shared.clone();
-        std::thread::Builder::new()
-            .name(format!("load-{thread}"))
-            .spawn(move || load_thread(&shared, thread))
-    };
-    let handles: Vec<_> = (0..threads).map(start).collect::<io::Result<_>>()?;
-    let finish = |handle: std::thread::JoinHandle<_>| {
-        handle.join().unwrap_or_else(|_| Err(io::Error::other("a load thread panicked")))
-    };
-    let parts: Vec<ThreadOutcome> = handles.into_iter().map(finish).collect::<io::Result<_>>()?;
-    let servers = Usage::since(parts.iter().find_map(|part| part.servers_before), &plan.servers);
-    let mut outcome = Outcome { servers, ..merge_outcomes(parts, workload.series_count()) };
+        Arc::new(Shared { plan: plan.clone(), workload: workload.clone(), issued: issued.clone() });
+    let runtime = runtime()?;
+    let local = LocalSet::new();
+
+    let workers = local.block_on(&runtime, prepare(&shared))?;
+    let mut outcome = local.block_on(&runtime, drive(&shared, workers))?;
+
     let unsent =
         plan.total.map_or(0, |total| total.saturating_sub(shared.issued.load(Ordering::Relaxed)));
     if let Some(samples) =
@@ -146,70 +137,21 @@ pub fn run_with_progress<W: Workload>(
     Ok(outcome)
 }
 
-/// The measurements of one load thread.
-struct ThreadOutcome {
-    series: Vec<Samples>,
-    start: Instant,
-    end: Instant,
-    cpu_before: Duration,
-    cpu_after: Duration,
-    /// Server resource usage at the start of the run. Only one load thread samples it, so it is
-    /// `None` for the others.
-    servers_before: Option<Usage>,
-}
-
-fn merge_outcomes(parts: Vec<ThreadOutcome>, series_count: usize) -> Outcome {
-    let start = parts.iter().map(|part| part.start).min();
-    let end = parts.iter().map(|part| part.end).max();
-    let before = parts.iter().map(|part| part.cpu_before).min().unwrap_or_default();
-    let after = parts.iter().map(|part| part.cpu_after).max().unwrap_or_default();
-    let mut all: Vec<Samples> = vec![Samples::default(); series_count];
-    for part in parts {
-        for (sum, samples) in all.iter_mut().zip(part.series) {
-            sum.merge(samples);
-        }
-    }
-    let elapsed = start.zip(end).map(|(start, end)| end - start).unwrap_or_default();
-    Outcome { series: all, elapsed, own_cpu: after.saturating_sub(before), servers: None }
-}
-
-/// Builds the single-threaded Tokio runtime for one load thread.
+/// Builds a single-threaded Tokio runtime.
 pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-fn load_thread<W: Workload>(shared: &Arc<Shared<W>>, thread: usize) -> io::Result<ThreadOutcome> {
-    let prepared = runtime().and_then(|runtime| {
-        let local = LocalSet::new();
-        let workers = runtime.block_on(local.run_until(prepare(shared, thread)))?;
-        Ok((runtime, local, workers))
-    });
-    // Start all threads together. A thread whose setup failed also reaches the barrier, so that the
-    // others do not hang.
-    let reads_usage = shared.ready.wait().is_leader();
-    let (runtime, local, workers) = prepared?;
-    let servers_before = if reads_usage { Usage::of_all(&shared.plan.servers).ok() } else { None };
-    let part = runtime.block_on(local.run_until(drive(shared, workers, thread)))?;
-    Ok(ThreadOutcome { servers_before, ..part })
-}
-
 type PreparedWorkers<W> = Vec<(<W as Workload>::Worker, Conn)>;
 
-/// Opens this thread's connections and creates its workers.
-async fn prepare<W: Workload>(shared: &Shared<W>, thread: usize) -> io::Result<PreparedWorkers<W>> {
+/// Opens the connections and creates the workers.
+async fn prepare<W: Workload>(shared: &Shared<W>) -> io::Result<PreparedWorkers<W>> {
     let plan = &shared.plan;
-    let conn_count = (thread..plan.conns.max(1)).step_by(shared.threads).count();
-    let conns = Conn::open_all(&plan.target, conn_count).await.map_err(into_io_error)?;
+    let conns = Conn::open_all(&plan.target, plan.conns.max(1)).await.map_err(into_io_error)?;
     let mut workers = Vec::new();
     for id in 0..plan.clients {
-        let number = id % plan.conns.max(1);
-        let Some(conn) =
-            conns.get(number / shared.threads).filter(|_| number % shared.threads == thread)
-        else {
-            continue;
-        };
-        let mut conn = conn.clone();
-        let worker = shared.workload.prepare(id, &mut conn).await.map_err(into_io_error)?;
+        let mut conn = conns[id % conns.len()].clone();
+        let worker = shared.workload.prepare(&mut conn).await.map_err(into_io_error)?;
         workers.push((worker, conn));
     }
     Ok(workers)
@@ -223,18 +165,15 @@ pub fn into_io_error(failure: Failure) -> io::Error {
 async fn drive<W: Workload>(
     shared: &Arc<Shared<W>>,
     workers: PreparedWorkers<W>,
-    thread: usize,
-) -> io::Result<ThreadOutcome> {
+) -> io::Result<Outcome> {
     let plan = &shared.plan;
     let mut timer = PreciseTimer::timerfd()?;
-    let (cpu_before, start) = (procs::own_cpu(), Instant::now());
-    // Offset each thread's schedule, so that the requests of all threads are evenly interleaved.
-    let offset = if let Pace::OpenLoop { rate } = plan.pace { thread as f64 / rate } else { 0.0 };
-    let pacer = Rc::new(Pacer::new(
-        plan.pace.shared_by(shared.threads),
-        start + Duration::from_secs_f64(offset),
-    ));
-    let recorder = Rc::new(Recorder::new(plan.sample, shared.workload.series_count()));
+    let servers_before = Usage::of_all(&plan.servers).ok();
+    let cpu_before = procs::own_cpu();
+    let start = Instant::now();
+
+    let pacer = Rc::new(Pacer::new(plan.pace, start));
+    let recorder = Rc::new(Recorder::new(shared.workload.series_count()));
     let mut tasks = JoinSet::new();
     for (worker, conn) in workers {
         tasks.spawn_local(run_worker(
@@ -245,10 +184,12 @@ async fn drive<W: Workload>(
             recorder.clone(),
         ));
     }
+
     let deadline = plan.duration.map(|duration| start + duration);
     let completed =
         wait(&mut tasks, &pacer, &mut timer, deadline, plan.stop.as_deref(), &recorder).await;
-    let end = Instant::now();
+    let elapsed = start.elapsed();
+
     let outstanding = tasks.len() as u64;
     tasks.shutdown().await;
     let mut series = recorder.series.take();
@@ -259,13 +200,12 @@ async fn drive<W: Workload>(
             pacer.backlog(),
         );
     }
-    Ok(ThreadOutcome {
+
+    Ok(Outcome {
         series,
-        start,
-        end,
-        cpu_before,
-        cpu_after: procs::own_cpu(),
-        servers_before: None,
+        elapsed,
+        own_cpu: procs::own_cpu().saturating_sub(cpu_before),
+        servers: Usage::since(servers_before, &plan.servers),
     })
 }
 
@@ -331,19 +271,18 @@ async fn run_worker<W: Workload>(
             return;
         }
     }
-    shared.workload.finish(worker, &mut conn).await;
 }
 
-/// Collects the latencies and errors of one thread's workers.
+/// Collects the latencies and errors of the workers.
 struct Recorder {
     series: RefCell<Vec<Samples>>,
     last_response: Cell<Instant>,
 }
 
 impl Recorder {
-    fn new(sample: bool, series_count: usize) -> Recorder {
+    fn new(series_count: usize) -> Recorder {
         Recorder {
-            series: RefCell::new(vec![Samples::new(sample); series_count]),
+            series: RefCell::new(vec![Samples::default(); series_count]),
             last_response: Cell::new(Instant::now()),
         }
     }

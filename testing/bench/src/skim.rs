@@ -160,41 +160,25 @@ fn header_revision(header: &[u8]) -> Option<i64> {
 
 /// The fields of a `RangeResponse` that the workloads validate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Range<'a> {
+pub struct Range {
     pub revision: i64,
     /// Number of key-value pairs in the response.
     pub kvs: u64,
-    pub more: bool,
     /// Number of keys in the requested range.
     pub count: i64,
-    /// The key of the last key-value pair in the response.
-    pub last_key: &'a [u8],
-    /// The modification revision of the last key-value pair in the response.
-    pub last_mod_revision: i64,
-    /// The value of the last key-value pair in the response.
-    pub last_value: &'a [u8],
 }
 
-/// Parses a `RangeResponse`. Key-value pairs are counted, and only the last one is decoded.
-pub fn range(response: &[u8]) -> Option<Range<'_>> {
+/// Parses a `RangeResponse`. Key-value pairs are only counted.
+pub fn range(response: &[u8]) -> Option<Range> {
     let mut summary = Range::default();
-    let mut last: &[u8] = &[];
     for field in Fields::new(response) {
         match field? {
             (1, header) => summary.revision = header_revision(header.bytes())?,
-            (2, kv) => {
-                summary.kvs += 1;
-                last = kv.bytes();
-            }
-            (3, more) => summary.more = more.number() != 0,
+            (2, _) => summary.kvs += 1,
             (4, count) => summary.count = count.number(),
             _ => {}
         }
     }
-    let pair = pair(last)?;
-    summary.last_key = pair.key;
-    summary.last_mod_revision = pair.mod_revision;
-    summary.last_value = pair.value;
     Some(summary)
 }
 
@@ -345,15 +329,7 @@ mod tests {
             more: true,
             count: 70_000,
         };
-        let expected = Range {
-            revision: 9,
-            kvs: 2,
-            more: true,
-            count: 70_000,
-            last_key: b"b",
-            last_mod_revision: 7,
-            last_value: b"yy",
-        };
+        let expected = Range { revision: 9, kvs: 2, count: 70_000 };
         assert_eq!(range(&response.encode_to_vec()), Some(expected));
         assert_eq!(range(&[]), Some(Range::default()));
     }

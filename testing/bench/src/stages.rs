@@ -1,7 +1,6 @@
-//! Measures the cost of each stage of an oxetcd member, and projects its rate on more cores.
+//! Measures the cost of each stage of an oxetcd member.
 //!
-//! Threads are assigned to stages by their names. The projection assumes that the cost per request
-//! stays the same, so it shows neither contention nor the effect of other batch sizes.
+//! Threads are assigned to stages by their names.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
@@ -9,9 +8,6 @@ use std::io;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-
-/// The numbers of cores for which rates are projected.
-const PROJECTED_CORES: [u32; 7] = [1, 2, 4, 8, 16, 32, 64];
 
 /// A group of threads that do the same work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,18 +43,6 @@ impl Stage {
     fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
-
-    /// Returns how many of `cores` cores the stage can use. See the table in docs/tuning.md.
-    fn threads(self, cores: u32) -> u32 {
-        match self {
-            Stage::Core | Stage::Apply | Stage::Wal | Stage::Backend | Stage::Validate => 1,
-            // One stream of entries uses one thread, and a leader of three members has two.
-            Stage::Peer => (cores / 4).clamp(1, 2),
-            Stage::Watch => (cores / 4).clamp(1, 16),
-            Stage::Readers => cores.min(16),
-            Stage::Network | Stage::Other => cores,
-        }
-    }
 }
 
 /// The counters of one thread, or the sum for a stage.
@@ -79,19 +63,21 @@ type Threads = BTreeMap<u32, (Stage, Counters)>;
 /// What `--stages` measures.
 #[derive(Clone, Debug, Default)]
 pub struct StagePlan {
-    /// IDs of the server processes. There are none without `--stages`.
-    pub pids: Vec<u32>,
+    pub enabled: bool,
     /// The event that `perf stat` counts, or an empty string.
     pub perf_event: String,
 }
 
 impl StagePlan {
-    /// Starts measuring all processes.
+    /// Starts measuring the processes `pids`, if `--stages` is enabled.
     ///
     /// # Errors
     /// Fails if a process does not exist, or `perf` is missing or cannot count the event.
-    pub fn start(&self) -> io::Result<Vec<Measurement>> {
-        self.pids.iter().map(|pid| Measurement::start(*pid, &self.perf_event)).collect()
+    pub fn start(&self, pids: &[u32]) -> io::Result<Vec<Measurement>> {
+        if !self.enabled {
+            return Ok(Vec::new());
+        }
+        pids.iter().map(|pid| Measurement::start(*pid, &self.perf_event)).collect()
     }
 }
 
@@ -245,7 +231,7 @@ struct Costs {
 }
 
 impl Costs {
-    /// Formats the costs of `requests` requests that took `elapsed`, and the projected rates.
+    /// Formats the costs of `requests` requests that took `elapsed`.
     fn text(&self, requests: u64, elapsed: Duration) -> String {
         let pid = self.pid;
         if !self.stages.contains_key(&Stage::Core) {
@@ -270,50 +256,13 @@ impl Costs {
             }
             text.push('\n');
         }
-
-        text += "Projection, which ignores contention and the disk:\n";
-        text += "  cores  requests/s  limited by\n";
-        for cores in PROJECTED_CORES {
-            let (seconds, bottleneck) = self.shortest_run(cores);
-            let bottleneck = bottleneck.map_or("total CPU time".to_owned(), Stage::name);
-            text += &format!("  {cores:>5} {:>11.0}  {bottleneck}\n", requests as f64 / seconds);
-        }
         text
-    }
-
-    /// Returns how many seconds the same work needs on `cores` cores, and the stage that determines
-    /// this. There is no such stage if all cores would be busy.
-    fn shortest_run(&self, cores: u32) -> (f64, Option<Stage>) {
-        let seconds = |cpu_ns: u64, threads: u32| cpu_ns as f64 / 1e9 / f64::from(threads);
-        let total_ns = self.stages.values().map(|counters| counters.cpu_ns).sum();
-
-        let mut longest = seconds(total_ns, cores);
-        let mut bottleneck = None;
-        for (stage, counters) in &self.stages {
-            let stage_seconds = seconds(counters.cpu_ns, stage.threads(cores));
-            if stage_seconds > longest {
-                longest = stage_seconds;
-                bottleneck = Some(*stage);
-            }
-        }
-        (longest, bottleneck)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn slowest_serial_stage_limits_a_large_machine() {
-        let cpu =
-            |seconds: u64| Counters { cpu_ns: seconds * 1_000_000_000, ..Counters::default() };
-        let stages = [(Stage::Network, cpu(30)), (Stage::Core, cpu(4)), (Stage::Apply, cpu(6))];
-        let costs = Costs { pid: 1, stages: stages.into(), event: None };
-
-        assert_eq!(costs.shortest_run(2), (20.0, None));
-        assert_eq!(costs.shortest_run(16), (6.0, Some(Stage::Apply)));
-    }
 
     #[test]
     fn perf_lines_yield_thread_ids_and_counts() {

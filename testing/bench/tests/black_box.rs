@@ -8,7 +8,7 @@ use bench::control::Control;
 use bench::runner::runtime;
 use bench::wire::{Rpc, Target};
 use oxetcd_e2e::paths::oxetcd_binary;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::time::Duration;
 use tokio::task::LocalSet;
 
@@ -17,17 +17,6 @@ fn bench(args: &[&str]) -> Output {
         .args(args)
         .output()
         .expect("failed to run oxetcd-bench")
-}
-
-/// Starts `oxetcd-bench` against `server` without waiting for it to finish.
-fn spawn_bench(server: &RunningServer, args: &[&str]) -> Child {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_oxetcd-bench"));
-    command.args(["--endpoints", &server.target().addresses[0]]).args(args);
-    command
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("failed to start oxetcd-bench")
 }
 
 fn start_server() -> RunningServer {
@@ -99,7 +88,6 @@ fn comparing_server_with_itself_reports_no_errors() {
         "-1",
         "--load-core",
         "-1",
-        "--floors=false",
     ]);
     let text = text(&output);
     assert!(output.status.success(), "{text}");
@@ -122,118 +110,38 @@ fn comparing_server_with_itself_reports_no_errors() {
 }
 
 #[test]
-fn floors_are_measured() {
-    oxetcd_e2e::long_test!();
-    let output = bench(&[
-        "floors",
-        "--run",
-        "40ms",
-        "--floor-clients",
-        "2",
-        "--server-core",
-        "-1",
-        "--load-core",
-        "-1",
-    ]);
-    let text = text(&output);
-    assert!(output.status.success(), "{text}");
-    for floor in ["gRPC (tonic)", "group commit"] {
-        assert!(text.contains(&format!("| {floor} | 2 | ")), "{text}");
-    }
-    assert!(text.contains("| gRPC events (tonic) | 10 | "), "{text}");
-}
-
-#[test]
-fn mvcc_put_runs_without_server() {
-    let dir = std::env::temp_dir().join(format!("bench-mvcc-{}", std::process::id()));
-    std::fs::create_dir(&dir).expect("failed to create a temporary directory");
-    let profile = dir.join("cpu").display().to_string();
-    // These flags trigger a backend flush after every second transaction.
-    let line = "mvcc put --total 50 --txn --txn-ops 4 --batch-limit 8 --cpuprofile";
-    let mut command = Command::new(env!("CARGO_BIN_EXE_oxetcd-bench"));
-    let output = command
-        .args(line.split(' '))
-        .arg(&profile)
-        .current_dir(&dir)
-        .output()
-        .expect("failed to run oxetcd-bench");
-    let text = text(&output);
-    assert!(
-        output.status.success() && text.contains("Requests/sec:") && !text.contains("Error"),
-        "{text}"
-    );
-    let remaining: Vec<_> = std::fs::read_dir(&dir)
-        .expect("failed to list the test directory")
-        .flatten()
-        .map(|file| file.file_name())
-        .collect();
-    assert_eq!(remaining, ["cpu"], "the backend file should have been unlinked");
-    std::fs::remove_dir_all(&dir).expect("failed to remove the test directory");
-    assert_eq!(bench(&["mvcc"]).status.code(), Some(255));
-}
-
-#[test]
-fn usage_errors_exit_255_and_other_failures_exit_1() {
-    let unknown_flag = bench(&["put", "--foo"]);
-    let error = String::from_utf8_lossy(&unknown_flag.stderr).into_owned();
-    assert_eq!(unknown_flag.status.code(), Some(255), "{error}");
-    assert!(error.starts_with("Error: unknown flag: --foo\nUsage:\n"), "{error}");
-    assert!(error.ends_with("\nunknown flag: --foo\n"), "{error}");
-    for command_line in [
-        "put --key-space-size 0",
-        "watch --key-space-size 0",
-        "range",
-        "range k --keys-only --count-only",
-    ] {
-        let args: Vec<&str> = command_line.split(' ').collect();
-        assert_eq!(bench(&args).status.code(), Some(1), "{command_line}");
-    }
-    assert_eq!(bench(&["--clients", "2", "--help"]).status.code(), Some(0));
-    let dead = bench(&["--endpoints", DEAD_ADDRESS, "put", "--total", "3"]);
-    assert_eq!(dead.status.code(), Some(1), "{}", text(&dead));
-}
-
-/// Only the puts in flight during a server restart may fail, and watchers must not miss any event.
-#[test]
-fn run_survives_server_restart() {
-    let mut server = start_server();
-    let puts = spawn_bench(
-        &server,
-        &["--clients", "4", "--conns", "2", "put", "--total", "400", "--rate", "400"],
-    );
-    let watch = [
-        "watch",
-        "--streams",
-        "2",
-        "--watch-per-stream",
-        "2",
-        "--put-total",
-        "400",
-        "--put-rate",
-        "400",
+fn invalid_arguments_and_unreachable_servers_exit_1() {
+    let cases: [(&[&str], &str); 4] = [
+        (&["compare", "--foo"], "unknown flag: --foo"),
+        (&["compare"], "--a must be name=COMMAND"),
+        (&["--stages", "kubernetes"], "need --server-pid"),
+        (&["--endpoints", DEAD_ADDRESS, "kubernetes"], DEAD_ADDRESS),
     ];
-    let watch = spawn_bench(&server, &watch);
-    // Wait until both benchmarks have started writing.
-    let mut control = Control::open(&server.target()).expect("failed to connect to the server");
-    while control.count().expect("failed to count keys") < 2
-        || control.revision().expect("failed to read the revision") < 200
-    {
-        std::thread::sleep(Duration::from_millis(5));
+
+    for (args, error) in cases {
+        let output = bench(args);
+        assert_eq!(output.status.code(), Some(1), "{args:?}");
+        assert!(text(&output).contains(error), "{}", text(&output));
     }
+}
+
+#[test]
+fn client_reconnects_after_server_restart() {
+    let mut server = start_server();
+    let mut control = Control::open(&server.target()).expect("failed to connect to the server");
+
     server.restart().expect("failed to restart the server");
-    let [puts, watch] = [puts, watch]
-        .map(|child| text(&child.wait_with_output().expect("failed to wait for oxetcd-bench")));
-    assert!(puts.contains("400 / 400 [") && !puts.contains("not sent"), "{puts}");
-    assert!(!watch.contains("missing") && !watch.contains("ended"), "{watch}");
-    // Allow for one failed put per client during the restart.
-    assert!(revision(&server.target()) > 790, "{puts}{watch}");
+
+    // The first call may still be sent on the broken connection.
+    let _ = control.revision();
+    assert_eq!(control.revision(), Ok(1));
 }
 
 /// Runs a small Kubernetes workload, and returns its exit code and output.
 fn kubernetes(server: &RunningServer, args: &[&str]) -> (Option<i32>, String) {
     let base = ["kubernetes", "--nodes=20", "--compact-interval=500ms", "--compactions=1"];
-    let child = spawn_bench(server, &[&base, args].concat());
-    let output = child.wait_with_output().expect("failed to wait for oxetcd-bench");
+    let endpoints = ["--endpoints", &server.target().addresses[0]];
+    let output = bench(&[&endpoints[..], &base, args].concat());
     (output.status.code(), text(&output))
 }
 
@@ -300,39 +208,14 @@ fn round_robin_skips_unreachable_endpoint() {
 }
 
 #[test]
-fn watch_latency_fails_if_puts_fail() {
-    let server = start_server();
-    let too_large = ["watch-latency", "--put-total", "2", "--val-size", "2000000"];
-    let output = spawn_bench(&server, &too_large)
-        .wait_with_output()
-        .expect("failed to wait for oxetcd-bench");
-    assert_eq!(output.status.code(), Some(1), "{}", text(&output));
-    assert!(
-        text(&output).contains("2 puts failed: etcdserver: request is too large"),
-        "{}",
-        text(&output)
-    );
-}
-
-#[test]
-fn completion_script_calls_binary_for_candidates() {
-    let script = bench(&["completion", "bash"]);
-    assert!(
-        text(&script).contains("complete -F __oxetcd-bench_complete oxetcd-bench"),
-        "{}",
-        text(&script)
-    );
-    assert_eq!(text(&bench(&["__completeNoDesc", "txn-"])), "txn-mixed\ntxn-put\n:4\n\n");
-}
-
-#[test]
 fn stages_report_names_the_threads_of_a_real_member() {
-    let server = start_server();
-    let pid = server.pids()[0].to_string();
+    let server = oxetcd_binary().display().to_string();
+    let line = "compare --stages --rows=put-one-4 --pairs=1 --run=100ms --warmup=10ms \
+                --server-core=-1 --load-core=-1";
+    let args: Vec<&str> = line.split(' ').chain(["--a", &server, "--b", &server]).collect();
 
-    let run = spawn_bench(&server, &["--stages", "--server-pid", &pid, "put", "--total", "50"]);
-    let report = text(&run.wait_with_output().expect("failed to wait for oxetcd-bench"));
-    for row in ["\n  network ", "\n  core ", "total CPU time\n"] {
+    let report = text(&bench(&args));
+    for row in ["\n  network ", "\n  core "] {
         assert!(report.contains(row), "{report}");
     }
 }

@@ -31,7 +31,7 @@ const TRAINING_RUNS: [TrainingRun; 3] = [
 
 /// Flags that shorten the benchmarks and disable CPU pinning. A PGO profile records only how often
 /// code runs, so it needs neither long runs nor accurate timing.
-const SHORT_RUN_FLAGS: &str = "--pairs=1 --run=1s --warmup=100ms --floors=false --server-core=-1 \
+const SHORT_RUN_FLAGS: &str = "--pairs=1 --run=1s --warmup=100ms --server-core=-1 \
                                --load-core=-1 --open-rate=1000 --key-space-size=50000 \
                                --load-keys=50000 --behind=20000 --compacted=20000";
 

@@ -1,147 +1,110 @@
-//! The `compare` and `floors` commands, and the internal `floor-server` command.
+//! The `compare` command.
 
-use super::{CommandError, CommandResult};
+use super::{CommandError, CommandResult, stage_plan};
 use crate::affinity;
 use crate::args::ParsedArgs;
 use crate::compare::Comparison;
 use crate::compare::measure::RowRunner;
-use crate::compare::rows::{ALL, Kind, Row, Sizes};
+use crate::compare::rows::{ALL, Row, Sizes};
 use crate::compare::seeds::Seeds;
 use crate::compare::server::{Certs, ServerEnv, ServerSpec};
-use crate::floors::{self, Floors};
-use cli::{Flag, Kind as FlagKind};
+use cli::{Flag, Kind};
 use std::fs::File;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
-pub const COMPARE: &[Flag] = &[
-    Flag::new("a", FlagKind::Text, "", "first server, as name=COMMAND (COMMAND may include flags)"),
-    Flag::new(
-        "b",
-        FlagKind::Text,
-        "",
-        "second server, as name=COMMAND (COMMAND may include flags)",
-    ),
+pub const FLAGS: &[Flag] = &[
+    Flag::new("a", Kind::Text, "", "first server, as name=COMMAND (COMMAND may include flags)"),
+    Flag::new("b", Kind::Text, "", "second server, as name=COMMAND (COMMAND may include flags)"),
     Flag::new(
         "rows",
-        FlagKind::List,
+        Kind::List,
         "put-1,put-64,put-1000,range-s-1000,range-l-1000",
         "benchmarks (table rows) to run, or 'all'",
     ),
     Flag::new(
         "pairs",
-        FlagKind::Uint,
+        Kind::Uint,
         "5",
         "number of runs per server and benchmark, alternating between the servers",
     ),
-    Flag::new("run", FlagKind::Duration, "5s", "duration of each measured run"),
+    Flag::new("run", Kind::Duration, "5s", "duration of each measured run"),
     Flag::new(
         "warmup",
-        FlagKind::Duration,
+        Kind::Duration,
         "1s",
         "duration of the warm-up load before each measured run",
     ),
     Flag::new(
         "round",
-        FlagKind::Duration,
+        Kind::Duration,
         "1s",
         "interval at which a run alternates between puts with and without watchers",
     ),
     Flag::new(
         "members",
-        FlagKind::Uint,
+        Kind::Uint,
         "1",
         "number of members per cluster, all pinned to --server-core",
     ),
     Flag::new(
         "certs",
-        FlagKind::Text,
+        Kind::Text,
         "",
         "directory of certificates for 127.0.0.1 from contrib/tls-setup; enables mutual TLS for \
          clients and peers (default: plaintext)",
     ),
-    Flag::new(
-        "key-space-size",
-        FlagKind::Int,
-        "100000",
-        "number of keys preloaded before the runs",
-    ),
-    Flag::new("val-size", FlagKind::Int, "256", "value size in bytes"),
-    Flag::new(
-        "load-keys",
-        FlagKind::Int,
-        "1000000",
-        "number of keys written by the 'load' benchmark",
-    ),
+    Flag::new("key-space-size", Kind::Int, "100000", "number of keys preloaded before the runs"),
+    Flag::new("val-size", Kind::Int, "256", "value size in bytes"),
+    Flag::new("load-keys", Kind::Int, "1000000", "number of keys written by the 'load' benchmark"),
     Flag::new(
         "behind",
-        FlagKind::Int,
+        Kind::Int,
         "500000",
         "number of revisions that the watcher in open-put-watch must catch up on",
     ),
     Flag::new(
         "compacted",
-        FlagKind::Int,
+        Kind::Int,
         "1000000",
         "number of revisions that open-put-compact compacts",
     ),
-    Flag::new("watchers", FlagKind::Int, "1000", "number of watchers in the watch benchmarks"),
+    Flag::new("watchers", Kind::Int, "1000", "number of watchers in the watch benchmarks"),
     Flag::new(
         "watch-put-clients",
-        FlagKind::Uint,
+        Kind::Uint,
         "64",
         "number of put clients in the watch-*-max benchmarks",
     ),
-    Flag::new(
-        "open-clients",
-        FlagKind::Uint,
-        "1000",
-        "number of clients in the open-loop benchmarks",
-    ),
+    Flag::new("open-clients", Kind::Uint, "1000", "number of clients in the open-loop benchmarks"),
     Flag::new(
         "open-rate",
-        FlagKind::Int,
+        Kind::Int,
         "0",
         "puts per second in the open-loop benchmarks (0: half of the slower server's peak rate)",
     ),
     Flag::new(
-        "floors",
-        FlagKind::Bool,
-        "true",
-        "first measure the baseline cost of gRPC and group commit",
-    ),
-];
-
-pub const FLOORS: &[Flag] = &[
-    Flag::new("floor-clients", FlagKind::List, "1,64,1000", "client counts to measure with"),
-    Flag::new("run", FlagKind::Duration, "3s", "duration of each measured run"),
-];
-
-/// Flags shared by `compare` and `floors`.
-pub const SHARED: &[Flag] = &[
-    Flag::new(
         "dir",
-        FlagKind::Text,
+        Kind::Text,
         "",
         "directory for server data, which should be on a real disk (default: the system temporary \
          directory)",
     ),
-    Flag::new("json", FlagKind::Text, "", "file to append results to, as one JSON object per run"),
+    Flag::new("json", Kind::Text, "", "file to append results to, as one JSON object per run"),
     Flag::new(
         "server-core",
-        FlagKind::Int,
+        Kind::Int,
         "0",
         "CPU core to pin the servers to, or -1 for no pinning",
     ),
     Flag::new(
         "load-core",
-        FlagKind::Int,
+        Kind::Int,
         "1",
         "CPU core to pin the load generator to, or -1 for no pinning",
     ),
     Flag::new(
         "awake",
-        FlagKind::Bool,
+        Kind::Bool,
         "false",
         "disable CPU idle states, so that wake-up time does not inflate tail latency (requires \
          root)",
@@ -149,27 +112,22 @@ pub const SHARED: &[Flag] = &[
 ];
 
 /// Runs the `compare` command.
-pub fn compare(parsed: &ParsedArgs) -> CommandResult {
+pub fn run(parsed: &ParsedArgs) -> CommandResult {
     let server_spec = |name: &str| {
-        ServerSpec::parse(parsed.text(name))
-            .ok_or_else(|| CommandError::Usage(format!("--{name} must be name=COMMAND")))
+        ServerSpec::parse(parsed.text(name)).ok_or_else(|| format!("--{name} must be name=COMMAND"))
     };
     let (a, b) = (server_spec("a")?, server_spec("b")?);
     let sizes = sizes(parsed);
     let rows = rows(parsed, &sizes)?;
     let certs = match parsed.text("certs") {
         "" => None,
-        path => Some(Certs::open(Path::new(path)).map_err(CommandError::Failed)?),
+        path => Some(Certs::open(Path::new(path))?),
     };
     let members = parsed.size("members").max(1);
     let env = ServerEnv { dir: dir(parsed), core: core(parsed, "server-core"), members, certs };
     let _awake = prepare_process(parsed)?;
-    let mut json = open_json_output(parsed)?;
-    let floors = if parsed.is_true("floors") {
-        measure_floors(&rows, &env, parsed, &mut json)?
-    } else {
-        Floors::default()
-    };
+    let json = open_json_output(parsed)?;
+
     let measure = RowRunner {
         sizes,
         env,
@@ -178,34 +136,11 @@ pub fn compare(parsed: &ParsedArgs) -> CommandResult {
         round: parsed.duration("round"),
         open_rate: parsed.int("open-rate") as f64,
         seeds: Seeds::default(),
+        stages: stage_plan(parsed),
     };
     let mut comparison =
-        Comparison { a, b, rows, pairs: parsed.size("pairs").max(1), measure, floors, json };
+        Comparison { a, b, rows, pairs: parsed.size("pairs").max(1), measure, json };
     Ok(comparison.run(&mut std::io::stdout())?)
-}
-
-/// Runs the `floors` command.
-pub fn floors(parsed: &ParsedArgs) -> CommandResult {
-    let clients = parsed.list("floor-clients").iter().map(|text| {
-        text.parse().map_err(|_| format!("invalid client count in --floor-clients: {text}"))
-    });
-    let clients = clients.collect::<Result<Vec<usize>, _>>()?;
-    let _awake = prepare_process(parsed)?;
-    let floors = floors::measure(
-        &clients,
-        true,
-        &dir(parsed),
-        core(parsed, "server-core"),
-        parsed.duration("run"),
-    )?;
-    out!("{}", floors.table());
-    write_floors(&floors, &mut open_json_output(parsed)?)
-}
-
-/// Runs the `floor-server` command.
-pub fn floor_server(_parsed: &ParsedArgs) -> CommandResult {
-    affinity::raise_file_limit();
-    Ok(floors::serve()?)
 }
 
 fn sizes(parsed: &ParsedArgs) -> Sizes {
@@ -243,10 +178,9 @@ fn core(parsed: &ParsedArgs, name: &str) -> Option<usize> {
     usize::try_from(parsed.int(name)).ok()
 }
 
-/// Raises the open file limit and pins the load generator. With `--awake`, returns the file that
-/// keeps CPUs out of idle states while it is open.
+/// Pins the load generator. With `--awake`, returns the file that keeps CPUs out of idle states
+/// while it is open.
 fn prepare_process(parsed: &ParsedArgs) -> Result<Option<File>, CommandError> {
-    affinity::raise_file_limit();
     core(parsed, "load-core").map(affinity::pin).transpose()?;
     Ok(parsed.is_true("awake").then(affinity::keep_awake).transpose()?)
 }
@@ -256,33 +190,4 @@ fn open_json_output(parsed: &ParsedArgs) -> Result<Option<File>, CommandError> {
         "" => Ok(None),
         path => Ok(Some(File::options().create(true).append(true).open(path)?)),
     }
-}
-
-fn measure_floors(
-    rows: &[Row],
-    env: &ServerEnv,
-    parsed: &ParsedArgs,
-    json: &mut Option<File>,
-) -> Result<Floors, CommandError> {
-    let mut clients: Vec<usize> = rows.iter().map(|row| row.clients).collect();
-    clients.extend(rows.iter().any(Row::is_paced).then_some(1));
-    clients.sort_unstable();
-    clients.dedup();
-    let events = rows.iter().any(|row| matches!(row.kind, Kind::Watch { .. }));
-    let run = parsed.duration("run").min(FLOOR_RUN_MAX);
-    let floors = floors::measure(&clients, events, &env.dir, env.core, run)?;
-    outln!("{}", floors.table());
-    write_floors(&floors, json)?;
-    Ok(floors)
-}
-
-const FLOOR_RUN_MAX: std::time::Duration = std::time::Duration::from_secs(3);
-
-fn write_floors(floors: &Floors, json: &mut Option<File>) -> CommandResult {
-    if let Some(json) = json {
-        for line in floors.json() {
-            writeln!(json, "{line}")?;
-        }
-    }
-    Ok(())
 }

@@ -1,8 +1,10 @@
 //! The `kubernetes` command.
 
-use super::{CommandError, CommandResult, Session};
+use super::{CommandError, CommandResult, stage_plan, target};
+use crate::affinity;
 use crate::args::ParsedArgs;
 use crate::kubernetes::{self, ListMode, Plan, ScheduledCommand};
+use crate::procs::Usage;
 use cli::{Flag, Kind};
 use std::fs::File;
 use std::io::Write;
@@ -26,10 +28,56 @@ pub const FLAGS: &[Flag] = &[
     Flag::new("fault-grace", Kind::Duration, "10s", "How long a fault lasts after its command"),
     Flag::new("action", Kind::Text, "", "Like --fault, but the pass rule still applies"),
     Flag::new("json", Kind::Text, "", "File to append the result to, as one JSON object"),
+    Flag::new("duration", Kind::Duration, "0s", "Minimum duration of the run"),
+    Flag::new(
+        "pin",
+        Kind::Int,
+        "-1",
+        "CPU core to pin the load generator to, or -1 for no pinning",
+    ),
+    Flag::new(
+        "server-pid",
+        Kind::List,
+        "",
+        "IDs of server processes whose CPU time and memory are reported",
+    ),
+    Flag::new("endpoints", Kind::List, "127.0.0.1:2379", "gRPC endpoints"),
+    Flag::new("target-leader", Kind::Bool, "false", "connect only to the leader"),
+    Flag::new("cert", Kind::Text, "", "identify HTTPS client using this SSL certificate file"),
+    Flag::new("key", Kind::Text, "", "identify HTTPS client using this SSL key file"),
+    Flag::new(
+        "cacert",
+        Kind::Text,
+        "",
+        "verify certificates of HTTPS-enabled servers using this CA bundle",
+    ),
+    Flag::new(
+        "insecure-skip-tls-verify",
+        Kind::Bool,
+        "false",
+        "skip server certificate verification",
+    ),
+    Flag::new(
+        "user",
+        Kind::Text,
+        "",
+        "provide username[:password] and prompt if password is not supplied.",
+    ),
+    Flag::new("dial-timeout", Kind::Duration, "0s", "dial timeout for client connections"),
+    Flag::new(
+        "auto-sync-interval",
+        Kind::Duration,
+        "0s",
+        "AutoSyncInterval is the interval to update endpoints with its latest members",
+    ),
 ];
 
 /// Runs the `kubernetes` command, which fails if the server does not meet the pass rule.
 pub fn run(parsed: &ParsedArgs) -> CommandResult {
+    if let Ok(core) = usize::try_from(parsed.int("pin")) {
+        affinity::pin(core)?;
+    }
+
     let plan = plan(parsed)?;
     let path = Some(parsed.text("json")).filter(|path| !path.is_empty());
     let open = |path| {
@@ -52,7 +100,7 @@ pub fn run(parsed: &ParsedArgs) -> CommandResult {
 }
 
 fn plan(parsed: &ParsedArgs) -> Result<Plan, CommandError> {
-    let usage = |text: &str| Err(CommandError::Usage(text.to_owned()));
+    let usage = |text: &str| Err(text.into());
     let compact_interval = parsed.duration("compact-interval");
     if parsed.int("nodes") == 0 || parsed.int("page-size") == 0 || compact_interval.is_zero() {
         return usage("--nodes, --page-size and --compact-interval must be positive");
@@ -73,9 +121,15 @@ fn plan(parsed: &ParsedArgs) -> Result<Plan, CommandError> {
             commands.push(command);
         }
     }
-    let Session { target, servers, stages, .. } = Session::start(parsed)?;
+
+    let servers = server_pids(parsed)?;
+    let stages = stage_plan(parsed);
+    if stages.enabled && servers.is_empty() {
+        return usage("--stages and --perf-event need --server-pid");
+    }
+
     Ok(Plan {
-        target,
+        target: target::from_flags(parsed)?,
         nodes: parsed.size("nodes"),
         events_per_node: parsed.size("events-per-node"),
         resume: parsed.is_true("resume"),
@@ -90,6 +144,16 @@ fn plan(parsed: &ParsedArgs) -> Result<Plan, CommandError> {
         servers,
         stages,
     })
+}
+
+fn server_pids(parsed: &ParsedArgs) -> Result<Vec<u32>, String> {
+    let mut pids = Vec::new();
+    for pid in parsed.list("server-pid") {
+        pids.push(pid.parse().map_err(|_| format!("invalid process ID in --server-pid: {pid}"))?);
+    }
+
+    Usage::of_all(&pids).map_err(|error| format!("--server-pid: {error}"))?;
+    Ok(pids)
 }
 
 fn scheduled_command(text: &str, is_fault: bool) -> Option<ScheduledCommand> {

@@ -3,12 +3,11 @@
 
 use crate::conn::Conn;
 use crate::control::Control;
-use crate::runner::{self, Plan, Workload};
+use crate::runner::{self, Plan, Workload, runtime};
 use crate::skim;
 use crate::wire::{Failure, Rpc, Target, frame, receive_unary_incrementally};
 use crate::workloads::kv::malformed;
 use crate::workloads::watch;
-use crate::{pacer::Pace, runner::runtime};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -102,7 +101,7 @@ fn run(workload: BackgroundLoad, target: &Target, duration: Duration) -> Result<
         BackgroundLoad::Compact { .. } => {
             let mut control = Control::open(target)?;
             let revision = control.revision()?;
-            control.compact(revision, true).map(|()| 1)
+            control.compact(revision).map(|()| 1)
         }
         BackgroundLoad::Defragment => {
             repeat_for(duration, |_| Control::open(target)?.defragment().map(|()| 1))
@@ -215,7 +214,7 @@ impl Lists {
 impl Workload for Lists {
     type Worker = i64;
 
-    async fn prepare(&self, _id: usize, _conn: &mut Conn) -> Result<i64, Failure> {
+    async fn prepare(&self, _conn: &mut Conn) -> Result<i64, Failure> {
         Ok(1)
     }
 
@@ -230,18 +229,7 @@ impl Workload for Lists {
 }
 
 fn list(target: &Target, lists: Lists, duration: Duration) -> Result<u64, Failure> {
-    let plan = Plan {
-        target: target.clone(),
-        conns: LIST_CLIENTS,
-        clients: LIST_CLIENTS,
-        threads: 1,
-        total: None,
-        duration: Some(duration),
-        stop: None,
-        pace: Pace::Unlimited,
-        sample: false,
-        servers: Vec::new(),
-    };
+    let plan = Plan { duration: Some(duration), ..Plan::new(target, LIST_CLIENTS, LIST_CLIENTS) };
     let outcome = runner::run(&plan, &Arc::new(lists))
         .map_err(|error| Failure::Transport(error.to_string()))?;
     match outcome.series.first().and_then(|samples| samples.errors().keys().next()) {

@@ -1,6 +1,5 @@
 //! Measures a bystander's keepalives and Gets while other clients flood the server with puts.
 
-use super::measure::RowRunner;
 use crate::conn::Conn;
 use crate::control::Control;
 use crate::pacer::Pace;
@@ -52,7 +51,7 @@ impl Workload for Bystander {
         2
     }
 
-    async fn prepare(&self, _id: usize, _conn: &mut Conn) -> Result<(), Failure> {
+    async fn prepare(&self, _conn: &mut Conn) -> Result<(), Failure> {
         Ok(())
     }
 
@@ -82,11 +81,11 @@ pub fn run(flood: &watch::Plan) -> io::Result<(watch::Outcome, Vec<Samples>)> {
         while !flooding.is_finished() && control.revision().map_err(into_io_error)? == idle {
             std::thread::sleep(Duration::from_millis(1));
         }
-        let remaining = flood.duration.unwrap_or_default().saturating_sub(start.elapsed());
+        let remaining = flood.duration.saturating_sub(start.elapsed());
         let plan = Plan {
             duration: Some(remaining.max(DURATION_MIN)),
             pace: Pace::OpenLoop { rate: RATE },
-            ..RowRunner::plan(&flood.target, 1, IN_FLIGHT)
+            ..Plan::new(&flood.target, 1, IN_FLIGHT)
         };
         let series = runner::run(&plan, &bystander)?.series;
         let outcome = flooding.join().map_err(|_| io::Error::other("the flood panicked"))??;

@@ -11,10 +11,11 @@ use crate::pacer::Pace;
 use crate::procs::{self, Usage};
 use crate::runner::{self, Outcome, Plan};
 use crate::samples::Samples;
+use crate::stages::{self, StagePlan};
 use crate::wire::{Failure, Target};
-use crate::workloads::kv::{KeySpace, MixedRead, Put, Range, TxnMixed, TxnPut, Window};
+use crate::workloads::kv::{KeySpace, Put, Range, TxnMixed, TxnPut, Window};
 use crate::workloads::lease::KeepAlive;
-use crate::workloads::watch::{self, LatencyOrigin};
+use crate::workloads::watch;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io;
@@ -60,6 +61,7 @@ pub struct RowRunner {
     /// Puts per second in the open-loop benchmarks.
     pub open_rate: f64,
     pub seeds: Seeds,
+    pub stages: StagePlan,
 }
 
 /// The results of one benchmark run: named metrics in table order, and error counts.
@@ -238,7 +240,7 @@ impl RowRunner {
     }
 
     fn space(&self, size: u64, sequential: bool) -> KeySpace {
-        KeySpace { key_size: KEY_SIZE, size, sequential, go_compatible: false }
+        KeySpace { key_size: KEY_SIZE, size, sequential }
     }
 
     fn value(&self) -> Bytes {
@@ -251,26 +253,7 @@ impl RowRunner {
 
     /// Returns a closed-loop plan for `row` that also samples the resource usage of `server`.
     fn plan_for(server: &RunningServer, row: &Row) -> Plan {
-        Plan {
-            servers: server.pids(),
-            ..RowRunner::plan(&server.target(), row.conns(), row.clients)
-        }
-    }
-
-    /// Returns a closed-loop plan without a rate limit or a stop condition.
-    pub fn plan(target: &Target, conns: usize, clients: usize) -> Plan {
-        Plan {
-            target: target.clone(),
-            conns,
-            clients,
-            threads: 1,
-            total: None,
-            duration: None,
-            stop: None,
-            pace: Pace::Unlimited,
-            sample: false,
-            servers: Vec::new(),
-        }
+        Plan { servers: server.pids(), ..Plan::new(&server.target(), row.conns(), row.clients) }
     }
 
     /// Starts a server on a copy of the preloaded data described by `state`.
@@ -291,10 +274,9 @@ impl RowRunner {
             Kind::Put { single } => {
                 runner::run(plan, &Arc::new(self.put(if single { 1 } else { keys }, false)))
             }
-            Kind::Range { serializable } => runner::run(
-                plan,
-                &Arc::new(Range::single_keys(self.space(keys, false), serializable)),
-            ),
+            Kind::Range { serializable } => {
+                runner::run(plan, &Arc::new(Range { space: self.space(keys, false), serializable }))
+            }
             Kind::Lease => runner::run(plan, &Arc::new(KeepAlive)),
             Kind::TxnMixed => runner::run(plan, &Arc::new(self.mixed())),
             Kind::OpenLoop { .. } | Kind::Watch { .. } | Kind::Flood | Kind::Load => {
@@ -305,8 +287,8 @@ impl RowRunner {
 
     fn mixed(&self) -> TxnMixed {
         let space = self.space(self.sizes.keys, false);
-        let read = MixedRead::Window(Window::new(&space, MIXED_WIDTH));
-        TxnMixed { space, value: self.value(), read, ratio: 1.0 }
+        let window = Window::new(&space, MIXED_WIDTH);
+        TxnMixed { space, value: self.value(), window }
     }
 
     fn measure_closed_loop(&self, row: &Row, server: &RunningServer) -> io::Result<RunStats> {
@@ -321,7 +303,11 @@ impl RowRunner {
             }
             false => None,
         };
+
+        let measurements = self.stages.start(&server.pids())?;
         let outcome = self.run_closed(row, &plan)?;
+        stages::report(measurements, outcome.succeeded(), outcome.elapsed);
+
         let mut stats = RunStats::default();
         stats.add_rate_and_latency(&merged_samples(&outcome), outcome.elapsed);
         if let Some(reference) = reference {
@@ -359,7 +345,10 @@ impl RowRunner {
         ensure_no_errors(&run_baseline(self.warmup)?)?;
         let mut stats = RunStats::default();
         let Some(workload) = background else {
+            let measurements = self.stages.start(&server.pids())?;
             let baseline = run_baseline(self.duration)?;
+            stages::report(measurements, baseline.succeeded(), baseline.elapsed);
+
             stats.add_rate_and_latency(&merged_samples(&baseline), baseline.elapsed);
             stats.add_usage(&baseline.servers, baseline.own_cpu, baseline.succeeded());
             return Ok(stats);
@@ -436,19 +425,19 @@ impl RowRunner {
             streams: 1,
             watchers_per_stream: FLOOD_KEYS,
             keys: self.first_keys(FLOOD_KEYS),
-            prev_kv: false,
             value_size: self.sizes.value,
             put_clients: row.clients,
-            puts: None,
-            duration: Some(self.duration),
+            duration: self.duration,
             pace: Pace::Unlimited,
-            origin: LatencyOrigin::Sent,
-            sample: false,
             servers: server.pids(),
         };
-        let warmup = watch::Plan { duration: Some(self.warmup), streams: 0, ..plan.clone() };
+        let warmup = watch::Plan { duration: self.warmup, streams: 0, ..plan.clone() };
         watch::run(&warmup)?;
+
+        let measurements = self.stages.start(&server.pids())?;
         let (outcome, bystander) = flood::run(&plan)?;
+        stages::report(measurements, outcome.puts.len(), outcome.puts_took);
+
         let mut stats = RunStats::default();
         stats.add_rate_and_latency(&outcome.puts, outcome.puts_took);
         let milliseconds = |samples: &Samples| {
@@ -484,19 +473,15 @@ impl RowRunner {
             streams: WATCH_STREAMS,
             watchers_per_stream: self.sizes.watchers.div_ceil(WATCH_STREAMS),
             keys: self.first_keys(keys),
-            prev_kv: false,
             value_size: self.sizes.value,
             put_clients: row.clients,
-            puts: None,
-            duration: Some(round_duration),
+            duration: round_duration,
             pace: rate.map_or(Pace::Unlimited, |rate| Pace::OpenLoop { rate: rate as f64 }),
-            origin: LatencyOrigin::Sent,
-            sample: false,
             servers: server.pids(),
         };
         let unwatched = watch::Plan { streams: 0, ..plan.clone() };
         ensure_no_sample_errors(
-            &watch::run(&watch::Plan { duration: Some(self.warmup), ..unwatched.clone() })?.puts,
+            &watch::run(&watch::Plan { duration: self.warmup, ..unwatched.clone() })?.puts,
         )?;
         let mut baseline = rate.map(|_| Samples::default());
         let mut round = || {
@@ -505,7 +490,11 @@ impl RowRunner {
                 baseline.merge(watch::run(&unwatched)?.puts);
                 std::thread::sleep(ROUND_GAP);
             }
-            watch::run(&plan)
+
+            let measurements = self.stages.start(&server.pids())?;
+            let outcome = watch::run(&plan)?;
+            stages::report(measurements, outcome.events.len(), outcome.took);
+            io::Result::Ok(outcome)
         };
         let mut outcome = round()?;
         for _ in 1..rounds {
@@ -529,7 +518,11 @@ impl RowRunner {
 
     fn measure_bulk_load(&self, row: &Row, server: &mut RunningServer) -> io::Result<RunStats> {
         let plan = Plan { total: Some(self.sizes.load_keys), ..RowRunner::plan_for(server, row) };
+
+        let measurements = self.stages.start(&server.pids())?;
         let outcome = runner::run(&plan, &Arc::new(self.put(self.sizes.load_keys, true)))?;
+        stages::report(measurements, outcome.succeeded(), outcome.elapsed);
+
         let mut stats = RunStats::default();
         stats.add_rate_and_latency(&merged_samples(&outcome), outcome.elapsed);
         stats.add_usage(&outcome.servers, outcome.own_cpu, outcome.succeeded());
@@ -573,7 +566,7 @@ fn run_with_background(
 
 /// Writes every key once, and then overwrites random keys to build up the revision history.
 fn preload(target: &Target, state: Dataset, keys: TxnPut, history: Put) -> io::Result<()> {
-    let plan = RowRunner::plan(target, PRELOAD_CLIENTS, PRELOAD_CLIENTS);
+    let plan = Plan::new(target, PRELOAD_CLIENTS, PRELOAD_CLIENTS);
     let txns = Plan { total: Some(state.keys.div_ceil(PRELOAD_OPS)), ..plan.clone() };
     ensure_no_errors(&runner::run(&txns, &Arc::new(keys))?)?;
     if state.history > 0 {

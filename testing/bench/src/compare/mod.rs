@@ -11,7 +11,6 @@ pub mod server;
 pub mod table;
 pub mod targets;
 
-use crate::floors::Floors;
 use measure::{RowRunner, RunStats};
 use rows::Row;
 use serde_json::json;
@@ -28,7 +27,6 @@ pub struct Comparison {
     pub rows: Vec<Row>,
     pub pairs: usize,
     pub measure: RowRunner,
-    pub floors: Floors,
     /// File to which one JSON object per run is appended.
     pub json: Option<File>,
 }
@@ -50,7 +48,7 @@ impl Comparison {
         let mut results = Results::new();
         for row in self.rows.clone() {
             let pairs = self.run_row(&row)?;
-            write!(out, "{}", table::lines(&row, &pairs, &self.floors))?;
+            write!(out, "{}", table::lines(&row, &pairs))?;
             out.flush()?;
             results.push((row, pairs));
         }

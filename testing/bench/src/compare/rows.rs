@@ -153,20 +153,6 @@ impl Row {
         };
         Some(Dataset { keys: sizes.keys, history })
     }
-
-    /// Returns the fraction of measured requests that wait for a disk sync.
-    pub fn write_fraction(&self) -> f64 {
-        match self.kind {
-            Kind::Put { .. } | Kind::OpenLoop { .. } | Kind::Flood | Kind::Load => 1.0,
-            Kind::TxnMixed => 0.5,
-            Kind::Range { .. } | Kind::Lease | Kind::Watch { .. } => 0.0,
-        }
-    }
-
-    /// Returns whether the benchmark sends requests at a fixed rate.
-    pub fn is_paced(&self) -> bool {
-        matches!(self.kind, Kind::OpenLoop { .. } | Kind::Watch { rate: Some(_), .. })
-    }
 }
 
 const CONNS_MAX: usize = 100;

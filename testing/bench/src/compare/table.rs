@@ -1,8 +1,7 @@
 //! Formats comparison results as a Markdown table of medians, ratios and ranges.
 
-use super::measure::{P50, RATE, RunStats, SERVER_CPU};
-use super::rows::{Kind, Row};
-use crate::floors::Floors;
+use super::measure::RunStats;
+use super::rows::Row;
 use std::fmt::Write;
 
 /// The runs of one benchmark, as (first server, second server) pairs in execution order.
@@ -15,12 +14,12 @@ pub type Results = Vec<(Row, Pairs)>;
 pub fn header(a: &str, b: &str) -> String {
     format!(
         "| row | metric | {a}: median (min–max) | {b}: median (min–max) | {a} ÷ {b}: median \
-         (min–max) | % of floor {a} / {b} |\n|---|---|---|---|---|---|\n"
+         (min–max) |\n|---|---|---|---|---|\n"
     )
 }
 
 /// Returns the table lines for one benchmark: one per metric, followed by any errors.
-pub fn lines(row: &Row, pairs: &Pairs, floors: &Floors) -> String {
+pub fn lines(row: &Row, pairs: &Pairs) -> String {
     let mut text = String::new();
     // Take the metric names from the most complete run, because a failed run has none.
     let metrics = pairs
@@ -32,45 +31,17 @@ pub fn lines(row: &Row, pairs: &Pairs, floors: &Floors) -> String {
             pairs.iter().filter_map(|(a, b)| Some((a.get(metric)?, b.get(metric)?))).collect();
         let name = if index == 0 { row.name.as_str() } else { "" };
         // Writing to a String cannot fail.
-        let _ = writeln!(text, "| {name} | {metric} | {} |", cells(row, metric, &values, floors));
+        let _ = writeln!(text, "| {name} | {metric} | {} |", cells(&values));
     }
     write_errors(&mut text, pairs);
     text
 }
 
-fn cells(row: &Row, metric: &str, values: &[(f64, f64)], floors: &Floors) -> String {
+fn cells(values: &[(f64, f64)]) -> String {
     let a: Vec<f64> = values.iter().map(|(a, _)| *a).collect();
     let b: Vec<f64> = values.iter().map(|(_, b)| *b).collect();
     let ratios = ratios(values.iter().copied());
-    let floor = match (
-        percent_of_floor(row, metric, &a, floors),
-        percent_of_floor(row, metric, &b, floors),
-    ) {
-        (Some(a), Some(b)) => format!("{a:.0} % / {b:.0} %"),
-        _ => String::new(),
-    };
-    format!("{} | {} | {} | {floor}", spread(&a), spread(&b), spread(&ratios))
-}
-
-/// Returns how close a metric is to its floor (the same measurement without etcd logic), in
-/// percent.
-///
-/// Throughput is divided by the floor's, and the floor's CPU time is divided by the server's. For
-/// fixed-rate benchmarks, the floor latency of one uncontended put is divided by the measured p50.
-fn percent_of_floor(row: &Row, metric: &str, values: &[f64], floors: &Floors) -> Option<f64> {
-    let floor = match row.kind {
-        Kind::Watch { .. } => floors.events?,
-        _ => floors.for_workload(row.clients, row.write_fraction())?,
-    };
-    let value = median(values)?;
-    match metric {
-        RATE if !row.is_paced() => Some(100.0 * value / floor.rate),
-        P50 if row.is_paced() && value > 0.0 => {
-            Some(100.0 * floors.for_workload(1, 1.0)?.p50 / value)
-        }
-        SERVER_CPU if value > 0.0 => Some(100.0 * floor.cpu / value),
-        _ => None,
-    }
+    format!("{} | {} | {}", spread(&a), spread(&b), spread(&ratios))
 }
 
 fn write_errors(text: &mut String, pairs: &Pairs) {
@@ -81,7 +52,7 @@ fn write_errors(text: &mut String, pairs: &Pairs) {
                 let error = error.trim_end().replace('\n', " · ").replace('|', "\\|");
                 let _ = writeln!(
                     text,
-                    "| | **error** | pair {}, {server} server: {count} × {error} | | | |",
+                    "| | **error** | pair {}, {server} server: {count} × {error} | | |",
                     pair + 1
                 );
             }
@@ -153,7 +124,8 @@ pub fn rounded(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::floors::Floor;
+    use crate::compare::measure::{RATE, SERVER_CPU};
+    use crate::compare::rows::Kind;
 
     fn run_stats(rate: f64, cpu: f64) -> RunStats {
         RunStats { metrics: vec![(RATE, rate), (SERVER_CPU, cpu)], ..RunStats::default() }
@@ -171,31 +143,11 @@ mod tests {
             (run_stats(900.0, 20.0), run_stats(300.0, 40.0)),
             (run_stats(400.0, 5.0), run_stats(400.0, 40.0)),
         ];
-        let mut floors = Floors::default();
-        floors.grpc.insert(64, Floor { rate: 1000.0, cpu: 5.0, ..Floor::default() });
         let expected = "\
-| range-s-64 | rate /s | 400 (200–900) | 300 (100–400) | 2.00 (1.00–3.00) | 40 % / 30 % |
-|  | server CPU µs/op | 10.0 (5.00–20.0) | 40.0 (40.0–40.0) | 0.250 (0.125–0.500) | 50 % / 12 % |
+| range-s-64 | rate /s | 400 (200–900) | 300 (100–400) | 2.00 (1.00–3.00) |
+|  | server CPU µs/op | 10.0 (5.00–20.0) | 40.0 (40.0–40.0) | 0.250 (0.125–0.500) |
 ";
-        assert_eq!(lines(&row, &pairs, &floors), expected);
-    }
-
-    #[test]
-    fn fixed_rate_row_uses_single_put_latency_as_floor() {
-        let row = Row {
-            name: "open-put".to_owned(),
-            kind: Kind::OpenLoop { background: None },
-            clients: 1,
-        };
-        let stats =
-            |p50| RunStats { metrics: vec![(RATE, 5.0), (P50, p50)], ..RunStats::default() };
-        let mut floors = Floors::default();
-        floors.grpc.insert(1, Floor { rate: 10.0, p50: 0.25, ..Floor::default() });
-        floors.commit.insert(1, Floor { rate: 10.0, p50: 0.75, ..Floor::default() });
-        let text = lines(&row, &vec![(stats(2.0), stats(10.0))], &floors);
-        let shares: Vec<_> =
-            text.lines().filter_map(|line| line.rsplit('|').nth(1)).map(str::trim).collect();
-        assert_eq!(shares, ["", "50 % / 10 %"], "{text}");
+        assert_eq!(lines(&row, &pairs), expected);
     }
 
     #[test]
@@ -203,9 +155,9 @@ mod tests {
         let row = Row { name: "put-1".to_owned(), kind: Kind::Put { single: false }, clients: 1 };
         let mut with_error = run_stats(1.0, 1.0);
         with_error.errors.insert("event missing".to_owned(), 7);
-        let text = lines(&row, &vec![(run_stats(1.0, 1.0), with_error)], &Floors::default());
+        let text = lines(&row, &vec![(run_stats(1.0, 1.0), with_error)]);
         assert!(
-            text.contains("| | **error** | pair 1, second server: 7 × event missing | | | |\n"),
+            text.contains("| | **error** | pair 1, second server: 7 × event missing | | |\n"),
             "{text}"
         );
     }
@@ -214,9 +166,9 @@ mod tests {
     fn failed_run_shows_escaped_error() {
         let row = Row { name: "put-1".to_owned(), kind: Kind::Put { single: false }, clients: 1 };
         let failed = RunStats::from_error(&std::io::Error::other("server exited\nlog | line\n"));
-        let text = lines(&row, &vec![(failed, run_stats(5.0, 1.0))], &Floors::default());
+        let text = lines(&row, &vec![(failed, run_stats(5.0, 1.0))]);
         assert!(text.contains("| put-1 | rate /s | – | – | – |"), "{text}");
-        assert!(text.contains("run failed: server exited · log \\| line | | | |\n"), "{text}");
+        assert!(text.contains("run failed: server exited · log \\| line | | |\n"), "{text}");
     }
 
     #[test]

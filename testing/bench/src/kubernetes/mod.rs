@@ -125,7 +125,8 @@ pub fn run(plan: Plan) -> Result<Report, String> {
             triggers = prepare(&cluster) => triggers,
         }?;
 
-        let measurements = cluster.plan.stages.start().map_err(|error| error.to_string())?;
+        let measurements =
+            cluster.plan.stages.start(&cluster.plan.servers).map_err(|error| error.to_string())?;
         let ids = Resource::BUSY.map(|resource| cluster.model(resource).ids());
         let (cpu, usage) = (procs::own_cpu(), Usage::of_all(&cluster.plan.servers).ok());
         cluster.report.replace(Report::start_now());

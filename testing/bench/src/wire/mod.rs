@@ -88,6 +88,8 @@ impl fmt::Display for Failure {
     }
 }
 
+impl std::error::Error for Failure {}
+
 impl From<h2::Error> for Failure {
     fn from(error: h2::Error) -> Failure {
         Failure::Transport(error.to_string())
@@ -125,41 +127,31 @@ pub enum Rpc {
     RangeStream,
     Txn,
     Compact,
-    DeleteRange,
     Watch,
     /// A Watch stream that the server ends when its member has no leader.
     WatchRequiringLeader,
     LeaseGrant,
-    LeaseRevoke,
     LeaseKeepAlive,
     Status,
-    HashKv,
     Defragment,
     Authenticate,
-    Lock,
-    Unlock,
     MemberList,
 }
 
 impl Rpc {
-    const ALL: [Rpc; 18] = [
+    const ALL: [Rpc; 13] = [
         Rpc::Put,
         Rpc::Range,
         Rpc::RangeStream,
         Rpc::Txn,
         Rpc::Compact,
-        Rpc::DeleteRange,
         Rpc::Watch,
         Rpc::WatchRequiringLeader,
         Rpc::LeaseGrant,
-        Rpc::LeaseRevoke,
         Rpc::LeaseKeepAlive,
         Rpc::Status,
-        Rpc::HashKv,
         Rpc::Defragment,
         Rpc::Authenticate,
-        Rpc::Lock,
-        Rpc::Unlock,
         Rpc::MemberList,
     ];
 
@@ -170,17 +162,12 @@ impl Rpc {
             Rpc::RangeStream => "/etcdserverpb.KV/RangeStream",
             Rpc::Txn => "/etcdserverpb.KV/Txn",
             Rpc::Compact => "/etcdserverpb.KV/Compact",
-            Rpc::DeleteRange => "/etcdserverpb.KV/DeleteRange",
             Rpc::Watch | Rpc::WatchRequiringLeader => "/etcdserverpb.Watch/Watch",
             Rpc::LeaseGrant => "/etcdserverpb.Lease/LeaseGrant",
-            Rpc::LeaseRevoke => "/etcdserverpb.Lease/LeaseRevoke",
             Rpc::LeaseKeepAlive => "/etcdserverpb.Lease/LeaseKeepAlive",
             Rpc::Status => "/etcdserverpb.Maintenance/Status",
-            Rpc::HashKv => "/etcdserverpb.Maintenance/HashKV",
             Rpc::Defragment => "/etcdserverpb.Maintenance/Defragment",
             Rpc::Authenticate => "/etcdserverpb.Auth/Authenticate",
-            Rpc::Lock => "/v3lockpb.Lock/Lock",
-            Rpc::Unlock => "/v3lockpb.Lock/Unlock",
             Rpc::MemberList => "/etcdserverpb.Cluster/MemberList",
         }
     }

@@ -12,9 +12,6 @@ use crate::wire::{Failure, Rpc, frame};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 
-/// Number of keys per page for `range --paginate`.
-const PAGE_SIZE: i64 = 10_000;
-
 /// The set of keys that a workload uses, and how they are chosen.
 #[derive(Clone, Copy, Debug)]
 pub struct KeySpace {
@@ -22,19 +19,12 @@ pub struct KeySpace {
     pub size: u64,
     /// Whether request `i` uses key `i % size` instead of a random key.
     pub sequential: bool,
-    /// Whether to encode keys exactly like etcd's `benchmark` tool, including stale buffer bytes
-    /// (see [`KeyEncoder::reusing`]).
-    pub go_compatible: bool,
 }
 
 impl KeySpace {
     /// Returns an encoder for the keys of this key space.
     pub fn encoder(&self) -> KeyEncoder {
-        if self.go_compatible {
-            KeyEncoder::reusing(self.key_size)
-        } else {
-            KeyEncoder::fresh(self.key_size)
-        }
+        KeyEncoder::new(self.key_size)
     }
 
     fn number(&self, sequence: u64, random: &mut Random) -> i64 {
@@ -97,7 +87,7 @@ pub fn malformed() -> Failure {
     Failure::InvalidResponse("malformed message".to_owned())
 }
 
-/// The workload of the `put` command.
+/// Puts of one value to the keys of a key space.
 #[derive(Clone, Debug)]
 pub struct Put {
     pub space: KeySpace,
@@ -107,7 +97,7 @@ pub struct Put {
 impl Workload for Put {
     type Worker = KeyWorker;
 
-    async fn prepare(&self, _id: usize, _conn: &mut Conn) -> Result<KeyWorker, Failure> {
+    async fn prepare(&self, _conn: &mut Conn) -> Result<KeyWorker, Failure> {
         Ok(KeyWorker::new(&self.space))
     }
 
@@ -136,153 +126,40 @@ impl Put {
     }
 }
 
-/// How a key range is fetched.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum RangeMode {
-    #[default]
-    Unary,
-    /// A single `RangeStream` call.
-    Stream,
-    /// Unary calls that fetch pages of 10,000 keys, all at the same revision.
-    Pages,
-}
-
-/// The workload of the `range` command.
+/// Reads of single keys, all of which must exist.
 #[derive(Clone, Debug)]
 pub struct Range {
-    /// The request to send. Its key is replaced for each call if `space` is set.
-    pub request: pb::RangeRequest,
-    pub mode: RangeMode,
-    /// If set, each request reads a single key from this key space.
-    pub space: Option<KeySpace>,
-    /// Number of key-value pairs that each response must contain.
-    pub expected: Option<u64>,
-    /// `request` encoded as a gRPC message in advance. Used when `space` is `None`, because every
-    /// call is then identical.
-    pub framed: Bytes,
+    pub space: KeySpace,
+    pub serializable: bool,
 }
 
 impl Range {
-    /// Creates a workload that repeats the same Range request.
-    pub fn fixed(request: pb::RangeRequest, mode: RangeMode, expected: Option<u64>) -> Range {
-        let framed = frame(&request);
-        Range { request, mode, space: None, expected, framed }
-    }
-
-    /// Creates a workload that reads single keys from `space`, all of which must exist.
-    pub fn single_keys(space: KeySpace, serializable: bool) -> Range {
-        let request = pb::RangeRequest { serializable, ..pb::RangeRequest::default() };
-        Range {
-            request,
-            mode: RangeMode::Unary,
-            space: Some(space),
-            expected: Some(1),
-            framed: Bytes::new(),
-        }
-    }
-
-    fn space(&self) -> KeySpace {
-        self.space.unwrap_or(KeySpace {
-            key_size: 8,
-            size: 1,
-            sequential: false,
-            go_compatible: false,
-        })
-    }
-
-    async fn unary(
-        &self,
-        worker: &mut KeyWorker,
-        conn: &mut Conn,
-        sequence: u64,
-    ) -> Result<u64, Failure> {
-        let framed = match &self.space {
-            Some(space) => frame(&pb::RangeRequest {
-                key: worker.key(space, sequence)?,
-                ..self.request.clone()
-            }),
-            None => self.framed.clone(),
-        };
-        let response = conn.unary(Rpc::Range, framed).await?;
-        let summary = skim::range(&response).ok_or_else(malformed)?;
-        worker.check_read_revision(summary.revision, self.may_lag(conn))?;
-        Ok(summary.kvs)
-    }
-
-    fn may_lag(&self, conn: &Conn) -> bool {
-        self.request.serializable && !conn.has_single_channel()
-    }
-
-    async fn streamed(&self, worker: &mut KeyWorker, conn: &mut Conn) -> Result<u64, Failure> {
-        let mut call = conn.stream(Rpc::RangeStream).await?;
-        call.sender.send(self.framed.clone())?;
-        call.sender.finish()?;
-        let (mut kvs, mut revision) = (0, 0);
-        while let Some(response) = call.receiver.next().await? {
-            let mut part: &[u8] = &[];
-            for field in skim::Fields::new(&response) {
-                if let (1, skim::Value::Bytes(bytes)) = field.ok_or_else(malformed)? {
-                    part = bytes;
-                }
-            }
-            let summary = skim::range(part).ok_or_else(malformed)?;
-            kvs += summary.kvs;
-            revision = revision.max(summary.revision);
-        }
-        worker.check_read_revision(revision, self.may_lag(conn))?;
-        Ok(kvs)
-    }
-
-    async fn pages(&self, worker: &mut KeyWorker, conn: &mut Conn) -> Result<u64, Failure> {
-        let mut request = pb::RangeRequest { limit: PAGE_SIZE, ..self.request.clone() };
-        let mut kvs = 0;
-        loop {
-            let response = conn.unary(Rpc::Range, frame(&request)).await?;
-            let summary = skim::range(&response).ok_or_else(malformed)?;
-            kvs += summary.kvs;
-            if request.revision == 0 {
-                worker.check_read_revision(summary.revision, self.may_lag(conn))?;
-                request.revision = summary.revision;
-            }
-            if !summary.more {
-                return Ok(kvs);
-            }
-            let mut next = summary.last_key.to_vec();
-            next.push(0);
-            request.key = next.into();
-        }
-    }
-
     async fn range(
         &self,
         worker: &mut KeyWorker,
         conn: &mut Conn,
         sequence: u64,
     ) -> Result<(), Failure> {
-        let kvs = match self.mode {
-            RangeMode::Unary => self.unary(worker, conn, sequence).await?,
-            RangeMode::Stream => match self.streamed(worker, conn).await {
-                Err(failure) if conn.reauthenticate(&failure).await => {
-                    self.streamed(worker, conn).await?
-                }
-                kvs => kvs?,
-            },
-            RangeMode::Pages => self.pages(worker, conn).await?,
-        };
-        match self.expected {
-            Some(expected) if expected != kvs => {
-                Err(Failure::InvalidResponse(format!("got {kvs} keys, expected {expected}")))
-            }
-            _ => Ok(()),
+        let key = worker.key(&self.space, sequence)?;
+        let request =
+            pb::RangeRequest { key, serializable: self.serializable, ..Default::default() };
+        let response = conn.unary(Rpc::Range, frame(&request)).await?;
+
+        let summary = skim::range(&response).ok_or_else(malformed)?;
+        if summary.kvs != 1 {
+            return Err(Failure::InvalidResponse(format!("got {} keys, expected 1", summary.kvs)));
         }
+
+        let may_lag = self.serializable && !conn.has_single_channel();
+        worker.check_read_revision(summary.revision, may_lag)
     }
 }
 
 impl Workload for Range {
     type Worker = KeyWorker;
 
-    async fn prepare(&self, _id: usize, _conn: &mut Conn) -> Result<KeyWorker, Failure> {
-        Ok(KeyWorker::new(&self.space()))
+    async fn prepare(&self, _conn: &mut Conn) -> Result<KeyWorker, Failure> {
+        Ok(KeyWorker::new(&self.space))
     }
 
     async fn send_one(
@@ -295,7 +172,7 @@ impl Workload for Range {
     }
 }
 
-/// The workload of the `txn-put` command: transactions with several puts.
+/// Transactions with several puts.
 #[derive(Clone, Debug)]
 pub struct TxnPut {
     pub space: KeySpace,
@@ -331,7 +208,7 @@ impl TxnPut {
 impl Workload for TxnPut {
     type Worker = KeyWorker;
 
-    async fn prepare(&self, _id: usize, _conn: &mut Conn) -> Result<KeyWorker, Failure> {
+    async fn prepare(&self, _conn: &mut Conn) -> Result<KeyWorker, Failure> {
         Ok(KeyWorker::new(&self.space))
     }
 
@@ -346,43 +223,23 @@ impl Workload for TxnPut {
 }
 
 /// Builds a put operation for a transaction.
-pub fn put_op(key: Bytes, value: Bytes) -> pb::RequestOp {
+fn put_op(key: Bytes, value: Bytes) -> pb::RequestOp {
     let put = pb::PutRequest { key, value, ..pb::PutRequest::default() };
     pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
 }
 
 /// Builds a range operation for a transaction.
-pub fn range_op(range: pb::RangeRequest) -> pb::RequestOp {
+fn range_op(range: pb::RangeRequest) -> pb::RequestOp {
     pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(range)) }
 }
 
-/// The workload of the `txn-mixed` command: transactions that each contain one read or one put.
+/// Transactions that each contain one read or one put, with equal probability.
 #[derive(Clone, Debug)]
 pub struct TxnMixed {
     pub space: KeySpace,
     pub value: Bytes,
-    pub read: MixedRead,
-    /// Number of reads per write.
-    pub ratio: f64,
-}
-
-/// The key range that the reads of [`TxnMixed`] request.
-#[derive(Clone, Debug)]
-pub enum MixedRead {
-    /// Every read requests the same key range. `txn-mixed` sends its reads as Txn requests, so
-    /// `framed` holds that Txn, encoded once. Each response must contain either `limit` keys or all
-    /// keys in the range.
-    Fixed { framed: Bytes, limit: u64, serializable: bool },
-    /// A random run of adjacent keys, all of which must exist.
-    Window(Window),
-}
-
-impl MixedRead {
-    /// Creates a read that requests the same range every time.
-    pub fn fixed(range: pb::RangeRequest) -> MixedRead {
-        let limit = u64::try_from(range.limit).unwrap_or_default();
-        MixedRead::Fixed { limit, serializable: range.serializable, framed: read_txn(range) }
-    }
+    /// The ranges to read. All of their keys must exist.
+    pub window: Window,
 }
 
 fn read_txn(range: pb::RangeRequest) -> Bytes {
@@ -406,7 +263,7 @@ pub struct Window {
 impl Window {
     /// Creates a window of `width` adjacent keys of `space`, or of all keys if there are fewer.
     pub fn new(space: &KeySpace, width: usize) -> Window {
-        let mut encoder = KeyEncoder::fresh(space.key_size);
+        let mut encoder = KeyEncoder::new(space.key_size);
         let numbers = 0..i64::try_from(space.size).unwrap_or(i64::MAX);
         let mut keys: Vec<Vec<u8>> =
             numbers.filter_map(|number| encoder.key(number).map(<[u8]>::to_vec)).collect();
@@ -437,37 +294,22 @@ impl Window {
     }
 }
 
-/// Index of the sample series for the reads of [`TxnMixed`].
-pub const READS: usize = 0;
-/// Index of the sample series for the writes of `TxnMixed`.
-pub const WRITES: usize = 1;
-
 impl TxnMixed {
     async fn read(&self, worker: &mut KeyWorker, conn: &mut Conn) -> Result<(), Failure> {
-        let framed = match &self.read {
-            MixedRead::Fixed { framed, .. } => framed.clone(),
-            MixedRead::Window(window) => {
-                read_txn(window.range(worker.random.below(window.positions()) as usize))
-            }
-        };
+        let position = worker.random.below(self.window.positions());
+        let framed = read_txn(self.window.range(position as usize));
         let response = conn.unary(Rpc::Txn, framed).await?;
+
         let summary = skim::txn(&response).ok_or_else(malformed)?;
         let range = summary.range.and_then(skim::range).ok_or_else(malformed)?;
         let count = range.count.unsigned_abs();
-        let complete = match &self.read {
-            MixedRead::Fixed { limit, .. } => {
-                range.kvs == count || (*limit > 0 && range.kvs == *limit)
-            }
-            MixedRead::Window(window) => range.kvs == window.width as u64 && range.kvs == count,
-        };
-        if !complete {
+        if range.kvs != self.window.width as u64 || range.kvs != count {
             return Err(Failure::InvalidResponse(format!(
                 "got {} keys from a range with count {count}",
                 range.kvs
             )));
         }
-        let serializable = matches!(self.read, MixedRead::Fixed { serializable: true, .. });
-        worker.check_read_revision(summary.revision, serializable && !conn.has_single_channel())
+        worker.check_read_revision(summary.revision, false)
     }
 
     async fn write(
@@ -489,11 +331,7 @@ impl TxnMixed {
 impl Workload for TxnMixed {
     type Worker = KeyWorker;
 
-    fn series_count(&self) -> usize {
-        2
-    }
-
-    async fn prepare(&self, _id: usize, _conn: &mut Conn) -> Result<KeyWorker, Failure> {
+    async fn prepare(&self, _conn: &mut Conn) -> Result<KeyWorker, Failure> {
         Ok(KeyWorker::new(&self.space))
     }
 
@@ -503,10 +341,10 @@ impl Workload for TxnMixed {
         conn: &mut Conn,
         sequence: u64,
     ) -> (usize, Result<(), Failure>) {
-        if worker.random.unit() < self.ratio / (1.0 + self.ratio) {
-            (READS, self.read(worker, conn).await)
+        if worker.random.below(2) == 0 {
+            (0, self.read(worker, conn).await)
         } else {
-            (WRITES, self.write(worker, conn, sequence).await)
+            (0, self.write(worker, conn, sequence).await)
         }
     }
 }
@@ -517,7 +355,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     fn space(size: u64) -> KeySpace {
-        KeySpace { key_size: 4, size, sequential: true, go_compatible: false }
+        KeySpace { key_size: 4, size, sequential: true }
     }
 
     #[test]

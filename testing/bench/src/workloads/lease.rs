@@ -1,4 +1,4 @@
-//! The `lease-keepalive` workload. Each worker renews its own lease, opening a new stream each time
+//! The lease keepalive workload. Each worker renews its own lease, opening a new stream each time
 //! like clientv3's `KeepAliveOnce`.
 
 use crate::conn::Conn;
@@ -12,14 +12,14 @@ use bytes::Bytes;
 /// TTL of each worker's lease, in seconds.
 const TTL: i64 = 100;
 
-/// The workload of the `lease-keepalive` command.
+/// Keepalives for one lease per worker.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KeepAlive;
 
 impl Workload for KeepAlive {
     type Worker = Lease;
 
-    async fn prepare(&self, _id: usize, conn: &mut Conn) -> Result<Lease, Failure> {
+    async fn prepare(&self, conn: &mut Conn) -> Result<Lease, Failure> {
         Lease::grant(TTL, conn).await
     }
 
@@ -36,7 +36,7 @@ impl Workload for KeepAlive {
 /// A lease and the request that renews it.
 #[derive(Clone, Debug)]
 pub struct Lease {
-    pub id: i64,
+    id: i64,
     ttl: i64,
     framed: Bytes,
 }
@@ -72,11 +72,5 @@ impl Lease {
             None => Ok(()),
             Some(_) => Err(Failure::InvalidResponse("more than one message".to_owned())),
         }
-    }
-
-    /// Revokes the lease, which deletes the keys attached to it.
-    pub async fn revoke(self, conn: &mut Conn) -> Result<(), Failure> {
-        let revoke = pb::LeaseRevokeRequest { id: self.id };
-        conn.call::<_, pb::LeaseRevokeResponse>(Rpc::LeaseRevoke, &revoke).await.map(|_| ())
     }
 }

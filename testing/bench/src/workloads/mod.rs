@@ -3,7 +3,4 @@
 
 pub mod kv;
 pub mod lease;
-pub mod lock;
-pub mod stm;
 pub mod watch;
-pub mod watch_get;

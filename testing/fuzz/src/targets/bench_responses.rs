@@ -2,7 +2,7 @@
 //! depend on them.
 
 use super::{EMPTY, checked_ok};
-use crate::{Shape, Target};
+use crate::Target;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::{Event, KeyValue};
 use bench::skim;
@@ -51,7 +51,6 @@ pub const FRAMES: Target = Target {
 /// all of it. They must never panic, and must agree with prost on messages that prost encoded.
 pub const FIELDS: Target = Target {
     name: "bench-fields",
-    shape: Shape::Proto(0),
     corpus: || {
         let read =
             pb::ResponseOp { response: Some(pb::response_op::Response::ResponseRange(range())) };
@@ -92,15 +91,10 @@ fn check_against_prost<M: Message + Default>(input: &[u8], check: fn(&M, &[u8]))
 }
 
 fn check_range(response: &pb::RangeResponse, encoded: &[u8]) {
-    let last = pair(response.kvs.last());
     let expected = skim::Range {
         revision: response.header.unwrap_or_default().revision,
         kvs: response.kvs.len() as u64,
-        more: response.more,
         count: response.count,
-        last_key: last.key,
-        last_mod_revision: last.mod_revision,
-        last_value: last.value,
     };
     assert_eq!(skim::range(encoded), Some(expected));
     assert_eq!(skim::revision(encoded), response.header.map(|header| header.revision));
