@@ -1,17 +1,19 @@
-//! Measures peak memory usage with a counting allocator. A binary must install it as the global
-//! allocator to enforce the memory limit.
+//! Measures peak memory usage with a counting allocator, in every program that links this crate.
 
 #![expect(unsafe_code, reason = "`GlobalAlloc` is an unsafe trait")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+#[global_allocator]
+static ALLOCATOR: CountingAllocator = CountingAllocator;
+
 static LIVE: AtomicUsize = AtomicUsize::new(0);
 static PEAK: AtomicUsize = AtomicUsize::new(0);
 
 /// A wrapper around the system allocator that tracks live and peak bytes.
 #[derive(Debug)]
-pub struct CountingAllocator;
+struct CountingAllocator;
 
 fn record_alloc(bytes: usize) {
     let live = LIVE.fetch_add(bytes, Relaxed) + bytes;

@@ -9,8 +9,8 @@ pub const REGRESSIONS: &[(&str, &[u8])] = &[
         b"\x0a\x03\x6b\x65\x79\x12\x11\x00\x00\x00\x00\x00\x00\x00\x04\x5f\x00\x00\x00\x00\x00\x00\x00\x00\x1a\x11\x0a\x01\x6b\x10\x04\x18\x04\x20\xff\xff\xff\xff\xff\xff\xff\xff\x7f",
     ),
     // Regression input: a host name that fails a debug assertion in the `idna_adapter` crate.
-("backup-settings", b"file://4SFQJ\xff\xff7U4SFQJGAX"),
-// Regression input: a stored auth revision of `u64::MAX`. Incrementing it on the next auth
+    ("backup-settings", b"file://4SFQJ\xff\xff7U4SFQJGAX"),
+    // Regression input: a stored auth revision of `u64::MAX`. Incrementing it on the next auth
     // change must not panic.
     (
         "stored-records",

@@ -3,7 +3,7 @@
 
 use super::fixtures::{DB, disk, entry, read, store, store_options, write};
 use super::{EMPTY, checked_ok};
-use crate::{Shape, Target};
+use crate::Target;
 use api::pb::authpb;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
@@ -16,32 +16,16 @@ use std::path::Path;
 use std::sync::LazyLock;
 use store::Store;
 
-pub const ENTRIES: Target =
-    Target { name: "entries", shape: Shape::Proto(0), corpus: requests, run: entries, ..EMPTY };
+pub const ENTRIES: Target = Target { name: "entries", corpus: requests, run: entries, ..EMPTY };
 
-pub const CONF_CHANGES: Target = Target {
-    name: "conf-changes",
-    shape: Shape::Proto(0),
-    corpus: conf_change_corpus,
-    run: conf_changes,
-    ..EMPTY
-};
+pub const CONF_CHANGES: Target =
+    Target { name: "conf-changes", corpus: conf_change_corpus, run: conf_changes, ..EMPTY };
 
-pub const V2_ENTRIES: Target = Target {
-    name: "v2-entries",
-    shape: Shape::Proto(0),
-    corpus: v2_corpus,
-    run: v2_entries,
-    ..EMPTY
-};
+pub const V2_ENTRIES: Target =
+    Target { name: "v2-entries", corpus: v2_corpus, run: v2_entries, ..EMPTY };
 
-pub const RECORDS: Target = Target {
-    name: "stored-records",
-    shape: Shape::Proto(0),
-    corpus: record_corpus,
-    run: records,
-    ..EMPTY
-};
+pub const RECORDS: Target =
+    Target { name: "stored-records", corpus: record_corpus, run: records, ..EMPTY };
 
 fn internal_request(fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Vec<u8> {
     let header = pb::RequestHeader { id: 7, ..pb::RequestHeader::default() };

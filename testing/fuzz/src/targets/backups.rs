@@ -1,7 +1,7 @@
 //! Fuzzes what a restore reads from a backup store, and the backup settings.
 
 use super::{EMPTY, checked_ok, texts};
-use crate::{Shape, Target};
+use crate::Target;
 use api::pb::leasepb::Lease;
 use api::pb::mvccpb::KeyValue;
 use api::{ClusterId, Revision, Term};
@@ -40,7 +40,7 @@ const LISTING: &str = "\
 
 pub const NAMES: Target = Target {
     name: "backup-names",
-    shape: Shape::Text(&["\n", "-", "_", "0", "9", ".age", "from", "09223372036854775807"]),
+    dictionary: &["\n", "-", "_", "0", "9", ".age", "from", "09223372036854775807"],
     corpus: || texts(&[LISTING]),
     run: |input| use_listing(&String::from_utf8_lossy(input)),
     ..EMPTY
@@ -83,7 +83,7 @@ fn use_listing(text: &str) -> bool {
 
 pub const SETTINGS: Target = Target {
     name: "backup-settings",
-    shape: Shape::Text(&["://", "/", "@", "?", "#", "%", "..", ":", "\n", "é", "age1pq1"]),
+    dictionary: &["://", "/", "@", "?", "#", "%", "..", ":", "\n", "é", "age1pq1"],
     corpus: || texts(&["s3://bucket/a/b", "file:///var/backup%20dir/", PUBLIC_KEY, SECRET_KEY]),
     run: |input| {
         let text = String::from_utf8_lossy(input);

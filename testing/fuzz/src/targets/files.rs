@@ -4,7 +4,7 @@
 use super::fixtures::{DB, disk, entry, read, store_options, write};
 use super::peers::snapshot;
 use super::{EMPTY, checked_ok, texts};
-use crate::{Shape, Target};
+use crate::Target;
 use api::pb::{etcdserverpb as pb, snappb, walpb};
 use api::raft::{ConfState, Entry, EntryKind, HardState};
 use api::{LogIndex, MemberId, Term};
@@ -25,7 +25,7 @@ pub const WAL_SEGMENT: Target = Target {
 
 pub const WAL_NAMES: Target = Target {
     name: "wal-names",
-    shape: Shape::Text(&[
+    dictionary: &[
         "-",
         ".wal",
         ".tmp",
@@ -37,7 +37,7 @@ pub const WAL_NAMES: Target = Target {
         "0000000000000001",
         "é",
         ".",
-    ]),
+    ],
     corpus: || {
         texts(&[
             "0000000000000000-0000000000000000.wal\n0000000000000001-0000000000000009.wal",
@@ -51,10 +51,10 @@ pub const WAL_NAMES: Target = Target {
 
 pub const SNAP: Target = Target {
     name: "snap-file",
-    shape: Shape::Proto(0),
     corpus: snap_corpus,
     fixup: Some(fix_snap_checksum),
     run: snap,
+    ..EMPTY
 };
 
 pub const BACKEND: Target = Target {
@@ -65,7 +65,7 @@ pub const BACKEND: Target = Target {
         fix_meta_checksum(input, 1024);
     }),
     run: backend,
-    shape: Shape::Bytes,
+    ..EMPTY
 };
 
 pub const CHECKPOINT: Target = Target {

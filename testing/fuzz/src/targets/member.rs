@@ -5,7 +5,7 @@ use super::fixtures::{boot, disk, read, write};
 use super::peers::{append, snapshot};
 use super::ports::{decode, methods};
 use super::{EMPTY, checked_ok};
-use crate::{Shape, Target};
+use crate::Target;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
 use api::{ClusterId, LogIndex, MemberId, Revision, Term};
@@ -38,8 +38,7 @@ fn drive(node: &mut Driver, ms: u64) -> Result<(), Fatal> {
 
 // ---- clients ----
 
-pub const REQUESTS: Target =
-    Target { name: "requests", shape: Shape::Proto(0), corpus: call_corpus, run: calls, ..EMPTY };
+pub const REQUESTS: Target = Target { name: "requests", corpus: call_corpus, run: calls, ..EMPTY };
 
 /// A fuzzed RPC: an index into the method table and the encoded request.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -153,8 +152,7 @@ fn calls(input: &[u8]) -> bool {
 
 // ---- watches ----
 
-pub const WATCHES: Target =
-    Target { name: "watches", shape: Shape::Proto(0), corpus: watch_corpus, run: watches, ..EMPTY };
+pub const WATCHES: Target = Target { name: "watches", corpus: watch_corpus, run: watches, ..EMPTY };
 
 /// The sequence of requests on one watch stream.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -251,8 +249,7 @@ fn drain_effects(hub: &mut Hub, applied: &store::Applied, effects: &mut Vec<Effe
 
 // ---- peers ----
 
-pub const STEPS: Target =
-    Target { name: "raft-steps", shape: Shape::Proto(0), corpus: step_corpus, run: steps, ..EMPTY };
+pub const STEPS: Target = Target { name: "raft-steps", corpus: step_corpus, run: steps, ..EMPTY };
 
 /// A sequence of encoded raft messages from peers.
 #[derive(Clone, PartialEq, prost::Message)]

@@ -14,7 +14,7 @@ mod settings;
 mod text;
 mod tools;
 
-use crate::{Shape, Target};
+use crate::Target;
 
 /// All fuzz targets.
 pub static TARGETS: &[Target] = &[
@@ -81,7 +81,7 @@ pub static TARGETS: &[Target] = &[
 
 /// Default field values for target definitions, used with struct update syntax.
 const EMPTY: Target =
-    Target { name: "", shape: Shape::Bytes, corpus: Vec::new, fixup: None, run: |_| true };
+    Target { name: "", dictionary: &[], corpus: Vec::new, fixup: None, run: |_| true };
 
 /// Converts strings into corpus inputs.
 fn texts(texts: &[&str]) -> Vec<Vec<u8>> {

@@ -3,7 +3,7 @@
 
 use super::fixtures::entry;
 use super::{EMPTY, texts};
-use crate::{Shape, Target};
+use crate::Target;
 use api::raft::{
     ConfChange, ConfChangeKind, ConfState, Entry, HardState, Message, MessageType, Snapshot,
     SnapshotMetadata,
@@ -18,13 +18,8 @@ use rafthttp::decoders;
 
 pub use super::ports::{REQUESTS, RESPONSES};
 
-pub const RAFT_TYPES: Target = Target {
-    name: "raft-types",
-    shape: Shape::Proto(0),
-    corpus: raft_corpus,
-    run: raft_types,
-    ..EMPTY
-};
+pub const RAFT_TYPES: Target =
+    Target { name: "raft-types", corpus: raft_corpus, run: raft_types, ..EMPTY };
 
 pub const MESSAGE_STREAM: Target = Target {
     name: "peer-messages",
@@ -47,10 +42,10 @@ pub const SNAPSHOT_HEAD: Target = Target {
 
 pub const ENDPOINT_BODIES: Target = Target {
     name: "peer-bodies",
-    shape: Shape::Text(&[
+    dictionary: &[
         "{", "}", "[", "]", ":", ",", "\"", "null", "-1", "1e9", "\\u0000", "\\ud800", "true",
         "\"id\":",
-    ]),
+    ],
     corpus: || {
         texts(&[
             r#"[{"id":18446744073709551615,"peerURLs":["http://a:1"],"name":"m<1>","clientURLs":["http://c:1"]}]"#,

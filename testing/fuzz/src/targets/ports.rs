@@ -2,7 +2,7 @@
 //! port, and peers' responses to this member's requests.
 
 use super::{EMPTY, checked_ok};
-use crate::{Shape, Target};
+use crate::Target;
 use api::pb::etcdserverpb as pb;
 use api::raft::Message;
 use api::{ClusterId, Identity, LeaseId, MemberId, Revision, Term};
@@ -242,7 +242,7 @@ fn grpc_messages(input: &[u8]) -> bool {
 
 pub const GRPC_FIELDS: Target = Target {
     name: "grpc-fields",
-    shape: Shape::Text(&[
+    dictionary: &[
         "application/grpc",
         "+",
         ";",
@@ -257,7 +257,7 @@ pub const GRPC_FIELDS: Target = Target {
         "-",
         "+5",
         "é",
-    ]),
+    ],
     corpus: || {
         super::texts(&["5S", "1500m", "99999999H", "application/grpc+proto", "Application/gRPC;x"])
     },
@@ -271,7 +271,7 @@ pub const GRPC_FIELDS: Target = Target {
 
 pub const GATEWAY_JSON: Target = Target {
     name: "gateway-json",
-    shape: Shape::Text(&[
+    dictionary: &[
         "{",
         "}",
         "[",
@@ -295,7 +295,7 @@ pub const GATEWAY_JSON: Target = Target {
         " ",
         "\"DESCEND\"",
         "é",
-    ]),
+    ],
     corpus: || {
         super::texts(&[
             r#"{"key":"Zm9v","range_end":"-_8","limit":"3","sort_order":"DESCEND","serializable":true}"#,
@@ -335,7 +335,7 @@ fn gateway_json(input: &[u8]) -> bool {
 
 pub const PROC_FILES: Target = Target {
     name: "proc-files",
-    shape: Shape::Text(&[
+    dictionary: &[
         "(",
         ")",
         " ",
@@ -346,7 +346,7 @@ pub const PROC_FILES: Target = Target {
         "btime ",
         "18446744073709551616",
         "-1",
-    ]),
+    ],
     corpus: || {
         super::texts(&[
             "7 (a) b) S 1 2 3 4 5 6 7 8 9 10 250 50 13 14 15 16 12 18 4200 8192 3 22",
@@ -360,7 +360,7 @@ pub const PROC_FILES: Target = Target {
 
 pub const PPROF_SYMBOLS: Target = Target {
     name: "pprof-symbols",
-    shape: Shape::Text(&["0x", "+", " ", "ffffffffffffffff", "18446744073709551616", "-1"]),
+    dictionary: &["0x", "+", " ", "ffffffffffffffff", "18446744073709551616", "-1"],
     corpus: || super::texts(&["0x10+17+0xfg+0", "0x55d0+ 0x55e8"]),
     run: |input| oxetcd_http::decoders::symbol_addresses(&String::from_utf8_lossy(input)),
     ..EMPTY
@@ -626,7 +626,7 @@ impl Connector for FailingConnector {
 
 pub const REQUESTS: Target = Target {
     name: "peer-requests",
-    shape: Shape::Text(&[
+    dictionary: &[
         "\r\n",
         "POST ",
         "GET ",
@@ -646,7 +646,7 @@ pub const REQUESTS: Target = Target {
         "Expect: 100-continue\r\n",
         "-",
         "8000000000000000",
-    ]),
+    ],
     corpus: request_corpus,
     run: requests,
     ..EMPTY
@@ -748,7 +748,7 @@ impl Connector for FixedResponseConnector {
 
 pub const RESPONSES: Target = Target {
     name: "peer-responses",
-    shape: Shape::Text(&[
+    dictionary: &[
         "\r\n",
         "HTTP/1.1 ",
         "200 OK",
@@ -765,7 +765,7 @@ pub const RESPONSES: Target = Target {
         "1\r\nx\r\n",
         "0\r\n\r\n",
         "etcdserver: can only promote",
-    ]),
+    ],
     corpus: response_corpus,
     run: responses,
     ..EMPTY

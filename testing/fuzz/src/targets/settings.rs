@@ -2,7 +2,7 @@
 //! records.
 
 use super::{EMPTY, checked_ok, texts};
-use crate::{Shape, Target};
+use crate::Target;
 use api::pb::mvccpb::KeyValue;
 use server::config::table::FLAGS;
 use server::config::{self, Config, Invocation};
@@ -12,7 +12,7 @@ use server::runtime::decoders::{
 
 pub const COMMAND_LINE: Target = Target {
     name: "command-line",
-    shape: Shape::Text(&[
+    dictionary: &[
         "--",
         "-",
         "=",
@@ -31,7 +31,7 @@ pub const COMMAND_LINE: Target = Target {
         "'",
         "é",
         "--discovery-token=t",
-    ]),
+    ],
     corpus: || {
         texts(&[
             "--name=a\n--listen-client-urls=http://127.0.0.1:1,unix://x:1\n--advertise-client-urls=http://[::1]:2",
@@ -74,7 +74,7 @@ fn command_line(input: &[u8]) -> bool {
 
 pub const CONFIG_FILE: Target = Target {
     name: "config-file",
-    shape: Shape::Text(&[
+    dictionary: &[
         ":",
         "\n",
         "  ",
@@ -104,7 +104,7 @@ pub const CONFIG_FILE: Target = Target {
         "#",
         "? ",
         "\u{feff}",
-    ]),
+    ],
     corpus: || {
         texts(&[
             "name: a\nmax-txn-ops: 7\nlog-outputs: [stderr]\npre-vote: false\n",
@@ -125,7 +125,7 @@ pub const CONFIG_FILE: Target = Target {
 
 pub const LIMITS_FILE: Target = Target {
     name: "limits-file",
-    shape: Shape::Text(&[
+    dictionary: &[
         "\n  - ",
         "\n    ",
         ": ",
@@ -147,7 +147,7 @@ pub const LIMITS_FILE: Target = Target {
         "1e99",
         "-1",
         "18446744073709551616",
-    ]),
+    ],
     corpus: || {
         texts(&[
             "limits: []",
@@ -165,7 +165,7 @@ pub const LIMITS_FILE: Target = Target {
 
 pub const VALUES: Target = Target {
     name: "setting-values",
-    shape: Shape::Text(&[
+    dictionary: &[
         "=",
         ",",
         "true",
@@ -183,7 +183,7 @@ pub const VALUES: Target = Target {
         "\"compress\":",
         "}",
         "-1",
-    ]),
+    ],
     corpus: || {
         let default =
             |(n, flag): (u8, &config::table::Flag)| [&[n], flag.default.as_bytes()].concat();
@@ -207,10 +207,10 @@ pub const VALUES: Target = Target {
 
 pub const URLS: Target = Target {
     name: "urls",
-    shape: Shape::Text(&[
+    dictionary: &[
         "http://", "https://", "unix://", "unixs:", "[", "]", ":", "/", "?", "#", "@", "%41", "%",
         ",", "=", "::1", "é", " ", "65536", "\u{7f}", "\\",
-    ]),
+    ],
     corpus: || {
         texts(&[
             "http://127.0.0.1:2380",
@@ -256,9 +256,7 @@ fn urls(input: &[u8]) -> bool {
         assert_eq!(config::parse_urls_map(&config::format_urls_map(pairs)).as_ref(), Ok(pairs));
         drop(config::check_duplicate_urls(pairs));
     }
-    let restored = checked_ok(etcdutl::decoders::initial_cluster(&text));
-    drop(checked_ok(etcdutl::decoders::url_list(&text)));
-    ours.is_some() || list.is_some() || pairs.is_some() || restored.is_some()
+    ours.is_some() || list.is_some() || pairs.is_some()
 }
 
 /// A DNS query with ID 7 for the SRV records of `_etcd-server._tcp.a.`.
@@ -331,7 +329,7 @@ pub const CERTIFICATES: Target = Target {
 
 pub const RESOLV_CONF: Target = Target {
     name: "resolv-conf",
-    shape: Shape::Text(&[
+    dictionary: &[
         "nameserver ",
         "search ",
         "options ",
@@ -342,7 +340,7 @@ pub const RESOLV_CONF: Target = Target {
         "#",
         "::1",
         "%eth0",
-    ]),
+    ],
     corpus: || {
         texts(&[
             "nameserver 10.0.0.1\nnameserver ::1\nsearch a.example b.example\noptions ndots:2 \
@@ -365,7 +363,7 @@ pub const RESOLV_CONF: Target = Target {
 /// from flags or DNS.
 pub const PROXIES: Target = Target {
     name: "proxies",
-    shape: Shape::Text(&[
+    dictionary: &[
         "{",
         "}",
         "\"Addr\":",
@@ -380,7 +378,7 @@ pub const PROXIES: Target = Target {
         "@",
         "?",
         "é",
-    ]),
+    ],
     corpus: || {
         texts(&[
             r#"{"Op":0,"Addr":"127.0.0.1:23790","Metadata":"{\"name\":\"host\"}"}"#,
@@ -415,7 +413,7 @@ pub const PROXIES: Target = Target {
 
 pub const DISCOVERY: Target = Target {
     name: "discovery",
-    shape: Shape::Text(&["\n", "=", ",", "http://", "a=http://b:1", ":", "\t", "é", "-", "3"]),
+    dictionary: &["\n", "=", ",", "http://", "a=http://b:1", ":", "\t", "é", "-", "3"],
     corpus: || {
         texts(&["2\na=http://a:1\nb=http://b:1,b=http://b:2\nc=http://c:1", "1\na=http://a:1"])
     },

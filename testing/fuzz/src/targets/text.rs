@@ -2,7 +2,7 @@
 //! strings.
 
 use super::{EMPTY, checked_ok, texts};
-use crate::{Shape, Target};
+use crate::Target;
 use api::version::Version;
 
 const DIGITS: &[&str] =
@@ -10,7 +10,7 @@ const DIGITS: &[&str] =
 
 pub const NUMBERS: Target = Target {
     name: "go-numbers",
-    shape: Shape::Text(DIGITS),
+    dictionary: DIGITS,
     corpus: || {
         texts(&[
             "0",
@@ -50,7 +50,7 @@ fn radix_16(n: i64) -> String {
 
 pub const DURATIONS: Target = Target {
     name: "go-durations",
-    shape: Shape::Text(&[
+    dictionary: &[
         "h",
         "m",
         "s",
@@ -64,7 +64,7 @@ pub const DURATIONS: Target = Target {
         "+",
         "0",
         "9999999999999999999",
-    ]),
+    ],
     corpus: || texts(&["0", "1h2m3.5s", "-1.5h", "100ms", "9223372036854775807ns", ".5s", "3µs"]),
     run: |input| {
         let Some(ns) = checked_ok(gocompat::parse_duration(&String::from_utf8_lossy(input))) else {
@@ -83,7 +83,7 @@ pub const DURATIONS: Target = Target {
 
 pub const QUOTED: Target = Target {
     name: "go-quoted",
-    shape: Shape::Text(&[
+    dictionary: &[
         "\\x",
         "\\u",
         "\\U",
@@ -96,7 +96,7 @@ pub const QUOTED: Target = Target {
         "\\U00110000",
         "\n",
         "é",
-    ]),
+    ],
     corpus: || {
         texts(&[r#""a\n\x01\u00e9\U0001F600\101\"""#, "`raw\\`", r#""""#, r#""\a\b\f\r\t\v\\""#])
     },
@@ -112,7 +112,7 @@ pub const QUOTED: Target = Target {
 
 pub const CSV: Target = Target {
     name: "go-csv",
-    shape: Shape::Text(&["\"", "\"\"", ",", "\n", "\r\n", "\r", " ", "é"]),
+    dictionary: &["\"", "\"\"", ",", "\n", "\r\n", "\r", " ", "é"],
     corpus: || texts(&["a,b", "\"a,b\",c", "\"a\"\"b\"", "http://a:1,http://b:2", "a,,b"]),
     run: |input| {
         let Some(parts) = checked_ok(gocompat::split_csv(&String::from_utf8_lossy(input))) else {
@@ -133,7 +133,7 @@ pub const CSV: Target = Target {
 
 pub const VERSIONS: Target = Target {
     name: "versions",
-    shape: Shape::Text(&[".", "-", "+", "0", "18446744073709551616", "rc", " ", "v"]),
+    dictionary: &[".", "-", "+", "0", "18446744073709551616", "rc", " ", "v"],
     corpus: || texts(&["3.7.5", "3.8.0-alpha.0", "0.0.0", "3.5.0+build"]),
     run: |input| {
         let Some(version) = Version::parse(&String::from_utf8_lossy(input)) else { return false };

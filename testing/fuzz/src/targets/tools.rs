@@ -3,7 +3,7 @@
 
 use super::apply::populated_db;
 use super::{EMPTY, checked_ok, fixtures, texts};
-use crate::{Shape, Target};
+use crate::Target;
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::os::unix::ffi::OsStringExt as _;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 pub const TXN_LINES: Target = Target {
     name: "txn-lines",
-    shape: Shape::Text(&[
+    dictionary: &[
         "mod(",
         "val(",
         "lease(",
@@ -36,7 +36,7 @@ pub const TXN_LINES: Target = Target {
         "--order=ASCEND",
         "é",
         "\t",
-    ]),
+    ],
     corpus: || {
         texts(&[
             "mod(\"k\") > \"7\"\nval(\"a\\x01\") = `v`\n\nput k \"a b\" --lease=7d\nget k \
@@ -60,7 +60,7 @@ pub const TXN_LINES: Target = Target {
 
 pub const CTL_ARGS: Target = Target {
     name: "ctl-words",
-    shape: Shape::Text(&[
+    dictionary: &[
         "--",
         "-",
         "=",
@@ -81,7 +81,7 @@ pub const CTL_ARGS: Target = Target {
         "lease\n",
         "grant\n",
         "\u{e9}",
-    ]),
+    ],
     corpus: || {
         // Seed inputs must succeed, so they are `etcdctl` commands that need no server. A mutated
         // command that does need one has its arguments parsed and then fails.
@@ -196,7 +196,6 @@ fn restore_and_check(
 
 pub const STORED_RECORD: Target = Target {
     name: "stored-entries",
-    shape: Shape::Proto(0),
     corpus: super::apply::requests,
     run: |input| {
         let entry = fixtures::entry(7, input.to_vec());
@@ -245,7 +244,6 @@ fn database_pages(input: &[u8]) -> bool {
 
 pub const DUMPED_RECORDS: Target = Target {
     name: "dump-records",
-    shape: Shape::Proto(0),
     corpus: super::apply::requests,
     run: |input| {
         drop(checked_ok(etcdutl::decoders::parse_member(input)));
@@ -296,19 +294,7 @@ fn member_directory(input: &[u8]) -> bool {
 
 pub const TOOL_FLAGS: Target = Target {
     name: "tool-flags",
-    shape: Shape::Text(&[
-        "-",
-        "--",
-        "=",
-        "\n",
-        "raw",
-        "-start\n",
-        "7",
-        "-h",
-        "--dir=",
-        "é",
-        "-raw=false",
-    ]),
+    dictionary: &["-", "--", "=", "\n", "raw", "-start\n", "7", "-h", "--dir=", "é", "-raw=false"],
     corpus: || texts(&["-raw\n-start=7\na", "--dir\nthere\n--\n-raw"]),
     run: |input| {
         use gocompat::flag::{self, Flag, Kind};
@@ -333,7 +319,7 @@ pub const TOOL_FLAGS: Target = Target {
 
 pub const METRICS: Target = Target {
     name: "metrics-text",
-    shape: Shape::Text(&[
+    dictionary: &[
         "\n",
         "\r\n",
         "# HELP ",
@@ -342,9 +328,7 @@ pub const METRICS: Target = Target {
         " counter\n",
         "{To=\"",
         "\"} 1\n",
-        "etcd_network_peer_round_trip_time_seconds",
-        "grpc_server_handled_total{grpc_code=\"",
-    ]),
+    ],
     corpus: || {
         texts(&[
             "# HELP a b\n# TYPE a gauge\na{To=\"x\"} 1\na_bucket{le=\"+Inf\"} 1\n",
@@ -365,7 +349,7 @@ pub const METRICS: Target = Target {
 
 pub const CONSOLE: Target = Target {
     name: "console-action",
-    shape: Shape::Text(&["[", "{\"from\":", "null", "\"-9223372036854775808\"", "=="]),
+    dictionary: &["[", "{\"from\":", "null", "\"-9223372036854775808\"", "=="],
     corpus: || {
         texts(&[
             r#"{"action":"export","prefix":"YQ==","revision":"7","reveal":true}"#,
