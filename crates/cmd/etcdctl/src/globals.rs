@@ -483,7 +483,6 @@ fn debug_dump(call: &Call) {
             Some(Value::Text(text)) => text.clone(),
             Some(Value::Int(n)) => n.to_string(),
             Some(Value::Uint(n)) => n.to_string(),
-            Some(Value::Float(x)) => x.to_string(),
             Some(Value::Duration(n)) => gocompat::format_duration(gocompat::clamp(*n)),
             Some(Value::List(list)) => format!("[{}]", list.join(",")),
             None => String::new(),

@@ -14,7 +14,6 @@ pub enum Kind {
     Int,
     Uint,
     Uint32,
-    Float,
     Duration,
     /// An `Int` that counts seconds, and may also be written as a duration.
     Seconds,
@@ -85,7 +84,6 @@ pub enum Value {
     Text(String),
     Int(i64),
     Uint(u64),
-    Float(f64),
     /// A signed duration in nanoseconds.
     Duration(i64),
     List(Vec<String>),
@@ -103,7 +101,6 @@ impl Value {
             Kind::Int => Value::Int(gocompat::parse_int(text, 0)?),
             Kind::Uint => Value::Uint(gocompat::parse_uint(text, 0, 64)?),
             Kind::Uint32 => Value::Uint(gocompat::parse_uint(text, 0, 32)?),
-            Kind::Float => Value::Float(float(text)?),
             Kind::Duration => Value::Duration(crate::units::parse_duration(text)?),
             Kind::Seconds => match crate::units::duration_seconds(text) {
                 Some(seconds) => Value::Int(seconds),
@@ -112,12 +109,6 @@ impl Value {
             Kind::List => Value::List(gocompat::split_csv(text)?),
         })
     }
-}
-
-fn float(text: &str) -> Result<f64, String> {
-    text.parse().map_err(|_| {
-        format!("strconv.ParseFloat: parsing {}: invalid syntax", gocompat::quote(text))
-    })
 }
 
 /// A parsed command line: the value of every flag, which flags were set, and the positional
@@ -164,14 +155,6 @@ impl Parsed {
         match self.values.get(name) {
             Some(Value::Uint(n)) => *n,
             _ => 0,
-        }
-    }
-
-    /// Returns a floating-point flag's value, or 0 if there is no such flag.
-    pub fn float(&self, name: &str) -> f64 {
-        match self.values.get(name) {
-            Some(Value::Float(x)) => *x,
-            _ => 0.0,
         }
     }
 
@@ -398,7 +381,6 @@ mod tests {
         Flag::new("write-out", Kind::Text, "simple", "").short('w'),
         Flag::new("endpoints", Kind::List, "127.0.0.1:2379", ""),
         Flag::switch("prefix", ""),
-        Flag::new("ratio", Kind::Float, "0.5", ""),
     ];
 
     fn read(args: &[&str]) -> Result<Parsed, String> {
@@ -415,10 +397,6 @@ mod tests {
             (&[b"a".to_vec(), b"-b".to_vec()][..], Some(1))
         );
         assert!(p.is_set("limit") && !p.is_set("endpoints"));
-        assert_eq!(
-            (p.float("ratio"), read(&["--ratio", "2.25"]).unwrap().float("ratio")),
-            (0.5, 2.25)
-        );
     }
 
     #[test]
@@ -439,11 +417,6 @@ mod tests {
             (&["--limit"], "flag needs an argument: --limit"),
             (&["-w"], "flag needs an argument: 'w' in -w"),
             (&["--=x"], "bad flag syntax: --=x"),
-            (
-                &["--ratio=x"],
-                "invalid argument \"x\" for \"--ratio\" flag: strconv.ParseFloat: parsing \"x\": \
-                 invalid syntax",
-            ),
             (
                 &["--limit=x"],
                 "invalid argument \"x\" for \"--limit\" flag: strconv.ParseInt: parsing \"x\": \

@@ -136,12 +136,6 @@ pub fn flag_usages(flags: &'static [Flag]) -> String {
     usages(flags.iter().map(FlagHelp::from).collect())
 }
 
-/// Formats flag help like `flag_usages`, including the `--help` flag of `command`.
-pub fn flag_usages_and_help(flags: &'static [Flag], command: &str) -> String {
-    let about = format!("help for {command}");
-    usages(flags.iter().map(FlagHelp::from).chain([FlagHelp::help(&about)]).collect())
-}
-
 fn usages(mut flags: Vec<FlagHelp>) -> String {
     flags.sort_by_key(|flag| flag.name);
     let heads: Vec<String> = flags.iter().map(head).collect();
@@ -164,7 +158,6 @@ fn head(flag: &FlagHelp) -> String {
         Kind::Int | Kind::Seconds => name + " int",
         Kind::Uint => name + " uint",
         Kind::Uint32 => name + " uint32",
-        Kind::Float => name + " float",
         Kind::Duration => name + " duration",
         Kind::List => name + " strings",
     }

@@ -32,7 +32,7 @@ pub mod terminal;
 pub mod units;
 
 pub use flags::{Flag, Kind, Parsed, Value, parse};
-pub use help::{flag_usages, flag_usages_and_help, usage};
+pub use help::{flag_usages, usage};
 pub use out::{Out, eprint, eprint_line, print, print_line};
 pub use redact::{command_line, redact_flag_value};
 

@@ -87,7 +87,7 @@ pub fn format_connection_flags(parsed: &Parsed, prefix: &str) -> String {
             Value::Text(text) => format!(" --{name}={}", shell_quoted(text)),
             Value::List(list) => format!(" --{name}={}", shell_quoted(&list.join(","))),
             Value::Bool(value) => format!(" --{name}={value}"),
-            Value::Int(_) | Value::Uint(_) | Value::Float(_) | Value::Duration(_) => return None,
+            Value::Int(_) | Value::Uint(_) | Value::Duration(_) => return None,
         })
     };
 
