@@ -96,7 +96,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 
     plan.log("snapshot/v3_snapshot.go:306", "restoring snapshot");
     let (mut source, size) = open_verified(&plan)?;
-    plan.copy(&mut source, size)?;
+    plan.create_dirs()?;
+    copy(&mut source, size, &plan.db_path()).map_err(|e| plan.io_error(&e))?;
     plan.bootstrap()?;
 
     plan.log("snapshot/v3_snapshot.go:334", "restored snapshot");
@@ -161,25 +162,6 @@ impl RestorePlan {
         plan_from_flags(call, source)
     }
 
-    /// Builds a plan for the only member of `cluster`, whose revision rises by `bump`.
-    pub fn sole_member(
-        source: &Path,
-        data_dir: PathBuf,
-        cluster: Cluster,
-        bump: u64,
-    ) -> RestorePlan {
-        RestorePlan {
-            source: source.to_path_buf(),
-            wal_dir: data_dir.join("member/wal"),
-            data_dir,
-            name: cluster.members[0].name.clone(),
-            cluster,
-            skip_hash_check: true,
-            bump,
-            map_bytes: 0,
-        }
-    }
-
     /// Checks that the restore will not overwrite existing data.
     ///
     /// # Errors
@@ -197,21 +179,18 @@ impl RestorePlan {
         self.snap_dir().join("db")
     }
 
-    /// Creates the directories and copies the first `size` bytes of `source` to the new database.
+    /// Creates the directory of the new database.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn copy(&self, source: &mut File, size: u64) -> Result<(), Exit> {
-        let text = |e: std::io::Error| {
-            Exit::error(format!("{}: {}", self.data_dir.display(), gocompat::format_os_error(&e)))
-        };
+    pub fn create_dirs(&self) -> Result<(), Exit> {
+        let created =
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(self.snap_dir());
+        created.map_err(|e| self.io_error(&e))
+    }
 
-        std::fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(self.snap_dir())
-            .map_err(text)?;
-        copy(source, size, &self.db_path()).map_err(text)
+    fn io_error(&self, e: &std::io::Error) -> Exit {
+        Exit::error(format!("{}: {}", self.data_dir.display(), gocompat::format_os_error(e)))
     }
 
     /// Writes the new membership to the copied database and creates the WAL. Warns if the revision
@@ -331,7 +310,6 @@ fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
     let newest =
         status::records(&db.view())?.try_fold(0, |_, record| record.map(|record| record.main))?;
 
-    let mut tx = db.begin().map_err(file::db_error_at(path))?;
     log::info(
         "schema/membership.go:125",
         "Trimming membership information from the backend...",
@@ -346,16 +324,14 @@ fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
         );
     }
 
-    member::restore::replace_members(&mut tx, &plan.cluster.members)
+    let bumped = match plan.bump {
+        0 => None,
+        bump => Some(Revision(bump_revision(newest, bump)?)),
+    };
+    member::restore::rewrite_database(&db, &plan.cluster.members, bumped)
         .map_err(file::db_error_at(path))?;
-    if plan.bump > 0 {
-        let bumped = Revision(bump_revision(newest, plan.bump)?);
-        store::offline::bump_revision(&mut tx, bumped).map_err(file::db_error_at(path))?;
-    }
 
     log_added_members(&plan.cluster);
-
-    tx.commit().map_err(file::db_error_at(path))?;
     Ok(newest)
 }
 

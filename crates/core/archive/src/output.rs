@@ -156,10 +156,7 @@ impl DataDir {
 
     fn replace_members(&self, members: &[InitialMember]) -> Result<(), bolt::Error> {
         let db = open_db(&self.disk, &self.staging.db, false)?;
-
-        let mut tx = db.begin()?;
-        member::restore::replace_members(&mut tx, members)?;
-        tx.commit()
+        member::restore::rewrite_database(&db, members, None)
     }
 
     /// Renames the staged directories. The WAL comes last, because a member without one does not

@@ -458,6 +458,34 @@ fn recover_accepts_separate_wal_dir() {
     assert_eq!(succeeds(&dir, &server.client_address(), "get key"), "key\nvalue\n");
 }
 
+/// A crash during a flush leaves free pages that do not match their saved checksums.
+#[test]
+fn recover_ignores_the_contents_of_free_pages() {
+    let dir = TempDir::new("recover-free-pages");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
+    for value in ["old", "new"] {
+        let server = launch.start();
+        succeeds(&dir, &server.client_address(), &format!("put key {value}"));
+        server.stop();
+    }
+
+    let number = |text: &str| text.trim().parse::<u64>().expect("expected a number");
+    let info = utl(&dir, "bbolt info data/member/snap/db", "").out;
+    let page_size = number(info.trim_start_matches("Page Size:"));
+    let pages = utl(&dir, "bbolt pages data/member/snap/db", "").out;
+    assert!(pages.contains(" free"), "{pages}");
+
+    let db = std::fs::File::options().write(true).open(dir.join("data/member/snap/db")).unwrap();
+    for (id, _) in pages.lines().filter_map(|row| row.split_once(" free")) {
+        db.write_all_at(b"torn", number(id) * page_size).expect("write failed");
+    }
+
+    let recovered = utl(&dir, "recover --in-place data", "");
+    assert_eq!(recovered.code, Some(0), "{recovered:?}");
+    let server = launch.start();
+    assert_eq!(succeeds(&dir, &server.client_address(), "get key"), "key\nnew\n");
+}
+
 /// Returns the offset of each frame in a WAL segment.
 fn frames(segment: &[u8]) -> Vec<usize> {
     let (mut all, mut at) = (Vec::new(), 0);

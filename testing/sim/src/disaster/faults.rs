@@ -57,9 +57,7 @@ impl World {
             layout.prepare(&disk)?;
             disk.write_atomically(&layout.db, database)?;
             let db = bolt::Db::open(disk.clone(), &layout.db, bolt::Options::default())?;
-            let mut tx = db.begin()?;
-            member::restore::replace_members(&mut tx, &cluster.members)?;
-            tx.commit()?;
+            member::restore::rewrite_database(&db, &cluster.members, None)?;
             Ok(member::restore::write_wal(disk.clone(), &layout, cluster, WAL_OPTIONS)?)
         };
         restore().expect("a restore to a healthy disk succeeds");

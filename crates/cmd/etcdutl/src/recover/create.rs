@@ -1,15 +1,13 @@
-//! Creates the recovered member: copies the database, applies the remaining WAL entries, and
-//! restores the result like a database snapshot.
+//! Passes the data of the most up-to-date directory to the code that also serves `etcdctl cluster
+//! recover`.
 
-use crate::log;
 use crate::member_state::MemberState;
-use crate::restore::RestorePlan;
+use crate::{file, log};
 use cli::Exit;
+use cli::progress::Progress;
 use disk::RealDisk;
-use gocompat::log_string;
-use std::fs::File;
-use std::path::Path;
-use store::{Options, Store};
+use member::Fatal;
+use member::repair::Survivor;
 
 /// Size of the page cache, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
@@ -19,43 +17,36 @@ const LEARNERS_MAX: usize = 1;
 /// Minimum lease TTL with etcd's default election timeout, in seconds.
 const LEASE_TTL_MIN: i64 = 2;
 
-/// Creates a member of a new cluster from the files of the old member `best`.
-pub fn create_member(best: &MemberState, plan: &RestorePlan) -> Result<(), Exit> {
+/// Calls `create` with the data of `best`, and reports the progress.
+pub fn from_survivor<T>(
+    best: &MemberState,
+    create: impl FnOnce(&Survivor) -> Result<T, Fatal>,
+) -> Result<T, Exit> {
+    // Copy without page checksums, because those of free pages may be stale after a crash. `best`
+    // has verified the pages in use, and still holds the file lock.
     let path = best.dir.join("member/snap/db");
-    let failed = |e: std::io::Error| {
-        Exit::error(format!("{}: {}", path.display(), gocompat::format_os_error(&e)))
-    };
+    let read_only = bolt::Options { read_only: true, ..Default::default() };
+    let db =
+        bolt::Db::open(RealDisk::shared(), &path, read_only).map_err(file::db_error_at(&path))?;
 
-    // The old member's database cannot change during the copy, because `best` still holds its file
-    // lock.
-    let mut source = File::open(&path).map_err(failed)?;
-    plan.copy(&mut source, best.db.size())?;
-
-    apply(best, &plan.db_path())?;
-    plan.bootstrap()
-}
-
-/// Applies the WAL entries that the database has not applied yet.
-fn apply(best: &MemberState, path: &Path) -> Result<(), Exit> {
-    let options = Options {
+    let applied_count = best.entries.partition_point(|entry| entry.index <= best.applied);
+    let entries = &best.entries[applied_count..];
+    let options = store::Options {
         cache_bytes: CACHE_BYTES,
         max_learners: LEARNERS_MAX,
         min_lease_ttl: LEASE_TTL_MIN,
-        ..Options::default()
+        ..Default::default()
     };
-    let mut store = Store::open(RealDisk::shared(), path, options).map_err(Exit::error)?;
 
-    let applied_count = best.entries.partition_point(|entry| entry.index <= best.applied);
-    let missing = &best.entries[applied_count..];
-    member::restore::apply_entries(&mut store, missing).map_err(|e| Exit::error(e.cause()))?;
+    let bar = Progress::bytes("copying the database", db.size());
+    let progress = &|bytes| bar.advance(bytes);
+    let survivor = Survivor { database: db.view().db_snapshot(), entries, options, progress };
+    let created = create(&survivor).map_err(|e| Exit::error(e.cause()))?;
 
-    let first = best.applied + 1;
-    let (_, last) = best.last();
-    if !missing.is_empty() {
-        let path = log_string(&path.display().to_string());
+    if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
         let fields =
-            [("path", path), ("first-index", first.to_string()), ("last-index", last.to_string())];
-        log::info("recover/create.rs", "applied remaining WAL entries", &fields);
+            [("first-index", first.index.to_string()), ("last-index", last.index.to_string())];
+        bar.suspend(|| log::info("recover/create.rs", "applied remaining WAL entries", &fields));
     }
-    Ok(())
+    Ok(created)
 }

@@ -4,10 +4,8 @@
 //! `undo-repair` can put them back.
 
 use super::{FLAGS, create, parse_dir_arg};
-use crate::cluster::{Cluster, Member};
-use crate::file;
 use crate::member_state::MemberState;
-use crate::restore::RestorePlan;
+use crate::{file, verify};
 use api::{Identity, LogPosition};
 use cli::{Call, Exit, eprint_line};
 use disk::RealDisk;
@@ -50,27 +48,22 @@ pub fn run(old: &MemberState, layout: &Layout) -> Result<(), Exit> {
 
     // Describe the new cluster, which has only this member.
     let peer_urls = own.peer_urls.clone().unwrap_or_default();
-    let member = Member { id: old.member_id, name: own.name.clone(), peer_urls };
     let identity = Identity { cluster_id: old.cluster_id, member_id: old.member_id };
-    let cluster_id = repair::successor_id(identity);
-    let cluster = Cluster { id: cluster_id, members: vec![member] };
+    let cluster = repair::successor(identity, own.name.clone(), peer_urls);
 
     // Build its files in a staging directory.
     let disk = RealDisk::shared();
-    let revision =
-        repair::revision_after_recovery(&disk, layout, old.revision).map_err(Exit::error)?;
-    let staging = repair::begin(&disk, layout).map_err(Exit::error)?;
-    let bump = revision.0.abs_diff(old.revision.0);
-
-    let plan = RestorePlan::sole_member(&layout.db, staging.data, cluster, bump);
-    if let Err(error) = create::create_member(old, &plan) {
+    let staged = create::from_survivor(old, |survivor| {
+        survivor.stage(&disk, layout, &cluster, Default::default())
+    });
+    if let Err(error) = staged.and_then(|staging| verify::directory(&staging.data, None)) {
         let _ = repair::discard_staging(&disk, layout);
         return Err(error);
     }
 
     // Replace the old files with them.
     let (term, index) = old.last();
-    let point = RecoveryPoint { cluster_id, last: LogPosition { term, index } };
+    let point = RecoveryPoint { cluster_id: cluster.cluster_id, last: LogPosition { term, index } };
     let reason = "an operator has run etcdutl recover --in-place".to_owned();
     let kept = repair::commit_recovery(&disk, layout, reason, point);
     // The owner is restored even if the commit has failed.

@@ -23,6 +23,7 @@ use crate::restore::{FLAGS as RESTORE, RestorePlan};
 use crate::{Format, file};
 use api::MemberId;
 use cli::{Call, Exit, Flag, Kind, eprint_line};
+use disk::RealDisk;
 use std::path::Path;
 
 /// Flags of `recover`: those of `snapshot restore` that do not concern the snapshot file.
@@ -146,7 +147,11 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 
     let plan = RestorePlan::new(call, &best.dir.join("member/snap/db"))?;
     plan.ensure_target_empty()?;
-    create::create_member(best, &plan)?;
+    plan.create_dirs()?;
+
+    let disk = RealDisk::shared();
+    create::from_survivor(best, |survivor| survivor.write_database(&disk, &plan.db_path()))?;
+    plan.bootstrap()?;
 
     eprint_line(format!("{} holds the first member of a new cluster", plan.data_dir.display()));
     Ok(())

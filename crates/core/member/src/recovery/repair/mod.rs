@@ -21,11 +21,13 @@
 mod order;
 mod quarantine;
 mod rebuild;
+mod survivor;
 mod swap;
 
-pub use order::{AcceptedOrder, Order, OrderKind, revision_after_recovery, successor_id};
+pub use order::{AcceptedOrder, Order, OrderKind};
 pub use quarantine::{Divergence, Quarantine, QuarantineCause, quarantine};
 pub(crate) use rebuild::Rebuild;
+pub use survivor::{Survivor, successor, successor_id};
 pub(crate) use swap::keep_backend;
 pub use swap::{
     KeptFiles, RecoveryPoint, Resumed, begin, commit_recovery, discard_staging, kept_files, resume,

@@ -4,25 +4,18 @@
 //! it changes anything, and ignores an order that is not recent. After a crash or an error, the
 //! member therefore has its old files, and the operator decides again with current evidence.
 
+use super::survivor::{Survivor, successor, successor_id};
 use super::swap::{self, RecoveryPoint, Scope};
-use crate::{BootConfig, Fatal, InitialCluster, InitialMember, Layout, Provenance, restore};
+use crate::{BootConfig, Fatal, Layout, Provenance};
 use api::raft::Entry;
-use api::{ClusterId, Identity, LogPosition, Revision};
-use disk::{OpenOptions, SharedDisk};
+use api::{Identity, LogPosition};
+use disk::SharedDisk;
 use serde::{Deserialize, Serialize};
-use std::io;
-use std::path::Path;
-use store::{Applied, Store, offline};
 
-/// What a recovery adds to the revision, as etcd's documentation recommends for a restore. Clients
-/// that saw lost revisions then get a compaction error, and never see them reused.
-const REVISION_BUMP: i64 = 1_000_000_000;
 /// How long an order is valid, in milliseconds. After a longer outage, the peers may be back.
 const VALID_MS: u64 = 60_000;
 /// Maximum size of the order file that is read, in bytes.
 const FILE_BYTES_MAX: u64 = 4 << 10;
-/// Number of bytes of the database that are copied at a time.
-const COPY_BYTES: u64 = 1 << 20;
 
 /// What an operator has told a member without a quorum to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,42 +44,6 @@ pub struct AcceptedOrder {
     /// The process that accepted it. A restart in place keeps the ID, but one after a crash does
     /// not.
     pub process_id: u32,
-}
-
-/// Returns the ID of the cluster that results if `member` is recovered. Its old peers recognize it
-/// by this ID, and their raft messages do not reach it.
-pub fn successor_id(member: Identity) -> ClusterId {
-    let ids = [member.cluster_id.0.to_be_bytes(), member.member_id.0.to_be_bytes()];
-    let hash = crc32c::crc32c(ids.as_flattened());
-    member.cluster_id.related(hash.into())
-}
-
-/// Returns the first revision of a cluster that is recovered from the member in `layout`, whose
-/// data has `revision`. It also exceeds the revisions of the kept files, which belong to a later
-/// history if an operator has undone an earlier recovery.
-///
-/// # Errors
-/// The disk failed.
-pub fn revision_after_recovery(
-    disk: &SharedDisk,
-    layout: &Layout,
-    revision: Revision,
-) -> Result<Revision, Fatal> {
-    let mut highest = revision;
-    for kept in swap::kept_files(disk, layout)? {
-        let options = bolt::Options { read_only: true, unlocked: true, ..Default::default() };
-        let db = bolt::Db::open(disk.clone(), &layout.kept(kept.number).db, options);
-
-        // A damaged database may be unreadable or show an absurd revision. It can be skipped,
-        // because the copy that has replaced it is at least as new.
-        if let Ok(kept_revision) = db.and_then(|db| offline::revision(&db.view()))
-            && kept_revision.0 < store::REVISION_MAX.0 - REVISION_BUMP
-        {
-            highest = highest.max(kept_revision);
-        }
-    }
-
-    Ok(Revision(highest.0.saturating_add(REVISION_BUMP)))
 }
 
 impl AcceptedOrder {
@@ -179,19 +136,13 @@ impl AcceptedOrder {
             return Err(Fatal::Config("the files do not belong to the ordered member".into()));
         };
 
-        let staging = swap::begin(&boot.disk, &boot.layout())?;
         match self.order.kind {
-            OrderKind::NewCluster => self.prepare_new_cluster(boot, &staging, peer_urls),
-            OrderKind::Rejoin => Ok(()),
+            OrderKind::NewCluster => self.prepare_new_cluster(boot, peer_urls),
+            OrderKind::Rejoin => swap::begin(&boot.disk, &boot.layout()).map(drop),
         }
     }
 
-    fn prepare_new_cluster(
-        &self,
-        boot: &BootConfig,
-        staging: &Layout,
-        peer_urls: Vec<String>,
-    ) -> Result<(), Fatal> {
+    fn prepare_new_cluster(&self, boot: &BootConfig, peer_urls: Vec<String>) -> Result<(), Fatal> {
         let mut original = boot.open_verified_store()?;
         let (applied, _) = original.publish();
         let base = LogPosition { term: applied.term(), index: applied.index() };
@@ -205,56 +156,14 @@ impl AcceptedOrder {
             )));
         }
 
-        // Apply the rest of the log to a copy, so that the member's own files stay unchanged.
-        copy_database(&boot.disk, &applied, &staging.db)?;
-        let options = store::Options {
-            checkpoint: None,
-            checksums: None,
-            capture_writes: false,
-            ..boot.store.clone()
+        let survivor = Survivor {
+            database: applied.db_snapshot(),
+            entries: &entries,
+            options: boot.store.clone(),
+            progress: &|_| (),
         };
-        let mut store = Store::open(boot.disk.clone(), &staging.db, options)?;
-        restore::apply_entries(&mut store, &entries)?;
-        let revision = store.publish().0.revision();
-        drop(store);
-
-        let id = self.order.member.member_id;
-        let members = vec![InitialMember { id, name: boot.member.name.clone(), peer_urls }];
-        let cluster = InitialCluster { cluster_id: successor_id(self.order.member), id, members };
-
-        let bumped = revision_after_recovery(&boot.disk, &boot.layout(), revision)?;
-        rewrite_database(&boot.disk, &staging.db, &cluster, bumped).map_err(store::Error::from)?;
-        Ok(restore::write_wal(boot.disk.clone(), staging, &cluster, boot.wal)?)
+        let cluster = successor(self.order.member, boot.member.name.clone(), peer_urls);
+        survivor.stage(&boot.disk, &boot.layout(), &cluster, boot.wal)?;
+        Ok(())
     }
-}
-
-/// Durably copies the database of `applied` to a new file.
-fn copy_database(disk: &SharedDisk, applied: &Applied, to: &Path) -> Result<(), Fatal> {
-    let failed = |e: io::Error| Fatal::writing(to, &e);
-    let source = applied.db_snapshot();
-    let target = disk.open(to, OpenOptions::create()).map_err(failed)?;
-
-    for offset in (0..source.len()).step_by(COPY_BYTES as usize) {
-        let mut chunk = vec![0; COPY_BYTES.min(source.len() - offset) as usize];
-        source.read_at(&mut chunk, offset).map_err(store::Error::from)?;
-        target.write_at(&chunk, offset).map_err(failed)?;
-    }
-
-    target.sync_all().and_then(|()| disk.sync_dir(disk::parent_dir(to))).map_err(failed)
-}
-
-/// Gives the database at `path` the members of `cluster`, and the compacted `revision`.
-fn rewrite_database(
-    disk: &SharedDisk,
-    path: &Path,
-    cluster: &InitialCluster,
-    revision: Revision,
-) -> Result<(), bolt::Error> {
-    let db = bolt::Db::open(disk.clone(), path, bolt::Options::default())?;
-    let mut tx = db.begin()?;
-
-    restore::replace_members(&mut tx, &cluster.members)?;
-    offline::bump_revision(&mut tx, revision)?;
-    tx.commit()?;
-    Ok(())
 }

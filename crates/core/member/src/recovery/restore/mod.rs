@@ -9,58 +9,17 @@
 mod v2_store;
 
 use crate::membership::changes::conf_change;
-use crate::{Fatal, InitialCluster, InitialMember, Layout};
+use crate::{InitialCluster, InitialMember, Layout};
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{
     ConfChangeKind, ConfState, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata,
 };
-use api::{LogIndex, MemberId, Term};
-use bolt::{Fill, WriteTx};
+use api::{LogIndex, MemberId, Revision, Term};
+use bolt::{Db, Fill};
 use disk::SharedDisk;
 use prost::Message as _;
-use store::Store;
 use wal::snap::Snapshotter;
 use wal::{Wal, WalError, WalOptions, WalSnapshot};
-
-/// Bytes of changes that [`apply_entries`] accumulates in memory before it flushes them.
-const FLUSH_BYTES: usize = 16 << 20;
-
-/// Applies `entries`, which must follow the consistent index of `store`, and flushes the result.
-///
-/// # Errors
-/// An entry is invalid, or the disk failed.
-pub fn apply_entries(store: &mut Store, entries: &[Entry]) -> Result<(), Fatal> {
-    for entry in entries {
-        match entry.kind {
-            EntryKind::Normal => {
-                store.apply(entry)?;
-            }
-            EntryKind::ConfChange => {
-                store.apply_conf_change(entry)?;
-            }
-            EntryKind::ConfChangeV2 => {
-                return Err(Fatal::Corrupt(format!(
-                    "WAL entry {} has type ConfChangeV2, which etcd never writes",
-                    entry.index
-                )));
-            }
-        }
-
-        if store.overlay_bytes() > FLUSH_BYTES {
-            flush(store)?;
-        }
-    }
-    Ok(flush(store)?)
-}
-
-fn flush(store: &mut Store) -> Result<(), store::Error> {
-    // Discard the watch events, because there are no watchers.
-    let _ = store.publish();
-
-    let Some(mut pending) = store.freeze() else { return Ok(()) };
-    pending.run(&|_| ())?;
-    store.finish_flush(pending)
-}
 
 fn json(member: &InitialMember) -> String {
     store::member_json(member.id, &member.peer_urls, &member.name)
@@ -68,11 +27,16 @@ fn json(member: &InitialMember) -> String {
 
 /// Replaces the members in a database, and resets its consistent index and term. Also drops the
 /// alarms, because they describe old members. A member that is still over its quota raises NOSPACE
-/// again.
+/// again. Raises the revision to `bumped`, if given, and marks it compacted.
 ///
 /// # Errors
-/// The database cannot be read.
-pub fn replace_members(tx: &mut WriteTx, members: &[InitialMember]) -> Result<(), bolt::Error> {
+/// The database cannot be read or written.
+pub fn rewrite_database(
+    db: &Db,
+    members: &[InitialMember],
+    bumped: Option<Revision>,
+) -> Result<(), bolt::Error> {
+    let mut tx = db.begin()?;
     for bucket in ["members", "members_removed", "alarm"] {
         tx.delete_bucket(bucket.as_bytes())?;
         tx.create_bucket(bucket.as_bytes())?;
@@ -87,10 +51,14 @@ pub fn replace_members(tx: &mut WriteTx, members: &[InitialMember]) -> Result<()
     for (key, value) in [("consistent_index", members.len() as u64), ("term", 1)] {
         tx.put(b"meta", key.into(), value.to_be_bytes().to_vec().into(), Fill::Half)?;
     }
-    Ok(())
+
+    if let Some(revision) = bumped {
+        store::offline::bump_revision(&mut tx, revision)?;
+    }
+    tx.commit()
 }
 
-/// Writes the WAL and the `.snap` file that match [`replace_members`].
+/// Writes the WAL and the `.snap` file that match [`rewrite_database`].
 ///
 /// # Errors
 /// The WAL exists, or a write failed.
