@@ -21,7 +21,6 @@ mod auth;
 mod bbolt;
 mod check;
 mod checksum;
-mod cluster;
 mod defrag;
 pub mod documents;
 pub mod dump;
@@ -47,7 +46,6 @@ pub use steps::Steps;
 /// Parsers of untrusted input, exported for fuzzing.
 #[doc(hidden)]
 pub mod decoders {
-    pub use crate::cluster::{initial_cluster, url_list};
     pub use crate::member_state::parse_member;
     pub use crate::migrate::min_version_for_entry;
 }

@@ -5,13 +5,12 @@
 //! behind. A restore without a revision bump prints a warning, because revisions may go backward.
 
 use crate::checksum::{self, Checksum};
-use crate::cluster::{self, Cluster};
 use crate::{file, log, status};
 use api::Revision;
 use cli::progress::Progress;
-use cli::{Call, Exit, Flag, Kind, eprint_line};
+use cli::{Call, Exit, Flag, Kind, Parsed, eprint_line};
 use disk::RealDisk;
-use gocompat::log_string;
+use gocompat::{MemberUrl, log_string, urls_map};
 use member::{InitialCluster, Layout};
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek as _, SeekFrom, Write as _};
@@ -78,8 +77,7 @@ pub struct RestorePlan {
     source: PathBuf,
     pub data_dir: PathBuf,
     wal_dir: PathBuf,
-    name: String,
-    cluster: Cluster,
+    cluster: InitialCluster,
     skip_hash_check: bool,
     bump: u64,
     map_bytes: u64,
@@ -125,7 +123,7 @@ fn plan_from_flags(call: &Call, source: &Path) -> Result<RestorePlan, Exit> {
         return Err(Exit::arguments("--mark-compacted and --bump-revision must be used together"));
     }
 
-    let name = flags.text("name").to_owned();
+    let name = flags.text("name");
     let data_dir = match flags.text("data-dir") {
         "" => PathBuf::from(format!("{name}.etcd")),
         dir => PathBuf::from(dir),
@@ -135,22 +133,41 @@ fn plan_from_flags(call: &Call, source: &Path) -> Result<RestorePlan, Exit> {
         dir => PathBuf::from(dir),
     };
 
-    let advertised =
-        cluster::url_list(flags.text("initial-advertise-peer-urls")).map_err(Exit::error)?;
-    let urls = cluster::initial_cluster(flags.text("initial-cluster")).map_err(Exit::error)?;
-    cluster::verify(&name, &urls, &advertised).map_err(Exit::error)?;
-    let cluster = Cluster::new(&urls, flags.text("initial-cluster-token")).map_err(Exit::error)?;
-
     Ok(RestorePlan {
         source: source.to_path_buf(),
         data_dir,
         wal_dir,
-        name,
-        cluster,
+        cluster: initial_cluster(flags).map_err(Exit::error)?,
         skip_hash_check: flags.is_true("skip-hash-check"),
         bump,
         map_bytes: flags.uint("initial-memory-map-size"),
     })
+}
+
+/// Verifies the bootstrap flags as the server does, and returns the cluster that they describe.
+fn initial_cluster(flags: &Parsed) -> Result<InitialCluster, String> {
+    let name = flags.text("name");
+    let advertised = MemberUrl::parse_all(flags.text("initial-advertise-peer-urls").split(','))?;
+    let members = urls_map::parse_urls_map(flags.text("initial-cluster"))?;
+    urls_map::verify_bootstrap(name, &advertised, &members, &mut resolve)?;
+
+    // Go's etcdutl writes the members to the WAL in the order of their IDs.
+    let mut cluster = InitialCluster::new(name, &members, flags.text("initial-cluster-token"))?;
+    cluster.members.sort_by_key(|member| member.id);
+    Ok(cluster)
+}
+
+/// Resolves a URL's host, and logs the address as Go's etcdutl does.
+fn resolve(url: &MemberUrl) -> Result<String, String> {
+    let address = urls_map::lookup(url)?.to_string();
+
+    let fields = [
+        ("url", log_string(url.as_str())),
+        ("host", log_string(url.authority())),
+        ("resolved-addr", log_string(&address)),
+    ];
+    log::info("netutil/netutil.go:112", "resolved URL Host", &fields);
+    Ok(address)
 }
 
 impl RestorePlan {
@@ -336,14 +353,14 @@ fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
 }
 
 /// Logs each member of the new cluster, as Go's etcdutl does.
-fn log_added_members(cluster: &Cluster) {
+fn log_added_members(cluster: &InitialCluster) {
     for member in &cluster.members {
         let urls: Vec<String> = member.peer_urls.iter().map(|url| log_string(url)).collect();
         log::info(
             "membership/cluster.go:408",
             "added member",
             &[
-                ("cluster-id", log_string(&format!("{:x}", cluster.id))),
+                ("cluster-id", log_string(&format!("{:x}", cluster.cluster_id))),
                 ("local-member-id", log_string("0")),
                 ("added-peer-id", log_string(&format!("{:x}", member.id))),
                 ("added-peer-peer-urls", format!("[{}]", urls.join(", "))),
@@ -382,14 +399,7 @@ fn bump_revision(newest: i64, bump: u64) -> Result<i64, Exit> {
 
 /// Writes the WAL and `.snap` file of a new cluster, whose only entries add its members.
 fn write_wal(plan: &RestorePlan) -> Result<(), Exit> {
-    let members = plan.cluster.members.clone();
-    let Some(own) = members.iter().find(|member| member.name == plan.name) else {
-        return Err(Exit::error("--name is not in --initial-cluster"));
-    };
-    let id = own.id;
-
-    let cluster = InitialCluster { cluster_id: plan.cluster.id, id, members };
     let layout = Layout::new(&plan.data_dir, Some(&plan.wal_dir));
-    member::restore::write_wal(RealDisk::shared(), &layout, &cluster, Default::default())
+    member::restore::write_wal(RealDisk::shared(), &layout, &plan.cluster, Default::default())
         .map_err(Exit::error)
 }

@@ -31,10 +31,12 @@ mod yaml_lines;
 
 pub use self::tls::tls_version;
 pub use cli::{Invocation, LoadError, LoadedConfig, flag_to_env, load};
+pub use gocompat::urls_map::{
+    UrlsMap, check_duplicate_urls, format_urls_map, parse_urls_map, verify_join_existing,
+};
 pub use help::{USAGE, flags_help};
 pub use initial_cluster::{
-    UrlsMap, check_duplicate_urls, check_urls_equal, format_urls_map, has_wal, initial_members,
-    parse_urls_map, resolve_deadline, verify_bootstrap, verify_join_existing,
+    check_urls_equal, has_wal, initial_members, resolve_deadline, verify_bootstrap,
 };
 pub use memory::MemoryPlan;
 pub use table::Config;

@@ -26,8 +26,6 @@ pub mod decoders {
 }
 
 use crate::config::{self, Config, Url, UrlsMap};
-use api::MemberId;
-use api::identity::{cluster_id, member_id};
 use client::dns;
 use member::{Action, InitialCluster, InitialMember, Joined, Member};
 use rafthttp::{Connector, MemberInfo};
@@ -207,27 +205,14 @@ fn from_initial_members(
     urls_map: &UrlsMap,
     token: &str,
 ) -> Result<Bootstrap, String> {
-    let initial_member = |(name, urls): (&String, &Vec<Url>)| {
-        let peer_urls: Vec<String> = urls.iter().map(Url::to_string).collect();
-        InitialMember { id: member_id(&peer_urls, token, None), name: name.clone(), peer_urls }
-    };
-    let initial_members: Vec<InitialMember> = urls_map.iter().map(initial_member).collect();
-
-    let ids: Vec<MemberId> = initial_members.iter().map(|member| member.id).collect();
-    let local = initial_members
-        .iter()
-        .find(|member| member.name == config.name)
-        .ok_or("the local member is not in the initial cluster")?;
-
-    let initial =
-        InitialCluster { cluster_id: cluster_id(&ids), id: local.id, members: initial_members };
+    let initial = InitialCluster::new(&config.name, urls_map, token)?;
     Ok(Bootstrap { initial, ..Bootstrap::default() })
 }
 
 /// Joins an existing cluster, using the member list of the first peer that responds.
 fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, String> {
     let urls_map = configured_members(config)?;
-    config::verify_join_existing(config, &urls_map)?;
+    config::verify_join_existing(&config.name, &urls_map)?;
     if uses_discovery(config) {
         return Err("discovery URL should not be set when joining existing initial cluster".into());
     }
@@ -246,6 +231,6 @@ fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, St
 }
 
 /// Converts URLs to strings.
-pub fn url_strings(urls: &[crate::config::Url]) -> Vec<String> {
-    urls.iter().map(crate::config::Url::to_string).collect()
+pub fn url_strings(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(Url::to_string).collect()
 }

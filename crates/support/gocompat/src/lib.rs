@@ -10,6 +10,7 @@ mod procs;
 mod proxy;
 mod text;
 mod url;
+pub mod urls_map;
 
 pub use duration::{clamp, format_duration, format_nanoseconds, parse_duration};
 pub use member_url::{MemberUrl, Scheme};

@@ -37,6 +37,7 @@ use api::version::Version;
 use api::{ClusterId, Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
 use bytes::Bytes;
 use disk::SharedDisk;
+use gocompat::urls_map::UrlsMap;
 use prost::Message as _;
 use raft::{MemoryStorage, RawNode};
 use std::path::{Path, PathBuf};
@@ -60,6 +61,36 @@ pub struct InitialCluster {
     /// All initial members, including this one. Empty when joining an existing cluster, whose
     /// leader replicates the membership.
     pub members: Vec<InitialMember>,
+}
+
+impl InitialCluster {
+    /// Derives the IDs from `--initial-cluster` and the cluster token. The members are sorted by
+    /// name.
+    ///
+    /// # Errors
+    /// Two members get the same ID, or `local_name` is not one of the members.
+    pub fn new(local_name: &str, urls_map: &UrlsMap, token: &str) -> Result<Self, String> {
+        let mut members = Vec::new();
+        let mut ids = Vec::new();
+        for (name, urls) in urls_map {
+            let peer_urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
+            let id = api::identity::member_id(&peer_urls, token, None);
+            if ids.contains(&id) {
+                return Err(format!(
+                    "member exists with identical ID {{ID:{id:x} name:{name} peerURLs:[{}]}}",
+                    peer_urls.join(" ")
+                ));
+            }
+
+            ids.push(id);
+            members.push(InitialMember { id, name: name.clone(), peer_urls });
+        }
+
+        let Some(local) = members.iter().find(|member| member.name == local_name) else {
+            return Err("the local member is not in the initial cluster".into());
+        };
+        Ok(InitialCluster { cluster_id: api::identity::cluster_id(&ids), id: local.id, members })
+    }
 }
 
 /// What a member that starts with an empty log has learned from the cluster that it joins.
