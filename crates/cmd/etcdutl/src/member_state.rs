@@ -1,21 +1,21 @@
 //! Reads a stopped member's identity, raft log and applied index from its data directory.
+//!
+//! The files must pass the checks of [`boot`], but are neither repaired nor modified.
 
 use crate::{file, status};
-use api::pb::etcdserverpb::Metadata;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState};
-use api::{ClusterId, Identity, LogIndex, LogPosition, MemberId, Revision, Term};
+use api::{ClusterId, LogIndex, LogPosition, MemberId, Revision, Term};
 use bolt::{Db, View};
 use cli::Exit;
 use disk::{RealDisk, SharedDisk};
 use member::repair::{Quarantine, QuarantineCause};
-use member::{Layout, Provenance};
-use prost::Message as _;
+use member::{Fatal, Layout, Provenance, boot};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use store::Member;
-use wal::{TornRecord, Wal};
+use wal::{Replay, TornRecord, Wal, WalSnapshot};
 
 /// Hint for a WAL that is not in the default location.
 const MISSING_WAL_HINT: &str =
@@ -26,7 +26,7 @@ pub struct MemberState {
     pub dir: PathBuf,
     pub member_id: MemberId,
     pub cluster_id: ClusterId,
-    /// What the member knew about the origin of its data. It is empty for one from Go etcd.
+    /// What the member knew about the origin of its data.
     pub provenance: Provenance,
     /// Whether the member is known to have lost entries that it may have acknowledged.
     pub has_lost_entries: bool,
@@ -66,19 +66,15 @@ impl MemberState {
         db.check().map_err(file::db_error_at(&layout.db))?;
 
         // Read the WAL from its newest raft snapshot on.
-        let failed = |e| Exit::error(file::wal_error_text(e, MISSING_WAL_HINT));
-        let snapshots = wal::valid_snapshots(&disk, &layout.wal).map_err(failed)?;
-        let snapshot =
-            snapshots.into_iter().max_by_key(|snapshot| snapshot.index).unwrap_or_default();
-        let (log, torn) = Wal::inspect(&disk, &layout.wal, &snapshot).map_err(failed)?;
+        let snapshot = boot::newest_snapshot(&disk, &layout).map_err(boot_error)?;
+        let (log, torn) = Wal::inspect(&disk, &layout.wal, &snapshot).map_err(boot_error)?;
         let last_position = log.last_position(&snapshot);
-        let metadata = Metadata::decode(log.metadata).map_err(|e| {
-            Exit::error(format!("{}: failed to decode the WAL metadata: {e}", layout.wal.display()))
-        })?;
+        let identity = boot::identity(&log.metadata).map_err(boot_error)?;
 
         // Read how far the database has applied it.
         let view = db.view();
-        let applied = LogIndex(read_meta_u64(&view, b"consistent_index")?);
+        let applied =
+            store::offline::consistent_index(&view).map_err(file::db_error_at(&layout.db))?;
         let revision =
             status::records(&view)?.try_fold(0, |_, record| record.map(|record| record.main))?;
 
@@ -89,18 +85,15 @@ impl MemberState {
         }
 
         // Ignore a provenance that was stored for another member or cluster.
-        let identity = Identity {
-            member_id: MemberId(metadata.node_id()),
-            cluster_id: ClusterId(metadata.cluster_id()),
+        let provenance = match Provenance::load(&disk, &layout).map_err(Exit::error)? {
+            Some(stored) if stored.identity == identity => stored,
+            _ => member::provenance_from_kept_files(&disk, &layout, identity, applied)
+                .map_err(Exit::error)?,
         };
-        let provenance =
-            Provenance::load(&disk, &layout).map_err(|e| Exit::error(e.to_string()))?;
-        let provenance =
-            provenance.filter(|stored| stored.identity == identity).unwrap_or_default();
 
         // The WAL, the provenance and the quarantine marker can each show that entries were lost.
         let has_lost_records =
-            Wal::has_lost_records(&disk, &layout.wal, &snapshot).map_err(failed)?;
+            Wal::has_lost_records(&disk, &layout.wal, &snapshot).map_err(boot_error)?;
         let has_lost_entries = has_lost_records
             || last_position < provenance.vote_floor
             || quarantine.is_some_and(|marker| marker.cause != QuarantineCause::Damaged);
@@ -111,8 +104,9 @@ impl MemberState {
         let damage = torn
             .map(|torn| TornRecord { commit: torn.commit.max(applied), ..torn })
             .filter(|torn| torn.commit > last_position.index);
+        check_indexes(&layout, &snapshot, applied, &log, damage.as_ref())?;
 
-        let state = MemberState {
+        Ok(MemberState {
             dir: dir.to_path_buf(),
             member_id: identity.member_id,
             cluster_id: identity.cluster_id,
@@ -126,39 +120,7 @@ impl MemberState {
             revision: Revision(revision),
             members,
             db,
-        };
-        state.check_consistent(&layout)?;
-        Ok(state)
-    }
-
-    /// Checks that raft snapshot index ≤ consistent index ≤ last WAL index, as the server does at
-    /// startup.
-    fn check_consistent(&self, layout: &Layout) -> Result<(), Exit> {
-        let (_, first) = self.snapshot;
-        let (_, last) = self.last();
-        if (first..=last).contains(&self.applied) {
-            return Ok(());
-        }
-
-        if let Some(TornRecord { path, offset, .. }) = &self.damage
-            && self.applied > last
-        {
-            return Err(Exit::error(format!(
-                "{} is damaged at offset {offset}: the WAL ends there at index {last}, but {} has \
-                 applied up to index {}. Use another member's directory, or restore a snapshot",
-                path.display(),
-                layout.db.display(),
-                self.applied
-            )));
-        }
-
-        Err(Exit::error(format!(
-            "{} has applied up to index {}, but the WAL covers indexes {first} to {last}: the \
-             files do not belong together, or the member stopped while installing a snapshot from \
-             the leader. Start this member once, or use another member's directory",
-            layout.db.display(),
-            self.applied
-        )))
+        })
     }
 
     /// Returns the term and index of the last entry. Of two members, the one with the higher value
@@ -220,12 +182,37 @@ impl MemberState {
     }
 }
 
-/// Reads a `u64` from the `meta` bucket, or 0 if the key is missing.
-fn read_meta_u64(view: &View, name: &[u8]) -> Result<u64, Exit> {
-    let stored =
-        view.get(b"meta", name).map_err(file::db_error_at(view.path()))?.unwrap_or_default();
-    let bytes = stored.get(..8).and_then(|bytes| bytes.try_into().ok());
-    Ok(bytes.map_or(0, u64::from_be_bytes))
+/// Converts an error of the server's checks, without the remedy that needs a running cluster.
+fn boot_error(error: impl Into<Fatal>) -> Exit {
+    match error.into() {
+        Fatal::Wal(e) => Exit::error(file::wal_error_text(e, MISSING_WAL_HINT)),
+        other => Exit::error(other.cause()),
+    }
+}
+
+/// Runs [`boot::check_indexes`], and names the cause of a failure if it is known.
+fn check_indexes(
+    layout: &Layout,
+    snapshot: &WalSnapshot,
+    applied: LogIndex,
+    log: &Replay,
+    damage: Option<&TornRecord>,
+) -> Result<(), Exit> {
+    let Err(error) = boot::check_indexes(layout, snapshot, applied, log) else { return Ok(()) };
+
+    let disk = RealDisk::shared();
+    if boot::is_install_pending(&disk, layout, snapshot, applied).map_err(boot_error)? {
+        return Err(Exit::error(
+            "the member stopped while installing a snapshot from the leader; start it once, or use \
+             another member's directory",
+        ));
+    }
+
+    let mut text = error.cause();
+    if let Some(TornRecord { path, offset, .. }) = damage {
+        text = format!("{} is damaged at offset {offset}; {text}", path.display());
+    }
+    Err(Exit::error(text))
 }
 
 fn members(view: &View) -> Result<BTreeMap<MemberId, Member>, Exit> {

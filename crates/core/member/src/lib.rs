@@ -49,11 +49,12 @@ pub use consensus::install::db_snapshot_name;
 pub use consensus::outgoing_snapshots::{RELEASE_DELAY_MS, RELEASE_ENTRIES};
 pub use consensus::peers::PeerMessage;
 
+pub use integrity::lineage::provenance_from_kept_files;
 pub use integrity::provenance::Provenance;
 pub use integrity::verify::Verify;
 pub use integrity::{corruption, status};
 
-pub use lifecycle::boot::{BootConfig, InitialCluster, InitialMember, Joined};
+pub use lifecycle::boot::{self, BootConfig, InitialCluster, InitialMember, Joined};
 pub use membership::{join, v2};
 pub use recovery::{repair, restore};
 

@@ -162,12 +162,8 @@ impl FileSize {
 /// Fails if the database cannot be opened or read.
 pub fn read_consistent_index(disk: SharedDisk, path: &Path) -> Result<LogIndex, Error> {
     let options = bolt::Options { read_only: true, unlocked: true, ..bolt::Options::default() };
-    let stored = bolt::Db::open(disk, path, options)?
-        .view()
-        .get(schema::META.as_bytes(), schema::CONSISTENT_INDEX)?;
-
-    let bytes = stored.and_then(|bytes| bytes.as_ref().try_into().ok());
-    Ok(LogIndex(bytes.map_or(0, u64::from_be_bytes)))
+    let db = bolt::Db::open(disk, path, options)?;
+    Ok(crate::offline::consistent_index(&db.view())?)
 }
 
 impl Store {

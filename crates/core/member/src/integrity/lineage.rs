@@ -233,7 +233,7 @@ pub(crate) fn load(
     } else if let Some(stored) = &stored {
         stored.clone()
     } else {
-        from_kept_files(disk, layout, identity, store)?
+        provenance_from_kept_files(disk, layout, identity, store.consistent_index())?
     };
 
     // An operator may have copied a peer's database here, or Go etcd may have received one.
@@ -260,13 +260,16 @@ pub(crate) fn load(
 
 /// Returns the provenance of a member that has none stored. Only its vote floor can be recovered,
 /// from the files that its latest repair has kept.
-fn from_kept_files(
+///
+/// # Errors
+/// The disk failed.
+pub fn provenance_from_kept_files(
     disk: &SharedDisk,
     layout: &Layout,
     identity: Identity,
-    store: &Store,
+    consistent_index: LogIndex,
 ) -> Result<Provenance, Fatal> {
-    let mut provenance = Provenance::unknown(identity, store.consistent_index());
+    let mut provenance = Provenance::unknown(identity, consistent_index);
 
     let latest = repair::kept_files(disk, layout)?.pop();
     if let Some((member, floor)) = latest.and_then(|kept| kept.vote_floor)

@@ -71,11 +71,10 @@ impl Verify {
         self.store(&store)?;
 
         if self.files && wal::exists(disk, &layout.wal)? {
-            let snapshots = wal::valid_snapshots(disk, &layout.wal)?;
-            let newest =
-                snapshots.into_iter().max_by_key(|snapshot| snapshot.index).unwrap_or_default();
+            let newest = boot::newest_snapshot(disk, layout)?;
             let replay = Wal::read_only(disk, &layout.wal, &newest)?;
-            boot::check_indexes(layout, &newest, &store, &replay).map_err(|e| failed(&e))?;
+            boot::check_indexes(layout, &newest, store.consistent_index(), &replay)
+                .map_err(|e| failed(&e))?;
         }
 
         Ok(())

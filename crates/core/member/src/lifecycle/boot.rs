@@ -412,7 +412,10 @@ fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Res
 }
 
 /// Decodes the member ID and cluster ID from the WAL metadata record.
-pub(crate) fn identity(metadata: &Bytes) -> Result<Identity, Fatal> {
+///
+/// # Errors
+/// The record is invalid.
+pub fn identity(metadata: &Bytes) -> Result<Identity, Fatal> {
     let metadata = Metadata::decode(metadata.clone())
         .map_err(|e| Fatal::Corrupt(format!("failed to decode the WAL metadata record: {e}")))?;
     Ok(Identity {
@@ -434,7 +437,10 @@ fn bootstrap_entry(index: LogIndex, initial_member: &InitialMember) -> Entry {
 }
 
 /// Returns the raft snapshot from which the WAL is replayed.
-pub(crate) fn newest_snapshot(disk: &SharedDisk, layout: &Layout) -> Result<WalSnapshot, Fatal> {
+///
+/// # Errors
+/// The WAL cannot be read, or has no snapshot record.
+pub fn newest_snapshot(disk: &SharedDisk, layout: &Layout) -> Result<WalSnapshot, Fatal> {
     let snapshots = wal::valid_snapshots(disk, &layout.wal)?;
 
     // Use the highest index, not the last record: a local snapshot may have been recorded after a
@@ -477,13 +483,14 @@ fn open_existing(
         v2::check(found, layout, boot.member.tuning.drop_v2_data)?;
     }
 
-    let install_pending = is_install_pending(boot, layout, &snapshot, &store)?;
+    let install_pending =
+        is_install_pending(&boot.disk, layout, &snapshot, store.consistent_index())?;
     if boot.force_new_cluster.is_some() {
         log_if_backend_is_ahead(&snapshot, &store, &replay);
     }
 
     if !install_pending {
-        check_indexes(layout, &snapshot, &store, &replay)?;
+        check_indexes(layout, &snapshot, store.consistent_index(), &replay)?;
         member_set::reconcile_members(&mut store, &snapshot, &replay)?;
         // Skipping `check_torn` while an install is pending is safe: it applies only to a sole
         // voter, which never receives a database snapshot from a leader.
@@ -648,18 +655,20 @@ fn rebuild_wal(boot: &BootConfig, mut store: Store, loss: &Loss) -> Result<(), F
 }
 
 /// Returns whether a crash interrupted the installation of a database snapshot from the leader.
-fn is_install_pending(
-    boot: &BootConfig,
+///
+/// # Errors
+/// The disk failed.
+pub fn is_install_pending(
+    disk: &SharedDisk,
     layout: &Layout,
     snapshot: &WalSnapshot,
-    store: &Store,
+    consistent_index: LogIndex,
 ) -> Result<bool, Fatal> {
     let db_snapshot = layout.snap.join(install::db_snapshot_name(snapshot.index));
-    let exists = boot
-        .disk
+    let exists = disk
         .exists(&db_snapshot)
         .map_err(|e| Fatal::File(format!("{}: {e}", db_snapshot.display())))?;
-    Ok(exists && store.consistent_index() < snapshot.index)
+    Ok(exists && consistent_index < snapshot.index)
 }
 
 /// Replaces the backend with the leader's database snapshot and opens it.
@@ -683,7 +692,7 @@ fn recover_snapshot_backend(
     install::replace_backend(&files(boot, layout), snapshot.index)?;
 
     let store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
-    check_indexes(layout, snapshot, &store, replay)?;
+    check_indexes(layout, snapshot, store.consistent_index(), replay)?;
     Ok(store)
 }
 
@@ -691,14 +700,16 @@ fn files(boot: &BootConfig, layout: &Layout) -> install::Files {
     install::Files { disk: boot.disk.clone(), layout: layout.clone(), store: boot.store.clone() }
 }
 
-/// Checks that raft snapshot index ≤ consistent index ≤ last WAL index.
-pub(crate) fn check_indexes(
+/// Checks that raft snapshot index ≤ the consistent `index` ≤ last WAL index.
+///
+/// # Errors
+/// The backend and the WAL do not belong together.
+pub fn check_indexes(
     layout: &Layout,
     snapshot: &WalSnapshot,
-    store: &Store,
+    index: LogIndex,
     replay: &Replay,
 ) -> Result<(), Fatal> {
-    let index = store.consistent_index();
     if index < snapshot.index {
         return Err(Fatal::Damaged(format!(
             "failed to find database snapshot file (snap: snapshot file doesn't exist): database \
