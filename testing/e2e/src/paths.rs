@@ -32,9 +32,9 @@ fn build() -> PathBuf {
     let target = profile.parent().expect("test binary should be under the target directory");
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(source("")).args(["build", "--quiet", "--locked"]);
-    // `--examples` enables the dev-dependencies. Together with `--workspace`, it selects the same
-    // dependency features as `cargo test --workspace`, so that no library is compiled again.
-    command.args(["--workspace", "--bins", "--examples", "--target-dir"]).arg(target);
+    // `--examples` enables the dev-dependencies. It thus selects the same dependency features as
+    // `cargo test`, so that no library is compiled again.
+    command.args(["--bins", "--examples", "--target-dir"]).arg(target);
     if profile.ends_with("release") {
         command.arg("--release");
     }

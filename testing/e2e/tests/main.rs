@@ -1,5 +1,5 @@
 //! End-to-end tests, which run the real programs. They form one binary to keep the build short.
-//! Select tests by module path, for example `cargo test --workspace --test e2e cli::etcdctl`.
+//! Select tests by module path, for example `cargo test --test e2e cli::etcdctl`.
 
 mod api;
 mod backup;
