@@ -1,4 +1,4 @@
-# The stage runner and the helpers that .ci/run and .ci/full share.
+# The stage runner and the helpers that .ci/run, .ci/full and .ci/release share.
 #
 # The stage `some-name` is the function `stage_some_name` in the script that sources this file. Each
 # stage runs in its own process, so `set -e` holds in it, and it can be timed out and stopped
@@ -42,13 +42,13 @@ skippable() {
     return $status
 }
 
-# need_program NAME: builds one program exactly as `cargo test --workspace` does. Cargo chooses
+# need_program NAME: builds one program exactly as `cargo test` does. Cargo chooses
 # other features, and compiles everything again, for a single package or if no test is selected.
 # The WAL's `log` test is cheap to build.
-need_program() { cargo build --quiet --locked --workspace --test log --bin "$1"; }
+need_program() { cargo build --quiet --locked --test log --bin "$1"; }
 
 # need_programs: builds all programs and examples.
-need_programs() { cargo build --quiet --locked --workspace --bins --examples; }
+need_programs() { cargo build --quiet --locked --bins --examples; }
 
 # need_sim: builds the optimized simulator.
 need_sim() { cargo build --quiet --locked --profile sim -p oxetcd-sim --features mutants; }
@@ -94,6 +94,13 @@ want() {
         "$SKIPPED") ;;
         *) return $status ;;
     esac
+}
+
+# upstream ARG...: runs etcd's own suites. Their upgrade tests need Go etcd 3.6.
+upstream() {
+    need_programs
+    need_go
+    skippable "needs Go, root and ip" .ci/upstream --programs "$OXETCD_PROGRAMS" "$@"
 }
 
 ## The runner

@@ -6,6 +6,14 @@ on:
     - cron: "17 2 * * *"
   workflow_dispatch:
   workflow_call:
+    inputs:
+      script:
+        description: The script in .ci whose stages to run, full or release
+        type: string
+        default: full
+
+env:
+  SCRIPT: .ci/${{ inputs.script || 'full' }}
 
 permissions:
   contents: read
@@ -23,7 +31,7 @@ jobs:
       - id: list
         shell: bash
         run: |
-          stages=$(.ci/full --help | sed -n 's/^Stages: //p' | jq -Rnce 'input | split(" ") | select(length > 0)')
+          stages=$("$SCRIPT" --help | sed -n 's/^Stages: //p' | jq -Rnce 'input | split(" ") | select(length > 0)')
           echo "stages=$stages" >>"$GITHUB_OUTPUT"
 
   # One job for each stage, because together they can exceed a job's limit of six hours.
@@ -47,15 +55,15 @@ jobs:
           cache: false
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install 1.95 --component clippy && rustup default 1.95
-      # The release stage downloads etcd-server.
+      # The artifacts stage downloads etcd-server.
       - run: sudo apt-get update
       # Network namespaces and small file systems need root.
-      - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" .ci/full "$STAGE"
+      - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "$SCRIPT" "$STAGE"
       - if: always()
         uses: actions/upload-artifact@v4
         with:
-          name: full-results-${{ matrix.stage }}
+          name: results-${{ matrix.stage }}
           path: |
             target/ci/results.tsv
-            target/ci/full-logs
+            target/ci/*-logs
             target/libfuzzer/failures

@@ -19,6 +19,11 @@ jobs:
   full:
     uses: ./.github/workflows/full.yml
 
+  release-checks:
+    uses: ./.github/workflows/full.yml
+    with:
+      script: release
+
   build:
     strategy:
       matrix:
@@ -76,7 +81,7 @@ jobs:
   registry:
     env:
       REGISTRY: ${{ vars.REGISTRY }}
-    needs: [test, full, build, build-site]
+    needs: [test, full, release-checks, build, build-site]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     environment: registry
