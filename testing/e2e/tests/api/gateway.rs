@@ -300,6 +300,21 @@ fn on_both_servers(label: &str, flags: &[&str], check: impl Fn(&str)) {
 }
 
 #[test]
+fn broken_body_is_not_executed_as_an_empty_request() {
+    on_both_servers("gateway-broken-body", &[], |address| {
+        let head = "POST /v3/lease/grant HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n";
+        let mut stream = std::net::TcpStream::connect(address).unwrap();
+        write!(stream, "{head}Transfer-Encoding: chunked\r\n\r\nnot a length\r\n").unwrap();
+
+        let mut reply = String::new();
+        let _ = stream.read_to_string(&mut reply);
+
+        assert!(reply.starts_with("HTTP/1.1 400"), "{reply}");
+        assert!(web::post(address, "/v3/lease/leases", "{}").json()["leases"].is_null());
+    });
+}
+
+#[test]
 fn integers_with_a_fraction_or_an_exponent_are_exact() {
     on_both_servers("gateway-integers", &[], |address| {
         for (number, expected) in [

@@ -256,8 +256,9 @@ pub(crate) fn addresses(text: &str) -> impl Iterator<Item = usize> {
 async fn read_body(body: Incoming) -> Result<Bytes, (StatusCode, String)> {
     let mut source = crate::gateway::Source::Http(body);
     let mut collected = Vec::new();
+    let truncated = |status: tonic::Status| (StatusCode::BAD_REQUEST, status.message().to_owned());
 
-    while let Some(chunk) = source.next().await {
+    while let Some(chunk) = source.next().await.map_err(truncated)? {
         if collected.len() + chunk.len() > ADDRESSES_MAX {
             return Err((
                 StatusCode::PAYLOAD_TOO_LARGE,

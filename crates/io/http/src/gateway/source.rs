@@ -6,6 +6,7 @@ use hyper::body::Incoming;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use tokio::sync::mpsc;
+use tonic::Status;
 
 /// Maximum size in bytes of a rejected request's body that is read and discarded. Go's net/http
 /// uses the same limit.
@@ -26,18 +27,25 @@ impl Source {
         Source::Chunks(chunks.into_iter().collect())
     }
 
-    /// Returns the next chunk, or `None` at the end of the body or if the client disconnected.
-    pub async fn next(&mut self) -> Option<Bytes> {
+    /// Returns the next chunk, or `None` at the end of the body.
+    ///
+    /// # Errors
+    /// Fails if the body is malformed or the client has disconnected. That must not count as the
+    /// end, because an empty body is a valid request.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let truncated = || Status::invalid_argument("unexpected EOF");
+
         match self {
             Source::Http(body) => loop {
                 let polled = std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await;
-                let frame = polled?.ok()?;
-                if let Ok(data) = frame.into_data() {
-                    return Some(data);
+                let Some(frame) = polled else { return Ok(None) };
+                if let Ok(data) = frame.map_err(|_| truncated())?.into_data() {
+                    return Ok(Some(data));
                 }
             },
-            Source::WebSocket(messages) => messages.recv().await,
-            Source::Chunks(chunks) => chunks.pop_front(),
+            // A websocket cannot be half-closed.
+            Source::WebSocket(messages) => messages.recv().await.map(Some).ok_or_else(truncated),
+            Source::Chunks(chunks) => Ok(chunks.pop_front()),
         }
     }
 
@@ -49,7 +57,7 @@ impl Source {
     pub async fn drain(mut self) {
         let Source::Http(body) = &self else { return };
         if body.size_hint().upper().is_some_and(|length| length <= DRAIN_MAX) {
-            while self.next().await.is_some() {}
+            while let Ok(Some(_)) = self.next().await {}
         }
     }
 }

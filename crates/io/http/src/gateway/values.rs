@@ -96,7 +96,7 @@ impl ValueReader {
             // The value is incomplete, so wait for more of the body.
             let chunk = tokio::select! {
                 biased;
-                chunk = self.source.next() => chunk,
+                chunk = self.source.next() => chunk?,
                 err = std::future::poll_fn(|cx| self.reservation.poll_overdue(cx)) => {
                     return Err(err);
                 }
