@@ -68,14 +68,10 @@ impl Record {
     /// Lists the records in `store`.
     ///
     /// # Errors
-    /// The store failed, or has an unsupported kind of timeline.
+    /// The store failed.
     pub fn list(store: &dyn ObjectStore) -> Result<BTreeSet<Record>, Error> {
-        let mut records = BTreeSet::new();
-        for (name, _) in store.list(names::CONTROL, "")? {
-            check_supported(store, &name)?;
-            records.extend(names::parse_record(&name));
-        }
-        Ok(records)
+        let listed = store.list(names::CONTROL, "")?;
+        Ok(listed.iter().filter_map(|(name, _)| names::parse_record(name)).collect())
     }
 
     /// Adds the record to `store`.
@@ -117,7 +113,7 @@ impl Inventory {
     /// Lists all objects. Those with unknown names are ignored.
     ///
     /// # Errors
-    /// The store failed, or has an unsupported kind of timeline.
+    /// The store failed.
     pub fn load(store: &dyn ObjectStore) -> Result<Inventory, Error> {
         Inventory::load_recent(store, &|_, _| 0)
     }
@@ -125,7 +121,7 @@ impl Inventory {
     /// Like [`Inventory::load`], but skips the change files, of which there may be many.
     ///
     /// # Errors
-    /// The store failed, or has an unsupported kind of timeline.
+    /// The store failed.
     pub fn load_snapshots(store: &dyn ObjectStore) -> Result<Inventory, Error> {
         Inventory::load_recent(store, &|_, _| u64::MAX)
     }
@@ -140,7 +136,6 @@ impl Inventory {
 
         // Each kind is listed after the kinds that are written later and refer to it.
         for name in store.directories()? {
-            check_supported(store, &name)?;
             let Some(timeline) = names::parse_timeline(&name) else { continue };
             let mut catalog = Catalog::default();
 
@@ -307,21 +302,6 @@ impl Inventory {
         }
         (history, limits.into_keys().collect())
     }
-}
-
-/// Fails if `name` refers to an unsupported kind of timeline. A restore that ignored it could take
-/// an older timeline for the latest one, or start an empty cluster.
-fn check_supported(store: &dyn ObjectStore, name: &str) -> Result<(), Error> {
-    if !names::has_unsupported_timeline(name) {
-        return Ok(());
-    }
-
-    Err(Error::Config(format!(
-        "{} has an unsupported kind of timeline ({name}); use another URL, or move away all \
-         directories and records with {} in their names",
-        store.url(),
-        names::UNSUPPORTED_SUFFIX
-    )))
 }
 
 /// Adds the objects in one `directory` of a timeline that end at or after `position`.

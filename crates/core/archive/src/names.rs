@@ -20,8 +20,6 @@ pub const SNAPSHOTS: &str = "snapshots";
 pub const CHANGES: &str = "changes";
 /// The directory of a timeline's marks.
 pub const MARKS: &str = "marks";
-/// The suffix of a timeline whose positions are not raft indexes.
-pub(crate) const UNSUPPORTED_SUFFIX: &str = "-external";
 
 /// Formats Unix milliseconds in RFC 3339, such as `2026-01-31T12:00:00.000Z`.
 pub fn time(unix_ms: u64) -> String {
@@ -67,12 +65,6 @@ pub fn parse_timeline(name: &str) -> Option<Timeline> {
     };
 
     (timeline(parsed) == name).then_some(parsed)
-}
-
-/// Returns whether the name of a directory or a record refers to an unsupported kind of timeline.
-pub(crate) fn has_unsupported_timeline(name: &str) -> bool {
-    let mut stems = name.split('_').filter_map(|field| field.strip_suffix(UNSUPPORTED_SUFFIX));
-    stems.any(|stem| parse_timeline(stem).is_some())
 }
 
 /// Formats a position so that positions sort as text.

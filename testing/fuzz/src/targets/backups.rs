@@ -57,7 +57,7 @@ fn use_listing(text: &str) -> bool {
     for path in text.lines() {
         store.write(path, Some(vec![0]));
     }
-    let Some(backup) = checked_ok(Backup::open(store, &Quiet)) else { return false };
+    let backup = Backup::open(store, &Quiet).expect("the store is up");
     let inventory = &backup.inventory;
 
     for target in text.lines().filter_map(|line| checked_ok(names::parse_target(line))) {

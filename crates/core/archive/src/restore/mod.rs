@@ -161,7 +161,7 @@ impl Backup {
     /// Lists all objects in `store`.
     ///
     /// # Errors
-    /// The store failed, or has an unsupported kind of timeline.
+    /// The store failed.
     pub fn open(store: Arc<dyn ObjectStore>, observer: &dyn Observer) -> Result<Backup, Error> {
         observer.begin("listing the backup", 0);
 

@@ -41,21 +41,6 @@ fn roles(inventory: &Inventory) -> Vec<Role> {
 }
 
 #[test]
-fn unsupported_kind_of_timeline_is_an_error() {
-    let name = format!("{}-external", names::timeline(timeline(2)));
-
-    for path in [format!("{name}/snapshots/any"), format!("control/{name}_promoted_1_2")] {
-        let store = SimStore::default();
-        store.write(&names::object(&snapshot(timeline(1), 10)), Some(Vec::new()));
-        store.write(&path, Some(Vec::new()));
-
-        let error = Inventory::load(&store).unwrap_err().to_string();
-
-        assert!(error.contains(&format!("unsupported kind of timeline ({name}")), "{error}");
-    }
-}
-
-#[test]
 fn only_an_undisputed_succession_supersedes() {
     let two = snapshots(2);
     let grown = [&two[..], &[snapshot(timeline(1), 11)]].concat();
