@@ -4,7 +4,7 @@
 //! its input. Many targets check further properties: accepted input survives a round trip, a
 //! repaired file accepts new writes, and every error has a message.
 //!
-//! `.ci/libfuzzer` mutates each target's seed inputs under libFuzzer. `cargo test` replays the seed
+//! `.ci/libfuzzer` mutates each target's seed inputs under libFuzzer. The gate replays the seed
 //! inputs and the inputs that found a bug.
 
 mod export;
@@ -60,4 +60,23 @@ impl Target {
 /// Returns the fuzz target called `name`.
 pub fn by_name(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.name == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "exceeding the limit")]
+    fn excessive_allocation_fails_the_check() {
+        let run = |_: &[u8]| std::hint::black_box(vec![1_u8; 2 * FIXTURE_BYTES]).is_empty();
+        Target { run, ..TARGETS[0] }.check(b"");
+    }
+
+    #[test]
+    fn every_regression_names_a_target() {
+        for (name, _) in regressions::REGRESSIONS {
+            assert!(by_name(name).is_some(), "{name}");
+        }
+    }
 }

@@ -67,6 +67,12 @@ mod tests {
         assert_eq!(cluster_id(&[member]), ClusterId(0xcdf8_1819_4e3a_8c32));
     }
 
+    #[test]
+    fn id_of_three_members_matches_go_etcd() {
+        let id = |port| member_id(&[format!("http://127.0.0.1:{port}")], "etcd-cluster", None);
+        assert_eq!(cluster_id(&[1, 3, 2].map(id)), ClusterId(0x8db7_cbf7_c4ca_d526));
+    }
+
     /// The expected IDs come from the output shown in two etcd tutorials.
     #[test]
     fn member_ids_match_tutorial_output() {

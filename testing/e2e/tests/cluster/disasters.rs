@@ -239,6 +239,9 @@ async fn member_that_lost_entries_does_not_elect_one_that_lacks_them() {
     // The member remembers its loss even without the file that records it.
     damaged.kill();
     std::fs::remove_file(cluster.member_file(1, "provenance")).unwrap();
+    let report = stdout_of(tool("etcdutl").arg("recover").arg(&cluster.launch(1).data_dir));
+    assert!(report.contains("has lost entries"), "{report}");
+
     let damaged = cluster.launch(1).spawn();
     expect_log(&damaged, "rejected MsgPreVote");
     assert!(!(damaged.log() + &lagging.log()).contains("became leader"));
