@@ -212,7 +212,7 @@ fn check_indexes(
     if let Some(TornRecord { path, offset, .. }) = damage {
         text = format!("{} is damaged at offset {offset}; {text}", path.display());
     }
-    Err(Exit::error(text))
+    Err(Exit::error(format!("{text}. Use another member's directory, or restore a snapshot")))
 }
 
 fn members(view: &View) -> Result<BTreeMap<MemberId, Member>, Exit> {

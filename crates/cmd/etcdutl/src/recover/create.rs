@@ -18,7 +18,7 @@ const LEARNERS_MAX: usize = 1;
 const LEASE_TTL_MIN: i64 = 2;
 
 /// Calls `create` with the data of `best`, and reports the progress.
-pub fn from_survivor<T>(
+pub fn with_survivor<T>(
     best: &MemberState,
     create: impl FnOnce(&Survivor) -> Result<T, Fatal>,
 ) -> Result<T, Exit> {

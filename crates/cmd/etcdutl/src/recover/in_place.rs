@@ -53,7 +53,7 @@ pub fn run(old: &MemberState, layout: &Layout) -> Result<(), Exit> {
 
     // Build its files in a staging directory.
     let disk = RealDisk::shared();
-    let staged = create::from_survivor(old, |survivor| {
+    let staged = create::with_survivor(old, |survivor| {
         survivor.stage(&disk, layout, &cluster, Default::default())
     });
     if let Err(error) = staged.and_then(|staging| verify::directory(&staging.data, None)) {

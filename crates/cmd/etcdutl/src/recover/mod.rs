@@ -150,7 +150,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     plan.create_dirs()?;
 
     let disk = RealDisk::shared();
-    create::from_survivor(best, |survivor| survivor.write_database(&disk, &plan.db_path()))?;
+    create::with_survivor(best, |survivor| survivor.write_database(&disk, &plan.db_path()))?;
     plan.bootstrap()?;
 
     eprint_line(format!("{} holds the first member of a new cluster", plan.data_dir.display()));
