@@ -4,7 +4,13 @@ name: Full
 on:
   schedule:
     - cron: "17 2 * * *"
+    # Once a week, the stages of .ci/release.
+    - cron: "17 8 * * 0"
   workflow_dispatch:
+    inputs:
+      script:
+        type: choice
+        options: [full, release]
   workflow_call:
     inputs:
       script:
@@ -13,7 +19,7 @@ on:
         default: full
 
 env:
-  SCRIPT: .ci/${{ inputs.script || 'full' }}
+  SCRIPT: .ci/${{ inputs.script || (github.event.schedule == '17 8 * * 0' && 'release') || 'full' }}
 
 permissions:
   contents: read
