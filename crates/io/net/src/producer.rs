@@ -9,6 +9,8 @@
 //! | returns `Ok(())` | the end |
 //! | returns `Err(error)` | `error` |
 //! | is dropped or panics | the error that `aborted` returns |
+//!
+//! A send fails only if the stream was dropped, and the return value is then discarded.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

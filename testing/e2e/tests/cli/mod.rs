@@ -1,4 +1,4 @@
-//! End-to-end tests of the command-line tools: etcdctl, etcdutl and the dump tools.
+//! End-to-end tests of the command-line tools: etcdctl, etcdutl and etcd-dump-logs.
 
 mod command_lines;
 mod doctor;

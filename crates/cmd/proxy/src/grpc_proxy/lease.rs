@@ -110,8 +110,8 @@ impl LeaseProxy {
         });
 
         Box::pin(renewals.then(move |renewal| {
-            // Keep the stream to the cluster open after the client stops sending, because a client
-            // that half-closes still expects its outstanding responses.
+            // Capturing `shared` keeps the stream to the cluster open after the reader has ended. A
+            // client that half-closes still expects its outstanding responses.
             let _keep_open = &shared;
             async { renewal?.await.unwrap_or_else(|_| Err(Status::unavailable(STREAM_CLOSED))) }
         }))
