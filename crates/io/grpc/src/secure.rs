@@ -116,7 +116,7 @@ impl Socket for UnixStream {
 }
 
 impl Security {
-    /// Registers `stream` with the current runtime, and performs the TLS handshake if one is needed.
+    /// Registers `stream` with the current runtime, and performs the TLS handshake if needed.
     /// Returns `None` if the client disconnected or was rejected. Rejections are logged.
     ///
     /// The future is boxed, so that an open connection does not keep the handshake's memory.
