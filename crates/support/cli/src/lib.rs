@@ -218,6 +218,18 @@ pub fn run_with(program: &'static Program, mut args: Vec<OsString>, before_error
         return unknown_command(program, arg, &rest);
     }
 
+    // Go's command groups answer an unknown subcommand with their help and status 0. Ours fail, so
+    // that a script does not take `backup verfy` for a verified backup.
+    if command.is_extension
+        && command.run.is_none()
+        && let Some(arg) = flags::without_flags(&rest, &path).first()
+    {
+        let text = format!("unknown command {arg:?} for {:?}", command_path(&path));
+        let code = usage_error(program, &path, &text);
+        suggest::hint_command(&path, arg);
+        return code;
+    }
+
     let flags = flags::for_command(&path);
     let parsed = match parse(&flags, &rest) {
         Ok(parsed) => parsed,

@@ -13,6 +13,14 @@ fn etcdctl(server: &Server, args: &[&str]) -> Command {
 }
 
 #[test]
+fn unknown_subcommand_of_an_added_command_fails() {
+    let output = process::run(Command::new(our_etcdctl()).args(["backup", "upload", "file:///a"]));
+
+    assert_eq!(output.status.code(), Some(1));
+    assert!(text(&output.stderr).contains(r#"unknown command "upload" for "etcdctl backup""#));
+}
+
+#[test]
 fn keep_alive_of_a_dead_lease_fails() {
     let dir = TempDir::new("dead-lease");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
