@@ -315,6 +315,20 @@ fn broken_body_is_not_executed_as_an_empty_request() {
 }
 
 #[test]
+fn broken_body_fails_a_stream() {
+    let dir = TempDir::new("gateway-broken-stream");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let head = "POST /v3/lease/keepalive HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n";
+    let mut stream = std::net::TcpStream::connect(server.client_address()).unwrap();
+    write!(stream, "{head}Transfer-Encoding: chunked\r\n\r\n2\r\n{{}}\r\nzz\r\n").unwrap();
+
+    let mut reply = String::new();
+    let _ = stream.read_to_string(&mut reply);
+
+    assert!(reply.contains("unexpected EOF"), "{reply}");
+}
+
+#[test]
 fn integers_with_a_fraction_or_an_exponent_are_exact() {
     on_both_servers("gateway-integers", &[], |address| {
         for (number, expected) in [
