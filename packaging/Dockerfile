@@ -5,11 +5,11 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN CARGO_PROFILE_RELEASE_STRIP=debuginfo cargo build --release --locked --bins -p oxetcd-etcd -p oxetcd-etcdctl -p oxetcd-etcdutl
+RUN cargo build --profile published --locked --bins -p oxetcd-etcd -p oxetcd-etcdctl -p oxetcd-etcdutl
 
 FROM debian:bookworm-slim
-COPY --from=build /src/target/release/etcd /src/target/release/etcdctl /src/target/release/etcdutl \
-    /src/target/release/etcd-dump-logs /usr/local/bin/
+COPY --from=build /src/target/published/etcd /src/target/published/etcdctl /src/target/published/etcdutl \
+    /src/target/published/etcd-dump-logs /usr/local/bin/
 WORKDIR /var/lib/etcd/
 EXPOSE 2379 2380
 # Exec form, so that etcd runs as PID 1, receives SIGTERM and exits with code 0.

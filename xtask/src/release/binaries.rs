@@ -9,6 +9,9 @@ const NAMES: [&str; 4] = ["etcd", "etcdctl", "etcdutl", "etcd-dump-logs"];
 /// The cargo packages that contain the binaries.
 pub const PACKAGES: [&str; 3] = ["oxetcd-etcd", "oxetcd-etcdctl", "oxetcd-etcdutl"];
 
+/// The cargo profile of release artifacts, which adds fat link-time optimization to `release`.
+const PROFILE: &str = "published";
+
 /// A CPU architecture, named as in Go and Debian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arch {
@@ -185,7 +188,7 @@ pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
         prefixes.iter().map(|(from, to)| format!(" {flag}={from}={to}")).collect::<String>()
     };
     let c = std::env::var("CFLAGS").unwrap_or_default() + &remap_flags("-ffile-prefix-map");
-    cargo.current_dir(root).args(["build", "--release", "--locked", "--target", target]);
+    cargo.current_dir(root).args(["build", "--profile", PROFILE, "--locked", "--target", target]);
     // Select all three packages even for the profiling build, which needs only `etcd`. Otherwise
     // cargo would enable different dependency features, and symbol names in the PGO profile would
     // not match the release build.
@@ -205,7 +208,7 @@ pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
     if !cargo.status()?.success() {
         return Err(format!("build failed for {target}; see the output above").into());
     }
-    Ok(target_dir(root).join(target).join("release"))
+    Ok(target_dir(root).join(target).join(PROFILE))
 }
 
 /// Returns cargo's target directory.
