@@ -1,8 +1,8 @@
 //! The `snapshot restore` command, which turns a database snapshot into the data directory of a new
 //! cluster's member.
 //!
-//! The checksum is verified before any file is created, so a rejected snapshot leaves nothing
-//! behind. A restore without a revision bump prints a warning, because revisions may go backward.
+//! A restore that fails removes its files, so that it can be run again. A restore without a
+//! revision bump prints a warning, because revisions may go backward.
 
 use crate::checksum::{self, Checksum};
 use crate::{file, log, status};
@@ -12,7 +12,7 @@ use cli::{Call, Exit, Flag, Kind, Parsed, eprint_line};
 use disk::RealDisk;
 use gocompat::{MemberUrl, log_string, urls_map};
 use member::{InitialCluster, Layout};
-use std::fs::{File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{Read, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -94,9 +94,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 
     plan.log("snapshot/v3_snapshot.go:306", "restoring snapshot");
     let (mut source, size) = open_verified(&plan)?;
-    plan.create_dirs()?;
-    copy(&mut source, size, &plan.db_path()).map_err(|e| plan.io_error(&e))?;
-    plan.bootstrap()?;
+    plan.execute(|db_path| copy(&mut source, size, db_path).map_err(|e| plan.io_error(&e)))?;
 
     plan.log("snapshot/v3_snapshot.go:334", "restored snapshot");
     Ok(())
@@ -187,43 +185,52 @@ impl RestorePlan {
         ensure_target_empty(self)
     }
 
-    fn snap_dir(&self) -> PathBuf {
-        self.data_dir.join("member/snap")
-    }
-
-    /// Returns the path of the new member's database.
-    pub fn db_path(&self) -> PathBuf {
-        self.snap_dir().join("db")
-    }
-
-    /// Creates the directory of the new database.
+    /// Creates the new member. `write_database` must write the old cluster's database to the given
+    /// path. Warns if the revision is not bumped.
     ///
     /// # Errors
-    /// Fails on an I/O error.
-    pub fn create_dirs(&self) -> Result<(), Exit> {
-        let created =
-            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(self.snap_dir());
-        created.map_err(|e| self.io_error(&e))
-    }
+    /// Fails if the database is invalid or on an I/O error. The `member` directory is then removed,
+    /// because a server would take a part of it for an empty member.
+    pub fn execute(
+        &self,
+        write_database: impl FnOnce(&Path) -> Result<(), Exit>,
+    ) -> Result<(), Exit> {
+        // Creating `member` fails if it exists, so the cleanup removes only this restore's files.
+        let member_dir = self.data_dir.join("member");
+        private_dir().recursive(true).create(&self.data_dir).map_err(|e| self.io_error(&e))?;
+        private_dir().create(&member_dir).map_err(|e| self.io_error(&e))?;
 
-    fn io_error(&self, e: &std::io::Error) -> Exit {
-        Exit::error(format!("{}: {}", self.data_dir.display(), gocompat::format_os_error(e)))
-    }
-
-    /// Writes the new membership to the copied database and creates the WAL. Warns if the revision
-    /// is not bumped.
-    ///
-    /// # Errors
-    /// Fails if the database is invalid or on an I/O error.
-    pub fn bootstrap(&self) -> Result<(), Exit> {
-        let newest = rewrite_database(self, &self.db_path())?;
-        write_wal(self)?;
+        let written = self.write_member(write_database);
+        if written.is_err() {
+            let _ = std::fs::remove_dir_all(&member_dir);
+        }
+        let newest = written?;
         crate::verify::directory(&self.data_dir, Some(&self.wal_dir))?;
 
         if self.bump == 0 {
             warn_of_old_revisions(newest);
         }
         Ok(())
+    }
+
+    /// Writes the database and the WAL. Returns the revision before the bump.
+    fn write_member(
+        &self,
+        write_database: impl FnOnce(&Path) -> Result<(), Exit>,
+    ) -> Result<i64, Exit> {
+        let snap_dir = self.data_dir.join("member/snap");
+        private_dir().create(&snap_dir).map_err(|e| self.io_error(&e))?;
+
+        let db_path = snap_dir.join("db");
+        write_database(&db_path)?;
+        let newest = rewrite_database(self, &db_path)?;
+
+        write_wal(self)?;
+        Ok(newest)
+    }
+
+    fn io_error(&self, e: &std::io::Error) -> Exit {
+        Exit::error(format!("{}: {}", self.data_dir.display(), gocompat::format_os_error(e)))
     }
 
     fn log(&self, caller: &str, message: &str) {
@@ -240,6 +247,13 @@ impl RestorePlan {
             ],
         );
     }
+}
+
+/// Returns a builder of directories that only their owner can access.
+fn private_dir() -> DirBuilder {
+    let mut builder = DirBuilder::new();
+    builder.mode(0o700);
+    builder
 }
 
 /// Fails if the WAL directory exists, or the data directory holds more than the `lost+found` of a

@@ -305,6 +305,24 @@ fn damaged_files_are_refused_with_a_reason() {
 }
 
 #[test]
+fn failed_restore_can_be_run_again() {
+    let source = TempDir::new("utl-again");
+    create_snapshot(&source);
+    let restore = |bump: i64| {
+        let line = format!(
+            "snapshot restore image.db --data-dir out --mark-compacted --bump-revision {bump}"
+        );
+        run_tool(&our_etcdutl(), source.path(), &[], &split_args(&line), b"")
+    };
+
+    let failed = restore(i64::MAX);
+    assert!(failed.err.contains("beyond the largest supported revision"), "{failed:?}");
+
+    let repeated = restore(1000);
+    assert_eq!(repeated.code, Some(0), "{repeated:?}");
+}
+
+#[test]
 fn snapshot_status_refuses_what_restore_refuses() {
     oxetcd_e2e::long_test!();
     let source = TempDir::new("utl-checksum");

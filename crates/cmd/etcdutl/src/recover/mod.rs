@@ -147,11 +147,11 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 
     let plan = RestorePlan::new(call, &best.dir.join("member/snap/db"))?;
     plan.ensure_target_empty()?;
-    plan.create_dirs()?;
 
     let disk = RealDisk::shared();
-    create::with_survivor(best, |survivor| survivor.write_database(&disk, &plan.db_path()))?;
-    plan.bootstrap()?;
+    plan.execute(|db_path| {
+        create::with_survivor(best, |survivor| survivor.write_database(&disk, db_path).map(drop))
+    })?;
 
     eprint_line(format!("{} holds the first member of a new cluster", plan.data_dir.display()));
     Ok(())
