@@ -11,7 +11,6 @@ mod retention;
 mod stored;
 mod tasks;
 
-pub use buffer::TimedDelta;
 pub use ownership::OwnershipStatus;
 pub use retention::{Expired, Retention};
 pub use tasks::{
@@ -23,7 +22,7 @@ use crate::clock::StoreClock;
 use crate::format::Invalid;
 use crate::{Error, Kind, Now, Object, Period, Record, TimeRange, Timeline};
 use api::{ClusterId, Term};
-use buffer::Buffer;
+use buffer::{Buffer, TimedDelta};
 use ownership::{Ownership, POLL_MS};
 use retention::Uptime;
 use std::collections::{BTreeMap, BTreeSet};
