@@ -8,7 +8,7 @@ use api::{ClusterId, LogIndex, LogPosition, MemberId, Revision, Term};
 use bolt::{Db, View};
 use cli::Exit;
 use disk::{RealDisk, SharedDisk};
-use member::repair::{Quarantine, QuarantineCause};
+use member::repair::{Restart, RestartCause};
 use member::{Fatal, Layout, Provenance, boot};
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -95,8 +95,8 @@ impl MemberState {
         let has_lost_records =
             Wal::has_lost_records(&disk, &layout.wal, &snapshot).map_err(boot_error)?;
         let has_lost_entries = has_lost_records
-            || last_position < provenance.vote_floor
-            || quarantine.is_some_and(|marker| marker.cause != QuarantineCause::Damaged);
+            || last_position < provenance.floor.position()
+            || quarantine.is_some_and(|marker| marker.cause != RestartCause::Damaged);
 
         // A torn WAL record counts as damage only if committed entries are missing after it. The
         // applied index is a lower bound on the commit index, because only committed entries are
@@ -147,8 +147,8 @@ impl MemberState {
             index: state.applied,
         };
 
-        self.provenance.lineage.conflicts_with(other.provenance.lineage)
-            || self.provenance.has_forked_from(committed(self), &other.provenance, committed(other))
+        let history = &self.provenance.history;
+        history.compare(committed(self), &other.provenance.history, committed(other)).is_different()
     }
 
     /// Returns the term of the entry at `index`, if the WAL still has it.
@@ -236,9 +236,9 @@ pub fn parse_member(json: &[u8]) -> Result<Member, String> {
 
 /// Loads the member's quarantine marker, if it has one. Fails if it marks the data as wrong. The
 /// checks in [`MemberState::load`] settle any other doubt about the files.
-fn load_quarantine(disk: &SharedDisk, layout: &Layout) -> Result<Option<Quarantine>, Exit> {
-    let quarantine = Quarantine::load(disk, layout).map_err(|e| Exit::error(e.to_string()))?;
-    if let Some(Quarantine { cause: QuarantineCause::Diverged(_), .. }) = quarantine {
+fn load_quarantine(disk: &SharedDisk, layout: &Layout) -> Result<Option<Restart>, Exit> {
+    let quarantine = Restart::load(disk, layout).map_err(|e| Exit::error(e.to_string()))?;
+    if let Some(Restart { cause: RestartCause::Diverged(_), .. }) = quarantine {
         return Err(Exit::error(format!(
             "{} marks this member's data as wrong; use another member's directory, or delete that \
              file to use the data anyway",

@@ -14,7 +14,7 @@ use std::fmt;
 ///
 /// The value 0 means that the lineage is unknown, as it is for a Go etcd member.
 #[derive(
-    Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+    Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
 #[serde(transparent)]
 pub struct Lineage(pub u64);

@@ -170,6 +170,7 @@ impl LeaseId {
     Ord,
     serde::Serialize,
     serde::Deserialize,
+    Hash,
 )]
 pub struct LogPosition {
     pub term: Term,
@@ -183,7 +184,9 @@ impl fmt::Display for LogPosition {
 }
 
 /// A member's own ID and the ID of its cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize,
+)]
 pub struct Identity {
     pub cluster_id: ClusterId,
     pub member_id: MemberId,

@@ -63,7 +63,7 @@ pub struct Object {
     /// [`Retention`](crate::upload::Retention).
     pub uptime_ms: u64,
     /// The hash that identifies the term of `end`, or 0 if it is unknown. If that term has had no
-    /// request yet, it is the hash of the last one that had. See [`member::Provenance::term_hash`].
+    /// request yet, it is the hash of the last one that had. See [`member::History::term_hash`].
     pub term_hash: u32,
     /// Identifies the keys that the object was encrypted and authenticated with, or 0 for none.
     pub key_id: u32,

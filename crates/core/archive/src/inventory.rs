@@ -21,7 +21,7 @@ pub struct Claim {
     pub timeline: Timeline,
     /// The cluster's state at that time, by which its members recognize the claim.
     pub point: Point,
-    /// See [`member::Provenance::term_hash`].
+    /// See [`member::History::term_hash`].
     pub term_hash: u32,
     pub lineage: Lineage,
     /// Unix time in milliseconds.

@@ -1,6 +1,7 @@
 //! The errors that stop a member, or keep it from starting.
 
-use crate::repair::{Divergence, Order};
+use crate::Divergence;
+use crate::repair::Order;
 use api::LogPosition;
 use std::io;
 use std::path::Path;

@@ -49,10 +49,13 @@ pub use consensus::install::db_snapshot_name;
 pub use consensus::outgoing_snapshots::{RELEASE_DELAY_MS, RELEASE_ENTRIES};
 pub use consensus::peers::PeerMessage;
 
+pub use integrity::evidence::{Agreement, Divergence, Evidence};
+pub use integrity::floor::Floor;
+pub use integrity::history::{Difference, History, Relation};
 pub use integrity::lineage::provenance_from_kept_files;
 pub use integrity::provenance::Provenance;
 pub use integrity::verify::Verify;
-pub use integrity::{corruption, status};
+pub use integrity::{corruption, format, status};
 
 pub use lifecycle::boot::{self, BootConfig, InitialCluster, InitialMember, Joined};
 pub use membership::{join, v2};

@@ -96,7 +96,8 @@ impl LocalMember {
     fn location(&self) -> Option<String> {
         let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         let directory = std::fs::metadata(&self.layout.member).ok()?;
-        let Provenance { identity, lineage, .. } = self.provenance();
+        let Provenance { identity, history, .. } = self.provenance();
+        let lineage = history.lineage;
 
         let device = directory.dev();
         let inode = directory.ino();

@@ -10,7 +10,7 @@ use api::raft::{
 };
 use api::{LogIndex, MemberId, Term};
 use bytes::{Bytes, BytesMut};
-use member::Provenance;
+use member::format::{decode_provenance, encode_provenance};
 use member::status::{DatabaseRequest, PeerStatus};
 use raft::confchange::ConfChangeV2;
 use rafthttp::codec;
@@ -76,8 +76,8 @@ fn endpoint_bodies(input: &[u8]) -> bool {
     if let Some(request) = DatabaseRequest::decode(input) {
         assert_eq!(DatabaseRequest::decode(&request.encode()), Some(request));
     }
-    if let Some(provenance) = Provenance::decode(input) {
-        assert_eq!(Provenance::decode(&provenance.encode()), Some(provenance));
+    if let Ok(provenance) = decode_provenance(input) {
+        assert_eq!(decode_provenance(&encode_provenance(&provenance)), Ok(provenance));
     }
     let hash = decoders::hash_kv(input);
     if let Some((hash, text)) = &hash {

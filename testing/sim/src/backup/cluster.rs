@@ -278,7 +278,7 @@ impl Cluster {
     fn append(&mut self, data: Bytes) {
         let index = LogIndex(self.applied.index().0 + 1);
         let entry = Entry { term: self.term, index, data, ..Entry::default() };
-        self.provenance.record_committed(self.applied.term(), std::slice::from_ref(&entry));
+        self.provenance.history.record_committed(self.applied.term(), std::slice::from_ref(&entry));
 
         self.store.apply(&entry).expect("the entry is valid");
         self.applied = self.store.publish().0;

@@ -512,7 +512,7 @@ impl World {
         let found = node.recovered_wal();
 
         // A member whose WAL was corrupted may lack entries if it knows that it has lost them.
-        let floor = node.process.as_ref().map(|process| process.member.provenance().vote_floor);
+        let floor = node.process.as_ref().map(|process| process.member.provenance().floor.lost());
         let knows_loss = floor.is_some_and(|floor| floor.index.0 >= node.shadow.synced());
         let may_lack_entries = node.has_injected_corruption && knows_loss;
         if !may_lack_entries {

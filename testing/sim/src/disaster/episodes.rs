@@ -182,8 +182,8 @@ impl World {
         let processes = self.machines.iter().filter_map(Machine::process);
         let provenances: Vec<_> = processes.map(|process| process.member.provenance()).collect();
 
-        let first_dispute = provenances.iter().flat_map(|p| p.disputed.values()).min();
-        first_dispute.is_some_and(|index| provenances.iter().any(|p| p.copied_at > *index))
+        let first_dispute = provenances.iter().flat_map(|p| p.evidence.disputed.values()).min();
+        first_dispute.is_some_and(|index| provenances.iter().any(|p| p.evidence.copied_at > *index))
     }
 
     fn describe_machines(&self) -> Vec<String> {
@@ -207,7 +207,7 @@ impl World {
             member.applied().conf_state().voters.len() == MACHINES
                 && member.leader() != api::MemberId::NONE
                 && member.leader() == first.member.leader()
-                && member.provenance().disputed.is_empty()
+                && member.provenance().evidence.disputed.is_empty()
                 && member.stats().counters.scrubs > 0
                 && member.applied().index() + 10 > first.member.applied().index()
                 && Contents::of(member.applied()).is_ok_and(|contents| contents.wrong.is_empty())
@@ -423,7 +423,7 @@ impl World {
 
         // The flag acts again only after a start without it.
         let disk = machine.disk.shared();
-        let _ = member::repair::Quarantine::remove(&disk, &layout());
+        let _ = member::repair::Restart::remove(&disk, &layout());
         let mut boot = machine.boot_config(self.now_ms, &mut self.rng);
         boot.force_new_cluster = None;
         let _ = member::Member::<u64>::boot(boot);

@@ -8,7 +8,7 @@ use api::pb::etcdserverpb as pb;
 use api::{Revision, wire};
 use bytes::Bytes;
 use disk::SimDisk;
-use member::repair::Quarantine;
+use member::repair::Restart;
 use member::{BootConfig, Layout, Member};
 use std::collections::{BTreeMap, BTreeSet};
 use store::Applied;
@@ -121,7 +121,7 @@ pub fn open_copy(machine: &Machine, disk: &SimDisk, dir: &Layout) -> Option<Memb
     if !wal::exists(&disk, &dir.wal).ok()? {
         return None;
     }
-    Quarantine::remove(&disk, dir).ok()?;
+    Restart::remove(&disk, dir).ok()?;
 
     let mut boot = machine.boot_config(0, &mut Rng::new(0));
     boot.store.checkpoint = None;

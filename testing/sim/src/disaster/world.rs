@@ -288,7 +288,9 @@ impl World {
         check_terms(&member)?;
         member.promote_when_caught_up();
         let id = member.identity().member_id;
-        self.log(|| format!("m{m}: started as {id:x} of lineage {}", member.provenance().lineage));
+        self.log(|| {
+            format!("m{m}: started as {id:x} of lineage {}", member.provenance().history.lineage)
+        });
         self.machines[m].state = State::Running(Box::new(Process {
             member,
             wal,

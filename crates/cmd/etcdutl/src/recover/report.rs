@@ -69,7 +69,7 @@ fn remark(assessment: &Assessment, at: usize) -> String {
         remarks.push("has lost entries, and does not count toward the quorum".to_owned());
     }
 
-    for opponent in state.provenance.disputed.keys() {
+    for opponent in state.provenance.evidence.disputed.keys() {
         remarks.push(format!("DISPUTES the data of member {opponent:x}; one of the two is wrong"));
     }
     match best.members.get(&state.member_id) {

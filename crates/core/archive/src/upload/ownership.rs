@@ -244,7 +244,7 @@ impl Ownership {
         Record::Claim(Claim {
             timeline,
             point,
-            term_hash: history.listing.provenance.term_hash(point.term),
+            term_hash: history.listing.provenance.history.term_hash(point.term),
             lineage: history.lineage(),
             time_ms: now.unix_ms,
         })
@@ -281,7 +281,7 @@ impl History<'_> {
     }
 
     fn lineage(&self) -> Lineage {
-        self.listing.provenance.lineage
+        self.listing.provenance.history.lineage
     }
 
     fn lineage_of(&self, timeline: Timeline) -> Lineage {
@@ -324,16 +324,16 @@ impl History<'_> {
         let committed = in_log(self.listing.confirmation.point);
 
         // A term without a request has no hash, so an object carries that of an earlier term.
-        let is_own_term = term_hash == provenance.term_hash(stored.term);
+        let is_own_term = term_hash == provenance.history.term_hash(stored.term);
         if !is_own_term && stored.position <= committed.index.0 {
-            match provenance.hash_before(in_log(stored)) {
+            match provenance.history.hash_before(in_log(stored)) {
                 Some(0) => return Relation::Unknown,
                 Some(hash) if hash == term_hash => return Relation::Contained,
                 _ => {}
             }
         }
 
-        match provenance.has_committed(committed, in_log(stored), term_hash) {
+        match provenance.history.has_committed(committed, in_log(stored), term_hash) {
             Some(true) => Relation::Own,
             Some(false) => Relation::Foreign,
             None => Relation::Unknown,

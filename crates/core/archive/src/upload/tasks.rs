@@ -318,8 +318,8 @@ impl Worker<'_> {
         let provenance = self.source.provenance();
         let position = LogPosition { term: end.term, index: LogIndex(end.position) };
 
-        match provenance.term_hash(end.term) {
-            0 => provenance.hash_before(position).unwrap_or(0),
+        match provenance.history.term_hash(end.term) {
+            0 => provenance.history.hash_before(position).unwrap_or(0),
             hash => hash,
         }
     }

@@ -36,7 +36,7 @@ impl Source for At {
         let request = Entry { index: LogIndex(2), data: "request".into(), ..election.clone() };
 
         let mut provenance = Provenance::new(identity, Lineage::EMPTY);
-        provenance.record_committed(Term(1), &[election, request]);
+        provenance.history.record_committed(Term(1), &[election, request]);
         provenance
     }
 

@@ -116,7 +116,7 @@ impl<T> Member<T> {
     pub(crate) fn send_snapshots(&mut self) {
         for mut message in std::mem::take(&mut self.outgoing_snapshots.flushing) {
             // Go etcd ignores the context of a `MsgSnap`.
-            message.context = self.provenance().encode().into();
+            message.context = crate::format::encode_snapshot_source(self.provenance()).into();
             self.provenance_state.stamp(&mut message);
 
             let index =

@@ -297,7 +297,7 @@ impl<T> Member<T> {
             && reachable > voters.len() / 2
             && self.apply_gap() <= APPLY_GAP_MAX
             && self.disk_monitor.is_healthy(self.now_ms)
-            && self.provenance().disputed.is_empty();
+            && self.provenance().evidence.disputed.is_empty();
 
         Candidacy {
             priority: self.config.tuning.leader_priority,

@@ -9,7 +9,7 @@
 
 use crate::context::Context;
 use crate::text::hex;
-use crate::{Fatal, Layout, Member, Provenance, WalTask, repair};
+use crate::{Difference, Fatal, Layout, Member, Provenance, Relation, WalTask, repair};
 use api::raft::{Entry, Message, MessageType};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
 use disk::SharedDisk;
@@ -22,15 +22,6 @@ use wal::{Replay, WalSnapshot};
 const FOREIGN_MS: u64 = 5000;
 /// Maximum number of foreign peers that are tracked, because a sender can use any ID.
 const FOREIGN_PEERS_MAX: usize = 64;
-
-/// How a foreign peer's history differs from this member's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Difference {
-    /// It has this other lineage.
-    Lineage(Lineage),
-    /// It has the same lineage, but has committed other entries.
-    Fork,
-}
 
 /// The member's provenance, and the peers that are known to have another history.
 #[derive(Debug)]
@@ -55,9 +46,9 @@ impl ProvenanceState {
 
     /// Adds the lineage and the term hash to an outgoing message.
     pub fn stamp(&self, message: &mut Message) {
-        message.lineage = self.provenance.lineage;
+        message.lineage = self.provenance.history.lineage;
         if message.kind == MessageType::MsgApp {
-            message.log_term_hash = self.provenance.term_hash(message.log_term);
+            message.log_term_hash = self.provenance.history.term_hash(message.log_term);
         }
     }
 
@@ -86,11 +77,11 @@ impl ProvenanceState {
         let previous_term = cx.raft.term(first.index - 1).unwrap_or(first.term);
 
         let provenance = &mut self.provenance;
-        let lineage_before = provenance.lineage;
-        let has_changed = provenance.record_committed(previous_term, entries);
+        let lineage_before = provenance.history.lineage;
+        let has_changed = provenance.history.record_committed(previous_term, entries);
         self.is_unsaved |= has_changed;
 
-        if provenance.lineage != lineage_before {
+        if provenance.history.lineage != lineage_before {
             self.save(wal_tasks);
         }
     }
@@ -109,7 +100,7 @@ impl ProvenanceState {
     /// Gives a member whose lineage is unknown the `lineage` of its cluster.
     pub(crate) fn adopt_lineage(&mut self, lineage: Lineage, wal_tasks: &mut Vec<WalTask>) {
         tracing::info!(%lineage, "learned the lineage of the cluster");
-        self.provenance.lineage = lineage;
+        self.provenance.history.lineage = lineage;
         self.save(wal_tasks);
     }
 
@@ -120,13 +111,11 @@ impl ProvenanceState {
         message: &Message,
         wal_tasks: &mut Vec<WalTask>,
     ) -> bool {
-        let lineage = self.provenance.lineage;
-        let mut conflicts = message.lineage.conflicts_with(lineage);
-        if failpoint::mutant!("lineageIgnored") {
-            conflicts = false;
-        }
-        if conflicts {
-            self.note_foreign(cx, message.from, Difference::Lineage(message.lineage));
+        let lineage = self.provenance.history.lineage;
+        if let Relation::Different(difference) =
+            self.provenance.history.compare_lineage(message.lineage)
+        {
+            self.note_foreign(cx, message.from, difference);
             return false;
         }
 
@@ -160,7 +149,7 @@ impl ProvenanceState {
         if message.kind != MessageType::MsgApp {
             return false;
         }
-        if self.provenance.contradicts_term_hash(message.log_term, message.log_term_hash) {
+        if self.provenance.history.contradicts_term_hash(message.log_term, message.log_term_hash) {
             return true;
         }
 
@@ -199,7 +188,7 @@ impl ProvenanceState {
         };
         tracing::error!(
             local_member_id = hex(cx.member_id),
-            local_lineage = %self.provenance.lineage,
+            local_lineage = %self.provenance.history.lineage,
             remote_peer_id = hex(peer),
             cause,
             "ignoring a peer that has a different history; both keep their data. Decide which \
@@ -238,21 +227,21 @@ pub(crate) fn load(
 
     // An operator may have copied a peer's database here, or Go etcd may have received one.
     let index = store.consistent_index();
-    let is_known_index = index == LogIndex(0) || index == provenance.copied_at;
+    let is_known_index = index == LogIndex(0) || index == provenance.evidence.copied_at;
     let mut may_be_copy =
         store.has_foreign_writer(identity.member_id) && !is_newly_restored && !is_known_index;
     if failpoint::mutant!("copiedFileCountsAsWitness") {
         may_be_copy = false;
     }
     if may_be_copy {
-        provenance.mark_as_copy(index);
+        provenance.evidence.mark_as_copy(index);
     }
 
     // The request that completes the lineage can no longer be replayed.
-    if !provenance.lineage.is_complete() && snapshot.term > Term(1) {
-        provenance.lineage = Lineage::UNKNOWN;
+    if !provenance.history.lineage.is_complete() && snapshot.term > Term(1) {
+        provenance.history.lineage = Lineage::UNKNOWN;
     }
-    provenance.truncate_history(replay.last_position(snapshot).index);
+    provenance.history.truncate(replay.last_position(snapshot).index);
 
     let has_changed = stored.as_ref() != Some(&provenance);
     Ok((provenance, has_changed))
@@ -275,7 +264,7 @@ pub fn provenance_from_kept_files(
     if let Some((member, floor)) = latest.and_then(|kept| kept.vote_floor)
         && member == identity
     {
-        provenance.vote_floor = floor;
+        provenance.floor.raise(floor);
     }
     Ok(provenance)
 }
@@ -286,8 +275,8 @@ fn after_restore(stored: Option<&Provenance>, identity: Identity, origin: Lineag
     if let Some(stored) = stored {
         // A restored member looks the same after a repair of its WAL has lost all later entries.
         let has_lost_entries =
-            stored.vote_floor.term > Term(1) && !origin.conflicts_with(stored.lineage);
-        if origin == stored.lineage || has_lost_entries {
+            stored.floor.lost().term > Term(1) && !origin.conflicts_with(stored.history.lineage);
+        if origin == stored.history.lineage || has_lost_entries {
             return stored.clone();
         }
     }

@@ -1,7 +1,26 @@
 //! Finds out whether this member's data is intact, and whether its peers have the same.
+//!
+//! Raft assumes that a member's disk holds what the member wrote. Damaged disks break that
+//! assumption, and so do operators who copy, restore or roll back files. A member therefore asks
+//! four questions, each of which one type answers without I/O:
+//!
+//! | Type | Question | Consequence |
+//! |---|---|---|
+//! | [`History`](history::History) | Do we have the same past? | Members with different pasts ignore each other. |
+//! | [`Evidence`](evidence::Evidence) | Whose data is right? | An outvoted member stops. A disputed one keeps its data. |
+//! | [`Floor`](floor::Floor) | Did I forget something? | The member votes only for logs that have it. |
+//! | [`Restart`](crate::repair::Restart) | Why did I stop? | The next start checks or replaces files. |
+//!
+//! The first three form the member's [`Provenance`](provenance::Provenance), which [`mod@format`]
+//! encodes. The other modules supply the facts: [`lineage`] from raft messages, [`comparison`] from
+//! the peers' [`status`], and [`snapshot_check`] from the leader's database snapshots.
 
 pub mod comparison;
 pub mod corruption;
+pub mod evidence;
+pub mod floor;
+pub mod format;
+pub mod history;
 pub mod lineage;
 pub mod provenance;
 pub mod snapshot_check;

@@ -9,13 +9,13 @@
 //!                                          └─different─► dispute
 //! ```
 
-use super::comparison::record_difference;
-use super::lineage::Difference;
+use super::comparison::log_disputes;
+use super::format;
 use crate::consensus::install::Files;
 use crate::context::context;
 use crate::status::PeerStatus;
 use crate::text::hex;
-use crate::{Fatal, Member, Provenance, repair};
+use crate::{Fatal, Member, Provenance, Relation, repair};
 use api::raft::{Message, MessageType};
 use api::{Identity, LogIndex, LogPosition, MemberId, Revision};
 use std::io;
@@ -169,8 +169,9 @@ impl<T> Member<T> {
                      data; keep the other members running, and see \"Settle a dispute\" in the \
                      documentation"
                 );
-                let provenance = &mut self.provenance_state.provenance;
-                record_difference(context!(self), provenance, message.from, self.applied.index());
+                let evidence = &mut self.provenance_state.provenance.evidence;
+                evidence.dispute(message.from, self.applied.index());
+                log_disputes(context!(self), evidence);
                 self.provenance_state.save(&mut self.out.wal_tasks);
             }
             SnapshotChecked::Unusable(error) => tracing::warn!(
@@ -225,23 +226,14 @@ impl<T> Member<T> {
         snapshot: LogPosition,
     ) -> Option<Provenance> {
         let sender = Identity { member_id: message.from, ..self.identity() };
-        let source = Provenance::decode(&message.context).filter(|own| own.identity == sender);
+        let source =
+            format::decode_snapshot_source(&message.context).filter(|own| own.identity == sender);
         let source = source.unwrap_or_else(|| Provenance::unknown(sender, LogIndex::MAX));
 
-        if source.lineage.conflicts_with(self.provenance().lineage) {
-            self.provenance_state.note_foreign(
-                context!(self),
-                message.from,
-                Difference::Lineage(source.lineage),
-            );
-            if failpoint::mutant!("lineageIgnored") {
-                return Some(source);
-            }
-            return None;
-        }
-
-        if self.provenance().has_forked_from(context!(self).applied_position(), &source, snapshot) {
-            self.provenance_state.note_foreign(context!(self), message.from, Difference::Fork);
+        let applied = context!(self).applied_position();
+        let relation = self.provenance().history.compare(applied, &source.history, snapshot);
+        if let Relation::Different(difference) = relation {
+            self.provenance_state.note_foreign(context!(self), message.from, difference);
             return None;
         }
 
@@ -264,6 +256,6 @@ impl<T> Member<T> {
         let Some(PeerStatus::Running(status)) = self.comparison.response(peer) else {
             return false;
         };
-        status.provenance.disputed.contains_key(&self.member_id)
+        status.provenance.evidence.disputed.contains_key(&self.member_id)
     }
 }

@@ -1,10 +1,10 @@
 //! What oxetcd processes tell each other outside of raft, through the peer port.
 //!
 //! Each action that needs a peer depends on a [`PeerStatus`] that the deciding member has fetched
-//! itself, from the peer URL in its own member list. The messages are JSON, and unknown fields are
-//! ignored.
+//! itself, from the peer URL in its own member list. The messages are JSON. Unknown fields are
+//! ignored, missing ones get their defaults, and any other change needs a new version in the path.
 
-use crate::Provenance;
+use crate::{Evidence, Provenance, Relation};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -34,7 +34,9 @@ pub enum PeerStatus {
 
 /// The state of a running member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct MemberStatus {
+    #[serde(with = "super::format::in_status")]
     pub provenance: Provenance,
     /// The last applied entry.
     pub applied: LogPosition,
@@ -52,21 +54,19 @@ pub struct MemberStatus {
     /// If an operator has started this cluster from this member: the last entry of the old cluster
     /// that it had.
     pub recovered_from: Option<LogPosition>,
-    #[serde(default)]
     pub candidacy: Candidacy,
     /// The member's `--max-learners`, if it reports it.
     pub max_learners: Option<usize>,
     /// Whether the member was started with `--replica`.
-    #[serde(default)]
     pub is_replica: bool,
     /// With an audit log, the index of the latest database snapshot that this process has installed
     /// instead of applying entries. Otherwise 0.
-    #[serde(default)]
     pub installed_index: LogIndex,
 }
 
 /// Whether a member should be made the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Candidacy {
     /// The member's `--leader-priority`.
     pub priority: i64,
@@ -84,10 +84,7 @@ impl PeerStatus {
 
     /// Parses the body of a status response. Returns `None` if it is invalid.
     pub fn decode(body: &[u8]) -> Option<PeerStatus> {
-        match serde_json::from_slice(body).ok()? {
-            PeerStatus::Running(member) if !member.provenance.is_within_limits() => None,
-            status => Some(status),
-        }
+        serde_json::from_slice(body).ok()
     }
 
     /// Returns the member's status if the process is a running member.
@@ -107,9 +104,19 @@ impl MemberStatus {
         self.provenance.identity.member_id
     }
 
+    /// Returns what the member remembers of its comparisons.
+    pub fn evidence(&self) -> &Evidence {
+        &self.provenance.evidence
+    }
+
+    /// Compares the member's history with that of `other`.
+    pub fn relation_to(&self, other: &MemberStatus) -> Relation {
+        self.provenance.history.compare(self.applied, &other.provenance.history, other.applied)
+    }
+
     /// Returns the member's lineage.
     pub fn lineage(&self) -> Lineage {
-        self.provenance.lineage
+        self.provenance.history.lineage
     }
 }
 

@@ -4,7 +4,7 @@
 //! Otherwise it fails with an error that gives the remedy. Conf changes at or below the consistent
 //! index are not applied to raft again, because the `members` bucket already reflects them.
 //!
-//! A start also checks the doubt behind a [quarantine](crate::repair::Quarantine) again, and ends
+//! A start also checks the doubt behind a [quarantine](crate::repair::Restart) again, and ends
 //! the quarantine if the data proves to be intact.
 
 use super::phase::Phase;
@@ -16,7 +16,7 @@ use crate::integrity::lineage::{self, ProvenanceState};
 use crate::membership::member_set;
 use crate::reads::read_index::ReadIndexQueue;
 use crate::recovery::force;
-use crate::repair::{self, Quarantine, QuarantineCause, Rebuild};
+use crate::repair::{self, Rebuild, Restart, RestartCause};
 use crate::requests::backpressure::Backpressure;
 use crate::requests::forward::Forwarder;
 use crate::requests::leases;
@@ -199,7 +199,7 @@ impl<T> Member<T> {
 
         // A state that may have diverged must not reach the backend before it has been checked.
         let cause = quarantine.as_ref().map(|quarantine| &quarantine.cause);
-        let may_flush = !matches!(cause, Some(QuarantineCause::Diverged(_)));
+        let may_flush = !matches!(cause, Some(RestartCause::Diverged(_)));
 
         let (mut member, mut wal_writer) = assemble(boot, &layout, opened)?;
         member.recover(&mut wal_writer, may_flush)?;
@@ -237,10 +237,10 @@ impl<T> Member<T> {
 
     /// Removes the quarantine of a member that has replayed its WAL, unless it still differs from
     /// the majority.
-    fn end_quarantine(&self, quarantine: Quarantine) -> Result<(), Fatal> {
+    fn end_quarantine(&self, quarantine: Restart) -> Result<(), Fatal> {
         let install::Files { disk, layout, .. } = &self.files;
         let is_cleared = match &quarantine.cause {
-            QuarantineCause::Diverged(majority) => {
+            RestartCause::Diverged(majority) => {
                 let own_digests = self.applied.digests();
                 let mut agrees = own_digests.get(&majority.index) == Some(&majority.digest);
                 if failpoint::mutant!("quarantineIgnored") {
@@ -248,8 +248,8 @@ impl<T> Member<T> {
                 }
                 agrees
             }
-            QuarantineCause::Damaged => !failpoint::mutant!("readErrorIsPermanent"),
-            QuarantineCause::Stale(_) | QuarantineCause::Undone => true,
+            RestartCause::Damaged => !failpoint::mutant!("readErrorIsPermanent"),
+            RestartCause::Stale(_) | RestartCause::Undone => true,
         };
 
         if !is_cleared {
@@ -257,28 +257,28 @@ impl<T> Member<T> {
         }
 
         tracing::warn!(reason = quarantine.reason, "ended the quarantine of this member");
-        Quarantine::remove(disk, layout)
+        Restart::remove(disk, layout)
     }
 }
 
 /// Reads the quarantine marker. Fails if no check of the files could end the quarantine.
-fn check_quarantine(boot: &BootConfig, layout: &Layout) -> Result<Option<Quarantine>, Fatal> {
-    let Some(quarantine) = Quarantine::load(&boot.disk, layout)? else { return Ok(None) };
+fn check_quarantine(boot: &BootConfig, layout: &Layout) -> Result<Option<Restart>, Fatal> {
+    let Some(quarantine) = Restart::load(&boot.disk, layout)? else { return Ok(None) };
     let is_forced = boot.force_new_cluster.is_some();
 
     let may_start = match quarantine.cause {
-        QuarantineCause::Damaged => true,
-        QuarantineCause::Diverged(_) => !is_forced,
+        RestartCause::Damaged => true,
+        RestartCause::Diverged(_) => !is_forced,
         // Without autopilot the member starts, as Go etcd does, but with a vote floor.
-        QuarantineCause::Stale(_) => boot.member.tuning.autopilot.is_none(),
-        QuarantineCause::Undone => is_forced,
+        RestartCause::Stale(_) => boot.member.tuning.autopilot.is_none(),
+        RestartCause::Undone => is_forced,
     };
     if !may_start {
         return Err(quarantine.into_error(layout));
     }
 
     // The digests must come from the records themselves.
-    if let QuarantineCause::Diverged(_) = &quarantine.cause
+    if let RestartCause::Diverged(_) = &quarantine.cause
         && let Some(checkpoint) = &boot.store.checkpoint
     {
         let _ = boot.disk.remove_file(&checkpoint.path);
@@ -344,13 +344,13 @@ fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     let identity = Identity { member_id: initial.id, cluster_id: initial.cluster_id };
     let mut provenance = Provenance::new(identity, Lineage::EMPTY);
     if initial.members.is_empty() {
-        provenance.lineage = boot.joined.lineage;
-        provenance.vote_floor = boot.joined.vote_floor;
+        provenance.history.lineage = boot.joined.lineage;
+        provenance.floor.raise(boot.joined.vote_floor);
     }
     // The flag cannot be meant for a member without data, so it has been left in place.
     provenance.is_forced = boot.force_new_cluster.is_some();
     provenance.save(&boot.disk, layout).map_err(|e| Fatal::writing(&layout.provenance(), &e))?;
-    Quarantine::remove(&boot.disk, layout)?;
+    Restart::remove(&boot.disk, layout)?;
 
     let metadata = Metadata { node_id: Some(initial.id.0), cluster_id: Some(initial.cluster_id.0) };
     let metadata = Bytes::from(metadata.encode_to_vec());
@@ -464,7 +464,7 @@ pub fn newest_snapshot(disk: &SharedDisk, layout: &Layout) -> Result<WalSnapshot
 fn open_existing(
     boot: &BootConfig,
     layout: &Layout,
-    quarantine: Option<&Quarantine>,
+    quarantine: Option<&Restart>,
     has_rebuilt_wal: &mut bool,
 ) -> Result<Opened, Fatal> {
     // Lock and read the backend and the WAL before modifying either, so that a failed start leaves
@@ -526,17 +526,17 @@ fn open_existing(
         && snapshot.index == LogIndex(0)
         && store.consistent_index() == LogIndex(0);
     // Go etcd leaves no provenance, so its empty WAL may have been meant to bootstrap a cluster.
-    if is_empty && (provenance.lineage == Lineage::EMPTY || is_provenance_new) {
+    if is_empty && (provenance.history.lineage == Lineage::EMPTY || is_provenance_new) {
         retry_bootstrap(boot, &mut wal, &mut replay)?;
     }
 
     // Apply the quarantine and `--force-new-cluster` to the provenance.
     let loaded = provenance.clone();
     match quarantine.map(|quarantine| &quarantine.cause) {
-        Some(QuarantineCause::Stale(floor)) => {
-            provenance.vote_floor = provenance.vote_floor.max(*floor);
+        Some(RestartCause::Stale(floor)) => {
+            provenance.floor.raise(*floor);
         }
-        Some(QuarantineCause::Undone) => provenance.is_forced = false,
+        Some(RestartCause::Undone) => provenance.is_forced = false,
         _ => {}
     }
     apply_force_flag(boot, &store, &mut wal, &mut replay, &mut provenance)?;
@@ -899,7 +899,7 @@ fn assemble<T>(
 
     let mut raft = RawNode::new(raft_config, storage)
         .map_err(|e| Fatal::Config(format!("failed to start raft: {e}")))?;
-    raft.raise_vote_floor(provenance.vote_floor);
+    raft.raise_vote_floor(provenance.floor.position());
 
     // Create the member's components.
     let wal_writer =
@@ -989,7 +989,7 @@ impl<T> Member<T> {
         }
 
         // No peer can have a lineage that this one would conflict with.
-        if self.provenance().lineage == Lineage::UNKNOWN && !self.has_peers() {
+        if self.provenance().history.lineage == Lineage::UNKNOWN && !self.has_peers() {
             let lineage = Lineage::from_random(self.config.seed);
             self.provenance_state.adopt_lineage(lineage, &mut self.out.wal_tasks);
         }

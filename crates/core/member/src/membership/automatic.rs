@@ -211,7 +211,7 @@ impl AutoMembership {
         }
 
         // Removing a party would end a dispute without any evidence.
-        let disputed = &provenance.disputed;
+        let disputed = &provenance.evidence.disputed;
         let silent = peers.iter().filter(|(_, peer)| peer.silent_ms >= silent_ms);
         silent
             .map(|(id, peer)| (*id, peer))

@@ -359,7 +359,8 @@ impl Joiner {
         let is_still_running = at_own_urls.any(|state| matches!(state, PeerState::Running(_)));
 
         let mut statuses = current_views(peers).filter_map(|view| view.status.as_ref());
-        let is_disputed = statuses.any(|status| status.provenance.disputed.contains_key(&id));
+        let is_disputed =
+            statuses.any(|status| status.provenance.evidence.disputed.contains_key(&id));
 
         let can_leader_replace = match current_views(peers).find(|view| view.is_leader()) {
             Some(leader) => leader.has_autopilot(),
@@ -592,7 +593,7 @@ mod tests {
     }
 
     fn restored(status: &mut MemberStatus) {
-        status.provenance.lineage = Lineage::from_origin(5);
+        status.provenance.history.lineage = Lineage::from_origin(5);
     }
 
     #[test]
@@ -757,7 +758,7 @@ mod tests {
         check(&joiner(), [Empty, go(), go()], "LeaderCannotReplace");
 
         let disputes_1 = |status: &mut MemberStatus| {
-            status.provenance.disputed.insert(MemberId(1), api::LogIndex(5));
+            status.provenance.evidence.disputed.insert(MemberId(1), api::LogIndex(5));
         };
         check(&joiner(), [Empty, up(), with_status(up(), Some(disputes_1))], "Disputed");
 

@@ -38,7 +38,7 @@ fn choose<'a>(survivors: &[&'a MemberStatus]) -> Option<&'a MemberStatus> {
 /// Returns two survivors that dispute each other's data.
 fn find_dispute(survivors: &[&MemberStatus]) -> Option<(MemberId, MemberId)> {
     survivors.iter().find_map(|survivor| {
-        let disputed = &survivor.provenance.disputed;
+        let disputed = &survivor.provenance.evidence.disputed;
         let opponent = survivors.iter().find(|other| disputed.contains_key(&other.id()))?;
         Some((survivor.id(), opponent.id()))
     })
@@ -101,14 +101,12 @@ fn classify_peer<'a>(
 
     let expected = Identity { member_id: id, ..cx.identity() };
     let successor = Identity { cluster_id: successor_id(expected), ..expected };
-    let has_other_history = peer.lineage().conflicts_with(own.lineage())
-        || own.provenance.has_forked_from(own.applied, &peer.provenance, peer.applied);
 
     if peer.provenance.identity == successor {
         PeerCondition::Successor(peer)
     } else if peer.provenance.identity != expected {
         PeerCondition::Absent("has been replaced at its peer URL")
-    } else if has_other_history {
+    } else if own.relation_to(peer).is_different() {
         PeerCondition::Incomparable(
             "has a different history; stop the members whose history you do not want to keep",
         )
@@ -147,10 +145,10 @@ fn find_recovery_obstacle(
     }
 
     let voters = &cx.applied.conf_state().voters;
-    let can_elect = |survivor: &&&MemberStatus| {
-        voters.contains(&survivor.id()) && survivor.last >= survivor.provenance.vote_floor
-    };
-    let has_quorum = survivors.iter().filter(can_elect).count() > voters.len() / 2;
+    let running = || survivors.iter().filter(|survivor| voters.contains(&survivor.id()));
+    let best_log = running().map(|voter| voter.last).max().unwrap_or_default();
+    let votes = running().filter(|voter| best_log >= voter.provenance.floor.position()).count();
+    let has_quorum = votes > voters.len() / 2;
     if has_quorum && assessment.lost_index == 0 {
         return Some(
             "a quorum of the members is running; see their logs for why they elect no leader"
@@ -225,9 +223,8 @@ impl<T> Member<T> {
 
         // Entries are lost if a position that is known to have existed is beyond the chosen log.
         if let Some(chosen) = choose(&survivors) {
-            let vote_floors = survivors.iter().map(|survivor| survivor.provenance.vote_floor);
-            let known_positions = vote_floors.chain([self.comparison.known_commit]);
-            let last_lost = known_positions.filter(|position| *position > chosen.last).max();
+            let floors = survivors.iter().map(|survivor| survivor.provenance.floor.position());
+            let last_lost = floors.filter(|floor| *floor > chosen.last).max();
             assessment.chosen = chosen.id().0;
             assessment.lost_index = last_lost.map_or(0, |position| position.index.0);
         }
@@ -312,7 +309,7 @@ mod tests {
     #[test]
     fn dispute_counts_only_between_survivors() {
         let mut first = survivor(1, 2, 9);
-        first.provenance.disputed.insert(MemberId(2), LogIndex(5));
+        first.provenance.evidence.disputed.insert(MemberId(2), LogIndex(5));
 
         assert_eq!(find_dispute(&[&first, &survivor(3, 2, 9)]), None);
         assert_eq!(find_dispute(&[&survivor(2, 2, 9), &first]), Some((MemberId(1), MemberId(2))));

@@ -75,7 +75,7 @@ impl<T> Member<T> {
             db_size: status.size,
             db_in_use: status.size_in_use,
             confirmed_index: self.comparison.confirmed,
-            is_disputed: !self.provenance().disputed.is_empty(),
+            is_disputed: !self.provenance().evidence.disputed.is_empty(),
             foreign_peers: self.provenance_state.foreign_peers(),
             is_peer_port_exposed: self.auto_membership.joinable_urls(context!(self)).is_some(),
             is_leader_pinned: self.priority.is_pinned(context!(self)),

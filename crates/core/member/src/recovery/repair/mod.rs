@@ -19,14 +19,14 @@
 //! A peer counts only if it is known to have the same history. The replaced files are always kept.
 
 mod order;
-mod quarantine;
 mod rebuild;
+mod restart;
 mod survivor;
 mod swap;
 
 pub use order::{AcceptedOrder, Order, OrderKind};
-pub use quarantine::{Divergence, Quarantine, QuarantineCause, quarantine};
 pub(crate) use rebuild::Rebuild;
+pub use restart::{Restart, RestartCause, quarantine};
 pub use survivor::{Survivor, successor, successor_id};
 pub(crate) use swap::keep_backend;
 pub use swap::{
@@ -37,7 +37,7 @@ pub use swap::{
 use crate::incoming::{IncomingSnapshot, SnapshotReceiver, SyncedSnapshot};
 use crate::lifecycle::boot::is_sole_voter;
 use crate::status::{self, DatabaseRequest, MemberStatus, PeerStatus};
-use crate::{BootConfig, Fatal, Provenance};
+use crate::{BootConfig, Fatal, Provenance, Relation};
 use api::{LogIndex, LogPosition, MemberId, Term};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,7 +104,7 @@ impl Repair {
     pub fn peer_urls(&self, peers: &Peers) -> BTreeSet<String> {
         let Ok(Some(own)) = self.provenance() else { return BTreeSet::new() };
         let listed = peers.values().map(|peer| &peer.provenance);
-        let listed = listed.filter(|peer| peer.lineage == own.lineage);
+        let listed = listed.filter(|peer| peer.history.lineage == own.history.lineage);
 
         let members = listed.chain([&own]).flat_map(|provenance| &provenance.members);
         let others = members.filter(|(id, _)| **id != own.identity.member_id);
@@ -187,9 +187,9 @@ impl Repair {
     pub fn give_up(&self, error: &Fatal, obstacle: &str) -> Fatal {
         // The next start may serve the pages that are intact, as it would without autopilot.
         let layout = self.boot.layout();
-        let marker = Quarantine::load(&self.boot.disk, &layout).ok().flatten();
-        if marker.is_some_and(|marker| marker.cause == QuarantineCause::Damaged) {
-            let _ = Quarantine::remove(&self.boot.disk, &layout);
+        let marker = Restart::load(&self.boot.disk, &layout).ok().flatten();
+        if marker.is_some_and(|marker| marker.cause == RestartCause::Damaged) {
+            let _ = Restart::remove(&self.boot.disk, &layout);
         }
 
         Fatal::Corrupt(format!(
@@ -247,7 +247,7 @@ impl Repair {
     }
 
     fn repair_backend<'a>(&self, error: &Fatal, peers: &'a Peers) -> Result<RepairStep<'a>, Fatal> {
-        let Some(own) = self.provenance()?.filter(|own| own.lineage.is_complete()) else {
+        let Some(own) = self.provenance()?.filter(|own| own.history.lineage.is_complete()) else {
             return Ok(RepairStep::Wait(UNKNOWN_LINEAGE.into()));
         };
         let Some(log) = self.read_log_bounds()? else { return self.rejoin(error, peers) };
@@ -277,8 +277,11 @@ impl Repair {
         }
 
         sources.sort_by_key(|(_, peer)| Reverse(peer.applied));
-        let request =
-            DatabaseRequest { requester: own.identity, lineage: own.lineage, secret: self.secret };
+        let request = DatabaseRequest {
+            requester: own.identity,
+            lineage: own.history.lineage,
+            secret: self.secret,
+        };
         Ok(RepairStep::Download(request, sources))
     }
 
@@ -331,7 +334,7 @@ impl Repair {
     /// Checks that the cluster has a leader and a quorum without this member, and therefore has
     /// every committed entry. The inner error is the obstacle.
     fn check_quorum(&self, peers: &Peers) -> Result<Result<(), String>, Fatal> {
-        let Some(own) = self.provenance()?.filter(|own| own.lineage.is_complete()) else {
+        let Some(own) = self.provenance()?.filter(|own| own.history.lineage.is_complete()) else {
             return Ok(Err(UNKNOWN_LINEAGE.into()));
         };
         let committed = self.read_log_bounds()?.map(|log| log.committed).unwrap_or_default();
@@ -380,16 +383,13 @@ fn check_history(
     peer: &MemberStatus,
 ) -> Result<(), &'static str> {
     let theirs = &peer.provenance;
-    let mut has_same_lineage = theirs.lineage == own.lineage;
-    if failpoint::mutant!("lineageIgnored") {
-        has_same_lineage = true;
-    }
+    let relation = own.history.compare(committed, &theirs.history, peer.applied);
 
     if theirs.identity.cluster_id != own.identity.cluster_id {
         Err("it belongs to another cluster")
     } else if theirs.identity == own.identity {
         Err("it runs with this member's ID")
-    } else if !has_same_lineage || own.has_forked_from(committed, theirs, peer.applied) {
+    } else if relation != Relation::Same {
         Err("it is not known to have this member's history")
     } else if !theirs.members.contains_key(&own.identity.member_id) {
         Err("it does not list this member")
@@ -400,7 +400,7 @@ fn check_history(
 
 /// Returns whether `peer` has a dispute with another member than `own`.
 fn disputes_others(own: &Provenance, peer: &MemberStatus) -> bool {
-    peer.provenance.disputed.keys().any(|id| *id != own.identity.member_id)
+    peer.provenance.evidence.disputed.keys().any(|id| *id != own.identity.member_id)
 }
 
 /// Checks that the member `own` may copy the backend of `peer`. `witnesses` are the voters that

@@ -101,7 +101,7 @@ impl Rebuild {
         scope: Scope,
     ) -> Result<(), Fatal> {
         if self.loses_entries() {
-            self.provenance.vote_floor = self.provenance.vote_floor.max(self.former_last);
+            self.provenance.floor.raise(self.former_last);
 
             let consequence = match boot.force_new_cluster {
                 Some(_) => "the new cluster lacks them, even if they were acknowledged",

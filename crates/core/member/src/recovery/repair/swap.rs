@@ -12,8 +12,8 @@
 //! that, every start finishes the replacement before it looks at any other file. No replacement
 //! overwrites an earlier `damaged/N`. Only an undo empties one, by putting its files back in use.
 
-use super::quarantine::{Quarantine, QuarantineCause};
-use crate::{Fatal, Layout, Provenance};
+use super::restart::{Restart, RestartCause};
+use crate::{Fatal, Layout, Provenance, format};
 use api::{ClusterId, Identity, LogIndex, LogPosition};
 use disk::{File, LockKind, OpenOptions, SharedDisk};
 use serde::{Deserialize, Serialize};
@@ -37,8 +37,11 @@ pub(super) enum Scope {
     All,
 }
 
+/// The contents of `repair.plan`. See [`mod@format`] for how they may change.
 #[derive(Debug, Serialize, Deserialize)]
 struct Plan {
+    #[serde(default)]
+    version: u32,
     reason: String,
     scope: Scope,
     /// The number of the directory that receives the old files.
@@ -57,6 +60,7 @@ struct Plan {
 impl Plan {
     fn new(reason: String, scope: Scope) -> Plan {
         Plan {
+            version: format::VERSION,
             reason,
             scope,
             number: 0,
@@ -141,7 +145,7 @@ pub fn undo(disk: &SharedDisk, layout: &Layout, kept: &KeptFiles) -> Result<Path
 
     if !kept.is_from_undo {
         let reason = format!("an operator has undone repair {}", kept.number);
-        let marker = Quarantine { reason, cause: QuarantineCause::Undone };
+        let marker = Restart { reason, cause: RestartCause::Undone };
         marker.save(disk, &layout.kept(kept.number))?;
     }
 
@@ -208,7 +212,7 @@ pub(super) fn commit(
     scope: Scope,
 ) -> Result<PathBuf, Fatal> {
     let staged = Provenance::load(disk, &layout.staging())?;
-    let vote_floor = staged.map(|staged| (staged.identity, staged.vote_floor));
+    let vote_floor = staged.map(|staged| (staged.identity, staged.floor.lost()));
     run(disk, layout, Plan { vote_floor, ..Plan::new(reason, scope) })
 }
 
@@ -409,7 +413,7 @@ fn remove_dir(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
 /// Reads a plan. Returns `None` if it is invalid.
 fn read_plan(disk: &SharedDisk, path: &Path) -> io::Result<Option<Plan>> {
     let json = disk.read(path, PLAN_BYTES_MAX)?;
-    Ok(serde_json::from_slice(&json).ok())
+    Ok(format::parse(&json).ok())
 }
 
 fn write_plan(disk: &SharedDisk, layout: &Layout, plan: &Plan) -> io::Result<()> {

@@ -1,27 +1,28 @@
-//! The marker file `member/quarantine`, which carries a doubt about the data across a restart.
+//! Answers why the member has stopped, and what its next start must do about it.
+//!
+//! The file `member/quarantine` carries the answer across the restart. If the start fails,
+//! [`Repair`](super::Repair) replaces the files that the cause calls for.
 
-use crate::{Fatal, Layout};
-use api::{LogIndex, LogPosition, MemberId};
+use crate::format::{self, FormatError};
+use crate::{Divergence, Fatal, Layout};
+use api::LogPosition;
 use disk::SharedDisk;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::io;
 
 /// Maximum size of the marker file that is read, in bytes.
 const MARKER_BYTES_MAX: u64 = 64 << 10;
 
-/// The contents of the marker file, which is JSON.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Quarantine {
+/// A doubt about the data, which keeps the member in quarantine until a start has settled it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Restart {
     /// The error that stopped the member.
     pub reason: String,
-    pub cause: QuarantineCause,
+    pub cause: RestartCause,
 }
 
 /// What may be wrong with a quarantined member's data.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum QuarantineCause {
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum RestartCause {
     /// A read of the backend failed. The quarantine ends when all pages prove to be intact.
     Damaged,
     /// The state differs from the majority's. The quarantine ends when a start from the files
@@ -34,22 +35,12 @@ pub enum QuarantineCause {
     Undone,
 }
 
-/// The evidence that a member's state differs from the majority's.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Divergence {
-    pub index: LogIndex,
-    /// The majority's state digest at `index`.
-    pub digest: u64,
-    /// The voters that had this digest, each of them independently.
-    pub witnesses: BTreeSet<MemberId>,
-}
-
-impl Quarantine {
+impl Restart {
     /// Reads the marker file in `layout`. Returns `None` if there is none.
     ///
     /// # Errors
     /// The disk failed.
-    pub fn load(disk: &SharedDisk, layout: &Layout) -> Result<Option<Quarantine>, Fatal> {
+    pub fn load(disk: &SharedDisk, layout: &Layout) -> Result<Option<Restart>, Fatal> {
         let path = layout.quarantine();
         let bytes = match disk.read(&path, MARKER_BYTES_MAX) {
             Ok(bytes) => bytes,
@@ -58,16 +49,20 @@ impl Quarantine {
             Err(e) => return Err(Fatal::reading(&path, &e)),
         };
 
-        // Peers find a divergent or outdated member again, so it is enough to check the files.
-        let invalid =
-            || Quarantine { reason: "unknown reason".into(), cause: QuarantineCause::Damaged };
-        Ok(Some(serde_json::from_slice(&bytes).unwrap_or_else(|_| invalid())))
+        match format::decode_restart(&bytes) {
+            Ok(restart) => Ok(Some(restart)),
+            Err(FormatError::Newer(version)) => Err(format::newer_file(&path, version)),
+            // Peers find a divergent or outdated member again, so it is enough to check the files.
+            Err(FormatError::Damaged) => {
+                Ok(Some(Restart { reason: "unknown reason".into(), cause: RestartCause::Damaged }))
+            }
+        }
     }
 
     /// Durably creates or replaces the marker file.
     pub(crate) fn save(&self, disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
         let path = layout.quarantine();
-        let json = serde_json::to_vec_pretty(self).expect("the marker has no maps");
+        let json = format::encode_restart(self);
         disk.write_atomically(&path, &json).map_err(|e| Fatal::writing(&path, &e))
     }
 
@@ -93,10 +88,10 @@ impl Quarantine {
         );
 
         match self.cause {
-            QuarantineCause::Damaged => Fatal::Damaged(text),
-            QuarantineCause::Diverged(divergence) => Fatal::Diverged(text, Box::new(divergence)),
-            QuarantineCause::Stale(floor) => Fatal::Stale(text, floor),
-            QuarantineCause::Undone => Fatal::Config(format!(
+            RestartCause::Damaged => Fatal::Damaged(text),
+            RestartCause::Diverged(divergence) => Fatal::Diverged(text, Box::new(divergence)),
+            RestartCause::Stale(floor) => Fatal::Stale(text, floor),
+            RestartCause::Undone => Fatal::Config(format!(
                 "{text}. To make this data the cluster's, run etcdutl recover or start with \
                  --force-new-cluster. To return to the repaired data, run etcdutl undo-repair again"
             )),
@@ -123,15 +118,15 @@ pub fn quarantine(
     let can_repair = autopilot && applied.members().len() > 1;
     let (reason, cause) = match error {
         Fatal::Diverged(reason, divergence) => {
-            (reason, QuarantineCause::Diverged(*divergence.clone()))
+            (reason, RestartCause::Diverged(*divergence.clone()))
         }
-        Fatal::Stale(reason, floor) => (reason, QuarantineCause::Stale(*floor)),
+        Fatal::Stale(reason, floor) => (reason, RestartCause::Stale(*floor)),
         Fatal::Damaged(reason) | Fatal::Unreadable(reason) if can_repair => {
-            (reason, QuarantineCause::Damaged)
+            (reason, RestartCause::Damaged)
         }
         _ => return Ok(false),
     };
 
-    Quarantine { reason: reason.clone(), cause }.save(disk, layout)?;
+    Restart { reason: reason.clone(), cause }.save(disk, layout)?;
     Ok(can_repair)
 }
