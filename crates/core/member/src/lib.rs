@@ -50,11 +50,12 @@ pub use consensus::outgoing_snapshots::{RELEASE_DELAY_MS, RELEASE_ENTRIES};
 pub use consensus::peers::PeerMessage;
 
 pub use integrity::evidence::{Agreement, Divergence, Evidence};
-pub use integrity::floor::Floor;
+pub use integrity::floor::{Floor, LogEnd};
 pub use integrity::history::{Difference, History, Relation};
 pub use integrity::lineage::provenance_from_kept_files;
 pub use integrity::provenance::Provenance;
 pub use integrity::verify::Verify;
+pub use integrity::wait::Wait;
 pub use integrity::{corruption, format, status};
 
 pub use lifecycle::boot::{self, BootConfig, InitialCluster, InitialMember, Joined};

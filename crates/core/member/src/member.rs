@@ -17,7 +17,7 @@ use crate::config::request_timeout_ms;
 use crate::consensus::priority::LeaderPriority;
 use crate::consensus::{apply, catch_up, install, leadership, outgoing_snapshots, wal_sync};
 use crate::context::context;
-use crate::integrity::{comparison, lineage, snapshot_check};
+use crate::integrity::{comparison, lineage, snapshot_check, wait};
 use crate::lifecycle::phase::Phase;
 use crate::membership::{automatic, changes, replica, versions};
 use crate::reads::read_index;
@@ -86,6 +86,7 @@ pub struct Member<T> {
     pub(crate) quota: quota::QuotaMonitor,
     pub(crate) upkeep: upkeep::Upkeep,
     pub(crate) comparison: comparison::Comparison,
+    pub(crate) wait_state: wait::WaitState,
     /// An operator's order that waits for the next statuses of the peers.
     pub(crate) recovery_order: Option<crate::repair::Order>,
     /// See [`MemberStatus::recovered_from`](crate::status::MemberStatus::recovered_from).
@@ -203,6 +204,7 @@ impl<T> Member<T> {
         if self.comparison.poll_fetch(context!(self)) {
             self.out.push(Output::FetchStatuses);
         }
+        self.tick_wait();
         self.provenance_state.expire_foreign_peers(self.now_ms);
         self.provenance_state.save_term_starts(&mut self.out.wal_tasks);
 

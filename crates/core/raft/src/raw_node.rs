@@ -164,9 +164,9 @@ impl RawNode {
     /// A node that has lost entries passes the position at which its log ended. It then votes as it
     /// would have without the loss, so it cannot help to elect a leader that lacks a committed
     /// entry. Any position that is known to be committed is a valid floor too. The floor is not
-    /// persisted, and never decreases.
-    pub fn raise_vote_floor(&mut self, floor: LogPosition) {
-        self.raft.vote_floor = self.raft.vote_floor.max(floor);
+    /// persisted.
+    pub fn set_vote_floor(&mut self, floor: LogPosition) {
+        self.raft.vote_floor = floor;
     }
 
     /// Makes a follower forget its leader without changing its term, so that it can vote for

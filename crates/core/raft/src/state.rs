@@ -22,7 +22,7 @@ pub(crate) struct Raft {
     pub term: Term,
     /// The candidate that this node voted for in `term`, or 0 if it has not voted.
     pub vote: MemberId,
-    /// See [`crate::RawNode::raise_vote_floor`].
+    /// See [`crate::RawNode::set_vote_floor`].
     pub vote_floor: LogPosition,
     pub role: Role,
     /// ID of the current leader, or 0 if unknown.

@@ -218,6 +218,9 @@ table! {
     FOREIGN_PEERS: IntGauge = gauge(),
         "oxetcd_foreign_peers",
         "The number of peers that have this cluster's IDs but a different history.";
+    WAITING_FOR_ENTRIES: IntGauge = gauge(),
+        "oxetcd_waiting_for_entries",
+        "1 if this member withholds its vote, because no running voter has entries that it knows of.";
     PEER_PORT_EXPOSED: IntGauge = gauge(),
         "oxetcd_peer_port_exposed",
         "1 if authentication is enabled but the peer port admits others than members.";

@@ -290,7 +290,11 @@ impl Core {
     fn publish_status(&mut self) {
         self.hub.report_gap(self.member.applied());
         self.recorder.publish_status(&self.member, &self.shared.stats);
+        self.shared.status.set_wait(self.member.wait());
         self.shared.status.set_leader(self.member.leader());
+
+        // Peers lower their vote floors to this position, so it must not lag.
+        self.shared.peer_status.lock().last = self.member.raft().last_position();
 
         let now_ms = self.clock.now_ms();
         if now_ms >= self.next_peer_status_ms {

@@ -2,7 +2,8 @@
 
 use super::auth;
 use api::MemberId;
-use member::Member;
+use member::{Member, Wait};
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -13,6 +14,7 @@ pub struct Status {
     leader: watch::Sender<bool>,
     /// The leader's ID, or 0 if no leader is known.
     leader_id: AtomicU64,
+    wait: Mutex<Option<Wait>>,
     /// Whether this member is a learner.
     learner: AtomicBool,
     /// Whether this member was started as a replica.
@@ -39,6 +41,7 @@ impl Status {
         Status {
             leader: watch::Sender::new(member.leader() != MemberId::NONE),
             leader_id: AtomicU64::new(member.leader().0),
+            wait: Mutex::new(member.wait()),
             learner: AtomicBool::new(member.is_learner()),
             is_replica: member.is_replica(),
             healthy: watch::Sender::new(true),
@@ -68,6 +71,16 @@ impl Status {
             let had_leader = std::mem::replace(known, has_leader);
             had_leader != has_leader
         });
+    }
+
+    /// Returns why the member does not help to elect a leader.
+    pub fn wait(&self) -> Option<Wait> {
+        // Requests call this, and need not take the lock in a healthy cluster.
+        if self.leader() == MemberId::NONE { *self.wait.lock() } else { None }
+    }
+
+    pub fn set_wait(&self, wait: Option<Wait>) {
+        *self.wait.lock() = wait;
     }
 
     /// Subscribes to the overall gRPC health status.

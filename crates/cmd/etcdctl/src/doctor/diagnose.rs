@@ -419,6 +419,13 @@ fn quorum_unreachable(diagnostics: &Diagnostics) -> Option<Finding> {
     Some(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY))
 }
 
+const WAITING_FOR_ENTRIES: &str = "oxetcd_waiting_for_entries";
+
+fn withholds_vote(member: &Member) -> bool {
+    let Ok(scrape) = &member.scrape else { return false };
+    scrape.metrics.sum(WAITING_FOR_ENTRIES) == Some(1.0)
+}
+
 /// Returns a finding if the voters report no leader, or several `leaders` of one cluster.
 fn no_single_leader(diagnostics: &Diagnostics, leaders: &BTreeSet<u64>) -> Option<Finding> {
     let is_untrusted = voters(diagnostics).any(|member| trust::is_affected(diagnostics, member));
@@ -426,6 +433,9 @@ fn no_single_leader(diagnostics: &Diagnostics, leaders: &BTreeSet<u64>) -> Optio
     if leaders.is_empty() && is_untrusted {
         let problem = "no member that has responded has a leader";
         Some(cluster_finding(Critical, "leader", problem, "correct the peer certificates"))
+    } else if leaders.is_empty() && voters(diagnostics).any(withholds_vote) {
+        let remedy = "follow the advice for the members that withhold their votes";
+        Some(cluster_finding(Critical, "leader", "no member has a leader", remedy))
     } else if leaders.is_empty() {
         let remedy = "check the members' logs for elections and the network between their peer \
                       URLs, then run the check again";
@@ -654,6 +664,14 @@ fn check_fault_gauges(member: &Member, scrape: &Scrape, findings: &mut Vec<Findi
         let remedy = "find the peer in this member's log, decide which history to keep, and \
                       replace the members that have the other one";
         findings.push(member.finding(Critical, "history", problem.to_owned(), remedy));
+    }
+
+    if scrape.metrics.sum(WAITING_FOR_ENTRIES) == Some(1.0) {
+        let problem = "it withholds its vote, because no running voter has entries that may have \
+                       been acknowledged";
+        let remedy =
+            "start all members with their data; if that is lost, run: etcdctl cluster recover";
+        findings.push(member.finding(Critical, "entries", problem.to_owned(), remedy));
     }
 
     if scrape.metrics.sum("oxetcd_peer_port_exposed") == Some(1.0) {

@@ -203,6 +203,7 @@ impl<T> Member<T> {
         }
 
         self.priority.on_message(&message);
+        self.wait_state.on_message(context!(self), &message);
 
         // Ignore errors such as stale terms or proposals without a leader, because raft tolerates
         // message loss.

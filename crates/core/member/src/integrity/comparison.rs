@@ -31,8 +31,6 @@ pub struct Comparison {
     outvoted: BTreeSet<MemberId>,
     /// The highest index at which a quorum had this member's state while nothing was disputed.
     pub confirmed: LogIndex,
-    /// Whether the member has logged that it waits for newer data, since it last had a leader.
-    has_logged_wait: bool,
 }
 
 impl Comparison {
@@ -66,33 +64,6 @@ impl Comparison {
     fn end_fetch(&mut self, now_ms: u64) {
         self.is_fetching = false;
         self.fetched_ms = Some(now_ms);
-    }
-
-    /// Explains why a member that lacks entries has no leader.
-    fn log_wait_for_newer_data(
-        &mut self,
-        cx: Context,
-        own: &MemberStatus,
-        peers: &[&MemberStatus],
-    ) {
-        // Give no advice if the peers have removed this member, because it is about to stop.
-        if !peers.iter().all(|peer| peer.provenance.members.contains_key(&cx.member_id)) {
-            return;
-        }
-
-        let floor = own.provenance.floor.position();
-        let is_waiting = own.last < floor && cx.is_leaderless();
-
-        if is_waiting && !self.has_logged_wait {
-            tracing::warn!(
-                log_ends_at = %own.last,
-                needed = %floor,
-                "this member lacks entries that may have been acknowledged, and votes only for \
-                 members that have them; start those members. If they are lost, run etcdctl \
-                 cluster recover"
-            );
-        }
-        self.has_logged_wait = is_waiting;
     }
 
     /// Compares this member's state with that of its `peers`, and records the disputes in
@@ -268,8 +239,7 @@ impl<T> Member<T> {
             }
         }
 
-        self.raft.raise_vote_floor(self.provenance().floor.position());
-        self.comparison.log_wait_for_newer_data(context!(self), &own, &peers);
+        self.review_floor(&own, &peers);
 
         if own.lineage() == Lineage::UNKNOWN
             && let Some(lineage) = find_lineage(context!(self), &own, &peers)

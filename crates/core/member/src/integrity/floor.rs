@@ -2,8 +2,31 @@
 //!
 //! A member that has lost acknowledged entries must not help to elect a leader that lacks them. It
 //! therefore neither campaigns with a log that ends before its *vote floor*, nor votes for one.
+//!
+//! The wait is useful only while another member may have the entries. Suppose that an operator
+//! restores all members from copies that were made under load. Each then knows of entries that none
+//! has. Once every voter has answered, the floor therefore drops to the best log among them. It is
+//! never cleared, because two members that have lost entries could then outvote the best log.
 
-use api::LogPosition;
+use api::{Lineage, LogPosition, MemberId, Term};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What a member has reported about its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogEnd {
+    /// It has no data. Its volume may only be unmounted, so this proves nothing.
+    Empty,
+    At(LogPosition),
+}
+
+impl LogEnd {
+    /// Classifies the log of a member of `lineage` that ends at `last`.
+    pub fn of(last: LogPosition, lineage: Lineage) -> LogEnd {
+        // Term 1 has only the initial members, which a bootstrap and a restore both write.
+        let is_restored = last.term == Term(1) && lineage.conflicts_with(Lineage::EMPTY);
+        if last.term > Term(1) || is_restored { LogEnd::At(last) } else { LogEnd::Empty }
+    }
+}
 
 /// The position that a log must reach to get this member's vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -41,5 +64,50 @@ impl Floor {
         if !failpoint::mutant!("knownCommitIgnored") {
             self.committed = self.committed.max(committed);
         }
+    }
+
+    /// Lowers the floor to the best of `logs` if they include those of all `voters`. Returns
+    /// whether it has dropped.
+    ///
+    /// `logs` must have this member's log and those of reachable learners, but none of another
+    /// history.
+    pub fn review(
+        &mut self,
+        voters: &BTreeSet<MemberId>,
+        logs: &BTreeMap<MemberId, LogEnd>,
+    ) -> bool {
+        let end_of = |id: &MemberId| match logs.get(id)? {
+            LogEnd::At(position) => Some(*position),
+            LogEnd::Empty if failpoint::mutant!("emptyVoterAnswers") => {
+                Some(LogPosition::default())
+            }
+            LogEnd::Empty => None,
+        };
+
+        let answers = voters.iter().filter_map(end_of).count();
+        let mut answers_needed = voters.len().max(1);
+        if failpoint::mutant!("floorLoweredByQuorum") {
+            answers_needed = voters.len() / 2 + 1;
+        }
+        if answers < answers_needed {
+            return false;
+        }
+
+        let best_log = logs.keys().filter_map(end_of).max().unwrap_or_default();
+        self.lower_to(best_log)
+    }
+
+    /// Gives up on the entries after `best_log`. Returns whether the floor has dropped.
+    pub fn lower_to(&mut self, best_log: LogPosition) -> bool {
+        if self.position() <= best_log || failpoint::mutant!("floorNeverLowered") {
+            return false;
+        }
+
+        self.lost = self.lost.min(best_log);
+        self.committed = self.committed.min(best_log);
+        if failpoint::mutant!("floorCleared") {
+            *self = Floor::default();
+        }
+        true
     }
 }

@@ -13,7 +13,8 @@
 //!
 //! The first three form the member's [`Provenance`](provenance::Provenance), which [`mod@format`]
 //! encodes. The other modules supply the facts: [`lineage`] from raft messages, [`comparison`] from
-//! the peers' [`status`], and [`snapshot_check`] from the leader's database snapshots.
+//! the peers' [`status`], and [`snapshot_check`] from the leader's database snapshots. [`wait`]
+//! reports and ends the waits that result.
 
 pub mod comparison;
 pub mod corruption;
@@ -26,3 +27,4 @@ pub mod provenance;
 pub mod snapshot_check;
 pub mod status;
 pub mod verify;
+pub mod wait;

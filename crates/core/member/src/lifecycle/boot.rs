@@ -897,9 +897,8 @@ fn assemble<T>(
         ..raft::Config::default()
     };
 
-    let mut raft = RawNode::new(raft_config, storage)
+    let raft = RawNode::new(raft_config, storage)
         .map_err(|e| Fatal::Config(format!("failed to start raft: {e}")))?;
-    raft.raise_vote_floor(provenance.floor.position());
 
     // Create the member's components.
     let wal_writer =
@@ -939,6 +938,7 @@ fn assemble<T>(
         quota: Default::default(),
         upkeep: crate::storage::upkeep::Upkeep::new(&config, boot.now_ms),
         comparison: Default::default(),
+        wait_state: Default::default(),
         recovery_order: None,
         recovered_from: None,
         disk_monitor: Default::default(),
@@ -955,6 +955,8 @@ fn assemble<T>(
         },
         config,
     };
+
+    member.update_vote_floor();
 
     // Queue the work that the files call for.
     if let Some(cluster) = member.applied.cluster_version().and_then(Version::parse) {
@@ -992,6 +994,11 @@ impl<T> Member<T> {
         if self.provenance().history.lineage == Lineage::UNKNOWN && !self.has_peers() {
             let lineage = Lineage::from_random(self.config.seed);
             self.provenance_state.adopt_lineage(lineage, &mut self.out.wal_tasks);
+        }
+
+        // A member without peers fetches no statuses.
+        if !self.has_peers() {
+            self.review_floor(&self.peer_status(), &[]);
         }
 
         self.raft.campaign();

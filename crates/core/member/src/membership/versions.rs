@@ -200,6 +200,7 @@ impl<T> Member<T> {
     pub(crate) fn on_attributes_published(&mut self) {
         if !self.versions.published {
             self.versions.published = true;
+            self.on_caught_up();
             events::log_published(context!(self));
             if !self.auto_membership.awaits_promotion() {
                 self.out.push(Output::Serving);

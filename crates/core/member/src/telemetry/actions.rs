@@ -15,6 +15,8 @@ pub enum Action {
     Resync,
     /// Rebuilt its WAL, or took a damaged segment out of use.
     RepairWal,
+    /// Stopped waiting for entries that no member has.
+    AcceptLoss,
     /// Promoted a learner.
     Promote,
     /// Joined the cluster under a new ID after it lost its data.
@@ -35,6 +37,7 @@ impl Action {
         (Action::Compact, "compact"),
         (Action::Resync, "resync"),
         (Action::RepairWal, "repair_wal"),
+        (Action::AcceptLoss, "accept_loss"),
         (Action::Promote, "promote"),
         (Action::Rejoin, "rejoin"),
         (Action::RemoveDead, "remove_dead"),
@@ -55,6 +58,7 @@ impl Action {
             Action::Compact => "compacted the history, because the database neared its quota",
             Action::Resync => "replaced its database with a peer's",
             Action::RepairWal => "repaired its WAL",
+            Action::AcceptLoss => "went on without entries that it may once have had",
             Action::Promote => "promoted a learner that had caught up",
             Action::Rejoin => "rejoined after it had lost its data",
             Action::RemoveDead => "removed a dead member",

@@ -46,6 +46,7 @@ pub struct MemberStats<'a> {
     pub is_disputed: bool,
     /// Number of peers that have this cluster's IDs but another history.
     pub foreign_peers: usize,
+    pub wait: Option<crate::Wait>,
     /// Whether authentication is enabled although the peer port is open to others than members.
     pub is_peer_port_exposed: bool,
     /// Whether this member leads because of `move-leader`, and therefore ignores priorities.
@@ -77,6 +78,7 @@ impl<T> Member<T> {
             confirmed_index: self.comparison.confirmed,
             is_disputed: !self.provenance().evidence.disputed.is_empty(),
             foreign_peers: self.provenance_state.foreign_peers(),
+            wait: self.wait(),
             is_peer_port_exposed: self.auto_membership.joinable_urls(context!(self)).is_some(),
             is_leader_pinned: self.priority.is_pinned(context!(self)),
             is_disk_full: !self.space.has_space() || !self.backend_fits(max_write_bytes),

@@ -407,6 +407,14 @@ impl grpc::MemberApi for Handler {
 
     fn probe(&self, serializable: bool) -> ResponseReceiver {
         let (out, response) = oneshot::channel();
+        let responder = Responder::unary(out, self.worker);
+
+        // Give the reason at once, instead of a timeout.
+        if !serializable && let Some(wait) = self.shared.status.wait() {
+            responder.respond(Err(api::Error::Other(wait.to_string().into())));
+            return response;
+        }
+
         // The probe only needs the read to succeed, so the key is arbitrary.
         let range = pb::RangeRequest {
             key: Bytes::from_static(b"\0"),
@@ -416,7 +424,7 @@ impl grpc::MemberApi for Handler {
             ..Default::default()
         };
 
-        self.dispatch(Responder::unary(out, self.worker), Principal::Member, Request::Range(range));
+        self.dispatch(responder, Principal::Member, Request::Range(range));
         response
     }
 
