@@ -9,7 +9,7 @@ use bolt::{Db, View};
 use cli::Exit;
 use disk::{RealDisk, SharedDisk};
 use member::repair::{Restart, RestartCause};
-use member::{Fatal, Layout, Provenance, boot};
+use member::{DataFiles, Fatal, Layout, Provenance, boot};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -84,12 +84,8 @@ impl MemberState {
             apply_conf_change(&mut members, entry)?;
         }
 
-        // Ignore a provenance that was stored for another member or cluster.
-        let provenance = match Provenance::load(&disk, &layout).map_err(Exit::error)? {
-            Some(stored) if stored.identity == identity => stored,
-            _ => member::provenance_from_kept_files(&disk, &layout, identity, applied)
-                .map_err(Exit::error)?,
-        };
+        let data = DataFiles::new(identity, &snapshot, &log, applied);
+        let (provenance, _) = data.load_provenance(&disk, &layout).map_err(Exit::error)?;
 
         // The WAL, the provenance and the quarantine marker can each show that entries were lost.
         let has_lost_records =

@@ -84,6 +84,7 @@ struct ProvenanceFileV1 {
     vetted: BTreeMap<MemberId, LogIndex>,
     disputed: BTreeMap<MemberId, LogIndex>,
     vote_floor: LogPosition,
+    forced_at: LogIndex,
     is_forced: bool,
 }
 
@@ -101,6 +102,7 @@ pub fn encode_provenance(provenance: &Provenance) -> Vec<u8> {
         vetted,
         disputed,
         vote_floor: provenance.floor.lost(),
+        forced_at: provenance.history.forced_at,
         is_forced: provenance.is_forced,
     };
 
@@ -116,11 +118,12 @@ pub fn decode_provenance(bytes: &[u8]) -> Result<Provenance, FormatError> {
     let json = without_checksum(bytes).ok_or(FormatError::Damaged)?;
     let file: ProvenanceFileV1 = parse(json.as_bytes())?;
     let ProvenanceFileV1 { copied_at, vetted, disputed, .. } = file;
+    let history = decode_history(file.lineage, &file.term_starts);
 
     Ok(Provenance {
         identity: file.identity,
         members: file.members,
-        history: decode_history(file.lineage, &file.term_starts),
+        history: History { forced_at: file.forced_at, ..history },
         evidence: Evidence { copied_at, vetted, disputed },
         floor: Floor::at(file.vote_floor),
         is_forced: file.is_forced,
@@ -222,6 +225,7 @@ struct RestartFileV1 {
     version: u32,
     reason: String,
     cause: CauseV1,
+    applied: LogIndex,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -235,6 +239,7 @@ enum CauseV1 {
         witnesses: BTreeSet<MemberId>,
     },
     Stale(LogPosition),
+    Rejoining(LogPosition),
     Undone,
 }
 
@@ -245,11 +250,12 @@ pub(crate) fn encode_restart(restart: &Restart) -> Vec<u8> {
             CauseV1::Diverged { index, digest, witnesses }
         }
         RestartCause::Stale(floor) => CauseV1::Stale(floor),
+        RestartCause::Rejoining(floor) => CauseV1::Rejoining(floor),
         RestartCause::Undone => CauseV1::Undone,
     };
 
     let reason = restart.reason.clone();
-    let file = RestartFileV1 { version: VERSION, reason, cause };
+    let file = RestartFileV1 { version: VERSION, reason, cause, applied: restart.applied };
     serde_json::to_vec_pretty(&file).expect("the file has no maps")
 }
 
@@ -262,9 +268,10 @@ pub(crate) fn decode_restart(json: &[u8]) -> Result<Restart, FormatError> {
             RestartCause::Diverged(Divergence { index, digest, witnesses })
         }
         CauseV1::Stale(floor) => RestartCause::Stale(floor),
+        CauseV1::Rejoining(floor) => RestartCause::Rejoining(floor),
         CauseV1::Undone => RestartCause::Undone,
     };
-    Ok(Restart { reason: file.reason, cause })
+    Ok(Restart { reason: file.reason, cause, applied: file.applied })
 }
 
 #[cfg(test)]

@@ -17,6 +17,8 @@ pub(super) const TERM_STARTS_MAX: usize = 64;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct History {
     pub lineage: Lineage,
+    /// The index at which `--force-new-cluster` began the lineage on this member, or 0.
+    pub forced_at: LogIndex,
     /// How the most recent terms with a committed entry began, oldest first.
     pub(super) term_starts: Vec<TermStart>,
 }
@@ -95,6 +97,27 @@ impl History {
         if self.lineage.conflicts_with(lineage) {
             Relation::Different(Difference::Lineage(lineage))
         } else if self.lineage.is_complete() && lineage.is_complete() {
+            Relation::Same
+        } else {
+            Relation::Unknown
+        }
+    }
+
+    /// Compares this history with a log that has `committed` these entries after its raft
+    /// `snapshot`. They are the same only if a term begins with the same request in both.
+    pub fn compare_log(&self, snapshot: LogPosition, committed: &[Entry]) -> Relation {
+        let mut logged = History::default();
+        logged.record_committed(snapshot.term, committed);
+
+        let end = committed.last().map_or(snapshot, Entry::position);
+        let is_contradicted = end.index < self.forced_at
+            || self.has_forked_from(LogPosition::default(), &logged, snapshot)
+            || self.has_forked_from(LogPosition::default(), &logged, end);
+        let is_shared = |start: &TermStart| start.hash != 0 && self.term_starts.contains(start);
+
+        if is_contradicted {
+            Relation::Different(Difference::Fork)
+        } else if logged.term_starts.iter().any(is_shared) {
             Relation::Same
         } else {
             Relation::Unknown

@@ -9,13 +9,10 @@
 
 use crate::context::Context;
 use crate::text::hex;
-use crate::{Difference, Fatal, Layout, Member, Provenance, Relation, WalTask, repair};
+use crate::{Difference, Member, Provenance, Relation, WalTask};
 use api::raft::{Entry, Message, MessageType};
-use api::{Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
-use disk::SharedDisk;
+use api::{Lineage, LogIndex, LogPosition, MemberId};
 use std::collections::BTreeMap;
-use store::Store;
-use wal::{Replay, WalSnapshot};
 
 /// How long a peer counts as foreign after the last evidence, in milliseconds. It spans two status
 /// exchanges.
@@ -200,88 +197,6 @@ impl ProvenanceState {
     pub(crate) fn expire_foreign_peers(&mut self, now_ms: u64) {
         self.foreign.retain(|_, (_, until_ms)| *until_ms > now_ms);
     }
-}
-
-/// Returns the provenance that a member starts with, and whether it differs from the stored one.
-///
-/// Go etcd or a restore may have changed the other files since the provenance was written, so it is
-/// trusted only as far as it fits them.
-pub(crate) fn load(
-    disk: &SharedDisk,
-    layout: &Layout,
-    identity: Identity,
-    (snapshot, replay): (&WalSnapshot, &Replay),
-    store: &Store,
-) -> Result<(Provenance, bool), Fatal> {
-    let stored = Provenance::load(disk, layout)?.filter(|stored| stored.identity == identity);
-
-    // Both Go's etcdutl and ours leave a raft snapshot in term 1, and no entry after it.
-    let is_newly_restored = snapshot.term == Term(1) && replay.entries.is_empty();
-    let mut provenance = if is_newly_restored {
-        after_restore(stored.as_ref(), identity, store.origin())
-    } else if let Some(stored) = &stored {
-        stored.clone()
-    } else {
-        provenance_from_kept_files(disk, layout, identity, store.consistent_index())?
-    };
-
-    // An operator may have copied a peer's database here, or Go etcd may have received one.
-    let index = store.consistent_index();
-    let is_known_index = index == LogIndex(0) || index == provenance.evidence.copied_at;
-    let mut may_be_copy =
-        store.has_foreign_writer(identity.member_id) && !is_newly_restored && !is_known_index;
-    if failpoint::mutant!("copiedFileCountsAsWitness") {
-        may_be_copy = false;
-    }
-    if may_be_copy {
-        provenance.evidence.mark_as_copy(index);
-    }
-
-    // The request that completes the lineage can no longer be replayed.
-    if !provenance.history.lineage.is_complete() && snapshot.term > Term(1) {
-        provenance.history.lineage = Lineage::UNKNOWN;
-    }
-    provenance.history.truncate(replay.last_position(snapshot).index);
-
-    let has_changed = stored.as_ref() != Some(&provenance);
-    Ok((provenance, has_changed))
-}
-
-/// Returns the provenance of a member that has none stored. Only its vote floor can be recovered,
-/// from the files that its latest repair has kept.
-///
-/// # Errors
-/// The disk failed.
-pub fn provenance_from_kept_files(
-    disk: &SharedDisk,
-    layout: &Layout,
-    identity: Identity,
-    consistent_index: LogIndex,
-) -> Result<Provenance, Fatal> {
-    let mut provenance = Provenance::unknown(identity, consistent_index);
-
-    let latest = repair::kept_files(disk, layout)?.pop();
-    if let Some((member, floor)) = latest.and_then(|kept| kept.vote_floor)
-        && member == identity
-    {
-        provenance.floor.raise(floor);
-    }
-    Ok(provenance)
-}
-
-/// Returns the provenance of a member whose files look newly restored, with a backend of the
-/// lineage `origin`. It is the `stored` one if that still fits.
-fn after_restore(stored: Option<&Provenance>, identity: Identity, origin: Lineage) -> Provenance {
-    if let Some(stored) = stored {
-        // A restored member looks the same after a repair of its WAL has lost all later entries.
-        let has_lost_entries =
-            stored.floor.lost().term > Term(1) && !origin.conflicts_with(stored.history.lineage);
-        if origin == stored.history.lineage || has_lost_entries {
-            return stored.clone();
-        }
-    }
-
-    Provenance::new(identity, origin)
 }
 
 impl<T> Member<T> {

@@ -12,9 +12,9 @@
 //! | [`Restart`](crate::repair::Restart) | Why did I stop? | The next start checks or replaces files. |
 //!
 //! The first three form the member's [`Provenance`](provenance::Provenance), which [`mod@format`]
-//! encodes. The other modules supply the facts: [`lineage`] from raft messages, [`comparison`] from
-//! the peers' [`status`], and [`snapshot_check`] from the leader's database snapshots. [`wait`]
-//! reports and ends the waits that result.
+//! encodes. The other modules supply the facts: [`reconcile`] from etcd's files, [`lineage`] from
+//! raft messages, [`comparison`] from the peers' [`status`], and [`snapshot_check`] from the
+//! leader's database snapshots. [`wait`] reports and ends the waits that result.
 
 pub mod comparison;
 pub mod corruption;
@@ -24,6 +24,7 @@ pub mod format;
 pub mod history;
 pub mod lineage;
 pub mod provenance;
+pub mod reconcile;
 pub mod snapshot_check;
 pub mod status;
 pub mod verify;

@@ -12,11 +12,11 @@ use crate::consensus::apply::ApplyQueue;
 use crate::consensus::install;
 use crate::context::context;
 use crate::event_loop::Effects;
-use crate::integrity::lineage::{self, ProvenanceState};
+use crate::integrity::lineage::ProvenanceState;
 use crate::membership::member_set;
 use crate::reads::read_index::ReadIndexQueue;
 use crate::recovery::force;
-use crate::repair::{self, Rebuild, Restart, RestartCause};
+use crate::repair::{self, Admission, Rebuild, Restart, RestartCause, Start};
 use crate::requests::backpressure::Backpressure;
 use crate::requests::forward::Forwarder;
 use crate::requests::leases;
@@ -27,7 +27,8 @@ use crate::storage::raft_snapshots::RaftSnapshots;
 use crate::telemetry::events::{self, BackendSize};
 use crate::text::{hex, size_text};
 use crate::{
-    Action, Config, Fatal, IdGenerator, Layout, Member, Output, Provenance, WalTask, WalWriter, v2,
+    Action, Config, DataFiles, Divergence, Fatal, Fit, IdGenerator, Layout, Member, Output,
+    Provenance, WalTask, WalWriter, v2,
 };
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{
@@ -162,6 +163,8 @@ struct Opened {
     provenance: Provenance,
     /// Whether `provenance` differs from its file.
     is_provenance_new: bool,
+    /// The state that the replay must yield, if the member is quarantined as diverged.
+    majority: Option<Divergence>,
 }
 
 impl<T> Member<T> {
@@ -186,9 +189,10 @@ impl<T> Member<T> {
 
         let mut quarantine = None;
         let mut has_rebuilt_wal = false;
-        let opened = if existing {
-            quarantine = check_quarantine(&boot, &layout)?;
-            open_existing(&boot, &layout, quarantine.as_ref(), &mut has_rebuilt_wal)?
+        let mut opened = if existing {
+            quarantine = load_quarantine(&boot, &layout)?;
+            open_existing(&boot, &layout, quarantine.as_ref(), &mut has_rebuilt_wal)
+                .map_err(|error| explain_failure(&boot, quarantine.clone(), error))?
         } else {
             create_new(&boot, &layout)?
         };
@@ -198,13 +202,13 @@ impl<T> Member<T> {
         log_start(&opened, local, existing);
 
         // A state that may have diverged must not reach the backend before it has been checked.
-        let cause = quarantine.as_ref().map(|quarantine| &quarantine.cause);
-        let may_flush = !matches!(cause, Some(RestartCause::Diverged(_)));
+        let majority = opened.majority.take();
+        let may_flush = majority.is_none();
 
         let (mut member, mut wal_writer) = assemble(boot, &layout, opened)?;
         member.recover(&mut wal_writer, may_flush)?;
         if let Some(quarantine) = quarantine {
-            member.end_quarantine(quarantine)?;
+            member.end_quarantine(quarantine, majority)?;
         }
         if has_rebuilt_wal {
             member.record_action(Action::RepairWal);
@@ -237,19 +241,21 @@ impl<T> Member<T> {
 
     /// Removes the quarantine of a member that has replayed its WAL, unless it still differs from
     /// the majority.
-    fn end_quarantine(&self, quarantine: Restart) -> Result<(), Fatal> {
+    fn end_quarantine(
+        &self,
+        quarantine: Restart,
+        majority: Option<Divergence>,
+    ) -> Result<(), Fatal> {
         let install::Files { disk, layout, .. } = &self.files;
-        let is_cleared = match &quarantine.cause {
-            RestartCause::Diverged(majority) => {
-                let own_digests = self.applied.digests();
-                let mut agrees = own_digests.get(&majority.index) == Some(&majority.digest);
-                if failpoint::mutant!("quarantineIgnored") {
-                    agrees = true;
-                }
-                agrees
+        let is_cleared = match majority {
+            Some(_) if failpoint::mutant!("quarantineIgnored") => true,
+            Some(Divergence { index, digest, .. }) => {
+                self.applied.digests().get(&index) == Some(&digest)
             }
-            RestartCause::Damaged => !failpoint::mutant!("readErrorIsPermanent"),
-            RestartCause::Stale(_) | RestartCause::Undone => true,
+            None if failpoint::mutant!("readErrorIsPermanent") => {
+                quarantine.cause != RestartCause::Damaged
+            }
+            None => true,
         };
 
         if !is_cleared {
@@ -261,21 +267,21 @@ impl<T> Member<T> {
     }
 }
 
-/// Reads the quarantine marker. Fails if no check of the files could end the quarantine.
-fn check_quarantine(boot: &BootConfig, layout: &Layout) -> Result<Option<Restart>, Fatal> {
-    let Some(quarantine) = Restart::load(&boot.disk, layout)? else { return Ok(None) };
+/// Returns the error for files that could not be opened. Autopilot must not repair those that an
+/// operator has put back.
+fn explain_failure(boot: &BootConfig, quarantine: Option<Restart>, error: Fatal) -> Fatal {
+    let Some(quarantine) = quarantine else { return error };
     let is_forced = boot.force_new_cluster.is_some();
 
-    let may_start = match quarantine.cause {
-        RestartCause::Damaged => true,
-        RestartCause::Diverged(_) => !is_forced,
-        // Without autopilot the member starts, as Go etcd does, but with a vote floor.
-        RestartCause::Stale(_) => boot.member.tuning.autopilot.is_none(),
-        RestartCause::Undone => is_forced,
-    };
-    if !may_start {
-        return Err(quarantine.into_error(layout));
+    match quarantine.cause {
+        RestartCause::Undone if !is_forced => quarantine.into_error(&boot.layout()),
+        _ => error,
     }
+}
+
+/// Reads the quarantine marker, and prepares the check that it calls for.
+fn load_quarantine(boot: &BootConfig, layout: &Layout) -> Result<Option<Restart>, Fatal> {
+    let Some(quarantine) = Restart::load(&boot.disk, layout)? else { return Ok(None) };
 
     // The digests must come from the records themselves.
     if let RestartCause::Diverged(_) = &quarantine.cause
@@ -359,7 +365,16 @@ fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     bootstrap(&mut wal, &mut replay, initial)?;
 
     let snapshot = WalSnapshot { index: LogIndex(0), term: Term(0), conf_state: None };
-    Ok(Opened { wal, replay, store, snapshot, snapshotter, provenance, is_provenance_new: false })
+    Ok(Opened {
+        wal,
+        replay,
+        store,
+        snapshot,
+        snapshotter,
+        provenance,
+        is_provenance_new: false,
+        majority: None,
+    })
 }
 
 /// Writes one committed AddNode entry per initial member at term 1, as Go raft's `StartNode` does.
@@ -497,6 +512,20 @@ fn open_existing(
         check_torn(boot, &store, &opening, &replay)?;
     }
 
+    // Check the side files against them.
+    let data = describe_data(identity, &snapshot, &replay, &store);
+    let (mut provenance, fit) = data.load_provenance(&boot.disk, layout)?;
+    let start = Start {
+        fit,
+        last: data.last,
+        is_forced: boot.force_new_cluster.is_some(),
+        has_autopilot: boot.member.tuning.autopilot.is_some(),
+    };
+    let majority = admit(layout, quarantine, start, &mut provenance)?;
+    if fit == Fit::Other {
+        set_provenance_aside(boot, layout)?;
+    }
+
     // If the WAL has lost synced records, rebuild it and start over.
     if let Some(loss) = find_loss(boot, &store, &opening, &replay)? {
         // Rebuild at most once, so that the recursion below ends.
@@ -506,7 +535,10 @@ fn open_existing(
         *has_rebuilt_wal = true;
 
         drop(opening);
-        rebuild_wal(boot, store, &loss)?;
+        rebuild_wal(boot, store, provenance, &loss)?;
+
+        // Unless a comparison is still due, the new provenance has all that the quarantine said.
+        let quarantine = quarantine.filter(|_| majority.is_some());
         return open_existing(boot, layout, quarantine, has_rebuilt_wal);
     }
 
@@ -519,30 +551,83 @@ fn open_existing(
         member_set::reconcile_members(&mut store, &snapshot, &replay)?;
     }
 
-    let (mut provenance, mut is_provenance_new) =
-        lineage::load(&boot.disk, layout, identity, (&snapshot, &replay), &store)?;
-
+    let stored = Provenance::load(&boot.disk, layout)?;
     let is_empty = replay.hard_state.is_empty()
         && snapshot.index == LogIndex(0)
         && store.consistent_index() == LogIndex(0);
     // Go etcd leaves no provenance, so its empty WAL may have been meant to bootstrap a cluster.
-    if is_empty && (provenance.history.lineage == Lineage::EMPTY || is_provenance_new) {
+    if is_empty && (provenance.history.lineage == Lineage::EMPTY || stored.is_none()) {
         retry_bootstrap(boot, &mut wal, &mut replay)?;
     }
 
-    // Apply the quarantine and `--force-new-cluster` to the provenance.
-    let loaded = provenance.clone();
-    match quarantine.map(|quarantine| &quarantine.cause) {
-        Some(RestartCause::Stale(floor)) => {
-            provenance.floor.raise(*floor);
-        }
-        Some(RestartCause::Undone) => provenance.is_forced = false,
-        _ => {}
-    }
     apply_force_flag(boot, &store, &mut wal, &mut replay, &mut provenance)?;
-    is_provenance_new |= provenance != loaded;
 
-    Ok(Opened { wal, replay, store, snapshot, snapshotter, provenance, is_provenance_new })
+    let is_provenance_new = stored.as_ref() != Some(&provenance);
+    Ok(Opened {
+        wal,
+        replay,
+        store,
+        snapshot,
+        snapshotter,
+        provenance,
+        is_provenance_new,
+        majority,
+    })
+}
+
+fn describe_data<'a>(
+    identity: Identity,
+    snapshot: &WalSnapshot,
+    replay: &'a Replay,
+    store: &Store,
+) -> DataFiles<'a> {
+    // Both Go's etcdutl and ours leave a raft snapshot in term 1, and no entry after it.
+    let is_newly_restored = snapshot.term == Term(1)
+        && replay.entries.is_empty()
+        && store.consistent_index() == snapshot.index;
+
+    // An interrupted install will bring the backend to the raft snapshot.
+    let applied = store.consistent_index().max(snapshot.index);
+    DataFiles {
+        has_foreign_writer: store.has_foreign_writer(identity.member_id),
+        restored: is_newly_restored.then(|| store.origin()),
+        ..DataFiles::new(identity, snapshot, replay, applied)
+    }
+}
+
+/// Applies the `quarantine`, if any. Returns the state that the replay must then yield.
+fn admit(
+    layout: &Layout,
+    quarantine: Option<&Restart>,
+    start: Start,
+    provenance: &mut Provenance,
+) -> Result<Option<Divergence>, Fatal> {
+    let Some(quarantine) = quarantine else { return Ok(None) };
+
+    match quarantine.admit(start, provenance) {
+        Admission::Run => Ok(None),
+        Admission::Compare(majority) => Ok(Some(majority)),
+        Admission::Refuse => Err(quarantine.clone().into_error(layout)),
+    }
+}
+
+/// Keeps a copy of a provenance that describes other data, and ends that data's quarantine.
+fn set_provenance_aside(boot: &BootConfig, layout: &Layout) -> Result<(), Fatal> {
+    let disk = &boot.disk;
+    let copy = layout.damaged().join(format!("provenance.{}", boot.wall_ms));
+
+    // Only an operator reads the copy, so a full disk need not stop the start.
+    let copied = disk
+        .create_dir_all(&layout.damaged(), 0o700)
+        .and_then(|()| disk.read(&layout.provenance(), u64::MAX))
+        .and_then(|bytes| disk.write_atomically(&copy, &bytes));
+    tracing::warn!(
+        copy = %copy.display(),
+        error = copied.err().map(|e| e.to_string()),
+        "set aside a provenance that describes other data than the WAL and the database"
+    );
+
+    Restart::remove(disk, layout)
 }
 
 /// Only logs that the backend is ahead of the WAL, as Go etcd does. [`check_indexes`] then fails
@@ -593,6 +678,7 @@ fn apply_force_flag(
 
     if has_removed_peers || !provenance.is_forced {
         *provenance = Provenance::new(provenance.identity, Lineage::from_random(boot.member.seed));
+        provenance.history.forced_at = replay.hard_state.commit;
         provenance.is_forced = true;
     }
     Ok(())
@@ -647,9 +733,14 @@ fn describe_loss(loss: &Loss) -> String {
 
 /// Rebuilds a WAL whose `loss` Go etcd would take for a torn write. Go etcd starts in that case, so
 /// this needs no `--autopilot`.
-fn rebuild_wal(boot: &BootConfig, mut store: Store, loss: &Loss) -> Result<(), Fatal> {
+fn rebuild_wal(
+    boot: &BootConfig,
+    mut store: Store,
+    provenance: Provenance,
+    loss: &Loss,
+) -> Result<(), Fatal> {
     match Rebuild::prepare(boot, &mut store)? {
-        Some(rebuild) => rebuild.replace_wal(boot, describe_loss(loss)),
+        Some(rebuild) => rebuild.with_provenance(provenance).replace_wal(boot, describe_loss(loss)),
         None => Err(Fatal::WalDamaged(describe_loss(loss))),
     }
 }
@@ -838,8 +929,9 @@ fn assemble<T>(
     layout: &Layout,
     opened: Opened,
 ) -> Result<(Member<T>, WalWriter), Fatal> {
-    let Opened { wal, replay, mut store, snapshot, snapshotter, provenance, is_provenance_new } =
-        opened;
+    let Opened {
+        wal, replay, mut store, snapshot, snapshotter, provenance, is_provenance_new, ..
+    } = opened;
     let Identity { member_id, cluster_id } = identity(&replay.metadata)?;
 
     // Load the backend's state.

@@ -26,7 +26,7 @@ mod swap;
 
 pub use order::{AcceptedOrder, Order, OrderKind};
 pub(crate) use rebuild::Rebuild;
-pub use restart::{Restart, RestartCause, quarantine};
+pub use restart::{Admission, Restart, RestartCause, Start, quarantine};
 pub use survivor::{Survivor, successor, successor_id};
 pub(crate) use swap::keep_backend;
 pub use swap::{
@@ -46,6 +46,9 @@ use swap::Scope;
 
 /// Number of election timeouts for which reads must keep failing before they count as damage.
 const UNREADABLE_ELECTIONS: u64 = 10;
+/// Number of election timeouts for which a member on an old copy of its disk looks for a quorum to
+/// rejoin. It allows for one election.
+const REJOIN_ELECTIONS: u64 = 3;
 /// Number of election timeouts after which a repair that cannot proceed gives up, so that the
 /// process exits with its advice.
 const GIVE_UP_ELECTIONS: u64 = 60;
@@ -127,7 +130,7 @@ impl Repair {
         }
 
         let step = match error {
-            Fatal::Stale(..) => self.rejoin(error, peers),
+            Fatal::Stale(_, floor) => self.repair_stale(now_ms, error, *floor, peers),
             Fatal::Wal(_) | Fatal::WalDamaged(_) => self.repair_wal(now_ms, error, peers),
             _ => self.repair_backend(error, peers),
         };
@@ -207,6 +210,26 @@ impl Repair {
 
     fn provenance(&self) -> Result<Option<Provenance>, Fatal> {
         Provenance::load(&self.boot.disk, &self.boot.layout())
+    }
+
+    /// Rejoins if the cluster runs without this member. Otherwise the others may have been rolled
+    /// back too and need its vote, so it starts with its files and a vote `floor`.
+    fn repair_stale<'a>(
+        &self,
+        now_ms: u64,
+        error: &Fatal,
+        floor: LogPosition,
+        peers: &'a Peers,
+    ) -> Result<RepairStep<'a>, Fatal> {
+        if self.can_rejoin && !self.has_lasted(now_ms, REJOIN_ELECTIONS) {
+            return self.rejoin(error, peers);
+        }
+
+        let restart = Restart::new(error.cause(), RestartCause::Stale(floor));
+        restart.save(&self.boot.disk, &self.boot.layout())?;
+        Ok(RepairStep::Wait(
+            "it cannot rejoin, so it will start with the entries that it has".into(),
+        ))
     }
 
     fn repair_wal<'a>(

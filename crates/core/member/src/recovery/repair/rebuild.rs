@@ -49,6 +49,11 @@ impl Rebuild {
         Ok(Some(Rebuild { base, salvage, former_last, provenance }))
     }
 
+    /// Makes the new files get `provenance` instead of the stored one.
+    pub fn with_provenance(self, provenance: Provenance) -> Rebuild {
+        Rebuild { provenance, ..self }
+    }
+
     /// Returns the member's IDs.
     pub fn identity(&self) -> Identity {
         self.provenance.identity

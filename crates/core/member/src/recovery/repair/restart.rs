@@ -4,8 +4,8 @@
 //! [`Repair`](super::Repair) replaces the files that the cause calls for.
 
 use crate::format::{self, FormatError};
-use crate::{Divergence, Fatal, Layout};
-use api::LogPosition;
+use crate::{Divergence, Fatal, Fit, Layout, Provenance};
+use api::{LogIndex, LogPosition};
 use disk::SharedDisk;
 use std::io;
 
@@ -18,24 +18,92 @@ pub struct Restart {
     /// The error that stopped the member.
     pub reason: String,
     pub cause: RestartCause,
+    /// The last entry that the member had applied, or 0 if that is unknown.
+    pub applied: LogIndex,
+}
+
+/// The circumstances of a start that finds a [`Restart`].
+#[derive(Clone, Copy, Debug)]
+pub struct Start {
+    pub fit: Fit,
+    /// The index of the last entry in the WAL.
+    pub last: LogIndex,
+    /// Whether `--force-new-cluster` is set.
+    pub is_forced: bool,
+    pub has_autopilot: bool,
+}
+
+/// What a start must do about a [`Restart`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// Run, if all pages of the backend are intact.
+    Run,
+    /// Replay the WAL without changing the backend, and run only if that yields the majority's
+    /// state.
+    Compare(Divergence),
+    /// Fail, so that a repair or an operator replaces the files.
+    Refuse,
 }
 
 /// What may be wrong with a quarantined member's data.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum RestartCause {
     /// A read of the backend failed. The quarantine ends when all pages prove to be intact.
+    /// Otherwise a repair replaces the backend with a peer's.
     Damaged,
     /// The state differs from the majority's. The quarantine ends when a start from the files
-    /// yields the majority's state.
+    /// yields the majority's state. A repair replaces the backend with that of a witness.
     Diverged(Divergence),
     /// The log lacks entries that this member has acknowledged, up to this position at most.
+    /// The member starts, as Go etcd does, but with a vote floor.
     Stale(LogPosition),
+    /// Like `Stale`, but autopilot first tries to set all files aside and join under a new ID.
+    Rejoining(LogPosition),
     /// An operator has put these files back with `etcdutl undo-repair`. They are out of date, so
     /// they may only start a new cluster.
     Undone,
 }
 
 impl Restart {
+    /// Returns a doubt about data whose applied index is unknown.
+    pub fn new(reason: String, cause: RestartCause) -> Restart {
+        Restart { reason, cause, applied: LogIndex(0) }
+    }
+
+    /// Decides whether the member may `start`, and adds to `provenance` what it must then remember.
+    pub fn admit(&self, start: Start, provenance: &mut Provenance) -> Admission {
+        if start.fit == Fit::Other {
+            return Admission::Run;
+        }
+
+        let may_be_replaced = start.fit == Fit::Changed || start.last < self.applied;
+        match &self.cause {
+            RestartCause::Damaged => Admission::Run,
+
+            // Other data cannot be replayed to the recorded index, so the witnesses decide again.
+            RestartCause::Diverged(majority) if may_be_replaced => {
+                for witness in &majority.witnesses {
+                    provenance.evidence.dispute(*witness, start.last.min(self.applied));
+                }
+                Admission::Run
+            }
+            RestartCause::Diverged(_) if start.is_forced => Admission::Refuse,
+            RestartCause::Diverged(majority) => Admission::Compare(majority.clone()),
+
+            RestartCause::Rejoining(_) if start.has_autopilot => Admission::Refuse,
+            RestartCause::Rejoining(floor) | RestartCause::Stale(floor) => {
+                provenance.floor.raise(*floor);
+                Admission::Run
+            }
+
+            RestartCause::Undone if start.is_forced => {
+                provenance.is_forced = false;
+                Admission::Run
+            }
+            RestartCause::Undone => Admission::Refuse,
+        }
+    }
+
     /// Reads the marker file in `layout`. Returns `None` if there is none.
     ///
     /// # Errors
@@ -54,7 +122,7 @@ impl Restart {
             Err(FormatError::Newer(version)) => Err(format::newer_file(&path, version)),
             // Peers find a divergent or outdated member again, so it is enough to check the files.
             Err(FormatError::Damaged) => {
-                Ok(Some(Restart { reason: "unknown reason".into(), cause: RestartCause::Damaged }))
+                Ok(Some(Restart::new("unknown reason".into(), RestartCause::Damaged)))
             }
         }
     }
@@ -90,7 +158,9 @@ impl Restart {
         match self.cause {
             RestartCause::Damaged => Fatal::Damaged(text),
             RestartCause::Diverged(divergence) => Fatal::Diverged(text, Box::new(divergence)),
-            RestartCause::Stale(floor) => Fatal::Stale(text, floor),
+            RestartCause::Stale(floor) | RestartCause::Rejoining(floor) => {
+                Fatal::Stale(text, floor)
+            }
             RestartCause::Undone => Fatal::Config(format!(
                 "{text}. To make this data the cluster's, run etcdutl recover or start with \
                  --force-new-cluster. To return to the repaired data, run etcdutl undo-repair again"
@@ -120,6 +190,7 @@ pub fn quarantine(
         Fatal::Diverged(reason, divergence) => {
             (reason, RestartCause::Diverged(*divergence.clone()))
         }
+        Fatal::Stale(reason, floor) if can_repair => (reason, RestartCause::Rejoining(*floor)),
         Fatal::Stale(reason, floor) => (reason, RestartCause::Stale(*floor)),
         Fatal::Damaged(reason) | Fatal::Unreadable(reason) if can_repair => {
             (reason, RestartCause::Damaged)
@@ -127,6 +198,6 @@ pub fn quarantine(
         _ => return Ok(false),
     };
 
-    Restart { reason: reason.clone(), cause }.save(disk, layout)?;
+    Restart { reason: reason.clone(), cause, applied: applied.index() }.save(disk, layout)?;
     Ok(can_repair)
 }

@@ -145,7 +145,7 @@ pub fn undo(disk: &SharedDisk, layout: &Layout, kept: &KeptFiles) -> Result<Path
 
     if !kept.is_from_undo {
         let reason = format!("an operator has undone repair {}", kept.number);
-        let marker = Restart { reason, cause: RestartCause::Undone };
+        let marker = Restart::new(reason, RestartCause::Undone);
         marker.save(disk, &layout.kept(kept.number))?;
     }
 
