@@ -27,6 +27,11 @@ pub struct Snapshotter {
     dir: PathBuf,
 }
 
+/// Returns the name of the `.snap` file for the raft snapshot at this position.
+pub fn file_name(term: api::Term, index: LogIndex) -> String {
+    format!("{term:016x}-{index:016x}.snap")
+}
+
 impl Snapshotter {
     /// Creates a snapshotter for `dir`, the `member/snap` directory.
     pub fn new(disk: SharedDisk, dir: &Path) -> Snapshotter {
@@ -43,7 +48,7 @@ impl Snapshotter {
         let crc = crc32c::crc32c(&data);
         let bytes = snappb::Snapshot { crc: Some(crc), data: Some(data) }.encode_to_vec();
 
-        let name = format!("{:016x}-{:016x}.snap", snapshot.metadata.term, snapshot.metadata.index);
+        let name = file_name(snapshot.metadata.term, snapshot.metadata.index);
         let path = self.dir.join(&name);
         let temporary = self.dir.join(format!("tmp.{name}"));
 

@@ -8,6 +8,7 @@ use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use tonic::Status;
 
@@ -162,12 +163,13 @@ async fn failed_start_leaves_backend_unchanged() {
     bytes[newest + 16 + 20] ^= 0xff;
     bytes.truncate(bytes.len() - bytes.len() % 4096);
     fs::write(&db, &bytes).expect("failed to write the file");
+
+    // A sole voter refuses to start with a hole in its WAL, but only after it opened the backend.
     let wal =
         fs::OpenOptions::new().write(true).open(segment(&data)).expect("failed to open the file");
-    wal.set_len(5000).expect("failed to truncate the file");
-    let failure =
-        launch.try_start().expect_err("starting with a WAL that lacks applied entries should fail");
-    assert!(failure.log.contains("is ahead of the WAL"), "{failure}");
+    wal.write_all_at(&[0; 512], 5120).expect("failed to write the file");
+    let failure = launch.try_start().expect_err("starting with a damaged WAL should fail");
+    assert!(failure.log.contains("not a torn write"), "{failure}");
     assert!(
         fs::read(&db).expect("failed to read the file") == bytes,
         "the failed start modified the backend"

@@ -165,16 +165,6 @@ async fn corrupted_data_dirs_fail_with_cause_and_remedy() {
             &[".wal", "offset"],
         ),
         (
-            "heavily truncated WAL",
-            |d| {
-                truncate(
-                    files(&d.join("member/wal"), ".wal").last().expect("no WAL segment found"),
-                    9000,
-                )
-            },
-            &["db"],
-        ),
-        (
             "unrelated files in the WAL directory",
             |d| {
                 fs::remove_dir_all(d.join("member")).expect("failed to remove the directory");

@@ -1,8 +1,9 @@
 //! Member startup, from a new data directory or from one left by a crash, a clean stop or Go etcd.
 //!
-//! Startup requires: newest WAL snapshot record ≤ backend consistent index ≤ last WAL entry.
-//! Otherwise it fails with an error that gives the remedy. Conf changes at or below the consistent
-//! index are not applied to raft again, because the `members` bucket already reflects them.
+//! A member runs only with: raft snapshot ≤ backend consistent index ≤ last WAL entry. If an
+//! operator has replaced one of the files, startup replays from an older raft snapshot or rebuilds
+//! the WAL, or else fails with an error that gives the remedy. Conf changes at or below the
+//! consistent index are not applied to raft again, because the `members` bucket reflects them.
 //!
 //! A start also checks the doubt behind a [quarantine](crate::repair::Restart) again, and ends
 //! the quarantine if the data proves to be intact.
@@ -484,11 +485,7 @@ fn open_existing(
 ) -> Result<Opened, Fatal> {
     // Lock and read the backend and the WAL before modifying either, so that a failed start leaves
     // the files intact for recovery.
-    let snapshot = newest_snapshot(&boot.disk, layout)?;
-    let mut store = match quarantine {
-        Some(_) => boot.open_verified_store()?,
-        None => boot.open_store()?,
-    };
+    let (mut store, snapshot) = open_backend(boot, layout, quarantine.is_some())?;
     let (opening, mut replay) = Recovery::open(boot.disk.clone(), &layout.wal, &snapshot)?;
     let identity = identity(&replay.metadata)?;
 
@@ -504,9 +501,12 @@ fn open_existing(
         log_if_backend_is_ahead(&snapshot, &store, &replay);
     }
 
-    if !install_pending {
+    let is_backend_ahead = is_backend_ahead(identity, &snapshot, &replay, &mut store);
+    if !install_pending && !is_backend_ahead {
         check_indexes(layout, &snapshot, store.consistent_index(), &replay)?;
         member_set::reconcile_members(&mut store, &snapshot, &replay)?;
+    }
+    if !install_pending {
         // Skipping `check_torn` while an install is pending is safe: it applies only to a sole
         // voter, which never receives a database snapshot from a leader.
         check_torn(boot, &store, &opening, &replay)?;
@@ -526,16 +526,21 @@ fn open_existing(
         set_provenance_aside(boot, layout)?;
     }
 
-    // If the WAL has lost synced records, rebuild it and start over.
-    if let Some(loss) = find_loss(boot, &store, &opening, &replay)? {
+    // If the WAL lacks synced or applied entries, rebuild it and start over.
+    let mut defect = find_loss(boot, &store, &opening, &replay)?.map(|loss| describe_loss(&loss));
+    if is_backend_ahead {
+        defect
+            .get_or_insert(format!("database file ({}) is ahead of the WAL", layout.db.display()));
+    }
+    if let Some(defect) = defect {
         // Rebuild at most once, so that the recursion below ends.
         if *has_rebuilt_wal {
-            return Err(Fatal::WalDamaged(describe_loss(&loss)));
+            return Err(Fatal::WalDamaged(defect));
         }
         *has_rebuilt_wal = true;
 
         drop(opening);
-        rebuild_wal(boot, store, provenance, &loss)?;
+        rebuild_wal(boot, store, provenance, defect)?;
 
         // Unless a comparison is still due, the new provenance has all that the quarantine said.
         let quarantine = quarantine.filter(|_| majority.is_some());
@@ -573,6 +578,79 @@ fn open_existing(
         is_provenance_new,
         majority,
     })
+}
+
+/// Opens the backend, and returns it with the raft snapshot from which the WAL must be replayed.
+fn open_backend(
+    boot: &BootConfig,
+    layout: &Layout,
+    verifies_pages: bool,
+) -> Result<(Store, WalSnapshot), Fatal> {
+    let newest = newest_snapshot(&boot.disk, layout)?;
+
+    let is_missing = boot.disk.exists(&layout.db).is_ok_and(|exists| !exists);
+    if is_missing && let Some(first) = older_snapshot(&boot.disk, layout, LogIndex(0))? {
+        tracing::warn!(path = %layout.db.display(), "rebuilding the missing database from the WAL");
+        let store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
+        return Ok((store, first));
+    }
+
+    let store = if verifies_pages { boot.open_verified_store()? } else { boot.open_store()? };
+    if store.consistent_index() >= newest.index {
+        return Ok((store, newest));
+    }
+
+    let older = older_snapshot(&boot.disk, layout, store.consistent_index())?;
+    Ok((store, older.unwrap_or(newest)))
+}
+
+/// Returns a raft snapshot from which the WAL can bring a backend at `applied` up to date.
+///
+/// As in Go etcd, the later snapshots must have no `.snap` file. That is the case if `member/snap`
+/// was moved away, or was copied earlier than the WAL.
+fn older_snapshot(
+    disk: &SharedDisk,
+    layout: &Layout,
+    applied: LogIndex,
+) -> Result<Option<WalSnapshot>, Fatal> {
+    let snapshots = wal::valid_snapshots(disk, &layout.wal)?;
+    let (earlier, later): (Vec<_>, Vec<_>) =
+        snapshots.into_iter().partition(|snapshot| snapshot.index <= applied);
+
+    let Some(start) = earlier.into_iter().max_by_key(|snapshot| snapshot.index) else {
+        return Ok(None);
+    };
+    let Ok((replay, _)) = Wal::inspect(disk, &layout.wal, &start) else { return Ok(None) };
+    let files = Snapshotter::new(disk.clone(), &layout.snap).list()?;
+
+    // The data of a restore, or of a snapshot from the leader, was never in this log.
+    let is_redundant = |snapshot: &WalSnapshot| {
+        let is_restore = snapshot.term == Term(1);
+        let has_file = files.contains(&wal::snap::file_name(snapshot.term, snapshot.index));
+        !is_restore && !has_file && term_in_log(&replay, snapshot.index) == Some(snapshot.term)
+    };
+    Ok(later.iter().all(is_redundant).then_some(start))
+}
+
+fn term_in_log(replay: &Replay, index: LogIndex) -> Option<Term> {
+    let found = replay.entries.binary_search_by_key(&index, |entry| entry.index).ok()?;
+    Some(replay.entries[found].term)
+}
+
+/// Returns whether the backend belongs to the cluster of `local`, but has applied an entry that the
+/// WAL lacks. It was then copied from a peer, or later than the WAL.
+fn is_backend_ahead(
+    local: Identity,
+    snapshot: &WalSnapshot,
+    replay: &Replay,
+    store: &mut Store,
+) -> bool {
+    let (applied, _) = store.publish();
+    let is_ahead = applied.index() > replay.last_position(snapshot).index
+        || term_in_log(replay, applied.index()).is_some_and(|term| term < applied.term());
+
+    // A database from before etcd 3.5 does not record its term, so no log can continue it.
+    is_ahead && applied.term() > Term(0) && store.is_member(local.member_id)
 }
 
 fn describe_data<'a>(
@@ -630,8 +708,7 @@ fn set_provenance_aside(boot: &BootConfig, layout: &Layout) -> Result<(), Fatal>
     Restart::remove(disk, layout)
 }
 
-/// Only logs that the backend is ahead of the WAL, as Go etcd does. [`check_indexes`] then fails
-/// the start with an error that gives the remedy.
+/// Logs that the backend is ahead of the WAL, as Go etcd does.
 fn log_if_backend_is_ahead(snapshot: &WalSnapshot, store: &Store, replay: &Replay) {
     let last = replay.entries.last().map_or(snapshot.index, |entry| entry.index);
     if store.consistent_index() > last {
@@ -731,17 +808,17 @@ fn describe_loss(loss: &Loss) -> String {
     )
 }
 
-/// Rebuilds a WAL whose `loss` Go etcd would take for a torn write. Go etcd starts in that case, so
-/// this needs no `--autopilot`.
+/// Rebuilds a WAL with a `defect` that Go etcd would overlook. Go etcd starts in that case, so this
+/// needs no `--autopilot`.
 fn rebuild_wal(
     boot: &BootConfig,
     mut store: Store,
     provenance: Provenance,
-    loss: &Loss,
+    defect: String,
 ) -> Result<(), Fatal> {
     match Rebuild::prepare(boot, &mut store)? {
-        Some(rebuild) => rebuild.with_provenance(provenance).replace_wal(boot, describe_loss(loss)),
-        None => Err(Fatal::WalDamaged(describe_loss(loss))),
+        Some(rebuild) => rebuild.with_provenance(provenance).replace_wal(boot, defect),
+        None => Err(Fatal::WalDamaged(defect)),
     }
 }
 

@@ -71,7 +71,8 @@ impl Rebuild {
 
     /// Returns whether the backend has applied entries that the old WAL never had.
     pub fn is_backend_ahead(&self) -> bool {
-        self.base.metadata.index > self.former_last.index
+        let base = position(&self.base);
+        base > self.former_last || base.index > self.former_last.index
     }
 
     fn last(&self) -> LogPosition {
@@ -82,7 +83,13 @@ impl Rebuild {
     ///
     /// # Errors
     /// The disk failed.
-    pub fn replace_wal(self, boot: &BootConfig, reason: String) -> Result<(), Fatal> {
+    pub fn replace_wal(mut self, boot: &BootConfig, reason: String) -> Result<(), Fatal> {
+        // The WAL may be an old copy, which does not show how far the member's log went.
+        if self.is_backend_ahead() {
+            let term = self.salvage.hard_state.term;
+            self.former_last = LogPosition { term, index: LogIndex::MAX };
+        }
+
         let staging = swap::begin(&boot.disk, &boot.layout())?;
         self.commit(boot, &staging, reason, Scope::Wal)
     }
