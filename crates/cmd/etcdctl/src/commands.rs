@@ -499,21 +499,36 @@ const CLUSTER_COMMANDS: Command = Command {
     short: "Commands for the whole cluster. Use `etcdctl cluster --help` to see subcommands",
     group: CLUSTER,
     is_extension: true,
-    commands: &[Command {
-        usage: "recover [options]",
-        short: "Recovers a cluster whose majority is permanently lost",
-        long: "Recovers a cluster whose majority is permanently lost.\n\nThe surviving members must \
+    commands: &[
+        Command {
+            usage: "recover [options]",
+            short: "Recovers a cluster whose majority is permanently lost",
+            long: "Recovers a cluster whose majority is permanently lost.\n\nThe surviving members must \
                be running. The command finds the most complete one, says what may be lost, and \
                asks for confirmation. That member then restarts as a new cluster with a bumped \
                revision, and the others rejoin it. All keep their old files, which etcdutl \
                undo-repair puts back.\n\nThe command waits indefinitely unless --command-timeout \
                is set. If it is interrupted, run it again to resume. Its output is always plain \
                text.",
-        flags: crate::recover::FLAGS,
-        is_extension: true,
-        run: Some(crate::recover::run),
-        ..Command::EMPTY
-    }],
+            flags: crate::recover::FLAGS,
+            is_extension: true,
+            run: Some(crate::recover::run),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "resume",
+            short: "Makes members that withhold their votes go on with the data that they have",
+            long: "Makes members that withhold their votes go on with the data that they have.\n\nA \
+               member waits if an absent one may have acknowledged writes, or if another cluster \
+               has taken the place of its own. The command says what each member waits for, and \
+               asks for confirmation. A quorum must be running. The cluster keeps its ID and its \
+               members.",
+            flags: crate::recover::FLAGS,
+            is_extension: true,
+            run: Some(crate::recover::resume),
+            ..Command::EMPTY
+        },
+    ],
     ..Command::EMPTY
 };
 

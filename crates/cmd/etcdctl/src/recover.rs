@@ -5,6 +5,8 @@
 //! ```
 //! The members decide, and check each order again. This command adds what only a client can see:
 //! a member that is running although its peers cannot reach it. Running it again resumes it.
+//!
+//! `cluster resume` is for a quorum that runs, but withholds its votes. It keeps the cluster.
 
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
@@ -15,7 +17,7 @@ use client::{Code, Error};
 use futures_util::future::join_all;
 use std::time::{Duration, Instant};
 
-/// Flags of `cluster recover`.
+/// Flags of `cluster recover` and `cluster resume`.
 pub static FLAGS: &[Flag] = &[
     Flag::switch("dry-run", "only report the survivors and what may be lost"),
     Flag::switch("yes", "do not ask for confirmation"),
@@ -68,12 +70,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     }
 
     let ctl = Ctl::open_without_login(call)?;
-    let user = ctl.context.config.user.clone();
-    let recovery = Recovery {
-        ctl: &ctl,
-        login: user.map(|(name, password)| Login { name, password }),
-        started: Instant::now(),
-    };
+    let recovery = Recovery::new(&ctl);
 
     // Find the survivors, and check that none of them objects to a recovery.
     eprint_line("Checking which members are running");
@@ -96,7 +93,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         return Ok(());
     }
     if !call.parsed.is_true("yes") {
-        confirm()?;
+        confirm("recover")?;
     }
 
     // Start the new cluster if there is none yet, and have all other survivors join it.
@@ -114,6 +111,50 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         "Start each other member with an empty data directory, and with --autopilot or --join. \
          Follow the progress with etcdctl member list.",
     )
+}
+
+/// Runs `cluster resume`.
+pub fn resume(call: &mut Call) -> Result<(), Exit> {
+    if !call.args().is_empty() {
+        return Err(Exit::arguments("cluster resume takes no arguments; use --endpoints"));
+    }
+
+    let ctl = Ctl::open_without_login(call)?;
+    let recovery = Recovery { skips_go_members: true, ..Recovery::new(&ctl) };
+
+    let mut waiting = recovery.assess_all()?;
+    waiting.retain(|member| !member.assessment.wait.is_empty());
+    let Some(first) = waiting.first() else {
+        return Err(Exit::error("no member withholds its vote, so there is nothing to resume"));
+    };
+
+    // Show what the members wait for, and have the loss confirmed.
+    print_line(describe_members(&first.assessment))?;
+    for member in &waiting {
+        let name = name(&member.assessment, member.member_id());
+        print_line(format!("{name}: {}.", member.assessment.wait))?;
+    }
+    print_line(
+        "These members go on with the data that they have. Writes that only others have are LOST, \
+         even if they were acknowledged, and their revisions are used again.",
+    )?;
+
+    if call.parsed.is_true("dry-run") {
+        return Ok(());
+    }
+    if !call.parsed.is_true("yes") {
+        confirm("resume")?;
+    }
+
+    for member in &waiting {
+        let request = RecoverRequest { resume: true, ..recovery.order_for(member) };
+        let call = async { recovery.client(&member.endpoint).send(request).await };
+        ctl.block_on_quietly(call)
+            .map_err(|e| Exit::error(format!("{}: {}", member.endpoint, e.message())))?;
+
+        print_line(format!("{} has resumed.", name(&member.assessment, member.member_id())))?;
+    }
+    Ok(())
 }
 
 /// Returns the survivor that `view` has chosen to start the new cluster, or `None` if the cluster
@@ -224,12 +265,12 @@ fn describe_rejoin(view: &Assessment) -> String {
     )
 }
 
-fn confirm() -> Result<(), Exit> {
-    eprint_line("Type \"recover\" to continue:");
+fn confirm(word: &str) -> Result<(), Exit> {
+    eprint_line(format!("Type \"{word}\" to continue:"));
     let mut answer = String::new();
     let _ = std::io::stdin().read_line(&mut answer);
 
-    if answer.trim() != "recover" {
+    if answer.trim() != word {
         return Err(Exit::error("not confirmed, so nothing has changed; in a script, pass --yes"));
     }
     Ok(())
@@ -244,11 +285,34 @@ struct Recovery<'a> {
     ctl: &'a Ctl,
     login: Option<Login>,
     started: Instant,
+    /// Whether a Go etcd member is left out, instead of failing the command.
+    skips_go_members: bool,
 }
 
 impl Recovery<'_> {
+    fn new(ctl: &Ctl) -> Recovery<'_> {
+        let user = ctl.context.config.user.clone();
+        let login = user.map(|(name, password)| Login { name, password });
+        Recovery { ctl, login, started: Instant::now(), skips_go_members: false }
+    }
+
+    /// Returns an order to `member` to become a new cluster.
+    fn order_for(&self, member: &Respondent) -> RecoverRequest {
+        RecoverRequest {
+            login: self.login.clone(),
+            cluster_id: member.cluster_id(),
+            member_id: member.member_id(),
+            ..RecoverRequest::default()
+        }
+    }
+
     fn client(&self, endpoint: &str) -> client::Client {
-        let timeout = self.ctl.timeout().min(REQUEST_TIMEOUT);
+        // A member without a leader responds only 7 seconds after its start.
+        let mut timeout = REQUEST_TIMEOUT;
+        if self.ctl.is_timeout_given() {
+            timeout = timeout.min(self.ctl.timeout());
+        }
+
         self.ctl.client.with_endpoint(endpoint).with_timeout(timeout)
     }
 
@@ -301,6 +365,10 @@ impl Recovery<'_> {
                     }
                 }
                 Err(error) if error.code() == Some(Code::Unimplemented) => {
+                    if self.skips_go_members {
+                        last_error = Some(error);
+                        continue;
+                    }
                     return Err(Exit::error(format!(
                         "{endpoint} is running, but is not an oxetcd member; if it runs Go etcd, \
                          stop the survivors and run etcdutl recover"
@@ -373,12 +441,7 @@ impl Recovery<'_> {
         rejoin: bool,
         may_retry: bool,
     ) -> Result<bool, Exit> {
-        let request = RecoverRequest {
-            login: self.login.clone(),
-            cluster_id: to.cluster_id(),
-            member_id: to.member_id(),
-            rejoin,
-        };
+        let request = RecoverRequest { rejoin, ..self.order_for(to) };
 
         let call = async { self.client(&to.endpoint).send(request).await };
         match self.ctl.block_on_quietly(call) {

@@ -91,6 +91,7 @@ pub struct Member<T> {
     pub(crate) recovery_order: Option<crate::repair::Order>,
     /// See [`MemberStatus::recovered_from`](crate::status::MemberStatus::recovered_from).
     pub(crate) recovered_from: Option<api::LogPosition>,
+    pub(crate) recovered_lineage: api::Lineage,
     pub(crate) disk_monitor: disk_monitor::DiskMonitor,
     pub(crate) snapshot_check: snapshot_check::SnapshotCheckState,
     pub(crate) deferred_syncs: wal_sync::DeferredSyncs,

@@ -169,6 +169,11 @@ impl RawNode {
         self.raft.vote_floor = floor;
     }
 
+    /// Makes this node a follower without a leader, in its current term.
+    pub fn step_down(&mut self) {
+        self.raft.become_follower(self.raft.term, MemberId::NONE);
+    }
+
     /// Makes a follower forget its leader without changing its term, so that it can vote for
     /// another node immediately.
     pub fn forget_leader(&mut self) {

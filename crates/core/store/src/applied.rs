@@ -157,6 +157,10 @@ impl Applied {
     pub fn members(&self) -> Vec<pb::Member> {
         self.members.values().map(Member::to_pb).collect()
     }
+    /// Returns whether any member has ever been removed from the cluster.
+    pub fn has_removed_members(&self) -> bool {
+        !self.removed.is_empty()
+    }
     /// Returns whether the member has been permanently removed from the cluster.
     pub fn is_removed(&self, id: MemberId) -> bool {
         self.removed.contains(&id)

@@ -43,7 +43,13 @@ impl<M: MemberApi> Services<M> {
             cluster_id: ClusterId(request.cluster_id),
             member_id: MemberId(request.member_id),
         };
-        let kind = if request.rejoin { OrderKind::Rejoin } else { OrderKind::NewCluster };
+        let kind = if request.resume {
+            OrderKind::Resume
+        } else if request.rejoin {
+            OrderKind::Rejoin
+        } else {
+            OrderKind::NewCluster
+        };
         let order = Order { member, kind };
 
         let assessment = self.recovery()?.recover(caller.clone(), request.login, Some(order));

@@ -221,6 +221,9 @@ table! {
     WAITING_FOR_ENTRIES: IntGauge = gauge(),
         "oxetcd_waiting_for_entries",
         "1 if this member withholds its vote, because no running voter has entries that it knows of.";
+    FENCED: IntGauge = gauge(),
+        "oxetcd_fenced",
+        "1 if this member has stopped serving, because another cluster has taken the place of its own.";
     PEER_PORT_EXPOSED: IntGauge = gauge(),
         "oxetcd_peer_port_exposed",
         "1 if authentication is enabled but the peer port admits others than members.";

@@ -172,6 +172,7 @@ impl MetricsRecorder {
         metrics::STATE_DISPUTED.set(stats.is_disputed.into());
         metrics::STATE_CONFIRMED.set(stats.confirmed_index.0.cast_signed());
         metrics::WAITING_FOR_ENTRIES.set((stats.wait == Some(member::Wait::Entries)).into());
+        metrics::FENCED.set(stats.wait.is_some_and(member::Wait::is_fence).into());
         metrics::FOREIGN_PEERS.set(stats.foreign_peers as i64);
         metrics::PEER_PORT_EXPOSED.set(stats.is_peer_port_exposed.into());
         metrics::LEADER_PINNED.set(stats.is_leader_pinned.into());

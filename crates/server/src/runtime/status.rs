@@ -79,6 +79,11 @@ impl Status {
         if self.leader() == MemberId::NONE { *self.wait.lock() } else { None }
     }
 
+    /// Returns whether the member must not serve its data, because that is not the cluster's.
+    pub fn is_fenced(&self) -> bool {
+        self.wait().is_some_and(Wait::is_fence)
+    }
+
     pub fn set_wait(&self, wait: Option<Wait>) {
         *self.wait.lock() = wait;
     }

@@ -190,6 +190,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("floorCleared", "a member that gives up on some entries votes for any log"),
     ("emptyVoterAnswers", "a member gives up on entries that an unmounted volume has"),
     ("staleProvenanceTrusted", "a provenance outlives the data that it describes"),
+    ("rivalIgnored", "a member keeps serving although its cluster goes on without it"),
     ("readErrorIsPermanent", "a quarantine continues although the data is intact"),
     ("joinerRemovesMember", "an empty machine removes the member that has its peer URL"),
     ("checkpointVouchesForPages", "the index checkpoint is trusted without page checksums"),

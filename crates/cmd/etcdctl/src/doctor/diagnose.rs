@@ -420,10 +420,11 @@ fn quorum_unreachable(diagnostics: &Diagnostics) -> Option<Finding> {
 }
 
 const WAITING_FOR_ENTRIES: &str = "oxetcd_waiting_for_entries";
+const FENCED: &str = "oxetcd_fenced";
 
 fn withholds_vote(member: &Member) -> bool {
     let Ok(scrape) = &member.scrape else { return false };
-    scrape.metrics.sum(WAITING_FOR_ENTRIES) == Some(1.0)
+    [WAITING_FOR_ENTRIES, FENCED].iter().any(|name| scrape.metrics.sum(name) == Some(1.0))
 }
 
 /// Returns a finding if the voters report no leader, or several `leaders` of one cluster.
@@ -670,8 +671,15 @@ fn check_fault_gauges(member: &Member, scrape: &Scrape, findings: &mut Vec<Findi
         let problem = "it withholds its vote, because no running voter has entries that may have \
                        been acknowledged";
         let remedy =
-            "start all members with their data; if that is lost, run: etcdctl cluster recover";
+            "start all members with their data; if that is lost, run: etcdctl cluster resume";
         findings.push(member.finding(Critical, "entries", problem.to_owned(), remedy));
+    }
+
+    if scrape.metrics.sum(FENCED) == Some(1.0) {
+        let problem = "it withholds its vote and has stopped serving, because another cluster has \
+                       taken the place of its own";
+        let remedy = "for the cause and the choices, run: etcdctl cluster resume --dry-run";
+        findings.push(member.finding(Critical, "fenced", problem.to_owned(), remedy));
     }
 
     if scrape.metrics.sum("oxetcd_peer_port_exposed") == Some(1.0) {

@@ -45,6 +45,9 @@ pub struct RecoverRequest {
     /// Whether the member must rejoin the successor, instead of becoming it.
     #[prost(bool, tag = "4")]
     pub rejoin: bool,
+    /// Whether the member must instead end its wait, and continue the old cluster without a restart.
+    #[prost(bool, tag = "5")]
+    pub resume: bool,
 }
 impl ::prost::Name for RecoverRequest {
     const NAME: &'static str = "RecoverRequest";
@@ -83,6 +86,9 @@ pub struct Assessment {
     /// Whether the member has accepted a Recover call, and is about to restart.
     #[prost(bool, tag = "9")]
     pub is_pending: bool,
+    /// Why the member withholds its vote, or empty.
+    #[prost(string, tag = "10")]
+    pub wait: ::prost::alloc::string::String,
 }
 impl ::prost::Name for Assessment {
     const NAME: &'static str = "Assessment";

@@ -175,6 +175,10 @@ impl<T> Member<T> {
             return;
         }
 
+        if self.fence_message(&message) {
+            return;
+        }
+
         // A foreign peer is alive too, and only an operator may remove it.
         self.auto_membership.on_message(context!(self), &message);
         let is_same_history =

@@ -215,6 +215,7 @@ impl<T> Member<T> {
             autopilot: self.config.tuning.autopilot.is_some(),
             joinable_urls: self.auto_membership.joinable_urls(context!(self)).cloned(),
             recovered_from: self.recovered_from,
+            recovered_lineage: self.recovered_lineage,
             candidacy: self.candidacy(),
             max_learners: Some(self.files.store.max_learners),
             is_replica: self.is_replica(),
@@ -239,6 +240,7 @@ impl<T> Member<T> {
             }
         }
 
+        self.review_fence(&responses);
         self.review_floor(&own, &peers);
 
         if own.lineage() == Lineage::UNKNOWN

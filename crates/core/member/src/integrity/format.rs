@@ -7,7 +7,7 @@
 
 use super::history::{TERM_STARTS_MAX, TermStart};
 use crate::repair::{Restart, RestartCause};
-use crate::{Divergence, Evidence, Fatal, Floor, History, Provenance};
+use crate::{Divergence, Evidence, Fatal, Fence, Floor, History, Provenance};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -86,6 +86,17 @@ struct ProvenanceFileV1 {
     vote_floor: LogPosition,
     forced_at: LogIndex,
     is_forced: bool,
+    #[serde(with = "FenceV1")]
+    fence: Fence,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Fence", rename_all = "snake_case")]
+enum FenceV1 {
+    None,
+    Called(MemberId),
+    Recovered(MemberId),
+    Overridden(MemberId),
 }
 
 /// Returns the contents of `member/provenance`: a line of JSON, and a line with its CRC-32C in
@@ -104,6 +115,7 @@ pub fn encode_provenance(provenance: &Provenance) -> Vec<u8> {
         vote_floor: provenance.floor.lost(),
         forced_at: provenance.history.forced_at,
         is_forced: provenance.is_forced,
+        fence: provenance.fence,
     };
 
     let json = serde_json::to_string(&file).expect("all map keys are integers");
@@ -126,6 +138,7 @@ pub fn decode_provenance(bytes: &[u8]) -> Result<Provenance, FormatError> {
         history: History { forced_at: file.forced_at, ..history },
         evidence: Evidence { copied_at, vetted, disputed },
         floor: Floor::at(file.vote_floor),
+        fence: file.fence,
         is_forced: file.is_forced,
     })
 }

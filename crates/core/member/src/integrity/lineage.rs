@@ -129,12 +129,8 @@ impl ProvenanceState {
         }
 
         // A member with an empty log has no history yet, so it takes its leader's lineage.
-        let is_from_leader = matches!(
-            message.kind,
-            MessageType::MsgApp | MessageType::MsgHeartbeat | MessageType::MsgSnap
-        );
         let is_empty = lineage == Lineage::UNKNOWN && cx.raft.last_index() == LogIndex(0);
-        if is_empty && is_from_leader && message.lineage != Lineage::UNKNOWN {
+        if is_empty && is_from_leader(message) && message.lineage != Lineage::UNKNOWN {
             self.adopt_lineage(message.lineage, wal_tasks);
         }
 
@@ -197,6 +193,11 @@ impl ProvenanceState {
     pub(crate) fn expire_foreign_peers(&mut self, now_ms: u64) {
         self.foreign.retain(|_, (_, until_ms)| *until_ms > now_ms);
     }
+}
+
+/// Returns whether only a leader sends such a `message`.
+pub(super) fn is_from_leader(message: &Message) -> bool {
+    matches!(message.kind, MessageType::MsgApp | MessageType::MsgHeartbeat | MessageType::MsgSnap)
 }
 
 impl<T> Member<T> {

@@ -22,9 +22,23 @@ pub struct Provenance {
     pub history: History,
     pub evidence: Evidence,
     pub floor: Floor,
+    pub fence: Fence,
     /// Whether every start since the lineage began had `--force-new-cluster`. If so, the flag was
     /// left in place by mistake.
     pub is_forced: bool,
+}
+
+/// Whether this member has stopped serving, because its cluster evidently goes on without it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Fence {
+    #[default]
+    None,
+    /// The member is alone, but this leader of a cluster with the same ID has called it.
+    Called(MemberId),
+    /// An operator has recovered this peer as a new cluster.
+    Recovered(MemberId),
+    /// An operator has told the member to serve in spite of this peer.
+    Overridden(MemberId),
 }
 
 impl Provenance {

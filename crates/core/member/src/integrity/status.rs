@@ -54,6 +54,8 @@ pub struct MemberStatus {
     /// If an operator has started this cluster from this member: the last entry of the old cluster
     /// that it had.
     pub recovered_from: Option<LogPosition>,
+    /// The lineage of that old cluster, if it is known.
+    pub recovered_lineage: Lineage,
     pub candidacy: Candidacy,
     /// The member's `--max-learners`, if it reports it.
     pub max_learners: Option<usize>,

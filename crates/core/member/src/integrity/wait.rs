@@ -1,21 +1,48 @@
 //! The waits during which a running member withholds its vote, and what ends them.
+//!
+//! | [`Wait`] | Ends when |
+//! |---|---|
+//! | `Entries` | a voter with the entries answers, or all voters have answered |
+//! | `Called` | the member restarts, and the other leader no longer calls |
+//! | `Recovered` | that peer belongs to this cluster again |
+//!
+//! `etcdctl cluster resume` ends each of them. The last two are a [`Fence`]: the member also
+//! ignores its peers and rejects clients, because two clusters would otherwise take writes.
 
+use super::lineage::is_from_leader;
 use crate::context::{Context, context};
-use crate::status::MemberStatus;
-use crate::{Action, LogEnd, Member};
+use crate::repair::successor_id;
+use crate::status::{MemberStatus, PeerStatus};
+use crate::{Action, Fence, LogEnd, Member};
 use api::raft::{Message, MessageType};
-use api::{Lineage, LogPosition, MemberId};
+use api::{Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
 use std::collections::BTreeMap;
 
 /// Number of election timeouts for which a vote request shows where its sender's log ends. A voter
 /// without a leader sends one at least every second timeout.
 const VOTE_REQUEST_ELECTIONS: u64 = 3;
+/// Number of election timeouts for which a fenced member listens for the other leader after a
+/// start. It allows for one election in that leader's cluster.
+const LISTEN_ELECTIONS: u64 = 3;
+/// The vote floor of a fenced member, which no log reaches.
+const FENCED_FLOOR: LogPosition = LogPosition { term: Term(u64::MAX), index: LogIndex::MAX };
 
 /// The reason why a member does not help to elect a leader. Its text includes the remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
     /// No running voter's log reaches this member's [`Floor`](crate::Floor).
     Entries,
+    /// See [`Fence::Called`].
+    Called(MemberId),
+    /// See [`Fence::Recovered`].
+    Recovered(MemberId),
+}
+
+impl Wait {
+    /// Returns whether the member must not serve its data either.
+    pub fn is_fence(self) -> bool {
+        self != Wait::Entries
+    }
 }
 
 impl std::fmt::Display for Wait {
@@ -24,13 +51,26 @@ impl std::fmt::Display for Wait {
             Wait::Entries => f.write_str(
                 "this member lacks entries that may have been acknowledged, and votes only for \
                  members that have them; start those members. If they are lost, run etcdctl \
-                 cluster recover",
+                 cluster resume",
+            ),
+            Wait::Called(leader) => write!(
+                f,
+                "this member has stopped serving, because it started a cluster of its own, but \
+                 member {leader:x} leads one that still lists it; check --data-dir. If its data is \
+                 lost, run etcdctl member replace in that cluster. To serve this member's data \
+                 instead, run etcdctl cluster resume"
+            ),
+            Wait::Recovered(peer) => write!(
+                f,
+                "this member has stopped serving, because member {peer:x} has been recovered as a \
+                 new cluster; to join that one, run etcdctl cluster recover. To continue the old \
+                 cluster instead, stop that member and run etcdctl cluster resume"
             ),
         }
     }
 }
 
-/// What a member knows about the logs of its peers.
+/// What this process has learned about its waits.
 #[derive(Debug, Default)]
 pub struct WaitState {
     /// The logs of the members that answered at the last review of the floor.
@@ -38,6 +78,10 @@ pub struct WaitState {
     /// The log of each Go etcd peer that has recently asked for a vote, and when that expires. Such
     /// a peer has no status.
     candidates: BTreeMap<MemberId, (LogEnd, u64)>,
+    /// Number of ticks since the start.
+    ticks: u64,
+    /// Whether another cluster's leader has called since the start.
+    was_called: bool,
     /// The wait that was last logged.
     logged: Option<Wait>,
 }
@@ -84,7 +128,17 @@ impl<T> Member<T> {
     /// Returns why this member does not help to elect a leader, if the cluster needs one.
     pub fn wait(&self) -> Option<Wait> {
         let lacks_entries = || self.best_voter_log() < self.provenance().floor.position();
-        (self.is_leaderless() && lacks_entries()).then_some(Wait::Entries)
+
+        match self.provenance().fence {
+            Fence::Called(leader) => Some(Wait::Called(leader)),
+            Fence::Recovered(peer) => Some(Wait::Recovered(peer)),
+            _ if self.is_leaderless() && lacks_entries() => Some(Wait::Entries),
+            Fence::None | Fence::Overridden(_) => None,
+        }
+    }
+
+    fn is_fenced(&self) -> bool {
+        matches!(self.provenance().fence, Fence::Called(_) | Fence::Recovered(_))
     }
 
     fn best_voter_log(&self) -> LogPosition {
@@ -92,8 +146,20 @@ impl<T> Member<T> {
         self.wait_state.best_log(voters).max(self.raft.last_position())
     }
 
-    /// Logs a wait when it begins.
+    /// Lifts a fence whose cause has gone while the member was down, and logs a new wait.
     pub(crate) fn tick_wait(&mut self) {
+        self.wait_state.ticks += 1;
+        let has_listened = self.wait_state.ticks > LISTEN_ELECTIONS * self.config.election_ticks;
+
+        let is_obsolete = match self.provenance().fence {
+            Fence::Called(_) => has_listened && !self.wait_state.was_called,
+            Fence::Recovered(peer) => !self.provenance().members.contains_key(&peer),
+            Fence::None | Fence::Overridden(_) => false,
+        };
+        if is_obsolete {
+            self.set_fence(Fence::None);
+        }
+
         let wait = self.wait();
         if wait == self.wait_state.logged {
             return;
@@ -146,6 +212,120 @@ impl<T> Member<T> {
 
     /// Tells raft which logs this member may vote for.
     pub(crate) fn update_vote_floor(&mut self) {
-        self.raft.set_vote_floor(self.provenance().floor.position());
+        let floor =
+            if self.is_fenced() { FENCED_FLOOR } else { self.provenance().floor.position() };
+        self.raft.set_vote_floor(floor);
+    }
+
+    // ---- Fences ----
+
+    /// Updates the fence from a peer's `message`. Returns whether the message must be dropped.
+    pub(crate) fn fence_message(&mut self, message: &Message) -> bool {
+        let fence = self.provenance().fence;
+
+        // The transport admits only messages with this cluster's ID.
+        if fence == Fence::Recovered(message.from) {
+            self.set_fence(Fence::None);
+        }
+
+        // A follower can seem to be alone while it replays the log from its beginning.
+        let is_alone =
+            self.is_single_member() && (self.leader_term.is_some() || fence != Fence::None);
+        if !is_alone || !is_from_leader(message) {
+            return self.is_fenced();
+        }
+
+        match fence {
+            Fence::None if !self.is_accident(message) => return false,
+            Fence::None => self.set_fence(Fence::Called(message.from)),
+            _ => {}
+        }
+        self.wait_state.was_called = true;
+        true
+    }
+
+    /// Returns whether this member, which is alone, must yield to the sender of `message`.
+    fn is_accident(&self, message: &Message) -> bool {
+        let history = &self.provenance().history;
+        let has_bootstrapped_alone =
+            history.lineage.origin() == Lineage::EMPTY && !self.applied.has_removed_members();
+
+        // Go etcd panics in this case, with `tocommit is out of range`.
+        let has_lost_entries = message.commit > self.raft.last_index()
+            && !history.compare_lineage(message.lineage).is_different();
+
+        has_bootstrapped_alone || has_lost_entries
+    }
+
+    /// Updates the fence from the `responses` at the URLs in this member's own member list.
+    pub(crate) fn review_fence(&mut self, responses: &BTreeMap<MemberId, PeerStatus>) {
+        for (id, response) in responses {
+            let PeerStatus::Running(peer) = response else { continue };
+            let fence = self.provenance().fence;
+            let concerns_peer = [Fence::Recovered(*id), Fence::Overridden(*id)].contains(&fence);
+
+            let expected = Identity { member_id: *id, cluster_id: self.cluster_id };
+            let successor = Identity { cluster_id: successor_id(expected), ..expected };
+            let predecessor = self.provenance().history.compare_lineage(peer.recovered_lineage);
+            let is_recovered = peer.provenance.identity == successor && !predecessor.is_different();
+
+            if concerns_peer && peer.provenance.identity == expected {
+                self.set_fence(Fence::None);
+            } else if is_recovered && !concerns_peer && !self.is_fenced() {
+                self.set_fence(Fence::Recovered(*id));
+            }
+        }
+    }
+
+    fn set_fence(&mut self, fence: Fence) {
+        if failpoint::mutant!("rivalIgnored") {
+            return;
+        }
+
+        let was_fenced = self.is_fenced();
+        self.provenance_state.provenance.fence = fence;
+        self.provenance_state.save(&mut self.out.wal_tasks);
+        self.update_vote_floor();
+
+        if self.is_fenced() {
+            self.raft.step_down();
+        } else if was_fenced {
+            tracing::warn!("this member takes part in its cluster again");
+        }
+    }
+
+    // ---- The operator ----
+
+    /// Ends the wait, if there is one, for `etcdctl cluster resume`.
+    ///
+    /// # Errors
+    /// The cluster could not go on anyway, or would lose entries that a running learner has.
+    pub(crate) fn resume(&mut self) -> Result<(), String> {
+        let Some(wait) = self.wait() else { return Ok(()) };
+
+        let cx = context!(self);
+        let voters = cx.voters();
+        if cx.count_connected(&voters, self.now_ms) <= voters.len() / 2 {
+            return Err(
+                "no quorum is running; start more members, or run etcdctl cluster recover".into()
+            );
+        }
+
+        let best_log = self.best_voter_log();
+        let learner_log = self.wait_state.best_log(&self.applied.conf_state().learners);
+        if learner_log.min(self.provenance().floor.position()) > best_log {
+            return Err("a learner has entries that the voters lack; to keep them, run etcdctl \
+                        cluster recover. To give them up, stop that learner first"
+                .into());
+        }
+
+        if let Wait::Called(peer) | Wait::Recovered(peer) = wait {
+            self.set_fence(Fence::Overridden(peer));
+        }
+        if self.provenance_state.provenance.floor.lower_to(best_log) {
+            self.report_loss("an operator has run etcdctl cluster resume");
+            self.update_vote_floor();
+        }
+        Ok(())
     }
 }

@@ -230,11 +230,12 @@ impl<T> Member<T> {
         };
         self.recovered_from = kept.recovery.map(|point| point.last);
 
+        let former = Provenance::load(disk, &layout.kept(kept.number))?.unwrap_or_default();
+        self.recovered_lineage = former.history.lineage;
+
         // The machines of the old cluster may join even if the peer port cannot tell them from
         // clients.
-        if !self.has_peers()
-            && let Some(former) = Provenance::load(disk, &layout.kept(kept.number))?
-        {
+        if !self.has_peers() {
             self.auto_membership.vacate(former.members.into_values().flatten());
         }
         Ok(())
@@ -1110,6 +1111,7 @@ fn assemble<T>(
         wait_state: Default::default(),
         recovery_order: None,
         recovered_from: None,
+        recovered_lineage: Lineage::UNKNOWN,
         disk_monitor: Default::default(),
         snapshot_check: Default::default(),
         deferred_syncs: Default::default(),

@@ -53,8 +53,9 @@ fn describe_newer_entries(survivor: &MemberStatus, recovered_from: LogPosition) 
 
     Some(format!(
         "the log of member {:x} ends at {}, but the cluster was recovered at {recovered_from}, so it \
-         may have acknowledged writes that the new cluster lacks. Copy what you need from it, with \
-         etcdctl get --consistency=s. Then stop it, and move its data directory away",
+         may have acknowledged writes that the new cluster lacks. Stop it, and move its data \
+         directory away. To read those writes, start a member on the result of etcdutl recover DIR \
+         --data-dir COPY",
         survivor.id(),
         survivor.last
     ))
@@ -127,6 +128,9 @@ fn find_recovery_obstacle(
     if assessment.leader != 0 {
         return Some(format!("member {:x} leads the cluster", assessment.leader));
     }
+    if !cx.has_peers() && !assessment.wait.is_empty() {
+        return Some(assessment.wait.clone());
+    }
     if !cx.is_leaderless() || !comparison.has_fetched() {
         return Some("an election may still be in progress; try again in a few seconds".into());
     }
@@ -164,7 +168,7 @@ fn check_order(cx: Context, assessment: Assessment, order: Order) -> Result<(), 
     if order.member != cx.identity() {
         return Err("the request is meant for another member or cluster".into());
     }
-    if !assessment.obstacle.is_empty() {
+    if !assessment.obstacle.is_empty() && order.kind != OrderKind::Resume {
         return Err(assessment.obstacle);
     }
 
@@ -180,7 +184,7 @@ fn check_order(cx: Context, assessment: Assessment, order: Order) -> Result<(), 
         OrderKind::Rejoin if !assessment.can_rejoin => {
             Err("this member has neither --autopilot nor --join".into())
         }
-        OrderKind::NewCluster | OrderKind::Rejoin => Ok(()),
+        OrderKind::NewCluster | OrderKind::Rejoin | OrderKind::Resume => Ok(()),
     }
 }
 
@@ -192,6 +196,7 @@ impl<T> Member<T> {
             header: Some(self.applied.header()),
             can_rejoin: self.config.tuning.joins_by_itself,
             is_pending: self.recovery_order.is_some(),
+            wait: self.wait().map(|wait| wait.to_string()).unwrap_or_default(),
             ..Assessment::default()
         };
 
@@ -247,16 +252,25 @@ impl<T> Member<T> {
 
     /// Responds with the assessment, after it has accepted the operator's `order` if there is one.
     pub(crate) fn serve_recovery(&mut self, responder: T, order: Option<Order>) {
-        if let Some(order) = order {
-            if let Err(reason) = check_order(context!(self), self.assess_recovery(), order) {
-                let error = api::Error::Other(format!("cannot recover: {reason}").into());
-                return self.reply(responder, Err(error));
-            }
-            self.recovery_order = Some(order);
+        if let Some(order) = order
+            && let Err(reason) = self.accept_order(order)
+        {
+            return self.reply(responder, Err(api::Error::Other(reason.into())));
         }
 
         let assessment = Box::new(self.assess_recovery());
         self.reply(responder, Ok(Response::Recovery(assessment)));
+    }
+
+    fn accept_order(&mut self, order: Order) -> Result<(), String> {
+        check_order(context!(self), self.assess_recovery(), order)
+            .map_err(|reason| format!("cannot recover: {reason}"))?;
+
+        if order.kind == OrderKind::Resume {
+            return self.resume().map_err(|reason| format!("cannot resume: {reason}"));
+        }
+        self.recovery_order = Some(order);
+        Ok(())
     }
 
     /// Stops the member to carry out an accepted order, unless the latest statuses contradict it.

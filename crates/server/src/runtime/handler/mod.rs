@@ -86,6 +86,12 @@ impl Handler {
     /// Admits a client request. One that is served from local state first waits until the member
     /// has caught up after startup.
     fn admit(&self, caller: Caller, mut responder: Responder, request: Request) {
+        // Clients retry this error at other members.
+        let is_fenced = self.shared.status.is_fenced();
+        if is_fenced && !matches!(request, Request::Status(_) | Request::MemberList(_)) {
+            return responder.respond(Err(api::Error::NoLeader));
+        }
+
         if self.shared.status.is_caught_up() || !reads_local_state(&request) {
             return self.authenticate_and_dispatch(caller, responder, request);
         }
@@ -312,6 +318,9 @@ impl grpc::MemberApi for Handler {
         let opened = async move {
             if !this.shared.status.catch_up().await {
                 return Err(api::Error::Timeout);
+            }
+            if this.shared.status.is_fenced() {
+                return Err(api::Error::NoLeader);
             }
             let principal = this.authenticate(caller.clone()).await;
 

@@ -32,6 +32,8 @@ pub enum OrderKind {
     NewCluster,
     /// Set all files aside, and join the new cluster.
     Rejoin,
+    /// End a [`Wait`](crate::Wait), and continue the old cluster. This needs no restart.
+    Resume,
 }
 
 /// An order that a member has accepted, with the end of its log at that time.
@@ -100,6 +102,7 @@ impl AcceptedOrder {
 
         let reason = "an operator has run etcdctl cluster recover".to_owned();
         match self.order.kind {
+            OrderKind::Resume => {}
             OrderKind::NewCluster => {
                 let cluster_id = successor_id(self.order.member);
                 let point = RecoveryPoint { cluster_id, last: self.last };
@@ -139,6 +142,7 @@ impl AcceptedOrder {
         match self.order.kind {
             OrderKind::NewCluster => self.prepare_new_cluster(boot, peer_urls),
             OrderKind::Rejoin => swap::begin(&boot.disk, &boot.layout()).map(drop),
+            OrderKind::Resume => Ok(()),
         }
     }
 
