@@ -21,6 +21,7 @@ use server::systemd::{self, Startup};
 use std::convert::Infallible;
 use std::ffi::{CString, OsString};
 use std::os::unix::ffi::OsStringExt as _;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::{Arc, OnceLock, mpsc};
 
@@ -219,9 +220,12 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
         ..Process::default()
     };
     let host = Arc::new(process.clone());
+
+    // Ask now, because the path is lost once a package upgrade has replaced the file.
+    let program = std::env::current_exe();
     match server::runtime::run(config, verify, &process.lifecycle, host) {
         Ok(ExitReason::Failed(_)) => ExitCode::FAILURE,
-        Ok(ExitReason::NeedsRepair(_)) => restart(),
+        Ok(ExitReason::NeedsRepair(_)) => restart(program),
         Ok(ExitReason::Requested) => match process.signal.get() {
             Some(signal) => exit_with_signal(*signal),
             None => ExitCode::SUCCESS,
@@ -240,21 +244,23 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
 
 /// Replaces this process with a new one that has the same arguments and process ID, so that no
 /// supervisor is needed. Returns only if that fails.
-fn restart() -> ExitCode {
+fn restart(program: std::io::Result<PathBuf>) -> ExitCode {
     LogRecord::new(Level::Warn, "restarting to repair the database").log();
 
-    let Err(error) = exec_self();
+    // If the program has been deleted or is being replaced, Linux still has the running one.
+    let Err(error) = program.and_then(exec).or_else(|_| exec("/proc/self/exe".into()));
     LogRecord::new(Level::Fatal, "failed to restart; start the member again to repair it")
         .with_str("error", &error.to_string())
         .log();
     ExitCode::FAILURE
 }
 
-/// Executes this program again. `Command::exec` would stop ignoring SIGPIPE first, and a thread
-/// that writes to a closed connection at that moment would kill the process.
-fn exec_self() -> std::io::Result<Infallible> {
+/// Executes `program` with this process's arguments. `Command::exec` would stop ignoring SIGPIPE
+/// first, and a thread that writes to a closed connection at that moment would kill the
+/// process.
+fn exec(program: PathBuf) -> std::io::Result<Infallible> {
     let to_c_string = |text: OsString| CString::new(text.into_vec());
-    let program = to_c_string(std::env::current_exe()?.into())?;
+    let program = to_c_string(program.into())?;
     let args: Vec<CString> = std::env::args_os().map(to_c_string).collect::<Result<_, _>>()?;
 
     Ok(nix::unistd::execv(&program, &args)?)

@@ -96,10 +96,11 @@ pub fn run(
 
     // Run the server on another thread and only wait on this one, so that a fatal error is noticed
     // even during a shutdown.
+    let acceptor_config = config.clone();
     let acceptor_running = running.clone();
     let acceptor_lifecycle = lifecycle.clone();
     spawn_in(lifecycle, "acceptor", move || {
-        let exit = serve(&config, verify, &acceptor_lifecycle, host, &acceptor_running);
+        let exit = serve(&acceptor_config, verify, &acceptor_lifecycle, host, &acceptor_running);
         acceptor_lifecycle.report_exit(exit);
     })?;
     let fatal = match lifecycle.take_exit()? {
@@ -109,17 +110,17 @@ pub fn run(
 
     // The process may exit before `serve` returns.
     let audit = running.lock().as_ref().and_then(|shared| shared.audit.clone());
-    let _close_audit = audit.map(CloseGuard);
+    let close_audit = audit.map(CloseGuard);
 
-    // A recovery is not a failure. Save its order, which is carried out after a restart.
+    // A recovery is not a failure. It needs the files, which the threads must release first.
     if let Fatal::Recovering(order, last) = fatal {
         warn!(reason = %fatal, "stopping member to recover the cluster");
-        let accepted =
-            AcceptedOrder { order, last, wall_ms: wall_ms()?, process_id: std::process::id() };
-        // The member restarts either way, and the operator sees that it was not recovered.
-        if let Err(error) = accepted.save(&disk::RealDisk::shared(), &layout) {
-            warn!(%error, "failed to save the order to recover");
-        }
+        *running.lock() = None;
+        drop(close_audit);
+        lifecycle.wait_for_threads();
+
+        let boot = boot_config(&config, Ok(InitialCluster::default()), Clock::start())?;
+        AcceptedOrder { order, last }.execute(&boot)?;
         return Ok(ExitReason::NeedsRepair(fatal));
     }
 
@@ -163,7 +164,8 @@ fn serve(
     let connections = net::connections_allowed()?.min(config.memory_plan().connections());
     let credentials = Credentials::open(config)?;
     let tenant_limits = TenantLimits::open(config, clock)?;
-    resume_repair_and_recovery(config, clock)?;
+    let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
+    member::repair::resume(&disk::RealDisk::shared(), &layout)?;
 
     // Bind the sockets.
     let had_wal = crate::config::has_wal(config);
@@ -262,21 +264,6 @@ fn serve(
     drop(collector);
     drop(stop_threads);
     finish_shutdown(config, &shared, core)
-}
-
-/// Continues an interrupted repair, and executes an order to recover that was accepted before the
-/// restart.
-fn resume_repair_and_recovery(config: &Config, clock: Clock) -> Result<(), Fatal> {
-    let disk = disk::RealDisk::shared();
-    let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
-    member::repair::resume(&disk, &layout)?;
-
-    let order = AcceptedOrder::take(&disk, &layout, std::process::id())?;
-    if let Some(order) = order {
-        let boot = boot_config(config, Ok(InitialCluster::default()), clock)?;
-        order.execute(&boot)?;
-    }
-    Ok(())
 }
 
 /// Reports the ports that the OS chose to `host`, and returns `config` with the host's changes.

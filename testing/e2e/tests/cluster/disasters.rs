@@ -545,25 +545,21 @@ async fn recovery_needs_the_root_password_although_nobody_can_log_in() {
 }
 
 #[tokio::test]
-async fn order_to_recover_does_not_outlive_its_process() {
-    let dir = TempDir::for_cluster("stale-order");
-    let mut cluster = start(&dir, AUTOPILOT).await;
-    let header = cluster.status(0).await.unwrap().header.unwrap();
-    let server = cluster.take_server(0);
-    let order = serde_json::json!({
-        "order": {
-            "member": { "cluster_id": header.cluster_id, "member_id": header.member_id },
-            "kind": "rejoin",
-        },
-        "last": { "term": 0, "index": 0 },
-        "wall_ms": std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64,
-        "process_id": server.pid(),
-    });
-    server.kill();
-    std::fs::write(cluster.member_file(0, "recovery"), order.to_string()).unwrap();
+async fn survivor_is_recovered_after_its_program_was_replaced() {
+    let dir = TempDir::for_cluster("replaced-program");
+    let program = dir.join("etcd");
+    let install = || {
+        stdout_of(Command::new("cp").arg("--remove-destination").args([&oxetcd_binary(), &program]))
+    };
+    install();
+    let mut cluster = TestCluster::bootstrap(&vec![program.clone(); 3], dir.path(), &[]);
+    cluster.put_with_retry(0, "kept").await;
+    (1..3).for_each(|n| wipe(&mut cluster, n));
+    wait_for_lost_quorum(&cluster, 0, &[]).await;
 
-    cluster.start(0);
+    install();
+    let recovered = recover(&cluster, 0, &["--yes", "--command-timeout=1m"], "");
 
-    assert_eq!(cluster.id(0).await, header.member_id);
-    assert!(!cluster.member_file(0, "recovery").exists());
+    assert!(recovered.status.success(), "{}{}", text(&recovered.stderr), cluster.logs());
+    assert_eq!(count_keys(&cluster, 0, "kept").await, 1);
 }

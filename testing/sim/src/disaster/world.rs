@@ -26,8 +26,6 @@ use store::Applied;
 const SALT: u64 = 0x6469_7361_7374_6572;
 /// How long the supervisor waits before it restarts a process that has exited.
 const RESTART_DELAY_MS: u64 = 1000;
-/// The ID of every process, as in a container.
-const PROCESS_ID: u32 = 1;
 /// Pause between two rounds of a repair.
 const REPAIR_ROUND_MS: u64 = 1000;
 
@@ -180,6 +178,11 @@ impl World {
             return Err(format!("m{m} has the right data, but was outvoted"));
         }
 
+        if let Fatal::Recovering(order, last) = error {
+            let result = self.execute_order(m, AcceptedOrder { order, last });
+            return self.handle_failure(m, result);
+        }
+
         let restarts_at_once = self.prepare_restart(machine, &error);
         let delay_ms = if restarts_at_once { 0 } else { RESTART_DELAY_MS };
 
@@ -189,18 +192,25 @@ impl World {
         Ok(())
     }
 
-    /// Saves the recovery order or the quarantine that `error` calls for, if the member on
-    /// `machine` was running. Returns whether the process restarts at once to act on it.
+    /// Stops the member on machine `m`, and carries out the operator's `order`.
+    fn execute_order(&mut self, m: usize, order: AcceptedOrder) -> Result<(), Failure> {
+        self.machines[m].state = State::Down { until_ms: self.now_ms };
+
+        let machine = &self.machines[m];
+        let before = machine.disk.fork();
+        order.execute(&machine.boot_config(self.now_ms, &mut self.rng))?;
+
+        if !machine.disk.crashed() {
+            self.check_repair(m, &before)?;
+        }
+        Ok(())
+    }
+
+    /// Saves the quarantine that `error` calls for, if the member on `machine` was running.
+    /// Returns whether the process restarts at once to act on it.
     fn prepare_restart(&self, machine: &Machine, error: &Fatal) -> bool {
         let Some(process) = machine.process() else { return false };
         let disk = machine.disk.shared();
-
-        if let Fatal::Recovering(order, last) = *error {
-            let wall_ms = machine::wall_ms(self.now_ms);
-            let accepted = AcceptedOrder { order, last, wall_ms, process_id: PROCESS_ID };
-            let _ = accepted.save(&disk, &layout());
-            return true;
-        }
 
         let applied = process.member.applied();
         repair::quarantine(&disk, &layout(), error, applied, machine.flags.autopilot)
@@ -212,15 +222,7 @@ impl World {
         let machine = &self.machines[m];
         let disk = machine.disk.shared();
 
-        // Finish what the previous process has left: a repair, or a recovery order.
         repair::resume(&disk, &layout())?;
-        if let Some(order) = AcceptedOrder::take(&disk, &layout(), PROCESS_ID)? {
-            let before = machine.disk.fork();
-            order.execute(&machine.boot_config(self.now_ms, &mut self.rng))?;
-            if !machine.disk.crashed() {
-                self.check_repair(m, &before)?;
-            }
-        }
 
         // A machine with a WAL is already a member.
         if wal::exists(&disk, &layout().wal).map_err(Fatal::from)? {

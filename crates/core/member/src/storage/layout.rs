@@ -56,11 +56,6 @@ impl Layout {
         self.member.join("quarantine")
     }
 
-    /// Returns the path of the file that carries an operator's recovery order across a restart.
-    pub fn recovery_order(&self) -> PathBuf {
-        self.member.join("recovery")
-    }
-
     /// Returns the directory in which the restore of a backup prepares the files. It exists only
     /// while that runs, or after it was killed.
     pub fn restore_staging(&self) -> PathBuf {

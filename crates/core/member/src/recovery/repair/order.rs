@@ -1,32 +1,24 @@
 //! Carries out an operator's order to recover from a lost quorum, between two runs of the member.
 //!
-//! The order crosses the restart in the file `member/recovery`. The start removes that file before
-//! it changes anything, and ignores an order that is not recent. After a crash or an error, the
-//! member therefore has its old files, and the operator decides again with current evidence.
+//! The process that has accepted the order carries it out, and never stores it. After a crash or an
+//! error, the member therefore has its old files, and the operator decides again with current
+//! evidence.
 
 use super::survivor::{Survivor, successor, successor_id};
 use super::swap::{self, RecoveryPoint, Scope};
-use crate::{BootConfig, Fatal, Layout, Provenance};
+use crate::{BootConfig, Fatal, Provenance};
 use api::raft::Entry;
 use api::{Identity, LogPosition};
-use disk::SharedDisk;
-use serde::{Deserialize, Serialize};
-
-/// How long an order is valid, in milliseconds. After a longer outage, the peers may be back.
-const VALID_MS: u64 = 60_000;
-/// Maximum size of the order file that is read, in bytes.
-const FILE_BYTES_MAX: u64 = 4 << 10;
 
 /// What an operator has told a member without a quorum to do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Order {
     pub member: Identity,
     pub kind: OrderKind,
 }
 
 /// The part that a member has in a recovery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderKind {
     /// Become the only member of a new cluster, with all entries in the log.
     NewCluster,
@@ -37,57 +29,13 @@ pub enum OrderKind {
 }
 
 /// An order that a member has accepted, with the end of its log at that time.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug)]
 pub struct AcceptedOrder {
     pub order: Order,
     pub last: LogPosition,
-    /// When the member stopped for it, in milliseconds since the Unix epoch.
-    pub wall_ms: u64,
-    /// The process that accepted it. A restart in place keeps the ID, but one after a crash does
-    /// not.
-    pub process_id: u32,
 }
 
 impl AcceptedOrder {
-    /// Durably creates the order file.
-    ///
-    /// # Errors
-    /// The disk failed.
-    pub fn save(&self, disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
-        let path = layout.recovery_order();
-        let json = serde_json::to_vec_pretty(self).expect("the order has no maps");
-        disk.write_atomically(&path, &json).map_err(|e| Fatal::writing(&path, &e))
-    }
-
-    /// Reads and durably removes the order file. Returns `None` if it is missing or invalid, or if
-    /// another process than `process_id` has accepted it.
-    ///
-    /// # Errors
-    /// The file cannot be removed.
-    pub fn take(
-        disk: &SharedDisk,
-        layout: &Layout,
-        process_id: u32,
-    ) -> Result<Option<AcceptedOrder>, Fatal> {
-        let path = layout.recovery_order();
-        // An unusable data directory is reported when the member prepares it.
-        if !disk.exists(&path).unwrap_or(false) {
-            return Ok(None);
-        }
-
-        let json = disk.read(&path, FILE_BYTES_MAX).unwrap_or_default();
-        disk.remove_file(&path)
-            .and_then(|()| disk.sync_dir(&layout.member))
-            .map_err(|e| Fatal::writing(&path, &e))?;
-
-        let order = serde_json::from_slice::<AcceptedOrder>(&json).ok();
-        let order = order.filter(|order| order.process_id == process_id);
-        if order.is_none() {
-            tracing::warn!("discarded an order to recover, because a crash has interrupted it");
-        }
-        Ok(order)
-    }
-
     /// Replaces the member's files as ordered, and keeps the old ones. If the new files cannot be
     /// prepared, it logs the cause and leaves the old ones in use.
     ///
@@ -127,10 +75,6 @@ impl AcceptedOrder {
 
     /// Fills the staging directory.
     fn prepare(&self, boot: &BootConfig) -> Result<(), Fatal> {
-        if boot.wall_ms.abs_diff(self.wall_ms) > VALID_MS {
-            return Err(Fatal::Config("the order has expired; give it again".into()));
-        }
-
         let stored = Provenance::load(&boot.disk, &boot.layout())?;
         let stored = stored.filter(|stored| stored.identity == self.order.member);
         let own_urls =
