@@ -1,7 +1,6 @@
 //! Publishes the member's attributes, and manages the cluster version, the storage version and
 //! downgrades.
 
-use crate::config::request_timeout_ms;
 use crate::consensus::apply::Publication;
 use crate::context::{Context, context};
 use crate::requests::proposals::Internal;
@@ -55,7 +54,8 @@ impl Versions {
         }
 
         if !self.published && cx.now_ms >= self.next_publish_ms {
-            self.next_publish_ms = cx.now_ms + request_timeout_ms(cx.config);
+            // A proposal can be lost while the streams connect, and a duplicate is harmless.
+            self.next_publish_ms = cx.now_ms + cx.config.election_timeout_ms();
             tasks.push(VersionTask::PublishAttributes);
         }
 

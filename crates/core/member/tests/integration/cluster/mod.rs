@@ -568,6 +568,8 @@ fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
     // accepted again.
     cluster.advance(6000);
     cluster.run_jobs();
+    // The next heartbeat makes the leader resend the entries that the followers had to drop.
+    cluster.advance(TICK_MS);
     cluster.put(leader, "later");
     assert_eq!(cluster.hashes().len(), 1);
 }
