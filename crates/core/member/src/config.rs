@@ -87,7 +87,7 @@ pub struct Tuning {
     /// Maximum burst of extra backend flushes that start as soon as the member has applied its
     /// whole log; 0 disables them. The allowance refills by one per [`Config::flush_interval_ms`].
     /// Occasional writes therefore reach the backend file promptly, as with Go etcd's 100 ms
-    /// commits, while sustained writes are still batched.
+    /// commits, while sustained writes are batched until they pause.
     pub idle_flushes: u64,
     /// Defragments the backend at startup if that frees at least this many bytes.
     pub defrag_threshold_bytes: Option<u64>,

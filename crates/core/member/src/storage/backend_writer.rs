@@ -15,6 +15,11 @@ use store::{Defragment, Store};
 /// [`Config::flush_bytes`].
 const DELETION_FLUSH_FACTOR: usize = 4;
 
+/// How long writes must pause before the last ones are flushed, in milliseconds. Some tools restore
+/// from a copy of the backend alone. It exceeds a second, so that a client that writes once per
+/// second does not cause a flush for each write.
+const WRITE_PAUSE_MS: u64 = 1200;
+
 /// Delay before retrying a write that failed because the disk is full, in milliseconds.
 pub const DISK_FULL_RETRY_MS: u64 = 1000;
 
@@ -69,6 +74,8 @@ pub struct BackendWriter<T> {
     /// Time at which the token bucket that limits `Tuning::idle_flushes` will be full again, in
     /// milliseconds. Each idle flush moves it one flush interval later.
     idle_refilled_ms: u64,
+    /// The index at which the member has last been idle, and since when.
+    idle_since: (LogIndex, u64),
     /// Earliest time to retry, if the last flush failed because the disk is full.
     retry_at_ms: Option<u64>,
 }
@@ -83,6 +90,7 @@ impl<T> BackendWriter<T> {
             frozen_index: LogIndex(0),
             last_flush_ms: now_ms,
             idle_refilled_ms: now_ms,
+            idle_since: (LogIndex(0), now_ms),
             retry_at_ms: None,
         }
     }
@@ -237,8 +245,16 @@ impl<T> BackendWriter<T> {
         store.is_dirty() && (is_overdue || has_too_many_entries)
     }
 
-    /// Consumes one unit of the `Tuning::idle_flushes` allowance. Returns `false` if none is left.
-    pub fn take_idle_flush(&mut self, now_ms: u64, config: &Config) -> bool {
+    /// Returns whether a member that has applied its whole log, up to `index`, should flush early.
+    /// Unless writes have paused, this consumes one unit of the `Tuning::idle_flushes` allowance.
+    pub fn take_idle_flush(&mut self, now_ms: u64, config: &Config, index: LogIndex) -> bool {
+        let (idle_index, idle_ms) = self.idle_since;
+        if index != idle_index {
+            self.idle_since = (index, now_ms);
+        } else if config.tuning.idle_flushes > 0 && now_ms >= idle_ms + WRITE_PAUSE_MS {
+            return true;
+        }
+
         let interval_ms = config.flush_interval_ms;
         let refilled_ms = self.idle_refilled_ms.max(now_ms).saturating_add(interval_ms);
         let burst_ms = interval_ms.saturating_mul(config.tuning.idle_flushes);

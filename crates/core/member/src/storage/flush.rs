@@ -47,7 +47,8 @@ impl<T> Member<T> {
         // Only a flush that is not due anyway uses up the allowance for idle flushes.
         let mut wants_flush = self.is_flush_due(store);
         if !wants_flush && store.is_dirty() && self.applied.index() >= self.raft.last_index() {
-            wants_flush = self.writer.take_idle_flush(self.now_ms, &self.config);
+            wants_flush =
+                self.writer.take_idle_flush(self.now_ms, &self.config, self.applied.index());
         }
         if !wants_flush {
             return self.start_upkeep();

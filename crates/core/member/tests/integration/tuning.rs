@@ -203,6 +203,29 @@ fn idle_member_flushes_immediately_within_allowance() {
 }
 
 #[test]
+fn last_writes_are_flushed_once_writes_pause() {
+    let mut config = boot(disk(), Tuning { idle_flushes: 1, ..Tuning::default() });
+    config.member.flush_interval_ms = 3_600_000;
+    let mut driver = leader(config);
+    let mut is_put_flushed_after = |pause_ms: u64| {
+        driver.submit("put", put(1));
+        for _ in 0..pause_ms / TICK_MS {
+            driver.advance(TICK_MS);
+            driver.finish_jobs();
+        }
+
+        let applied = driver.member.applied();
+        applied.db_snapshot_point().revision == applied.revision()
+    };
+
+    assert!(is_put_flushed_after(1500));
+    for _ in 0..5 {
+        assert!(!is_put_flushed_after(1000));
+    }
+    assert!(is_put_flushed_after(1500));
+}
+
+#[test]
 fn snapshot_count_alone_triggers_snapshots() {
     let disk = disk();
     let mut config = boot(disk.clone(), Tuning::default());
