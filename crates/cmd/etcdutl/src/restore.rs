@@ -11,6 +11,7 @@ use cli::progress::Progress;
 use cli::{Call, Exit, Flag, Kind, Parsed, eprint_line};
 use disk::RealDisk;
 use gocompat::{MemberUrl, log_string, urls_map};
+use member::restore::Alarms;
 use member::{InitialCluster, Layout};
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{Read, Seek as _, SeekFrom, Write as _};
@@ -347,19 +348,22 @@ fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
         &[],
     );
     let has_alarms = db.view().last(b"alarm").map_err(file::db_error_at(path))?.is_some();
+    let alarms = if plan.cluster.members.len() > 1 { Alarms::Keep } else { Alarms::Drop };
     if has_alarms {
-        log::info(
-            "snapshot/v3_snapshot.go",
-            "dropping the alarms of the old cluster; if one was CORRUPT, verify the restored data",
-            &[],
-        );
+        let message = match alarms {
+            Alarms::Keep => "keeping the alarms of the old cluster; see etcdctl alarm list",
+            Alarms::Drop => {
+                "dropping the alarms of the old cluster; if one was CORRUPT, verify the restored data"
+            }
+        };
+        log::info("snapshot/v3_snapshot.go", message, &[]);
     }
 
     let bumped = match plan.bump {
         0 => None,
         bump => Some(Revision(bump_revision(newest, bump)?)),
     };
-    member::restore::rewrite_database(&db, &plan.cluster.members, bumped)
+    member::restore::rewrite_database(&db, &plan.cluster.members, bumped, alarms)
         .map_err(file::db_error_at(path))?;
 
     log_added_members(&plan.cluster);

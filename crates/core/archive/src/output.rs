@@ -156,7 +156,7 @@ impl DataDir {
 
     fn replace_members(&self, members: &[InitialMember]) -> Result<(), bolt::Error> {
         let db = open_db(&self.disk, &self.staging.db, false)?;
-        member::restore::rewrite_database(&db, members, None)
+        member::restore::rewrite_database(&db, members, None, member::restore::Alarms::Drop)
     }
 
     /// Renames the staged directories. The WAL comes last, because a member without one does not

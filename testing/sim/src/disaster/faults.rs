@@ -6,6 +6,7 @@ use super::world::World;
 use api::raft::{Entry, HardState};
 use disk::Fault;
 use member::InitialCluster;
+use member::restore::Alarms;
 use std::path::PathBuf;
 
 const SECTOR_BYTES: usize = 512;
@@ -57,7 +58,7 @@ impl World {
             layout.prepare(&disk)?;
             disk.write_atomically(&layout.db, database)?;
             let db = bolt::Db::open(disk.clone(), &layout.db, bolt::Options::default())?;
-            member::restore::rewrite_database(&db, &cluster.members, None)?;
+            member::restore::rewrite_database(&db, &cluster.members, None, Alarms::Keep)?;
             Ok(member::restore::write_wal(disk.clone(), &layout, cluster, WAL_OPTIONS)?)
         };
         restore().expect("a restore to a healthy disk succeeds");

@@ -5,6 +5,7 @@
 //! unchanged until [`commit_recovery`](super::commit_recovery) replaces and keeps them.
 
 use super::swap;
+use crate::restore::Alarms;
 use crate::{Fatal, InitialCluster, InitialMember, Layout, restore};
 use api::raft::{Entry, EntryKind};
 use api::{ClusterId, Identity, Revision};
@@ -53,7 +54,9 @@ impl Survivor<'_> {
         let bumped = revision_after_recovery(disk, layout, revision)?;
 
         bolt::Db::open(disk.clone(), &staging.db, bolt::Options::default())
-            .and_then(|db| restore::rewrite_database(&db, &cluster.members, Some(bumped)))
+            .and_then(|db| {
+                restore::rewrite_database(&db, &cluster.members, Some(bumped), Alarms::Drop)
+            })
             .map_err(store::Error::from)?;
         restore::write_wal(disk.clone(), &staging, cluster, wal)?;
         Ok(staging)

@@ -25,9 +25,18 @@ fn json(member: &InitialMember) -> String {
     store::member_json(member.id, &member.peer_urls, &member.name)
 }
 
-/// Replaces the members in a database, and resets its consistent index and term. Also drops the
-/// alarms, because they describe old members. A member that is still over its quota raises NOSPACE
-/// again. Raises the revision to `bumped`, if given, and marks it compacted.
+/// What a restore does with the alarms of the old cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Alarms {
+    /// Other members restore the same database, possibly with Go's etcdutl, which keeps them. A
+    /// member without the alarm would apply writes that those reject.
+    Keep,
+    /// Only this member restores the database. If it is over its quota, it raises NOSPACE again.
+    Drop,
+}
+
+/// Replaces the members in a database, and resets its consistent index and term. Raises the
+/// revision to `bumped`, if given, and marks it compacted.
 ///
 /// # Errors
 /// The database cannot be read or written.
@@ -35,9 +44,15 @@ pub fn rewrite_database(
     db: &Db,
     members: &[InitialMember],
     bumped: Option<Revision>,
+    alarms: Alarms,
 ) -> Result<(), bolt::Error> {
+    let mut emptied = vec!["members", "members_removed"];
+    if alarms == Alarms::Drop {
+        emptied.push("alarm");
+    }
+
     let mut tx = db.begin()?;
-    for bucket in ["members", "members_removed", "alarm"] {
+    for bucket in emptied {
         tx.delete_bucket(bucket.as_bytes())?;
         tx.create_bucket(bucket.as_bytes())?;
     }
