@@ -96,9 +96,25 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     plan.log("snapshot/v3_snapshot.go:306", "restoring snapshot");
     let (mut source, size) = open_verified(&plan)?;
     plan.execute(|db_path| copy(&mut source, size, db_path).map_err(|e| plan.io_error(&e)))?;
+    warn_of_ignored_wal(&plan.source);
 
     plan.log("snapshot/v3_snapshot.go:334", "restored snapshot");
     Ok(())
+}
+
+/// Warns if `source` is the database in a data directory, whose WAL may have later writes.
+fn warn_of_ignored_wal(source: &Path) {
+    let Ok(source) = source.canonicalize() else { return };
+    let Some(member_dir) = source.ancestors().nth(2) else { return };
+
+    let wal_dir = member_dir.join("wal");
+    if wal::exists(&RealDisk::shared(), &wal_dir).unwrap_or(false) {
+        eprint_line(format!(
+            "WARNING: the WAL in {} may have acknowledged writes that this database lacks, and they \
+             were not restored. To include them, run etcdutl recover on that data directory.",
+            wal_dir.display()
+        ));
+    }
 }
 
 /// Warns that a cluster restored without `--bump-revision` may resume below revisions that clients
