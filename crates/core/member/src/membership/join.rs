@@ -52,7 +52,28 @@ impl ClusterView {
 
     /// Returns whether the two members may belong to one cluster with one history.
     fn is_related_to(&self, other: &ClusterView) -> bool {
-        self.cluster_id == other.cluster_id && !self.lineage().conflicts_with(other.lineage())
+        let are_different = match (&self.status, &other.status) {
+            (Some(own), Some(other)) => own.relation_to(other).is_different(),
+            _ => false,
+        };
+        self.cluster_id == other.cluster_id && !are_different
+    }
+
+    /// Returns whether this member's history, and not that of `serving`, may be the one to keep.
+    /// A single member has a quorum even if it was restored by mistake.
+    fn competes_with(&self, serving: &ClusterView) -> bool {
+        if self.is_related_to(serving) {
+            return false;
+        }
+
+        let was_recovered = self.members.iter().any(|member| {
+            let identity = Identity { cluster_id: self.cluster_id, member_id: MemberId(member.id) };
+            repair::successor_id(identity) == serving.cluster_id
+        });
+        let length = |view: &ClusterView| view.status.as_ref().map(|status| status.applied.index);
+        let is_longer = length(self) > length(serving);
+
+        self.has_quorum || (is_longer && !was_recovered)
     }
 }
 
@@ -329,7 +350,7 @@ impl Joiner {
     pub fn next_step<'a>(&'a self, peers: &'a PeerStates) -> Step<'a> {
         let best_view = current_views(peers).max_by_key(|view| (view.lineage(), view.is_leader()));
         let Some(view) = best_view else { return self.step_without_quorum(peers) };
-        if !current_views(peers).all(|other| other.is_related_to(view)) {
+        if views(peers).any(|other| other.competes_with(view)) {
             return Step::Wait(Obstacle::SeveralClusters);
         }
 
@@ -620,6 +641,15 @@ mod tests {
             assert!(step("http://m4:2380", state).starts_with("Wait(OwnUrlUnusable"));
         }
         assert!(step("http://m4:2380", Empty).starts_with("Propose"));
+    }
+
+    #[test]
+    fn wiped_member_does_not_join_while_a_longer_history_runs() {
+        let single = || with_status(running(true, true), Some(restored));
+        let longer = with_status(running(false, true), Some(|peer| peer.applied.index += 9));
+
+        check(&joiner(), [Empty, single(), longer], "SeveralClusters");
+        check(&joiner(), [Empty, single(), running(false, true)], "AwaitingRemoval");
     }
 
     fn down() -> PeerState {
