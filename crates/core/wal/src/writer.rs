@@ -710,6 +710,15 @@ impl Recovery {
         durability::find_loss(self.disk.as_ref(), &self.dir, tail, self.end.offset)
     }
 
+    /// Returns the end of the log when oxetcd last synced a WAL in this directory, if it ever has.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn last_synced(&self) -> Result<Option<LogPosition>, WalError> {
+        let watermark = Watermark::read(self.disk.as_ref(), &self.dir)?;
+        Ok(watermark.map(|watermark| watermark.last))
+    }
+
     /// Prepares the WAL for appending. Removes temporary files, repairs a torn tail (keeping a copy
     /// of the segment as `<name>.broken`), then rewrites and syncs the tail.
     ///

@@ -399,7 +399,11 @@ impl<T> Member<T> {
     /// member if it was removed.
     pub(crate) fn members_changed(&mut self) {
         self.drop_snapshots_for_removed();
-        self.provenance_state.record_members(context!(self), &mut self.out.wal_tasks);
+
+        // A replay passes through old member lists, which would end disputes with newer members.
+        if self.phase != Phase::Booted {
+            self.provenance_state.record_members(context!(self), &mut self.out.wal_tasks);
+        }
 
         if self.applied.is_removed(self.member_id) {
             self.out.push(Output::Removed);

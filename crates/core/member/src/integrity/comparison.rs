@@ -141,8 +141,8 @@ impl Comparison {
     }
 }
 
-/// Returns whether `peer` is the member `id` of this cluster, and may have the same history. Records in
-/// `state` what it has committed, or that it is foreign.
+/// Returns whether `peer` is the member `id` of this cluster, and may have the same history. Records
+/// in `state` what it has committed, or that it is foreign.
 fn admit_peer(
     cx: Context,
     state: &mut ProvenanceState,
@@ -157,8 +157,10 @@ fn admit_peer(
 
     let relation = own.relation_to(peer);
     match relation {
-        Relation::Same => state.provenance.floor.learn_commit(peer.applied),
-        Relation::Unknown => {}
+        Relation::Same if !peer.has_unconfirmed_log() => {
+            state.provenance.floor.learn_commit(peer.applied)
+        }
+        Relation::Same | Relation::Unknown => {}
         Relation::Different(difference) => state.note_foreign(cx, id, difference),
     }
     !relation.is_different()

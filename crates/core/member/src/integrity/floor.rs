@@ -99,7 +99,10 @@ impl Floor {
 
     /// Gives up on the entries after `best_log`. Returns whether the floor has dropped.
     pub fn lower_to(&mut self, best_log: LogPosition) -> bool {
-        if self.position() <= best_log || failpoint::mutant!("floorNeverLowered") {
+        if failpoint::mutant!("floorNeverLowered") {
+            return false;
+        }
+        if self.position() <= best_log {
             return false;
         }
 

@@ -110,8 +110,7 @@ impl History {
         logged.record_committed(snapshot.term, committed);
 
         let end = committed.last().map_or(snapshot, Entry::position);
-        let is_contradicted = end.index < self.forced_at
-            || self.has_forked_from(LogPosition::default(), &logged, snapshot)
+        let is_contradicted = self.has_forked_from(LogPosition::default(), &logged, snapshot)
             || self.has_forked_from(LogPosition::default(), &logged, end);
         let is_shared = |start: &TermStart| start.hash != 0 && self.term_starts.contains(start);
 

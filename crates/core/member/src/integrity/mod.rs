@@ -4,12 +4,11 @@
 //! assumption, and so do operators who copy, restore or roll back files. A member therefore asks
 //! four questions, each of which one type answers without I/O:
 //!
-//! | Type | Question | Consequence |
-//! |---|---|---|
-//! | [`History`](history::History) | Do we have the same past? | Members with different pasts ignore each other. |
-//! | [`Evidence`](evidence::Evidence) | Whose data is right? | An outvoted member stops. A disputed one keeps its data. |
-//! | [`Floor`](floor::Floor) | Did I forget something? | The member votes only for logs that have it. |
-//! | [`Restart`](crate::repair::Restart) | Why did I stop? | The next start checks or replaces files. |
+//! * [`History`](history::History): Do we have the same past? If not, we ignore each other.
+//! * [`Evidence`](evidence::Evidence): Whose data is right? An outvoted member stops, and a
+//!   disputed one keeps its data.
+//! * [`Floor`](floor::Floor): Did I forget something? If so, I vote only for logs that have it.
+//! * [`Restart`](crate::repair::Restart): Why did I stop, and which files must be replaced?
 //!
 //! The first three form the member's [`Provenance`](provenance::Provenance), which [`mod@format`]
 //! encodes. The other modules supply the facts: [`reconcile`] from etcd's files, [`lineage`] from

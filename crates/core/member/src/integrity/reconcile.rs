@@ -24,6 +24,8 @@ pub struct DataFiles<'a> {
     pub applied: LogIndex,
     /// Whether another member or program made the backend's last commit.
     pub has_foreign_writer: bool,
+    /// Whether the log still has the last entry that oxetcd has synced.
+    pub continues_own_log: bool,
     /// The lineage of the backend, if the files are as a restore leaves them.
     pub restored: Option<Lineage>,
 }
@@ -31,10 +33,8 @@ pub struct DataFiles<'a> {
 /// How well the side files fit the WAL and the backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fit {
-    /// Nothing suggests that the backend was changed while the member was down.
-    Unchanged,
-    /// The backend may have been replaced.
-    Changed,
+    /// Nothing contradicts the side files.
+    Plausible,
     /// The side files provably describe other data.
     Other,
 }
@@ -57,6 +57,7 @@ impl<'a> DataFiles<'a> {
             last: replay.last_position(snapshot).index,
             applied,
             has_foreign_writer: false,
+            continues_own_log: true,
             restored: None,
         }
     }
@@ -83,8 +84,7 @@ impl<'a> DataFiles<'a> {
             provenance.floor.raise(floor);
         }
 
-        let fit = if self.has_foreign_writer { Fit::Changed } else { Fit::Unchanged };
-        Ok((provenance, fit))
+        Ok((provenance, Fit::Plausible))
     }
 
     /// Returns as much of the stored `provenance` as holds for these files.
@@ -96,12 +96,14 @@ impl<'a> DataFiles<'a> {
         if failpoint::mutant!("staleProvenanceTrusted") {
             relation = Relation::Same;
         }
-        if provenance.identity != self.identity || relation.is_different() {
+
+        let end = self.last.max(self.applied);
+        let predates_lineage = end < provenance.history.forced_at;
+        if provenance.identity != self.identity || relation.is_different() || predates_lineage {
             return (self.new_provenance(), Fit::Other);
         }
 
         // A log that was rolled back will reuse the indexes after its end.
-        let end = self.last.max(self.applied);
         provenance.history.truncate(end);
         for since in provenance.evidence.disputed.values_mut() {
             *since = end.min(*since);
@@ -115,26 +117,30 @@ impl<'a> DataFiles<'a> {
         // The same snapshot may have been restored again, which begins another history.
         if let Some(origin) = self.restored {
             provenance.history = History::new(origin);
-            return (provenance, Fit::Changed);
+        } else if self.has_foreign_writer && self.applied > LogIndex(0) {
+            self.distrust(&mut provenance, relation);
         }
-        if self.applied == LogIndex(0) {
-            return (provenance, Fit::Changed);
-        }
+        (provenance, Fit::Plausible)
+    }
 
+    /// Accounts for a backend that another member or program has written. `relation` is that of the
+    /// stored history to the log.
+    fn distrust(&self, provenance: &mut Provenance, relation: Relation) {
         // A database that this member has received is foreign too, until its first commit.
-        let is_unexplained =
-            self.has_foreign_writer && self.applied != provenance.evidence.copied_at;
-        if !is_unexplained || failpoint::mutant!("copiedFileCountsAsWitness") {
-            return (provenance, Fit::Unchanged);
+        if self.applied == provenance.evidence.copied_at {
+            return;
+        }
+        if !failpoint::mutant!("copiedFileCountsAsWitness") {
+            provenance.evidence.mark_as_copy(self.applied);
         }
 
-        // Go etcd may have run, and may even have been restored. The history is then kept only if
-        // the log proves it. Otherwise the member learns it again from peers with the same data.
-        provenance.evidence.mark_as_copy(self.applied);
-        if relation != Relation::Same {
+        // An offline defrag leaves the log alone. Go etcd does not, and may have been restored.
+        if !self.continues_own_log && relation != Relation::Same {
+            tracing::info!(
+                "nothing links the log to the stored lineage; learning the lineage again"
+            );
             provenance.history = History::default();
         }
-        (provenance, Fit::Changed)
     }
 
     /// Returns the provenance that follows from these files alone.
@@ -143,5 +149,56 @@ impl<'a> DataFiles<'a> {
             Some(origin) => Provenance::new(self.identity, origin),
             None => Provenance::unknown(self.identity, self.applied),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::MemberId;
+
+    /// Returns a disputed member whose term 3 began at index 50.
+    fn stored() -> Provenance {
+        let entry = |index| Entry { term: Term(3), index: LogIndex(index), ..Entry::default() };
+        let mut provenance = Provenance::new(Identity::default(), Lineage::EMPTY);
+        provenance.history.record_committed(Term(2), &[entry(50), entry(51)]);
+        provenance.evidence.dispute(MemberId(2), LogIndex(60));
+        provenance
+    }
+
+    /// Returns files that end with a raft snapshot, and whose backend another program has written.
+    fn files(term: u64, index: u64) -> DataFiles<'static> {
+        let index = LogIndex(index);
+        DataFiles {
+            identity: Identity::default(),
+            snapshot: LogPosition { term: Term(term), index },
+            committed: &[],
+            last: index,
+            applied: index,
+            has_foreign_writer: true,
+            continues_own_log: true,
+            restored: None,
+        }
+    }
+
+    #[test]
+    fn history_survives_a_defrag_but_not_a_long_run_of_go() {
+        let (defragmented, _) = files(3, 90).reconcile(stored());
+        assert_eq!(defragmented.history, stored().history);
+
+        let (migrated, _) =
+            DataFiles { continues_own_log: false, ..files(3, 90) }.reconcile(stored());
+        assert_eq!(migrated.history, History::default());
+        assert_eq!(migrated.evidence.disputed, stored().evidence.disputed);
+    }
+
+    #[test]
+    fn dispute_survives_a_rollback_but_not_other_data() {
+        let (rolled_back, _) = files(2, 40).reconcile(stored());
+        assert_eq!(rolled_back.evidence.disputed, [(MemberId(2), LogIndex(40))].into());
+
+        let (other, fit) = files(2, 90).reconcile(stored());
+        assert_eq!(fit, Fit::Other);
+        assert!(other.evidence.disputed.is_empty());
     }
 }

@@ -111,6 +111,14 @@ impl MemberStatus {
         &self.provenance.evidence
     }
 
+    /// Returns whether only a copied database stands for the member's log, as it does after a start
+    /// with a backend that was ahead of the WAL. That database may be from another history, so the
+    /// member must not prevail over a quorum.
+    pub fn has_unconfirmed_log(&self) -> bool {
+        let is_below_floor = self.last < self.provenance.floor.position();
+        is_below_floor && self.evidence().copied_at >= self.last.index
+    }
+
     /// Compares the member's history with that of `other`.
     pub fn relation_to(&self, other: &MemberStatus) -> Relation {
         self.provenance.history.compare(self.applied, &other.provenance.history, other.applied)

@@ -179,11 +179,25 @@ impl<T> Member<T> {
         let members = peers.iter().copied().chain([own]);
         let newest = members.max_by_key(|member| member.applied).unwrap_or(own);
 
+        let must_yield = own.has_unconfirmed_log() && self.can_others_elect(peers);
         let floor = &mut self.provenance_state.provenance.floor;
-        if floor.review(&newest.voters, &self.wait_state.logs) {
+        if !must_yield && floor.review(&newest.voters, &self.wait_state.logs) {
             self.report_loss("every voter has answered, and none has them");
         }
         self.update_vote_floor();
+    }
+
+    /// Returns whether the other voters' floors let them elect a leader without this member.
+    fn can_others_elect(&self, peers: &[&MemberStatus]) -> bool {
+        let mut voters = self.applied.conf_state().voters.clone();
+        let quorum = voters.len() / 2 + 1;
+        voters.retain(|id| *id != self.member_id);
+
+        let best_log = self.wait_state.best_log(&voters);
+        for peer in peers.iter().filter(|peer| peer.provenance.floor.position() > best_log) {
+            voters.retain(|id| *id != peer.id());
+        }
+        voters.len() >= quorum
     }
 
     /// Lowers the floor to this member's log, in which a proposal of this process has just been

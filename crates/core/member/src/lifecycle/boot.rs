@@ -485,7 +485,7 @@ fn open_existing(
     has_rebuilt_wal: &mut bool,
 ) -> Result<Opened, Fatal> {
     // Lock and read the backend and the WAL before modifying either, so that a failed start leaves
-    // the files intact for recovery.
+    // the existing files intact for recovery.
     let (mut store, snapshot) = open_backend(boot, layout, quarantine.is_some())?;
     let (opening, mut replay) = Recovery::open(boot.disk.clone(), &layout.wal, &snapshot)?;
     let identity = identity(&replay.metadata)?;
@@ -514,11 +514,12 @@ fn open_existing(
     }
 
     // Check the side files against them.
-    let data = describe_data(identity, &snapshot, &replay, &store);
+    let data = describe_data(identity, &snapshot, &replay, &store, opening.last_synced()?);
     let (mut provenance, fit) = data.load_provenance(&boot.disk, layout)?;
     let start = Start {
         fit,
         last: data.last,
+        applied: data.applied,
         is_forced: boot.force_new_cluster.is_some(),
         has_autopilot: boot.member.tuning.autopilot.is_some(),
     };
@@ -544,7 +545,7 @@ fn open_existing(
         rebuild_wal(boot, store, provenance, defect)?;
 
         // Unless a comparison is still due, the new provenance has all that the quarantine said.
-        let quarantine = quarantine.filter(|_| majority.is_some());
+        let quarantine = if majority.is_some() { quarantine } else { None };
         return open_existing(boot, layout, quarantine, has_rebuilt_wal);
     }
 
@@ -607,8 +608,8 @@ fn open_backend(
 
 /// Returns a raft snapshot from which the WAL can bring a backend at `applied` up to date.
 ///
-/// As in Go etcd, the later snapshots must have no `.snap` file. That is the case if `member/snap`
-/// was moved away, or was copied earlier than the WAL.
+/// The later snapshots must have no `.snap` file. That shows that `member/snap` as a whole was
+/// moved away or copied before the WAL, and that the backend has not lost data by itself.
 fn older_snapshot(
     disk: &SharedDisk,
     layout: &Layout,
@@ -638,8 +639,8 @@ fn term_in_log(replay: &Replay, index: LogIndex) -> Option<Term> {
     Some(replay.entries[found].term)
 }
 
-/// Returns whether the backend belongs to the cluster of `local`, but has applied an entry that the
-/// WAL lacks. It was then copied from a peer, or later than the WAL.
+/// Returns whether the backend lists the member `local`, but has applied an entry that the WAL
+/// lacks. It was probably copied from a peer, or later than the WAL.
 fn is_backend_ahead(
     local: Identity,
     snapshot: &WalSnapshot,
@@ -659,16 +660,23 @@ fn describe_data<'a>(
     snapshot: &WalSnapshot,
     replay: &'a Replay,
     store: &Store,
+    last_synced: Option<LogPosition>,
 ) -> DataFiles<'a> {
     // Both Go's etcdutl and ours leave a raft snapshot in term 1, and no entry after it.
     let is_newly_restored = snapshot.term == Term(1)
         && replay.entries.is_empty()
         && store.consistent_index() == snapshot.index;
 
+    let is_in_log = |position: LogPosition| {
+        position == snapshot.position()
+            || term_in_log(replay, position.index) == Some(position.term)
+    };
+
     // An interrupted install will bring the backend to the raft snapshot.
     let applied = store.consistent_index().max(snapshot.index);
     DataFiles {
         has_foreign_writer: store.has_foreign_writer(identity.member_id),
+        continues_own_log: last_synced.is_some_and(is_in_log),
         restored: is_newly_restored.then(|| store.origin()),
         ..DataFiles::new(identity, snapshot, replay, applied)
     }
@@ -1136,7 +1144,6 @@ fn assemble<T>(
     if is_provenance_new {
         member.provenance_state.save(&mut member.out.wal_tasks);
     }
-    member.provenance_state.record_members(context!(member), &mut member.out.wal_tasks);
     Ok((member, wal_writer))
 }
 
@@ -1156,6 +1163,8 @@ impl<T> Member<T> {
     /// timeout.
     fn recover(&mut self, wal_writer: &mut WalWriter, may_flush: bool) -> Result<(), Fatal> {
         self.replay(wal_writer, may_flush)?;
+        self.provenance_state.record_members(context!(self), &mut self.out.wal_tasks);
+        self.replay(wal_writer, may_flush)?;
 
         if self.applied.conf_state().voters != [self.member_id] {
             return Ok(());
@@ -1174,6 +1183,7 @@ impl<T> Member<T> {
 
         self.raft.campaign();
         self.replay(wal_writer, may_flush)?;
+        self.provenance_state.record_members(context!(self), &mut self.out.wal_tasks);
         Ok(())
     }
 

@@ -456,6 +456,22 @@ fn crash_during_large_deletions() -> SimDisk {
 }
 
 #[test]
+fn database_that_is_rebuilt_from_the_wal_keeps_its_disputes() {
+    let disk = disk();
+    let layout = boot_config(&disk, InitialCluster::default(), false).layout();
+    let driver = boot(&disk, initial_cluster(&[1, 2, 3]), false);
+    let mut provenance = driver.member.provenance().clone();
+    driver.stop();
+    provenance.evidence.dispute(MemberId(3), LogIndex(3));
+    provenance.save(&disk.shared(), &layout).unwrap();
+    disk.shared().remove_dir_all(&layout.snap).unwrap();
+
+    let Driver { member, .. } = boot(&disk, InitialCluster::default(), false);
+
+    assert_eq!(member.provenance(), &provenance);
+}
+
+#[test]
 fn replay_flushes_between_large_deletions() {
     let disk = crash_during_large_deletions();
     let Driver { member, .. }: Driver = Driver::boot(config_with_little_memory(&disk)).unwrap();

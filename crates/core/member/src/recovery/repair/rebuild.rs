@@ -88,6 +88,9 @@ impl Rebuild {
         if self.is_backend_ahead() {
             let term = self.salvage.hard_state.term;
             self.former_last = LogPosition { term, index: LogIndex::MAX };
+
+            let evidence = &mut self.provenance.evidence;
+            evidence.copied_at = evidence.copied_at.max(self.base.metadata.index);
         }
 
         let staging = swap::begin(&boot.disk, &boot.layout())?;

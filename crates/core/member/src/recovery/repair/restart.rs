@@ -28,6 +28,8 @@ pub struct Start {
     pub fit: Fit,
     /// The index of the last entry in the WAL.
     pub last: LogIndex,
+    /// The backend's consistent index, which is 0 if the backend was missing.
+    pub applied: LogIndex,
     /// Whether `--force-new-cluster` is set.
     pub is_forced: bool,
     pub has_autopilot: bool,
@@ -76,12 +78,16 @@ impl Restart {
             return Admission::Run;
         }
 
-        let may_be_replaced = start.fit == Fit::Changed || start.last < self.applied;
+        // The files in doubt had a backend at or before `applied`, and a log that reached it.
+        let is_backend_replaced = !(LogIndex(1)..=self.applied).contains(&start.applied);
+        let is_replaced =
+            self.applied > LogIndex(0) && (is_backend_replaced || start.last < self.applied);
+
         match &self.cause {
             RestartCause::Damaged => Admission::Run,
 
             // Other data cannot be replayed to the recorded index, so the witnesses decide again.
-            RestartCause::Diverged(majority) if may_be_replaced => {
+            RestartCause::Diverged(majority) if is_replaced => {
                 for witness in &majority.witnesses {
                     provenance.evidence.dispute(*witness, start.last.min(self.applied));
                 }
@@ -100,6 +106,7 @@ impl Restart {
                 provenance.is_forced = false;
                 Admission::Run
             }
+            RestartCause::Undone if is_replaced => Admission::Run,
             RestartCause::Undone => Admission::Refuse,
         }
     }
@@ -107,7 +114,7 @@ impl Restart {
     /// Reads the marker file in `layout`. Returns `None` if there is none.
     ///
     /// # Errors
-    /// The disk failed.
+    /// The disk failed, or the file has a newer format.
     pub fn load(disk: &SharedDisk, layout: &Layout) -> Result<Option<Restart>, Fatal> {
         let path = layout.quarantine();
         let bytes = match disk.read(&path, MARKER_BYTES_MAX) {

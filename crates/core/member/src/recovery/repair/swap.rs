@@ -145,7 +145,9 @@ pub fn undo(disk: &SharedDisk, layout: &Layout, kept: &KeptFiles) -> Result<Path
 
     if !kept.is_from_undo {
         let reason = format!("an operator has undone repair {}", kept.number);
-        let marker = Restart::new(reason, RestartCause::Undone);
+        let applied = store::read_consistent_index(disk.clone(), &layout.kept(kept.number).db);
+        let applied = applied.unwrap_or_default();
+        let marker = Restart { reason, cause: RestartCause::Undone, applied };
         marker.save(disk, &layout.kept(kept.number))?;
     }
 
