@@ -6,6 +6,8 @@ mod config;
 
 pub use config::{boot_config, initial_cluster, member_config};
 
+pub mod procedure;
+
 use api::raft::Message;
 use member::fair::{Class, Flow};
 use member::{BootConfig, Call, Fatal, FlushJob, Input, Member, Outcome, Output};

@@ -32,6 +32,7 @@ pub mod model;
 pub mod ops;
 pub mod parallel;
 pub mod rng;
+pub mod rules;
 mod streams;
 pub mod sweep;
 mod verify;

@@ -45,6 +45,17 @@ fn clusters_survive_operator_mistakes() {
 }
 
 #[test]
+fn clusters_recover_from_operator_procedures() {
+    for seed in 0..8 {
+        if let Err(error) = sim::disaster::run_procedure(seed, false) {
+            panic!(
+                "seed {seed} failed: {error}\nreplay: sim --procedures --seeds {seed} --verbose"
+            );
+        }
+    }
+}
+
+#[test]
 fn restores_are_right_or_refuse() {
     // These end a timeline, or claim one, in a term without a request.
     let idle_terms = [285, 444, 630];

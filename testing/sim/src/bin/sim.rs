@@ -12,6 +12,8 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
                      [--shrink S]
                      [--users]
        sim --disasters --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
+       sim --procedures --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
+       sim --rules --seeds 0..3
        sim --backups --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --locks --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --repro 'PLAN_SEED RUN_SEED OVERRIDE...' [--verbose]
@@ -25,6 +27,8 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
                      identical
   --cluster          simulate clusters instead of a single member; one seed in 20 is run twice
   --disasters        simulate operator mistakes and correlated faults; one seed in 20 is run twice
+  --procedures       simulate generated operator procedures; one seed in 20 is run twice
+  --rules            check the integrity rules exhaustively; the seed selects the model
   --backups          simulate backups and restores; one seed in 20 is run twice
   --locks            simulate locks and elections; one seed in 20 is run twice
   --users            run only the seeds whose clusters have users and roles
@@ -60,9 +64,7 @@ struct Args {
     seeds: std::ops::Range<u64>,
     sweep: bool,
     cluster: bool,
-    disasters: bool,
-    backups: bool,
-    locks: bool,
+    simulation: Option<Simulation>,
     mutants: bool,
     scenarios: bool,
     only: Option<String>,
@@ -102,9 +104,7 @@ fn main() -> ExitCode {
         Args { scenarios: true, .. } => run_scenarios(&args),
         Args { repro: Some(ref repro), .. } => run_repro(repro, args.verbose),
         Args { cluster: true, .. } => run_clusters(&args),
-        Args { disasters: true, .. } => run_episodes(&args, "--disasters", sim::disaster::run),
-        Args { backups: true, .. } => run_episodes(&args, "--backups", sim::backup::run),
-        Args { locks: true, .. } => run_episodes(&args, "--locks", sim::locks::run),
+        Args { simulation: Some((flag, _, run)), .. } => run_episodes(&args, flag, run),
         _ => run_seeds(&args),
     };
 
@@ -170,6 +170,17 @@ fn run_seeds(args: &Args) -> u64 {
     failed + too_few(done, args)
 }
 
+/// A simulation's flag, the mutants that it detects, and the function that runs one seed.
+type Simulation = (&'static str, &'static [&'static str], RunEpisodes);
+
+const SIMULATIONS: [Simulation; 5] = [
+    ("--disasters", sim::disaster::MUTANTS, sim::disaster::run),
+    ("--procedures", sim::disaster::PROCEDURE_MUTANTS, sim::disaster::run_procedure),
+    ("--rules", sim::rules::MUTANTS, sim::rules::run),
+    ("--backups", sim::backup::MUTANTS, sim::backup::run),
+    ("--locks", sim::locks::MUTANTS, sim::locks::run),
+];
+
 /// Returns the first seed that detects the mutant (deliberate bug) `name`, and the error it
 /// reports. Only random seeds are tried, because the `SCENARIOS` are tailored to known bugs.
 fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
@@ -177,13 +188,16 @@ fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
     let enable_mutant =
         || failpoint::mutant::switch_to(Some(name)).expect("the name comes from MUTANTS");
 
+    if sim::rules::SHARED_MUTANTS.contains(&name) {
+        enable_mutant();
+        let violation = (0..2).find_map(|model| sim::rules::run(model, false).err());
+        failpoint::mutant::switch_to(None).expect("disabling mutants cannot fail");
+        println!("| `{name}` | | --rules | {:.120} |", violation?);
+    }
+
     // Some mutants belong to a simulation other than the cluster simulation.
-    let special: [(&str, &[&str], RunEpisodes); 3] = [
-        ("disaster", sim::disaster::MUTANTS, sim::disaster::run),
-        ("backup", sim::backup::MUTANTS, sim::backup::run),
-        ("lock", sim::locks::MUTANTS, sim::locks::run),
-    ];
-    if let Some((mode, _, run)) = special.iter().find(|(_, mutants, _)| mutants.contains(&name)) {
+    if let Some((mode, _, run)) = SIMULATIONS.iter().find(|(_, mutants, _)| mutants.contains(&name))
+    {
         let (seed, error) = parallel::find_map(args.jobs, args.seeds.clone(), |seed| {
             enable_mutant();
             run(seed, args.verbose).err()
@@ -480,9 +494,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
         seeds: 0..100,
         sweep: false,
         cluster: false,
-        disasters: false,
-        backups: false,
-        locks: false,
+        simulation: None,
         mutants: false,
         scenarios: false,
         only: None,
@@ -501,15 +513,15 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
 
     while let Some(flag) = args.next() {
         let mut value = || args.next().ok_or(format!("{flag} needs a value"));
+        let simulation = SIMULATIONS.into_iter().find(|(name, ..)| *name == flag);
+
         match flag.as_str() {
             "--seeds" => parsed.seeds = range(&value()?)?,
             "--mutants" => parsed.mutants = true,
             "--scenarios" => parsed.scenarios = true,
             "--only" => parsed.only = Some(value()?),
             "--cluster" => parsed.cluster = true,
-            "--disasters" => parsed.disasters = true,
-            "--backups" => parsed.backups = true,
-            "--locks" => parsed.locks = true,
+            _ if simulation.is_some() => parsed.simulation = simulation,
             "--sweep" => {
                 parsed.seeds = range(&value()?)?;
                 parsed.sweep = true;

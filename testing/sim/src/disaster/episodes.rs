@@ -21,16 +21,17 @@ const PASSING_ERROR_MS: u64 = 9000;
 /// `--autopilot-remove-dead-after`, in the episode that sets it.
 const DEAD_AFTER_MS: u64 = 15_000;
 /// The time at which a machine starts that only an operator will start.
-const NEVER: u64 = u64::MAX;
+pub(super) const NEVER: u64 = u64::MAX;
 /// The start of the error for a cluster that is safe, but still unhealthy after [`RECOVERY_MS`].
-const NO_RECOVERY: &str = "no recovery from";
+pub(super) const NO_RECOVERY: &str = "no recovery from";
 
 /// What must happen after the faults of an episode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Expectation {
     /// The cluster recovers by itself, with all acknowledged writes.
     Recovery,
-    /// The cluster may need an operator, but serves no state that lacks an acknowledged write.
+    /// The cluster may need an operator, but serves no state that lacks an acknowledged write of
+    /// which a copy exists.
     Safety,
     /// No running member can know of some acknowledged writes. Their copies must survive.
     Preservation,
@@ -61,7 +62,7 @@ const MISHAPS: [Mishap; 7] = [
 
 /// A member that is still running when the operator recovers the cluster.
 #[derive(Clone, Copy)]
-struct Survivor {
+pub(super) struct Survivor {
     machine: usize,
     identity: Identity,
 }
@@ -155,7 +156,7 @@ impl World {
     // ---- Checks ----
 
     /// Runs until the cluster is healthy and has acknowledged a new write.
-    fn recover(&mut self, after: &str) -> Result<(), String> {
+    pub(super) fn recover(&mut self, after: &str) -> Result<(), String> {
         let deadline_ms = self.now_ms + RECOVERY_MS;
         let required = self.ledger.required.len();
 
@@ -232,9 +233,19 @@ impl World {
         disks.flat_map(|(machine, disk)| self.ledger.copies_on(machine, disk)).collect()
     }
 
+    /// Stops requiring the writes of which no disk has a copy, after a member has reported a loss.
+    pub(super) fn accept_loss(&mut self) {
+        self.count("losses reported");
+        if !self.ledger.is_loss_excused {
+            let copies = self.intact_copies();
+            self.ledger.destroyed = self.ledger.required.iter().copied().collect();
+            self.ledger.destroyed.retain(|serial| !copies.contains(serial));
+        }
+    }
+
     // ---- The operator ----
 
-    fn stop_all(&mut self) {
+    pub(super) fn stop_all(&mut self) {
         for m in 0..MACHINES {
             self.stop(m, Crash::Keep, NEVER);
         }
@@ -242,7 +253,7 @@ impl World {
     }
 
     /// Lets machine `m` start after a random delay of up to `max_delay_ms`.
-    fn start_within(&mut self, m: usize, max_delay_ms: u64) {
+    pub(super) fn start_within(&mut self, m: usize, max_delay_ms: u64) {
         let until_ms = self.now_ms + self.rng.below(max_delay_ms);
         self.machines[m].state = State::Down { until_ms };
     }
@@ -254,13 +265,13 @@ impl World {
         self.run_for(duration_ms)
     }
 
-    fn take_backup(&mut self) {
+    pub(super) fn take_backup(&mut self) {
         let mut processes = self.machines.iter().filter_map(Machine::process);
         self.backup = processes.find_map(|process| read_database(process.member.applied()).ok());
     }
 
     /// Makes the writes of the cluster that now runs the required ones.
-    fn reset_ledger(&mut self) {
+    pub(super) fn reset_ledger(&mut self) {
         if self.ledger.is_loss_excused {
             let process = self.machines[0].process().expect("the cluster is healthy");
             let contents = Contents::of(process.member.applied()).expect("the cluster is healthy");
@@ -354,7 +365,7 @@ impl World {
 
     /// Asks the running members to assess a recovery. Returns the survivor that they choose, and
     /// all survivors including that one, or `None` if the recovery must not go ahead.
-    fn assess_survivors(&self) -> Option<(Survivor, Vec<Survivor>)> {
+    pub(super) fn assess_survivors(&self) -> Option<(Survivor, Vec<Survivor>)> {
         let mut survivors = Vec::new();
         let mut assessments = Vec::new();
         for (m, machine) in self.machines.iter().enumerate() {
@@ -405,7 +416,7 @@ impl World {
         }
     }
 
-    fn give_order(&mut self, survivor: Survivor, kind: OrderKind) -> Result<(), String> {
+    pub(super) fn give_order(&mut self, survivor: Survivor, kind: OrderKind) -> Result<(), String> {
         let order = Order { member: survivor.identity, kind };
         let process =
             self.machines[survivor.machine].process_mut().ok_or("a survivor has stopped")?;
@@ -415,7 +426,7 @@ impl World {
 
     /// Makes machine `m` a new cluster, which the others join with empty disks. The operator leaves
     /// the flag in place.
-    fn force_new_cluster(&mut self, m: usize) {
+    pub(super) fn force_new_cluster(&mut self, m: usize) {
         let machine = &self.machines[m];
         let kept = ledger::recoverable_writes(machine, &machine.disk, &layout());
         self.ledger.required.retain(|serial| kept.contains(serial));

@@ -61,6 +61,8 @@ pub struct Ledger {
     /// The acknowledged writes that a linearizable read must return, in the order of their
     /// acknowledgment.
     pub required: Vec<u64>,
+    /// The `required` writes that had no copy left when a member reported a loss.
+    pub destroyed: BTreeSet<u64>,
     /// Whether the faults may have left a cluster that cannot know of the `required` writes.
     pub is_loss_excused: bool,
     /// The write whose value has been changed on one disk, without a checksum to show it.
@@ -79,6 +81,7 @@ impl Ledger {
         self.check_state(contents)?;
 
         let required = self.required.iter().take(required);
+        let required = required.filter(|serial| !self.destroyed.contains(serial));
         let missing = required.filter(|serial| !contents.revisions.contains_key(serial)).count();
         if missing > 0 && !self.is_loss_excused {
             return Err(format!("a linearizable read lacks {missing} acknowledged writes"));

@@ -20,12 +20,14 @@
 //! | `world` | time, the network and the clients |
 //! | `faults` | what can happen to one machine's disk |
 //! | `episodes` | combinations of faults, and what each must lead to |
+//! | `procedures` | what operators do on purpose, as a separate kind of run |
 //! | `ledger` | the acknowledged writes, and the checks against them |
 
 mod episodes;
 mod faults;
 mod ledger;
 pub(crate) mod machine;
+mod procedures;
 mod world;
 
 use std::collections::BTreeMap;
@@ -49,7 +51,12 @@ pub const MUTANTS: &[&str] = &[
     "repairDiscardsOldFiles",
     "untrustedPeerIsLost",
     "silenceCountsAsAbsence",
+    "floorLoweredByQuorum",
 ];
+
+/// The mutants that [`run_procedure`] detects.
+pub const PROCEDURE_MUTANTS: &[&str] =
+    &["floorNeverLowered", "staleProvenanceTrusted", "rivalIgnored"];
 
 /// How often each kind of event has occurred in a run.
 pub type Report = BTreeMap<String, u64>;
@@ -60,5 +67,14 @@ pub type Report = BTreeMap<String, u64>;
 /// Returns a description of the failed check, or the panic message if a member panicked.
 pub fn run(seed: u64, verbose: bool) -> Result<Report, String> {
     let run = AssertUnwindSafe(|| world::World::new(seed, verbose).run());
+    std::panic::catch_unwind(run).unwrap_or_else(|panic| Err(crate::describe_panic(&*panic)))
+}
+
+/// Like [`run`], but follows a generated operator procedure instead of injecting faults.
+///
+/// # Errors
+/// See [`run`].
+pub fn run_procedure(seed: u64, verbose: bool) -> Result<Report, String> {
+    let run = AssertUnwindSafe(|| world::World::new(seed, verbose).run_procedure());
     std::panic::catch_unwind(run).unwrap_or_else(|panic| Err(crate::describe_panic(&*panic)))
 }

@@ -56,6 +56,8 @@ pub struct World {
     pub protected: BTreeSet<MemberId>,
     /// Whether no file is damaged, and no fault lasts long enough to justify a repair.
     pub forbids_repairs: bool,
+    /// Whether an operator may have combined the database of one history with the WAL of another.
+    pub may_mix_histories: bool,
     /// The member whose peer certificate the others reject. Only running members are affected.
     pub untrusted: Option<MemberId>,
     calls: BTreeMap<Responder, Pending>,
@@ -101,6 +103,7 @@ impl World {
             is_writing: true,
             protected: BTreeSet::new(),
             forbids_repairs: false,
+            may_mix_histories: false,
             untrusted: None,
             calls: BTreeMap::new(),
             next_serial: 0,
@@ -171,6 +174,7 @@ impl World {
         }
 
         if matches!(error, Fatal::Diverged(..))
+            && !self.may_mix_histories
             && let Some(process) = machine.process()
             && Contents::of(process.member.applied())
                 .is_ok_and(|contents| contents.wrong.is_empty())
@@ -628,6 +632,8 @@ impl World {
         let active_peers = self.active_peers(own);
         self.process(m).inbox.push(Input::ActivePeers(active_peers));
 
+        let losses_before = reported_losses(self.process(m));
+
         // Carrying out the effects of a step may yield inputs for another step.
         while !self.process(m).inbox.is_empty() {
             let process = self.process(m);
@@ -651,6 +657,10 @@ impl World {
                 }
                 self.carry_out(m, output)?;
             }
+        }
+
+        if reported_losses(self.process(m)) > losses_before {
+            self.accept_loss();
         }
         Ok(())
     }
@@ -778,7 +788,9 @@ impl World {
             Output::Read { responder, .. } => {
                 if let Some(Pending::Read { required }) = self.calls.remove(&responder) {
                     let contents = Contents::of(&applied).map_err(Fatal::from)?;
-                    self.ledger.check_read(&contents, required)?;
+                    if !self.may_mix_histories {
+                        self.ledger.check_read(&contents, required)?;
+                    }
                 }
             }
             Output::Snapshot { responder } => {
@@ -823,6 +835,10 @@ fn check_terms(member: &Member<Responder>) -> Result<(), String> {
         return Err("the terms in the log decrease".into());
     }
     Ok(())
+}
+
+fn reported_losses(process: &Process) -> u64 {
+    process.member.stats().counters.actions.get(member::Action::AcceptLoss)
 }
 
 /// Returns the member list that `process` reports to its peers.

@@ -1,0 +1,286 @@
+//! Runs a generated operator [`Procedure`], and checks that the cluster then recovers.
+//!
+//! It may stay down only if the procedure can leave two histories or an unusable directory, and a
+//! member reports that. Go etcd is imitated by its effect on the files: while a member "runs Go",
+//! its side files do not change, and the last commit of its database is not its own.
+
+use super::Report;
+use super::episodes::{NEVER, NO_RECOVERY};
+use super::machine::{self, MACHINES, Machine, State, layout};
+use super::world::World;
+use disk::{Crash, SimDisk};
+use driver::procedure::{ALL, CopiedFirst, Files, Implementation, Procedure, Step};
+use member::repair::OrderKind;
+use member::{LogEnd, Wait};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+/// The contents of some files, by path.
+type FileSet = BTreeMap<PathBuf, Vec<u8>>;
+
+/// What the operator keeps for one machine.
+#[derive(Default)]
+struct Saved {
+    copy: FileSet,
+    /// The side files as of the switch to Go etcd, while the machine runs that.
+    side_files: Option<FileSet>,
+}
+
+fn read_files(disk: &SimDisk, is_wanted: impl Fn(&Path) -> bool) -> FileSet {
+    let paths = disk.list().into_iter().filter(|path| is_wanted(path));
+    paths.filter_map(|path| Some((path.clone(), disk.read_whole(&path)?))).collect()
+}
+
+fn write_files(disk: &SimDisk, files: &FileSet) {
+    let disk = disk.shared();
+    for (path, bytes) in files {
+        disk.create_dir_all(disk::parent_dir(path), 0o700).expect("the disk is healthy");
+        disk.write_atomically(path, bytes).expect("the disk is healthy");
+    }
+}
+
+fn remove_files(disk: &SimDisk, is_unwanted: impl Fn(&Path) -> bool) {
+    for path in read_files(disk, is_unwanted).keys() {
+        disk.shared().remove_file(path).expect("the disk is healthy");
+    }
+}
+
+/// Replaces `files` on `disk` with those in `source`.
+fn replace_files(disk: &SimDisk, source: &FileSet, files: Files) {
+    let is_replaced =
+        |path: &Path| files.paths().iter().any(|part| path.starts_with(layout().data.join(part)));
+    if files != Files::Overlay {
+        remove_files(disk, is_replaced);
+    }
+
+    let mut source = source.clone();
+    source.retain(|path, _| is_replaced(path));
+    write_files(disk, &source);
+}
+
+fn is_side_file(path: &Path) -> bool {
+    path.parent() == Some(&layout().member) || path.ends_with("synced.tmp")
+}
+
+/// Commits to the database as another program would.
+fn commit_as_go(disk: &SimDisk) {
+    let commit = || -> Result<(), bolt::Error> {
+        let db = bolt::Db::open(disk.shared(), &layout().db, bolt::Options::default())?;
+        let mut tx = db.begin()?;
+        tx.delete_bucket(b"alarm")?;
+        tx.create_bucket(b"alarm")?;
+        tx.commit()
+    };
+
+    if disk.read_whole(&layout().db).is_some() {
+        commit().expect("the database is intact");
+    }
+}
+
+/// Returns whether `machine` shows a problem that only an operator can settle.
+fn needs_operator(machine: &Machine) -> bool {
+    let Some(process) = machine.process() else { return true };
+    let member = &process.member;
+    let status = member.peer_status();
+
+    member.stats().foreign_peers > 0
+        || member.stats().is_disputed
+        || member.wait().is_some_and(Wait::is_fence)
+        || LogEnd::of(status.last, status.lineage()) == LogEnd::Empty
+}
+
+impl World {
+    pub fn run_procedure(mut self) -> Result<Report, String> {
+        self.recover("the bootstrap")?;
+
+        let is_grown = self.machines[0].flags.restores;
+        if is_grown && self.rng.one_in(4) {
+            self.bootstrap_first_again()?;
+        } else if self.rng.one_in(16) {
+            self.return_after_recovery()?;
+        } else {
+            let procedure = Procedure::generate(|end| self.rng.below(end));
+            self.follow(&procedure)?;
+        }
+        Ok(self.report)
+    }
+
+    fn follow(&mut self, procedure: &Procedure) -> Result<(), String> {
+        self.ledger.is_loss_excused = true;
+        let has_autopilot = self.rng.one_in(2);
+        for machine in &mut self.machines {
+            machine.flags.autopilot = has_autopilot;
+        }
+
+        let is_partial = |step: &Step| {
+            matches!(
+                step,
+                Step::PutBack(_, Files::Database | Files::Wal) | Step::CopyDatabase { .. }
+            )
+        };
+        self.may_mix_histories = procedure.steps.iter().any(is_partial);
+
+        let mut saved = ALL.map(|_| Saved::default());
+        for step in &procedure.steps {
+            self.log(|| format!("operator: {step:?}"));
+            self.take_step(*step, &mut saved)?;
+        }
+
+        // As in Go etcd, a member on an old copy of its disk exits until the leader changes.
+        self.stop_all();
+        (0..MACHINES).for_each(|m| self.start_within(m, 1000));
+
+        match self.recover("a procedure") {
+            Ok(()) => self.check_failover(),
+            Err(e) if e.starts_with(NO_RECOVERY) && !procedure.is_sound && self.is_refusing() => {
+                self.log(|| e);
+                self.count("procedures that end in a refusal");
+                Ok(())
+            }
+            Err(e) => Err(e),
+        }
+    }
+
+    fn is_refusing(&self) -> bool {
+        let cluster_id = |m: usize| Some(self.machines[m].process()?.member.identity().cluster_id);
+        let has_two_clusters = (1..MACHINES).any(|m| cluster_id(m) != cluster_id(0));
+
+        has_two_clusters || self.machines.iter().any(needs_operator)
+    }
+
+    /// Checks that any two members can elect a leader, and lose no write from now on.
+    fn check_failover(&mut self) -> Result<(), String> {
+        self.count("procedures that end healthy");
+        self.reset_ledger();
+
+        for absent in ALL {
+            self.stop(absent, Crash::Keep, NEVER);
+            self.run_for(1000)?;
+
+            let acknowledged = self.ledger.required.len();
+            let deadline_ms = self.now_ms + 30_000;
+            while self.ledger.required.len() == acknowledged {
+                if self.now_ms > deadline_ms {
+                    return Err(format!("the cluster cannot do without m{absent}"));
+                }
+                self.run_for(500)?;
+            }
+            self.start_within(absent, 100);
+        }
+        Ok(())
+    }
+
+    fn take_step(&mut self, step: Step, saved: &mut [Saved; 3]) -> Result<(), String> {
+        match step {
+            Step::Write => self.run_for(4000)?,
+            Step::Stop(m) => self.stop_gracefully(m),
+            Step::Kill(m) => self.stop(m, Crash::Keep, NEVER),
+            Step::Start(m) => self.start_within(m, 500),
+            Step::Copy(m, first) => saved[m].copy = self.copy_directory(m, first)?,
+            Step::PutBack(m, files) => replace_files(&self.machines[m].disk, &saved[m].copy, files),
+            Step::CopyDatabase { from, to } => {
+                let source = read_files(&self.machines[from].disk, |_| true);
+                replace_files(&self.machines[to].disk, &source, Files::Database);
+            }
+            Step::RemoveSnap(m) => {
+                remove_files(&self.machines[m].disk, |path| path.starts_with(layout().snap));
+            }
+            Step::Wipe(m) => self.wipe(m),
+            Step::Save => self.take_backup(),
+            Step::Restore(m, _, files) => self.restore_files(m, files),
+            Step::Force(m) => {
+                self.cancel_calls();
+                self.force_new_cluster(m);
+                self.ledger.is_loss_excused = true;
+            }
+            Step::Switch(m, server) => self.switch(m, server, &mut saved[m]),
+        }
+        Ok(())
+    }
+
+    fn stop_gracefully(&mut self, m: usize) {
+        let state = std::mem::replace(&mut self.machines[m].state, State::Down { until_ms: NEVER });
+        if let State::Running(process) = state {
+            process.member.stop(process.wal, &mut Vec::new()).expect("the disk is healthy");
+        }
+    }
+
+    fn copy_directory(&mut self, m: usize, first: CopiedFirst) -> Result<FileSet, String> {
+        let is_first = |path: &Path| {
+            let is_segment = path.extension().is_some_and(|extension| extension == "wal");
+            let is_in_snap = path.starts_with(layout().snap);
+            match first {
+                CopiedFirst::WalSegments => is_segment,
+                CopiedFirst::Snap => is_in_snap,
+                CopiedFirst::Both => is_segment || is_in_snap,
+            }
+        };
+
+        let mut copy = read_files(&self.machines[m].disk, is_first);
+        self.run_for(1000)?;
+        copy.extend(read_files(&self.machines[m].disk, |path| !is_first(path)));
+        Ok(copy)
+    }
+
+    fn restore_files(&mut self, m: usize, files: Files) {
+        let original = self.machines[m].disk.fork();
+        let backup = self.backup.clone().expect("a snapshot was saved");
+        self.restore(m, &backup, &machine::initial_cluster(m, MACHINES));
+
+        let restored = std::mem::replace(&mut self.machines[m].disk, original);
+        replace_files(&self.machines[m].disk, &read_files(&restored, |_| true), files);
+    }
+
+    fn switch(&mut self, m: usize, server: Implementation, saved: &mut Saved) {
+        let disk = &self.machines[m].disk;
+
+        if server == Implementation::Go {
+            saved.side_files.get_or_insert_with(|| read_files(disk, is_side_file));
+        } else if let Some(stale) = saved.side_files.take() {
+            commit_as_go(disk);
+            remove_files(disk, is_side_file);
+            write_files(disk, &stale);
+        }
+    }
+
+    // ---- Two clusters ----
+
+    /// The member from which the cluster was grown loses its disk, and bootstraps again.
+    fn bootstrap_first_again(&mut self) -> Result<(), String> {
+        self.count("second bootstraps");
+        self.stop(0, Crash::Keep, self.now_ms + 5000);
+        self.wipe(0);
+        self.machines[0].flags.autopilot = false;
+
+        // Like Go etcd, it serves until the first heartbeat.
+        self.is_writing = false;
+        self.ledger.is_loss_excused = true;
+        self.run_for(12_000)?;
+        self.ledger.is_loss_excused = false;
+        self.is_writing = true;
+
+        self.run_for(5000)?;
+        self.stop(0, Crash::Lose, self.now_ms);
+        self.run_for(10_000)
+    }
+
+    /// Two machines lose power, the operator recovers the third, and the two return.
+    fn return_after_recovery(&mut self) -> Result<(), String> {
+        self.count("returns after a recovery");
+        self.is_writing = false;
+        self.run_for(2000)?;
+        (1..MACHINES).for_each(|m| self.stop(m, Crash::Lose, NEVER));
+        self.run_for(5000)?;
+
+        let (survivor, _) = self.assess_survivors().ok_or("the recovery is refused")?;
+        self.give_order(survivor, OrderKind::NewCluster)?;
+        self.is_writing = true;
+        (1..MACHINES).for_each(|m| self.start_within(m, 3000));
+        self.run_for(10_000)?;
+
+        // They must remember the recovery while the new cluster is down.
+        self.stop_all();
+        (1..MACHINES).for_each(|m| self.start_within(m, 1000));
+        self.run_for(10_000)
+    }
+}

@@ -1,0 +1,74 @@
+//! Checks the integrity rules exhaustively with Stateright, for three members.
+//!
+//! The models call the production types `History`, `Floor`, `Evidence` and `Restart`. Raft is
+//! abstract: an election or a replication between two members is one step, and any member may be
+//! left out of any step, which covers crashes and partitions.
+
+mod disputes;
+mod elections;
+
+use crate::disaster::Report;
+use api::{Identity, MemberId};
+use stateright::{Checker as _, Expectation, HasDiscoveries, Model};
+use std::fmt::Debug;
+use std::hash::Hash;
+
+/// The mutants that only these models detect.
+pub const MUTANTS: &[&str] = &["floorCleared", "emptyVoterAnswers"];
+/// The mutants that these models must detect in addition to a simulation.
+pub const SHARED_MUTANTS: &[&str] = &[
+    "floorNeverLowered",
+    "floorLoweredByQuorum",
+    "forkIgnored",
+    "staleProvenanceTrusted",
+    "copyCountsAsWitness",
+    "anyMismatchStopsMember",
+    "divergenceIgnored",
+];
+
+const MEMBERS: [usize; 3] = [0, 1, 2];
+
+fn identity(member: usize) -> Identity {
+    Identity { member_id: MemberId(member as u64 + 1), ..Identity::default() }
+}
+
+/// Checks the model with this `number`, of which there are three. The last is the largest.
+///
+/// # Errors
+/// Returns the violated property, and the shortest series of actions that violates it.
+pub fn run(number: u64, _verbose: bool) -> Result<Report, String> {
+    // The checker has its own thread, and mutants are thread-local.
+    let mut names = failpoint::mutant::MUTANTS.iter().map(|(name, _)| *name);
+    let mutant = names.find(|name| failpoint::mutant::is_on(name));
+
+    match number {
+        0 => check(disputes::Disputes { mutant }),
+        1 => check(elections::Elections { mutant, elections: 2, writes: 1, faults: 2 }),
+        2 => check(elections::Elections { mutant, elections: 3, writes: 1, faults: 2 }),
+        _ => Ok(Report::new()),
+    }
+}
+
+fn check<M>(model: M) -> Result<Report, String>
+where
+    M: Model + Send + Sync + 'static,
+    M::State: Hash + Send + Sync + Clone + PartialEq + Debug,
+    M::Action: Debug + Clone + PartialEq,
+{
+    let properties = model.properties();
+    let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
+
+    // A violation ends the search early, so it takes precedence over a missing example.
+    let (examples, rules): (Vec<_>, Vec<_>) =
+        properties.iter().partition(|property| property.expectation == Expectation::Sometimes);
+    for rule in rules {
+        if let Some(path) = checker.discovery(rule.name) {
+            return Err(format!("{}: {:?}", rule.name, path.into_actions()));
+        }
+    }
+    for example in examples {
+        checker.discovery(example.name).ok_or(format!("unreachable: {}", example.name))?;
+    }
+
+    Ok([("states".into(), checker.unique_state_count() as u64)].into())
+}
