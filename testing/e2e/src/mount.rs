@@ -1,4 +1,4 @@
-//! Small file systems for disk-full tests. Mounting requires root.
+//! Small file systems for tests of full disks and power cuts. Mounting requires root.
 
 use crate::process::text;
 use std::fs::{self, File};
@@ -51,6 +51,23 @@ impl SmallDisk {
         fs::create_dir_all(path).map_err(|e| e.to_string())?;
         run(Command::new("mount").args(args).arg(path))?;
         Ok(SmallDisk { path: path.to_owned(), tmpfs_bytes: None })
+    }
+
+    /// Makes an ext4 file system fail all I/O and drop whatever was not synced.
+    pub fn cut_power(&self) {
+        // EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH. The tests have no unsafe code.
+        const SHUTDOWN: &str =
+            r#"open(D, "<", shift) and ioctl(D, 0x8004587D, $flags = pack("I", 2)) or die $!"#;
+        run(Command::new("perl").args(["-e", SHUTDOWN]).arg(&self.path))
+            .expect("failed to shut down");
+    }
+
+    /// Mounts the file system again after [`SmallDisk::cut_power`]. No file may be open.
+    pub fn restore_power(&self) {
+        let image = format!("{}.img", self.path.display());
+        run(Command::new("umount").arg(&self.path))
+            .and_then(|()| run(Command::new("mount").args(["-o", "loop", &image]).arg(&self.path)))
+            .expect("failed to mount the image again");
     }
 
     fn ballast(&self) -> PathBuf {

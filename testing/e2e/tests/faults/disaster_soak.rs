@@ -7,6 +7,7 @@
 use oxetcd_e2e::certs::{CertSpec, TestCa};
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, initial_cluster, plan_with};
 use oxetcd_e2e::inject::Injection;
+use oxetcd_e2e::mount::SmallDisk;
 use oxetcd_e2e::paths::{Reference, env_count, go_etcd, oxetcd_binary, programs_dir};
 use oxetcd_e2e::process::{Launch, Server, free_ports, run, stdout_of, text};
 use oxetcd_e2e::program::Program;
@@ -14,7 +15,7 @@ use oxetcd_e2e::rng::Rng;
 use oxetcd_e2e::temp::TempDir;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 /// A key that is written once, so that only its stored copies have its value.
@@ -26,6 +27,9 @@ const WRONG_VALUE: &str = "balance=900";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a member gets to do something wrong: several elections, and two comparisons.
 const OBSERVATION: Duration = Duration::from_secs(5);
+
+/// Size of each member's sparse disk image. Every repair keeps a preallocated WAL segment.
+const DISK_BYTES: u64 = 4 << 30;
 
 /// Injects a fault. `order` has the members in a random order. The error is a broken guarantee.
 type Fault = fn(&mut Soak, order: [usize; 3]) -> Result<(), String>;
@@ -41,6 +45,11 @@ const FAULTS: &[(&str, Fault)] = &[
     ("a volume is not mounted", Soak::lose_volume),
     ("the quorum is lost", Soak::lose_quorum),
     ("a new cluster is forced", Soak::force_new_cluster),
+    ("the power fails", Soak::cut_power),
+    ("the power fails during a defrag", Soak::cut_power_in_defrag),
+    ("the power fails during a snapshot transfer", Soak::cut_power_in_transfer),
+    ("the power fails during a repair", Soak::cut_power_in_repair),
+    ("the power fails during etcdutl defrag", Soak::cut_power_in_etcdutl),
 ];
 
 struct Soak {
@@ -52,6 +61,7 @@ struct Soak {
     tls_flags: Vec<String>,
     backup_url: String,
     rng: Rng,
+    disks: Vec<SmallDisk>,
     dir: TempDir,
 }
 
@@ -65,6 +75,9 @@ impl Soak {
         let backup_url = format!("file://{}", dir.join("backup").display());
         std::fs::create_dir(dir.join("backup")).unwrap();
 
+        let mount = |n| SmallDisk::mount_ext4(&dir.join(&format!("m{n}")), DISK_BYTES);
+        let disks = (1..=3).map(mount).collect::<Option<_>>()?;
+
         let (server_flags, tls_flags) = issue_certificates(dir.path());
         let launches = plan_with(&vec![oxetcd_binary(); 3], dir.path(), |_, launch| {
             let mut launch = launch.with_tls(true, true).with_flags(&[
@@ -75,6 +88,7 @@ impl Soak {
                 "--backup-interval=500ms",
                 &format!("--backup-url={backup_url}"),
             ]);
+            launch.data_dir.push("data");
             launch.flags.extend(server_flags.clone());
             launch.env.extend(mutant.map(|name| ("OXETCD_MUTANT".into(), name.into())));
             launch
@@ -89,6 +103,7 @@ impl Soak {
             tls_flags,
             backup_url,
             rng: Rng::new(env_count("OXETCD_SEED", 1)),
+            disks,
             dir,
         };
         let put = ["put", COLD_KEY, COLD_VALUE];
@@ -309,6 +324,10 @@ impl Soak {
         restore.args(["--initial-advertise-peer-urls", &launch.peer_url()]);
         stdout_of(restore.arg("--data-dir").args([&launch.data_dir, &snapshot]));
 
+        // What etcdutl reports as restored must be durable.
+        self.disks[restored].cut_power();
+        self.disks[restored].restore_power();
+
         self.boot(a);
         self.boot(b);
         self.observe();
@@ -418,7 +437,7 @@ impl Soak {
 
     /// Two members restart from old copies of their disks, while the third runs.
     fn roll_back_two_disks(&mut self, [a, b, _]: [usize; 3]) -> Result<(), String> {
-        let old_copy = |soak: &Soak, n: usize| soak.dir.join(&format!("old-copy-{n}"));
+        let old_copy = |soak: &Soak, n: usize| soak.launches[n].data_dir.with_file_name("old-copy");
         for n in [a, b] {
             self.kill(n);
             let mut cp = Command::new("cp");
@@ -492,6 +511,94 @@ impl Soak {
         self.kill(survivor);
         self.boot(survivor);
         Ok(())
+    }
+
+    // ---- Power cuts ----
+
+    /// Cuts the power of all machines at once, and boots them again.
+    fn cut_power(&mut self, order: [usize; 3]) -> Result<(), String> {
+        // No member may see its disk fail, or outlive the others.
+        for n in order {
+            self.servers[n] = None;
+        }
+        for disk in &self.disks {
+            disk.cut_power();
+        }
+
+        for n in order {
+            self.disks[n].restore_power();
+            self.boot(n);
+        }
+        self.wait_for_writes(50);
+        Ok(())
+    }
+
+    /// Waits for a random time of up to `max_ms`, so that each run interrupts another step.
+    fn delay(&mut self, max_ms: u64) {
+        std::thread::park_timeout(Duration::from_millis(self.rng.below(max_ms)));
+    }
+
+    /// Cuts the power soon after the first member of `order` has logged `message`.
+    fn cut_power_after(&mut self, order: [usize; 3], message: &str) -> Result<(), String> {
+        let server = self.servers[order[0]].as_ref().expect("the machine is up");
+        if !server.wait_for_log(message, CLUSTER_TIMEOUT) {
+            return Err(format!("the member has not logged {message:?}"));
+        }
+
+        self.delay(30);
+        self.cut_power(order)
+    }
+
+    fn cut_power_in_defrag(&mut self, order: [usize; 3]) -> Result<(), String> {
+        let mut defrag = Command::new(programs_dir().join("etcdctl"));
+        defrag.args(&self.tls_flags).args(["defrag", "--endpoints"]);
+        defrag.arg(self.launches[order[0]].client_url());
+
+        let _client = Program::start("etcdctl", defrag);
+        self.cut_power_after(order, "defragmenting")
+    }
+
+    fn cut_power_in_transfer(&mut self, order: [usize; 3]) -> Result<(), String> {
+        // A leader that has restarted keeps no entries for the lagging member.
+        self.kill(order[0]);
+        self.wait_for_writes(500);
+        for &n in &order[1..] {
+            self.kill(n);
+            self.boot(n);
+        }
+
+        self.boot(order[0]);
+        self.cut_power_after(order, "receiving database snapshot")
+    }
+
+    fn cut_power_in_repair(&mut self, order: [usize; 3]) -> Result<(), String> {
+        self.stop_and_flip(order[0]);
+        std::fs::File::open(self.member_file(order[0], "snap/db")).unwrap().sync_all().unwrap();
+        self.boot(order[0]);
+
+        // The downloaded database exists until the repair begins to swap the files.
+        let downloaded = self.member_file(order[0], "repair/member/snap/db");
+        let server = self.servers[order[0]].as_ref().expect("the machine is up");
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        let is_repaired = || server.wait_for_log("replaced the database", Duration::from_millis(1));
+        while !downloaded.exists() && !is_repaired() {
+            assert!(Instant::now() < deadline, "no repair has begun\n{}", self.logs());
+        }
+
+        self.delay(100);
+        self.cut_power(order)
+    }
+
+    fn cut_power_in_etcdutl(&mut self, order: [usize; 3]) -> Result<(), String> {
+        self.kill(order[0]);
+        let mut defrag = Command::new(programs_dir().join("etcdutl"));
+        defrag.args(["defrag", "--data-dir"]).arg(&self.launches[order[0]].data_dir);
+
+        let mut tool = defrag.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        self.delay(60);
+        tool.kill().unwrap();
+        tool.wait().unwrap();
+        self.cut_power(order)
     }
 }
 
@@ -574,4 +681,10 @@ fn detects_a_copy_that_confirms_its_source() {
 fn detects_a_vote_after_lost_entries() {
     oxetcd_e2e::long_test!();
     assert_detects("lostEntriesForgotten", Soak::lose_entries, "NOT linearizable");
+}
+
+#[test]
+fn detects_a_missing_sync() {
+    oxetcd_e2e::long_test!();
+    assert_detects("logSyncSkipped", Soak::cut_power, "NOT linearizable");
 }
