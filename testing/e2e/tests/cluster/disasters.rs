@@ -563,3 +563,48 @@ async fn survivor_is_recovered_after_its_program_was_replaced() {
     assert!(recovered.status.success(), "{}{}", text(&recovered.stderr), cluster.logs());
     assert_eq!(count_keys(&cluster, 0, "kept").await, 1);
 }
+
+#[tokio::test]
+async fn first_member_of_a_grown_cluster_does_not_serve_an_empty_directory() {
+    const FENCED: &str = "started a cluster of its own";
+    let dir = TempDir::for_cluster("grown");
+    let flags = ["--strict-reconfig-check=false"];
+    let mut cluster = TestCluster::bootstrap(&[oxetcd_binary()], dir.path(), &flags);
+    for name in ["second", "third"] {
+        cluster.join(0, Launch::new(&oxetcd_binary(), &dir.join(name))).await;
+    }
+    wipe(&mut cluster, 0);
+    cluster.put_with_retry(1, "kept").await;
+    let url = cluster.url(0);
+    let get = || run(tool("etcdctl").args(["--endpoints", &url, "get", "kept", "--consistency=s"]));
+
+    let empty = cluster.launch(0).spawn();
+    expect_log(&empty, FENCED);
+    cluster.wait_until("reads fail", async || text(&get().stderr).contains("no leader")).await;
+    assert!(http::get(&empty.client_address(), "/readyz").1.contains(FENCED));
+
+    // A start checks again, and finds that the other cluster is gone.
+    empty.stop();
+    (1..3).for_each(|n| cluster.kill(n));
+    cluster.start(0);
+    expect_log(cluster.server(0), "takes part in its cluster again");
+}
+
+#[tokio::test]
+async fn members_that_return_after_a_recovery_wait_for_the_operator() {
+    let dir = TempDir::for_cluster("returned");
+    let mut cluster = start(&dir, &[]).await;
+    (0..3).for_each(|n| cluster.kill(n));
+    stdout_of(tool("etcdutl").args(["recover", "--in-place"]).arg(&cluster.launch(0).data_dir));
+    cluster.start(0);
+
+    let returned = [1, 2].map(|n| cluster.launch(n).spawn());
+    for server in &returned {
+        expect_log(server, "has been recovered as a new cluster");
+    }
+    assert!(cluster.put(1, "split").await.is_err());
+
+    cluster.kill(0);
+    stdout_of(tool("etcdctl").args(["--endpoints", &cluster.url(1), "cluster", "resume", "--yes"]));
+    assert_serves_value(&cluster, 2).await;
+}

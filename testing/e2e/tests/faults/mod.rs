@@ -7,6 +7,7 @@ mod full_disk;
 mod hostile;
 mod kills;
 mod partitions;
+mod procedures;
 mod recovery;
 mod slow_apply;
 mod slow_disk;
