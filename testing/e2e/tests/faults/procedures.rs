@@ -324,8 +324,8 @@ async fn compare(seed: u64) -> Result<&'static str, String> {
         (Some(_), None) => failure("only Go etcd recovers"),
         (Some(required), Some(kept)) => {
             match (&required & &site.acknowledged).difference(&kept).next() {
-                // A Go member that is not yet restored can win an election, and replay its log on the
-                // restored ones. They then have writes that the operator meant to discard.
+                // A Go member that is not yet restored can win an election, and replay its log on
+                // the restored ones. They then have writes that the operator meant to discard.
                 Some(_) if !is_sound && site.had_two_histories => Ok("Go etcd mixes two histories"),
                 Some(key) => failure(&format!("only Go etcd keeps {key}")),
                 None => Ok("both recover"),

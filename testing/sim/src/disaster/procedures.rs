@@ -176,6 +176,7 @@ impl World {
             Step::Stop(m) => self.stop_gracefully(m),
             Step::Kill(m) => self.stop(m, Crash::Keep, NEVER),
             Step::Start(m) => self.start_within(m, 500),
+
             Step::Copy(m, first) => saved[m].copy = self.copy_directory(m, first)?,
             Step::PutBack(m, files) => replace_files(&self.machines[m].disk, &saved[m].copy, files),
             Step::CopyDatabase { from, to } => {
@@ -186,6 +187,7 @@ impl World {
                 remove_files(&self.machines[m].disk, |path| path.starts_with(layout().snap));
             }
             Step::Wipe(m) => self.wipe(m),
+
             Step::Save => self.take_backup(),
             Step::Restore(m, _, files) => self.restore_files(m, files),
             Step::Force(m) => {

@@ -141,8 +141,8 @@ impl Comparison {
     }
 }
 
-/// Returns whether `peer` is the member `id` of this cluster, and may have the same history. Records
-/// in `state` what it has committed, or that it is foreign.
+/// Returns whether `peer` is the member `id` of this cluster, and may have the same history.
+/// Records in `state` what it has committed, or that it is foreign.
 fn admit_peer(
     cx: Context,
     state: &mut ProvenanceState,
