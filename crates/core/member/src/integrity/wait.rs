@@ -105,7 +105,11 @@ impl WaitState {
     /// Collects the logs of this member, of `peers` and of recent candidates.
     fn collect_logs(&mut self, cx: Context, peers: &[&MemberStatus]) {
         self.candidates.retain(|_, (_, until_ms)| *until_ms > cx.now_ms);
-        self.logs = self.candidates.iter().map(|(id, (log, _))| (*id, *log)).collect();
+
+        // No wait needs a learner's answer. Once it has shown its entries, they must not be given
+        // up only because it restarts.
+        self.logs.retain(|id, _| cx.applied.conf_state().learners.contains(id));
+        self.logs.extend(self.candidates.iter().map(|(id, (log, _))| (*id, *log)));
 
         for peer in peers {
             self.candidates.remove(&peer.id());
@@ -326,7 +330,9 @@ impl<T> Member<T> {
         }
 
         let best_log = self.best_voter_log();
-        let learner_log = self.wait_state.best_log(&self.applied.conf_state().learners);
+        let mut learners = self.applied.conf_state().learners.clone();
+        learners.retain(|id| cx.is_connected(*id, self.now_ms));
+        let learner_log = self.wait_state.best_log(&learners);
         if learner_log.min(self.provenance().floor.position()) > best_log {
             return Err("a learner has entries that the voters lack; to keep them, run etcdctl \
                         cluster recover. To give them up, stop that learner first"

@@ -8,3 +8,4 @@ mod physical_compactions;
 mod repair_plans;
 mod tuning;
 mod verify;
+mod waits;
