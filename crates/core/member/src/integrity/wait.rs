@@ -3,7 +3,7 @@
 //! | [`Wait`] | Ends when |
 //! |---|---|
 //! | `Entries` | a voter with the entries answers, or all voters have answered |
-//! | `Called` | the member restarts, and the other leader no longer calls |
+//! | `Called` | the other leader is silent after a restart, or after only a few calls |
 //! | `Recovered` | that peer belongs to this cluster again |
 //!
 //! `etcdctl cluster resume` ends each of them. The last two are a [`Fence`]: the member also
@@ -78,10 +78,10 @@ pub struct WaitState {
     /// The log of each Go etcd peer that has recently asked for a vote, and when that expires. Such
     /// a peer has no status.
     candidates: BTreeMap<MemberId, (LogEnd, u64)>,
-    /// Number of ticks since the start.
-    ticks: u64,
-    /// Whether another cluster's leader has called since the start.
-    was_called: bool,
+    /// Number of messages from another cluster's leader since the start or the last lifted fence.
+    calls: u64,
+    /// Number of ticks since the last of those, or since the start.
+    silent_ticks: u64,
     /// The wait that was last logged.
     logged: Option<Wait>,
 }
@@ -150,17 +150,21 @@ impl<T> Member<T> {
         self.wait_state.best_log(voters).max(self.raft.last_position())
     }
 
-    /// Lifts a fence whose cause has gone while the member was down, and logs a new wait.
+    /// Lifts a fence whose cause has gone, and logs a new wait.
     pub(crate) fn tick_wait(&mut self) {
-        self.wait_state.ticks += 1;
-        let has_listened = self.wait_state.ticks > LISTEN_ELECTIONS * self.config.election_ticks;
+        self.wait_state.silent_ticks += 1;
+        let has_listened =
+            self.wait_state.silent_ticks > LISTEN_ELECTIONS * self.config.election_ticks;
 
+        // A real leader calls at every tick. Its fence must outlast an outage of its cluster.
+        let was_stray = self.wait_state.calls < self.config.election_ticks;
         let is_obsolete = match self.provenance().fence {
-            Fence::Called(_) => has_listened && !self.wait_state.was_called,
+            Fence::Called(_) => has_listened && was_stray,
             Fence::Recovered(peer) => !self.provenance().members.contains_key(&peer),
             Fence::None | Fence::Overridden(_) => false,
         };
         if is_obsolete {
+            self.wait_state.calls = 0;
             self.set_fence(Fence::None);
         }
 
@@ -258,12 +262,19 @@ impl<T> Member<T> {
             Fence::None => self.set_fence(Fence::Called(message.from)),
             _ => {}
         }
-        self.wait_state.was_called = true;
+        self.wait_state.calls += 1;
+        self.wait_state.silent_ticks = 0;
         true
     }
 
     /// Returns whether this member, which is alone, must yield to the sender of `message`.
     fn is_accident(&self, message: &Message) -> bool {
+        // Raft answers an outdated Go etcd leader, whose cluster then elects one that is not.
+        let is_outdated = message.term < self.raft.basic_status().hard_state.term;
+        if is_outdated && message.lineage == Lineage::UNKNOWN {
+            return false;
+        }
+
         let history = &self.provenance().history;
         let has_bootstrapped_alone =
             history.lineage.origin() == Lineage::EMPTY && !self.applied.has_removed_members();

@@ -66,3 +66,23 @@ fn entries_of_a_learner_are_not_given_up_while_it_restarts() {
 
     assert_eq!(lasting_wait(&mut driver), Some(Wait::Entries));
 }
+
+#[test]
+fn only_a_leader_that_keeps_calling_fences_a_single_member_for_good() {
+    let mut driver = boot(&[1]);
+    let heartbeat = |term| Input::raft(from_leader(MessageType::MsgHeartbeat, term));
+    driver.advance(TICK_MS);
+
+    driver.handle(heartbeat(1));
+    assert_eq!(driver.member.wait(), None);
+
+    driver.handle(heartbeat(9));
+    assert_eq!(driver.member.wait(), Some(Wait::Called(MemberId(2))));
+    assert_eq!(lasting_wait(&mut driver), None);
+
+    for _ in 0..20 {
+        driver.handle(heartbeat(9));
+        driver.advance(TICK_MS);
+    }
+    assert_eq!(lasting_wait(&mut driver), Some(Wait::Called(MemberId(2))));
+}
