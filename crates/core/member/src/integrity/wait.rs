@@ -11,7 +11,6 @@
 
 use super::lineage::is_from_leader;
 use crate::context::{Context, context};
-use crate::repair::successor_id;
 use crate::status::{MemberStatus, PeerStatus};
 use crate::{Action, Fence, LogEnd, Member};
 use api::raft::{Message, MessageType};
@@ -294,9 +293,7 @@ impl<T> Member<T> {
             let concerns_peer = [Fence::Recovered(*id), Fence::Overridden(*id)].contains(&fence);
 
             let expected = Identity { member_id: *id, cluster_id: self.cluster_id };
-            let successor = Identity { cluster_id: successor_id(expected), ..expected };
-            let predecessor = self.provenance().history.compare_lineage(peer.recovered_lineage);
-            let is_recovered = peer.provenance.identity == successor && !predecessor.is_different();
+            let is_recovered = peer.succeeds(expected, &self.provenance().history);
 
             if concerns_peer && peer.provenance.identity == expected {
                 self.set_fence(Fence::None);

@@ -105,6 +105,11 @@ fn classify_peer<'a>(
 
     if peer.provenance.identity == successor {
         PeerCondition::Successor(peer)
+    } else if peer.succeeds(expected, &own.provenance.history) {
+        PeerCondition::Incomparable(
+            "has been recovered more than once; move this member's data directory away, and let it \
+             join that cluster",
+        )
     } else if peer.provenance.identity != expected {
         PeerCondition::Absent("has been replaced at its peer URL")
     } else if own.relation_to(peer).is_different() {

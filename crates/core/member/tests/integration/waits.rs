@@ -86,3 +86,20 @@ fn only_a_leader_that_keeps_calling_fences_a_single_member_for_good() {
     }
     assert_eq!(lasting_wait(&mut driver), Some(Wait::Called(MemberId(2))));
 }
+
+#[test]
+fn peer_that_was_recovered_twice_fences_until_it_is_back() {
+    let mut driver = boot(&[1, 2, 3]);
+    let original = peer(&driver, 2);
+    let mut recovered = original.clone();
+    for _ in 0..2 {
+        let identity = &mut recovered.provenance.identity;
+        identity.cluster_id = member::repair::successor_id(*identity);
+    }
+
+    report(&mut driver, &[&recovered]);
+    assert_eq!(lasting_wait(&mut driver), Some(Wait::Recovered(MemberId(2))));
+
+    report(&mut driver, &[&original]);
+    assert_eq!(driver.member.wait(), None);
+}
