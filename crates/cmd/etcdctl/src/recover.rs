@@ -122,11 +122,22 @@ pub fn resume(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open_without_login(call)?;
     let recovery = Recovery { skips_go_members: true, ..Recovery::new(&ctl) };
 
-    let mut waiting = recovery.assess_all()?;
-    waiting.retain(|member| !member.assessment.wait.is_empty());
+    let respondents = recovery.assess_all()?;
+    let (waiting, others): (Vec<_>, Vec<_>) =
+        respondents.iter().partition(|member| !member.assessment.wait.is_empty());
     let Some(first) = waiting.first() else {
         return Err(Exit::error("no member withholds its vote, so there is nothing to resume"));
     };
+
+    let is_serving = |other: &&&Respondent| {
+        other.cluster_id() == first.cluster_id() && other.assessment.leader != 0
+    };
+    if let Some(serving) = others.iter().find(is_serving) {
+        return Err(Exit::error(format!(
+            "{} has a leader, so resuming {} could split the cluster; it reports: {}",
+            serving.endpoint, first.endpoint, first.assessment.wait
+        )));
+    }
 
     // Show what the members wait for, and have the loss confirmed.
     print_line(describe_members(&first.assessment))?;
@@ -136,7 +147,8 @@ pub fn resume(call: &mut Call) -> Result<(), Exit> {
     }
     print_line(
         "These members go on with the data that they have. Writes that only others have are LOST, \
-         even if they were acknowledged, and their revisions are used again.",
+         even if they were acknowledged, and their revisions are used again. Stop any other \
+         cluster that has taken their place first, or both will accept writes.",
     )?;
 
     if call.parsed.is_true("dry-run") {
