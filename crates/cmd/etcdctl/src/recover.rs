@@ -353,6 +353,13 @@ impl Recovery<'_> {
         }
 
         self.assess_each(&urls, &mut respondents)?;
+
+        // Waiting for lost members takes long enough for the first assessments to be out of date.
+        for respondent in &mut respondents {
+            if let Ok(current) = self.ctl.block_on_quietly(self.assess(&respondent.endpoint)) {
+                respondent.assessment = current;
+            }
+        }
         Ok(respondents)
     }
 
