@@ -15,9 +15,8 @@ use store::{Defragment, Store};
 /// [`Config::flush_bytes`].
 const DELETION_FLUSH_FACTOR: usize = 4;
 
-/// How long writes must pause before the last ones are flushed, in milliseconds. Some tools restore
-/// from a copy of the backend alone. It exceeds a second, so that a client that writes once per
-/// second does not cause a flush for each write.
+/// Minimum time without writes that counts as a pause, in milliseconds. The last writes are then
+/// flushed, because some tools restore from a copy of the backend alone.
 const WRITE_PAUSE_MS: u64 = 1200;
 
 /// Delay before retrying a write that failed because the disk is full, in milliseconds.
@@ -74,8 +73,10 @@ pub struct BackendWriter<T> {
     /// Time at which the token bucket that limits `Tuning::idle_flushes` will be full again, in
     /// milliseconds. Each idle flush moves it one flush interval later.
     idle_refilled_ms: u64,
-    /// The index at which the member has last been idle, and since when.
-    idle_since: (LogIndex, u64),
+    /// The applied index, and when it last changed.
+    last_write: (LogIndex, u64),
+    /// When writes count as paused unless another one comes.
+    pause_at_ms: u64,
     /// Earliest time to retry, if the last flush failed because the disk is full.
     retry_at_ms: Option<u64>,
 }
@@ -90,7 +91,8 @@ impl<T> BackendWriter<T> {
             frozen_index: LogIndex(0),
             last_flush_ms: now_ms,
             idle_refilled_ms: now_ms,
-            idle_since: (LogIndex(0), now_ms),
+            last_write: (LogIndex(0), now_ms),
+            pause_at_ms: now_ms,
             retry_at_ms: None,
         }
     }
@@ -245,13 +247,24 @@ impl<T> BackendWriter<T> {
         store.is_dirty() && (is_overdue || has_too_many_entries)
     }
 
-    /// Returns whether a member that has applied its whole log, up to `index`, should flush early.
-    /// Unless writes have paused, this consumes one unit of the `Tuning::idle_flushes` allowance.
-    pub fn take_idle_flush(&mut self, now_ms: u64, config: &Config, index: LogIndex) -> bool {
-        let (idle_index, idle_ms) = self.idle_since;
-        if index != idle_index {
-            self.idle_since = (index, now_ms);
-        } else if config.tuning.idle_flushes > 0 && now_ms >= idle_ms + WRITE_PAUSE_MS {
+    /// Notes that the member has applied the entries up to `index`.
+    pub fn observe_applied(&mut self, now_ms: u64, index: LogIndex) {
+        let (last_index, last_ms) = self.last_write;
+        if index == last_index {
+            return;
+        }
+
+        // The gaps between slow, regular writes are no pauses. A flush for each would take more
+        // syncs than Go etcd needs.
+        let gap_ms = now_ms - last_ms;
+        self.pause_at_ms = now_ms + WRITE_PAUSE_MS.max(gap_ms + gap_ms / 2);
+        self.last_write = (index, now_ms);
+    }
+
+    /// Returns whether a member that has applied its whole log should flush early. Unless writes
+    /// have paused, this consumes one unit of the `Tuning::idle_flushes` allowance.
+    pub fn take_idle_flush(&mut self, now_ms: u64, config: &Config) -> bool {
+        if config.tuning.idle_flushes > 0 && now_ms >= self.pause_at_ms {
             return true;
         }
 

@@ -28,6 +28,7 @@ const DEFRAGMENT_STEP_FACTOR: usize = 4;
 impl<T> Member<T> {
     /// Starts the most urgent job for the flush thread, unless that thread or the store is busy.
     pub(crate) fn maybe_start_job(&mut self) {
+        self.writer.observe_applied(self.now_ms, self.applied.index());
         let Some(store) = self.apply.idle_store() else { return };
 
         // An unpipelined member first waits for queued WAL tasks, so that the flush includes the
@@ -47,8 +48,7 @@ impl<T> Member<T> {
         // Only a flush that is not due anyway uses up the allowance for idle flushes.
         let mut wants_flush = self.is_flush_due(store);
         if !wants_flush && store.is_dirty() && self.applied.index() >= self.raft.last_index() {
-            wants_flush =
-                self.writer.take_idle_flush(self.now_ms, &self.config, self.applied.index());
+            wants_flush = self.writer.take_idle_flush(self.now_ms, &self.config);
         }
         if !wants_flush {
             return self.start_upkeep();

@@ -218,10 +218,12 @@ fn last_writes_are_flushed_once_writes_pause() {
         applied.db_snapshot_point().revision == applied.revision()
     };
 
-    assert!(is_put_flushed_after(1500));
+    assert!(is_put_flushed_after(2000));
     for _ in 0..5 {
-        assert!(!is_put_flushed_after(1000));
+        assert!(!is_put_flushed_after(2000), "regular writes are batched");
     }
+
+    assert!(!is_put_flushed_after(100));
     assert!(is_put_flushed_after(1500));
 }
 
