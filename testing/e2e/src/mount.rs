@@ -65,7 +65,13 @@ impl SmallDisk {
     /// Mounts the file system again after [`SmallDisk::cut_power`]. No file may be open.
     pub fn restore_power(&self) {
         let image = format!("{}.img", self.path.display());
+        let copy = format!("{image}.new");
+
+        // A mount namespace of another test may still hold the file system that was shut down.
+        // Mounting the same file again would return that one.
         run(Command::new("umount").arg(&self.path))
+            .and_then(|()| run(Command::new("cp").args(["--sparse=always", &image, &copy])))
+            .and_then(|()| fs::rename(&copy, &image).map_err(|e| e.to_string()))
             .and_then(|()| run(Command::new("mount").args(["-o", "loop", &image]).arg(&self.path)))
             .expect("failed to mount the image again");
     }

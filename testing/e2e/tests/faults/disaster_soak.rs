@@ -178,7 +178,9 @@ impl Soak {
             assert!(Instant::now() < deadline, "timed out waiting for {what}\n{}", self.logs());
             std::thread::park_timeout(POLL_INTERVAL);
             for n in 0..3 {
-                if self.servers[n].as_mut().is_some_and(Server::has_exited) {
+                if let Some(exited) = self.servers[n].take_if(Server::has_exited) {
+                    let log = exited.log();
+                    println!("    member {n} exited: {}", log.lines().last().unwrap_or_default());
                     self.boot(n);
                 }
             }
