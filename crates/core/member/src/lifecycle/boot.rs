@@ -502,7 +502,9 @@ fn open_existing(
         log_if_backend_is_ahead(&snapshot, &store, &replay);
     }
 
-    let is_backend_ahead = is_backend_ahead(identity, &snapshot, &replay, &mut store);
+    // Like Go etcd, force no new cluster from files that do not match.
+    let is_backend_ahead = boot.force_new_cluster.is_none()
+        && is_backend_ahead(identity, &snapshot, &replay, &mut store);
     if !install_pending && !is_backend_ahead {
         check_indexes(layout, &snapshot, store.consistent_index(), &replay)?;
         member_set::reconcile_members(&mut store, &snapshot, &replay)?;
