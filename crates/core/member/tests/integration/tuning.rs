@@ -218,6 +218,7 @@ fn last_writes_are_flushed_once_writes_pause() {
         applied.db_snapshot_point().revision == applied.revision()
     };
 
+    is_put_flushed_after(100);
     assert!(is_put_flushed_after(2000));
     for _ in 0..5 {
         assert!(!is_put_flushed_after(2000), "regular writes are batched");

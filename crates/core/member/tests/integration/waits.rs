@@ -13,7 +13,8 @@ const TICK_MS: u64 = 100;
 fn boot(members: &[u64]) -> Driver {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let initial = Ok(driver::initial_cluster(members));
-    Driver::boot(BootConfig { initial, ..driver::boot_config(disk.shared()) }).unwrap()
+    let store = store::Options { max_learners: 1, ..Default::default() };
+    Driver::boot(BootConfig { initial, store, ..driver::boot_config(disk.shared()) }).unwrap()
 }
 
 /// Returns what the member still waits for after ten seconds.
