@@ -10,8 +10,8 @@ use super::machine::{self, MACHINES, Machine, State, layout};
 use super::world::World;
 use disk::{Crash, SimDisk};
 use driver::procedure::{ALL, CopiedFirst, Files, Implementation, Procedure, Step};
-use member::repair::OrderKind;
-use member::{LogEnd, Wait};
+use member::repair::{Order, OrderKind};
+use member::{Input, LogEnd, Wait};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -137,6 +137,7 @@ impl World {
                 self.count("procedures that end in a refusal");
                 Ok(())
             }
+            Err(e) if e.starts_with(NO_RECOVERY) && self.has_rejoined_outsider() => self.resume(),
             Err(e) => Err(e),
         }
     }
@@ -148,6 +149,42 @@ impl World {
         has_two_clusters || self.machines.iter().any(needs_operator)
     }
 
+    /// Returns whether a member waits for a machine that has rejoined under a new ID, of which a
+    /// rollback has made it forget. That machine has the newer writes.
+    fn has_rejoined_outsider(&self) -> bool {
+        let members = || self.machines.iter().filter_map(Machine::process).map(|p| &p.member);
+        let mut waiting = members().filter(|member| member.wait() == Some(Wait::Entries));
+
+        waiting.any(|member| {
+            let known = &member.provenance().members;
+            members().any(|other| !known.contains_key(&other.identity().member_id))
+        })
+    }
+
+    /// Runs `etcdctl cluster resume`, and checks that the cluster then accepts writes.
+    fn resume(&mut self) -> Result<(), String> {
+        self.count("procedures that end with cluster resume");
+        for process in self.machines.iter_mut().filter_map(Machine::process_mut) {
+            let order = Order { member: process.member.identity(), kind: OrderKind::Resume };
+            process.inbox.push(Input::Recovery { responder: 0, order: Some(order) });
+        }
+
+        self.await_write("after etcdctl cluster resume")
+    }
+
+    fn await_write(&mut self, situation: &str) -> Result<(), String> {
+        let acknowledged = self.ledger.required.len();
+        let deadline_ms = self.now_ms + 30_000;
+
+        while self.ledger.required.len() == acknowledged {
+            if self.now_ms > deadline_ms {
+                return Err(format!("the cluster accepts no write {situation}"));
+            }
+            self.run_for(500)?;
+        }
+        Ok(())
+    }
+
     /// Checks that any two members can elect a leader, and lose no write from now on.
     fn check_failover(&mut self) -> Result<(), String> {
         self.count("procedures that end healthy");
@@ -157,14 +194,7 @@ impl World {
             self.stop(absent, Crash::Keep, NEVER);
             self.run_for(1000)?;
 
-            let acknowledged = self.ledger.required.len();
-            let deadline_ms = self.now_ms + 30_000;
-            while self.ledger.required.len() == acknowledged {
-                if self.now_ms > deadline_ms {
-                    return Err(format!("the cluster cannot do without m{absent}"));
-                }
-                self.run_for(500)?;
-            }
+            self.await_write(&format!("without m{absent}"))?;
             self.start_within(absent, 100);
         }
         Ok(())
