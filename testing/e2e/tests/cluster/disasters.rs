@@ -320,7 +320,7 @@ async fn repair_can_be_undone() {
 }
 
 #[tokio::test]
-async fn member_on_an_old_copy_of_its_disk_rejoins_under_a_new_id() {
+async fn member_on_an_old_copy_of_its_disk_is_resynced() {
     let dir = TempDir::for_cluster("rollback");
     let mut cluster = start(&dir, AUTOPILOT).await;
     cluster.ensure_leader(1).await;
@@ -336,7 +336,7 @@ async fn member_on_an_old_copy_of_its_disk_rejoins_under_a_new_id() {
     std::fs::rename(old_copy, data_dir).unwrap();
     cluster.start(0);
 
-    assert_ne!(cluster.id(0).await, id);
+    assert_eq!(cluster.id(0).await, id);
     assert!(cluster.member_file(0, "damaged/1/member/snap/db").exists());
     cluster.assert_consistent().await;
 }

@@ -405,7 +405,9 @@ async fn members_are_reverted_one_after_another() {
     let first = [&revert(0)[..], &[Step::Start(0), Step::Write]].concat();
     let others = [revert(1), revert(2), [Step::Start(1), Step::Start(2)]].concat();
 
-    assert_recovers(&[], &[&copy, &elect_another, &first, &others]).await;
+    for flag in ["--autopilot=false", "--autopilot"] {
+        assert_recovers(&[flag], &[&copy, &elect_another, &first, &others]).await;
+    }
 }
 
 #[tokio::test]

@@ -252,7 +252,8 @@ enum CauseV1 {
         witnesses: BTreeSet<MemberId>,
     },
     Stale(LogPosition),
-    Rejoining(LogPosition),
+    #[serde(alias = "rejoining")]
+    Resyncing(LogPosition),
     Undone,
 }
 
@@ -263,7 +264,7 @@ pub(crate) fn encode_restart(restart: &Restart) -> Vec<u8> {
             CauseV1::Diverged { index, digest, witnesses }
         }
         RestartCause::Stale(floor) => CauseV1::Stale(floor),
-        RestartCause::Rejoining(floor) => CauseV1::Rejoining(floor),
+        RestartCause::Resyncing(floor) => CauseV1::Resyncing(floor),
         RestartCause::Undone => CauseV1::Undone,
     };
 
@@ -281,7 +282,7 @@ pub(crate) fn decode_restart(json: &[u8]) -> Result<Restart, FormatError> {
             RestartCause::Diverged(Divergence { index, digest, witnesses })
         }
         CauseV1::Stale(floor) => RestartCause::Stale(floor),
-        CauseV1::Rejoining(floor) => RestartCause::Rejoining(floor),
+        CauseV1::Resyncing(floor) => RestartCause::Resyncing(floor),
         CauseV1::Undone => RestartCause::Undone,
     };
     Ok(Restart { reason: file.reason, cause, applied: file.applied })

@@ -14,6 +14,7 @@
 //! |---|---|---|
 //! | The WAL | Rebuild it on the member's own backend. | another voter, if entries are lost |
 //! | The backend | Copy a peer's, and rebuild the WAL on that. | one undisputed peer |
+//! | All files are an old copy. | The same, with a vote floor. | a quorum |
 //! | It is unknown what is lost. | Set all files aside, and join under a new ID. | a quorum |
 //!
 //! A peer counts only if it is known to have the same history. The replaced files are always kept.
@@ -46,9 +47,9 @@ use swap::Scope;
 
 /// Number of election timeouts for which reads must keep failing before they count as damage.
 const UNREADABLE_ELECTIONS: u64 = 10;
-/// Number of election timeouts for which a member on an old copy of its disk looks for a quorum to
-/// rejoin. It allows for one election.
-const REJOIN_ELECTIONS: u64 = 3;
+/// Number of election timeouts for which a member on an old copy of its disk looks for a quorum.
+/// It allows for one election.
+const QUORUM_ELECTIONS: u64 = 3;
 /// Number of election timeouts after which a repair that cannot proceed gives up, so that the
 /// process exits with its advice.
 const GIVE_UP_ELECTIONS: u64 = 60;
@@ -175,7 +176,7 @@ impl Repair {
         drop(store);
 
         match rebuild {
-            Some(rebuild) => rebuild.replace_all(&self.boot, &source.provenance, error.cause()),
+            Some(rebuild) => rebuild.replace_all(&self.boot, source, error.cause()),
             None => Err(Fatal::WalDamaged("the WAL was damaged during the repair".into())),
         }
     }
@@ -212,8 +213,11 @@ impl Repair {
         Provenance::load(&self.boot.disk, &self.boot.layout())
     }
 
-    /// Rejoins if the cluster runs without this member. Otherwise the others may have been rolled
-    /// back too and need its vote, so it starts with its files and a vote `floor`.
+    /// Copies a peer's backend if the cluster runs without this member. A peer sends it only to the
+    /// process at the member's peer URL, so a clone of the machine cannot become a second voter.
+    ///
+    /// Otherwise the others may have been rolled back too and need the member's vote, so it starts
+    /// with its files and a vote `floor`.
     fn repair_stale<'a>(
         &self,
         now_ms: u64,
@@ -221,14 +225,19 @@ impl Repair {
         floor: LogPosition,
         peers: &'a Peers,
     ) -> Result<RepairStep<'a>, Fatal> {
-        if self.can_rejoin && !self.has_lasted(now_ms, REJOIN_ELECTIONS) {
-            return self.rejoin(error, peers);
+        let step = match self.check_quorum(peers)? {
+            Ok(()) => self.repair_backend(error, peers)?,
+            Err(obstacle) => RepairStep::Wait(obstacle),
+        };
+        let is_waiting = matches!(step, RepairStep::Wait(_));
+        if !is_waiting || !self.has_lasted(now_ms, QUORUM_ELECTIONS) {
+            return Ok(step);
         }
 
         let restart = Restart::new(error.cause(), RestartCause::Stale(floor));
         restart.save(&self.boot.disk, &self.boot.layout())?;
         Ok(RepairStep::Wait(
-            "it cannot rejoin, so it will start with the entries that it has".into(),
+            "it cannot copy a database, so it will start with the entries that it has".into(),
         ))
     }
 

@@ -4,13 +4,15 @@
 //! or a peer's. The member keeps its term and its vote if nothing is lost. Otherwise it moves to
 //! the next term and gets a vote floor, and the leader replicates them again.
 
+use super::restart::{Restart, RestartCause};
 use super::swap::{self, Scope};
 use crate::lifecycle::boot::identity;
+use crate::status::MemberStatus;
 use crate::storage::raft_snapshots::raft_snapshot;
 use crate::{BootConfig, Fatal, Layout, Provenance};
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{Entry, HardState, Snapshot};
-use api::{Identity, LogIndex, LogPosition};
+use api::{Identity, LogIndex, LogPosition, Term};
 use prost::Message as _;
 use store::Store;
 use wal::snap::Snapshotter;
@@ -75,6 +77,14 @@ impl Rebuild {
         base > self.former_last || base.index > self.former_last.index
     }
 
+    /// Treats the old WAL as an old copy, after which the member may have acknowledged any entry of
+    /// its last term or of `term`.
+    fn assume_loss_through(&mut self, term: Term) {
+        let term = term.max(self.salvage.hard_state.term);
+        self.salvage.hard_state.term = term;
+        self.former_last = LogPosition { term, index: LogIndex::MAX };
+    }
+
     fn last(&self) -> LogPosition {
         self.entries().last().map_or(position(&self.base), Entry::position)
     }
@@ -86,8 +96,7 @@ impl Rebuild {
     pub fn replace_wal(mut self, boot: &BootConfig, reason: String) -> Result<(), Fatal> {
         // The WAL may be an old copy, which does not show how far the member's log went.
         if self.is_backend_ahead() {
-            let term = self.salvage.hard_state.term;
-            self.former_last = LogPosition { term, index: LogIndex::MAX };
+            self.assume_loss_through(self.base.metadata.term);
 
             let evidence = &mut self.provenance.evidence;
             evidence.copied_at = evidence.copied_at.max(self.base.metadata.index);
@@ -101,10 +110,16 @@ impl Rebuild {
     pub(super) fn replace_all(
         mut self,
         boot: &BootConfig,
-        source: &Provenance,
+        source: &MemberStatus,
         reason: String,
     ) -> Result<(), Fatal> {
-        self.provenance.record_copy(source, self.base.metadata.index);
+        // The quarantine leaves with the old files, but the loss that it records remains.
+        let cause = Restart::load(&boot.disk, &boot.layout())?.map(|restart| restart.cause);
+        if let Some(RestartCause::Stale(floor) | RestartCause::Resyncing(floor)) = cause {
+            self.assume_loss_through(floor.term.max(source.last.term));
+        }
+
+        self.provenance.record_copy(&source.provenance, self.base.metadata.index);
         self.commit(boot, &boot.layout().staging(), reason, Scope::All)
     }
 

@@ -59,8 +59,8 @@ pub enum RestartCause {
     /// The log lacks entries that this member has acknowledged, up to this position at most.
     /// The member starts, as Go etcd does, but with a vote floor.
     Stale(LogPosition),
-    /// Like `Stale`, but autopilot first tries to set all files aside and join under a new ID.
-    Rejoining(LogPosition),
+    /// Like `Stale`, but autopilot first tries to replace the backend with a peer's.
+    Resyncing(LogPosition),
     /// An operator has put these files back with `etcdutl undo-repair`. They are out of date, so
     /// they may only start a new cluster.
     Undone,
@@ -96,8 +96,8 @@ impl Restart {
             RestartCause::Diverged(_) if start.is_forced => Admission::Refuse,
             RestartCause::Diverged(majority) => Admission::Compare(majority.clone()),
 
-            RestartCause::Rejoining(_) if start.has_autopilot => Admission::Refuse,
-            RestartCause::Rejoining(floor) | RestartCause::Stale(floor) => {
+            RestartCause::Resyncing(_) if start.has_autopilot => Admission::Refuse,
+            RestartCause::Resyncing(floor) | RestartCause::Stale(floor) => {
                 provenance.floor.raise(*floor);
                 Admission::Run
             }
@@ -165,7 +165,7 @@ impl Restart {
         match self.cause {
             RestartCause::Damaged => Fatal::Damaged(text),
             RestartCause::Diverged(divergence) => Fatal::Diverged(text, Box::new(divergence)),
-            RestartCause::Stale(floor) | RestartCause::Rejoining(floor) => {
+            RestartCause::Stale(floor) | RestartCause::Resyncing(floor) => {
                 Fatal::Stale(text, floor)
             }
             RestartCause::Undone => Fatal::Config(format!(
@@ -197,7 +197,7 @@ pub fn quarantine(
         Fatal::Diverged(reason, divergence) => {
             (reason, RestartCause::Diverged(*divergence.clone()))
         }
-        Fatal::Stale(reason, floor) if can_repair => (reason, RestartCause::Rejoining(*floor)),
+        Fatal::Stale(reason, floor) if can_repair => (reason, RestartCause::Resyncing(*floor)),
         Fatal::Stale(reason, floor) => (reason, RestartCause::Stale(*floor)),
         Fatal::Damaged(reason) | Fatal::Unreadable(reason) if can_repair => {
             (reason, RestartCause::Damaged)
