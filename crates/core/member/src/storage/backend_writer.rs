@@ -71,7 +71,7 @@ pub struct BackendWriter<T> {
     frozen_index: LogIndex,
     last_flush_ms: u64,
     /// Time at which the token bucket that limits `Tuning::idle_flushes` will be full again, in
-    /// milliseconds. Each idle flush moves it one flush interval later.
+    /// milliseconds. Each flush moves it one flush interval later.
     idle_refilled_ms: u64,
     /// The applied index, and when it last changed.
     last_write: (LogIndex, u64),
@@ -261,22 +261,23 @@ impl<T> BackendWriter<T> {
         self.last_write = (index, now_ms);
     }
 
-    /// Returns whether a member that has applied its whole log should flush early. Unless writes
-    /// have paused, this consumes one unit of the `Tuning::idle_flushes` allowance.
-    pub fn take_idle_flush(&mut self, now_ms: u64, config: &Config) -> bool {
-        if config.tuning.idle_flushes > 0 && now_ms >= self.pause_at_ms {
-            return true;
-        }
+    /// Returns whether a member that has applied its whole log should flush early, because writes
+    /// have paused or the `Tuning::idle_flushes` allowance is not used up.
+    pub fn is_idle_flush_due(&self, now_ms: u64, config: &Config) -> bool {
+        let has_allowance = self.refill_after_flush_ms(now_ms, config) <= burst_ms(config);
+        config.tuning.idle_flushes > 0 && (has_allowance || now_ms >= self.pause_at_ms)
+    }
 
-        let interval_ms = config.flush_interval_ms;
-        let refilled_ms = self.idle_refilled_ms.max(now_ms).saturating_add(interval_ms);
-        let burst_ms = interval_ms.saturating_mul(config.tuning.idle_flushes);
-        if refilled_ms - now_ms > burst_ms {
-            return false;
-        }
+    /// Takes a flush that is starting from the allowance, whatever its cause. Steady writes
+    /// therefore take only one flush per interval.
+    pub fn use_allowance(&mut self, now_ms: u64, config: &Config) {
+        let refill_ms = self.refill_after_flush_ms(now_ms, config).min(burst_ms(config));
+        self.idle_refilled_ms = now_ms.saturating_add(refill_ms);
+    }
 
-        self.idle_refilled_ms = refilled_ms;
-        true
+    /// Returns how long the allowance would take to refill after one more flush.
+    fn refill_after_flush_ms(&self, now_ms: u64, config: &Config) -> u64 {
+        self.idle_refilled_ms.saturating_sub(now_ms).saturating_add(config.flush_interval_ms)
     }
 
     /// Returns the index of the last entry that a finished or running flush covers.
@@ -315,4 +316,9 @@ impl<T> BackendWriter<T> {
 
         self.queued.db_snapshots.append(&mut self.serving.db_snapshots);
     }
+}
+
+/// Returns how long an exhausted allowance for idle flushes takes to refill.
+fn burst_ms(config: &Config) -> u64 {
+    config.flush_interval_ms.saturating_mul(config.tuning.idle_flushes)
 }

@@ -45,10 +45,9 @@ impl<T> Member<T> {
             return self.writer.start(job, &mut self.out);
         }
 
-        // Only a flush that is not due anyway uses up the allowance for idle flushes.
         let mut wants_flush = self.is_flush_due(store);
         if !wants_flush && store.is_dirty() && self.applied.index() >= self.raft.last_index() {
-            wants_flush = self.writer.take_idle_flush(self.now_ms, &self.config);
+            wants_flush = self.writer.is_idle_flush_due(self.now_ms, &self.config);
         }
         if !wants_flush {
             return self.start_upkeep();
@@ -92,6 +91,9 @@ impl<T> Member<T> {
 
         let sweep = self.compaction.begin_sweep(self.now_ms, &self.config, store);
         let changes = store.freeze_and_sweep(sweep);
+        if changes.is_some() {
+            self.writer.use_allowance(self.now_ms, &self.config);
+        }
 
         if self.writer.begin_defragment(store) {
             let size = BackendSize::of(store);

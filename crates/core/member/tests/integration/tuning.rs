@@ -188,8 +188,7 @@ fn idle_member_flushes_immediately_within_allowance() {
             driver.finish_jobs();
         }
 
-        // Time does not advance during these puts, so at most four start a flush: three because of
-        // `idle_flushes`, and one because the flush interval has already elapsed.
+        // Time does not advance during these puts, so the allowance does not refill.
         let flushed = (0..20).map(|_| {
             driver.submit("put", put(1));
             let flushed = driver.jobs.iter().any(FlushJob::is_commit);
@@ -198,8 +197,31 @@ fn idle_member_flushes_immediately_within_allowance() {
         });
         let flushed: Vec<bool> = flushed.collect();
         let burst = flushed.iter().take_while(|flushed| **flushed).count();
-        assert!((3..=4).contains(&burst) && !flushed[burst..].contains(&true), "{flushed:?}");
+        assert!(burst == 3 && !flushed[burst..].contains(&true), "{flushed:?}");
     }
+}
+
+#[test]
+fn slow_steady_writes_take_one_flush_per_interval() {
+    const INTERVAL_MS: u64 = 5000;
+    const GAP_MS: u64 = 3000;
+    const PUTS: u64 = 50;
+    let mut config = boot(disk(), Tuning { idle_flushes: 2, ..Tuning::default() });
+    config.member.flush_interval_ms = INTERVAL_MS;
+    let mut driver = leader(config);
+
+    let mut flushes = 0;
+    for _ in 0..PUTS {
+        driver.submit("put", put(1));
+        for _ in 0..GAP_MS / TICK_MS {
+            flushes += u64::from(driver.jobs.iter().any(FlushJob::is_commit));
+            driver.finish_jobs();
+            driver.advance(TICK_MS);
+        }
+    }
+
+    let intervals = PUTS * GAP_MS / INTERVAL_MS;
+    assert!(flushes.abs_diff(intervals) <= 3, "{flushes} flushes in {intervals} intervals");
 }
 
 #[test]
