@@ -96,6 +96,12 @@ pub trait LocalMember: Send + Sync + 'static {
     /// makes that member shut down.
     fn is_removed(&self, id: MemberId) -> bool;
 
+    /// Returns whether an operator has recovered this member from `cluster` as a new cluster. Go
+    /// etcd members of the old one are then told that they were removed.
+    fn is_recovered_from(&self, _cluster: ClusterId) -> bool {
+        false
+    }
+
     /// Called once when a peer reports that this member was permanently removed from the cluster.
     /// The member must stop.
     fn on_removed(&self);

@@ -1,7 +1,7 @@
 //! Handlers for incoming raft messages, database snapshots and stream requests (rafthttp's
 //! `pipelineHandler`, `snapshotHandler` and `streamHandler`).
 
-use crate::check::{RAFT_TO, SERVER_VERSION, hex, parse_hex};
+use crate::check::{CLUSTER_ID, RAFT_TO, SERVER_VERSION, hex, parse_hex};
 use crate::codec::{Frame, MESSAGE_MAX, MessageDecoder};
 use crate::http::{format_error, next_chunk};
 use crate::local::DbSnapshotSink;
@@ -11,10 +11,10 @@ use crate::serve::{
     plain,
 };
 use crate::stream::{Kind, Outgoing};
-use api::MemberId;
 use api::raft::{Message, MessageType};
+use api::{ClusterId, MemberId};
 use bytes::Bytes;
-use http::header::CONNECTION;
+use http::header::{CONNECTION, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use std::sync::Arc;
@@ -279,6 +279,9 @@ impl RequestHandler {
         }
 
         let mut response = match self.check(request.headers())? {
+            Some(_) if self.is_go_member_of_old_cluster(request.headers()) => {
+                error(StatusCode::GONE, "removed member")
+            }
             Some(rejection) => rejection,
             None => self.attach_stream(request.uri().path(), request.headers())?,
         };
@@ -286,6 +289,17 @@ impl RequestHandler {
         let version = HeaderValue::from_static(api::version::SERVER);
         response.headers_mut().insert(SERVER_VERSION, version);
         Ok(self.with_cluster_id(response))
+    }
+
+    /// Returns whether the sender runs Go etcd in the cluster from which this member was recovered.
+    /// It must exit, as it does after `--force-new-cluster`. An oxetcd member finds the recovery in
+    /// this member's status instead, and keeps running so that it can be told to join.
+    fn is_go_member_of_old_cluster(&self, headers: &HeaderMap) -> bool {
+        let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
+        let is_go = header(USER_AGENT).is_some_and(|agent| agent.starts_with("Go-http-client/"));
+        let cluster = header(CLUSTER_ID).and_then(parse_hex).map(ClusterId);
+
+        is_go && cluster.is_some_and(|cluster| self.shared.local.is_recovered_from(cluster))
     }
 
     fn attach_stream(

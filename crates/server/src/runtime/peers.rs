@@ -10,7 +10,7 @@ use super::responder::Responder;
 use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
-use api::{LeaseId, LogIndex, MemberId, Revision};
+use api::{ClusterId, Identity, LeaseId, LogIndex, MemberId, Revision};
 use bytes::Bytes;
 use crossbeam_channel::{Sender, unbounded};
 use grpc::Caller;
@@ -419,6 +419,11 @@ impl LocalMember for PeerHandler {
 
     fn is_removed(&self, id: MemberId) -> bool {
         self.shared.applied.load().is_removed(id)
+    }
+
+    fn is_recovered_from(&self, cluster_id: ClusterId) -> bool {
+        let former = Identity { cluster_id, member_id: self.identity.member };
+        member::repair::successors(former).any(|later| later.cluster_id == self.identity.cluster)
     }
 
     fn on_removed(&self) {

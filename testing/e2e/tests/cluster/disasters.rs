@@ -7,7 +7,7 @@ use api::pb::oxetcdpb::RecoverRequest;
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster};
 use oxetcd_e2e::forwarder::Forwarder;
 use oxetcd_e2e::inject::Injection;
-use oxetcd_e2e::paths::{oxetcd_binary, programs_dir};
+use oxetcd_e2e::paths::{Reference, oxetcd_binary, programs_dir};
 use oxetcd_e2e::process::{Launch, Server, free_ports, run, run_with_input, stdout_of, text};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::{http, request};
@@ -607,4 +607,21 @@ async fn members_that_return_after_a_recovery_wait_for_the_operator() {
     cluster.kill(0);
     stdout_of(tool("etcdctl").args(["--endpoints", &cluster.url(1), "cluster", "resume", "--yes"]));
     assert_serves_value(&cluster, 2).await;
+}
+
+#[tokio::test]
+async fn go_members_that_return_after_a_recovery_exit() {
+    let Some(reference) = Reference::find() else { return };
+    let dir = TempDir::for_cluster("returned-go");
+    let mut cluster = start(&dir, &[]).await;
+    (0..3).for_each(|n| cluster.kill(n));
+    stdout_of(tool("etcdutl").args(["recover", "--in-place"]).arg(&cluster.launch(0).data_dir));
+    cluster.start(0);
+
+    let go = reference.program("3.7", "etcd");
+    for mut server in [1, 2].map(|n| cluster.launch(n).clone().with_binary(&go).spawn()) {
+        expect_log(&server, "permanently removed from the cluster");
+        server.wait_for_exit();
+    }
+    assert_serves_value(&cluster, 0).await;
 }

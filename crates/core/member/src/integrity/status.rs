@@ -4,15 +4,12 @@
 //! itself, from the peer URL in its own member list. The messages are JSON. Unknown fields are
 //! ignored, missing ones get their defaults, and any other change needs a new version in the path.
 
-use crate::repair::successor_id;
+use crate::repair::successors;
 use crate::{Evidence, History, Provenance, Relation};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
-
-/// Number of successive recoveries of one member after which its old peers still recognize it.
-const RECOVERIES_MAX: usize = 8;
 
 /// The state of the process that listens at a peer URL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,11 +128,7 @@ impl MemberStatus {
     /// Returns whether the member is what one or more recoveries have made of the member `former`,
     /// which had `history`.
     pub fn succeeds(&self, former: Identity, history: &History) -> bool {
-        let recover =
-            |member: &Identity| Some(Identity { cluster_id: successor_id(*member), ..*member });
-        let mut successors = std::iter::successors(recover(&former), recover).take(RECOVERIES_MAX);
-
-        match successors.position(|successor| successor == self.provenance.identity) {
+        match successors(former).position(|successor| successor == self.provenance.identity) {
             // The member reports the old lineage only of its latest recovery.
             Some(0) => !history.compare_lineage(self.recovered_lineage).is_different(),
             later => later.is_some(),

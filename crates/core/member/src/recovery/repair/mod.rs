@@ -28,7 +28,7 @@ mod swap;
 pub use order::{AcceptedOrder, Order, OrderKind};
 pub(crate) use rebuild::Rebuild;
 pub use restart::{Admission, Restart, RestartCause, Start, quarantine};
-pub use survivor::{Survivor, successor, successor_id};
+pub use survivor::{Survivor, successor, successor_id, successors};
 pub(crate) use swap::keep_backend;
 pub use swap::{
     KeptFiles, RecoveryPoint, Resumed, begin, commit_recovery, discard_staging, kept_files, resume,

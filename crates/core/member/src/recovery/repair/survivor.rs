@@ -19,6 +19,8 @@ use wal::WalOptions;
 /// What a recovery adds to the revision, as etcd's documentation recommends for a restore. Clients
 /// that saw lost revisions then get a compaction error, and never see them reused.
 const REVISION_BUMP: i64 = 1_000_000_000;
+/// Number of successive recoveries of one member after which its old peers still recognize it.
+const RECOVERIES_MAX: usize = 8;
 /// Number of bytes of the database that are copied at a time.
 const COPY_BYTES: u64 = 1 << 20;
 /// Bytes of changes that [`apply_entries`] accumulates in memory before it flushes them.
@@ -112,6 +114,13 @@ pub fn successor_id(member: Identity) -> ClusterId {
     let ids = [member.cluster_id.0.to_be_bytes(), member.member_id.0.to_be_bytes()];
     let hash = crc32c::crc32c(ids.as_flattened());
     member.cluster_id.related(hash.into())
+}
+
+/// Returns the IDs that `member` has after one recovery, after two, and so on, up to a limit.
+pub fn successors(member: Identity) -> impl Iterator<Item = Identity> {
+    let recover =
+        |member: &Identity| Some(Identity { cluster_id: successor_id(*member), ..*member });
+    std::iter::successors(recover(&member), recover).take(RECOVERIES_MAX)
 }
 
 /// Returns the first revision of a cluster that is recovered from the member in `layout`, whose
