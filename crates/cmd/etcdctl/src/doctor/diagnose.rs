@@ -324,7 +324,7 @@ fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
 
     // Report each member that is cut off from an existing leader.
     for (member, _) in current().filter(|(_, state)| state.leader == 0 && !leaders.is_empty()) {
-        if trust::is_affected(diagnostics, member) {
+        if trust::is_affected(diagnostics, member) || withholds_vote(member) {
             continue;
         }
 
