@@ -700,19 +700,28 @@ fn admit(
     }
 }
 
-/// Keeps a copy of a provenance that describes other data, and ends that data's quarantine.
+/// Ends the quarantine of data that is gone, and keeps copies of it and of that data's provenance.
 fn set_provenance_aside(boot: &BootConfig, layout: &Layout) -> Result<(), Fatal> {
     let disk = &boot.disk;
-    let copy = layout.damaged().join(format!("provenance.{}", boot.wall_ms));
+    let dir = layout.damaged();
+    let keep_copies = || -> std::io::Result<()> {
+        disk.create_dir_all(&dir, 0o700)?;
+        for path in [layout.provenance(), layout.quarantine()] {
+            if let Some(name) = path.file_name()
+                && disk.exists(&path)?
+            {
+                let copy = dir.join(name).with_extension(boot.wall_ms.to_string());
+                disk.write_atomically(&copy, &disk.read(&path, u64::MAX)?)?;
+            }
+        }
+        Ok(())
+    };
 
-    // Only an operator reads the copy, so a full disk need not stop the start.
-    let copied = disk
-        .create_dir_all(&layout.damaged(), 0o700)
-        .and_then(|()| disk.read(&layout.provenance(), u64::MAX))
-        .and_then(|bytes| disk.write_atomically(&copy, &bytes));
+    // Only an operator reads the copies, so a full disk need not stop the start.
+    let error = keep_copies().err().map(|e| e.to_string());
     tracing::warn!(
-        copy = %copy.display(),
-        error = copied.err().map(|e| e.to_string()),
+        copied_to = %dir.display(),
+        error,
         "set aside a provenance that describes other data than the WAL and the database"
     );
 
