@@ -1,7 +1,7 @@
 //! The errors that stop a member, or keep it from starting.
 
 use crate::Divergence;
-use crate::repair::Order;
+use crate::repair::AcceptedOrder;
 use api::LogPosition;
 use std::io;
 use std::path::Path;
@@ -23,8 +23,8 @@ pub enum Fatal {
     WalDamaged(String),
     /// The leader knows of acknowledged entries that the WAL lacks, up to this position at most.
     Stale(String, LogPosition),
-    /// An operator has ordered a recovery, which needs a restart. The log ends at this position.
-    Recovering(Order, LogPosition),
+    /// An operator has ordered a recovery, which needs a restart.
+    Recovering(AcceptedOrder),
     /// A file or directory of the member cannot be accessed.
     File(String),
     /// Another socket is bound to a listen address.

@@ -88,7 +88,7 @@ pub struct Member<T> {
     pub(crate) comparison: comparison::Comparison,
     pub(crate) wait_state: wait::WaitState,
     /// An operator's order that waits for the next statuses of the peers.
-    pub(crate) recovery_order: Option<crate::repair::Order>,
+    pub(crate) recovery_order: Option<crate::repair::RecoveryRole>,
     /// See [`MemberStatus::recovered_from`](crate::status::MemberStatus::recovered_from).
     pub(crate) recovered_from: Option<api::LogPosition>,
     pub(crate) recovered_lineage: api::Lineage,

@@ -5,7 +5,7 @@ use crate::services::{Services, status};
 use api::pb::oxetcdpb as pb;
 use api::{ClusterId, Identity, MemberId};
 use futures_util::future::BoxFuture;
-use member::repair::{Order, OrderKind};
+use member::repair::{Order, OrderKind, RecoveryRole};
 use tonic::Status;
 
 /// What the Recovery service needs from the member.
@@ -46,9 +46,9 @@ impl<M: MemberApi> Services<M> {
         let kind = if request.resume {
             OrderKind::Resume
         } else if request.rejoin {
-            OrderKind::Rejoin
+            OrderKind::Recover(RecoveryRole::Rejoin)
         } else {
-            OrderKind::NewCluster
+            OrderKind::Recover(RecoveryRole::NewCluster)
         };
         let order = Order { member, kind };
 

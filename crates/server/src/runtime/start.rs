@@ -29,7 +29,7 @@ use crate::config::{Config, Url};
 use crate::logging::{Level, LogRecord};
 use api::Identity;
 use crossbeam_channel::bounded;
-use member::repair::{AcceptedOrder, Repair};
+use member::repair::Repair;
 use member::{BootConfig, Fatal, InitialCluster, Joined, Layout, Member, Tuning, Verify};
 use parking_lot::Mutex;
 use queue::queue;
@@ -113,14 +113,14 @@ pub fn run(
     let close_audit = audit.map(CloseGuard);
 
     // A recovery is not a failure. It needs the files, which the threads must release first.
-    if let Fatal::Recovering(order, last) = fatal {
+    if let Fatal::Recovering(order) = fatal {
         warn!(reason = %fatal, "stopping member to recover the cluster");
         *running.lock() = None;
         drop(close_audit);
         lifecycle.wait_for_threads();
 
         let boot = boot_config(&config, Ok(InitialCluster::default()), Clock::start())?;
-        AcceptedOrder { order, last }.execute(&boot)?;
+        order.execute(&boot)?;
         return Ok(ExitReason::NeedsRepair(fatal));
     }
 

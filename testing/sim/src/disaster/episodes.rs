@@ -7,7 +7,7 @@ use super::world::{World, read_database};
 use api::Identity;
 use disk::{Crash, Fault, SimDisk};
 use member::Input;
-use member::repair::{Order, OrderKind};
+use member::repair::{Order, OrderKind, RecoveryRole};
 use std::collections::BTreeSet;
 
 /// Number of episodes in a run.
@@ -354,10 +354,10 @@ impl World {
 
         // The chosen member becomes a new cluster, which all other machines join.
         self.wipe_all_except(&survivors);
-        self.give_order(chosen, OrderKind::NewCluster)?;
+        self.give_order(chosen, OrderKind::Recover(RecoveryRole::NewCluster))?;
         for survivor in survivors {
             if survivor.machine != chosen.machine {
-                self.give_order(survivor, OrderKind::Rejoin)?;
+                self.give_order(survivor, OrderKind::Recover(RecoveryRole::Rejoin))?;
             }
         }
         Ok(true)

@@ -10,7 +10,7 @@ use super::machine::{self, MACHINES, Machine, State, layout};
 use super::world::World;
 use disk::{Crash, SimDisk};
 use driver::procedure::{ALL, CopiedFirst, Files, Implementation, Procedure, Step};
-use member::repair::{Order, OrderKind};
+use member::repair::{Order, OrderKind, RecoveryRole};
 use member::{Input, LogEnd, Wait};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -305,7 +305,7 @@ impl World {
         self.run_for(5000)?;
 
         let (survivor, _) = self.assess_survivors().ok_or("the recovery is refused")?;
-        self.give_order(survivor, OrderKind::NewCluster)?;
+        self.give_order(survivor, OrderKind::Recover(RecoveryRole::NewCluster))?;
         self.is_writing = true;
         (1..MACHINES).for_each(|m| self.start_within(m, 3000));
         self.run_for(10_000)?;

@@ -182,8 +182,8 @@ impl World {
             return Err(format!("m{m} has the right data, but was outvoted"));
         }
 
-        if let Fatal::Recovering(order, last) = error {
-            let result = self.execute_order(m, AcceptedOrder { order, last });
+        if let Fatal::Recovering(order) = error {
+            let result = self.execute_order(m, order);
             return self.handle_failure(m, result);
         }
 

@@ -2,11 +2,11 @@
 //!
 //! No member can know that its peers are gone for good, so only an operator starts a recovery. The
 //! member checks everything that it can see, once when it is asked and again with the next statuses
-//! of its peers. It then stops with an [`Order`], which its next start carries out.
+//! of its peers. It then stops with an [`AcceptedOrder`], which its process carries out.
 
 use crate::context::{Context, context};
 use crate::integrity::comparison::Comparison;
-use crate::repair::{Order, OrderKind, successor_id};
+use crate::repair::{AcceptedOrder, Order, OrderKind, RecoveryRole, successor_id};
 use crate::status::{MemberStatus, PeerStatus};
 use crate::{Fatal, Member, Response};
 use api::pb::etcdserverpb::Member as MemberInfo;
@@ -168,28 +168,25 @@ fn find_recovery_obstacle(
     None
 }
 
-/// Checks that `order` is meant for this member, and that `assessment` allows it.
-fn check_order(cx: Context, assessment: Assessment, order: Order) -> Result<(), String> {
-    if order.member != cx.identity() {
-        return Err("the request is meant for another member or cluster".into());
-    }
-    if !assessment.obstacle.is_empty() && order.kind != OrderKind::Resume {
+/// Checks that `assessment` allows a recovery in which this member has `role`.
+fn check_role(cx: Context, assessment: Assessment, role: RecoveryRole) -> Result<(), String> {
+    if !assessment.obstacle.is_empty() {
         return Err(assessment.obstacle);
     }
 
     let is_recovered = assessment.successor != 0;
-    match order.kind {
-        OrderKind::NewCluster if is_recovered => {
+    match role {
+        RecoveryRole::NewCluster if is_recovered => {
             Err(format!("a peer has already been recovered as {:x}", assessment.successor))
         }
-        OrderKind::NewCluster if assessment.chosen != cx.member_id.0 => {
+        RecoveryRole::NewCluster if assessment.chosen != cx.member_id.0 => {
             Err(format!("member {:x} is the most complete survivor", assessment.chosen))
         }
-        OrderKind::Rejoin if !is_recovered => Err("no peer has been recovered".into()),
-        OrderKind::Rejoin if !assessment.can_rejoin => {
+        RecoveryRole::Rejoin if !is_recovered => Err("no peer has been recovered".into()),
+        RecoveryRole::Rejoin if !assessment.can_rejoin => {
             Err("this member has neither --autopilot nor --join".into())
         }
-        OrderKind::NewCluster | OrderKind::Rejoin | OrderKind::Resume => Ok(()),
+        RecoveryRole::NewCluster | RecoveryRole::Rejoin => Ok(()),
     }
 }
 
@@ -268,22 +265,29 @@ impl<T> Member<T> {
     }
 
     fn accept_order(&mut self, order: Order) -> Result<(), String> {
-        check_order(context!(self), self.assess_recovery(), order)
-            .map_err(|reason| format!("cannot recover: {reason}"))?;
-
-        if order.kind == OrderKind::Resume {
-            return self.resume().map_err(|reason| format!("cannot resume: {reason}"));
+        if order.member != self.identity() {
+            return Err("cannot recover: the request is meant for another member or cluster".into());
         }
-        self.recovery_order = Some(order);
-        Ok(())
+
+        match order.kind {
+            OrderKind::Resume => self.resume().map_err(|reason| format!("cannot resume: {reason}")),
+            OrderKind::Recover(role) => {
+                check_role(context!(self), self.assess_recovery(), role)
+                    .map_err(|reason| format!("cannot recover: {reason}"))?;
+                self.recovery_order = Some(role);
+                Ok(())
+            }
+        }
     }
 
     /// Stops the member to carry out an accepted order, unless the latest statuses contradict it.
     pub(crate) fn act_on_recovery_order(&mut self) -> Result<(), Fatal> {
-        let Some(order) = self.recovery_order.take() else { return Ok(()) };
+        let Some(role) = self.recovery_order.take() else { return Ok(()) };
+        let order =
+            AcceptedOrder { member: self.identity(), role, last: self.raft.last_position() };
 
-        match check_order(context!(self), self.assess_recovery(), order) {
-            Ok(()) => Err(Fatal::Recovering(order, self.raft.last_position())),
+        match check_role(context!(self), self.assess_recovery(), role) {
+            Ok(()) => Err(Fatal::Recovering(order)),
             Err(reason) => {
                 tracing::warn!(reason, "canceled the recovery of the cluster");
                 Ok(())

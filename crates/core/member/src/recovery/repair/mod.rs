@@ -25,7 +25,7 @@ mod restart;
 mod survivor;
 mod swap;
 
-pub use order::{AcceptedOrder, Order, OrderKind};
+pub use order::{AcceptedOrder, Order, OrderKind, RecoveryRole};
 pub(crate) use rebuild::Rebuild;
 pub use restart::{Admission, Restart, RestartCause, Start, quarantine};
 pub use survivor::{Survivor, successor, successor_id, successors};

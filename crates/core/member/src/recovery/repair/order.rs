@@ -17,21 +17,29 @@ pub struct Order {
     pub kind: OrderKind,
 }
 
-/// The part that a member has in a recovery.
+/// The command that the operator has run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderKind {
+    /// Restart with other files, as a part of a new cluster.
+    Recover(RecoveryRole),
+    /// End a [`Wait`](crate::Wait), and continue the old cluster.
+    Resume,
+}
+
+/// The part that a member has in a recovery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecoveryRole {
     /// Become the only member of a new cluster, with all entries in the log.
     NewCluster,
     /// Set all files aside, and join the new cluster.
     Rejoin,
-    /// End a [`Wait`](crate::Wait), and continue the old cluster. This needs no restart.
-    Resume,
 }
 
-/// An order that a member has accepted, with the end of its log at that time.
+/// An order to recover that a member has accepted, with the end of its log at that time.
 #[derive(Clone, Copy, Debug)]
 pub struct AcceptedOrder {
-    pub order: Order,
+    pub member: Identity,
+    pub role: RecoveryRole,
     pub last: LogPosition,
 }
 
@@ -49,10 +57,9 @@ impl AcceptedOrder {
         }
 
         let reason = "an operator has run etcdctl cluster recover".to_owned();
-        match self.order.kind {
-            OrderKind::Resume => {}
-            OrderKind::NewCluster => {
-                let cluster_id = successor_id(self.order.member);
+        match self.role {
+            RecoveryRole::NewCluster => {
+                let cluster_id = successor_id(self.member);
                 let point = RecoveryPoint { cluster_id, last: self.last };
                 let kept = swap::commit_recovery(&boot.disk, &layout, reason, point)?;
                 tracing::warn!(
@@ -61,7 +68,7 @@ impl AcceptedOrder {
                     "recovered this member as the only one of a new cluster"
                 );
             }
-            OrderKind::Rejoin => {
+            RecoveryRole::Rejoin => {
                 let kept = swap::commit(&boot.disk, &layout, reason, Scope::All)?;
                 tracing::warn!(
                     old_files = %kept.display(),
@@ -76,17 +83,16 @@ impl AcceptedOrder {
     /// Fills the staging directory.
     fn prepare(&self, boot: &BootConfig) -> Result<(), Fatal> {
         let stored = Provenance::load(&boot.disk, &boot.layout())?;
-        let stored = stored.filter(|stored| stored.identity == self.order.member);
+        let stored = stored.filter(|stored| stored.identity == self.member);
         let own_urls =
             stored.and_then(|mut stored| stored.members.remove(&stored.identity.member_id));
         let Some(peer_urls) = own_urls else {
             return Err(Fatal::Config("the files do not belong to the ordered member".into()));
         };
 
-        match self.order.kind {
-            OrderKind::NewCluster => self.prepare_new_cluster(boot, peer_urls),
-            OrderKind::Rejoin => swap::begin(&boot.disk, &boot.layout()).map(drop),
-            OrderKind::Resume => Ok(()),
+        match self.role {
+            RecoveryRole::NewCluster => self.prepare_new_cluster(boot, peer_urls),
+            RecoveryRole::Rejoin => swap::begin(&boot.disk, &boot.layout()).map(drop),
         }
     }
 
@@ -110,7 +116,7 @@ impl AcceptedOrder {
             options: boot.store.clone(),
             progress: &|_| (),
         };
-        let cluster = successor(self.order.member, boot.member.name.clone(), peer_urls);
+        let cluster = successor(self.member, boot.member.name.clone(), peer_urls);
         survivor.stage(&boot.disk, &boot.layout(), &cluster, boot.wal)?;
         Ok(())
     }
