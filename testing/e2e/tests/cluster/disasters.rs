@@ -625,3 +625,19 @@ async fn go_members_that_return_after_a_recovery_exit() {
     }
     assert_serves_value(&cluster, 0).await;
 }
+
+#[test]
+fn restore_warns_of_a_wal_beside_its_input() {
+    let dir = TempDir::for_cluster("ignored-wal");
+    Launch::new(&oxetcd_binary(), &dir.join("data")).start().stop();
+    std::fs::copy(dir.join("data/member/snap/db"), dir.join("db")).unwrap();
+
+    for (input, has_wal) in [("data/member/snap/db", true), ("db", false)] {
+        let target = dir.join(&format!("restored-{has_wal}"));
+        let restore = ["snapshot", "restore", "--skip-hash-check", "--data-dir"];
+        let output = run(tool("etcdutl").args(restore).args([target, dir.join(input)]));
+
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(text(&output.stderr).contains("WARNING: the WAL in"), has_wal, "{output:?}");
+    }
+}

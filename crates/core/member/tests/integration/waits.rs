@@ -104,3 +104,16 @@ fn peer_that_was_recovered_twice_fences_until_it_is_back() {
     report(&mut driver, &[&original]);
     assert_eq!(driver.member.wait(), None);
 }
+
+#[test]
+fn lost_publish_is_repeated_after_an_election_timeout() {
+    let mut driver = boot(&[1, 2, 3]);
+
+    for _ in 0..1500 / TICK_MS {
+        driver.handle(Input::raft(from_leader(MessageType::MsgHeartbeat, 2)));
+        driver.advance(TICK_MS);
+    }
+
+    let proposals = driver.messages.iter().filter(|message| message.kind == MessageType::MsgProp);
+    assert_eq!(proposals.count(), 2);
+}
