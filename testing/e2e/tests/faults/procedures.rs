@@ -275,8 +275,35 @@ impl Site {
         }
 
         if is_healthy {
+            self.choose_leader().await;
             self.converge(self.write_timeout).await;
         }
+    }
+
+    /// Returns the member's ID and that of its leader.
+    async fn ids(&self, n: usize) -> Option<(u64, u64)> {
+        let wire = Wire::retrying(&self.launches[n].client_url());
+        let status: pb::StatusResponse =
+            wire.unary(request::STATUS, &pb::StatusRequest {}).await.ok()?;
+        Some((status.header?.member_id, status.leader))
+    }
+
+    async fn leader(&self) -> Option<usize> {
+        for n in self.started() {
+            let (id, leader) = self.ids(n).await?;
+            if id == leader {
+                return Some(n);
+            }
+        }
+        None
+    }
+
+    /// Tries to make the last started member the leader, so that a step hits the same role on both
+    /// servers. For example, a reverted leader catches up, while a reverted follower exits.
+    async fn choose_leader(&self) -> Option<pb::MoveLeaderResponse> {
+        let (target_id, _) = self.ids(*self.started().last()?).await?;
+        let leader = self.wire(self.leader().await?);
+        leader.unary(request::MOVE_LEADER, &pb::MoveLeaderRequest { target_id }).await.ok()
     }
 
     /// Returns all keys, if the members become equal and survive the loss of their leader.
@@ -286,17 +313,36 @@ impl Site {
             return Some(keys);
         }
 
-        for n in ALL {
-            let wire = Wire::retrying(&self.launches[n].client_url());
-            let status: pb::StatusResponse =
-                wire.unary(request::STATUS, &pb::StatusRequest {}).await.ok()?;
-            if status.header?.member_id == status.leader {
-                self.servers[n] = None;
-                break;
-            }
-        }
+        let leader = self.leader().await.unwrap_or(0);
+        self.servers[leader] = None;
         self.converge(timeout).await
     }
+
+    /// Kills all members, and returns whether two databases differ at a revision that both have.
+    /// Going on with either would then lose writes of the other.
+    fn has_conflicting_data(&mut self) -> bool {
+        self.servers = Default::default();
+
+        let hash_kv = |n: usize, revision: u64| {
+            let mut command = Command::new(program(Implementation::Go, "etcdutl"));
+            command.args(["hashkv", "--write-out=json", &format!("--rev={revision}")]);
+            let output = run(command.arg(self.launches[n].data_dir.join("member/snap/db")));
+
+            let report: serde_json::Value = serde_json::from_slice(&output.stdout).ok()?;
+            Some((report["hashRevision"].as_u64()?, report["hash"].as_u64()?))
+        };
+
+        let mut latest = ALL.into_iter().filter_map(|n| hash_kv(n, 0));
+        latest.any(|(revision, hash)| {
+            ALL.into_iter().filter_map(|n| hash_kv(n, revision)).any(|(_, other)| other != hash)
+        })
+    }
+}
+
+/// Returns the acknowledged keys that Go etcd keeps after `steps`, if it recovers.
+async fn run_on_go(flags: &[&str], steps: &[Step]) -> Option<Keys> {
+    let mut go = Site::after(Implementation::Go, flags, steps).await;
+    go.outcome(SHORT_WAIT).await.map(|kept| &kept & &go.acknowledged)
 }
 
 /// Runs the procedure of `seed` on both servers. Returns how it has ended.
@@ -306,13 +352,15 @@ async fn compare(seed: u64) -> Result<&'static str, String> {
     let snapshots = *rng.pick(&["--snapshot-count=30", "--snapshot-count=10000"]);
     let flags = [snapshots, "--heartbeat-interval=50", "--election-timeout=500"];
 
-    let mut go = Site::after(Implementation::Go, &flags, &steps).await;
-    let required = go.outcome(SHORT_WAIT).await.map(|kept| &kept & &go.acknowledged);
-    drop(go);
-
+    let required = run_on_go(&flags, &steps).await;
     let mut site = Site::after(Implementation::Oxetcd, &flags, &steps).await;
     let kept = site.outcome(if required.is_some() { LONG_WAIT } else { SHORT_WAIT }).await;
-    let failure = |problem: &str| Err(format!("{problem} after {steps:?}\n{}", site.logs()));
+    let logs = site.logs();
+    let failure = |problem: &str| Err(format!("{problem} after {steps:?}\n{logs}"));
+
+    // Go members can fork even in a sound procedure, if the two with older copies elect a leader.
+    let runs_go = steps.iter().any(|step| matches!(step, Step::Switch(_, Implementation::Go)));
+    let may_fork = runs_go || !is_sound;
 
     match (required, kept) {
         _ if site.has_logged("the server panicked") => failure("a panic"),
@@ -320,6 +368,9 @@ async fn compare(seed: u64) -> Result<&'static str, String> {
         (None, Some(_)) => Ok("only oxetcd recovers"),
         (Some(_), None) if !is_sound && site.has_logged(FOREIGN) => {
             Ok("oxetcd protects another history")
+        }
+        (Some(_), None) if may_fork && site.has_conflicting_data() => {
+            Ok("members hold conflicting writes")
         }
         (Some(_), None) => failure("only Go etcd recovers"),
         (Some(required), Some(kept)) => {
@@ -401,12 +452,11 @@ async fn side_files_do_not_outlive_a_restore_under_go() {
 async fn members_are_reverted_one_after_another() {
     let copy = on_all(|n| Step::Copy(n, CopiedFirst::Both));
     let revert = |n| [Step::Kill(n), Step::PutBack(n, Files::Directory)];
-    let elect_another = [Step::Kill(0), Step::Write, Step::Start(0), Step::Write];
     let first = [&revert(0)[..], &[Step::Start(0), Step::Write]].concat();
     let others = [revert(1), revert(2), [Step::Start(1), Step::Start(2)]].concat();
 
     for flag in ["--autopilot=false", "--autopilot"] {
-        assert_recovers(&[flag], &[&copy, &elect_another, &first, &others]).await;
+        assert_recovers(&[flag], &[&copy, &first, &others]).await;
     }
 }
 
