@@ -16,6 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const PREFERRED: i64 = 1;
 /// Time within which the preferred member must lead after it has caught up.
 const LEAD_WITHIN_US: u64 = 10_000_000;
+/// Time within which a member that is caught up applies a committed entry.
+const LAG_MAX_US: u64 = 1_000_000;
 /// Number of failures of the preferred member that cause no backoff.
 const FREE_FAILURES: usize = 3;
 /// Length of a tenure after which failures are forgotten.
@@ -70,6 +72,8 @@ pub struct PriorityChecker {
     stalled_us: Option<u64>,
     /// Time since which the preferred member has been caught up and entitled to lead.
     pub waiting_since_us: Option<u64>,
+    /// A committed index that the preferred member must reach next, and since when.
+    awaited_entry: (u64, u64),
 }
 
 #[derive(Debug)]
@@ -283,7 +287,19 @@ impl World {
             return Ok(());
         }
 
-        let is_caught_up = self.visible(id)?.index().0 >= self.history.last_index();
+        let applied = self.visible(id)?.index().0;
+        let committed = self.history.last_index();
+        let is_caught_up = applied >= committed;
+
+        // A member that falls behind again, as when it needs another snapshot, must not lead yet.
+        let checker = &mut self.priority_checker;
+        let (awaited, awaited_since_us) = checker.awaited_entry;
+        if applied >= awaited {
+            checker.awaited_entry = (committed, now_us);
+        } else if now_us > awaited_since_us + LAG_MAX_US {
+            checker.waiting_since_us = None;
+        }
+
         match self.priority_checker.waiting_since_us {
             None if is_caught_up => self.priority_checker.waiting_since_us = Some(now_us),
             Some(since_us) if now_us > since_us + LEAD_WITHIN_US => {
