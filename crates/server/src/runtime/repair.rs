@@ -1,4 +1,4 @@
-//! Runs a [`Repair`] against the peers' ports, for a member with `--autopilot` that cannot start.
+//! Runs a [`Repair`] against the peers' ports, for a member that cannot start.
 
 use super::clock::Clock;
 use super::responder::Responder;

@@ -547,10 +547,10 @@ fn start_member(
     super::summary::log(config, has_wal);
     let boot = BootConfig { joined: start.joined, ..boot_config(config, initial, clock)? };
 
-    // Open the member's files. With `--autopilot`, try to repair them if that fails.
+    // Open the member's files, and repair them if that fails and the operator wants it.
     let booting = Instant::now();
     let (mut member, wal, warnings) = match Member::boot(boot.clone()) {
-        Err(error) if config.autopilot && has_wal && Repair::applies_to(&error) => {
+        Err(error) if has_wal && Repair::applies_to(&error) && Repair::is_requested(&boot) => {
             let plan = repair::begin(config, &boot, clock)?;
             let server = Arc::new(StartupServer::new(plan.status().encode().into(), true));
             let run = || repair::run(&plan, &boot, connector, clock, error);

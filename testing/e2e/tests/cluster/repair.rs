@@ -114,12 +114,9 @@ async fn member_with_bad_data_stops_while_the_majority_writes() {
         "--election-timeout=50",
     ]);
     let usual = std::mem::replace(cluster.launch(0), hasty);
-    assert_fails_with(&mut cluster, 0, "it runs without --autopilot");
-    *cluster.launch(0) = usual;
     (1..3).for_each(|n| cluster.kill(n));
-    for n in 0..3 {
-        *cluster.launch(n) = cluster.launch(n).clone().with_flags(&["--autopilot"]);
-    }
+    assert_fails_with(&mut cluster, 0, "no running oxetcd peer can provide its database");
+    *cluster.launch(0) = usual.with_flags(&["--autopilot"]);
     cluster.start_members(&[0, 1, 2]);
     assert_serves_value(&cluster, 0).await;
 }

@@ -462,11 +462,11 @@ async fn members_are_reverted_one_after_another() {
 
 #[tokio::test]
 async fn member_is_repaired_from_its_wal_or_from_a_copied_database() {
-    let remove = [Step::Kill(0), Step::RemoveSnap(0), Step::Start(0), Step::Write];
+    let remove = [Step::Kill(1), Step::RemoveSnap(1), Step::Start(1), Step::Write];
     let copy = [Step::Kill(1), Step::Write, Step::Stop(2), Step::CopyDatabase { from: 2, to: 1 }];
-    let start = [Step::Start(1), Step::Start(2)];
+    let start = [Step::Start(1), Step::Start(2), Step::Write];
 
-    assert_recovers(&["--snapshot-count=10"], &[&remove, &copy, &start]).await;
+    assert_recovers(&["--snapshot-count=10"], &[&remove, &copy, &start, &remove]).await;
 }
 
 #[tokio::test]

@@ -284,7 +284,7 @@ impl World {
     ) -> Result<(), Failure> {
         let (mut member, wal, _) = match Member::boot(boot.clone()) {
             Ok(booted) => booted,
-            Err(error) if self.machines[m].flags.autopilot && Repair::applies_to(&error) => {
+            Err(error) if Repair::applies_to(&error) && Repair::is_requested(&boot) => {
                 self.begin_repair(m, boot, error);
                 return Ok(());
             }

@@ -273,8 +273,7 @@ impl<T> Member<T> {
         let peer = request.requester.member_id;
         let relation = self.provenance().history.compare_lineage(request.lineage);
 
-        let is_authentic = self.config.tuning.autopilot.is_some()
-            && request.requester.cluster_id == self.cluster_id
+        let is_authentic = request.requester.cluster_id == self.cluster_id
             && relation == Relation::Same
             && self.comparison.response(peer) == Some(&status::repairing(&request.secret));
         if !is_authentic {

@@ -1,4 +1,4 @@
-//! Repairs a member that cannot start with its files (`--autopilot`).
+//! Repairs a member that cannot start with its files, usually under `--autopilot`.
 //!
 //! ```text
 //! Fatal ─► quarantine ─► restart ─► Member::boot ─ok─► running
@@ -90,6 +90,21 @@ impl Repair {
             Fatal::Wal(e) => e.is_damage() || e.is_unreadable(),
             _ => false,
         }
+    }
+
+    /// Returns whether the operator has asked for the member `boot` to be repaired: with
+    /// `--autopilot`, or by moving `member/snap` away.
+    ///
+    /// Go etcd replays its WAL in the second case. So does a start here, but an earlier repair may
+    /// have dropped the beginning of the log, and only a peer can then provide the database.
+    pub fn is_requested(boot: &BootConfig) -> bool {
+        let layout = boot.layout();
+        let is_snap_empty = boot.disk.read_dir(&layout.snap).is_ok_and(|names| names.is_empty());
+        let stored = Provenance::load(&boot.disk, &layout).ok().flatten();
+        let has_peers = stored.is_some_and(|stored| stored.members.len() > 1);
+
+        boot.member.tuning.autopilot.is_some()
+            || (is_snap_empty && has_peers && boot.force_new_cluster.is_none())
     }
 
     /// Begins a repair at `now_ms`. `secret` must be random. `can_rejoin` says whether the flags
@@ -444,9 +459,6 @@ fn check_source(
     witnesses: &BTreeSet<MemberId>,
 ) -> Result<(), &'static str> {
     check_history(own, committed, peer)?;
-    if !peer.autopilot {
-        return Err("it runs without --autopilot");
-    }
 
     // Another peer may have the same wrong data, so it serves only once the witnesses have left.
     let theirs = &peer.provenance;
