@@ -6,7 +6,8 @@ use crate::index::Rev;
 use crate::{Error, schema};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
-use api::{LogIndex, Revision};
+use api::raft::{ConfState, SnapshotMetadata};
+use api::{LogIndex, MemberId, Revision, Term};
 use bolt::{Db, Fill, View, WriteTx, YieldHook};
 use bytes::Bytes;
 use prost::Message as _;
@@ -36,9 +37,28 @@ pub fn compact_revision(view: &View) -> Result<Revision, bolt::Error> {
 /// # Errors
 /// The database cannot be read.
 pub fn consistent_index(view: &View) -> Result<LogIndex, bolt::Error> {
-    let stored = view.get(schema::META.as_bytes(), schema::CONSISTENT_INDEX)?;
+    meta_counter(view, schema::CONSISTENT_INDEX).map(LogIndex)
+}
+
+/// Returns the last applied entry and the members. The term is 0 before etcd 3.5.
+///
+/// # Errors
+/// The database cannot be read.
+pub fn snapshot_metadata(view: &View) -> Result<SnapshotMetadata, bolt::Error> {
+    let mut conf_state = ConfState::default();
+    for member in members(view)? {
+        let ids = if member.is_learner { &mut conf_state.learners } else { &mut conf_state.voters };
+        ids.push(MemberId(member.id));
+    }
+
+    let term = Term(meta_counter(view, schema::TERM)?);
+    Ok(SnapshotMetadata { conf_state, index: consistent_index(view)?, term })
+}
+
+fn meta_counter(view: &View, key: &[u8]) -> Result<u64, bolt::Error> {
+    let stored = view.get(schema::META.as_bytes(), key)?;
     let bytes = stored.and_then(|bytes| bytes.as_ref().try_into().ok());
-    Ok(LogIndex(bytes.map_or(0, u64::from_be_bytes)))
+    Ok(bytes.map_or(0, u64::from_be_bytes))
 }
 
 /// Returns the newest record of the `key` bucket.
@@ -56,7 +76,7 @@ pub fn revision(view: &View) -> Result<Revision, bolt::Error> {
     Ok(written.unwrap_or(Revision(1)).max(compact_revision(view)?))
 }
 
-/// Returns the ID, name and peer URLs of each member. Skips invalid records.
+/// Returns the ID, name, role and peer URLs of each member. Skips invalid records.
 ///
 /// # Errors
 /// The database cannot be read.
@@ -70,6 +90,7 @@ pub fn members(view: &View) -> Result<Vec<pb::Member>, bolt::Error> {
             id: member.id.0,
             name: member.name,
             peer_ur_ls: member.peer_urls.unwrap_or_default(),
+            is_learner: member.is_learner,
             ..pb::Member::default()
         });
     }

@@ -1,6 +1,6 @@
 //! The interface through which the peer transport accesses the local member, and its data types.
 
-use api::raft::Message;
+use api::raft::{Message, SnapshotMetadata};
 use api::{ClusterId, LeaseId, MemberId, Revision};
 use bytes::Bytes;
 use std::io;
@@ -176,11 +176,11 @@ pub trait DbSnapshotSink: Send {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
 
     /// Makes the complete database snapshot durable under its final name. Raft receives the MsgSnap
-    /// only afterwards.
+    /// only afterwards, with any changes that this makes to its `metadata`.
     ///
     /// # Errors
     /// An error is returned to the sender, and raft does not receive the message.
-    fn finish(self: Box<Self>) -> io::Result<()>;
+    fn finish(self: Box<Self>, metadata: &mut SnapshotMetadata) -> io::Result<()>;
 
     /// Discards an incomplete database snapshot.
     fn abandon(self: Box<Self>);

@@ -11,7 +11,7 @@ use crate::serve::{
     plain,
 };
 use crate::stream::{Kind, Outgoing};
-use api::raft::{Message, MessageType};
+use api::raft::{Message, MessageType, SnapshotMetadata};
 use api::{ClusterId, MemberId};
 use bytes::Bytes;
 use http::header::{CONNECTION, USER_AGENT};
@@ -195,7 +195,7 @@ impl RequestHandler {
             "receiving database snapshot"
         );
 
-        let bytes = self.save(&message, rest, body, meter).await.map_err(|err| {
+        let (message, bytes) = self.save(message, rest, body, meter).await.map_err(|err| {
             tracing::warn!(
                 local_member_id,
                 remote_snapshot_sender_id = from,
@@ -225,14 +225,14 @@ impl RequestHandler {
     }
 
     /// Streams the database snapshot from the network to a blocking thread that stores it. Returns
-    /// its size in bytes.
+    /// the message for raft, and the database's size in bytes.
     async fn save(
         &mut self,
-        message: &Message,
+        mut message: Message,
         rest: Bytes,
         body: Incoming,
         meter: &Meter,
-    ) -> Result<u64, String> {
+    ) -> Result<(Message, u64), String> {
         let permits = self.shared.snapshot_permits.clone();
         let permit =
             permits.try_acquire_owned().map_err(|_| "too many concurrent incoming snapshots")?;
@@ -242,12 +242,13 @@ impl RequestHandler {
 
         let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS);
         let local = self.shared.local.clone();
-        let message = message.clone();
         let storing = tokio::task::spawn_blocking(move || {
             let sink = local.receive_db_snapshot(&message).map_err(|e| e.to_string())?;
-            let result = store(sink, receiver);
+            let snapshot = message.snapshot.as_mut().expect("the caller has checked the message");
+            store(sink, receiver, &mut snapshot.metadata)?;
+
             drop(permit);
-            result
+            Ok(message)
         });
 
         let forwarded = forward(rest, body, &chunks, meter).await;
@@ -264,7 +265,7 @@ impl RequestHandler {
                 stored?;
                 Err("the snapshot writer stopped before the transfer finished".to_owned())
             }
-            Ok(bytes) => stored.map(|()| bytes),
+            Ok(bytes) => stored.map(|message| (message, bytes)),
         }
     }
 
@@ -432,6 +433,7 @@ async fn forward(
 fn store(
     mut sink: Box<dyn DbSnapshotSink>,
     mut receiver: mpsc::Receiver<Option<Bytes>>,
+    metadata: &mut SnapshotMetadata,
 ) -> Result<(), String> {
     loop {
         match receiver.blocking_recv() {
@@ -441,7 +443,7 @@ fn store(
                     return Err(e.to_string());
                 }
             }
-            Some(None) => return sink.finish().map_err(|e| e.to_string()),
+            Some(None) => return sink.finish(metadata).map_err(|e| e.to_string()),
             None => {
                 sink.abandon();
                 return Err("unexpected EOF".to_owned());

@@ -1,6 +1,7 @@
 //! Connects the peer transport to [`member::incoming`], and records metrics for received database
 //! snapshots.
 
+use api::raft::SnapshotMetadata;
 use disk::RealDisk;
 use member::incoming::{IncomingSnapshot, SnapshotReceiver};
 use rafthttp::DbSnapshotSink;
@@ -32,13 +33,13 @@ impl DbSnapshotSink for Sink {
         self.snapshot.write(bytes)
     }
 
-    fn finish(self: Box<Self>) -> io::Result<()> {
+    fn finish(self: Box<Self>, metadata: &mut SnapshotMetadata) -> io::Result<()> {
         let bytes = self.snapshot.written();
         let sync_started = Instant::now();
         let synced = self.snapshot.sync()?;
         metrics::SNAP_DB_FSYNC.observe_seconds(sync_started.elapsed());
 
-        let path = synced.commit()?;
+        let path = synced.commit(metadata)?;
         let size = gocompat::format_bytes(bytes);
         tracing::info!(path = %path.display(), bytes, size, "saved database snapshot to disk");
         metrics::SNAP_DB_SAVE.observe_seconds(self.started.elapsed());

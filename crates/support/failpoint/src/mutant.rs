@@ -143,7 +143,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "a list is served from an identical read that started before it arrived",
     ),
     ("sharedReadAuthorizedOnce", "all callers of a shared read get the first caller's permissions"),
-    ("dbSnapshotIndexUnchecked", "a database that is ahead of its raft snapshot is accepted"),
+    ("dbSnapshotIndexUnchecked", "a raft snapshot stays behind the database that came with it"),
     ("outboxUnbounded", "watch events for a slow client are queued without limit"),
     ("silenceCountsAsSame", "a member that returns no hash is assumed to have matching data"),
     ("bootstrapWithoutAllPeers", "a member that lost its disk bootstraps while its peers are down"),

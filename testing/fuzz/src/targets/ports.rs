@@ -608,7 +608,7 @@ impl DbSnapshotSink for DiscardSink {
         Ok(())
     }
 
-    fn finish(self: Box<Self>) -> io::Result<()> {
+    fn finish(self: Box<Self>, _: &mut api::raft::SnapshotMetadata) -> io::Result<()> {
         Ok(())
     }
 

@@ -22,9 +22,9 @@ const STEP_US: u64 = 10_000;
 /// In runs with power losses, the receiver crashes in one out of this many steps of a database
 /// snapshot transfer.
 const CRASH_ONE_IN: u64 = 40;
-/// One database snapshot in this many has a consistent index higher than the index in its
-/// `MsgSnap`, as if a Go etcd leader had sent it.
-const AHEAD_ONE_IN: u64 = 16;
+/// One database snapshot in this many has another consistent index than its `MsgSnap`. A higher one
+/// must be accepted, because a Go etcd leader can send it.
+const MISMATCH_ONE_IN: u64 = 16;
 
 /// Creates the snapshot receiver of a process that runs on `disk`.
 pub fn receiver(disk: &SimDisk) -> SnapshotReceiver {
@@ -71,7 +71,8 @@ impl Transfer {
                 }
             }
             Stage::Synced(file) => {
-                file.commit()?;
+                let snapshot = self.message.snapshot.as_mut().expect("a MsgSnap has a snapshot");
+                file.commit(&mut snapshot.metadata)?;
                 Stage::Done
             }
             Stage::Done => unreachable!("a finished transfer is not scheduled"),
@@ -88,12 +89,17 @@ impl World {
         mut message: Message,
         database: Bytes,
     ) -> Result<(), String> {
-        let is_ahead = !self.liveness_phase && self.rng.one_in(AHEAD_ONE_IN);
+        let is_mismatched = !self.liveness_phase && self.rng.one_in(MISMATCH_ONE_IN);
+        let is_behind = is_mismatched && self.rng.one_in(2);
         let metadata = &mut message.snapshot.as_mut().ok_or("MsgSnap has no snapshot")?.metadata;
-        metadata.index -= u64::from(is_ahead);
+        if is_behind {
+            metadata.index += 1;
+        } else if is_mismatched {
+            metadata.index -= 1;
+        }
         let index = metadata.index;
 
-        let may_be_invalid = is_ahead
+        let may_be_invalid = is_behind
             || self.nodes.get(&message.from.0).is_none_or(|sender| sender.has_injected_corruption);
         let transfer =
             Transfer { message, index: index.0, database, may_be_invalid, stage: Stage::Connected };

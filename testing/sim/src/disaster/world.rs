@@ -594,19 +594,19 @@ impl World {
     }
 
     /// Transfers a database snapshot. Returns whether it has arrived.
-    fn send_snapshot(&mut self, to: Identity, message: Message, database: &[u8]) -> bool {
+    fn send_snapshot(&mut self, to: Identity, mut message: Message, database: &[u8]) -> bool {
         if self.is_tls_failing(message.from, to.member_id) {
             return false;
         }
 
         let Some(m) = self.find(to) else { return false };
-        let index = message.snapshot.as_ref().expect("a MsgSnap has a snapshot").metadata.index;
+        let metadata = &mut message.snapshot.as_mut().expect("a MsgSnap has a snapshot").metadata;
 
         let receiver =
             SnapshotReceiver::new(self.machines[m].disk.shared(), layout().snap, u64::MAX);
-        let saved = receiver.begin(index).and_then(|mut file| {
+        let saved = receiver.begin(metadata.index).and_then(|mut file| {
             file.write(database)?;
-            file.sync()?.commit()
+            file.sync()?.commit(metadata)
         });
         if saved.is_ok() {
             self.send(to, message);

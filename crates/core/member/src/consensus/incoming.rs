@@ -4,7 +4,9 @@
 
 use crate::db_snapshot_name;
 use api::LogIndex;
+use api::raft::{ConfState, SnapshotMetadata};
 use disk::{File, OpenOptions, SharedDisk};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,7 +46,6 @@ impl SnapshotReceiver {
             disk: self.disk.clone(),
             dir: self.dir.clone(),
             sync_bytes: self.sync_bytes,
-            index,
             file,
             temporary,
             written: 0,
@@ -58,8 +59,6 @@ pub struct IncomingSnapshot {
     disk: SharedDisk,
     dir: PathBuf,
     sync_bytes: u64,
-    /// The index of the raft snapshot.
-    index: LogIndex,
     file: Box<dyn File>,
     temporary: PathBuf,
     written: u64,
@@ -137,23 +136,19 @@ impl SyncedSnapshot {
         &self.0.temporary
     }
 
-    /// Verifies the database, durably gives it its final name and returns its path. Raft may
-    /// receive the `MsgSnap` only afterwards.
+    /// Makes `metadata` describe the database, durably gives that its final name and returns its
+    /// path. Raft may receive the `MsgSnap` with `metadata` only afterwards.
     ///
     /// # Errors
-    /// The database does not match its raft snapshot, or the disk failed. The temporary file is
+    /// The database does not fit its raft snapshot, or the disk failed. The temporary file is
     /// removed.
-    pub fn commit(self) -> io::Result<PathBuf> {
-        let IncomingSnapshot { disk, dir, index, temporary, .. } = &self.0;
-        let path = dir.join(db_snapshot_name(*index));
+    pub fn commit(self, metadata: &mut SnapshotMetadata) -> io::Result<PathBuf> {
+        let IncomingSnapshot { disk, dir, temporary, .. } = &self.0;
+        self.align(metadata).inspect_err(|_| self.0.remove())?;
 
-        let renamed = self
-            .check_index()
-            .and_then(|()| disk.rename(temporary, &path).map_err(failed("rename to", &path)));
-        if let Err(e) = renamed {
-            self.0.remove();
-            return Err(e);
-        }
+        let path = dir.join(db_snapshot_name(metadata.index));
+        let renamed = disk.rename(temporary, &path).map_err(failed("rename to", &path));
+        renamed.inspect_err(|_| self.0.remove())?;
 
         failpoint::point!("snapDBRenameBeforeDirSync");
         failpoint::point!("snapDBDirSyncError", |v| return Err(io::Error::other(v.to_string())));
@@ -161,28 +156,42 @@ impl SyncedSnapshot {
         Ok(path)
     }
 
-    /// Checks that the database's consistent index matches the raft snapshot.
+    /// Moves the raft snapshot to the database's last entry, which is committed too.
     ///
-    /// A Go etcd leader that was killed may send a database that is ahead of its raft snapshot. It
-    /// cannot be installed, because the entries in between would be missing from the WAL. The
-    /// leader retries when the transfer fails.
-    fn check_index(&self) -> io::Result<()> {
+    /// A Go etcd leader that was killed can send a database that is ahead of its raft snapshot. It
+    /// does so until it commits an entry, for which it may need this member.
+    fn align(&self, metadata: &mut SnapshotMetadata) -> io::Result<()> {
         if failpoint::mutant!("dbSnapshotIndexUnchecked") {
             return Ok(());
         }
 
-        let IncomingSnapshot { disk, index, temporary, .. } = &self.0;
-        let stored = store::read_consistent_index(disk.clone(), temporary)
-            .map_err(io::Error::other)
-            .map_err(failed("read", temporary))?;
+        let stored = self.read_metadata().map_err(io::Error::other);
+        let stored = stored.map_err(failed("read", self.path()))?;
+        if stored.index == metadata.index {
+            return Ok(());
+        }
 
-        if stored != *index {
+        // Some releases of Go etcd store wrong members, so raft's configuration must still hold.
+        let members = |conf: &ConfState| {
+            [&conf.voters, &conf.learners].map(|ids| BTreeSet::from_iter(ids.clone()))
+        };
+        let is_ahead = stored.index > metadata.index && stored.term >= metadata.term;
+        if !is_ahead || members(&stored.conf_state) != members(&metadata.conf_state) {
             return Err(io::Error::other(format!(
-                "database snapshot has consistent index {stored}, but its raft snapshot has index \
-                 {index}"
+                "database snapshot has consistent index {}, but its raft snapshot has index {}",
+                stored.index, metadata.index
             )));
         }
+
+        metadata.index = stored.index;
+        metadata.term = stored.term;
         Ok(())
+    }
+
+    fn read_metadata(&self) -> Result<SnapshotMetadata, bolt::Error> {
+        let options = bolt::Options { read_only: true, unlocked: true, ..bolt::Options::default() };
+        let db = bolt::Db::open(self.0.disk.clone(), self.path(), options)?;
+        store::offline::snapshot_metadata(&db.view())
     }
 }
 
@@ -194,6 +203,9 @@ fn failed<'a>(operation: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> i
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::InitialMember;
+    use crate::restore::{self, Alarms};
+    use api::MemberId;
     use disk::{Fault, SimDisk, SimOptions};
 
     fn receiver() -> (SimDisk, SnapshotReceiver) {
@@ -220,10 +232,34 @@ mod tests {
     }
 
     #[test]
+    fn raft_snapshot_moves_up_to_a_database_with_the_same_members() {
+        let (disk, receiver) = receiver();
+        let db = bolt::Db::open(disk.shared(), Path::new("/db"), Default::default()).unwrap();
+        let member = |id| InitialMember { id: MemberId(id), name: "m".into(), peer_urls: vec![] };
+        restore::rewrite_database(&db, &[1, 2, 3].map(member), None, Alarms::Keep).unwrap();
+
+        let receive = |index, voters: &[u64]| {
+            let voters = voters.iter().copied().map(MemberId).collect();
+            let conf_state = ConfState { voters, ..ConfState::default() };
+            let mut metadata = SnapshotMetadata { conf_state, index, ..Default::default() };
+
+            let mut file = receiver.begin(index).unwrap();
+            file.write(&disk.read_whole(Path::new("/db")).unwrap()).unwrap();
+            let path = file.sync().unwrap().commit(&mut metadata).ok()?;
+            assert!(path.ends_with(db_snapshot_name(metadata.index)));
+            Some((metadata.term.0, metadata.index.0))
+        };
+
+        assert_eq!(receive(LogIndex(2), &[3, 2, 1]), Some((1, 3)));
+        assert_eq!(receive(LogIndex(2), &[1, 2]), None);
+        assert_eq!(receive(LogIndex(4), &[1, 2, 3]), None);
+    }
+
+    #[test]
     fn failed_transfers_leave_no_files() {
         let (disk, receiver) = receiver();
         let empty = receiver.begin(LogIndex(7)).unwrap().sync().unwrap();
-        empty.commit().unwrap_err();
+        empty.commit(&mut SnapshotMetadata::default()).unwrap_err();
 
         disk.inject(Fault::Sync { after: 0 });
         receiver.begin(LogIndex(7)).unwrap().sync().unwrap_err();

@@ -270,7 +270,7 @@ impl DbSnapshotSink for Sink {
         Ok(())
     }
 
-    fn finish(self: Box<Self>) -> io::Result<()> {
+    fn finish(self: Box<Self>, _: &mut api::raft::SnapshotMetadata) -> io::Result<()> {
         self.member.record(Event::DbSnapshot(self.bytes));
         Ok(())
     }
