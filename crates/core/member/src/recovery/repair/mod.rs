@@ -119,15 +119,14 @@ impl Repair {
     }
 
     /// Returns the peer URLs to query: those that this member remembers, and those that the `peers`
-    /// of the previous round list.
+    /// of the previous round list. Its own are among them, because it may be a clone.
     pub fn peer_urls(&self, peers: &Peers) -> BTreeSet<String> {
         let Ok(Some(own)) = self.provenance() else { return BTreeSet::new() };
         let listed = peers.values().map(|peer| &peer.provenance);
         let listed = listed.filter(|peer| peer.history.lineage == own.history.lineage);
 
         let members = listed.chain([&own]).flat_map(|provenance| &provenance.members);
-        let others = members.filter(|(id, _)| **id != own.identity.member_id);
-        others.flat_map(|(_, urls)| urls.clone()).collect()
+        members.flat_map(|(_, urls)| urls.clone()).collect()
     }
 
     /// Decides what to do about the `error` of the latest attempt to start, and makes the changes
@@ -240,6 +239,12 @@ impl Repair {
         floor: LogPosition,
         peers: &'a Peers,
     ) -> Result<RepairStep<'a>, Fatal> {
+        let own = self.provenance()?.map(|own| own.identity);
+        if peers.values().any(|peer| Some(peer.provenance.identity) == own) {
+            let obstacle = "another process runs as this member, so this one is a copy; stop it";
+            return Ok(RepairStep::Wait(obstacle.into()));
+        }
+
         let step = match self.check_quorum(peers)? {
             Ok(()) => self.repair_backend(error, peers)?,
             Err(obstacle) => RepairStep::Wait(obstacle),
