@@ -272,7 +272,8 @@ fn describe_loss(chosen: &Assessment) -> String {
 fn describe_rejoin(view: &Assessment) -> String {
     format!(
         "The cluster has already been recovered as {:x}. The remaining members of the old one set \
-         their files aside and join it.\nWrites that only they have remain only in those files.",
+         their files aside and join it, if they have --autopilot or --join.\n\
+         Writes that only they have remain only in those files.",
         view.successor
     )
 }

@@ -89,10 +89,12 @@ impl std::fmt::Display for Fatal {
                 f,
                 "{text}. The data may be intact; check the disk, and start the member again"
             ),
-            Fatal::Damaged(text)
-            | Fatal::Diverged(text, _)
-            | Fatal::WalDamaged(text)
-            | Fatal::Stale(text, _) => write!(
+            Fatal::Damaged(text) => write!(
+                f,
+                "{text}. If another member is healthy, move member/snap away and start this one \
+                 again, run `etcdctl member replace` for it, or let --autopilot repair it"
+            ),
+            Fatal::Diverged(text, _) | Fatal::WalDamaged(text) | Fatal::Stale(text, _) => write!(
                 f,
                 "{text}. If a majority of the cluster is healthy, run `etcdctl member replace` for \
                  this member, or let --autopilot repair it"

@@ -159,6 +159,9 @@ fn find_recovery_obstacle(
     let votes = running().filter(|voter| best_log >= voter.provenance.floor.position()).count();
     let has_quorum = votes > voters.len() / 2;
     if has_quorum && assessment.lost_index == 0 {
+        if !assessment.wait.is_empty() {
+            return Some(assessment.wait.clone());
+        }
         return Some(
             "a quorum of the members is running; see their logs for why they elect no leader"
                 .into(),
