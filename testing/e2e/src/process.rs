@@ -18,6 +18,8 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 /// Maximum time to wait for a server to start or stop, or for a tool to exit.
 pub(crate) const PROCESS_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum time to wait for the end of an exited server's output. A wrapper may keep it open.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Text that a server logs when it starts serving clients.
 const READY: &str = "ready to serve client requests";
 
@@ -224,6 +226,10 @@ impl Server {
     }
 
     /// Returns the server's stdout and stderr so far.
+    ///
+    /// The log is in order, but lags behind responses. It is complete only up to a line that was
+    /// awaited, as by [`Launch::start`] or [`Server::wait_for_log`], or after
+    /// [`Server::wait_for_exit`]. SIGKILL loses the lines that the server has not yet written.
     pub fn log(&self) -> String {
         self.log.text()
     }
@@ -276,7 +282,11 @@ impl Server {
     }
 
     fn wait(&mut self, timeout: Duration) -> Option<ExitStatus> {
-        wait_for_exit(&mut self.child, timeout)
+        let status = wait_for_exit(&mut self.child, timeout)?;
+
+        // The last lines may still be in the pipes.
+        self.log.wait_until(DRAIN_TIMEOUT, |_| false);
+        Some(status)
     }
 }
 

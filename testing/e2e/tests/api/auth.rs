@@ -734,6 +734,7 @@ async fn plaintext_passwords_never_reach_disk_or_logs() {
             side.wire.unary(auth::AUTHENTICATE, &request).await;
         assert_eq!(result.is_ok(), password == PLANTED[1]);
     }
+    assert!(server.wait_for_log("invalid authentication was requested", CLUSTER_TIMEOUT));
     let log = server.log();
     server.stop();
     let mut files = vec![data];

@@ -4,6 +4,7 @@
 use super::{BUDGET_MIB, GROWTH_MAX_KIB, assert_serves};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
+use oxetcd_e2e::cluster::CLUSTER_TIMEOUT;
 use oxetcd_e2e::frames::{
     DATA, GOAWAY, HEADERS, Outcome, RST_STREAM, RawConnection, call, frame, message_frames,
     stream_window,
@@ -159,7 +160,7 @@ async fn a_connection_that_fills_the_watcher_budget_does_not_lock_out_others() {
     assert!((0..fitted / 10).all(|n| is_created(&mut other, n)));
     while greedy.receive().is_some() {}
     assert_serves(&server, "an eviction").await;
-    assert!(server.log().contains("memory budget is exhausted"), "{}", server.log());
+    assert!(server.wait_for_log("memory budget is exhausted", CLUSTER_TIMEOUT), "{}", server.log());
 }
 
 #[tokio::test]
