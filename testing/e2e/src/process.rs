@@ -148,6 +148,13 @@ impl Launch {
 
     /// Starts the member without waiting for it to become ready.
     pub fn spawn(&self) -> Server {
+        let mut server = self.spawn_with_unread_stderr();
+        server.read_stderr();
+        server
+    }
+
+    /// Starts the member with a stderr pipe that fills up until [`Server::read_stderr`] is called.
+    pub fn spawn_with_unread_stderr(&self) -> Server {
         let mut command = self.command();
         let mut child = command
             .stdout(Stdio::piped())
@@ -156,7 +163,6 @@ impl Launch {
             .unwrap_or_else(|error| panic!("cannot run {}: {error}", self.binary.display()));
         let log = Log::default();
         log.follow(child.stdout.take());
-        log.follow(child.stderr.take());
         Server { child, log, launch: self.clone() }
     }
 
@@ -203,6 +209,11 @@ impl Server {
     /// Returns the configuration that the server was started with.
     pub fn launch(&self) -> &Launch {
         &self.launch
+    }
+
+    /// Starts to capture stderr after [`Launch::spawn_with_unread_stderr`].
+    pub fn read_stderr(&mut self) {
+        self.log.follow(self.child.stderr.take());
     }
 
     /// Returns the server's client URL.

@@ -34,6 +34,14 @@ const EXIT_USAGE: u8 = 2;
 const EXIT_PANIC: i32 = 2;
 
 fn main() -> ExitCode {
+    std::panic::set_hook(Box::new(panic_hook));
+
+    let code = run_command();
+    logging::flush();
+    code
+}
+
+fn run_command() -> ExitCode {
     let argv: Vec<String> = match std::env::args_os().map(std::ffi::OsString::into_string).collect()
     {
         Ok(argv) => argv,
@@ -171,12 +179,12 @@ impl Host for Process {
     fn before_serving(&self) -> std::io::Result<()> {
         self.report(Startup::AwaitingCluster);
 
-        let termination = signals::termination()?;
         let process = self.clone();
-        tokio::spawn(async move {
-            let signal = termination.await;
-            process.signal.get_or_init(|| signal);
-            process.lifecycle.stop();
+        signals::on_termination(move |signal, name| {
+            if process.signal.set(signal).is_ok() {
+                tracing::info!(signal = name, "received signal; shutting down");
+                process.lifecycle.stop();
+            }
         });
         Ok(())
     }
@@ -205,7 +213,6 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
         None => failure = config::validate(&config, &mut logs).err().map(LoadError::Verify),
     }
 
-    std::panic::set_hook(Box::new(panic_hook));
     for record in logs {
         record.log();
     }
@@ -225,7 +232,7 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
     let program = std::env::current_exe();
     match server::runtime::run(config, verify, &process.lifecycle, host) {
         Ok(ExitReason::Failed(_)) => ExitCode::FAILURE,
-        Ok(ExitReason::NeedsRepair(_)) => restart(program),
+        Ok(ExitReason::NeedsRepair(_)) => restart(program, &process),
         Ok(ExitReason::Requested) => match process.signal.get() {
             Some(signal) => exit_with_signal(*signal),
             None => ExitCode::SUCCESS,
@@ -243,9 +250,14 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
 }
 
 /// Replaces this process with a new one that has the same arguments and process ID, so that no
-/// supervisor is needed. Returns only if that fails.
-fn restart(program: std::io::Result<PathBuf>) -> ExitCode {
+/// supervisor is needed. Returns only if that fails, or if a signal has requested a shutdown.
+fn restart(program: std::io::Result<PathBuf>, process: &Process) -> ExitCode {
     LogRecord::new(Level::Warn, "restarting to repair the database").log();
+    logging::flush();
+
+    if let Some(signal) = process.signal.get() {
+        return exit_with_signal(*signal);
+    }
 
     // If the program has been deleted or is being replaced, Linux still has the running one.
     let Err(error) = program.and_then(exec).or_else(|_| exec("/proc/self/exe".into()));
@@ -269,12 +281,17 @@ fn exec(program: PathBuf) -> std::io::Result<Infallible> {
 /// Logs a panic from any thread and exits, because the server cannot run correctly without that
 /// thread.
 fn panic_hook(panic: &std::panic::PanicHookInfo<'_>) {
+    // This has an effect only if the panic precedes the configured logger.
+    let _ = logging::init(&Settings::default());
+
     let stack = std::backtrace::Backtrace::force_capture().to_string();
     let record = LogRecord::new(
         Level::Panic,
         "the server panicked and is exiting; please report this bug with the preceding log",
     );
     record.with_str("error", &panic.to_string()).with_str("stacktrace", &stack).log();
+
+    logging::flush();
     std::process::exit(EXIT_PANIC);
 }
 
@@ -292,7 +309,7 @@ fn report_load_error(failure: LoadError) -> ExitCode {
                 .with_str("environment-variable", &variable)
                 .log();
         }
-        LoadError::Print(text) | LoadError::Usage(text) => cli::eprint_line(text),
+        LoadError::Print(text) | LoadError::Usage(text) => logging::eprint_line(&text),
     }
     ExitCode::FAILURE
 }
@@ -312,8 +329,9 @@ fn exit_with_signal(signal: i32) -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
+    logging::flush();
     if let Err(e) = signal_hook::low_level::emulate_default_handler(signal) {
-        cli::eprint_line(format!("etcd: failed to re-raise signal {signal}: {e}"));
+        logging::eprint_line(&format!("etcd: failed to re-raise signal {signal}: {e}"));
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS

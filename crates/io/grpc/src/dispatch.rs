@@ -89,8 +89,10 @@ impl<M: MemberApi> hyper::service::Service<Request<Incoming>> for ConnectionHand
     type Future = Call<M>;
 
     fn call(&self, request: Request<Incoming>) -> Call<M> {
-        if self.server.diagnostics.log_headers && request.version() == http::Version::HTTP_2 {
-            header_log::print(&request);
+        if let Some(print_line) = self.server.diagnostics.log_headers
+            && request.version() == http::Version::HTTP_2
+        {
+            header_log::print(&request, print_line);
         }
 
         dispatch(&self.server, self.protocols, &self.conn, request)

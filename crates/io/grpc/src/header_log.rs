@@ -2,25 +2,20 @@
 //! use this output to check the `:authority` that a client sent.
 
 use http::{HeaderName, Request};
-use std::io::Write as _;
 
 /// Headers that carry credentials. Their values are redacted.
 const SECRET: [&str; 3] = ["authorization", "cookie", "token"];
 /// Prefix of the HTTP headers that the gateway forwards as gRPC metadata.
 const GATEWAY_PREFIX: &str = "grpc-metadata-";
 
-/// Prints the headers of `request` to stderr, one per line.
-pub(crate) fn print<B>(request: &Request<B>) {
+/// Prints the headers of `request` with `print_line`, one per line.
+pub(crate) fn print<B>(request: &Request<B>, print_line: fn(&str)) {
     let time = jiff::Timestamp::now().strftime("%Y/%m/%d %H:%M:%S");
     for (name, value) in fields(request) {
         let name = gocompat::quote(&name);
         let value = gocompat::quote(&value);
 
-        // Ignore errors, because stderr may be closed.
-        let _ = writeln!(
-            std::io::stderr(),
-            "{time} http2: decoded hpack field header field {name} = {value}"
-        );
+        print_line(&format!("{time} http2: decoded hpack field header field {name} = {value}"));
     }
 }
 

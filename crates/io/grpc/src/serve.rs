@@ -69,8 +69,8 @@ pub enum Protocols {
 /// Optional logging and tracing of calls.
 #[derive(Clone, Debug, Default)]
 pub struct Diagnostics {
-    /// Whether HTTP/2 request headers are printed to stderr (`GODEBUG=http2debug=2`).
-    pub log_headers: bool,
+    /// Prints a line for each HTTP/2 request header (`GODEBUG=http2debug=2`). It must not block.
+    pub log_headers: Option<fn(&str)>,
     /// The tracer that creates spans for calls (`--enable-distributed-tracing`).
     pub tracer: Option<Arc<dyn CallTracer>>,
 }

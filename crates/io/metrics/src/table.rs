@@ -48,6 +48,10 @@ table! {
         "promhttp_metric_handler_requests_in_flight",
         "Current number of scrapes being served.";
 
+    LOG_LINES_DROPPED: Counter = Counter::new(),
+        "oxetcd_log_lines_dropped_total",
+        "The total number of log lines lost because a log output was too slow or failed.";
+
     HEALTH_SUCCESS: Counter = Counter::new(),
         "etcd_server_health_success",
         "The total number of successful health checks";

@@ -2,9 +2,13 @@
 //!
 //! Records come from `tracing` events, or from `LogRecord` when the fields are known only at run
 //! time.
+//!
+//! A thread that logs only queues a line, because the reader of the log may hang. The `log-writer`
+//! thread writes it. A program must therefore call [`flush`] before it exits.
 
 mod journal;
 mod layer;
+mod line_queue;
 mod rotate;
 
 pub use layer::ZapLayer;
@@ -12,16 +16,19 @@ pub(crate) use rotate::RotatingFile;
 pub use rotate::Rotation;
 
 use gocompat::quote;
+use jiff::tz::TimeZone;
 use journal::Journal;
-use parking_lot::{Mutex, MutexGuard};
+use line_queue::{Line, LineQueue};
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use std::collections::HashMap;
 use std::fs::OpenOptions;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::sync::OnceLock;
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
+use tracing_subscriber::layer::SubscriberExt as _;
 
 /// Number of records with the same level and message that are logged each second before sampling
 /// starts.
@@ -126,25 +133,28 @@ impl LogRecord {
     }
 }
 
-/// How long a panic or fatal log record waits for the lock on the log outputs before it is dropped.
-/// The wait is bounded because the panicking thread may hold the lock itself.
-const FATAL_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an exiting process waits for its log output, well within a supervisor's grace period.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Name of the thread that writes to the outputs.
+const WRITER_THREAD: &str = "log-writer";
 
 /// Maximum length of a text field, in bytes. A slow request is logged with its contents, which can
-/// take megabytes. Any thread that logs waits for such a line, even the one that sends heartbeats.
+/// take megabytes.
 const FIELD_BYTES_MAX: usize = 64 << 10;
 
 static LOGGER: OnceLock<Logger> = OnceLock::new();
 
-/// The process-wide logger: its level, format and outputs.
+/// The process-wide logger.
 struct Logger {
     level: Level,
     console: bool,
-    outputs: Mutex<Outputs>,
+    sampler: Mutex<Sampler>,
+    queue: LineQueue,
 }
 
-struct Outputs {
-    sinks: Vec<Sink>,
+/// Counts the records of the current second by level and message.
+#[derive(Default)]
+struct Sampler {
     second: i64,
     counts: HashMap<u64, u64>,
 }
@@ -178,20 +188,47 @@ impl Default for Settings {
 /// Initializes the global logger. Only the first successful call has an effect.
 ///
 /// # Errors
-/// Returns zap's message if an output cannot be opened.
+/// Returns zap's message if an output cannot be opened. Also fails if no thread can be started.
 pub fn init(settings: &Settings) -> Result<(), String> {
     let sinks = sinks(&settings.outputs, settings.rotation.as_ref())?;
-    let outputs = Mutex::new(Outputs { sinks, second: 0, counts: HashMap::new() });
-    let logger = Logger { level: settings.level, console: settings.console, outputs };
-
-    let is_first = LOGGER.set(logger).is_ok();
-    if is_first {
-        use tracing_subscriber::layer::SubscriberExt as _;
-        let subscriber = tracing_subscriber::registry().with(ZapLayer);
-        tracing::subscriber::set_global_default(subscriber).map_err(|e| e.to_string())?;
+    if LOGGER.get().is_some() {
+        return Ok(());
     }
 
-    Ok(())
+    let writer = std::thread::Builder::new().name(WRITER_THREAD.into());
+    writer
+        .spawn(move || LOGGER.wait().run_writer(sinks))
+        .map_err(|e| format!("cannot start a thread: {e}"))?;
+    LOGGER.get_or_init(|| Logger {
+        level: settings.level,
+        console: settings.console,
+        sampler: Mutex::default(),
+        queue: LineQueue::default(),
+    });
+
+    let subscriber = tracing_subscriber::registry().with(ZapLayer);
+    tracing::subscriber::set_global_default(subscriber).map_err(|e| e.to_string())
+}
+
+/// Waits up to two seconds until the lines logged so far are written.
+pub fn flush() {
+    if let Some(logger) = LOGGER.get() {
+        logger.queue.flush(FLUSH_TIMEOUT);
+    }
+}
+
+/// Prints a line of plain text to stderr. After [`init`], it is queued in order with the records.
+pub fn eprint_line(text: &str) {
+    let line = format!("{text}\n");
+    match LOGGER.get() {
+        Some(logger) => logger.queue.push(Line::Stderr(line)),
+        None => write_stderr(&line),
+    }
+}
+
+/// Writes to stderr, ignoring errors because there is nowhere to report them.
+fn write_stderr(text: &str) {
+    let _ = io::stderr().write_all(text.as_bytes());
 }
 
 /// A destination for log lines.
@@ -201,18 +238,18 @@ enum Sink {
 }
 
 impl Sink {
-    /// Writes a line, ignoring errors because there is nowhere to report them. As in Go etcd, a
-    /// line that the journal rejects goes to stderr.
+    /// Writes a line, or counts it as dropped. As in Go etcd, a line that the journal rejects goes
+    /// to stderr.
     fn write(&mut self, level: Level, caller: &str, line: &str) {
         match self {
             Sink::Bytes(sink) => {
-                if sink.write_all(line.as_bytes()).is_ok() {
-                    let _ = sink.flush();
+                if sink.write_all(line.as_bytes()).and_then(|()| sink.flush()).is_err() {
+                    metrics::LOG_LINES_DROPPED.inc();
                 }
             }
             Sink::Journal(journal) => {
                 if journal.send(level, caller, line).is_err() {
-                    let _ = io::stderr().write_all(line.as_bytes());
+                    write_stderr(line);
                 }
             }
         }
@@ -284,18 +321,14 @@ pub fn enabled(level: Level) -> bool {
 }
 
 impl Logger {
-    /// Locks the outputs. Panic and fatal records use a timeout, because the panicking thread may
-    /// already hold the lock and the process must still exit.
-    fn outputs(&self, level: Level) -> Option<MutexGuard<'_, Outputs>> {
-        if level >= Level::Panic {
-            self.outputs.try_lock_for(FATAL_LOCK_TIMEOUT)
-        } else {
-            Some(self.outputs.lock())
-        }
-    }
-
     fn write(&self, level: Level, caller: &str, message: &str, mut fields: Map<String, Value>) {
         if level < self.level {
+            return;
+        }
+
+        // A record that explains an exit is never sampled.
+        let second = jiff::Timestamp::now().as_second();
+        if level < Level::Panic && !self.sampler.lock().sample(second, level, message) {
             return;
         }
 
@@ -308,24 +341,69 @@ impl Logger {
             }
         }
 
-        let now = jiff::Zoned::now();
-        let Some(mut outputs) = self.outputs(level) else { return };
-        let is_kept = outputs.sample(now.timestamp().as_second(), level, message);
-        if !is_kept {
-            return;
+        match self.format(level, caller, message, fields) {
+            // A writer that has panicked takes no more lines from the queue.
+            Line::Record { text, .. } if level == Level::Panic && is_writer() => {
+                write_stderr(&text)
+            }
+            line => self.queue.push(line),
         }
+    }
 
-        let ts = timestamp(&now);
-        let line = if self.console {
+    fn format(
+        &self,
+        level: Level,
+        caller: &str,
+        message: &str,
+        fields: Map<String, Value>,
+    ) -> Line {
+        let ts = timestamp(&now());
+        let text = if self.console {
             console(level, &ts, caller, message, fields)
         } else {
             json(level, &ts, caller, message, fields)
         };
 
-        for sink in &mut outputs.sinks {
-            sink.write(level, caller, &line);
+        Line::Record { level, caller: caller.to_owned(), text }
+    }
+
+    /// Writes the queued lines to `sinks` until the process exits.
+    fn run_writer(&self, mut sinks: Vec<Sink>) {
+        let mut write = |line: Line| match line {
+            Line::Stderr(text) => write_stderr(&text),
+            Line::Record { level, caller, text } => {
+                for sink in &mut sinks {
+                    sink.write(level, &caller, &text);
+                }
+            }
+        };
+
+        loop {
+            self.queue.write_next(|dropped, line| {
+                if let Some(count) = dropped {
+                    write(self.drop_report(count));
+                }
+                write(line);
+            });
         }
     }
+
+    /// Returns the line that marks a gap of `count` lines. It is written at every log level.
+    fn drop_report(&self, count: u64) -> Line {
+        let message = "dropped log lines because the log output was too slow";
+        let fields = Map::from_iter([("dropped-lines".to_owned(), Value::from(count))]);
+        self.format(Level::Warn, &caller(file!(), line!()), message, fields)
+    }
+}
+
+fn is_writer() -> bool {
+    std::thread::current().name() == Some(WRITER_THREAD)
+}
+
+/// Returns the local time. Unlike `Zoned::now`, it reads the time zone files only once.
+pub fn now() -> jiff::Zoned {
+    static ZONE: LazyLock<TimeZone> = LazyLock::new(TimeZone::system);
+    jiff::Timestamp::now().to_zoned(ZONE.clone())
 }
 
 pub fn timestamp(now: &jiff::Zoned) -> String {
@@ -365,7 +443,7 @@ fn console(
     format!("{ts}\t{}\t{caller}\t{message}{fields}\n", level.name())
 }
 
-impl Outputs {
+impl Sampler {
     fn sample(&mut self, second: i64, level: Level, message: &str) -> bool {
         if self.second != second {
             self.second = second;
@@ -454,16 +532,16 @@ mod tests {
 
     #[test]
     fn sampling_keeps_first_100_then_every_100th() {
-        let mut outputs = Outputs { sinks: Vec::new(), second: 0, counts: HashMap::new() };
+        let mut sampler = Sampler::default();
 
         let mut written = 0;
         for _ in 0..1000 {
-            if outputs.sample(1, Level::Info, "x") {
+            if sampler.sample(1, Level::Info, "x") {
                 written += 1;
             }
         }
 
         assert_eq!(written, 100 + 9);
-        assert!(outputs.sample(1, Level::Info, "y") && outputs.sample(2, Level::Info, "x"));
+        assert!(sampler.sample(1, Level::Info, "y") && sampler.sample(2, Level::Info, "x"));
     }
 }

@@ -508,8 +508,10 @@ pub fn serve(
         metrics::measure_latencies();
     }
     let web = oxetcd_http::handler(http_config(config));
+
+    let logs_headers = std::env::var(GODEBUG).is_ok_and(|value| value.contains("http2debug=2"));
     let diagnostics = Diagnostics {
-        log_headers: std::env::var(GODEBUG).is_ok_and(|value| value.contains("http2debug=2")),
+        log_headers: logs_headers.then_some(crate::logging::eprint_line as fn(&str)),
         tracer: spans,
     };
 

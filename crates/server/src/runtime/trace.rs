@@ -110,7 +110,7 @@ fn long_steps(started: Instant, steps: &[(&str, Instant)]) -> Vec<String> {
 }
 
 fn log_trace(operation: &str, detail: &str, started: Instant, steps: &[(&str, Instant)]) {
-    let now = jiff::Zoned::now();
+    let now = logging::now();
     let took = started.elapsed();
     let start = now.saturating_sub(jiff::SignedDuration::try_from(took).unwrap_or_default());
     let steps = long_steps(started, steps);

@@ -6,6 +6,7 @@ mod fairness;
 mod full_disk;
 mod hostile;
 mod kills;
+mod log_output;
 mod partitions;
 mod procedures;
 mod recovery;

@@ -28,7 +28,7 @@ const KEEPALIVE_PROBES: u32 = 9;
 pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), Exit> {
     let allowed = max_connections();
     if allowed == 0 {
-        cli::eprint_line(
+        server::logging::eprint_line(
             "file descriptor limit of the gateway is too low; please set it higher (see ulimit -n)",
         );
         return Err(Exit::code(1));

@@ -58,7 +58,7 @@ pub fn start(call: &mut Call) -> Result<(), Exit> {
 
 /// Prints `text` to stderr and returns exit code 1.
 fn fail(text: String) -> Exit {
-    cli::eprint_line(text);
+    logging::eprint_line(&text);
     Exit::code(1)
 }
 
