@@ -10,6 +10,7 @@ mod journal;
 mod layer;
 mod line_queue;
 mod rotate;
+mod truncate;
 
 pub use layer::ZapLayer;
 pub(crate) use rotate::RotatingFile;
@@ -29,6 +30,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 use tracing_subscriber::layer::SubscriberExt as _;
+use truncate::Truncator;
 
 /// Number of records with the same level and message that are logged each second before sampling
 /// starts.
@@ -138,10 +140,6 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Name of the thread that writes to the outputs.
 const WRITER_THREAD: &str = "log-writer";
 
-/// Maximum length of a text field, in bytes. A slow request is logged with its contents, which can
-/// take megabytes.
-const FIELD_BYTES_MAX: usize = 64 << 10;
-
 static LOGGER: OnceLock<Logger> = OnceLock::new();
 
 /// The process-wide logger.
@@ -149,6 +147,7 @@ struct Logger {
     level: Level,
     console: bool,
     sampler: Mutex<Sampler>,
+    truncator: Mutex<Truncator>,
     queue: LineQueue,
 }
 
@@ -203,6 +202,7 @@ pub fn init(settings: &Settings) -> Result<(), String> {
         level: settings.level,
         console: settings.console,
         sampler: Mutex::default(),
+        truncator: Mutex::default(),
         queue: LineQueue::default(),
     });
 
@@ -326,18 +326,15 @@ impl Logger {
             return;
         }
 
-        // A record that explains an exit is never sampled.
-        let second = jiff::Timestamp::now().as_second();
-        if level < Level::Panic && !self.sampler.lock().sample(second, level, message) {
-            return;
-        }
+        // A record that explains an exit is neither sampled nor truncated.
+        if level < Level::Panic {
+            let second = jiff::Timestamp::now().as_second();
+            if !self.sampler.lock().sample(second, level, message) {
+                return;
+            }
 
-        for value in fields.values_mut() {
-            if let Value::String(text) = value
-                && text.len() > FIELD_BYTES_MAX
-            {
-                let start = &text[..text.floor_char_boundary(FIELD_BYTES_MAX)];
-                *text = format!("{start}... (truncated from {} bytes)", text.len());
+            for field in fields.values_mut() {
+                self.truncator.lock().truncate(second, field);
             }
         }
 

@@ -71,3 +71,23 @@ async fn recovered_stderr_gets_a_drop_report_and_the_last_lines() {
     server.wait_for_exit();
     assert!(server.log().contains("closed etcd server"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_requests_cannot_flood_the_log() {
+    let dir = TempDir::new("flooded-log");
+    let mut server = Launch::new(&oxetcd_binary(), &dir.join("data"))
+        .with_flags(&["--warning-unary-request-duration=1ns"])
+        .start();
+    let client = Wire::connect(&server.client_url()).await;
+
+    let range = request::get(&"\u{1}".repeat(20_000));
+    for _ in 0..100 {
+        let _: pb::RangeResponse = client.unary(request::RANGE, &range).await.unwrap();
+    }
+    server.signal(Signal::TERM);
+    server.wait_for_exit();
+
+    let log = server.log();
+    assert!(log.contains("truncated from"));
+    assert!(log.len() < 1_000_000, "logged {} bytes", log.len());
+}
