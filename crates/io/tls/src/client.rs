@@ -31,6 +31,7 @@ impl Client {
     pub fn new(store: Arc<CertStore>, protocols: &[&str]) -> Result<Client, String> {
         let protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
         let client = Client { store, protocols };
+        client.store.start_reloader()?;
 
         // Build a configuration once, so that an error is reported before the first connection.
         client.config("", &Arc::default())?;
@@ -101,6 +102,7 @@ impl Client {
         let name =
             ServerName::try_from(host.to_owned()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST).into());
 
+        self.store.refresh().await;
         let report = Arc::<VerifyReport>::default();
         let config = self.config(host, &report).map_err(HandshakeError::other)?;
         let connector = TlsConnector::from(config);

@@ -38,7 +38,7 @@ pub(crate) fn read_limited(path: &str, max: u64) -> Result<Vec<u8>, String> {
     let known = SOURCES.lock().get(path).cloned();
     match known {
         Some(Source::Stream(bytes)) => return Ok(bytes),
-        // Opening a FIFO would block the handshake that reloads it, and all later ones.
+        // Opening a FIFO would block this reload and all later ones.
         Some(Source::RegularFile) if std::fs::metadata(path).is_ok_and(|m| !m.is_file()) => {
             return Err(format!("{path} is no longer a regular file"));
         }

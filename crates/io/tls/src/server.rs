@@ -64,7 +64,7 @@ impl Server {
         // Build a configuration once, so that an error is reported before the first connection.
         server.config(&Arc::default(), false)?;
 
-        server.store.poll_revocations();
+        server.store.start_reloader()?;
         Ok(server)
     }
 
@@ -162,6 +162,7 @@ impl Server {
         let (hello, stream) = first.map_err(|Evicted| io::Error::other(EVICTED_MESSAGE))??;
         *server_name = hello.client_hello().server_name().unwrap_or_default().to_owned();
 
+        self.store.refresh().await;
         let config = self.config(report, stream.is_masked()).map_err(io::Error::other)?;
         let start = StartHandshake::from_parts(hello, stream);
         let mut encrypted = limiter.run(start.into_stream(config)).await?;

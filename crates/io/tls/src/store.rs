@@ -1,9 +1,10 @@
-//! Hot reloading of TLS files. Every handshake calls `stat` on each file, and reads those that have
-//! changed. A certificate and its key take effect only if they match. All other files are
-//! independent, so that a missing CA file, for example, does not hold back a revocation.
+//! Hot reloading of TLS files. For every handshake, a thread calls `stat` on each file, and reads
+//! those that have changed. A certificate and its key take effect only if they match. All other
+//! files are independent, so that a missing CA file, for example, does not hold back a revocation.
+//! If the file system hangs, only that thread blocks, and handshakes use the loaded contents.
 //!
-//! A server with a revocation list also checks its files every second. Otherwise it would miss a
-//! list that is installed and then lost between two handshakes, and go on using an older one.
+//! The thread also checks the files every second. Otherwise it would miss a revocation list that is
+//! installed and then lost between two handshakes, and go on using an older one.
 //!
 //! Go etcd reads the certificate and key separately on each handshake, and the CAs only once.
 //! There, replacing a certificate before its key breaks handshakes, and a new CA requires a restart
@@ -17,8 +18,9 @@ use crate::x509::{CertNames, Certificate};
 use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Once, OnceLock};
+use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::{Duration, Instant, SystemTime};
+use tokio::sync::oneshot;
 
 /// A warning is logged when a loaded certificate expires in fewer than this many days.
 const EXPIRY_WARNING_DAYS: i64 = 30;
@@ -28,6 +30,12 @@ const DAY_S: u64 = 86_400;
 const RELOAD_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the files are checked without a handshake.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Duration after which a check counts as hung, and handshakes no longer wait for it. It is long
+/// enough to parse a large revocation list, and well within the handshake timeout.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A request to check the files. It is dropped once they have been checked.
+type CheckRequest = oneshot::Sender<()>;
 
 /// TLS settings with the current contents of their files, which are reloaded when they change.
 #[derive(Debug)]
@@ -36,16 +44,22 @@ pub struct CertStore {
     provider: Arc<CryptoProvider>,
     /// The operating system's root CAs, loaded on first use.
     system_roots: OnceLock<Result<Arc<Roots>, String>>,
+    /// The result of the last check. This lock is never held during I/O.
     current: Mutex<Current>,
+    /// Locked for the duration of a check.
+    attempts: Mutex<[Attempt; Part::ALL.len()]>,
     reloads: AtomicU64,
     failed_reloads: AtomicU64,
-    polling: Once,
+    /// The reload thread's queue. It holds the handshakes of at most one [`CHECK_TIMEOUT`].
+    reloader: Mutex<Option<mpsc::Sender<CheckRequest>>>,
 }
 
 #[derive(Debug)]
 struct Current {
     material: Arc<Material>,
-    attempts: [Attempt; Part::ALL.len()],
+    error: Option<String>,
+    /// When the running check began, if there is one.
+    checking_since: Option<Instant>,
 }
 
 /// The last attempt to load one part of the files.
@@ -91,39 +105,57 @@ impl CertStore {
         let material = Material::read(&settings)?;
         warn_if_expiring(&material);
 
-        let current = Current { material: Arc::new(material), attempts };
+        let current = Current { material: Arc::new(material), error: None, checking_since: None };
         Ok(Arc::new(CertStore {
             settings,
             provider,
             system_roots: OnceLock::new(),
             current: Mutex::new(current),
+            attempts: Mutex::new(attempts),
             reloads: AtomicU64::new(0),
             failed_reloads: AtomicU64::new(0),
-            polling: Once::new(),
+            reloader: Mutex::new(None),
         }))
     }
 
-    /// Starts a thread that reloads changed files until the store is dropped. Does nothing without
-    /// a revocation list, or if called again.
-    pub(crate) fn poll_revocations(self: &Arc<Self>) {
-        if self.settings.crl.is_empty() {
-            return;
+    /// Starts the thread that reloads changed files until the store is dropped. Does nothing
+    /// without files, or if the thread is running.
+    pub(crate) fn start_reloader(self: &Arc<Self>) -> Result<(), String> {
+        let Settings { cert, client_cert, trusted_ca, crl, .. } = &self.settings;
+        let has_files = [cert, client_cert, trusted_ca, crl].iter().any(|file| !file.is_empty());
+
+        let mut reloader = self.reloader.lock();
+        if !has_files || reloader.is_some() {
+            return Ok(());
         }
 
+        let (sender, requests) = mpsc::channel();
         let store = Arc::downgrade(self);
-        let poll = move || {
-            while let Some(store) = store.upgrade() {
-                store.material();
-                drop(store);
-                std::thread::sleep(POLL_INTERVAL);
-            }
-        };
+        std::thread::Builder::new()
+            .name("tls-reload".into())
+            .spawn(move || run_reloader(&store, &requests))
+            .map_err(|e| format!("cannot start a thread: {e}"))?;
 
-        self.polling.call_once(|| {
-            if let Err(error) = std::thread::Builder::new().name("tls-reload".into()).spawn(poll) {
-                tracing::warn!(%error, "TLS files will be reloaded only by handshakes");
-            }
-        });
+        *reloader = Some(sender);
+        Ok(())
+    }
+
+    /// Waits until the changes made to the files so far are loaded, unless the check hangs.
+    pub(crate) async fn refresh(&self) {
+        let checking_for = self.current.lock().checking_since.map(|since| since.elapsed());
+        let Some(timeout) = CHECK_TIMEOUT.checked_sub(checking_for.unwrap_or_default()) else {
+            return;
+        };
+        let Some(reloader) = self.reloader.lock().clone() else { return };
+
+        let (request, checked) = oneshot::channel();
+        let _ = reloader.send(request);
+        if tokio::time::timeout(timeout, checked).await.is_err() {
+            tracing::warn!(
+                "cert-file" = self.settings.cert,
+                "timed out checking TLS files; keeping the previous ones"
+            );
+        }
     }
 
     pub(crate) fn settings(&self) -> &Settings {
@@ -134,18 +166,24 @@ impl CertStore {
         &self.provider
     }
 
-    /// Returns the latest valid contents of each file, after reloading those that have changed.
+    /// Returns the latest valid contents of each file.
     pub(crate) fn material(&self) -> Arc<Material> {
-        let mut current = self.current.lock();
-        let Current { material, attempts } = &mut *current;
+        self.current.lock().material.clone()
+    }
 
+    /// Reloads the files that have changed. It blocks on the file system.
+    pub fn reload(&self) {
+        let mut attempts = self.attempts.lock();
+        self.current.lock().checking_since = Some(Instant::now());
+
+        let mut material = self.material();
         let mut has_reloaded = false;
-        for attempt in attempts {
-            has_reloaded |= self.reload_if_needed(attempt, material);
+        for attempt in attempts.iter_mut() {
+            has_reloaded |= self.reload_if_needed(attempt, &mut material);
         }
 
         if has_reloaded {
-            warn_if_expiring(material);
+            warn_if_expiring(&material);
             self.reloads.fetch_add(1, Ordering::Relaxed);
             tracing::info!(
                 "cert-file" = self.settings.cert,
@@ -154,7 +192,9 @@ impl CertStore {
                 "reloaded TLS files; new connections will use them"
             );
         }
-        material.clone()
+
+        let error = attempts.iter().find_map(Attempt::error).cloned();
+        *self.current.lock() = Current { material, error, checking_since: None };
     }
 
     /// Loads one part into `material` if its files have changed or a retry is due. Returns whether
@@ -245,10 +285,14 @@ impl CertStore {
 
     /// Returns the error of a failed reload, or `None` if the files on disk are the ones in use.
     pub fn reload_error(&self) -> Option<String> {
-        self.current.lock().attempts.iter().find_map(Attempt::error).cloned()
+        let current = self.current.lock();
+        if current.checking_since.is_some_and(|since| since.elapsed() > CHECK_TIMEOUT) {
+            return Some("timed out checking TLS files".to_owned());
+        }
+        current.error.clone()
     }
 
-    /// Returns the expiry of each certificate file in use, after reloading any changes.
+    /// Returns the expiry of each certificate file in use.
     pub fn expiries(&self) -> Vec<Expiry> {
         let material = self.material();
         material
@@ -256,6 +300,18 @@ impl CertStore {
             .values()
             .map(|(file, not_after)| Expiry { file: file.clone(), days: days_to(*not_after) })
             .collect()
+    }
+}
+
+/// Checks the files on request and periodically. Waiting requests share the next check.
+fn run_reloader(store: &Weak<CertStore>, requests: &mpsc::Receiver<CheckRequest>) {
+    loop {
+        let first = requests.recv_timeout(POLL_INTERVAL).ok();
+        let waiting: Vec<_> = first.into_iter().chain(requests.try_iter()).collect();
+
+        let Some(store) = store.upgrade() else { return };
+        store.reload();
+        drop(waiting);
     }
 }
 
@@ -279,5 +335,32 @@ fn warn_if_expiring(material: &Material) {
                 "certificate has expired or expires soon; replace the file"
             );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hung_check_blocks_neither_handshakes_nor_metrics() {
+        let trusted_ca = format!("{}/tests/testdata/ca.crt", env!("CARGO_MANIFEST_DIR"));
+        let store = CertStore::open(Settings { trusted_ca, ..Settings::default() }).unwrap();
+        let _hung = store.attempts.lock();
+        store.start_reloader().unwrap();
+
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_time().start_paused(true).build().unwrap().block_on(async {
+            store.refresh().await;
+            assert!(store.material().roots.is_some());
+
+            // Later handshakes do not wait at all.
+            store.current.lock().checking_since = Some(Instant::now() - 2 * CHECK_TIMEOUT);
+            let started = tokio::time::Instant::now();
+            store.refresh().await;
+
+            assert_eq!(started.elapsed(), Duration::ZERO);
+            assert!(store.reload_error().is_some());
+        });
     }
 }

@@ -28,7 +28,7 @@ fn reload_is_retried_after_transient_read_error() {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..limit })
         .expect("failed to lower the descriptor limit");
-    store.expiries();
+    store.reload();
     setrlimit(Resource::Nofile, limit).expect("failed to restore the descriptor limit");
     assert_eq!((store.reloads(), store.failed_reloads()), (0, 1), "{:?}", store.reload_error());
 
@@ -39,7 +39,7 @@ fn reload_is_retried_after_transient_read_error() {
             "the reload was not retried: {:?}",
             store.reload_error()
         );
-        store.expiries();
+        store.reload();
         std::thread::sleep(Duration::from_millis(10));
     }
     assert_eq!((store.failed_reloads(), store.reload_error()), (1, None));

@@ -1192,9 +1192,11 @@ fn metrics_report_certificate_expiry_and_reload_status() {
     assert_eq!((stale(), reloads(true), reloads(false)), (Some(0.0), Some(0.0), Some(0.0)));
     let key = std::fs::read(&pki.server.key).expect("failed to read the file");
     std::fs::copy(&pki.client.key, &pki.server.key).expect("failed to copy the file");
-    assert_eq!((stale(), reloads(true)), (Some(1.0), Some(0.0)));
+    crate::tools::wait_until("the next check", || (stale() == Some(1.0)).then_some(()));
+    assert_eq!(reloads(true), Some(0.0));
     std::fs::write(&pki.server.key, key).expect("failed to write the file");
-    assert_eq!((stale(), reloads(true)), (Some(0.0), Some(1.0)));
+    crate::tools::wait_until("the next check", || (stale() == Some(0.0)).then_some(()));
+    assert_eq!(reloads(true), Some(1.0));
     assert!(reloads(false) >= Some(1.0));
     drop(server);
 }

@@ -153,8 +153,7 @@ fn files_can_be_pipes() {
         let output = run_with_input(&mut command, &pair);
         assert_eq!(text(&output.stdout), "OK\n", "{line}: {}", text(&output.stderr));
     }
-    // Scraping `/metrics` makes the server check its TLS and JWT files for changes. The already
-    // drained pipes must not be reported as stale.
+    // The already drained pipes must not be reported as stale.
     let metrics = post_over_tls(&pki, &pki.client, &server, "/metrics", "");
     for side in ["client", "peer", "token"] {
         assert!(
