@@ -213,6 +213,8 @@ fn serve(
     let (replies, deliveries) =
         reply_batcher::channels(parallelism.network, shared.memory.plan.write_results());
 
+    shared.auth.start_key_reloader()?;
+
     // Connect to the peers.
     let (peer_handler, mut peers) = wiring.peer_channel(&remotes)?;
     let transport = wiring.start_transport(peer_listeners, peer_handler, &remotes)?;

@@ -670,16 +670,15 @@ async fn jwt_keys_reload_without_restart_and_invalid_keys_are_ignored() {
         .await
         .expect("failed to enable auth");
     let old = auth::log_in(&side, "writer").await;
-    // Scraping the metrics makes the server check the key files for changes.
     let is_stale = || {
         let page = oxetcd_e2e::web::send(&server.client_address(), "GET", "/metrics", &[], "").body;
         oxetcd_e2e::scrape::value(&page, "oxetcd_tls_files_stale{side=\"token\"}") == Some(1.0)
     };
     std::fs::write(&file, "").expect("failed to write the file");
-    assert!(is_stale());
+    crate::tools::wait_until("a failed reload", || is_stale().then_some(()));
     put(&side.wire, &old, "k/a").await.expect("the previous JWT key should remain in use");
     std::fs::write(&file, "two").expect("failed to write the file");
-    assert!(!is_stale());
+    crate::tools::wait_until("a reload", || (!is_stale()).then_some(()));
     assert_eq!(put(&side.wire, &old, "k/a").await.unwrap_err().code(), Code::Unauthenticated);
     let new = auth::log_in(&side, "writer").await;
     put(&side.wire, &new, "k/a").await.expect("a token signed with the new key should be accepted");

@@ -68,6 +68,15 @@ impl Auth {
         Ok(Auth { provider, passwords: PasswordPool::start(config.bcrypt_cost)?, clock, timeout })
     }
 
+    /// Starts the thread that reloads the JWT keys, if JWTs are used.
+    ///
+    /// # Errors
+    /// The thread could not be spawned.
+    pub fn start_key_reloader(&self) -> Result<(), Fatal> {
+        let Provider::Jwt(keys) = &self.provider else { return Ok(()) };
+        keys.clone().start_reloader()
+    }
+
     /// Applies a token change from the raft log.
     pub fn apply_token_change(&self, change: TokenChange) {
         self.provider.apply_token_change(change, self.clock.now_ms());
@@ -81,7 +90,7 @@ impl Auth {
         user: String,
         auth_revision: u64,
     ) -> impl FnOnce() -> Result<pb::AuthenticateResponse, api::Error> + Send + 'static {
-        self.provider.issue_token(response, user, auth_revision, self.clock.now_ms())
+        self.provider.issue_token(response, user, auth_revision)
     }
 
     /// Resolves the caller's credentials to a principal. A token takes precedence over a client

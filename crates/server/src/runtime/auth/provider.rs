@@ -6,6 +6,7 @@ use api::pb::etcdserverpb as pb;
 use member::{TokenChange, TokenStatus, Tokens};
 use metrics::KeyFileStats;
 use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use store::Applied;
 use tracing::warn;
@@ -23,7 +24,7 @@ const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXY
 /// Issues and validates auth tokens.
 pub enum Provider {
     Simple(Mutex<Tokens>),
-    Jwt(JwtKeys),
+    Jwt(Arc<JwtKeys>),
     /// No tokens are issued or accepted, so only client certificates identify callers.
     None,
 }
@@ -43,7 +44,7 @@ impl Provider {
                     .filter_map(|part| part.split_once('='))
                     .map(|(name, value)| (name.to_owned(), value.to_owned()))
                     .collect();
-                JwtKeys::new(options).map(Provider::Jwt)
+                JwtKeys::new(options).map(Arc::new).map(Provider::Jwt)
             }
             _ => {
                 warn!("simple token is not cryptographically signed");
@@ -71,10 +72,9 @@ impl Provider {
 
         match self {
             Provider::Simple(tokens) => tokens.lock().check(token, now_ms, applied),
-            Provider::Jwt(keys) => keys
-                .current(now_ms)
-                .user(token, now_s())
-                .map_or(TokenStatus::Invalid, TokenStatus::Valid),
+            Provider::Jwt(keys) => {
+                keys.current().user(token, now_s()).map_or(TokenStatus::Invalid, TokenStatus::Valid)
+            }
             Provider::None => TokenStatus::Invalid,
         }
     }
@@ -105,11 +105,10 @@ impl Provider {
         response: pb::AuthenticateResponse,
         user: String,
         auth_revision: u64,
-        now_ms: u64,
     ) -> impl FnOnce() -> Result<pb::AuthenticateResponse, api::Error> + Send + 'static {
         let jwt = match self {
             Provider::Simple(_) => Ok(None),
-            Provider::Jwt(signing) => Ok(Some(signing.current(now_ms))),
+            Provider::Jwt(signing) => Ok(Some(signing.current())),
             Provider::None => Err(api::Error::AuthFailed),
         };
 

@@ -3,32 +3,34 @@
 //! rejected and clients must log in again.
 
 use super::jwt::Jwt;
+use crate::runtime::threads;
 use arc_swap::ArcSwap;
 use metrics::KeyFileStats;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tls::{Stamp, stamp};
 use tracing::{info, warn};
 
 /// Interval between checks for changed JWT key files. A check per request would cost more than the
 /// request itself.
-const RELOAD_INTERVAL_MS: u64 = 1000;
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The JWT keys named by `--auth-token=jwt,…`, reloaded when their files change.
 pub struct JwtKeys {
     options: BTreeMap<String, String>,
     jwt: ArcSwap<Jwt>,
+    /// Held during file I/O, so only the reload thread locks it.
     files: Mutex<ReloadState>,
+    stats: Mutex<KeyFileStats>,
 }
 
 struct ReloadState {
-    last_check_ms: u64,
     /// Metadata of the key files at the last load attempt, whether or not it succeeded.
     stamps: Vec<Stamp>,
     /// The error of the last reload, if it failed.
     last_error: Option<String>,
-    stats: KeyFileStats,
 }
 
 fn read(options: &BTreeMap<String, String>) -> Result<Arc<Jwt>, String> {
@@ -54,32 +56,36 @@ impl JwtKeys {
         let stats = KeyFileStats { side: "token", ..KeyFileStats::default() };
         let jwt = ArcSwap::new(read(&options)?);
 
-        let files = ReloadState { last_check_ms: 0, stamps, last_error: None, stats };
-        Ok(JwtKeys { options, jwt, files: Mutex::new(files) })
+        let files = ReloadState { stamps, last_error: None };
+        Ok(JwtKeys { options, jwt, files: Mutex::new(files), stats: Mutex::new(stats) })
     }
 
-    /// Returns the most recent valid keys. File changes are noticed within `RELOAD_INTERVAL_MS`.
-    pub fn current(&self, now_ms: u64) -> Arc<Jwt> {
-        // Every request with a token runs this, so do not block while another thread checks the
-        // files.
-        if let Some(mut files) = self.files.try_lock()
-            && now_ms >= files.last_check_ms + RELOAD_INTERVAL_MS
-        {
-            files.last_check_ms = now_ms;
-            self.reload_if_changed(&mut files);
-        }
+    /// Starts the thread that reloads changed keys until the member stops.
+    ///
+    /// # Errors
+    /// The thread could not be spawned.
+    pub fn start_reloader(self: Arc<Self>) -> Result<(), member::Fatal> {
+        threads::spawn("jwt-reload", move || {
+            while threads::lifecycle().sleep(RELOAD_INTERVAL) {
+                self.reload_if_changed();
+            }
+        })?;
+        Ok(())
+    }
 
+    /// Returns the most recent valid keys.
+    pub fn current(&self) -> Arc<Jwt> {
         self.jwt.load_full()
     }
 
-    /// Checks the key files for changes and returns the reload statistics.
+    /// Returns the reload statistics.
     pub fn stats(&self) -> KeyFileStats {
-        let mut files = self.files.lock();
-        self.reload_if_changed(&mut files);
-        files.stats.clone()
+        self.stats.lock().clone()
     }
 
-    fn reload_if_changed(&self, files: &mut ReloadState) {
+    fn reload_if_changed(&self) {
+        let mut files = self.files.lock();
+
         // Record the metadata before reading, so that the next check detects a concurrent write.
         let stamps = stamps(&self.options);
         let has_changed = stamps != files.stamps;
@@ -92,13 +98,15 @@ impl JwtKeys {
 
         files.stamps = stamps;
         let outcome = read(&self.options);
-        files.stats.stale = outcome.is_err();
+
+        let mut stats = self.stats.lock();
+        stats.stale = outcome.is_err();
 
         match outcome {
             Ok(jwt) => {
                 self.jwt.store(jwt);
                 files.last_error = None;
-                files.stats.reloads += 1;
+                stats.reloads += 1;
                 info!(
                     "reloaded JWT keys; tokens signed with the previous keys are no longer valid"
                 );
@@ -107,7 +115,7 @@ impl JwtKeys {
                 // Retries repeat the same failure, so report it only once.
                 let is_new_failure = has_changed || files.last_error.as_ref() != Some(&error);
                 if is_new_failure {
-                    files.stats.failures += 1;
+                    stats.failures += 1;
                     warn!(error, "failed to reload JWT keys; keeping the previous keys");
                 }
                 files.last_error = Some(error);
@@ -139,23 +147,22 @@ mod tests {
         ];
         let signing =
             JwtKeys::new(options.map(|(name, value)| (name.to_owned(), value)).into()).unwrap();
-        let old = signing.current(0).sign("root", 1, 0).unwrap();
-        let is_valid = |token: &str, now_ms| signing.current(now_ms).user(token, 0).is_some();
+        let old = signing.current().sign("root", 1, 0).unwrap();
+        let is_valid = |token: &str| signing.current().user(token, 0).is_some();
 
         put("ed2.key", "key");
-        assert!(is_valid(&old, RELOAD_INTERVAL_MS));
+        signing.reload_if_changed();
+        assert!(is_valid(&old));
         let stats = signing.stats();
         assert_eq!((stats.reloads, stats.failures, stats.stale), (0, 1, true));
 
         put("ed2.pub", "pub");
-        assert!(
-            is_valid(&old, 2 * RELOAD_INTERVAL_MS - 1),
-            "the reload interval has not elapsed yet"
-        );
-        assert!(!is_valid(&old, 2 * RELOAD_INTERVAL_MS));
+        assert!(is_valid(&old), "requests must not read the files");
+        signing.reload_if_changed();
+        assert!(!is_valid(&old));
 
-        let new = signing.current(0).sign("root", 1, 0).unwrap();
-        assert!(is_valid(&new, 0));
+        let new = signing.current().sign("root", 1, 0).unwrap();
+        assert!(is_valid(&new));
         let stats = signing.stats();
         assert_eq!((stats.reloads, stats.failures, stats.stale), (1, 1, false));
 
