@@ -83,7 +83,17 @@ fn notify(socket: &OsStr, message: &str) -> io::Result<()> {
 /// Notifies systemd that the gateway or gRPC proxy is ready, with Go etcd's log messages.
 pub fn notify_init() {
     tracing::info!("notifying init daemon");
-    match notify_socket().map_or(Ok(()), |socket| notify(&socket, "READY=1")) {
+    let Some(socket) = notify_socket() else { return log_notified(Ok(())) };
+
+    // Sending blocks while systemd's queue is full, and the caller has connections to accept.
+    let report = move || log_notified(notify(&socket, "READY=1"));
+    if let Err(e) = std::thread::Builder::new().name("systemd".into()).spawn(report) {
+        log_notified(Err(e));
+    }
+}
+
+fn log_notified(result: io::Result<()>) {
+    match result {
         Ok(()) => tracing::info!("successfully notified init daemon"),
         Err(e) => {
             tracing::error!(error = %gocompat::format_os_error(&e), "failed to notify systemd for readiness")
