@@ -847,3 +847,38 @@ fn failed_defrag_returns_error_and_member_keeps_serving() {
         "{entries:?}"
     );
 }
+
+/// Blocks a lone member at the failpoint `name` for longer than the request timeout, and returns
+/// the response to `/livez`.
+fn livez_while_blocked_at(name: &str) -> oxetcd_e2e::web::Reply {
+    let dir = TempDir::new(&format!("livez-{name}"));
+    let address = format!("127.0.0.1:{}", free_port());
+    let flags = [
+        format!("--listen-metrics-urls=http://{address}"),
+        "--heartbeat-interval=10".into(),
+        "--election-timeout=100".into(),
+    ];
+
+    let mut member = Member::start_with(&dir.0, &flags);
+    let channel = wait(member.channel());
+    member.arm(name, "sleep(\"1h\")");
+
+    // The request timeout is 5.2 seconds.
+    let retries = async { while put(&channel, "k").await.is_err() {} };
+    wait(async { tokio::time::timeout(Duration::from_secs(10), retries).await })
+        .expect_err("the member must be blocked");
+
+    oxetcd_e2e::web::send(&address, "GET", "/livez?verbose", &[], "")
+}
+
+#[test]
+fn livez_fails_when_the_core_thread_is_stuck() {
+    let reply = livez_while_blocked_at("raftBeforeSave");
+    assert_eq!(reply.status, 503);
+    assert!(reply.body.contains("the core thread is stuck"), "{}", reply.body);
+}
+
+#[test]
+fn livez_passes_during_a_hung_sync() {
+    assert_eq!(livez_while_blocked_at("walBeforeSync").body, "[+]serializable_read ok\nok\n");
+}

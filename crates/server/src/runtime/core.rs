@@ -13,6 +13,7 @@ use super::responder::Responder;
 use super::shared::Shared;
 use super::stats::MetricsRecorder;
 use super::wal_thread::WalHandle;
+use super::watchdog;
 use api::MemberId;
 use member::{Effects, Fatal, Input, Member, Output, Verify};
 use std::sync::Arc;
@@ -65,9 +66,11 @@ impl Core {
         let shared = self.shared.clone();
         let lifecycle = &shared.lifecycle;
 
+        shared.status.watchdog.attach();
         if let Err(e) = self.event_loop() {
             lifecycle.fail(e);
         }
+        shared.status.watchdog.detach();
 
         let backup = self.backup.take();
         if lifecycle.phase() == Phase::Failed {
@@ -175,7 +178,7 @@ impl Core {
         // waiting for input. A core thread that is blocked on its disk must not appear to be
         // serving.
         self.shared.status.set_can_read_locally(self.member.can_skip_read_index());
-        let message = self.inbox.recv_timeout(wait).ok();
+        let message = watchdog::pause(|| self.inbox.recv_timeout(wait).ok());
         self.shared.status.set_can_read_locally(false);
 
         if message.is_some() {
@@ -258,7 +261,12 @@ impl Core {
         let compacts = self.member.compacts_at(now);
         let applies_inline = !self.member.is_pipelined();
 
-        let effects = self.member.step(now)?;
+        // A restart would only repeat a slow replay.
+        let effects = if applies_inline && !self.shared.status.is_caught_up() {
+            watchdog::pause(|| self.member.step(now))?
+        } else {
+            self.member.step(now)?
+        };
         let took = started.elapsed();
 
         if applies_inline {
@@ -281,7 +289,8 @@ impl Core {
         self.update_health();
         self.deliver(effects.outputs);
 
-        let Some(done) = self.wal.submit(effects.wal_tasks)? else { return Ok(false) };
+        let synced = watchdog::pause(|| self.wal.submit(effects.wal_tasks))?;
+        let Some(done) = synced else { return Ok(false) };
         self.member.handle(now, Input::WalSynced(Box::new(done)))?;
         Ok(true)
     }

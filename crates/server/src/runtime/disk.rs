@@ -1,6 +1,8 @@
-//! Wraps the real disk to record I/O latency metrics. Files are classified by name.
+//! Wraps the real disk to record I/O latency metrics. Files are classified by name. Calls that
+//! can wait for the disk pause the calling thread's watchdog.
 
 use super::file_releaser::FileReleaser;
+use super::watchdog::pause;
 use crate::logging::{Level, LogRecord};
 use ::disk::{Disk, File, LockKind, Metadata, OpenOptions, RealDisk, SharedDisk};
 use member::Fatal;
@@ -115,7 +117,7 @@ fn timed<T>(
     work: impl FnOnce() -> io::Result<T>,
 ) -> (io::Result<T>, Duration) {
     let started = Instant::now();
-    let outcome = work();
+    let outcome = pause(work);
     let took = started.elapsed();
 
     if let Some(histogram) = histogram {
@@ -126,7 +128,7 @@ fn timed<T>(
 
 impl Disk for MeasuredDisk {
     fn open(&self, path: &Path, options: OpenOptions) -> io::Result<Box<dyn File>> {
-        let file = self.disk.open(path, options)?;
+        let file = pause(|| self.disk.open(path, options))?;
         Ok(Box::new(MeasuredFile {
             file,
             kind: FileKind::of(path),
@@ -136,43 +138,43 @@ impl Disk for MeasuredDisk {
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
-        self.disk.metadata(path)
+        pause(|| self.disk.metadata(path))
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.disk.read_dir(path)
+        pause(|| self.disk.read_dir(path))
     }
 
     fn create_dir_all(&self, path: &Path, mode: u32) -> io::Result<()> {
-        self.disk.create_dir_all(path, mode)
+        pause(|| self.disk.create_dir_all(path, mode))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.releaser.unlink_with(to, || self.disk.rename(from, to))
+        pause(|| self.releaser.unlink_with(to, || self.disk.rename(from, to)))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.releaser.unlink_with(path, || self.disk.remove_file(path))
+        pause(|| self.releaser.unlink_with(path, || self.disk.remove_file(path)))
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.disk.remove_dir_all(path)
+        pause(|| self.disk.remove_dir_all(path))
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.disk.sync_dir(path)?;
+        pause(|| self.disk.sync_dir(path))?;
         self.releaser.on_dir_synced(path);
         Ok(())
     }
 
     fn available(&self, path: &Path) -> io::Result<u64> {
-        self.disk.available(path)
+        pause(|| self.disk.available(path))
     }
 }
 
 impl File for MeasuredFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.file.read_at(buf, offset)
+        pause(|| self.file.read_at(buf, offset))
     }
 
     fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
@@ -181,7 +183,7 @@ impl File for MeasuredFile {
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         if self.kind != FileKind::Wal {
-            return self.file.write_at(buf, offset);
+            return pause(|| self.file.write_at(buf, offset));
         }
 
         metrics::WAL_WRITE_BYTES.add(i64::try_from(buf.len()).unwrap_or(i64::MAX));
@@ -198,15 +200,15 @@ impl File for MeasuredFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.file.len()
+        pause(|| self.file.len())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
+        pause(|| self.file.set_len(len))
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        self.file.allocate(len)
+        pause(|| self.file.allocate(len))
     }
 
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
@@ -216,11 +218,11 @@ impl File for MeasuredFile {
     }
 
     fn read_ahead(&self, bytes: std::ops::Range<u64>) {
-        self.file.read_ahead(bytes);
+        pause(|| self.file.read_ahead(bytes));
     }
 
     fn evict(&self) {
-        self.file.evict();
+        pause(|| self.file.evict());
     }
 
     fn try_lock(&self, kind: LockKind) -> io::Result<bool> {

@@ -55,6 +55,7 @@ mod threads;
 mod trace;
 mod tracker;
 mod wal_thread;
+mod watchdog;
 
 /// Parsers of untrusted input, exposed for fuzzing.
 #[doc(hidden)]

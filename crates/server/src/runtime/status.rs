@@ -1,6 +1,7 @@
 //! The member's role and health. The core thread writes them, and all threads read them.
 
 use super::auth;
+use super::watchdog::Watchdog;
 use api::MemberId;
 use member::{Member, Wait};
 use parking_lot::Mutex;
@@ -34,6 +35,8 @@ pub struct Status {
     can_read_locally: AtomicBool,
     /// The server-side request timeout.
     timeout: Duration,
+    /// Watches the core thread.
+    pub watchdog: Watchdog,
 }
 
 impl Status {
@@ -50,6 +53,7 @@ impl Status {
             removed: AtomicBool::new(false),
             can_read_locally: AtomicBool::new(false),
             timeout,
+            watchdog: Watchdog::detached(),
         }
     }
 
@@ -99,6 +103,11 @@ impl Status {
             let was_healthy = std::mem::replace(current, healthy);
             was_healthy != healthy
         })
+    }
+
+    /// Returns whether the core thread has made no progress for a whole request timeout.
+    pub fn is_core_stuck(&self) -> bool {
+        self.watchdog.has_expired(self.timeout)
     }
 
     pub fn is_learner(&self) -> bool {

@@ -418,6 +418,12 @@ impl grpc::MemberApi for Handler {
         let (out, response) = oneshot::channel();
         let responder = Responder::unary(out, self.worker);
 
+        // A serializable read bypasses the core thread, so it would succeed.
+        if self.shared.status.is_core_stuck() {
+            responder.respond(Err(api::Error::Other("the core thread is stuck".into())));
+            return response;
+        }
+
         // Give the reason at once, instead of a timeout.
         if !serializable && let Some(wait) = self.shared.status.wait() {
             responder.respond(Err(api::Error::Other(wait.to_string().into())));
