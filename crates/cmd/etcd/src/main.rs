@@ -76,6 +76,10 @@ fn run_command() -> ExitCode {
         return ExitCode::from(cli::run(&commands::PROGRAM, proxy_args));
     }
 
+    failpoint::set_panic_printer(|line| {
+        logging::eprint_line(line);
+        logging::flush();
+    });
     if let Err(e) = failpoint::start() {
         print(&format!("{e}\n"));
         return ExitCode::FAILURE;

@@ -4,12 +4,21 @@ use crate::names::{Kind, Point};
 use crate::registry::Registry;
 use crate::term::{Action, Value, Verb};
 use std::io::Write as _;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// The exit code of a Go program that panicked.
 const PANIC_CODE: i32 = 2;
 /// Time allowed for gdb to attach to the process, as in gofail.
 const DEBUGGER_PAUSE: Duration = Duration::from_secs(3);
+
+static PANIC_PRINTER: OnceLock<fn(&str)> = OnceLock::new();
+
+/// Makes the `panic` action pass its line to `print` instead of writing to stderr, for a program
+/// that queues its log. The process exits when `print` returns.
+pub fn set_panic_printer(print: fn(&str)) {
+    let _ = PANIC_PRINTER.set(print);
+}
 
 /// Performs a failpoint action. Returns the value of a `return` action.
 pub fn perform(registry: &Registry, point: &Point, action: Action) -> Option<Value> {
@@ -80,7 +89,12 @@ fn panic(registry: &Registry, point: &Point, value: &Value) -> ! {
         value => value.to_string(),
     };
 
-    let _closed = writeln!(std::io::stderr(), "panic: failpoint panic: {line}");
+    let line = format!("panic: failpoint panic: {line}");
+    if let Some(print) = PANIC_PRINTER.get() {
+        print(&line);
+    } else {
+        let _closed = writeln!(std::io::stderr(), "{line}");
+    }
     std::process::exit(PANIC_CODE)
 }
 

@@ -20,6 +20,7 @@ mod registry;
 mod start;
 mod term;
 
+pub use act::set_panic_printer;
 pub use names::{Kind, POINTS, Point, checked_name};
 pub use start::{hit, is_armed, start};
 pub use term::Value;
