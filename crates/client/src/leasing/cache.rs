@@ -304,8 +304,15 @@ impl Cache {
 
     /// Registers a write to `keys` and `ranges` before it is sent, and drops their cached values.
     pub fn begin_write(&mut self, keys: &[Bytes], ranges: &[(Bytes, Bytes)]) -> PendingWrite {
+        // Without the ranges that lie within another, a binary search finds the range of a key.
+        let mut ranges = ranges.to_vec();
+        ranges.sort();
+        ranges.dedup_by(|(_, end), (_, kept_end)| {
+            kept_end[..] == [0] || (end[..] != [0] && end[..] <= kept_end[..])
+        });
         let is_in_ranges = |key: &Bytes| {
-            ranges.iter().any(|(start, end)| key >= start && (end == "\0" || key < end))
+            let started = ranges.partition_point(|(start, _)| start <= key);
+            ranges[..started].last().is_some_and(|(_, end)| end == "\0" || key < end)
         };
 
         // Find the owned keys that the write affects.

@@ -35,6 +35,26 @@ pub(super) fn member(dir: &TempDir) -> Server {
     Launch::new(&oxetcd_binary(), &dir.join("data")).start()
 }
 
+/// A member, a proxy in front of it, and a client of the proxy.
+pub(super) struct Proxied {
+    pub client: Wire,
+    pub proxy: Proxy,
+    pub server: Server,
+    _dir: TempDir,
+}
+
+impl Proxied {
+    /// Starts a proxy with `flags`, for a member that sends frequent progress notifications.
+    pub async fn start(flags: &[&str]) -> Proxied {
+        let dir = TempDir::new("proxied");
+        let launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
+        let server = launch.with_flags(&["--watch-progress-notify-interval=200ms"]).start();
+
+        let proxy = proxy(&server.client_address(), flags);
+        Proxied { client: Wire::connect(&proxy.url()).await, proxy, server, _dir: dir }
+    }
+}
+
 /// Polls until `condition` returns true. Panics on timeout.
 fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;

@@ -1,5 +1,6 @@
 //! End-to-end tests of the two proxy commands, `etcd grpc-proxy` and `etcd gateway`.
 
+mod cache;
 mod etcdctl;
 mod gateway;
 mod grpc;

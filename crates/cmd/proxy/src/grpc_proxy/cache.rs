@@ -26,6 +26,8 @@ const WRITES_MAX: usize = 4096;
 /// Maximum size in bytes of the keys of a remembered write. A larger write is assumed to have raced
 /// with every read in flight.
 const WRITE_BYTES_MAX: usize = 4 << 10;
+/// Maximum number of ranges that one write invalidates, because each needs a scan of the cache.
+const RANGES_MAX: usize = 8;
 
 /// An LRU cache of range responses.
 #[derive(Debug)]
@@ -265,6 +267,23 @@ impl State {
     }
 }
 
+/// Returns at most [`RANGES_MAX`] ranges that include all keys of `ranges`.
+pub fn covering_ranges(ranges: Vec<(Bytes, Bytes)>) -> Vec<(Bytes, Bytes)> {
+    if ranges.len() <= RANGES_MAX {
+        return ranges;
+    }
+
+    let first = ranges.iter().map(|(key, _)| key).min().cloned().unwrap_or_default();
+    if ranges.iter().any(|(_, end)| end[..] == [0]) {
+        return vec![(first, Bytes::from_static(&[0]))];
+    }
+
+    let last = ranges.iter().flat_map(|(key, end)| [key, end]).max().unwrap_or(&first);
+    let mut end = last.to_vec();
+    end.push(0);
+    vec![(first, end.into())]
+}
+
 /// Returns whether two `(key, range_end)` ranges overlap.
 fn overlap(a: &(Bytes, Bytes), b: (&Bytes, &Bytes)) -> bool {
     let (a_key, a_end) = a;
@@ -317,6 +336,20 @@ mod tests {
         cache.invalidate(&"b".into(), &"\0".into());
         assert_eq!(cached(&cache, &request("c", "d", 0)), None);
         assert_eq!(cache.len(), 2);
+    }
+
+    #[test]
+    fn many_ranges_are_covered_by_one() {
+        let range = |key: &'static str, end: &'static str| (Bytes::from(key), Bytes::from(end));
+        for (extra, expected) in [
+            (range("a", ""), range("a", "m\0")),
+            (range("n", "x"), range("m", "x\0")),
+            (range("b", "\0"), range("b", "\0")),
+        ] {
+            let mut ranges = vec![range("m", ""); RANGES_MAX];
+            ranges.push(extra);
+            assert_eq!(covering_ranges(ranges), [expected]);
+        }
     }
 
     #[test]

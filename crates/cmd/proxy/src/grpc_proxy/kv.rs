@@ -1,6 +1,6 @@
 //! The proxy's KV service: namespacing, read ordering, response caching and key leasing.
 
-use super::cache::Cache;
+use super::cache::{Cache, covering_ranges};
 use super::call::CallContext;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -266,7 +266,7 @@ struct InvalidationGuard<'a> {
 
 impl InvalidationGuard<'_> {
     fn new(kv: &Kv, ranges: Vec<(Bytes, Bytes)>) -> InvalidationGuard<'_> {
-        let guard = InvalidationGuard { kv, ranges };
+        let guard = InvalidationGuard { kv, ranges: covering_ranges(ranges) };
         guard.invalidate();
         guard
     }
