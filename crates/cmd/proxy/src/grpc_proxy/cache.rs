@@ -1,12 +1,14 @@
 //! A cache of range responses for serializable reads (etcd `proxy/grpcproxy/cache`).
 //!
 //! The cache never returns data older than a write made through this proxy. It may miss writes that
-//! bypass the proxy, which serializable reads permit. It differs from Go etcd's cache in three
+//! bypass the proxy, which serializable reads permit. It differs from Go etcd's cache in four
 //! ways:
 //! * Authenticated reads are not cached. Go etcd serves them to any caller, regardless of
 //!   permissions.
 //! * A response is not cached if it raced with a write to its keys or came from a member that has
 //!   not applied an earlier write. Go etcd caches it indefinitely.
+//! * A response is not cached if the end of a lease could change it, because the proxy does not see
+//!   leases expire.
 //! * The total size is bounded, as well as the number of entries.
 
 use api::pb::etcdserverpb as pb;
@@ -87,6 +89,13 @@ impl Default for Cache {
 
 fn key(request: &pb::RangeRequest) -> Key {
     Arc::new(pb::RangeRequest { serializable: true, ..request.clone() }.encode_to_vec())
+}
+
+/// Returns whether a key in the range has a lease, or the response does not show whether one has.
+fn may_depend_on_lease(request: &pb::RangeRequest, response: &pb::RangeResponse) -> bool {
+    // A member serves `keys_only` from its index, which holds no leases.
+    let shown = if request.keys_only { 0 } else { response.kvs.len() };
+    response.count > shown as i64 || response.kvs.iter().any(|kv| kv.lease != 0)
 }
 
 impl Cache {
@@ -179,6 +188,12 @@ impl InflightRead<'_> {
 
         // Writes cannot change the result of a read at a fixed revision.
         if !is_fixed {
+            if may_depend_on_lease(request, response) {
+                // An earlier response may date from before the lease was attached.
+                state.remove(&key(request));
+                return;
+            }
+
             let is_from_lagging_member = response
                 .header
                 .as_ref()
@@ -309,7 +324,8 @@ mod tests {
     }
 
     fn response(count: i64) -> pb::RangeResponse {
-        pb::RangeResponse { count, ..Default::default() }
+        let kvs = vec![Default::default(); count as usize];
+        pb::RangeResponse { count, kvs, ..Default::default() }
     }
 
     fn cached(cache: &Cache, request: &pb::RangeRequest) -> Option<i64> {

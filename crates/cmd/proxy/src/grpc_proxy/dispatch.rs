@@ -1,12 +1,13 @@
 //! Request routing for the gRPC proxy. RPCs that the proxy must inspect are decoded and handled
-//! here. All others are forwarded unchanged, including RangeStream, Snapshot, auth, locks,
-//! elections, health checks and unknown methods.
+//! here. All others are forwarded unchanged, including RangeStream, Snapshot, auth, health checks
+//! and unknown methods.
 
 use super::call::{CallContext, REQUEST_MAX, UnaryCall};
 use super::cluster::ClusterView;
 use super::forward;
 use super::kv::Kv;
 use super::lease::{self, LeaseProxy};
+use super::locks::LockWrite;
 use super::metrics::{CallLog, instrument_request, instrument_response};
 use super::response::{self, Outgoing};
 use super::transfer;
@@ -14,6 +15,8 @@ use super::upstreams::Upstreams;
 use super::watch::{self, WatchProxy};
 use super::web::HttpService;
 use api::pb::etcdserverpb as pb;
+use api::pb::v3electionpb::{CampaignRequest, ProclaimRequest, ResignRequest};
+use api::pb::v3lockpb::{LockRequest, UnlockRequest};
 use client::Client;
 use grpc::{Account, RelayFuture, RequestReader};
 use http::header::CONTENT_TYPE;
@@ -180,6 +183,12 @@ impl Services {
                 call.write(|context, compaction| kv.compact(context, compaction)).await
             }
 
+            LockRequest::PATH => self.lock_write::<LockRequest>(context, request).await,
+            UnlockRequest::PATH => self.lock_write::<UnlockRequest>(context, request).await,
+            CampaignRequest::PATH => self.lock_write::<CampaignRequest>(context, request).await,
+            ProclaimRequest::PATH => self.lock_write::<ProclaimRequest>(context, request).await,
+            ResignRequest::PATH => self.lock_write::<ResignRequest>(context, request).await,
+
             "/etcdserverpb.Watch/Watch" => self.watch(context, request),
             "/etcdserverpb.Lease/LeaseKeepAlive" => self.keep_alive(context, request),
 
@@ -219,6 +228,15 @@ impl Services {
             _ if is_known => forward::call(context, request).await,
             _ => forward::pass_through(context, request).await,
         }
+    }
+
+    async fn lock_write<Q: LockWrite>(
+        &self,
+        context: CallContext,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        let call = UnaryCall::<Q>::receive(context, request).await?;
+        call.write(|context, request| self.kv.lock_write(context, request)).await
     }
 
     fn watch(

@@ -2,9 +2,10 @@
 
 use super::cache::{Cache, covering_ranges};
 use super::call::CallContext;
+use super::locks::LockWrite;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use client::{Leasing, Namespace, Ordered};
+use client::{Leasing, Method, Namespace, Ordered};
 use parking_lot::Mutex;
 use pb::request_op::Request;
 use std::time::{Duration, Instant};
@@ -238,6 +239,28 @@ impl Kv {
             namespace.unprefix_txn(&mut response);
         }
         guard.complete(response.header.as_ref());
+        Ok(response)
+    }
+
+    /// Forwards a write of the Lock or Election service, and invalidates its keys.
+    pub async fn lock_write<Q: LockWrite>(
+        &self,
+        context: CallContext,
+        request: Q,
+    ) -> Result<Q::Response, Status> {
+        // These services ignore the namespace, whereas cached keys are relative to it.
+        let namespace = self.namespace.as_ref().map(Namespace::prefix).cloned().unwrap_or_default();
+        let written = request.written_prefix();
+        let mut ranges = Vec::new();
+        if let Some(prefix) = written.strip_prefix(&namespace[..]) {
+            ranges.push((Bytes::copy_from_slice(prefix), client::prefix_end(prefix)));
+        }
+        let guard = InvalidationGuard::new(self, ranges);
+
+        let method = Method { path: Q::PATH, repeatable: false };
+        let response: Q::Response = context.upstream_client().unary(method, request).await?;
+
+        guard.complete(Q::header(&response));
         Ok(response)
     }
 

@@ -4,6 +4,7 @@
 //! ```text
 //! clients ─► relay (TLS, limits, pings)
 //!              └─► dispatch ─┬─ kv       namespacing, read ordering, range cache
+//!                            ├─ locks    lock and election writes, which affect that cache
 //!                            ├─ watch    one upstream watch for many watchers
 //!                            ├─ lease    shared upstream keepalive streams
 //!                            ├─ cluster  lists proxies instead of members
@@ -23,6 +24,7 @@ mod flags;
 mod forward;
 mod kv;
 mod lease;
+mod locks;
 mod memory;
 mod metrics;
 mod response;
