@@ -177,7 +177,7 @@ pub(super) async fn watch(client: &Wire, request: pb::WatchCreateRequest) -> Str
     stream
 }
 
-async fn next(stream: &mut Stream) -> pb::WatchResponse {
+pub(super) async fn next(stream: &mut Stream) -> pb::WatchResponse {
     let response: Result<Option<pb::WatchResponse>, _> = stream.next_within(TIMEOUT).await;
     response.expect("the stream failed").expect("the stream ended unexpectedly")
 }

@@ -6,3 +6,4 @@ mod gateway;
 mod grpc;
 mod memory;
 mod tls;
+mod watches;

@@ -450,6 +450,7 @@ impl Watcher {
             if self.next_revision == 0 {
                 self.next_revision = revision + 1;
             }
+            self.outbox.creation_done.notify_one();
         }
         result
     }
@@ -505,6 +506,9 @@ impl Watcher {
             ..Default::default()
         };
         self.outbox.end_with(self.id, reply);
+        if !self.created {
+            self.outbox.creation_done.notify_one();
+        }
     }
 }
 

@@ -43,6 +43,8 @@ pub struct Outbox {
     /// Notified whenever a response leaves the queue for the client, to wake the task that waits
     /// for free capacity.
     dequeued: Notify,
+    /// Notified when the cluster has accepted or refused the watcher that is being created.
+    pub creation_done: Notify,
     inner: Mutex<Inner>,
 }
 
@@ -361,6 +363,7 @@ pub fn serve(
         out,
         bytes: AtomicUsize::new(0),
         dequeued: Notify::new(),
+        creation_done: Notify::new(),
         inner: Mutex::default(),
     };
     let outbox = Arc::new(outbox);
@@ -388,7 +391,9 @@ impl RequestHandler {
     async fn handle_all(&self, mut requests: RequestReader) -> Result<(), Status> {
         while let Some(request) = requests.next::<pb::WatchRequest>().await? {
             match request.request_union {
-                Some(RequestUnion::CreateRequest(request)) => self.create(request)?,
+                Some(RequestUnion::CreateRequest(request)) => {
+                    self.create(request, &mut requests).await?
+                }
                 Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
                 Some(RequestUnion::ProgressRequest(_)) => self.progress(),
                 // Ignore empty requests, as a member does.
@@ -421,7 +426,13 @@ impl RequestHandler {
         self.reply(response);
     }
 
-    fn create(&self, request: pb::WatchCreateRequest) -> Result<(), Status> {
+    /// Creates a watcher, and waits until its response is queued, because clients match these
+    /// responses to their requests by order.
+    async fn create(
+        &self,
+        request: pb::WatchCreateRequest,
+        requests: &mut RequestReader,
+    ) -> Result<(), Status> {
         // Charge for several copies of the watch's keys and auth token. The watcher keeps them, and
         // so does the watch that the proxy may open on the cluster for it.
         let token_bytes = self.options.token.as_ref().map_or(0, String::len);
@@ -429,6 +440,7 @@ impl RequestHandler {
         let charge = self.outbox.account.charge(footprint)?;
 
         let range = range_of(&request, &self.options);
+        let next_id = self.outbox.inner.lock().next_id;
         let registered = self.outbox.inner.lock().register(request.watch_id, &range);
         let Some(id) = registered else {
             self.reject_create("mvcc: duplicate watch ID provided on the WatchStream");
@@ -446,6 +458,16 @@ impl RequestHandler {
             _charge: Arc::new(charge),
         };
         self.outbox.watches.add(&range, vec![watcher]);
+
+        // The reader stops counting the request while it is paused.
+        drop(request);
+        requests.pause_for(self.outbox.creation_done.notified()).await?;
+
+        // As on a member, a refused request uses up no ID.
+        let mut inner = self.outbox.inner.lock();
+        if !inner.is_taken(id) {
+            inner.next_id = next_id;
+        }
         Ok(())
     }
 
