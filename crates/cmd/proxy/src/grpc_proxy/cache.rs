@@ -164,6 +164,11 @@ impl Cache {
         state.last_write_revision = state.last_write_revision.max(revision);
     }
 
+    /// Returns the highest revision written through this proxy.
+    pub fn last_write_revision(&self) -> i64 {
+        self.state.lock().last_write_revision
+    }
+
     /// Records that the cluster was compacted at `revision`.
     pub fn compact(&self, revision: i64) {
         let mut state = self.state.lock();

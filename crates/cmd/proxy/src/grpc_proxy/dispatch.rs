@@ -249,7 +249,8 @@ impl Services {
         let options =
             watch::WatchOptions { token: context.token, leader_required: context.leader_required };
 
-        let responses = watch::serve(&self.watches, options, &context.owner, requests);
+        let responses =
+            watch::serve(&self.watches, self.kv.clone(), options, &context.owner, requests);
         Ok(response::streaming(responses, Account::new(&context.owner), is_gzip))
     }
 

@@ -275,6 +275,11 @@ impl Kv {
         Ok(response)
     }
 
+    /// Returns the highest revision written through this proxy.
+    pub fn last_write_revision(&self) -> i64 {
+        self.cache.last_write_revision()
+    }
+
     fn update_cache_metric(&self) {
         metrics::PROXY_KEYS.set(i64::try_from(self.cache.len()).unwrap_or(i64::MAX));
     }

@@ -22,6 +22,9 @@ pub struct WatchKey {
     pub key: Bytes,
     pub end: Bytes,
     pub prev_kv: bool,
+    /// The filters of a watcher with `progress_notify`. The member must apply them, because it
+    /// notifies only watches that have had no recent events.
+    pub filters: Vec<i32>,
     pub leader_required: bool,
     /// The client's auth token. Watchers with different tokens never share an upstream watch,
     /// because the cluster checks and revokes access only for the token that created it.
@@ -34,6 +37,8 @@ pub struct Watcher {
     pub outbox: Arc<Outbox>,
     /// Watch ID on the client's stream.
     pub id: i64,
+    /// The start revision in the client's request.
+    pub start_revision: i64,
     /// Next revision to deliver. 0 means to start after the revision at which the watch is created.
     pub next_revision: i64,
     pub created: bool,
@@ -173,6 +178,7 @@ impl WatchProxy {
             start_revision,
             progress_notify: true,
             prev_kv: range.prev_kv,
+            filters: range.filters.clone(),
             ..Default::default()
         };
         if let Some(namespace) = &self.namespace {
@@ -198,17 +204,15 @@ impl WatchProxy {
         self.remove_if_empty(&hub);
     }
 
-    /// Sends a progress request on the cluster watch that feeds watcher `id`. The revision in the
-    /// response is later reported to `outbox`, the response queue of the watcher's client.
-    pub fn request_progress(&self, range: &WatchKey, outbox: &Arc<Outbox>, id: i64) {
+    /// Sends a progress request on each upstream watch of `range` that feeds a watcher of `outbox`.
+    pub fn request_progress(&self, range: &WatchKey, outbox: &Arc<Outbox>) {
         let Some(hub) = self.hubs.lock().get(range).cloned() else { return };
 
         let state = hub.state.lock();
-        let is_target =
-            |watcher: &Watcher| watcher.id == id && Arc::ptr_eq(&watcher.outbox, outbox);
-        let group = state.groups.values().find(|group| group.watchers.iter().any(is_target));
-        if let Some(group) = group {
-            group.progress_request.notify_one();
+        for group in state.groups.values() {
+            if group.watchers.iter().any(|watcher| Arc::ptr_eq(&watcher.outbox, outbox)) {
+                group.progress_request.notify_one();
+            }
         }
     }
 
@@ -320,14 +324,8 @@ impl State {
         let watchers = std::mem::take(&mut source.watchers);
 
         let Some(target) = self.groups.get_mut(&target_id) else { return true };
-        let is_progress_pending =
-            watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
         target.watchers.extend(watchers);
         target.admission.share_with(&source.admission);
-
-        if is_progress_pending {
-            target.progress_request.notify_one();
-        }
         true
     }
 }
@@ -363,12 +361,8 @@ impl Group {
             self.admission.release(pool_for(self.is_synced));
         }
 
-        // Once the upstream watch is created, request progress if a client is waiting for it or the
-        // watch has a start revision. On keys without new events, only a progress response shows
-        // that the watch has caught up.
-        let is_progress_pending =
-            self.watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
-        if response.created && (!self.is_synced || is_progress_pending) {
+        // On keys without new events, only a progress response shows that the watch has caught up.
+        if response.created && !self.is_synced {
             self.progress_request.notify_one();
         }
         lagging
@@ -416,12 +410,14 @@ impl Watcher {
             filter: self.filter,
             takes_fragments: self.takes_fragments,
         };
-        let result = self.outbox.offer_all(self.id, events.select(&wanted, &self.outbox.owner));
+        let fragments = events.select(&wanted, &self.outbox.owner);
+        let last_revision = response.events.last().map_or(0, revision_of);
+        let result = self.outbox.offer_all(self.id, last_revision, fragments);
 
         // A paused watcher resumes at the first event, because the revisions between that and its
         // previous event may have been compacted.
         let next_revision = match result {
-            OfferResult::Queued => response.events.last().map_or(0, revision_of) + 1,
+            OfferResult::Queued => last_revision + 1,
             OfferResult::Full | OfferResult::Closed => {
                 response.events.first().map_or(0, revision_of)
             }
@@ -444,7 +440,7 @@ impl Watcher {
             ..Default::default()
         };
 
-        let result = self.outbox.offer(reply);
+        let result = self.outbox.offer_created(reply, self.start_revision);
         if let OfferResult::Queued = result {
             self.created = true;
             if self.next_revision == 0 {
@@ -457,9 +453,11 @@ impl Watcher {
 
     fn on_progress(&mut self, response: &pb::WatchResponse, revision: i64) -> OfferResult {
         // As on a member, a watch on a future revision reports progress only once that revision is
-        // reached.
-        let is_early = self.next_revision > revision + 1;
-        self.next_revision = self.next_revision.max(revision + 1);
+        // reached. A watcher may also be ahead of the group that it has joined.
+        if self.start_revision > revision || self.next_revision > revision + 1 {
+            return OfferResult::Queued;
+        }
+        self.next_revision = revision + 1;
 
         // Forward only periodic progress notifications, which carry a watch ID. A response to a
         // progress request has ID -1, and the client gets just one of those for its whole stream.
@@ -469,15 +467,13 @@ impl Watcher {
                 watch_id: self.id,
                 ..Default::default()
             };
-            match self.outbox.offer(reply) {
+            match self.outbox.offer_all(self.id, revision, vec![reply.into()]) {
                 OfferResult::Queued => {}
                 refused => return refused,
             }
         }
 
-        if !is_early {
-            self.outbox.record_progress(self.id, response.header.as_ref());
-        }
+        self.outbox.record_progress(self.id, response.header.unwrap_or_default());
         OfferResult::Queued
     }
 

@@ -12,6 +12,8 @@
 //! * No watcher needs a revision older than its group's next one, and each skips revisions it has
 //!   already received. Events are therefore never lost, duplicated or reordered (etcd#9988,
 //!   #21813).
+//! * A progress notification follows all events up to its revision, and precedes all later ones.
+//!   See [`progress`].
 //! * If a shared upstream watch ends, each of its watchers resumes in its own group.
 //! * A slow client never blocks its group. A watcher with a full outbox leaves its group and
 //!   resumes in a new one when the outbox drains. Go etcd's proxy instead closes the client's
@@ -21,6 +23,7 @@
 
 mod events;
 mod hub;
+mod progress;
 mod stream;
 
 pub use hub::WatchProxy;

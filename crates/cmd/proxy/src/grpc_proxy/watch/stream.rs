@@ -3,18 +3,23 @@
 
 use super::events::Filter;
 use super::hub::{WatchKey, WatchProxy, Watcher};
+use super::progress::Progress;
+use crate::grpc_proxy::kv::Kv;
 use crate::grpc_proxy::memory::MESSAGE_OVERHEAD;
 use crate::grpc_proxy::response::Outgoing;
 use api::pb::etcdserverpb as pb;
 use grpc::{Account, Charge, Owner, RequestReader};
 use parking_lot::Mutex;
+use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 use std::collections::{HashMap, HashSet};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
+use tokio::time::timeout;
 use tokio_stream::Stream;
 use tonic::Status;
 
@@ -29,6 +34,14 @@ const ENDED_MAX: usize = 4096;
 /// The watch ID of responses to a failed create request and of stream-wide responses (clientv3
 /// `InvalidWatchID`).
 const INVALID_WATCH_ID: i64 = -1;
+/// Maximum number of [rounds](super::progress) for a progress request, which bounds its cost.
+const PROGRESS_ROUNDS: usize = 8;
+/// How often to repeat an upstream progress request, which a member ignores while the watch is
+/// unsynced. Go etcd syncs watchers at this interval.
+const PROGRESS_RESEND_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a progress request waits for watchers that are behind or start in the future. It then
+/// gets no response, as from a member.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The queue of responses for one client, and the state of its watchers.
 #[derive(Debug)]
@@ -45,6 +58,8 @@ pub struct Outbox {
     dequeued: Notify,
     /// Notified when the cluster has accepted or refused the watcher that is being created.
     pub creation_done: Notify,
+    /// Notified when all watchers have reported their progress.
+    round_done: Notify,
     inner: Mutex<Inner>,
 }
 
@@ -74,20 +89,10 @@ struct Inner {
     /// The error with which to close the client's stream, held here until the full response queue
     /// has drained.
     failure: Option<Status>,
-    progress: Option<Progress>,
-    /// The response header with the highest revision sent so far. It is reused for responses that
+    progress: Progress,
+    /// The response header with the highest revision seen so far. It is reused for responses that
     /// the proxy generates itself, such as cancel confirmations.
     header: Option<pb::ResponseHeader>,
-}
-
-/// A client's progress request, which is answered once every watcher on its stream has reported a
-/// revision.
-#[derive(Debug)]
-struct Progress {
-    waiting: HashSet<i64>,
-    /// Lowest revision that a watcher has reported for this progress request. The progress response
-    /// carries it, because every watcher has then received all events up to it.
-    floor: i64,
 }
 
 /// The result of queuing a response in the outbox.
@@ -105,13 +110,30 @@ impl Outbox {
         self.inner.lock().watchers.contains_key(&id)
     }
 
-    /// Queues a watcher's response if the outbox has capacity.
-    pub fn offer(&self, response: pb::WatchResponse) -> OfferResult {
-        self.offer_all(response.watch_id, vec![response.into()])
+    /// Queues the response that confirms a watcher's creation, if the outbox has capacity.
+    pub fn offer_created(&self, response: pb::WatchResponse, start_revision: i64) -> OfferResult {
+        let id = response.watch_id;
+        let revision = response.header.map_or(0, |header| header.revision);
+
+        let mut inner = self.inner.lock();
+        if !inner.watchers.contains_key(&id) {
+            return OfferResult::Closed;
+        }
+
+        let result = self.push(&mut inner, response.into(), true);
+        if result == OfferResult::Queued {
+            inner.progress.add(id, start_revision, revision);
+        }
+        result
     }
 
-    /// Queues all fragments of a watcher's response, or none of them.
-    pub fn offer_all(&self, id: i64, fragments: Vec<Outgoing<pb::WatchResponse>>) -> OfferResult {
+    /// Queues all fragments of a response that brings a watcher to `revision`, or none of them.
+    pub fn offer_all(
+        &self,
+        id: i64,
+        revision: i64,
+        fragments: Vec<Outgoing<pb::WatchResponse>>,
+    ) -> OfferResult {
         let mut inner = self.inner.lock();
         if !inner.watchers.contains_key(&id) {
             return OfferResult::Closed;
@@ -127,10 +149,11 @@ impl Outbox {
         for (n, fragment) in fragments.into_iter().enumerate() {
             let is_first = n == 0;
             match self.push(&mut inner, fragment, is_first) {
-                OfferResult::Queued => {}
+                OfferResult::Queued => inner.progress.record_sent(revision),
                 refused => return refused,
             }
         }
+        inner.progress.advance(id, revision);
         OfferResult::Queued
     }
 
@@ -160,12 +183,8 @@ impl Outbox {
             };
         }
 
-        // Remember the header with the highest revision rather than the latest header, because the
-        // response that cancels a compacted watch has no revision in its header.
-        if let Some(header) = header
-            && inner.header.is_none_or(|known| header.revision >= known.revision)
-        {
-            inner.header = Some(header);
+        if let Some(header) = header {
+            inner.record_header(header);
         }
         OfferResult::Queued
     }
@@ -208,7 +227,7 @@ impl Outbox {
         }
 
         self.push_or_defer(&mut inner, response);
-        self.advance_progress(&mut inner, id, None);
+        inner.progress.remove(id);
     }
 
     /// Queues a response that must not be dropped, deferring it if the outbox is full.
@@ -235,46 +254,79 @@ impl Outbox {
         }
     }
 
-    /// Returns whether a pending progress request is waiting for this watcher.
-    pub fn awaits_progress_of(&self, id: i64) -> bool {
-        self.inner.lock().progress.as_ref().is_some_and(|progress| progress.waiting.contains(&id))
+    /// Records that a watcher's upstream watch has reported its progress.
+    pub fn record_progress(&self, id: i64, header: pb::ResponseHeader) {
+        let mut inner = self.inner.lock();
+        inner.record_header(header);
+
+        // Respond at once, because the next event could make the round fail.
+        if inner.progress.report(id, header.revision) {
+            self.respond_to_progress(&mut inner);
+            self.round_done.notify_one();
+        }
     }
 
-    /// Records that a watcher has received all events up to the header's revision.
-    pub fn record_progress(&self, id: i64, header: Option<&pb::ResponseHeader>) {
-        self.advance_progress(&mut self.inner.lock(), id, header);
+    /// Responds to the progress request, if one revision is correct for all watchers.
+    fn respond_to_progress(&self, inner: &mut Inner) {
+        if let Some(revision) = inner.progress.common_revision() {
+            inner.progress.end_request();
+            self.push_progress(inner, INVALID_WATCH_ID, revision);
+        }
     }
 
-    fn advance_progress(&self, inner: &mut Inner, id: i64, header: Option<&pb::ResponseHeader>) {
-        let Some(progress) = &mut inner.progress else { return };
-        let was_waiting = progress.waiting.remove(&id);
-        if !was_waiting {
+    /// Queues a progress notification. As on a member, it is dropped if the queue is full.
+    fn push_progress(&self, inner: &mut Inner, watch_id: i64, revision: i64) {
+        // The client would also apply it to a watcher whose cancellation is deferred.
+        if !inner.pending_cancels.is_empty() {
             return;
         }
 
-        if let Some(header) = header {
-            progress.floor = progress.floor.min(header.revision);
-        }
-        if !progress.waiting.is_empty() {
-            return;
-        }
-
-        let floor = progress.floor;
-        inner.progress = None;
-        // The floor is unchanged if every watcher ended without reporting a revision.
-        if floor == i64::MAX {
-            return;
-        }
-        let Some(header) = header.copied().or(inner.header) else { return };
-
-        // This progress response is dropped if the client's queue is full, which is safe because
-        // the client can request progress again.
-        let response = pb::WatchResponse {
-            header: Some(pb::ResponseHeader { revision: floor, ..header }),
-            watch_id: INVALID_WATCH_ID,
-            ..Default::default()
-        };
+        let header = Some(pb::ResponseHeader { revision, ..inner.header.unwrap_or_default() });
+        let response = pb::WatchResponse { header, watch_id, ..Default::default() };
         self.push(inner, response.into(), true);
+        inner.progress.record_sent(revision);
+    }
+
+    /// Serves one progress request. Reports below `last_write` are repeated, because a shared
+    /// upstream watch may have been responding to an earlier request.
+    async fn serve_progress(self: &Arc<Self>, last_write: i64) {
+        for round in 1..=PROGRESS_ROUNDS {
+            // A lagging member may not reach the last write in time.
+            let min_revision = if round < PROGRESS_ROUNDS { last_write } else { 0 };
+            self.inner.lock().progress.begin_round(min_revision);
+
+            while self.request_missing_reports() {
+                let _ = timeout(PROGRESS_RESEND_INTERVAL, self.round_done.notified()).await;
+            }
+
+            // The round may also have ended with the cancellation of a watcher.
+            let mut inner = self.inner.lock();
+            self.respond_to_progress(&mut inner);
+            if !inner.progress.is_requested() {
+                return;
+            }
+        }
+
+        // Events have overtaken the reports of every round, so notify each watcher of its own
+        // position. To the users of clientv3, both forms of notification look the same.
+        let mut inner = self.inner.lock();
+        for (id, position) in inner.progress.reported() {
+            self.push_progress(&mut inner, id, position);
+        }
+    }
+
+    /// Requests progress for the watchers that have yet to report. Returns whether there are any.
+    fn request_missing_reports(self: &Arc<Self>) -> bool {
+        let inner = self.inner.lock();
+        let waiting = inner.progress.waiting().iter();
+        let ranges: HashSet<WatchKey> =
+            waiting.filter_map(|id| inner.watchers.get(id)).cloned().collect();
+        drop(inner);
+
+        for range in &ranges {
+            self.watches.request_progress(range, self);
+        }
+        !ranges.is_empty()
     }
 
     /// Returns whether the client's response queue is at most half full, by both count and bytes,
@@ -351,6 +403,7 @@ pub struct WatchOptions {
 /// Spawns a task that handles a watch stream's requests, and returns the response stream.
 pub fn serve(
     watches: &Arc<WatchProxy>,
+    kv: Arc<Kv>,
     options: WatchOptions,
     owner: &Owner,
     requests: RequestReader,
@@ -364,11 +417,13 @@ pub fn serve(
         bytes: AtomicUsize::new(0),
         dequeued: Notify::new(),
         creation_done: Notify::new(),
+        round_done: Notify::new(),
         inner: Mutex::default(),
     };
     let outbox = Arc::new(outbox);
 
-    let handler = RequestHandler { outbox: outbox.clone(), options };
+    let handler =
+        RequestHandler { outbox: outbox.clone(), options, kv, progress_requested: Notify::new() };
     let request_task = tokio::spawn(handler.run(requests)).abort_handle();
     Responses { responses, outbox, request_task }
 }
@@ -377,12 +432,15 @@ pub fn serve(
 struct RequestHandler {
     outbox: Arc<Outbox>,
     options: WatchOptions,
+    kv: Arc<Kv>,
+    progress_requested: Notify,
 }
 
 impl RequestHandler {
     async fn run(self, requests: RequestReader) {
-        if let Err(status) = self.handle_all(requests).await {
-            self.outbox.fail(status);
+        tokio::select! {
+            Err(status) = self.handle_all(requests) => self.outbox.fail(status),
+            () = self.serve_progress_requests() => {}
         }
     }
 
@@ -395,7 +453,7 @@ impl RequestHandler {
                     self.create(request, &mut requests).await?
                 }
                 Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
-                Some(RequestUnion::ProgressRequest(_)) => self.progress(),
+                Some(RequestUnion::ProgressRequest(_)) => self.progress_requested.notify_one(),
                 // Ignore empty requests, as a member does.
                 None => {}
             }
@@ -450,6 +508,7 @@ impl RequestHandler {
         let watcher = Watcher {
             outbox: self.outbox.clone(),
             id,
+            start_revision: request.start_revision,
             next_revision: request.start_revision,
             created: false,
             wants_progress: request.progress_notify,
@@ -477,7 +536,7 @@ impl RequestHandler {
             let range = inner.watchers.remove(&id);
             let was_ended = inner.ended.remove(&id);
             inner.victims.retain(|(_, watcher)| watcher.id != id);
-            self.outbox.advance_progress(&mut inner, id, None);
+            inner.progress.remove(id);
             (range, was_ended, inner.header)
         };
 
@@ -496,35 +555,43 @@ impl RequestHandler {
         self.reply(response);
     }
 
-    /// Handles a client's progress request by requesting progress for every watcher on its stream.
-    /// The client gets one response, with the lowest revision that they report.
-    fn progress(&self) {
-        let watchers = {
-            let mut inner = self.outbox.inner.lock();
-            let waiting: HashSet<i64> = inner.watchers.keys().copied().collect();
-            inner.progress =
-                if waiting.is_empty() { None } else { Some(Progress { waiting, floor: i64::MAX }) };
-            inner.watchers.clone()
-        };
+    /// Serves progress requests until the stream ends. Those that arrive while one is being served
+    /// share the next response.
+    async fn serve_progress_requests(&self) {
+        loop {
+            self.progress_requested.notified().await;
 
-        for (id, range) in watchers {
-            self.outbox.watches.request_progress(&range, &self.outbox, id);
+            let serving = self.outbox.serve_progress(self.kv.last_write_revision());
+            let _ = timeout(PROGRESS_TIMEOUT, serving).await;
+            self.outbox.inner.lock().progress.end_request();
         }
     }
 }
 
 fn range_of(request: &pb::WatchCreateRequest, options: &WatchOptions) -> WatchKey {
     let WatchOptions { token, leader_required } = options.clone();
+    let mut filters = vec![FilterType::Noput as i32, FilterType::Nodelete as i32];
+    filters.retain(|filter| request.progress_notify && request.filters.contains(filter));
+
     WatchKey {
         key: request.key.clone(),
         end: request.range_end.clone(),
         prev_kv: request.prev_kv,
+        filters,
         leader_required,
         token,
     }
 }
 
 impl Inner {
+    /// Keeps the header with the highest revision rather than the latest header, because the
+    /// response that cancels a compacted watch has no revision in its header.
+    fn record_header(&mut self, header: pb::ResponseHeader) {
+        if self.header.is_none_or(|known| header.revision >= known.revision) {
+            self.header = Some(header);
+        }
+    }
+
     fn is_taken(&self, id: i64) -> bool {
         self.watchers.contains_key(&id) || self.ended.contains(&id)
     }
