@@ -36,8 +36,10 @@ pub mod rules;
 mod streams;
 pub mod sweep;
 mod verify;
-mod watchers;
+pub mod watchers;
 pub mod world;
+
+pub use streams::random_spec;
 
 /// Returns the error for a run that has panicked with this payload.
 fn describe_panic(payload: &(dyn std::any::Any + Send)) -> String {

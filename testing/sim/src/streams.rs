@@ -833,7 +833,8 @@ impl Client {
     }
 }
 
-fn random_spec(generator: &mut Generator<'_>) -> Spec {
+/// Generates a watch request, which may be invalid or start at a compacted revision.
+pub fn random_spec(generator: &mut Generator<'_>) -> Spec {
     use pb::watch_create_request::FilterType;
 
     let (key, range_end) = generator.span();

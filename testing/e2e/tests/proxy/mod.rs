@@ -6,4 +6,5 @@ mod gateway;
 mod grpc;
 mod memory;
 mod tls;
+mod watch_checker;
 mod watches;
