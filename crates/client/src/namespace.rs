@@ -21,6 +21,9 @@ pub struct Namespace {
 }
 
 impl Namespace {
+    /// The error message with which a proxy refuses a call that would reach beyond its namespace.
+    pub const REFUSAL: &str = "grpcproxy: this service is not available in a namespace";
+
     /// Creates the namespace of the keys that start with `prefix`.
     pub fn new(prefix: impl Into<Bytes>) -> Namespace {
         Namespace { prefix: prefix.into() }

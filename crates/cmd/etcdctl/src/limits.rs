@@ -91,6 +91,7 @@ fn warnings(members: &[Member]) -> Vec<String> {
         let problem = match (&member.state, &member.limits) {
             (Err(reason), _) => format!("is unreachable: {reason}"),
             (_, Some(Err(reason))) => format!("did not report its limits: {reason}"),
+            _ if member.is_namespaced => "is a proxy with a namespace; ask a member".to_owned(),
             (_, None) => "runs Go etcd, which has no limits".to_owned(),
             (_, Some(Ok(report))) if report.fingerprint == 0 => "has no --limits-file".to_owned(),
             (_, Some(Ok(report))) if report.file_error.is_empty() => return None,

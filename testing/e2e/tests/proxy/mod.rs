@@ -5,6 +5,7 @@ mod etcdctl;
 mod gateway;
 mod grpc;
 mod memory;
+mod namespace;
 mod tls;
 mod watch_checker;
 mod watches;

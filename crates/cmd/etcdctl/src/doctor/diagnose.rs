@@ -292,7 +292,11 @@ fn check_identities(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     if !diagnostics.is_listed && states(diagnostics).any(|(member, _)| !member.is_learner) {
         let problem =
             "no endpoint returned the member list, so quorum and cluster size were not checked";
-        let remedy = "run the check again, with a longer --command-timeout";
+        let remedy = if diagnostics.members.iter().any(|member| member.is_namespaced) {
+            "pass the members' client URLs in --endpoints, instead of a proxy with a namespace"
+        } else {
+            "run the check again, with a longer --command-timeout"
+        };
         findings.push(cluster_finding(Warning, "members", problem, remedy));
     }
 }

@@ -10,7 +10,7 @@ use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::{
     ActivityRequest, InspectRequest, Inspection, LimitsRequest, Login, PeerProcess,
 };
-use client::{Address, Cause, Client, Config};
+use client::{Address, Cause, Client, Config, Namespace};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Number of Status calls used to measure a member's latency.
@@ -269,7 +269,27 @@ async fn query_all(ctl: &Ctl, listed: Option<&[pb::Member]>, share: Duration) ->
 
     let mut responses = tasks.join_all().await;
     responses.sort_by_key(|(position, _)| *position);
-    merged(responses.into_iter().map(|(_, member)| member))
+
+    let mut members = Vec::from_iter(responses.into_iter().map(|(_, member)| member));
+    confine_to_namespace(&mut members, ctl.context.config.endpoints.len());
+    merged(members.into_iter())
+}
+
+/// Discards the listed members and their addresses if the user gave only proxies with a namespace,
+/// because the members show and accept keys outside it.
+fn confine_to_namespace(members: &mut Vec<Member>, given_count: usize) {
+    let unlisted = || members.iter().filter(|member| !member.is_listed);
+    let is_confined = unlisted().count() == given_count
+        && unlisted().any(|member| member.is_namespaced)
+        && unlisted().all(|member| member.is_namespaced || member.state.is_err());
+    if !is_confined {
+        return;
+    }
+
+    members.retain(|member| !member.is_listed);
+    for state in members.iter_mut().filter_map(|member| member.state.as_mut().ok()) {
+        state.members.clear();
+    }
 }
 
 /// Merges the responses so that each server appears once. Endpoints that report the same member ID
@@ -377,7 +397,10 @@ async fn query_member(
 
     member.inspection = inspection.ok();
     member.limits = match limits {
-        Err(client::Error::Rpc { code: client::Code::Unimplemented, .. }) => None,
+        Err(client::Error::Rpc { code: client::Code::Unimplemented, message }) => {
+            member.is_namespaced = message == Namespace::REFUSAL;
+            None
+        }
         limits => Some(limits.map_err(|e| e.to_string())),
     };
     member.activity = match activity {

@@ -52,6 +52,8 @@ pub struct Member {
     /// Whether `endpoint` is one of the member's advertised client URLs.
     pub is_advertised: bool,
     pub is_listed: bool,
+    /// Whether the endpoint is an oxetcd proxy with `--namespace`.
+    pub is_namespaced: bool,
     pub is_learner: bool,
     pub peer_urls: Vec<String>,
     /// If the data below was relayed by another member: why `endpoint` did not respond.
@@ -157,6 +159,7 @@ impl Default for Member {
             endpoint: String::new(),
             is_advertised: false,
             is_listed: false,
+            is_namespaced: false,
             peer_urls: Vec::new(),
             direct_error: None,
             liveness: Liveness::Unknown,

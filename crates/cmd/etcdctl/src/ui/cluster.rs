@@ -85,7 +85,12 @@ async fn is_given_a_member(console: &Console, diagnostics: &Diagnostics) -> bool
         return true;
     }
 
-    // No proxy has the Usage service.
+    // Entries without peer URLs are proxies, each of which may have a namespace.
+    if diagnostics.members.iter().any(|member| member.is_listed && member.peer_urls.is_empty()) {
+        return false;
+    }
+
+    // Go's proxy lacks the Usage service, and oxetcd's forwards it only if it has no namespace.
     let response = console.client.with_timeout(PROBE_TIMEOUT).send(LimitsRequest {}).await;
     response.is_ok() || response.is_err_and(|e| e.is(&api::Error::PermissionDenied))
 }

@@ -17,7 +17,7 @@ use super::web::HttpService;
 use api::pb::etcdserverpb as pb;
 use api::pb::v3electionpb::{CampaignRequest, ProclaimRequest, ResignRequest};
 use api::pb::v3lockpb::{LockRequest, UnlockRequest};
-use client::Client;
+use client::{Client, Namespace};
 use grpc::{Account, RelayFuture, RequestReader};
 use http::header::CONTENT_TYPE;
 use http::{Request, Response, Version};
@@ -224,6 +224,10 @@ impl Services {
                 let response = forward::call(context, request).await;
                 kv.reset_auth_probe();
                 response
+            }
+            // oxetcd's own services concern a whole member, and their reports name its keys.
+            _ if kv.namespace.is_some() && path.starts_with("/oxetcdpb.") => {
+                Err(Status::unimplemented(Namespace::REFUSAL))
             }
             _ if is_known => forward::call(context, request).await,
             _ => forward::pass_through(context, request).await,
