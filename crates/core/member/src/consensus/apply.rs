@@ -26,8 +26,10 @@ const MAX_JOB_BYTES: usize = 8 << 20;
 /// Number of key deletions that count as one entry toward `MAX_JOB_ENTRIES`, because they take
 /// about as long as applying one small put.
 const KEYS_PER_ENTRY: usize = 5;
-/// Number of keys that a job may delete beyond one per entry, before apply may wait for a flush.
-const AMPLIFIED_KEYS: usize = 128;
+/// Bytes that an ordinary entry may write beyond twice its own size.
+const ENTRY_OVERHEAD_BYTES: usize = 512;
+/// Bytes that a job may write beyond what its entries explain, before apply may wait for a flush.
+const AMPLIFIED_BYTES: usize = 16 << 10;
 
 /// The sizes and progress of the store that admission control and scheduling depend on.
 #[derive(Clone, Copy, Debug)]
@@ -89,7 +91,7 @@ pub struct ApplyQueue {
     /// For each `MsgStorageApply` from raft, the index range of its entries and the responses to
     /// deliver to raft once they are applied.
     acks: VecDeque<(RangeInclusive<LogIndex>, Vec<Message>)>,
-    /// Whether the last job deleted far more keys than it had entries.
+    /// Whether the last job wrote far more than its entries hold.
     was_amplified: bool,
 }
 
@@ -219,16 +221,13 @@ impl ApplyQueue {
             self.prepared.push_front(entry);
         }
 
-        self.was_amplified = done.batch.as_ref().is_some_and(|batch| {
-            let events = batch.publication.changes.iter().flat_map(|change| change.events.iter());
-            let deletions = events.filter(|event| matches!(event, store::Event::Delete { .. }));
-            deletions.count() > batch.results.len() + AMPLIFIED_KEYS
-        });
+        self.was_amplified = done.is_amplified;
         done.batch
     }
 
-    /// Returns whether large deletions have filled half of `max_unflushed_bytes`. Admission sees
-    /// only their small entries, so any number of them can be committed at once.
+    /// Returns whether small entries that write much, such as deletions and puts with
+    /// `ignore_value`, have filled half of `max_unflushed_bytes`. The limits on the log see only
+    /// their size, so any number of them can be committed at once.
     pub fn needs_flush(&self, max_unflushed_bytes: usize) -> bool {
         self.was_amplified
             && self.is_idle()
@@ -282,6 +281,7 @@ pub struct ApplyJob {
 pub struct ApplyDone {
     job: ApplyJob,
     batch: Option<AppliedBatch>,
+    is_amplified: bool,
 }
 
 /// The results of one or more consecutive entries, and the state after the last of them.
@@ -334,11 +334,13 @@ impl ApplyJob {
         let overlay_bytes_before = self.store.overlay_bytes();
         // If the previous job left a large deletion partially applied, finish only that entry, so
         // that its changes are published before another large deletion starts.
-        let max_cost = if self.store.has_partial_apply() { 1 } else { MAX_JOB_ENTRIES };
+        let is_resumed = self.store.has_partial_apply();
+        let max_cost = if is_resumed { 1 } else { MAX_JOB_ENTRIES };
 
         let mut results = Vec::with_capacity(self.entries.len().min(max_cost));
         let mut cost = 0;
         let mut bytes = 0;
+        let mut unexplained_bytes = 0;
         let mut last = None;
         while cost < max_cost
             && bytes < MAX_JOB_BYTES
@@ -355,6 +357,8 @@ impl ApplyJob {
             // A deletion or a put with `ignore_value` writes more than its entry holds.
             let written = self.store.overlay_bytes() - written_before;
             bytes += entry.data.len().max(written);
+            unexplained_bytes +=
+                written.saturating_sub(2 * entry.data.len() + ENTRY_OVERHEAD_BYTES);
             // Responses count against their clients' memory only once the job has ended.
             bytes += (self.store.response_bytes() - read_before) as usize;
 
@@ -370,7 +374,9 @@ impl ApplyJob {
             last = Some(entry);
         }
 
-        let Some(last) = last else { return Ok(ApplyDone { job: self, batch: None }) };
+        let Some(last) = last else {
+            return Ok(ApplyDone { job: self, batch: None, is_amplified: false });
+        };
 
         // As in Go etcd, skip the `beforeWritebackBuf` and `afterWritebackBuf` failpoints if the
         // entries wrote nothing to the backend, as is the case for logins.
@@ -383,8 +389,9 @@ impl ApplyJob {
             failpoint::point!("afterWritebackBuf");
         }
 
+        let is_amplified = is_resumed || unexplained_bytes > AMPLIFIED_BYTES;
         let batch = AppliedBatch { results, last, publication };
-        Ok(ApplyDone { job: self, batch: Some(batch) })
+        Ok(ApplyDone { job: self, batch: Some(batch), is_amplified })
     }
 
     /// Applies or resumes `entry`. Returns `None` if it is still only partially applied.
