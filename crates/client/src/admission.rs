@@ -1,4 +1,4 @@
-//! Lets a proxy refuse or delay a response message by its size, before the message is buffered.
+//! Lets a proxy refuse a response message by its size, before the message is buffered.
 
 use crate::codec::Codec;
 use bytes::Bytes;
@@ -17,9 +17,6 @@ use tower_service::Service;
 /// Size in bytes of a gRPC message prefix: the compressed flag and the length.
 const PREFIX_LEN: usize = 5;
 
-/// The result of [`Admission::delay`].
-pub type Delay = Pin<Box<dyn Future<Output = ()> + Send>>;
-
 /// Decides whether there is memory for a response message.
 pub trait Admission: Debug + Send + Sync {
     /// Admits a message of `bytes` bytes.
@@ -27,11 +24,6 @@ pub trait Admission: Debug + Send + Sync {
     /// # Errors
     /// Returns the status with which the call fails. The server may already have applied it.
     fn admit(&self, bytes: usize) -> Result<(), Status>;
-
-    /// Returns a future that must complete before an admitted message is read, if there is one.
-    fn delay(&self) -> Option<Delay> {
-        None
-    }
 }
 
 /// A channel whose response messages must pass `admission`, if that is set. Such a response has a
@@ -77,14 +69,8 @@ impl Debug for CheckedBody {
 
 impl CheckedBody {
     fn new(body: Body, admission: Arc<dyn Admission>) -> CheckedBody {
-        let splitter = Splitter {
-            body,
-            admission,
-            received: Bytes::new(),
-            prefix: Vec::new(),
-            remaining: 0,
-            delay: None,
-        };
+        let splitter =
+            Splitter { body, admission, received: Bytes::new(), prefix: Vec::new(), remaining: 0 };
         CheckedBody(Arc::new(Mutex::new(splitter)))
     }
 
@@ -117,16 +103,10 @@ struct Splitter {
     prefix: Vec<u8>,
     /// Number of bytes left in the current message.
     remaining: usize,
-    delay: Option<Delay>,
 }
 
 impl Splitter {
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if let Some(delay) = &mut self.delay {
-            ready!(delay.as_mut().poll(cx));
-            self.delay = None;
-        }
-
         while self.received.is_empty() {
             let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(cx)) else {
                 return Poll::Ready(None);
@@ -155,7 +135,6 @@ impl Splitter {
             self.prefix.clear();
             self.remaining = u32::from_be_bytes(length) as usize;
             self.admission.admit(self.remaining)?;
-            self.delay = self.admission.delay();
         }
         Ok(chunk)
     }

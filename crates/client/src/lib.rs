@@ -88,7 +88,7 @@ mod txn;
 mod watch;
 
 #[doc(hidden)]
-pub use admission::{Admission, Delay};
+pub use admission::Admission;
 /// Errors returned by etcd servers.
 pub use api::Error as ServerError;
 pub use api::pb;

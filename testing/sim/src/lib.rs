@@ -19,6 +19,7 @@
 //! | `disaster` | operator mistakes and correlated faults, in a cluster with autopilot |
 //! | `backup` | copies, rehearsals, wrong clocks and damaged objects, in the life of a backup |
 //! | `locks` | mutual exclusion of locks and elections, with canceled calls and delayed requests |
+//! | `memory` | clients that compete for memory: fairness, and freedom from deadlock |
 //! | `parallel` | running seeds on several threads |
 
 pub mod backup;
@@ -28,6 +29,7 @@ pub mod disaster;
 mod files;
 mod lease_clocks;
 pub mod locks;
+pub mod memory;
 pub mod model;
 pub mod ops;
 pub mod parallel;

@@ -79,6 +79,15 @@ impl ShardedCache {
         }
     }
 
+    pub fn clear(&self) {
+        for shard in self.shards.iter().chain([&self.oversized]) {
+            let mut cache = lock(shard);
+            let empty = Cache::new(cache.budget);
+            let _freed_without_the_lock = std::mem::replace(&mut *cache, empty);
+            drop(cache);
+        }
+    }
+
     fn shard(&self, id: u64) -> MutexGuard<'_, Cache> {
         // Mix the bits (Fibonacci hashing), because pages of equal size have evenly spaced IDs.
         let hash = id.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;

@@ -457,6 +457,10 @@ impl Inner {
         self.state.lock().expect("database state mutex poisoned")
     }
 
+    pub fn clear_cache(&self) {
+        self.cache.clear();
+    }
+
     pub fn invalidate(&self, page: u64) {
         self.cache.invalidate(page);
     }

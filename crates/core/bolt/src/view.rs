@@ -46,6 +46,11 @@ impl View {
     pub fn path(&self) -> &std::path::Path {
         &self.0.db.path
     }
+
+    /// Empties the database's page cache, which all views share.
+    pub fn clear_cache(&self) {
+        self.0.db.clear_cache();
+    }
 }
 
 impl std::fmt::Debug for View {

@@ -242,7 +242,8 @@ impl<T: Responder> Member<T> {
         let excess = self.raft.storage().bytes().saturating_sub(self.config.tuning.max_log_bytes);
         let awaiting_apply = if apply_gap > 0 { excess } else { 0 };
         let received = awaiting_apply + self.space.wal_inflight_bytes() as usize;
-        self.backpressure.count_unapplied(self.proposals.submitted_bytes(), received);
+        let proposed = self.proposals.submitted_bytes() + self.proposals.copied_bytes();
+        self.backpressure.count_unapplied(proposed, received);
 
         self.backpressure.update_apply_backlog(apply_gap);
         if self.is_pipelined() || self.out.wal_tasks.is_empty() {

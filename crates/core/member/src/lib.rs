@@ -30,6 +30,7 @@ mod lifecycle;
 pub mod limits;
 mod member;
 mod membership;
+pub mod memory;
 mod reads;
 mod recovery;
 mod requests;

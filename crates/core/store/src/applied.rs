@@ -7,7 +7,7 @@ use crate::backend::{
 use crate::index::{Item, KeyIndex, Rev, Span};
 use crate::members::{Downgrade, Member};
 use crate::records::RecordInfo;
-use crate::response_limit::{ResponseSize, TOO_LARGE};
+use crate::response_limit::ResponseSize;
 use crate::tree::{Strings, Tree, Weighted};
 use crate::{Error, Event, EventVisitor, History, Prev};
 use api::pb::etcdserverpb as pb;
@@ -655,18 +655,18 @@ pub(crate) fn range<R: RecordReader>(
 }
 
 /// Returns whether the request uses the default sort order (`IsDefaultOrdering` in Go etcd).
-fn is_default_order(r: &pb::RangeRequest) -> bool {
+pub(crate) fn is_default_order(r: &pb::RangeRequest) -> bool {
     r.sort_order == 0 || r.sort_order == 1 && r.sort_target == 0
 }
 
 /// Returns whether the request filters by mod or create revision.
-fn has_revision_filters(r: &pb::RangeRequest) -> bool {
+pub(crate) fn has_revision_filters(r: &pb::RangeRequest) -> bool {
     let filters =
         [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
     filters.iter().any(|filter| *filter != 0)
 }
 
-fn sorts_by_value(r: &pb::RangeRequest) -> bool {
+pub(crate) fn sorts_by_value(r: &pb::RangeRequest) -> bool {
     r.sort_target() == SortTarget::Value
 }
 
@@ -1072,17 +1072,22 @@ impl RangeStream {
             true
         };
         let records = applied.throttled_reader(&never_cancel);
+        self.read(applied, &records, &self.next_request()).map(Some)
+    }
+
+    /// Returns the memory that the next chunk needs, in bytes. The chunk shrinks if large values
+    /// follow the small ones for which its number of keys was chosen.
+    pub fn plan_chunk(&mut self, applied: &Applied) -> Result<usize, api::Error> {
+        let estimator = crate::Estimator { state: applied, keep_going: &|_| true };
         loop {
             let request = self.next_request();
-            let can_shrink = request.sort_target == 0 && request.limit > 1;
+            let memory = estimator.range(&request)?.memory();
 
-            match self.read(applied, &records, &request) {
-                // Large values follow the small ones for which the number of keys was chosen.
-                Err(Error::Refused(e)) if e == TOO_LARGE && can_shrink => {
-                    self.keys_per_response = request.limit / 2;
-                }
-                result => return result.map(Some),
+            let can_shrink = request.sort_target == 0 && request.limit > 1;
+            if memory <= applied.memory_limits.response / 2 || !can_shrink {
+                return Ok(memory);
             }
+            self.keys_per_response = request.limit / 2;
         }
     }
 
@@ -1164,8 +1169,8 @@ impl History for Applied {
     }
 
     fn max_revision_bytes(&self) -> usize {
-        // Each hub reads one revision at a time, so it may use more than a response.
-        self.memory_limits.response.saturating_mul(2)
+        // Each hub reads one revision at a time, in the headroom above the limit.
+        self.memory_limits.state / 6
     }
 
     fn scan(

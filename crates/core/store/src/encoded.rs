@@ -66,6 +66,13 @@ struct Measurement {
     more: bool,
 }
 
+/// Returns whether a large response to `r` can be read in windows, which requires key order.
+pub(crate) fn has_windows(r: &pb::RangeRequest) -> bool {
+    let is_in_key_order =
+        r.sort_target == SortTarget::Key as i32 && r.sort_order <= SortOrder::Ascend as i32;
+    is_in_key_order && !r.range_end.is_empty() && !r.count_only
+}
+
 /// Returns the encoded fields of `response` that precede and that follow its pairs.
 fn envelope(response: &pb::RangeResponse) -> (Vec<u8>, Vec<u8>) {
     let head = pb::RangeResponse { header: response.header, ..Default::default() };
@@ -163,11 +170,7 @@ impl Applied {
             Ok(RangeOutput::new(response, &|bytes| _ = cancel_check(bytes)))
         };
 
-        // Windows are only for large responses in key order.
-        let is_single_key = r.range_end.is_empty();
-        let is_in_key_order =
-            r.sort_target == SortTarget::Key as i32 && r.sort_order <= SortOrder::Ascend as i32;
-        if is_single_key || r.count_only || !is_in_key_order {
+        if !has_windows(r) {
             return read_at_once();
         }
 

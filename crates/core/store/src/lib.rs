@@ -71,7 +71,7 @@ pub use encoded::{EncodedRange, RangeCursor, RangeOutput};
 pub use entry::{CheckedEntry, InvalidEntry, check_entry, is_v2, min_etcd_version};
 pub use error::Error;
 pub use members::{ChangeContext, Downgrade, Member, member_json, promotion_json};
-pub use memory::MemoryLimits;
+pub use memory::{Cost, Estimator, MemoryLimits};
 pub use pins::{StatePin, StatePins};
 pub use prefetch::Prefetch;
 pub use published::Published;

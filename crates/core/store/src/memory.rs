@@ -1,13 +1,19 @@
-//! Estimates the memory of the store's state, and what a write adds to it while it is applied.
+//! Estimates the memory of the store's state, and what a request needs while it runs.
 //!
 //! The estimates derive from counts and not from the allocator, so they are the same in every run,
 //! and do not depend on what clients are doing at the time.
 
-use crate::Applied;
-use crate::index::Span;
+use crate::applied::{
+    has_revision_filters, is_default_order, limit, passes_filters, sorts_by_value,
+};
+use crate::index::{Item, Span};
+use crate::response_limit::{RESPONSE_BYTES_MAX, TOO_LARGE};
+use crate::{Applied, CancelCheck};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use pb::request_op::Request as Op;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 
 /// Bytes of a key's entry in the index without the key, including its share of the tree's nodes.
 const KEY_BYTES: usize = 80;
@@ -23,15 +29,9 @@ const ATTACHMENT_BYTES: usize = 40;
 const BYTES_PER_CHECKSUM_BYTE: u64 = 1024;
 /// Bytes that deleting a key needs until it is flushed, without the copies of the key: its event,
 /// its tombstone, its backup, and its share of the index nodes and pages that are copied.
-const DELETION_BYTES: usize = 1024;
-/// Number of keys whose sizes are added up for one request. That takes about a millisecond of a
-/// network thread. Further keys are assumed to be like those.
-const SAMPLED_KEYS_MAX: usize = 50_000;
-
-const WRITE_TOO_LARGE: api::Error = crate::response_limit::exhausted(
-    "etcdserver: the request changes more data than fits in memory at once; split it into smaller \
-     requests, or raise --memory-limit",
-);
+const DELETION_BYTES: usize = 512;
+/// Bytes of a pair in a response without its key and value: its message and its index entry.
+const PAIR_BYTES: usize = size_of::<KeyValue>() + size_of::<(&[u8], Item)>();
 
 const LEASE_TOO_LARGE: api::Error = crate::response_limit::exhausted(
     "etcdserver: the lease has more keys than fit in memory when it expires; use several leases, \
@@ -88,23 +88,17 @@ impl Applied {
         keys + history + leases + checksums as usize
     }
 
-    /// Checks that a deletion fits in memory. Once it is committed, it must be applied, and would
-    /// be applied again after the process is killed.
-    ///
-    /// # Errors
-    /// `ResourceExhausted` if it deletes too many keys, or returns too many previous values.
-    pub fn check_delete_memory(&self, delete: &pb::DeleteRangeRequest) -> Result<(), api::Error> {
-        let mut estimator = Estimator::new(self);
-        let cost = estimator.deletion(delete);
-        estimator.check(cost)
+    /// Empties the page cache, to free memory for requests.
+    pub fn clear_cache(&self) {
+        self.backend.view.clear_cache();
     }
 
     /// Checks that users, roles or permissions may be added. NOSPACE does not stop those.
     ///
     /// # Errors
-    /// `ResourceExhausted` if they use more memory than a response may.
+    /// `ResourceExhausted` if they use a twelfth of [`MemoryLimits::state`].
     pub fn check_auth_memory(&self) -> Result<(), api::Error> {
-        let fits = self.auth.memory_bytes <= self.memory_limits.response;
+        let fits = self.auth.memory_bytes <= self.memory_limits.state / 12;
         if fits { Ok(()) } else { Err(AUTH_TOO_LARGE) }
     }
 
@@ -113,7 +107,7 @@ impl Applied {
     ///
     /// # Errors
     /// `ResourceExhausted` if that deletion would not fit beside a full index.
-    pub fn check_put_memory(&self, put: &pb::PutRequest) -> Result<(), api::Error> {
+    fn check_lease_memory(&self, put: &pb::PutRequest) -> Result<(), api::Error> {
         if put.lease == 0 {
             return Ok(());
         }
@@ -123,126 +117,214 @@ impl Applied {
         let fits = deletion_bytes(lease.keys.len(), key_len) <= self.memory_limits.state / 2;
         if fits || lease.keys.get(&put.key).is_some() { Ok(()) } else { Err(LEASE_TOO_LARGE) }
     }
-
-    /// Like [`Applied::check_delete_memory`] and [`Applied::check_put_memory`], for a transaction.
-    /// It also counts the values that `ignore_value` copies.
-    pub fn check_txn_memory(&self, txn: &pb::TxnRequest) -> Result<(), api::Error> {
-        let mut estimator = Estimator::new(self);
-        let cost = estimator.txn(txn)?;
-        estimator.check(cost)
-    }
 }
 
-/// The work of a write that is not proportional to the size of its request.
+/// What a request needs beyond its own size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct WriteCost {
-    deleted_keys: usize,
-    /// Size of the values that `ignore_value` writes again.
-    copied_bytes: usize,
-    /// Memory of the previous values in the response.
-    previous_bytes: usize,
+pub struct Cost {
+    /// Size in bytes of the values that `ignore_value` writes again.
+    pub copied_bytes: usize,
+    /// Memory of the deleted keys until they are flushed, in bytes.
+    deletion_bytes: usize,
+    /// Number of elements in the response.
+    pairs: usize,
+    /// Size of their contents, in bytes.
+    response_bytes: usize,
 }
 
-impl WriteCost {
-    fn combine(self, other: WriteCost, with: fn(usize, usize) -> usize) -> WriteCost {
-        WriteCost {
-            deleted_keys: with(self.deleted_keys, other.deleted_keys),
+impl Cost {
+    /// Returns the peak memory in bytes. Responses and copies exist twice while they are encoded.
+    pub fn memory(self) -> usize {
+        let response = 2 * self.response_bytes + self.pairs * PAIR_BYTES;
+        response + 2 * self.copied_bytes + self.deletion_bytes
+    }
+
+    /// Returns the approximate size of the response, with the tags and lengths of its pairs.
+    fn encoded_bytes(self) -> usize {
+        self.response_bytes + self.pairs * 16
+    }
+
+    fn add_pair(&mut self, bytes: usize) {
+        self.pairs += 1;
+        self.response_bytes += bytes;
+    }
+
+    fn combine(self, other: Cost, with: fn(usize, usize) -> usize) -> Cost {
+        Cost {
             copied_bytes: with(self.copied_bytes, other.copied_bytes),
-            previous_bytes: with(self.previous_bytes, other.previous_bytes),
+            deletion_bytes: with(self.deletion_bytes, other.deletion_bytes),
+            pairs: with(self.pairs, other.pairs),
+            response_bytes: with(self.response_bytes, other.response_bytes),
         }
     }
 }
 
-/// Computes the [`WriteCost`] of one request from the key index.
-struct Estimator<'a> {
-    state: &'a Applied,
-    /// Number of deleted keys that have been visited.
-    sampled: usize,
-    /// Total length of those keys.
-    key_bytes: usize,
-    /// Total size of their records.
-    record_bytes: usize,
+/// Computes the [`Cost`] of requests from the key index, without reading a record.
+///
+/// The methods fail with `ResourceExhausted` if a request can never be served, and with `Canceled`
+/// once `keep_going`, which is called for each key, returns `false`.
+pub struct Estimator<'a> {
+    pub state: &'a Applied,
+    pub keep_going: CancelCheck<'a>,
 }
 
 impl Estimator<'_> {
-    fn new(state: &Applied) -> Estimator<'_> {
-        Estimator { state, sampled: 0, key_bytes: 0, record_bytes: 0 }
-    }
-
-    fn check(&self, cost: WriteCost) -> Result<(), api::Error> {
-        if cost == WriteCost::default() {
-            return Ok(());
-        }
-        let MemoryLimits { response, state } = self.state.memory_limits;
-
-        // Refuse now what apply could report only after the previous values are gone.
-        if cost.previous_bytes > response {
-            return Err(WRITE_TOO_LARGE);
+    /// Returns the memory in bytes that [`Applied::range_encoded`] and its later windows need.
+    pub fn range_in_windows(
+        &self,
+        range: &pb::RangeRequest,
+        window_bytes: usize,
+    ) -> Result<usize, api::Error> {
+        if !crate::encoded::has_windows(range) {
+            return Ok(self.range(range)?.memory());
         }
 
-        // Overlapping deletions remove each key only once.
-        let keys = cost.deleted_keys.min(self.state.keys.len());
-        let key_len = self.key_bytes / self.sampled.max(1);
-        // A copied value is in the overlay, and a flush encodes it once more.
-        let needed = deletion_bytes(keys, key_len) + 2 * cost.copied_bytes;
-
-        // Small deletions always pass, because they are the remedy for a full index.
-        let fits = needed <= response || needed <= state.saturating_sub(self.state.index_bytes());
-        if fits { Ok(()) } else { Err(WRITE_TOO_LARGE) }
+        // One window is sent while the next is read. Their pairs are never decoded.
+        let window = self.range_up_to(range, window_bytes)?;
+        Ok(2 * window.encoded_bytes() + window.pairs * size_of::<Item>())
     }
 
-    fn deletion(&mut self, delete: &pb::DeleteRangeRequest) -> WriteCost {
+    /// Returns the cost of a range that is built in memory.
+    pub(crate) fn range(&self, range: &pb::RangeRequest) -> Result<Cost, api::Error> {
+        self.range_up_to(range, usize::MAX)
+    }
+
+    /// Returns the cost of the first `max_bytes` of a range.
+    fn range_up_to(&self, range: &pb::RangeRequest, max_bytes: usize) -> Result<Cost, api::Error> {
+        let mut cost = Cost::default();
+        let Ok(at) = self.state.read_revision(range.revision) else { return Ok(cost) };
+        if range.count_only {
+            return Ok(cost);
+        }
+
+        // Only a sort tells which pairs are within the limit, so assume the largest. A sort by
+        // value loads them all.
+        let limit = limit(range);
+        let stops_at_limit =
+            is_default_order(range) && (range.sort_target == 0 || !has_revision_filters(range));
+        let sorted_limit = if stops_at_limit || sorts_by_value(range) { None } else { limit };
+        let loads_values = !range.keys_only || sorts_by_value(range);
+        let mut largest = BinaryHeap::new();
+
+        let span = Span { key: &range.key, end: &range.range_end };
+        for (key, item) in self.state.keys.live(span, at) {
+            self.step()?;
+            if !passes_filters(range, &item) {
+                continue;
+            }
+
+            let bytes = if loads_values { item.size as usize } else { key.len() };
+            cost.add_pair(bytes);
+            if let Some(limit) = sorted_limit {
+                largest.push(Reverse(bytes));
+                if largest.len() > limit
+                    && let Some(Reverse(smallest)) = largest.pop()
+                {
+                    cost.pairs -= 1;
+                    cost.response_bytes -= smallest;
+                }
+            }
+
+            let is_complete = stops_at_limit && limit == Some(cost.pairs);
+            if is_complete || cost.encoded_bytes() >= max_bytes {
+                break;
+            }
+        }
+        Ok(cost)
+    }
+
+    /// Returns the cost of a put, which may copy or return the previous value.
+    pub fn put(&self, put: &pb::PutRequest) -> Result<Cost, api::Error> {
+        self.state.check_lease_memory(put)?;
+        let previous_bytes = || self.state.pair_size(&put.key).unwrap_or(0) as usize;
+
+        let mut cost = Cost::default();
+        if put.ignore_value {
+            cost.copied_bytes = previous_bytes();
+        }
+        if put.prev_kv {
+            cost.add_pair(previous_bytes());
+        }
+        Ok(cost)
+    }
+
+    /// Returns the cost of a deletion.
+    pub fn deletion(&self, delete: &pb::DeleteRangeRequest) -> Result<Cost, api::Error> {
         let span = Span { key: &delete.key, end: &delete.range_end };
-        if span.is_point() {
-            return self.single_key(&delete.key, delete.prev_kv, false);
-        }
 
-        let deleted_keys = self.state.keys.count(span);
-        let visited = deleted_keys.min(SAMPLED_KEYS_MAX - self.sampled);
-        let mut bytes = 0;
-        for (key, item) in self.state.keys.live(span, self.state.revision).take(visited) {
-            self.key_bytes += key.len();
-            bytes += item.size as usize;
+        let mut cost = Cost::default();
+        for (key, item) in self.state.keys.live(span, self.state.revision) {
+            self.step()?;
+            cost.deletion_bytes += deletion_bytes(1, key.len());
+            if delete.prev_kv {
+                cost.add_pair(item.size as usize);
+            }
         }
-        self.sampled += visited;
-        self.record_bytes += bytes;
-
-        bytes += (deleted_keys - visited) * self.record_bytes.div_ceil(self.sampled.max(1));
-        bytes += deleted_keys * size_of::<KeyValue>();
-        let previous_bytes = if delete.prev_kv { bytes } else { 0 };
-        WriteCost { deleted_keys, copied_bytes: 0, previous_bytes }
+        Ok(cost)
     }
 
-    fn single_key(&self, key: &[u8], is_returned: bool, is_copied: bool) -> WriteCost {
-        let bytes = || self.state.keys.get(key).map_or(0, |history| history.last.size as usize);
-
-        WriteCost {
-            deleted_keys: 0,
-            copied_bytes: if is_copied { bytes() } else { 0 },
-            previous_bytes: if is_returned { bytes() + size_of::<KeyValue>() } else { 0 },
-        }
-    }
-
-    fn txn(&mut self, txn: &pb::TxnRequest) -> Result<WriteCost, api::Error> {
+    /// Returns the cost of a transaction, whichever branch it takes.
+    pub fn txn(&self, txn: &pb::TxnRequest) -> Result<Cost, api::Error> {
         let success = self.branch(&txn.success)?;
         let failure = self.branch(&txn.failure)?;
         Ok(success.combine(failure, usize::max))
     }
 
-    fn branch(&mut self, ops: &[pb::RequestOp]) -> Result<WriteCost, api::Error> {
-        let mut total = WriteCost::default();
+    /// Returns the cost of a transaction that will run against this very state.
+    pub fn read_txn(&self, txn: &pb::TxnRequest) -> Result<Cost, api::Error> {
+        match crate::prefetch::predict(&txn.compare, self.state) {
+            Some(true) => self.branch(&txn.success),
+            Some(false) => self.branch(&txn.failure),
+            None => self.txn(txn),
+        }
+    }
+
+    fn branch(&self, ops: &[pb::RequestOp]) -> Result<Cost, api::Error> {
+        let mut total = Cost::default();
         for op in ops {
             let cost = match &op.request {
-                Some(Op::RequestDeleteRange(delete)) => self.deletion(delete),
+                Some(Op::RequestRange(range)) => self.range(range)?,
+                Some(Op::RequestPut(put)) => self.put(put)?,
+                Some(Op::RequestDeleteRange(delete)) => self.deletion(delete)?,
                 Some(Op::RequestTxn(nested)) => self.txn(nested)?,
-                Some(Op::RequestPut(put)) => {
-                    self.state.check_put_memory(put)?;
-                    self.single_key(&put.key, put.prev_kv, put.ignore_value)
-                }
-                Some(Op::RequestRange(_)) | None => continue,
+                None => continue,
             };
+
             total = total.combine(cost, usize::saturating_add);
+            if total.response_bytes > RESPONSE_BYTES_MAX {
+                return Err(TOO_LARGE);
+            }
         }
+
+        // Overlapping deletions remove each key only once.
+        let keys = &self.state.keys;
+        let all_keys = deletion_bytes(keys.len(), keys.key_bytes() / keys.len().max(1));
+        total.deletion_bytes = total.deletion_bytes.min(all_keys);
         Ok(total)
+    }
+
+    /// Returns the cost of listing the keys of a lease.
+    pub fn lease_keys(&self, id: api::LeaseId) -> Result<Cost, api::Error> {
+        let mut cost = Cost::default();
+        for (key, _) in self.state.lease(id).into_iter().flat_map(|lease| lease.keys.iter()) {
+            self.step()?;
+            cost.add_pair(key.len());
+        }
+        Ok(cost)
+    }
+
+    /// Returns the cost of listing all leases.
+    pub fn lease_list(&self) -> Cost {
+        // The leases are sorted by their expiry, so each has a time and an ID.
+        Cost { response_bytes: self.state.leases.len() * size_of::<[u64; 2]>(), ..Cost::default() }
+    }
+
+    /// Returns an upper bound for the cost of listing users, roles or permissions.
+    pub fn auth_list(&self) -> Cost {
+        Cost { response_bytes: self.state.auth.memory_bytes, ..Cost::default() }
+    }
+
+    fn step(&self) -> Result<(), api::Error> {
+        if (self.keep_going)(0) { Ok(()) } else { Err(api::Error::Canceled) }
     }
 }

@@ -31,6 +31,8 @@ const SMALL_KEYS_MAX: usize = 16;
 #[derive(Debug, Default)]
 pub struct Prefetch {
     ranges: Vec<pb::RangeRequest>,
+    /// The user who has sent the write.
+    pub user: AuthInfo,
 }
 
 impl Prefetch {
@@ -42,6 +44,10 @@ impl Prefetch {
         }
         if let Some(txn) = &request.txn {
             prefetch.add_txn(txn, None);
+        }
+
+        if !prefetch.is_empty() {
+            prefetch.user = AuthInfo::from_header(request.header.as_ref());
         }
         prefetch
     }
@@ -138,9 +144,11 @@ impl Prefetch {
         self.ranges.len() <= SMALL_KEYS_MAX && keys.sum::<usize>() <= SMALL_KEYS_MAX
     }
 
-    /// Drops the keys that the user may not read, so that a denied request causes no disk reads.
-    pub fn retain_permitted(&mut self, applied: &Applied, auth_info: &AuthInfo) {
-        self.ranges.retain(|range| applied.check_range(auth_info, range).is_ok());
+    /// Returns the reads that are worth starting, if any. It drops the keys that the user may not
+    /// read, so that a denied request causes no disk reads.
+    pub fn needed(mut self, applied: &Applied) -> Option<Prefetch> {
+        self.ranges.retain(|range| applied.check_range(&self.user, range).is_ok());
+        if self.is_cached(applied) { None } else { Some(self) }
     }
 
     /// Returns whether the records are known to be in memory. This takes little time, and never
@@ -207,7 +215,7 @@ fn keys_to_read(range: &pb::RangeRequest, applied: &Applied) -> usize {
 }
 
 /// Returns whether `compares` succeed in `applied`, if a few lookups in the key index decide it.
-fn predict(compares: &[pb::Compare], applied: &Applied) -> Option<bool> {
+pub(crate) fn predict(compares: &[pb::Compare], applied: &Applied) -> Option<bool> {
     let is_lookup = |compare: &pb::Compare| compare.range_end.is_empty() && !needs_record(compare);
     if compares.len() > SMALL_KEYS_MAX || !compares.iter().all(is_lookup) {
         return None;

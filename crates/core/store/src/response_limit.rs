@@ -11,7 +11,7 @@ use api::pb::mvccpb::KeyValue;
 use std::collections::BTreeSet;
 
 /// Maximum size of all pairs in a response, in bytes. gRPC cannot send a larger message.
-const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
+pub(crate) const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 /// Maximum memory of the pairs that a transaction returns more than once, in bytes. The others are
 /// bounded by the size of the database.
 const REPEATED_BYTES_MAX: usize = 64 << 20;
@@ -22,13 +22,13 @@ const UNTRACKED_BYTES: usize = 1 << 20;
 /// The error for a read whose response would exceed a limit.
 pub(crate) const TOO_LARGE: api::Error = exhausted(
     "etcdserver: the response is too large; read each key only once, and less than 2 GiB and \
-     1/16 of --memory-limit in all",
+     3/8 of --memory-limit in all",
 );
 /// The error for a transaction that has written its changes, and whose response would exceed a
 /// limit.
 pub(crate) const APPLIED_BUT_TOO_LARGE: api::Error = exhausted(
     "etcdserver: the transaction was applied, but its response is too large; read each key only \
-     once, and less than 2 GiB and 1/16 of --memory-limit in all",
+     once, and less than 2 GiB and 3/8 of --memory-limit in all",
 );
 
 pub(crate) const fn exhausted(text: &'static str) -> api::Error {

@@ -12,15 +12,14 @@
 
 use crate::call_metrics::CallMetrics;
 use crate::cancellation::Cancellation;
-use crate::copying_puts;
 use crate::dispatch::ServerState;
 use crate::footprint::decoded_footprint;
 use crate::handler::HttpFuture;
 use crate::member_api::{Caller, MemberApi, ResponseReceiver};
+use crate::memory::{CallMemory, Reservation};
 use crate::messages::{MessageReader, ReadError};
 use crate::methods::{Kind, Method, ServiceFuture};
 use crate::response_body::{Body, StreamOptions, error_response, ok_response, trailers_only};
-use crate::responses::{self, Unsent};
 use crate::services::{Services, status};
 use crate::slow_log::LogRecord;
 use api::wire::DecodeError;
@@ -86,21 +85,10 @@ pub(crate) enum Step {
         /// It is boxed to keep the future of every other call small.
         first: Option<Box<Bytes>>,
     },
-    /// Waiting for the member's response. A read keeps its `Caller`, because it is repeated if
-    /// there is no memory for the response.
-    AwaitingMember(ResponseReceiver, Option<Caller>),
-    /// A read whose result was discarded under memory pressure is waiting to be retried; see
-    /// [`crate::responses`].
-    Retrying(Pin<Box<dyn Future<Output = Result<Body, Status>> + Send>>),
+    AwaitingMember(ResponseReceiver, CallMemory),
     AwaitingService(ServiceFuture),
     /// The response is ready, and waits up to [`END_TIMEOUT`] for the client to end its side.
     Ending(Option<Result<Body, Status>>, Option<Pin<Box<Sleep>>>),
-}
-
-impl Step {
-    fn ending(result: Result<Body, Status>) -> Step {
-        Step::Ending(Some(result), None)
-    }
 }
 
 impl<M: MemberApi> Call<M> {
@@ -224,27 +212,23 @@ impl<M: MemberApi> ActiveCall<M> {
                     }
                 }
 
-                Step::AwaitingMember(receiver, reader) => {
+                Step::AwaitingMember(receiver, memory) => {
                     self.messages.discard_available(cx);
                     let result =
                         ready!(Pin::new(receiver).poll(cx)).unwrap_or(Err(api::Error::Stopped));
-                    let reader = reader.take();
+                    let reservation = memory.lock().take();
 
                     self.note_member_response(&result);
-                    self.step = self.respond(result, reader);
-                }
-
-                Step::Retrying(read) => {
-                    self.messages.discard_available(cx);
-                    let result = ready!(read.as_mut().poll(cx));
-                    self.step = Step::ending(result);
+                    let owner = self.messages.owner();
+                    let body = encode(&self.server.services, owner, self.method, result, self.gzip);
+                    self.step = self.respond(body, reservation);
                 }
 
                 Step::AwaitingService(work) => {
                     self.messages.discard_available(cx);
-                    let result =
-                        ready!(work.as_mut().poll(cx)).and_then(|framed| self.unrepeatable(framed));
-                    self.step = Step::ending(result);
+                    let framed = ready!(work.as_mut().poll(cx));
+                    let reservation = Reservation::new(self.messages.owner());
+                    self.step = self.respond(framed.map(Body::message), reservation);
                 }
 
                 Step::Ending(result, timer) => {
@@ -275,10 +259,9 @@ impl<M: MemberApi> ActiveCall<M> {
     fn start(&mut self, message: Bytes) -> Result<Option<Body>, Status> {
         let caller = match &mut self.step {
             Step::Reading { caller, .. } => std::mem::take(caller),
-            Step::AwaitingMember(..)
-            | Step::Retrying(_)
-            | Step::AwaitingService(_)
-            | Step::Ending(..) => Caller::default(),
+            Step::AwaitingMember(..) | Step::AwaitingService(_) | Step::Ending(..) => {
+                Caller::default()
+            }
         };
 
         // Account for the request's time and memory.
@@ -310,8 +293,13 @@ impl<M: MemberApi> ActiveCall<M> {
                     self.cancellation.take().expect("a streaming response is started only once");
                 let reservation = self.messages.take_reservation();
                 let call_metrics = self.call_metrics.take();
-                let options =
-                    StreamOptions { gzip: self.gzip, cancellation, reservation, call_metrics };
+                let options = StreamOptions {
+                    gzip: self.gzip,
+                    cancellation,
+                    reservation,
+                    memory: caller.memory.clone().unwrap_or_default(),
+                    call_metrics,
+                };
 
                 return open(services, caller, message, options)
                     .map(Some)
@@ -346,43 +334,8 @@ impl<M: MemberApi> ActiveCall<M> {
         }
 
         self.request_kind = kind_of(&request);
-        let reader = self.request_kind.is_some_and(is_read).then(|| caller.clone());
-
-        match request {
-            member::Request::LeaseTimeToLive(r) if r.keys => self.list_leases(caller, request),
-            member::Request::LeaseLeases(_) => self.list_leases(caller, request),
-            _ if copying_puts::permits_for(&request) > 0 => {
-                let services = self.server.services.clone();
-                let owner = self.messages.owner();
-                Step::AwaitingMember(copying_puts::call(services, owner, caller, request), None)
-            }
-            _ => Step::AwaitingMember(self.server.services.call(caller, request), reader),
-        }
-    }
-
-    /// Serves LeaseLeases, or LeaseTimeToLive with keys, within the connection's limit on such
-    /// concurrent calls; see [`crate::Owner::lease_lists`].
-    fn list_leases(&self, caller: Caller, request: member::Request) -> Step {
-        let services = self.server.services.clone();
-        let method = self.method;
-        let gzip = self.gzip;
-        let owner = self.messages.owner().clone();
-
-        Step::AwaitingService(Box::pin(async move {
-            let connection_permit = owner.lease_lists().acquire_owned().await;
-            let permit = (connection_permit, responses::admit_lease_list(&request).await);
-
-            // The task keeps the permit if the call is canceled, because the member builds the
-            // response anyway.
-            let member = services.clone();
-            let task = tokio::spawn(async move { (member.request(caller, request).await, permit) });
-            let (response, _permit) = task.await.map_err(|_| status(&api::Error::Stopped))?;
-
-            match encode(&services, &owner, method, response, gzip)? {
-                Body::Message(Some(framed)) => Ok(framed),
-                _ => Err(Status::internal("a lease response must be a single message")),
-            }
-        }))
+        let memory = caller.memory.clone().unwrap_or_default();
+        Step::AwaitingMember(self.server.services.call(caller, request), memory)
     }
 
     fn yield_after(&self, bytes: usize) {
@@ -391,58 +344,13 @@ impl<M: MemberApi> ActiveCall<M> {
         }
     }
 
-    /// Returns the body for a response that cannot be discarded and recomputed under memory
-    /// pressure.
-    fn unrepeatable(&self, framed: Bytes) -> Result<Body, Status> {
-        self.yield_after(framed.len());
-        responses::unrepeatable(self.messages.owner(), framed).map(Body::message)
-    }
-
-    /// Encodes the member's response. `reader` is the caller of a read, which is repeated later if
-    /// memory is short.
-    fn respond(
-        &self,
-        result: Result<member::Response, api::Error>,
-        reader: Option<Caller>,
-    ) -> Step {
-        let encoded =
-            encode(&self.server.services, self.messages.owner(), self.method, result, self.gzip);
-        let body = match encoded {
-            // Only a read can be repeated.
-            Ok(Body::Message(Some(framed))) if reader.is_none() => {
-                return Step::ending(self.unrepeatable(framed));
-            }
-            Ok(body) if Unsent::is_counted(body.memory_bytes()) => body,
-            small_or_failed => return Step::ending(small_or_failed),
-        };
-
-        let bytes = body.memory_bytes();
-        let owner = self.messages.owner().clone();
-        let (Some(caller), Kind::Unary(codec)) = (reader, &self.method.kind) else {
-            return Step::ending(Ok(body));
-        };
-
-        // Send a large read's response now if the memory budget admits it.
-        if let Some(unsent) = responses::try_admit(&owner, bytes) {
-            return Step::ending(Ok(body.track(unsent)));
+    /// Hands the call's memory over to its response.
+    fn respond(&self, body: Result<Body, Status>, reservation: Reservation) -> Step {
+        if let Ok(Body::Message(Some(framed))) = &body {
+            self.yield_after(framed.len());
         }
 
-        // There is no memory for the response, so discard it and repeat the read when there is.
-        let services = self.server.services.clone();
-        let method = self.method;
-        let gzip = self.gzip;
-        let message = self.log_record.encoded_request();
-        let decode = codec.decode;
-        Step::Retrying(Box::pin(async move {
-            let (permit, _exclusive) = responses::wait_for_memory(&owner, bytes).await;
-
-            let request = decode(message).map_err(|e| malformed(&e))?;
-            let result = services.call(caller, request).await.unwrap_or(Err(api::Error::Stopped));
-            let body = encode(&services, &owner, method, result, gzip)?;
-
-            let unsent = Unsent::new(&owner, body.memory_bytes(), Some(permit));
-            Ok(body.track(unsent))
-        }))
+        Step::Ending(Some(body.and_then(|body| body.covered(reservation))), None)
     }
 }
 
@@ -451,7 +359,7 @@ impl<M: MemberApi> Drop for ActiveCall<M> {
     /// the member's queues when its call is canceled or times out.
     fn drop(&mut self) {
         let reservation = self.messages.take_reservation();
-        if reservation.is_exempt() {
+        if reservation.is_empty() {
             return;
         }
 

@@ -231,7 +231,7 @@ impl<M: MemberApi> Services<M> {
         let stream = self.member.watch(
             caller.clone(),
             "lock or election service".into(),
-            crate::Owner::default(),
+            caller.memory.as_ref().map(|memory| memory.owner()).unwrap_or_default(),
         );
 
         for create in watches {

@@ -5,7 +5,8 @@
 //!   too soon is a strike, and the third strike closes the connection. DATA and HEADERS from the
 //!   server reset the strikes. Unlike in Go etcd, pings are also allowed without open streams.
 //! * **Memory accounting.** Open streams, their headers and unfinished header blocks count against
-//!   [`CONNECTIONS`]. A connection is closed if that budget refuses it, or if any budget evicts it.
+//!   the [memory limit](crate::memory). A connection is closed if they are refused, or if it must
+//!   yield to another.
 //! * **Graceful shutdown.** h2 sends a first GOAWAY and a ping, and the final GOAWAY when the
 //!   client acknowledges the ping. If an idle client does not, we send the final GOAWAY ourselves,
 //!   so that it can retry later requests elsewhere.
@@ -20,9 +21,10 @@
 //! Incoming frames also pass through [`Inbound`]. Our own GOAWAY frames are sent when h2 flushes,
 //! because h2 flushes only between frames and always after it has read.
 
-use crate::budget::{CONNECTIONS, Owner, Reservation};
+use crate::Owner;
 use crate::frames::{self, Frame, GoAway, Kind, PREFACE, Scanner};
 use crate::inbound::Inbound;
+use crate::memory::{Purpose, Reservation};
 use oxetcd_net::Slot;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -55,7 +57,7 @@ const DRAIN_LINGER: Duration = Duration::from_millis(300);
 
 /// Bytes charged for an open stream in addition to its headers. This covers h2's state, the call's
 /// tasks and channels, and messages too small to be counted individually.
-const STREAM_COST: usize = 8 << 10;
+const STREAM_COST: usize = 12 << 10;
 /// Bytes charged for each frame that arrives while the client is not reading, because h2 may queue
 /// a reset for it.
 const BACKLOG_FRAME_COST: usize = 512;
@@ -63,8 +65,7 @@ const BACKLOG_FRAME_COST: usize = 512;
 /// slack).
 pub(crate) const HTTP1_HEAD_MAX: usize = (1 << 20) + 4096;
 /// The memory charged to a connection is rounded down to a multiple of this many bytes, so that
-/// most requests do not update the process-wide budget. The rest is covered by the limit on
-/// connections.
+/// most requests do not update the accountant.
 const CHARGE_STEP: usize = 32 << 10;
 /// Bytes of memory charged for newly opened streams after which reading yields to other tasks.
 /// Without yielding, h2 reads all available input before it hands out the first request, and until
@@ -83,9 +84,9 @@ pub(crate) struct PolicyStream<S> {
     unread: VecDeque<u8>,
     reservation: Reservation,
     closing: Option<Closing>,
-    /// Counts against the listener's connection limit. It is kept here because a websocket outlives
-    /// hyper's connection.
-    _slot: Option<OwnedSemaphorePermit>,
+    /// Counts against the connection limit and the memory limit. It is kept here because a
+    /// websocket outlives hyper's connection.
+    _slot: Option<(OwnedSemaphorePermit, Reservation)>,
 }
 
 #[derive(Debug)]
@@ -297,7 +298,7 @@ fn log_error(remote: Option<SocketAddr>, stream: Option<u32>, code: u32, reason:
     }
 }
 
-/// Logs that a memory budget has evicted the connection from `remote`.
+/// Logs that the accountant has evicted the connection from `remote`.
 pub(crate) fn log_eviction(remote: Option<SocketAddr>) {
     static LIMITER: Mutex<LogLimiter> = Mutex::new(LogLimiter::new());
     let Some(suppressed) = LIMITER.lock().admit(Instant::now()) else { return };
@@ -308,18 +309,6 @@ pub(crate) fn log_eviction(remote: Option<SocketAddr>) {
         suppressed,
         "closing client connection to free its buffered data for other clients; the shared memory \
          budget is exhausted"
-    );
-}
-
-/// Logs that an idle connection is closed to admit a new one.
-pub(crate) fn log_idle_closed() {
-    static LIMITER: Mutex<LogLimiter> = Mutex::new(LogLimiter::new());
-    let Some(suppressed) = LIMITER.lock().admit(Instant::now()) else { return };
-
-    tracing::warn!(
-        suppressed,
-        "closing an idle client connection, because the connection limit is reached; raise the \
-         limit of open files if the clients are legitimate"
     );
 }
 
@@ -351,29 +340,31 @@ impl<S> PolicyStream<S> {
         }
     }
 
-    /// Returns the identity of this connection in the memory budgets.
+    /// Returns the identity of this connection for the accountant.
     pub fn owner(&self) -> Owner {
         self.reservation.owner().clone()
     }
 
-    /// Fails once a memory budget has evicted the connection. No GOAWAY is sent, because the client
+    /// Fails once the accountant has evicted the connection. No GOAWAY is sent, because the client
     /// may not be reading.
     fn check_evicted(&self, cx: &mut Context<'_>) -> io::Result<()> {
-        match self.reservation.owner().poll_evicted(cx) {
+        match self.reservation.owner().poll_closed(cx) {
             Poll::Ready(()) => Err(closed_by_server()),
             Poll::Pending => Ok(()),
         }
     }
 
-    /// Holds `slot` until the connection is dropped.
-    pub fn with_slot(self, slot: Slot) -> PolicyStream<S> {
-        self.reservation.owner().track(slot.activity);
-        PolicyStream { _slot: Some(slot.permit), ..self }
+    /// Holds the slot and the memory with which the connection was accepted, until it is dropped.
+    pub fn admitted(self, slot: Slot, memory: Reservation) -> PolicyStream<S> {
+        let reservation = Reservation::new(memory.owner());
+        reservation.owner().track(slot.activity);
+        PolicyStream { _slot: Some((slot.permit, memory)), reservation, ..self }
     }
 
     /// Processes bytes from the client. Returns how many leading bytes hyper may read unchanged.
     /// Filtered output that must follow them is left in `self.unread`.
     fn on_read(&mut self, bytes: &[u8]) -> usize {
+        self.reservation.owner().add_transferred(bytes.len());
         let preface_len = self.match_preface(bytes);
 
         // Only HTTP/2 input is filtered.
@@ -471,7 +462,7 @@ impl<S> PolicyStream<S> {
         };
 
         let cost = cost + self.unread.capacity();
-        self.reservation.hold_in(&CONNECTIONS, cost - cost % CHARGE_STEP).is_ok()
+        self.reservation.hold(Purpose::State, cost - cost % CHARGE_STEP).is_ok()
     }
 
     /// Begins to close an HTTP/2 connection, unless it is already closing.
@@ -629,6 +620,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for PolicyStream<S> {
 
             let is_within_budget = this.update_charge();
             if !is_within_budget {
+                // Drop the refused input, because 16 KiB of headers can decode to 64 MiB.
+                buf.set_filled(start);
+                this.unread.clear();
+
                 this.close(GoAway::OUT_OF_MEMORY, LINGER);
                 // Only HTTP/2 has a GOAWAY frame; any other connection fails at once.
                 if this.closing.is_none() {
@@ -666,7 +661,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for PolicyStream<S> {
         let result = Pin::new(&mut this.stream).poll_write_vectored(cx, bufs);
         this.set_write_blocked(result.is_pending());
         let written = ready!(result)?;
-        this.reservation.owner().add_sent(written);
+        this.reservation.owner().add_transferred(written);
 
         let mut left = written;
         for buf in bufs {

@@ -1,13 +1,14 @@
 //! Routes HTTP requests to gRPC methods. Applies the checks of Go etcd's interceptors, parses
 //! deadlines, and returns grpc-go's error messages.
 
-use crate::budget::{Owner, Reservation};
+use crate::Owner;
 use crate::call::{ActiveCall, Call, Step};
 use crate::call_metrics::CallMetrics;
 use crate::cancellation::{Cancellation, deadline_exceeded};
 use crate::handler::HttpHandler;
 use crate::header_log;
 use crate::member_api::{Caller, MemberApi};
+use crate::memory::{CallMemory, Reservation};
 use crate::messages::MessageReader;
 use crate::methods::{Kind, Method, Service};
 use crate::request_body::RequestBody;
@@ -57,7 +58,7 @@ pub struct ConnectionInfo {
     pub origin: Option<Arc<Origin>>,
     /// The local address on which the connection was accepted.
     pub local: Option<SocketAddr>,
-    /// Identifies this connection in the memory budgets.
+    /// Identifies this connection for the accountant.
     pub owner: Owner,
 }
 
@@ -156,7 +157,9 @@ fn serve_http<M: MemberApi>(
         if is_http1 && is_complete && !is_upgraded {
             owner.set_idle();
         }
-        response
+
+        // A refusal has closed the connection, so the empty body is never sent.
+        response.map(|body| body.covered(Reservation::new(&owner)).unwrap_or(Body::Empty))
     }))
 }
 
@@ -180,11 +183,6 @@ pub(crate) fn grpc<M: MemberApi, B>(
         Err((code, err)) => Call::ready(error_response(code, content_type, &err)),
     }
 }
-
-/// A request extension for in-process callers that hold a whole response in memory. It subjects a
-/// Range to the size limit of responses that are not read in parts.
-#[derive(Clone, Copy, Debug)]
-pub struct BufferedResponse;
 
 /// A call that passed the header checks.
 struct Admitted<M: MemberApi> {
@@ -235,7 +233,6 @@ fn admit<M: MemberApi, B>(
     let timeout = checked?;
 
     let gzip = fields.gzip();
-    let is_buffered = request.extensions().get::<BufferedResponse>().is_some();
     let requires_leader = fields.requires_leader();
     let span = call_metrics.as_ref().and_then(CallMetrics::span);
     let caller = Caller {
@@ -244,7 +241,7 @@ fn admit<M: MemberApi, B>(
         method: method.name,
         span,
         connection: conn.owner.id(),
-        reads_ranges_in_parts: !gzip && !is_buffered,
+        reads_ranges_in_parts: !gzip,
         ..fields.caller()
     };
 
@@ -282,7 +279,9 @@ fn start_call<M: MemberApi>(
     call: Admitted<M>,
     body: RequestBody,
 ) -> Call<M> {
-    let Admitted { method, call_metrics, caller, timeout, gzip, requires_leader } = call;
+    let Admitted { method, call_metrics, mut caller, timeout, gzip, requires_leader } = call;
+    let memory = CallMemory::new(&conn.owner);
+    caller.memory = Some(memory.clone());
 
     let stop = method.is_open_ended.then(|| server.stop.clone());
     let leader = (requires_leader && method.kind.is_stream())
@@ -295,7 +294,7 @@ fn start_call<M: MemberApi>(
 
     if let Kind::BidiStreaming(stream) = &method.kind {
         let reservation = Reservation::new(&conn.owner);
-        let options = StreamOptions { gzip, cancellation, reservation, call_metrics };
+        let options = StreamOptions { gzip, cancellation, reservation, memory, call_metrics };
         let body = stream(&server.services, caller, messages, options);
         return Call::streaming(ok_response(content_type, gzip, body));
     }

@@ -1,15 +1,12 @@
 //! The interface for serving plain HTTP on the client port.
 //!
 //! Requests that are not gRPC go to an [`HttpHandler`]. The handler can make gRPC calls in process
-//! with [`ServerState::call`], and counts its buffers against the connection's memory budgets with
-//! [`Reservation`].
+//! with [`ServerState::call`], and counts its buffers with [`crate::memory`].
 
-pub use crate::budget::{Reservation, guarded, with_reservation};
 pub use crate::dispatch::{ConnectionInfo, ServerState};
 pub use crate::messages::PREFIX_LEN;
 pub use crate::request_body::RequestBody;
 pub use crate::response_body::{Body, StreamingBody};
-pub use crate::responses::{reserve_unrepeatable, unrepeatable};
 
 use crate::methods::Kind;
 use crate::{MemberApi, Protocols, dispatch};

@@ -5,8 +5,8 @@
 //! That task keeps renewing leases even when the client is not reading responses, for example
 //! because other streams have filled its flow control window.
 
-use crate::budget::{Account, Charge};
 use crate::member_api::{Caller, MemberApi, ResponseReceiver};
+use crate::memory::{Account, Charge};
 use crate::messages::{MessageReader, ReadError};
 use crate::response_body::{Body, StreamEncoder, StreamOptions};
 use crate::services::{Services, status, unexpected};

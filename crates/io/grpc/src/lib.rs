@@ -19,13 +19,11 @@
 //! * Status codes and error messages are identical to those of Go etcd and grpc-go, because clients
 //!   match on them.
 
-mod budget;
 mod call;
 mod call_metrics;
 mod cancellation;
 mod concurrency;
 mod conn_policy;
-mod copying_puts;
 #[doc(hidden)]
 pub mod decoders;
 mod dispatch;
@@ -39,13 +37,14 @@ mod hpack;
 mod inbound;
 mod keepalive;
 mod member_api;
+pub mod memory;
 mod messages;
 mod methods;
+mod owner;
 mod recovery;
 mod relay;
 mod request_body;
 mod response_body;
-mod responses;
 mod secure;
 mod serve;
 mod services;
@@ -55,15 +54,15 @@ mod streams;
 mod usage;
 mod watch_ledger;
 
-pub use budget::{Account, Charge, Owner, reserved_memory, set_memory_pool};
-pub use dispatch::{BufferedResponse, bare_token, parse_grpc_timeout};
+pub use dispatch::{bare_token, parse_grpc_timeout};
 pub use footprint::watcher_footprint;
 pub use gzip::deflate;
 pub use member_api::{Caller, ChunkStream, MemberApi, ResponseReceiver, WatchOutput, WatchStream};
+pub use memory::{Account, Charge};
+pub use owner::Owner;
 pub use oxetcd_net::ConnectionLimit;
 pub use recovery::RecoveryApi;
 pub use relay::{Relay, RelayFuture, RequestReader, relay};
-pub use responses::{StreamStep, Unsent};
 pub use secure::{Security, TlsPolicy};
 pub use serve::{Connection, Diagnostics, Limits, Listener, Protocols, accept, serve};
 pub use slow_log::{range_text, txn_text};

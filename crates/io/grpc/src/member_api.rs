@@ -16,7 +16,7 @@ use store::watch::Burst;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// The credentials and tracing context that the transport extracted from a call.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct Caller {
     /// Metadata `token`, else `authorization`, without a leading `Bearer `. It is shared because it
     /// can be megabytes long and accompanies every message of a stream.
@@ -36,6 +36,8 @@ pub struct Caller {
     pub span: Option<Arc<dyn Span>>,
     /// Identifies the client's connection, for fair queuing. It is 0 for an internal call.
     pub connection: u32,
+    /// The memory for running the request and for its response. Internal calls have none.
+    pub memory: Option<crate::memory::CallMemory>,
     /// Whether the response to a large Range may leave a rest for [`MemberApi::range_rest`]. A
     /// compressed response cannot, because its length is known only at its end.
     pub reads_ranges_in_parts: bool,
@@ -98,7 +100,6 @@ pub trait MemberApi: Send + Sync + 'static {
         &self,
         caller: Caller,
         request: pb::RangeRequest,
-        owner: crate::Owner,
     ) -> ChunkStream<pb::RangeStreamResponse>;
     /// Reads the rest of a large `KV.Range` response as the transport sends it.
     fn range_rest(&self, cursor: store::RangeCursor, owner: crate::Owner) -> ChunkStream<Bytes>;

@@ -7,9 +7,10 @@
 //!
 //! A message within a single frame is returned as a slice of that frame. Otherwise, frames are
 //! copied into a buffer, which holds at most one message plus one frame. A message counts against
-//! the [budget](crate::budget) until the next one is requested or the call ends.
+//! the [memory limit](crate::memory) until the next one is requested or the call ends.
 
-use crate::budget::{Owner, Reservation, SMALL_BUFFER_BYTES};
+use crate::Owner;
+use crate::memory::{Purpose, Reservation};
 use crate::request_body::RequestBody;
 use crate::serve::STREAM_WINDOW;
 use bytes::Bytes;
@@ -22,6 +23,9 @@ use tonic::Status;
 
 /// Size in bytes of a gRPC message prefix: the compressed flag and the length.
 pub const PREFIX_LEN: usize = 5;
+/// Size in bytes of a small request buffer: one HTTP/2 frame plus the start of a request from the
+/// previous frame.
+const SMALL_BUFFER_BYTES: usize = 32 << 10;
 
 /// An error while reading the next request message.
 #[derive(Debug)]
@@ -38,7 +42,7 @@ pub(crate) struct MessageReader<B = RequestBody> {
     buffer: ReadBuffer,
     reservation: Reservation,
     /// Maximum size of a message in bytes, both before and after decompression.
-    limit: usize,
+    limit: u32,
     /// Whether the request's `grpc-encoding` is gzip.
     gzip: bool,
     /// Records received messages in the metrics.
@@ -58,7 +62,7 @@ impl<B> MessageReader<B> {
             body,
             buffer: ReadBuffer::Frame(Bytes::new()),
             reservation: Reservation::new(owner),
-            limit,
+            limit: u32::try_from(limit).unwrap_or(u32::MAX),
             gzip,
             meter: None,
         }
@@ -69,13 +73,13 @@ impl<B> MessageReader<B> {
         MessageReader { meter, ..self }
     }
 
-    /// Charges `bytes` to the request memory budget for the last message, in place of its encoded
+    /// Charges `bytes` to the memory limit for the last message, in place of its encoded
     /// size, until the next message is requested.
     ///
     /// # Errors
     /// As [`Reservation::hold`].
     pub fn hold(&mut self, bytes: usize) -> Result<(), Status> {
-        self.reservation.hold(bytes + self.buffer.bytes().len())
+        self.reservation.hold(Purpose::State, bytes + self.buffer.bytes().len())
     }
 
     /// Transfers the memory budget reservation for the last message to the caller.
@@ -110,11 +114,11 @@ where
             let message = self.split().map_err(ReadError::Rejected)?;
             let message_len = message.as_ref().map_or(0, Bytes::len);
             let held = retained + message_len + self.buffer.bytes().len();
-            self.reservation.hold(held).map_err(ReadError::Rejected)?;
+            let purpose = if message.is_some() { Purpose::State } else { Purpose::Transit };
+            self.reservation.hold(purpose, held).map_err(ReadError::Rejected)?;
 
             if let Some(message) = message {
                 self.owner().set_busy();
-                self.reservation.renew();
                 if let Some(meter) = self.meter {
                     meter.received(message.len());
                 }
@@ -122,7 +126,7 @@ where
             }
 
             let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
-                return self.reservation.poll_overdue(cx).map(|err| Err(ReadError::Rejected(err)));
+                return Poll::Pending;
             };
             let data = match frame {
                 Some(Ok(frame)) => frame.into_data().ok(),
@@ -139,18 +143,20 @@ where
         }
     }
 
-    /// Discards input until the client has ended its side of the stream, or has taken too long
-    /// while request memory is short.
+    /// Discards input until the client has ended its side of the stream.
     pub fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while !self.body.is_end_stream() {
             match Pin::new(&mut self.body).poll_frame(cx) {
                 Poll::Ready(Some(Ok(_))) => {}
                 Poll::Ready(_) => break,
                 Poll::Pending => {
-                    return self.reservation.poll_overdue(cx).map(drop);
+                    self.reservation.set_purpose(Purpose::Transit);
+                    return Poll::Pending;
                 }
             }
         }
+
+        self.reservation.set_purpose(Purpose::State);
         Poll::Ready(())
     }
 
@@ -181,8 +187,8 @@ where
 
             let is_behind = self.buffer.bytes().len() > SMALL_BUFFER_BYTES;
             let unread = if is_behind { STREAM_WINDOW as usize } else { 0 };
-            match self.hold(unread) {
-                Ok(()) => self.reservation.poll_overdue(cx),
+            match self.reservation.hold(Purpose::Transit, unread + self.buffer.bytes().len()) {
+                Ok(()) => Poll::Pending,
                 Err(err) => Poll::Ready(err),
             }
         })
@@ -202,7 +208,8 @@ where
         };
 
         let length = u32::from_be_bytes(*length) as usize;
-        if length > self.limit {
+        if length > self.limit as usize {
+            metrics::Limit::RequestSize.report();
             let text =
                 format!("grpc: received message larger than max ({length} vs. {})", self.limit);
             return Err(Status::resource_exhausted(text));
@@ -229,7 +236,7 @@ where
         if flag == 0 {
             Ok(Some(message))
         } else {
-            crate::gzip::inflate(&message, self.limit).map(Some)
+            crate::gzip::inflate(&message, self.limit as usize).map(Some)
         }
     }
 }

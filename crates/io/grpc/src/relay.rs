@@ -1,7 +1,7 @@
 //! Serves connections with a custom request handler, for the proxy. TLS, limits and keepalive
 //! enforcement are shared with a member's client port.
 
-use crate::budget::Owner;
+use crate::Owner;
 use crate::conn_policy::PolicyStream;
 use crate::footprint::decoded_footprint;
 use crate::messages::MessageReader;
@@ -37,7 +37,7 @@ pub type RelayFuture<B> = Pin<Box<dyn Future<Output = Response<B>> + Send>>;
 
 /// Reads the request messages of a relayed call.
 ///
-/// A message counts against the memory budget for requests until the next one is read or the reader
+/// A message counts against the memory limit until the next one is read or the reader
 /// is dropped.
 pub struct RequestReader {
     messages: MessageReader<tonic::body::Body>,
@@ -72,7 +72,7 @@ impl RequestReader {
     /// with the input, so keeping one field does not keep a whole buffer alive.
     ///
     /// # Errors
-    /// Fails if the message is malformed or too large, the budget is exhausted, or the call has
+    /// Fails if the message is malformed or too large, memory is short, or the call has
     /// been canceled.
     pub async fn next<Q: Message>(&mut self) -> Result<Option<Q>, Status> {
         let Some(message) = self.next_encoded().await? else { return Ok(None) };
@@ -104,7 +104,7 @@ impl RequestReader {
     /// Runs `future`, and meanwhile counts the input that piles up because it is not being read.
     ///
     /// # Errors
-    /// Fails if the budget is exhausted or the call has been canceled.
+    /// Fails if memory is short or the call has been canceled.
     pub async fn pause_for<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Status> {
         tokio::select! {
             biased;
@@ -156,14 +156,18 @@ struct Server<R> {
 
 impl<R: Relay> Server<R> {
     async fn serve_connection(self, connection: Connection) {
-        let Connection { stream, security, slot, .. } = connection;
-        let Some(secured) = security.accept(stream, &self.handshakes).await else { return };
+        let Connection { stream, security, slot, memory, .. } = connection;
+        let secured = tokio::select! {
+            secured = security.accept(stream, &self.handshakes) => secured,
+            () = std::future::poll_fn(|cx| memory.owner().poll_closed(cx)) => None,
+        };
+        let Some(secured) = secured else { return };
         let is_encrypted = secured.conn.is_encrypted;
         let remote = secured.conn.remote.as_deref().copied();
 
         let min_time = Some(self.limits.min_client_ping_interval());
         let (stream, cork) = tls::cork(secured.io);
-        let stream = PolicyStream::new(stream, min_time, remote).with_slot(slot);
+        let stream = PolicyStream::new(stream, min_time, remote).admitted(slot, memory);
 
         let relay = self.relay;
         let owner = stream.owner();

@@ -1,16 +1,16 @@
 //! Encodes gRPC responses: one or more length-prefixed messages, followed by trailers with the
 //! call's status. A rejected call gets a trailers-only response.
 
-use crate::budget::{Reservation, guarded};
 use crate::call_metrics::CallMetrics;
 use crate::cancellation::Cancellation;
 use crate::member_api::ChunkStream;
+use crate::memory::{CallMemory, Purpose, Reservation, guarded};
 use crate::messages::PREFIX_LEN;
-use crate::responses::{self, Unsent};
 use bytes::{BufMut as _, Bytes};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use prost::Message;
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -202,20 +202,28 @@ pub struct ChunkedMessage {
     bytes: usize,
     /// Maximum size of the parts that are in memory at the same time.
     memory_bytes: usize,
-    unsent: Option<Arc<Unsent>>,
+    reservation: Option<Arc<Mutex<Reservation>>>,
 }
 
 impl ChunkedMessage {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, api::Error>>> {
         while self.part.is_empty() {
-            match ready!(self.rest.as_mut().poll_next(cx)) {
+            let next = self.rest.as_mut().poll_next(cx);
+
+            // A client is not stalled while it waits for the next part to be read.
+            if let Some(reservation) = &self.reservation {
+                let purpose = if next.is_ready() { Purpose::Transit } else { Purpose::Work };
+                reservation.lock().set_purpose(purpose);
+            }
+
+            match ready!(next) {
                 Some(Ok(part)) => self.part = part,
                 end => return Poll::Ready(end),
             }
         }
 
         let chunk = self.part.split_to(self.part.len().min(CHUNK_SIZE));
-        Poll::Ready(Some(Ok(guarded(chunk, self.unsent.clone()))))
+        Poll::Ready(Some(Ok(guarded(chunk, self.reservation.clone()))))
     }
 }
 
@@ -248,7 +256,13 @@ impl Body {
     }
 
     fn chunked(part: Bytes, rest: ChunkStream<Bytes>, bytes: usize, memory_bytes: usize) -> Body {
-        Body::Chunked(Box::new(ChunkedMessage { part, rest, bytes, memory_bytes, unsent: None }))
+        Body::Chunked(Box::new(ChunkedMessage {
+            part,
+            rest,
+            bytes,
+            memory_bytes,
+            reservation: None,
+        }))
     }
 
     /// Converts a message of more than `CHUNK_SIZE` bytes to a body that is sent in several frames.
@@ -262,17 +276,19 @@ impl Body {
         }
     }
 
-    /// Holds `unsent`, which counts this unary response against the memory limits, until h2 has
-    /// written or dropped every byte of the response.
-    pub(crate) fn track(self, unsent: Unsent) -> Body {
-        match self {
-            Body::Message(Some(framed)) => Body::message(guarded(framed, unsent)),
-            Body::Chunked(chunked) => Body::Chunked(Box::new(ChunkedMessage {
-                unsent: Some(Arc::new(unsent)),
-                ..*chunked
-            })),
-            other => other,
-        }
+    /// Makes `reservation` cover the response until the connection has written or dropped all of
+    /// it. A stream covers each of its messages itself.
+    pub(crate) fn covered(self, mut reservation: Reservation) -> Result<Body, Status> {
+        Ok(match self {
+            Body::Text(text) => Body::Text(reservation.cover(text)?),
+            Body::Message(Some(framed)) => Body::message(reservation.cover(framed)?),
+            Body::Chunked(mut chunked) => {
+                reservation.hold_response(chunked.memory_bytes)?;
+                chunked.reservation = Some(Arc::new(Mutex::new(reservation)));
+                Body::Chunked(chunked)
+            }
+            Body::Empty | Body::Message(None) | Body::Stream(_) => self,
+        })
     }
 
     /// Returns the size in bytes of a unary response message without its prefix, or 0 for other
@@ -309,14 +325,6 @@ impl Body {
 
         let parts = Box::pin(tokio_stream::once(Ok(first)).chain(rest));
         Ok(Body::chunked(prefix.into(), parts, PREFIX_LEN + bytes, memory_bytes))
-    }
-
-    /// Returns the memory that a unary response holds until it is sent, in bytes.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        match self {
-            Body::Chunked(chunked) => chunked.memory_bytes,
-            _ => self.message_bytes() as usize,
-        }
     }
 }
 
@@ -373,6 +381,8 @@ pub(crate) struct StreamOptions {
     pub cancellation: Cancellation,
     /// The memory budget reserved for the request, which the stream may retain until it ends.
     pub reservation: Reservation,
+    /// The memory that the member has reserved for the next message, if any.
+    pub memory: CallMemory,
     pub call_metrics: Option<CallMetrics>,
 }
 
@@ -395,7 +405,8 @@ pub(crate) struct StreamEncoder<S, T> {
     has_responded: bool,
     gzip: bool,
     cancellation: Cancellation,
-    reservation: Reservation,
+    _request_memory: Reservation,
+    memory: CallMemory,
     call_metrics: Option<CallMetrics>,
 }
 
@@ -447,7 +458,7 @@ where
         response_pending: fn(&S) -> bool,
         options: StreamOptions,
     ) -> Body {
-        let StreamOptions { gzip, cancellation, reservation, call_metrics } = options;
+        let StreamOptions { gzip, cancellation, reservation, memory, call_metrics } = options;
         let phase = Phase::Streaming(messages);
         Body::Stream(Box::new(StreamEncoder {
             phase,
@@ -460,7 +471,8 @@ where
             has_responded: false,
             gzip,
             cancellation,
-            reservation,
+            _request_memory: reservation,
+            memory,
             call_metrics,
         }))
     }
@@ -545,7 +557,7 @@ where
 
             self.last_batch_len = self.data.len().min(BATCH_BYTES);
             let batch = std::mem::take(&mut self.data);
-            match responses::unrepeatable(self.reservation.owner(), batch.into()) {
+            match self.memory.lock().take().cover(batch.into()) {
                 Ok(data) => self.sending = data,
                 Err(status) => {
                     self.phase = Phase::Ended(status);

@@ -1,10 +1,12 @@
 //! Accepts and serves client connections, with limits and graceful shutdown.
 
-use crate::conn_policy::{HTTP1_HEAD_MAX, PolicyStream, log_idle_closed};
+use crate::Owner;
+use crate::conn_policy::{HTTP1_HEAD_MAX, PolicyStream};
 use crate::dispatch::{ConnectionHandler, ConnectionInfo, ServerState};
 use crate::handler::HttpHandler;
 use crate::hpack::HEADER_LIST_MAX;
 use crate::member_api::MemberApi;
+use crate::memory::{Purpose, Reservation};
 use crate::secure::{Secured, Security};
 use crate::services::Services;
 use crate::spans::CallTracer;
@@ -49,6 +51,9 @@ const NO_LEADER_MAX: u32 = 3;
 /// TLS handshake across continents, so that a burst of new clients does not close each other's
 /// connections.
 const IDLE_GRACE: Duration = Duration::from_secs(2);
+/// Memory of an idle connection in bytes, without and with TLS.
+const PLAIN_CONNECTION_BYTES: usize = 16 << 10;
+const TLS_CONNECTION_BYTES: usize = 48 << 10;
 /// Delay before retrying after a failed accept.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -134,6 +139,7 @@ pub struct Connection {
     protocols: Protocols,
     pub(crate) security: Arc<Security>,
     pub(crate) slot: Slot,
+    pub(crate) memory: Reservation,
 }
 
 /// A socket that is not registered with a tokio runtime yet.
@@ -144,16 +150,17 @@ pub(crate) enum Stream {
 }
 
 impl Listener {
-    async fn accept(&self) -> io::Result<Stream> {
+    async fn accept(&self) -> io::Result<(Stream, Owner)> {
         match self {
             Listener::Tcp(listener) => {
-                let (stream, _) = listener.accept().await?;
+                let (stream, mut remote) = listener.accept().await?;
+                remote.set_ip(remote.ip().to_canonical());
                 stream.set_nodelay(true)?;
-                Ok(Stream::Tcp(stream.into_std()?))
+                Ok((Stream::Tcp(stream.into_std()?), Owner::new(Some(remote))))
             }
             Listener::Unix(listener) => {
                 let (stream, _) = listener.accept().await?;
-                Ok(Stream::Unix(stream.into_std()?))
+                Ok((Stream::Unix(stream.into_std()?), Owner::new(None)))
             }
         }
     }
@@ -171,10 +178,12 @@ pub async fn accept(
     threads: &[mpsc::UnboundedSender<Connection>],
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
+    let is_plain = matches!(security, Security::Plain);
+    let connection_bytes = if is_plain { PLAIN_CONNECTION_BYTES } else { TLS_CONNECTION_BYTES };
     let security = Arc::new(security);
 
     for thread in threads.iter().cycle() {
-        let stream = loop {
+        let (stream, owner) = loop {
             let stream = tokio::select! {
                 stream = listener.accept() => stream,
                 _ = stop.wait_for(|stop| *stop) => return Ok(()),
@@ -191,16 +200,20 @@ pub async fn accept(
         };
 
         // Accept first, because an idle connection is closed only for a client that waits.
+        if limit.is_reached() {
+            metrics::Limit::Connections.report();
+        }
         let slot = tokio::select! {
             slot = limit.acquire(IDLE_GRACE) => slot,
             _ = stop.wait_for(|stop| *stop) => break,
         };
-        if slot.has_closed_idle {
-            log_idle_closed();
-        }
+
+        // A holder this small is never refused. Larger ones yield to it.
+        let mut memory = Reservation::new(&owner);
+        let _ = memory.hold(Purpose::State, connection_bytes);
 
         let security = security.clone();
-        let connection = Connection { stream, protocols, security, slot };
+        let connection = Connection { stream, protocols, security, slot, memory };
         thread.send(connection).map_err(io::Error::other)?;
     }
 
@@ -356,12 +369,13 @@ impl Builders {
 impl<M: MemberApi> Server<M> {
     /// Performs the TLS handshake, if any, and serves HTTP until the connection closes.
     async fn serve_connection(self, connection: Connection, watcher: Watcher) {
-        let Connection { stream, protocols, security, slot } = connection;
+        let Connection { stream, protocols, security, slot, memory } = connection;
 
         let mut stop = self.state.stop.clone();
         let secured = tokio::select! {
             biased;
             secured = security.accept(stream, &self.handshakes) => secured,
+            () = std::future::poll_fn(|cx| memory.owner().poll_closed(cx)) => return,
             _ = stop.wait_for(|stop| *stop) => return,
         };
         let Some(Secured { io: stream, conn }) = secured else { return };
@@ -369,8 +383,8 @@ impl<M: MemberApi> Server<M> {
         // Go etcd serves TLS connections with net/http, which does not limit pings.
         let min_time = (!conn.is_encrypted).then(|| self.state.limits.min_client_ping_interval());
         let (stream, cork) = tls::cork(stream);
-        let stream =
-            PolicyStream::new(stream, min_time, conn.remote.as_deref().copied()).with_slot(slot);
+        let stream = PolicyStream::new(stream, min_time, conn.remote.as_deref().copied())
+            .admitted(slot, memory);
 
         let builder = self.builders.select(protocols, conn.is_encrypted);
         let service = ConnectionHandler {

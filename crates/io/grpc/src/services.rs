@@ -1,7 +1,7 @@
 //! Helpers shared by the gRPC services, and the handlers of RangeStream, Snapshot and Watch.
 
-use crate::budget::Account;
 use crate::member_api::{Caller, MemberApi, ResponseReceiver};
+use crate::memory::{Account, CallMemory};
 use crate::messages::MessageReader;
 use crate::response_body::{Body, StreamEncoder, StreamOptions};
 use crate::spans::{self, WatchSpans};
@@ -48,7 +48,9 @@ impl<M: MemberApi> Services<M> {
     }
 
     pub async fn request(&self, caller: Caller, request: Request) -> Result<Response, api::Error> {
-        let caller = Caller { reads_ranges_in_parts: false, ..caller };
+        // Each of the requests that a service makes has its own reservation.
+        let memory = caller.memory.map(|memory| CallMemory::new(&memory.owner()));
+        let caller = Caller { reads_ranges_in_parts: false, memory: memory.clone(), ..caller };
         let response = self.call(caller, request).await.unwrap_or(Err(api::Error::Stopped))?;
 
         match response {
@@ -78,8 +80,7 @@ impl<M: MemberApi> Services<M> {
             status(&e)
         };
 
-        let owner = options.reservation.owner().clone();
-        let responses = self.member.range_stream(caller, request, owner).map_err(failed);
+        let responses = self.member.range_stream(caller, request).map_err(failed);
         StreamEncoder::body(responses, options)
     }
 
@@ -98,8 +99,13 @@ impl<M: MemberApi> Services<M> {
 
         let (failed, failure) = oneshot::channel();
         let ledger = crate::watch_ledger::WatchLedger::new(requests.owner());
-        let responses =
-            WatchResponseStream::new(stream.responses, stream.taken, failure, ledger.clone());
+        let responses = WatchResponseStream::new(
+            stream.responses,
+            stream.taken,
+            failure,
+            ledger.clone(),
+            requests.owner(),
+        );
 
         // Read requests in a separate task, so that they are processed even while the client is not
         // reading responses.

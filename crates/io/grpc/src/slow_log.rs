@@ -67,11 +67,6 @@ impl LogRecord {
         self.request = message.clone();
     }
 
-    /// Returns the encoded request.
-    pub fn encoded_request(&self) -> Bytes {
-        self.request.clone()
-    }
-
     pub fn set_response(&mut self, result: &Result<Response, api::Error>) {
         self.summary = match result {
             Ok(Response::Range(r)) => ResponseSummary(r.count),

@@ -4,8 +4,8 @@
 //! and attributes of Go etcd (`etcdserver/v3_server.go`, `v3rpc/watch.go`). Spans contain keys, but
 //! never values, passwords or tokens.
 
-use crate::budget::{Account, Charge};
 use crate::member_api::ResponseReceiver;
+use crate::memory::{Account, Charge};
 use Attribute::{Bool, Int};
 use api::pb::etcdserverpb as pb;
 use member::{Request, Response};

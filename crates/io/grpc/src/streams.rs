@@ -2,6 +2,7 @@
 //! stream requests.
 
 use crate::member_api::WatchOutput;
+use crate::memory::{Purpose, Reservation};
 use crate::messages::{MessageReader, PREFIX_LEN, ReadError};
 use crate::response_body::{BATCH_BYTES, CHUNK_SIZE, append, append_chunks, append_partial};
 use crate::services::status;
@@ -13,9 +14,10 @@ use bytes::Bytes;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use store::watch::Burst;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
 use tokio_stream::Stream;
 use tonic::Status;
 
@@ -30,6 +32,10 @@ pub(crate) struct WatchResponseStream {
     /// The unsent responses of the current burst, which delivers the same events to several
     /// watchers of this stream.
     burst: Option<BurstResponses>,
+    /// This stream's share of the memory for the events of the last burst.
+    memory: Reservation,
+    /// The task that waits for that share. It continues while the stream is not polled.
+    reserving: Option<JoinSet<Option<Reservation>>>,
     /// Receives the error that ended the request side. A dropped sender means that the client
     /// merely half-closed.
     failed: Option<oneshot::Receiver<Status>>,
@@ -52,6 +58,9 @@ pub(crate) enum ResponseBatch {
     One(pb::WatchResponse),
     Burst(BurstResponses),
 }
+
+/// Maximum reservation for one burst, in bytes. A revision of any size must be delivered.
+const SHARE_BYTES_MAX: usize = 8 << 20;
 
 /// Protobuf field number of `WatchResponse.header`.
 const HEADER: u32 = 1;
@@ -153,12 +162,15 @@ impl WatchResponseStream {
         taken: Arc<AtomicUsize>,
         failed: oneshot::Receiver<Status>,
         ledger: WatchLedger,
+        owner: &crate::Owner,
     ) -> WatchResponseStream {
         WatchResponseStream {
             outbox,
             taken,
             sending: 0,
             burst: None,
+            memory: Reservation::new(owner),
+            reserving: None,
             failed: Some(failed),
             ledger,
             spans: None,
@@ -169,6 +181,36 @@ impl WatchResponseStream {
     /// Reports responses to `spans`, which must also be passed to [`forward`].
     pub fn traced(self, spans: Option<WatchSpans>) -> WatchResponseStream {
         WatchResponseStream { spans, ..self }
+    }
+
+    /// Reserves memory for encoding large events, or begins to wait for it. The streams that share
+    /// the encoding also share its cost.
+    fn reserve(&mut self, burst: &Burst) {
+        let bytes = (burst.events.bytes() / Arc::strong_count(&burst.events)).min(SHARE_BYTES_MAX);
+        if bytes <= CHUNK_SIZE || self.memory.try_start(bytes) {
+            return self.memory.set_purpose(Purpose::Transit);
+        }
+
+        let owner = self.memory.owner().clone();
+        self.reserving.insert(JoinSet::new()).spawn(async move {
+            let mut memory = Reservation::wait(&owner, bytes).await.ok()?;
+            memory.set_purpose(Purpose::Transit);
+            Some(memory)
+        });
+    }
+
+    /// Completes when the current burst has its memory.
+    fn poll_reserved(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        let Some(reserving) = &mut self.reserving else { return Poll::Ready(Ok(())) };
+        let Some(Ok(Some(memory))) = ready!(reserving.poll_join_next(cx)) else {
+            // On Unavailable, clientv3 resumes its watchers.
+            let text = api::Error::RequestTooManyRequests.to_string();
+            return Poll::Ready(Err(Status::unavailable(text)));
+        };
+
+        self.memory = memory;
+        self.reserving = None;
+        Poll::Ready(Ok(()))
     }
 
     /// Returns the next batch of responses from the current burst, if there is one.
@@ -207,11 +249,16 @@ impl Stream for WatchResponseStream {
         }
 
         let (responses, count) = loop {
+            if let Err(err) = ready!(this.poll_reserved(cx)) {
+                this.ended = true;
+                return Poll::Ready(Some(Err(err)));
+            }
             if let Some(batch) = this.next_batch() {
                 let count = batch.watch_ids().len();
                 break (ResponseBatch::Burst(batch), count);
             }
 
+            this.memory.set(Purpose::Transit, 0);
             let Poll::Ready(output) = this.outbox.poll_recv(cx) else {
                 this.ledger.on_outbox_empty();
                 return Poll::Pending;
@@ -226,6 +273,7 @@ impl Stream for WatchResponseStream {
                     break (ResponseBatch::One(response), 1);
                 }
                 Some(WatchOutput::Burst(burst)) => {
+                    this.reserve(&burst);
                     this.burst = Some(BurstResponses { burst, sent: 0 })
                 }
                 Some(WatchOutput::Revoked(err)) => {
@@ -330,8 +378,13 @@ mod tests {
     async fn watch_stream_ends_on_request_error_but_not_half_close() {
         let (responses, incoming) = mpsc::channel(8);
         let (failed, failure) = oneshot::channel();
-        let mut stream =
-            WatchResponseStream::new(incoming, Arc::default(), failure, WatchLedger::default());
+        let mut stream = WatchResponseStream::new(
+            incoming,
+            Arc::default(),
+            failure,
+            WatchLedger::default(),
+            &Default::default(),
+        );
 
         failed.send(Status::internal("bad")).unwrap();
         assert_eq!(stream.next().await.unwrap().err().unwrap().message(), "bad");
@@ -340,8 +393,13 @@ mod tests {
 
         let (responses, incoming) = mpsc::channel(8);
         let (failed, failure) = oneshot::channel();
-        let mut stream =
-            WatchResponseStream::new(incoming, Arc::default(), failure, WatchLedger::default());
+        let mut stream = WatchResponseStream::new(
+            incoming,
+            Arc::default(),
+            failure,
+            WatchLedger::default(),
+            &Default::default(),
+        );
 
         drop(failed);
         responses.send(WatchOutput::Response(pb::WatchResponse::default())).await.unwrap();
@@ -415,8 +473,13 @@ mod tests {
             let (outbox, incoming) = mpsc::channel(8);
             let (_failed, failure) = oneshot::channel();
             let taken = Arc::<AtomicUsize>::default();
-            let mut stream =
-                WatchResponseStream::new(incoming, taken.clone(), failure, WatchLedger::default());
+            let mut stream = WatchResponseStream::new(
+                incoming,
+                taken.clone(),
+                failure,
+                WatchLedger::default(),
+                &Default::default(),
+            );
             outbox.send(WatchOutput::Burst(burst.clone())).await.unwrap();
 
             let mut actual = Vec::new();

@@ -1,8 +1,8 @@
 //! Memory accounting for one Watch stream: its watchers, and the responses that its client has not
 //! read.
 
-use crate::budget::{Account, Charge, Owner};
 use crate::footprint::watcher_footprint;
+use crate::{Account, Charge, Owner};
 use api::pb::etcdserverpb as pb;
 use parking_lot::Mutex;
 use pb::watch_request::RequestUnion;

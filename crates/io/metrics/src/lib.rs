@@ -11,6 +11,7 @@
 mod calls;
 mod go;
 mod instrument;
+mod limit;
 mod peers;
 mod process;
 mod protobuf;
@@ -24,6 +25,7 @@ pub use calls::{
 };
 pub use go::memstats;
 pub use instrument::{Counter, CounterVec, Histogram};
+pub use limit::Limit;
 pub use peers::PeerMetrics;
 #[doc(hidden)]
 pub use process::parses_proc_file;

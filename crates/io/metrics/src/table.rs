@@ -204,6 +204,12 @@ table! {
     MEMORY_LIMIT: IntGauge = gauge(),
         "oxetcd_memory_limit_bytes",
         "The memory limit from which all caches and buffers are sized.";
+    CLIENT_MEMORY: IntGauge = gauge(),
+        "oxetcd_client_memory_bytes",
+        "The memory that is reserved for clients' connections, requests and responses.";
+    LIMITS_REACHED: CounterVec = CounterVec::new(&["limit"]),
+        "oxetcd_limit_reached_total",
+        "The number of times that a built-in limit has delayed, refused or disconnected a client.";
     INDEX_MEMORY: IntGauge = gauge(),
         "oxetcd_index_memory_bytes",
         "The estimated memory of the key index, the leases and the checksums.";

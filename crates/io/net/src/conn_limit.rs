@@ -42,8 +42,6 @@ pub struct Slot {
     /// Frees the slot when it is dropped.
     pub permit: OwnedSemaphorePermit,
     pub activity: Arc<Activity>,
-    /// Whether an idle connection was closed while the new one waited for this slot.
-    pub has_closed_idle: bool,
 }
 
 /// Whether a connection is idle. The default value belongs to no limit.
@@ -80,13 +78,17 @@ impl ConnectionLimit {
         })
     }
 
+    /// Returns whether a new connection would have to wait, or to replace an idle one.
+    pub fn is_reached(&self) -> bool {
+        self.reserved.available_permits() + self.shared.available_permits() == 0
+    }
+
     /// Waits for the slot of a connection that has been accepted. At the limit, this closes the
     /// longest idle connection, once that has been idle for `grace`.
     pub async fn acquire(&self, grace: Duration) -> Slot {
-        let mut has_closed_idle = false;
         let permit = loop {
-            if self.reserved.available_permits() + self.shared.available_permits() == 0 {
-                has_closed_idle |= self.close_oldest_idle(grace);
+            if self.is_reached() {
+                self.close_oldest_idle(grace);
             }
             if let Ok(permit) = timeout(RETRY_INTERVAL, self.next_permit()).await {
                 break permit;
@@ -96,7 +98,7 @@ impl ConnectionLimit {
         let ticket = AtomicU64::new(BUSY);
         let activity =
             Arc::new(Activity { idle: self.idle.clone(), ticket, task: OnceLock::new() });
-        Slot { permit, activity, has_closed_idle }
+        Slot { permit, activity }
     }
 
     async fn next_permit(&self) -> OwnedSemaphorePermit {
@@ -108,23 +110,21 @@ impl ConnectionLimit {
         permit.expect("the semaphores are never closed")
     }
 
-    /// Returns whether a connection was closed.
-    fn close_oldest_idle(&self, grace: Duration) -> bool {
+    fn close_oldest_idle(&self, grace: Duration) {
         let mut idle = self.idle.lock();
-        let Some(oldest) = idle.by_ticket.first_entry() else { return false };
+        let Some(oldest) = idle.by_ticket.first_entry() else { return };
         let (since, _) = oldest.get();
         if since.elapsed() < grace {
-            return false;
+            return;
         }
 
         // Dropping an `Activity` takes the lock.
         let (_, activity) = oldest.remove();
         drop(idle);
 
-        let Some(activity) = activity.upgrade() else { return false };
-        let Some(task) = activity.task.get() else { return false };
+        let Some(activity) = activity.upgrade() else { return };
+        let Some(task) = activity.task.get() else { return };
         task.abort();
-        true
     }
 }
 
@@ -208,7 +208,7 @@ mod tests {
 
         let slot = limit.acquire(Duration::ZERO).await;
 
-        assert!(slot.has_closed_idle);
+        assert_eq!(slot.permit.num_permits(), 1);
         assert_eq!(started.elapsed(), Duration::ZERO);
         assert_eq!(old.map(|activity| is_open(&activity)), [true, false]);
     }

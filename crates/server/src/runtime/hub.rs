@@ -29,8 +29,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 /// Number of streams that a hub takes before the next one is used. Each hub in use costs the core
 /// thread a wakeup per batch, which a handful of streams does not repay.
 const STREAMS_PER_HUB: usize = 32;
-/// Size of an event list, in bytes, above which the hub encodes it if its stream is nearly idle.
-const EAGER_ENCODING_BYTES: usize = 64 << 10;
 /// Capacity of the watch hub's input queue.
 const INPUT_MAX: usize = 4096;
 /// Length of that queue above which it gets no changes while memory is short.
@@ -509,7 +507,7 @@ impl Runner {
     /// Returns this hub's share of the memory for unread events, if memory is short.
     fn backlog_limit(&self) -> Option<usize> {
         let memory = &self.shared.memory;
-        memory.is_short().then(|| memory.plan.watch_backlog() / self.queue.hubs)
+        memory.is_short().then(|| memory.plan.queue() / self.queue.hubs)
     }
 
     /// Returns `first` and the messages that are queued behind it, with the previous values that
@@ -708,10 +706,10 @@ impl Runner {
             }
         }
 
+        // A stream counts until its network thread closes it, because only that frees its events.
         for stream in effects.evicted.drain(..) {
-            if let Some(outbox) = self.outboxes.remove(&stream.0) {
+            if let Some(outbox) = self.outboxes.get(&stream.0) {
                 outbox.owner.evict();
-                let _ = self.queue.handle.inbox.send(Message::Input(Input::Close(stream)));
             }
         }
 
@@ -769,12 +767,6 @@ impl Runner {
 
         let started = Instant::now();
         let count = burst.count();
-
-        // Allocate a large encoding now. The hub pauses only for memory that is in use, and could
-        // otherwise queue gigabytes of work for a busy network thread.
-        if outbox.outstanding <= 1 && burst.events.bytes() > EAGER_ENCODING_BYTES {
-            burst.events.encoded();
-        }
 
         outbox.send(WatchOutput::Burst(burst), count, &mut self.batcher);
         self.waiting.insert(stream.0);

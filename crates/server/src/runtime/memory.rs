@@ -21,25 +21,44 @@ const HINT: &str = "raise the limit (ulimit -l unlimited, or systemd's LimitMEML
 /// rate would make memory short, so it rarely wakes while memory is plentiful.
 const GROWTH_PER_MS: usize = 4 << 20;
 /// Shortest and longest time between two measurements, in milliseconds.
-const MEASURE_INTERVAL_MS: (usize, usize) = (10, 2000);
+const MEASURE_INTERVAL_MS: (usize, usize) = (10, 1000);
+/// Bytes that an idle process without data uses, apart from its code.
+const IDLE_BYTES: usize = 8 << 20;
 
 /// The memory limit, and how close the process is to it.
 #[derive(Debug)]
 pub struct Memory {
     pub plan: MemoryPlan,
     is_short: AtomicBool,
-    /// Held by the one reader that may build a large response in memory.
-    pub large_read: parking_lot::Mutex<()>,
 }
 
 impl Memory {
     pub fn new(plan: MemoryPlan) -> Memory {
-        Memory { plan, is_short: false.into(), large_read: Default::default() }
+        Memory { plan, is_short: false.into() }
     }
 
-    /// Returns whether memory was [short](MemoryPlan::shortage) at the last measurement.
+    /// Returns whether the process was near its target size at the last measurement.
     pub fn is_short(&self) -> bool {
         self.is_short.load(Ordering::Relaxed)
+    }
+
+    /// Tells the accountant the size of the process, which also covers what no reservation counts,
+    /// such as stacks and fragmentation. Returns the time until the next call is due.
+    pub fn measure(&self, index_bytes: usize, clear_caches: impl FnOnce()) -> Duration {
+        let resident = platform::resident_bytes().unwrap_or(0) as usize;
+        let target = self.plan.target();
+
+        let clients_need_more = grpc::memory::measure(target, resident, IDLE_BYTES + index_bytes);
+        if clients_need_more {
+            clear_caches();
+        }
+
+        // Unread watch events are limited early enough to leave clients their minimum.
+        let headroom = (target - target / 6).saturating_sub(resident);
+        self.is_short.store(headroom == 0, Ordering::Relaxed);
+
+        let (min_ms, max_ms) = MEASURE_INTERVAL_MS;
+        Duration::from_millis((headroom / GROWTH_PER_MS).clamp(min_ms, max_ms) as u64)
     }
 }
 
@@ -60,7 +79,7 @@ pub fn log_limit(config: &Config) {
         );
     }
 
-    if config.max_request_bytes > plan.message() as u64 {
+    if config.max_request_bytes > plan.queue() as u64 {
         tracing::warn!(
             "--max-request-bytes exceeds 1/16 of the memory limit, so the largest requests may be \
              rejected; raise --memory-limit"
@@ -68,22 +87,12 @@ pub fn log_limit(config: &Config) {
     }
 }
 
-/// Gives the clients' budgets the memory that the rest of the process leaves, until the member
-/// closes. Measuring also covers what no budget counts, such as stacks and fragmentation.
+/// Measures the process until the member closes.
 pub fn monitor(shared: &Shared) {
-    let Memory { plan, is_short, .. } = &shared.memory;
-    let (min_ms, max_ms) = MEASURE_INTERVAL_MS;
-
     while shared.lifecycle.phase() == Phase::Running {
-        let resident = platform::resident_bytes().unwrap_or(0) as usize;
-        let unaccounted = resident.saturating_sub(grpc::reserved_memory());
-        let index = shared.applied.load().index_bytes();
-
-        grpc::set_memory_pool(plan.client_pool(index, unaccounted));
-        is_short.store(resident > plan.shortage(), Ordering::Relaxed);
-
-        let headroom_ms = plan.shortage().saturating_sub(resident) / GROWTH_PER_MS;
-        shared.lifecycle.sleep(Duration::from_millis(headroom_ms.clamp(min_ms, max_ms) as u64));
+        let index_bytes = shared.applied.load().index_bytes();
+        let pause = shared.memory.measure(index_bytes, || shared.applied.load().clear_cache());
+        shared.lifecycle.sleep(pause);
     }
 }
 

@@ -65,6 +65,7 @@ pub mod decoders {
 }
 pub(crate) use lifecycle::Phase;
 pub use lifecycle::{ExitReason, Host, Lifecycle};
+pub use memory::Memory;
 pub use parallelism::Parallelism;
 pub use start::run;
 pub use threads::thread;

@@ -365,7 +365,7 @@ fn transport_config(config: &Config, credentials: &Credentials) -> rafthttp::Con
         connector: credentials.connector.clone(),
         dial_timeout: Duration::from_secs(1) + Duration::from_millis(config.election_timeout),
         threads: Parallelism::within(config.memory_plan()).peers,
-        max_body_bytes: config.memory_plan().peer_requests(),
+        max_body_bytes: 2 * config.memory_plan().unwritten(),
         timeouts: rafthttp::Timeouts {
             read: config.raft_read_timeout,
             write: config.raft_write_timeout,
@@ -394,9 +394,9 @@ fn bind_failed(network: &str, address: &str, e: &io::Error) -> Fatal {
 
 fn bind_tcp(url: &Url, config: &Config) -> io::Result<(String, Listener)> {
     let socket = tcp_socket(url, config)?;
-    // A cgroup counts socket buffers. Unread responses must stay where the budgets can see them.
-    if let Some(bytes) = config.memory_plan().unsent_per_socket() {
-        platform::limit_unsent(&socket, bytes);
+    // A cgroup counts socket buffers. Unread responses must stay where the accountant sees them.
+    if config.memory_plan().limit < 8 << 30 {
+        platform::limit_unsent(&socket, 16 << 10);
     }
 
     let listener = socket.listen(BACKLOG)?;

@@ -281,7 +281,7 @@ impl PeerHandler {
         let mut message = member::PeerMessage::new(message);
         for prefetch in message.take_prefetches() {
             // Replication does not wait for these reads.
-            if !prefetch.is_cached(&self.shared.applied.load()) {
+            if let Some(prefetch) = prefetch.needed(&self.shared.applied.load()) {
                 let _done = self.readers.prefetch(Flow::default(), prefetch, &self.shared);
             }
         }

@@ -9,22 +9,26 @@
 //! `super::streams`).
 
 use super::parallelism::Parallelism;
-use super::responder::{Responder, pair_bytes};
+use super::reply_batcher::report_limit;
+use super::responder::Responder;
 use super::shared::Shared;
 use super::slow;
+use super::streams::client_error;
 use super::threads::spawn;
 use api::pb::etcdserverpb as pb;
+use grpc::memory::CallMemory;
 use member::Responder as _;
 use member::coalesce::{self, RangeCoalescer};
 use member::fair::{Class, FairQueue, Flow};
+use member::memory::cost;
 use member::{Outcome, Principal, Request, Response, read};
 use parking_lot::Mutex;
 use queue::{Sender, queue};
-use std::cell::{Cell, OnceCell};
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use store::watch::{HistoryJob, HistoryResult};
-use store::{Applied, CancelCheck, Error, Kind, Prefetch, YieldHook};
+use store::{Applied, Kind, Prefetch, YieldHook};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -45,8 +49,6 @@ const RANGE_WINDOW_BYTES: usize = 4 << 20;
 /// Work charged to the scheduler, in equivalent bytes read, for each additional client that
 /// receives the result of a coalesced range read.
 const RESPONSE_COST_BYTES: usize = 4 << 10;
-/// Longest wait of a reader for a network thread, which may have stopped.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A job for a reader thread.
 pub enum Job {
@@ -70,8 +72,18 @@ enum Task {
     List(pb::RangeRequest),
 }
 
-/// A task, and the runtime of the network thread that has queued it, if one has.
-type Queued = (Task, Option<Handle>);
+/// A task, and the runtime of the network thread that has queued it, if one has. A read waits
+/// there for memory, and then returns to the pool.
+type Queued = (Task, Option<(Handle, Pool)>);
+
+/// A read that must wait for `bytes` of memory.
+struct DelayedRead {
+    responder: Responder,
+    principal: Principal,
+    request: Request,
+    memory: CallMemory,
+    bytes: usize,
+}
 
 /// A client that waits for the result of a unary read.
 type Waiter = (Responder, Principal);
@@ -88,9 +100,20 @@ struct Pool {
 impl Pool {
     /// Queues a task regardless of the limit.
     fn push(&self, flow: Flow, task: Task) {
-        self.tasks.lock().push(flow, (task, Handle::try_current().ok()));
+        let network = Handle::try_current().ok().map(|runtime| (runtime, self.clone()));
+        self.tasks.lock().push(flow, (task, network));
         // The threads run for as long as this sender exists.
         let _ = self.wakeups.send(());
+    }
+
+    async fn push_when_reserved(self, read: DelayedRead) {
+        let DelayedRead { mut responder, principal, request, memory, bytes } = read;
+        let Some(reserved) = responder.unless_abandoned(memory.wait(bytes)).await else { return };
+
+        if let Err(error) = reserved {
+            return responder.respond(Err(error));
+        }
+        self.push(responder.flow(), Task::Job(Job::Read { responder, principal, request }));
     }
 
     /// Returns whether to reject a new read. A client that has none queued may exceed the limit.
@@ -126,7 +149,7 @@ impl Readers {
             |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &coalescer);
         Ok(Readers {
             lists: pool("range-reader", parallelism.readers, QUEUE_MAX)?,
-            keys: pool("reader", shared.memory.plan.key_readers(), QUEUE_MAX)?,
+            keys: pool("reader", shared.memory.plan.cpus().min(PREFETCH_THREADS), QUEUE_MAX)?,
             prefetches: pool("prefetch", PREFETCH_THREADS, QUEUE_MAX)?,
             prefetch_bytes: Arc::new(Semaphore::new(PREFETCH_QUEUE_BYTES)),
             history: pool("watch-sync", parallelism.watch_hubs, QUEUE_MAX)?,
@@ -168,7 +191,7 @@ impl Readers {
         match joined {
             Ok(Some(range)) => self.queue(&self.lists, flow, Task::List(range)),
             Ok(None) => {}
-            Err((responder, _)) => responder.respond(Err(api::Error::RequestTooManyRequests)),
+            Err((responder, _)) => responder.respond(Err(queue_full())),
         }
     }
 
@@ -177,7 +200,7 @@ impl Readers {
             return pool.push(flow, task);
         }
 
-        let error = api::Error::RequestTooManyRequests;
+        let error = queue_full();
         match task {
             Task::Job(job) => job.reject(error),
             Task::List(range) => {
@@ -240,7 +263,7 @@ impl Readers {
         scan: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
     ) -> Result<T, api::Error> {
         if self.hashes.is_full(Flow::default()) {
-            return Err(api::Error::RequestTooManyRequests);
+            return Err(queue_full());
         }
 
         run_step(&self.hashes, Flow::default(), scan).await
@@ -274,6 +297,12 @@ async fn run_step<T: Send + 'static>(
     result.await.unwrap_or(Err(api::Error::Stopped))
 }
 
+/// Reports that a queue of requests is full, and returns the error for the client.
+pub fn queue_full() -> api::Error {
+    metrics::Limit::RequestQueue.report();
+    api::Error::RequestTooManyRequests
+}
+
 impl Job {
     fn reject(self, error: api::Error) {
         if let Job::Read { responder, .. } = self {
@@ -291,7 +320,7 @@ fn pool(
     coalescer: &Arc<Mutex<RangeCoalescer<Waiter>>>,
 ) -> Result<Pool, member::Fatal> {
     let (wakeups, waiting) = queue(usize::MAX);
-    let tasks = Arc::new(Mutex::new(FairQueue::new(1)));
+    let tasks = Arc::new(Mutex::new(FairQueue::<Queued>::new(1)));
 
     for n in 0..threads {
         let shared = shared.clone();
@@ -301,37 +330,27 @@ fn pool(
         spawn(&format!("{name}-{n}"), move || {
             super::memory::use_background_arena(shared.memory.plan);
 
-            let mut sent_bytes = 0;
             for () in waiting.iter() {
                 let Some((task, network)) = tasks.lock().pop() else { continue };
-                sent_bytes += track_open_read(|| match task {
-                    Task::Job(job) => run_job(&shared, job),
+
+                let delay = |read| {
+                    if let Some((runtime, pool)) = &network {
+                        runtime.spawn(pool.clone().push_when_reserved(read));
+                    }
+                };
+                track_open_read(|| match task {
+                    Task::Job(job) => run_job(&shared, job, &delay),
                     Task::List(range) => {
                         let (waiters, applied) =
                             coalescer.lock().start(&range, || shared.applied.load_full());
-                        serve_read(&shared, applied, waiters, &Request::Range(range))
+                        serve_read(&shared, applied, waiters, &Request::Range(range), &delay)
                     }
                 });
-
-                if sent_bytes > shared.memory.plan.reader_lead()
-                    && let Some(network) = network
-                {
-                    wait_for_handover(&network);
-                    sent_bytes = 0;
-                }
             }
         })?;
     }
 
     Ok(Pool { tasks, wakeups, limit: waiting_max })
-}
-
-/// Waits until a network thread has run the calls that this reader has woken. Only then do their
-/// results count against the clients' budgets.
-fn wait_for_handover(network: &Handle) {
-    let (sender, receiver) = std::sync::mpsc::channel::<()>();
-    network.spawn(async move { drop(sender) });
-    let _ = receiver.recv_timeout(HANDOVER_TIMEOUT);
 }
 
 fn track_open_read<T>(read: impl FnOnce() -> T) -> T {
@@ -341,150 +360,147 @@ fn track_open_read<T>(read: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Runs `job`, and returns the memory of the unary responses that it has sent, in bytes.
-fn run_job(shared: &Shared, job: Job) -> usize {
+fn run_job(shared: &Shared, job: Job, delay: &dyn Fn(DelayedRead)) {
     let yield_hook: YieldHook<'_> = &|bytes| shared.scheduler.step(bytes);
 
     match job {
         Job::Read { responder, principal, request } => {
             let applied = shared.applied.load_full();
-            serve_read(shared, applied, vec![(responder, principal)], &request)
+            serve_read(shared, applied, vec![(responder, principal)], &request, delay)
         }
-        Job::Step(step) => {
-            step(yield_hook);
-            0
-        }
+        Job::Step(step) => step(yield_hook),
         Job::History { job, reply } => {
             let applied = shared.applied.load_full();
             let result: HistoryResult = match job.run_throttled(&*applied, yield_hook) {
                 Ok(result) => result,
                 Err(e) => {
                     shared.lifecycle.fail(e.into());
-                    return 0;
+                    return;
                 }
             };
 
             reply(result);
             applied.drop_throttled(yield_hook);
-            0
         }
     }
 }
 
-/// Executes `request` once and sends the result to all `waiters`. Returns its memory in bytes.
+/// Executes `request` once and sends the result to all `waiters`.
 fn serve_read(
     shared: &Shared,
     applied: Arc<Applied>,
     mut waiters: Vec<Waiter>,
     request: &Request,
-) -> usize {
+    delay: &dyn Fn(DelayedRead),
+) {
     let yield_hook: YieldHook<'_> = &|bytes| shared.scheduler.step(bytes);
 
     // Skip canceled reads, so that they do not compete with their own retries.
     waiters.retain(|(responder, _)| !responder.is_canceled());
 
-    let (responders, denied) = coalesce::authorize(waiters, request, &applied);
-    for (responder, error) in denied {
+    let callers = waiters.into_iter().map(|waiter| {
+        let principal = waiter.1.clone();
+        (waiter, principal)
+    });
+    let (permitted, denied) = coalesce::authorize(callers.collect(), request, &applied);
+    for ((responder, _), error) in denied {
         responder.respond(Err(error));
     }
 
-    // A response that is built whole may be too large, which must not fail the other waiters.
-    let (in_parts, whole) = responders.into_iter().partition(reads_in_parts);
-    let mut sent_bytes = read_and_respond(shared, &applied, in_parts, request);
-    sent_bytes += read_and_respond(shared, &applied, whole, request);
+    // Only the first part of a large range is read for those that can fetch the rest later.
+    let (in_parts, whole) = permitted.into_iter().partition(|(waiter, _)| reads_in_parts(waiter));
+    for (waiters, window_bytes) in [(in_parts, RANGE_WINDOW_BYTES), (whole, usize::MAX)] {
+        let read = Read { shared, applied: &applied, request, window_bytes };
+        let waiters = read.reserve(waiters, delay);
+        read.respond_to(waiters);
+    }
 
     applied.drop_throttled(yield_hook);
-    sent_bytes
 }
 
 fn reads_in_parts(responder: &Responder) -> bool {
     matches!(responder, Responder::Unary { reads_ranges_in_parts: true, .. })
 }
 
-fn read_and_respond(
-    shared: &Shared,
-    applied: &Arc<Applied>,
-    responders: Vec<Responder>,
-    request: &Request,
-) -> usize {
-    if responders.is_empty() {
-        return 0;
-    }
-
-    let started = Instant::now();
-    let outcome = read_until_canceled(shared, applied, request, &responders);
-    let bytes = outcome.as_ref().map_or(0, pair_bytes);
-
-    // If the response is incomplete, keep its revision readable for the remaining parts.
-    if let Ok(Response::LargeRange(range)) = &outcome
-        && let Some(rest) = &range.rest
-    {
-        shared.applied.register(rest.pin(), applied);
-    }
-
-    // Respond to each waiter, and charge the scheduler for each copy of the result.
-    let outcomes = std::iter::repeat_n(outcome, responders.len());
-    for (n, (outcome, responder)) in outcomes.zip(responders).enumerate() {
-        if n > 0 {
-            shared.scheduler.step(RESPONSE_COST_BYTES);
-        }
-        observe(request, &outcome, (responder.started(), started), shared.limits.slow_apply);
-        responder.respond(outcome);
-    }
-    bytes
+/// One execution of a read, for any number of waiters.
+struct Read<'a> {
+    shared: &'a Shared,
+    applied: &'a Arc<Applied>,
+    request: &'a Request,
+    window_bytes: usize,
 }
 
-/// Executes `request`, and stops early once all `responders` are canceled.
-fn read_until_canceled(
-    shared: &Shared,
-    applied: &Arc<Applied>,
-    request: &Request,
-    responders: &[Responder],
-) -> Outcome {
-    // Read only the first part of a large range if every responder can fetch the rest later.
-    let in_parts = responders.iter().all(reads_in_parts);
-    let window_bytes = if in_parts { RANGE_WINDOW_BYTES } else { usize::MAX };
+impl Read<'_> {
+    /// Returns the waiters that have the memory for the read, and passes the others to `delay`.
+    fn reserve(&self, waiters: Vec<Waiter>, delay: &dyn Fn(DelayedRead)) -> Vec<Waiter> {
+        if waiters.is_empty() {
+            return waiters;
+        }
+        let cost = cost::of_read(
+            self.request,
+            self.applied,
+            self.window_bytes,
+            &self.keep_going(&waiters),
+        );
+        let cost = cost.inspect_err(report_limit);
 
-    // A large response may take 1/16 of the memory, so only one reader builds one at a time.
-    let builds_response = matches!(request, Request::Range(_) | Request::Txn(_));
-    let mut small_bytes = shared.memory.plan.message() / 16;
-    if in_parts && matches!(request, Request::Range(range) if is_in_key_order(range)) {
-        small_bytes = small_bytes.max(2 * RANGE_WINDOW_BYTES);
+        let mut reserved = Vec::new();
+        for (responder, principal) in waiters {
+            match cost.clone().map(|bytes| (bytes, responder.try_reserve(bytes))) {
+                Ok((_, Ok(()))) => reserved.push((responder, principal)),
+                Ok((bytes, Err(memory))) => {
+                    let request = self.request.clone();
+                    delay(DelayedRead { responder, principal, request, memory, bytes });
+                }
+                Err(error) => responder.respond(Err(error)),
+            }
+        }
+        reserved
     }
 
-    let read_bytes = Cell::new(0);
-    let large_read = OnceCell::new();
-
-    // `canceled` counts the canceled responders at the front of the list, so that they are not
-    // checked again.
-    let canceled = Cell::new(0);
-    let keep_going: CancelCheck<'_> = &|bytes| {
-        shared.scheduler.step(bytes);
-
-        read_bytes.set(read_bytes.get() + bytes);
-        if builds_response && read_bytes.get() > small_bytes {
-            large_read.get_or_init(|| shared.memory.large_read.lock());
+    fn respond_to(&self, waiters: Vec<Waiter>) {
+        let Read { shared, applied, request, window_bytes } = *self;
+        if waiters.is_empty() {
+            return;
         }
 
-        let unchecked = &responders[canceled.get()..];
-        let newly_canceled =
-            unchecked.iter().take_while(|responder| responder.is_canceled()).count();
-        canceled.set(canceled.get() + newly_canceled);
-        canceled.get() < responders.len()
-    };
+        let started = Instant::now();
+        let result =
+            read::run_encoded(applied, request.clone(), window_bytes, &self.keep_going(&waiters));
+        let outcome = result.map_err(|e| client_error(shared, e)).inspect_err(report_limit);
 
-    match read::run_encoded(applied, request.clone(), window_bytes, keep_going) {
-        Ok(response) => Ok(response),
-        Err(Error::Refused(e)) => Err(e),
-        Err(e) => Err(shared.lifecycle.fail(e.into())),
+        // If the response is incomplete, keep its revision readable for the remaining parts.
+        if let Ok(Response::LargeRange(range)) = &outcome
+            && let Some(rest) = &range.rest
+        {
+            shared.applied.register(rest.pin(), applied);
+        }
+
+        // Respond to each waiter, and charge the scheduler for each copy of the result.
+        let outcomes = std::iter::repeat_n(outcome, waiters.len());
+        for (n, (outcome, (responder, _))) in outcomes.zip(waiters).enumerate() {
+            if n > 0 {
+                shared.scheduler.step(RESPONSE_COST_BYTES);
+            }
+            observe(request, &outcome, (responder.started(), started), shared.limits.slow_apply);
+            responder.respond(outcome);
+        }
     }
-}
 
-/// Returns whether `range` needs no sorting, so that it can be read in parts.
-fn is_in_key_order(range: &pb::RangeRequest) -> bool {
-    use pb::range_request::{SortOrder, SortTarget};
+    /// Returns the check that throttles the read, and stops it once all `waiters` are canceled.
+    fn keep_going(&self, waiters: &[Waiter]) -> impl Fn(usize) -> bool {
+        // The canceled waiters at the front of the list are not checked again.
+        let canceled = Cell::new(0);
 
-    range.sort_target == SortTarget::Key as i32 && range.sort_order != SortOrder::Descend as i32
+        move |bytes| {
+            self.shared.scheduler.step(bytes);
+
+            let unchecked = waiters[canceled.get()..].iter();
+            let newly_canceled = unchecked.take_while(|(waiter, _)| waiter.is_canceled()).count();
+            canceled.set(canceled.get() + newly_canceled);
+            canceled.get() < waiters.len()
+        }
+    }
 }
 
 /// Records the metrics of a finished read, and logs it if it was slow.

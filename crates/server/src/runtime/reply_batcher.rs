@@ -5,28 +5,27 @@
 //! woken from another thread. A batch needs only one wakeup. The network thread then wakes each
 //! task with a cheap push onto its local queue.
 //!
-//! The queue holds only results for open calls, whose number the stream limits bound. The size of
-//! large results is limited here, because the clients' budgets count them only once they arrive.
+//! The queue holds only results for open calls, whose number the stream limits bound.
 
 use super::readers::{Job, Readers, observe};
 use super::responder::{Responder, WorkerId, pair_bytes};
 use super::shared::Shared;
 use super::trace;
 use super::tracker::Tracker;
+use grpc::memory::{CallMemory, EXEMPT_BYTES, Purpose};
 use member::Responder as _;
 use member::fair::{FairQueue, Flow};
-use member::{Outcome, Principal, Request, access, read};
+use member::{Outcome, Principal, Request, Response, access, read};
+use metrics::Limit;
 use std::sync::Arc;
 use std::time::Instant;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 /// Number of responses or small reads, a few microseconds each, that a network thread handles
 /// before polling sockets and timers.
 const BATCH_MAX: usize = 32;
 /// Number of one client's responses that are sent together, so that they share a packet.
 const CLIENT_QUANTUM: usize = 16;
-/// Unit in which queued results are counted, in bytes. Smaller ones are always delivered.
-const RESULT_UNIT_BYTES: usize = 16 << 10;
 
 /// A response or a ready read, sent from the core thread to a network thread.
 #[derive(Debug)]
@@ -38,8 +37,8 @@ pub enum Delivery {
         started: Instant,
         /// It knows the result already, because the network thread may have exited.
         tracker: Option<Box<Tracker>>,
-        /// Counts a large result while it is queued.
-        _permit: Option<OwnedSemaphorePermit>,
+        /// Keeps the result counted if its call is canceled while it is queued.
+        _memory: Option<CallMemory>,
     },
     /// A read that may now run against the latest published state.
     Read { responder: Responder, principal: Principal, request: Request },
@@ -56,19 +55,15 @@ pub type Deliveries = mpsc::UnboundedReceiver<Batch>;
 pub struct ReplyBatcher {
     workers: Arc<[mpsc::UnboundedSender<Batch>]>,
     batches: Vec<Batch>,
-    /// One permit for each [`RESULT_UNIT_BYTES`] of results that may still be queued.
-    result_units: Arc<Semaphore>,
 }
 
-/// Creates a reply batcher and one receiver for each of `workers` network threads. It queues up to
-/// `result_bytes` of large results.
-pub fn channels(workers: usize, result_bytes: usize) -> (ReplyBatcher, Vec<Deliveries>) {
+/// Creates a reply batcher and one receiver for each of `workers` network threads.
+pub fn channels(workers: usize) -> (ReplyBatcher, Vec<Deliveries>) {
     let (senders, receivers): (Vec<_>, Vec<_>) =
         (0..workers).map(|_| mpsc::unbounded_channel()).unzip();
     let batches = senders.iter().map(|_| Vec::new()).collect();
-    let result_units = Arc::new(Semaphore::new(result_bytes / RESULT_UNIT_BYTES));
 
-    (ReplyBatcher { workers: senders.into(), batches, result_units }, receivers)
+    (ReplyBatcher { workers: senders.into(), batches }, receivers)
 }
 
 impl ReplyBatcher {
@@ -76,33 +71,21 @@ impl ReplyBatcher {
     /// immediately.
     pub fn respond(&mut self, responder: Responder, result: Outcome) {
         match responder {
-            Responder::Unary { out, worker, started, flow, mut tracker, .. } => {
+            Responder::Unary { out, worker, started, flow, mut tracker, memory, .. } => {
                 if let Some(tracker) = &mut tracker {
                     tracker.on_outcome(&result);
                 }
 
-                let (result, _permit) = self.reserve(result);
+                let result = result
+                    .inspect_err(report_limit)
+                    .and_then(|response| hold(response, memory.as_ref()));
                 self.push(
                     worker,
                     flow,
-                    Delivery::Response { out, result, started, tracker, _permit },
+                    Delivery::Response { out, result, started, tracker, _memory: memory },
                 )
             }
             stream => stream.respond(result),
-        }
-    }
-
-    /// Counts a large result. The core thread cannot wait, so one that does not fit becomes a
-    /// timeout, which tells the client that its write may have been applied.
-    fn reserve(&self, result: Outcome) -> (Outcome, Option<OwnedSemaphorePermit>) {
-        let units = result.as_ref().map_or(0, pair_bytes) / RESULT_UNIT_BYTES;
-        if units == 0 {
-            return (result, None);
-        }
-
-        match self.result_units.clone().try_acquire_many_owned(units as u32) {
-            Ok(permit) => (result, Some(permit)),
-            Err(_) => (Err(api::Error::Timeout), None),
         }
     }
 
@@ -137,6 +120,32 @@ impl ReplyBatcher {
             }
         }
     }
+}
+
+/// Adjusts a call's memory to its response, which exceeds the estimate if other writes came first.
+/// The core thread cannot wait, so a response that does not fit becomes a timeout, which tells the
+/// client that its write may have been applied.
+fn hold(response: Response, memory: Option<&CallMemory>) -> Outcome {
+    // The network thread makes a second copy when it encodes the response.
+    let bytes = 2 * pair_bytes(&response);
+    if let Some(memory) = memory
+        && bytes > EXEMPT_BYTES
+    {
+        memory.lock().hold(Purpose::Work, bytes).map_err(|_| api::Error::Timeout)?;
+    }
+    Ok(response)
+}
+
+/// Reports the limit behind an error from the member or the store, if there is one.
+pub fn report_limit(error: &api::Error) {
+    let limit = match error {
+        api::Error::RequestTooManyRequests => Limit::WriteBacklog,
+        api::Error::RequestTooLarge | api::Error::TooManyOps => Limit::RequestSize,
+        api::Error::NoSpace => Limit::Space,
+        api::Error::Coded(api::Code::ResourceExhausted, _) => Limit::RequestMemory,
+        _ => return,
+    };
+    limit.report();
 }
 
 /// Receives batches on a network thread, completing calls and running cheap reads inline.
@@ -213,10 +222,10 @@ pub fn run_read(
     }
 
     let outcome = match read::try_inline(&applied, &request) {
-        Some(Ok(response)) => Ok(response),
+        Some(Ok(response)) if responder.try_reserve(pair_bytes(&response)).is_ok() => Ok(response),
         Some(Err(store::Error::Refused(e))) => Err(e),
         Some(Err(e)) => Err(shared.lifecycle.fail(e.into())),
-        None => return readers.run(Job::Read { responder, principal, request }),
+        Some(Ok(_)) | None => return readers.run(Job::Read { responder, principal, request }),
     };
 
     observe(&request, &outcome, (responder.started(), started), shared.limits.slow_apply);
@@ -233,27 +242,8 @@ mod tests {
     }
 
     #[test]
-    fn large_results_are_limited_until_they_are_delivered() {
-        let (mut batcher, mut deliveries) = channels(1, 250_000);
-        let kv = api::pb::mvccpb::KeyValue { value: vec![7; 100_000].into(), ..Default::default() };
-        let put = api::pb::etcdserverpb::PutResponse { header: None, prev_kv: Some(kv) };
-
-        for _ in 0..2 {
-            for _ in 0..3 {
-                batcher.respond(responder(0).0, Ok(member::Response::Put(put.clone())));
-            }
-            batcher.flush();
-
-            let is_kept =
-                |(_, delivery)| matches!(delivery, Delivery::Response { result: Ok(_), .. });
-            let kept: Vec<_> = deliveries[0].try_recv().unwrap().into_iter().map(is_kept).collect();
-            assert_eq!(kept, [true, true, false]);
-        }
-    }
-
-    #[test]
     fn each_worker_receives_one_ordered_batch() {
-        let (mut batcher, mut deliveries) = channels(2, 0);
+        let (mut batcher, mut deliveries) = channels(2);
         let mut responses = Vec::new();
         for (n, worker) in [1, 0, 1, 1].into_iter().enumerate() {
             let (responder, response) = responder(worker);
@@ -283,7 +273,7 @@ mod tests {
 
     #[test]
     fn only_client_reads_go_to_network_threads() {
-        let (mut batcher, _deliveries) = channels(1, 0);
+        let (mut batcher, _deliveries) = channels(1);
         let stream = Responder::RangeStream {
             out: oneshot::channel().0,
             flow: Flow::default(),

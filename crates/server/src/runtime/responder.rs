@@ -4,6 +4,7 @@ use super::db_snapshot;
 use super::tracker::Tracker;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
+use grpc::memory::{CallMemory, EXEMPT_BYTES};
 use member::fair::Flow;
 use member::{Outcome, Principal, Response};
 use std::time::Instant;
@@ -24,6 +25,8 @@ pub enum Responder {
         flow: Flow,
         /// See [`grpc::Caller::reads_ranges_in_parts`].
         reads_ranges_in_parts: bool,
+        /// See [`grpc::Caller::memory`].
+        memory: Option<CallMemory>,
         tracker: Option<Box<Tracker>>,
     },
     /// A RangeStream. Receives its principal and flow once the published state is new enough.
@@ -61,6 +64,7 @@ impl Responder {
             started: Instant::now(),
             flow: Flow::default(),
             reads_ranges_in_parts: false,
+            memory: None,
             tracker: None,
         }
     }
@@ -81,8 +85,20 @@ impl Responder {
             started: Instant::now(),
             flow,
             reads_ranges_in_parts: caller.reads_ranges_in_parts,
+            memory: caller.memory.clone(),
             tracker: None,
         }
+    }
+
+    /// Reserves the `bytes` that the request needs to run.
+    ///
+    /// # Errors
+    /// Returns the call's memory if the request must [wait](CallMemory::wait) for it.
+    pub fn try_reserve(&self, bytes: usize) -> Result<(), CallMemory> {
+        let Responder::Unary { memory: Some(memory), .. } = self else { return Ok(()) };
+
+        let is_reserved = bytes <= EXEMPT_BYTES || memory.lock().try_start(bytes);
+        if is_reserved { Ok(()) } else { Err(memory.clone()) }
     }
 
     /// Makes a client's request wait in the queues of `user`. See [`Flow::user`].

@@ -161,7 +161,7 @@ fn serve(
     super::memory::log_limit(config);
     log_socket_options(config);
     super::stats::record_settings(config);
-    let connections = net::connections_allowed()?.min(config.memory_plan().connections());
+    let connections = net::connections_allowed()?;
     let credentials = Credentials::open(config)?;
     let tenant_limits = TenantLimits::open(config, clock)?;
     let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
@@ -210,8 +210,7 @@ fn serve(
     wiring.start_spooler()?;
     wiring.start_watch_hubs(&member, hub_queues, clock)?;
     wiring.start_flusher(job_queue)?;
-    let (replies, deliveries) =
-        reply_batcher::channels(parallelism.network, shared.memory.plan.write_results());
+    let (replies, deliveries) = reply_batcher::channels(parallelism.network);
 
     shared.auth.start_key_reloader()?;
 
@@ -687,10 +686,11 @@ fn store_options(config: &Config, layout: &Layout) -> store::Options {
     let memory = config.memory_plan();
 
     store::Options {
-        cache_bytes: memory.page_cache(),
+        // A miss usually hits the kernel's page cache, and costs a few microseconds.
+        cache_bytes: (memory.unwritten() / 2).min(96 << 20),
         memory_limits: store::MemoryLimits {
-            response: memory.message(),
-            state: memory.high_water(),
+            response: memory.target() / 2,
+            state: memory.target(),
         },
         // Use the OS page size, as bbolt does, so that pages align with file system blocks.
         page_size: u32::try_from(rustix::param::page_size()).ok(),
@@ -769,9 +769,9 @@ fn tuning(config: &Config) -> Tuning {
         is_peer_port_restricted: security::peer_port_exposure(config).is_none(),
         pipelines_alone: Parallelism::within(memory).pipelines_alone,
         max_index_bytes: memory.index(),
-        max_log_bytes: memory.raft_log(),
-        snapshot_bytes: memory.wal_replay() as u64,
-        stall_bytes: memory.stall(),
+        max_log_bytes: memory.unwritten() / 2,
+        snapshot_bytes: (2 * memory.unwritten()).min(256 << 20) as u64,
+        stall_bytes: (memory.unwritten() / 4).min(32 << 20),
         joins_by_itself: join::is_automatic(config),
         scrub_interval_ms: Some(millis(config.scrub_interval)).filter(|ms| *ms > 0),
         idle_flushes: if default_batching { IDLE_FLUSHES } else { 0 },

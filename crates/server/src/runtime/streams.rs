@@ -15,7 +15,8 @@ use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::{TryFutureExt as _, TryStreamExt as _, stream};
-use grpc::{ChunkStream, Owner, StreamStep, Unsent};
+use grpc::memory::{CallMemory, Purpose, Reservation};
+use grpc::{ChunkStream, Owner};
 use member::fair::{Class, Flow};
 use member::{Principal, Request, access};
 use oxetcd_net::producer;
@@ -44,7 +45,7 @@ pub fn range(
     readers: Readers,
     admitted: oneshot::Receiver<Result<(Principal, Flow), api::Error>>,
     request: pb::RangeRequest,
-    owner: Owner,
+    memory: CallMemory,
 ) -> ChunkStream<pb::RangeStreamResponse> {
     let start = async move {
         // Wait for admission, then open a cursor and check the caller's permissions.
@@ -68,7 +69,7 @@ pub fn range(
             None
         } else {
             let principal = principal.without_auth_revision();
-            Some(RangeReader { shared, principal, request, cursor, owner, flow })
+            Some(RangeReader { shared, principal, request, cursor, memory, flow })
         };
         let rest = remaining_chunks(readers, reader);
 
@@ -86,26 +87,27 @@ fn remaining_chunks(
     readers: Readers,
     reader: Option<RangeReader>,
 ) -> impl stream::Stream<Item = Result<pb::RangeResponse, api::Error>> {
-    let steps =
-        stream::try_unfold((readers, reader, None), |(readers, reader, unsent)| async move {
-            // The stream is polled again, so the transport has taken the previously read messages.
-            // Stop counting their bytes as unsent.
-            drop::<Option<Unsent>>(unsent);
-            let Some(reader) = reader else { return Ok(None) };
+    let steps = stream::try_unfold((readers, reader), |(readers, reader)| async move {
+        let Some(reader) = reader else { return Ok(None) };
+        let (chunks, reader, reservation) = in_task(reader.next_chunks(readers.clone())).await?;
 
-            // Spawn the read in a `JoinSet`, so that it is canceled if the stream is dropped.
-            let mut task = JoinSet::new();
-            task.spawn(reader.step_when_memory_allows(readers.clone()));
-            let Some(Ok(step)) = task.join_next().await else {
-                return Err(api::Error::Stopped);
-            };
-
-            let (chunks, reader, unsent) = step?;
-            let chunks = stream::iter(chunks.into_iter().map(Ok));
-            Ok(Some((chunks, (readers, reader, Some(unsent)))))
-        });
+        // The transport moves the reservation to the encoded messages.
+        *reader.memory.lock() = reservation;
+        let rest = if reader.cursor.is_done() { None } else { Some(reader) };
+        Ok(Some((stream::iter(chunks.into_iter().map(Ok)), (readers, rest))))
+    });
 
     steps.try_flatten()
+}
+
+/// Runs `step` in a task that is canceled on drop. A stream is not polled while its client does
+/// not read, and a step that has reserved memory must finish regardless.
+async fn in_task<T: Send + 'static>(
+    step: impl Future<Output = Result<T, api::Error>> + Send + 'static,
+) -> Result<T, api::Error> {
+    let mut task = JoinSet::new();
+    task.spawn(step);
+    task.join_next().await.and_then(Result::ok).unwrap_or(Err(api::Error::Stopped))
 }
 
 /// The part of a RangeStream that is still to be read.
@@ -115,33 +117,50 @@ struct RangeReader {
     /// The original request, for permission checks.
     request: Request,
     cursor: RangeStream,
-    owner: Owner,
+    memory: CallMemory,
     flow: Flow,
 }
 
 impl RangeReader {
-    async fn step_when_memory_allows(
-        self,
+    /// Reads the next messages once there is memory for them, and returns them with that memory.
+    async fn next_chunks(
+        mut self,
         readers: Readers,
-    ) -> Result<(Vec<pb::RangeResponse>, Option<RangeReader>, Unsent), api::Error> {
-        let permit = StreamStep::acquire(&self.owner).await;
-        let (chunks, reader) =
-            readers.range_step(self.flow, move |yield_hook| self.step(yield_hook)).await?;
+    ) -> Result<(Vec<pb::RangeResponse>, RangeReader, Reservation), api::Error> {
+        let owner = self.memory.owner();
+        let mut memory = Reservation::new(&owner);
+        loop {
+            let step = readers.range_step(self.flow, move |yield_hook| {
+                Ok((self.step(&mut memory, yield_hook)?, self, memory))
+            });
 
-        let bytes = chunks.iter().map(pb::RangeResponse::encoded_len).sum();
-        let unsent = permit.finish(bytes);
-        Ok((chunks, reader, unsent))
+            match step.await? {
+                (RangeStep::Chunks(chunks), reader, memory) => return Ok((chunks, reader, memory)),
+                (RangeStep::NeedsMemory(bytes), reader, _) => {
+                    self = reader;
+                    memory = Reservation::wait(&owner, bytes).await?;
+                }
+            }
+        }
     }
 
-    /// Reads the next response messages of the RangeStream. Also returns `self` if more remain to
-    /// be read.
+    /// Reads one message, and then further ones while they are small.
     fn step(
-        mut self,
+        &mut self,
+        memory: &mut Reservation,
         yield_hook: YieldHook<'_>,
-    ) -> Result<(Vec<pb::RangeResponse>, Option<RangeReader>), api::Error> {
+    ) -> Result<RangeStep, api::Error> {
         let mut chunks = Vec::new();
         let mut bytes = 0;
         while bytes < RANGE_STEP_BYTES && !self.cursor.is_done() {
+            let needed = self.cursor.plan_chunk(&self.shared.applied.load())?;
+            if chunks.is_empty() && !memory.try_start(needed) {
+                return Ok(RangeStep::NeedsMemory(needed));
+            }
+            if !chunks.is_empty() && needed > 2 * RANGE_STEP_BYTES {
+                break;
+            }
+
             failpoint::point!("beforeRangeStreamChunk");
             let applied = self.shared.applied.load_full();
             access::check_read(&self.principal, &self.request, &applied)?;
@@ -156,9 +175,15 @@ impl RangeReader {
             chunks.extend(chunk);
         }
 
-        let rest = if self.cursor.is_done() { None } else { Some(self) };
-        Ok((chunks, rest))
+        memory.set_purpose(Purpose::Transit);
+        Ok(RangeStep::Chunks(chunks))
     }
+}
+
+enum RangeStep {
+    Chunks(Vec<pb::RangeResponse>),
+    /// The next message must wait for this many bytes.
+    NeedsMemory(usize),
 }
 
 /// Returns the remaining parts of a large Range response. Each is read while the one before it is
@@ -189,7 +214,8 @@ pub fn range_rest(
                 tokio::select! {
                     biased;
                     _ = compactions.wait_for(|compacted| *compacted > revision), if !is_compacted => {
-                        reservation = Unsent::try_unready(&owner, cursor.bytes_left());
+                        let mut rest = Reservation::new(&owner);
+                        reservation = rest.try_start(cursor.bytes_left()).then_some(rest);
                         is_compacted = true;
                         continue;
                     }
@@ -216,7 +242,7 @@ pub fn range_rest(
         // Release the pinned pages before waiting for the client to take the buffered parts.
         drop(cursor);
         if let Some(reservation) = &mut reservation {
-            reservation.set_ready(buffered.iter().map(Bytes::len).sum());
+            reservation.set(Purpose::Transit, buffered.iter().map(Bytes::len).sum());
         }
 
         for part in buffered {
@@ -248,7 +274,7 @@ async fn read_part(
 }
 
 /// Returns the error for the client, or stops the member if the backend has failed.
-fn client_error(shared: &Shared, error: store::Error) -> api::Error {
+pub fn client_error(shared: &Shared, error: store::Error) -> api::Error {
     match error {
         store::Error::Refused(error) => error,
         e => shared.lifecycle.fail(e.into()),
@@ -260,6 +286,7 @@ fn client_error(shared: &Shared, error: store::Error) -> api::Error {
 pub fn snapshot(
     shared: Arc<Shared>,
     readers: Readers,
+    owner: Owner,
     opened: impl Future<Output = Result<(Principal, OutgoingSnapshot, String), api::Error>>
     + Send
     + 'static,
@@ -270,6 +297,7 @@ pub fn snapshot(
         let started = Instant::now();
         let log = SnapshotSave::start(db_snapshot.size(), &version);
         let reader = SnapshotReader {
+            owner,
             shared,
             principal,
             db_snapshot,
@@ -282,8 +310,7 @@ pub fn snapshot(
 
         stream::try_unfold((readers, Some(reader)), |(readers, reader)| async move {
             let Some(reader) = reader else { return Ok(None) };
-            let (messages, reader) =
-                readers.snapshot_step(move |yield_hook| reader.step(yield_hook)).await?;
+            let (messages, reader) = in_task(reader.next_messages(readers.clone())).await?;
             let messages = stream::iter(messages.into_iter().map(Ok));
             Ok(Some((messages, (readers, reader))))
         })
@@ -294,6 +321,7 @@ pub fn snapshot(
 
 /// The part of a Snapshot stream that is still to be read.
 struct SnapshotReader {
+    owner: Owner,
     shared: Arc<Shared>,
     principal: Principal,
     db_snapshot: OutgoingSnapshot,
@@ -306,10 +334,19 @@ struct SnapshotReader {
 }
 
 impl SnapshotReader {
+    async fn next_messages(
+        self,
+        readers: Readers,
+    ) -> Result<(Vec<pb::SnapshotResponse>, Option<SnapshotReader>), api::Error> {
+        let memory = Reservation::wait(&self.owner, SNAPSHOT_STEP_BYTES).await?;
+        readers.snapshot_step(move |yield_hook| self.step(memory, yield_hook)).await
+    }
+
     /// Reads the next response messages of the Snapshot stream. Also returns `self` if more remain
     /// to be read.
     fn step(
         mut self,
+        mut memory: Reservation,
         yield_hook: YieldHook<'_>,
     ) -> Result<(Vec<pb::SnapshotResponse>, Option<SnapshotReader>), api::Error> {
         self.check_access(&self.shared.applied.load())?;
@@ -324,7 +361,8 @@ impl SnapshotReader {
             ReadError::Disk(e) => client_error(&self.shared, e),
         })?;
 
-        let mut buffer = Bytes::from(buffer);
+        memory.set_purpose(Purpose::Transit);
+        let mut buffer = memory.attach(buffer.into());
         let mut messages = Vec::new();
         let message = |blob, remaining_bytes| {
             let version = self.version.clone();

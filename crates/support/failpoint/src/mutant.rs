@@ -213,6 +213,8 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("lockCleanupNotFenced", "the cleanup of a canceled Lock deletes the key of a later call"),
     ("repeatedLockReleasesHolder", "canceling a repeated Lock releases what an earlier one won"),
     ("unlockNotFenced", "a delayed Unlock releases a lock that was acquired again"),
+    ("stalledConnectionKept", "a client that reads nothing keeps the memory that others wait for"),
+    ("stuckQueueKept", "requests wait forever for the memory that they hold themselves"),
 ];
 
 /// Deliberately injected bugs that show only under certain thread interleavings, as

@@ -96,7 +96,7 @@ async fn txn_that_repeats_a_large_read_fails_but_still_writes() {
 
     let reads = |count| vec![request::get("k").op(); count];
     let nested = vec![request::txn(vec![], reads(64), vec![]).op(); 63];
-    let with_write = [nested.clone(), vec![request::put("written", "v").op()]].concat();
+    let with_write = [reads(127), vec![request::put("written", "v").op()]].concat();
 
     for (ops, expected) in [
         (reads(128), "etcdserver: the response is too large"),

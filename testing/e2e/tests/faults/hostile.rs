@@ -233,10 +233,15 @@ async fn unfinished_headers_do_not_delay_other_clients() {
     assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
 }
 
-/// The server's total memory budget for large requests, in MiB.
+/// The memory limit of the servers that are flooded, in MiB.
 const BUDGET_MIB: usize = 1024;
 /// Total size, in MiB, of the unfinished requests that the tests send.
 const UNFINISHED_MIB: usize = 2048;
+
+fn limited(dir: &TempDir) -> Launch {
+    let limit = format!("--memory-limit={BUDGET_MIB}MiB");
+    Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[&limit])
+}
 
 /// Asserts that the server rejects unfinished requests of `each_mib` MiB and stays within its
 /// memory limit. Each task in `stalled` completes when its request is rejected.
@@ -246,8 +251,8 @@ async fn assert_stalled_requests_are_evicted(
     mut stalled: JoinSet<()>,
 ) {
     // Wait until the server has rejected enough unfinished requests. It may keep those that
-    // together use at most half of its request memory budget.
-    while stalled.len() * each_mib > BUDGET_MIB / 2 {
+    // fit in its memory, for as long as no other client needs it.
+    while stalled.len() * each_mib > BUDGET_MIB / 4 * 3 {
         let finished = tokio::time::timeout(TIMEOUT, stalled.join_next()).await;
         finished
             .unwrap_or_else(|_| panic!("{} stalled requests were not evicted", stalled.len()))
@@ -259,14 +264,14 @@ async fn assert_stalled_requests_are_evicted(
     }
     assert_serves(server, &"a large value ".repeat(100_000)).await;
     let peak_mib = server.memory_peak_kib() >> 10;
-    assert!(peak_mib < BUDGET_MIB as u64 * 3 / 2, "the member grew to {peak_mib} MiB");
+    assert!(peak_mib < BUDGET_MIB as u64, "the member grew to {peak_mib} MiB");
 }
 
 #[tokio::test]
 async fn unfinished_grpc_messages_are_evicted_in_bounded_memory() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("hoard");
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let server = limited(&dir).start();
     let part = Bytes::from(message(0, 1_500_000, &vec![7; 1 << 20]));
     let mut stalled = JoinSet::new();
     for path in [request::PUT, request::RANGE_STREAM].into_iter().cycle().take(UNFINISHED_MIB / 8) {
@@ -307,7 +312,7 @@ async fn unfinished_json_requests_are_evicted_in_bounded_memory() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     const EACH_MIB: usize = 3;
     let dir = TempDir::new("json-hoard");
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let server = limited(&dir).start();
     let head = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 4000000\r\n\r\n{\"key\":\"";
     let part = Bytes::from([&head[..], &vec![b'A'; EACH_MIB << 20]].concat());
     let mut stalled = JoinSet::new();
@@ -332,5 +337,4 @@ async fn unfinished_json_requests_are_evicted_in_bounded_memory() {
 
 fn is_budget_error(text: &str) -> bool {
     text.contains("etcdserver: too many requests")
-        || text.contains("oxetcd: timed out receiving the request")
 }

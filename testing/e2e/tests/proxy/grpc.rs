@@ -227,7 +227,7 @@ async fn connection_that_does_not_read_large_write_results_is_closed() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("proxy-unread");
     let server = member(&dir);
-    let proxy = proxy(&server.client_address(), &[]);
+    let proxy = proxy(&server.client_address(), &["--memory-limit=512MiB"]);
     let client = Wire::connect(&proxy.url()).await;
     put(&client, "key", &"v".repeat(1_000_000)).await;
 
@@ -241,7 +241,7 @@ async fn connection_that_does_not_read_large_write_results_is_closed() {
 
     let responses = std::iter::from_fn(|| stalled.receive());
     let started = responses.filter(|frame| frame.kind == frames::DATA).take(3000).count();
-    assert!((1000..2000).contains(&started), "{started} responses were kept");
+    assert!(started < 512, "{started} responses were kept");
     put(&client, "key", "v").await;
 }
 

@@ -25,7 +25,7 @@ impl Setup {
     async fn start(flags: &[&str]) -> Setup {
         let dir = TempDir::new("proxy-memory");
         let member = member(&dir);
-        let proxy = proxy(&member.client_address(), flags);
+        let proxy = proxy(&member.client_address(), &[flags, &["--memory-limit=1GiB"]].concat());
 
         let client = Wire::connect(&proxy.url()).await;
         for n in 0..KEYS {
@@ -49,16 +49,18 @@ impl Setup {
     }
 
     /// Checks that `count` unread calls neither delay another client nor use much memory, and that
-    /// their connection is closed.
+    /// their connection is closed once others need that memory.
     async fn check_unread_calls(&self, count: u32, path: &str, request: &impl Message) {
         let mut stalled = self.flood(count, 1, path, request);
         stalled.until(|frame| frame.kind == frames::DATA);
         self.check_is_serving().await;
 
+        // Each further connection gets half of what is left, until the first must yield.
+        let _others: Vec<_> = (0..15).map(|_| self.flood(count / 8, 1, path, request)).collect();
         while stalled.receive().is_some() {}
-        self.check_peak_is_below(1200);
         assert!(self.proxy.wait_for_log("closing client connection"));
         self.check_is_serving().await;
+        self.check_peak_is_below(1024);
     }
 
     async fn check_is_serving(&self) {
@@ -199,7 +201,7 @@ async fn watches_that_wait_for_memory_miss_no_events() {
     assert_eq!(watches.join_all().await, vec![expected; 40]);
 }
 
-/// The results exceed the member's budget, so it closes the connection that has asked for them.
+/// The results exceed the proxy's memory, so it closes the connection that has asked for them.
 #[tokio::test(flavor = "multi_thread")]
 async fn large_write_results_do_not_disconnect_other_clients() {
     oxetcd_e2e::long_test!();

@@ -87,12 +87,7 @@ impl MemberApi for StubMember {
         response
     }
 
-    fn range_stream(
-        &self,
-        _: Caller,
-        _: pb::RangeRequest,
-        _: grpc::Owner,
-    ) -> ChunkStream<pb::RangeStreamResponse> {
+    fn range_stream(&self, _: Caller, _: pb::RangeRequest) -> ChunkStream<pb::RangeStreamResponse> {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 

@@ -175,6 +175,14 @@ impl Cache {
         state.compacted = state.compacted.max(revision);
     }
 
+    /// Removes all cached responses.
+    pub fn clear(&self) {
+        let mut state = self.state.lock();
+        while let Some((_, oldest)) = state.lru.pop_first() {
+            state.remove(&oldest);
+        }
+    }
+
     /// Returns the number of cached responses.
     pub fn len(&self) -> usize {
         self.state.lock().entries.len()

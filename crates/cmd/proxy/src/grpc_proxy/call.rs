@@ -1,12 +1,11 @@
 //! Per-RPC helpers for the gRPC proxy: request metadata, deadlines and unary calls.
 
-use super::memory::{READS, ReadAdmission, WriteAdmission};
+use super::memory::{ReadAdmission, WriteAdmission};
 use super::response;
 use super::upstreams::{ResponseSize, Route, Upstreams};
 use api::wire::Message;
-use bytes::Bytes;
 use client::{Admission, Client};
-use grpc::handler::unrepeatable;
+use grpc::memory::EXEMPT_BYTES;
 use grpc::{Owner, RequestReader};
 use http::{Request, Response};
 use std::sync::Arc;
@@ -15,9 +14,6 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-/// Size in bytes up to which the result of a read is not counted, because the cost of its HTTP/2
-/// stream covers it.
-const EXEMPT_BYTES: usize = 4 << 10;
 /// Maximum request size in bytes. This is grpc-go's default, which Go etcd's proxy does not change.
 pub const REQUEST_MAX: usize = 4 << 20;
 
@@ -140,7 +136,7 @@ impl<Q: Message + Clone + ResponseSize> UnaryCall<Q> {
         self,
         handler: impl Fn(CallContext, Q) -> F,
     ) -> Result<Response<Body>, Status> {
-        let admission = ReadAdmission::new(&READS, &self.context.owner, EXEMPT_BYTES);
+        let admission = ReadAdmission::new(&self.context.owner, EXEMPT_BYTES);
         let context = CallContext { admission: Some(admission.clone()), ..self.context };
 
         let message = loop {
@@ -154,16 +150,11 @@ impl<Q: Message + Clone + ResponseSize> UnaryCall<Q> {
                 Err(_) if admission.was_refused() => {}
                 Err(status) => return Err(status),
             }
-            context.until_deadline(admission.wait_for_memory()).await?;
+            context.until_deadline(admission.wait_for_memory()).await??;
         };
 
         let is_gzip = self.reader.is_gzip();
-        let encoded = response::encode(message, is_gzip);
-        let counted = if encoded.len() <= EXEMPT_BYTES {
-            Bytes::from(encoded)
-        } else {
-            admission.count_until_read(encoded)
-        };
+        let counted = admission.take().cover(response::encode(message, is_gzip).into())?;
         Ok(response::unary(counted, is_gzip))
     }
 
@@ -173,12 +164,12 @@ impl<Q: Message + Clone + ResponseSize> UnaryCall<Q> {
         self,
         handler: impl FnOnce(CallContext, Q) -> F,
     ) -> Result<Response<Body>, Status> {
-        let owner = self.context.owner.clone();
-        let context = CallContext { admission: Some(WriteAdmission::new(&owner)), ..self.context };
+        let admission = WriteAdmission::new(&self.context.owner);
+        let context = CallContext { admission: Some(admission.clone()), ..self.context };
         let message = Box::pin(handler(context, self.request)).await?;
 
         let is_gzip = self.reader.is_gzip();
-        let counted = unrepeatable(&owner, response::encode(message, is_gzip).into())?;
+        let counted = admission.take().cover(response::encode(message, is_gzip).into())?;
         Ok(response::unary(counted, is_gzip))
     }
 }

@@ -75,6 +75,14 @@ pub const FLAGS: &[Flag] = &[
     ),
     Flag::new("data-dir", Kind::Text, "default.proxy", "Data directory for persistent data"),
     Flag::new(
+        "memory-limit",
+        Kind::Text,
+        "0",
+        "memory that the process may use, such as 512MiB (0 means the limit of the cgroup or the \
+         machine; only in oxetcd)",
+    )
+    .hidden(),
+    Flag::new(
         "max-send-bytes",
         Kind::Int,
         "1572864",

@@ -110,6 +110,12 @@ impl Kv {
         }
     }
 
+    /// Empties the range cache, to free memory for clients.
+    pub fn clear_cache(&self) {
+        self.cache.clear();
+        self.update_cache_metric();
+    }
+
     /// Discards the assumption that auth is disabled. Called after forwarding AuthEnable.
     pub fn reset_auth_probe(&self) {
         *self.auth_disabled_at.lock() = None;

@@ -7,7 +7,8 @@ use super::memory::MESSAGE_OVERHEAD;
 use api::wire::{self, Message};
 use bytes::Bytes;
 use grpc::Account;
-use grpc::handler::{PREFIX_LEN, guarded};
+use grpc::handler::PREFIX_LEN;
+use grpc::memory::guarded;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
@@ -29,7 +30,7 @@ const COPY_MAX: usize = 4 << 10;
 #[derive(Debug)]
 pub struct Outgoing<R> {
     pub message: R,
-    /// Further fields of the message, which are already encoded and counted in a pool.
+    /// Further fields of the message, which are already encoded and counted.
     pub encoded_fields: Bytes,
 }
 

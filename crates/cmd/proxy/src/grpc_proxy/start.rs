@@ -5,7 +5,6 @@ use super::dispatch::{ClientHandler, MetricsHandler, Services};
 use super::flags::{self, duration};
 use super::kv::Kv;
 use super::lease::LeaseProxy;
-use super::memory;
 use super::upstreams::{self, Upstreams};
 use super::watch::WatchProxy;
 use super::web::HttpService;
@@ -17,10 +16,10 @@ use cli::{Call, Exit, Parsed};
 use client::dns::Resolver;
 use client::{Client, Config, Leasing, Namespace, Ordered};
 use grpc::{Connection, ConnectionLimit, Limits, Listener, Protocols, Relay, Security, TlsPolicy};
-use server::config::Url;
+use server::config::{MemoryPlan, Url};
 use server::listen::listen;
 use server::logging::{self, Level, LogRecord};
-use server::runtime::{Parallelism, net};
+use server::runtime::{Memory, Parallelism, net};
 use server::systemd;
 use std::path::Path;
 use std::sync::Arc;
@@ -68,7 +67,15 @@ fn fatal(text: &str, error: &str) -> Exit {
     Exit::code(1)
 }
 
+async fn monitor_memory(plan: MemoryPlan, kv: Arc<Kv>) {
+    let memory = Memory::new(plan);
+    loop {
+        tokio::time::sleep(memory.measure(0, || kv.clear_cache())).await;
+    }
+}
+
 async fn serve(args: &Parsed, max_connections: usize) -> Result<(), Exit> {
+    let memory_plan = args.text("memory-limit").parse().map_err(fail)?;
     let listener_tls = listener_tls(args)?;
     let listen = args.text("listen-addr");
     let listener = listen_at(listen).await?;
@@ -81,9 +88,7 @@ async fn serve(args: &Parsed, max_connections: usize) -> Result<(), Exit> {
     let max_clients = max_connections - private_upstreams * upstreams::DESCRIPTORS_PER_PRIVATE;
     let services = services(args, &listener_tls, private_upstreams).await?;
     let threads = spawn_workers(&ClientHandler(services.clone()), limits(args))?;
-    for pool in [&memory::READS, &memory::EVENTS, &memory::TRANSFERS] {
-        tokio::spawn(pool.evict_stalled());
-    }
+    tokio::spawn(monitor_memory(memory_plan, services.kv.clone()));
 
     let (_running, stop) = watch::channel(false);
     let clients = grpc::accept(

@@ -5,12 +5,12 @@
 
 use super::call::{CallContext, REQUEST_MAX};
 use super::forward;
-use super::memory::{Guard, READS, ReadAdmission, TRANSFERS, WaitingAdmission};
+use super::memory::{self, WriteAdmission};
 use super::response::{self, Outgoing};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use client::Namespace;
-use grpc::handler::guarded;
+use grpc::memory::{Purpose, Reservation, guarded};
 use grpc::{Account, RequestReader};
 use http::{Request, Response};
 use http_body::Frame;
@@ -24,8 +24,9 @@ use tonic::body::Body;
 
 /// Estimated bytes that an unread transfer holds: an HTTP/2 window and connection buffers.
 const TRANSFER_BYTES: usize = 2 << 20;
-/// Number of bytes after which a transfer has made progress, so that its unread time starts again.
-const PROGRESS_BYTES: usize = 256 << 10;
+/// Bytes for a transfer whose messages the proxy decodes. They cannot wait for memory once the
+/// transfer has begun, so this leaves space for several.
+const DECODED_TRANSFER_BYTES: usize = 16 << 20;
 
 /// Forwards a transfer without decoding it.
 pub async fn forward(
@@ -33,7 +34,7 @@ pub async fn forward(
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
     let (request, _reader) = forward::receive(request).await?;
-    let transfer = Transfer::begin(context).await?;
+    let transfer = Transfer::begin(context, TRANSFER_BYTES).await?;
 
     let response = forward::send(&transfer.context, request).await?;
     Ok(transfer.end_with(response))
@@ -50,10 +51,9 @@ pub async fn range_stream(
     let mut range = reader.single().await?;
     namespace.prefix_range(&mut range)?;
 
-    let transfer = Transfer::begin(context).await?;
-    let admission = ReadAdmission::new(&READS, &transfer.context.owner, 0);
-    let waiting = Arc::new(WaitingAdmission(admission.clone()));
-    let client = transfer.context.upstream_client().with_admission(waiting);
+    let transfer = Transfer::begin(context, DECODED_TRANSFER_BYTES).await?;
+    let admission = WriteAdmission::new(&transfer.context.owner);
+    let client = transfer.context.upstream_client().with_admission(admission.clone());
     let upstream = Box::pin(client.range_stream(range)).await?;
 
     let chunks = producer::spawn(1, grpc::aborted_status, |out| async move {
@@ -68,22 +68,22 @@ pub async fn range_stream(
 /// The upstream client and the memory of one running transfer.
 struct Transfer {
     context: CallContext,
-    reservation: Arc<Guard>,
+    reservation: Arc<Reservation>,
     /// Marks the transfer as unread while any of its frames is unsent. A client whose transfer
     /// waits for the member is thus not taken for stalled.
-    unread: Weak<Guard>,
-    /// Number of bytes in the frames that share `unread`.
-    marked_bytes: usize,
+    unread: Weak<Reservation>,
+    /// Size of the reservation.
+    bytes: usize,
 }
 
 impl Transfer {
     /// Waits until the caller may start a transfer, or fails at its deadline.
-    async fn begin(context: CallContext) -> Result<Transfer, Status> {
-        let reserving = TRANSFERS.reserve(&context.owner, TRANSFER_BYTES);
-        let reservation = Arc::new(context.until_deadline(reserving).await?);
+    async fn begin(context: CallContext, bytes: usize) -> Result<Transfer, Status> {
+        let reserving = memory::wait(&context.owner, bytes);
+        let reservation = Arc::new(context.until_deadline(reserving).await??);
 
         let context = context.routed(u64::MAX);
-        Ok(Transfer { context, reservation, unread: Weak::new(), marked_bytes: 0 })
+        Ok(Transfer { context, reservation, unread: Weak::new(), bytes })
     }
 
     /// Makes the transfer last until all of `response` has been sent or dropped.
@@ -93,15 +93,12 @@ impl Transfer {
     }
 
     fn track(&mut self, data: Bytes) -> Bytes {
-        let unread = match self.unread.upgrade() {
-            Some(unread) if self.marked_bytes < PROGRESS_BYTES => unread,
-            _ => {
-                self.marked_bytes = 0;
-                Arc::new(TRANSFERS.mark_unread(&self.context.owner, TRANSFER_BYTES))
-            }
-        };
+        let unread = self.unread.upgrade().unwrap_or_else(|| {
+            let mut unread = Reservation::new(&self.context.owner);
+            unread.set(Purpose::Shared, self.bytes);
+            Arc::new(unread)
+        });
         self.unread = Arc::downgrade(&unread);
-        self.marked_bytes += data.len();
 
         guarded(data, (unread, self.reservation.clone()))
     }
@@ -112,7 +109,7 @@ impl Transfer {
 async fn unprefix_chunks(
     mut upstream: client::Stream<pb::RangeStreamResponse>,
     namespace: &Namespace,
-    admission: &ReadAdmission,
+    admission: &WriteAdmission,
     out: &mpsc::Sender<Outgoing<()>>,
 ) -> Result<(), Status> {
     while let Ok(slot) = out.reserve().await {
@@ -121,8 +118,7 @@ async fn unprefix_chunks(
             namespace.unprefix_range(range);
         }
 
-        let encoded_fields = admission.count_until_read(chunk.encode_to_vec());
-        admission.release(&READS);
+        let encoded_fields = admission.take().cover(chunk.encode_to_vec().into())?;
         slot.send(Outgoing { message: (), encoded_fields });
     }
     Ok(())

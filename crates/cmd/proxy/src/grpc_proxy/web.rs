@@ -43,7 +43,7 @@ impl HttpService {
         let (head, body) = Box::pin(self.route(request)).await.into_parts();
 
         let page = body.collect().await;
-        match page.and_then(|page| grpc::handler::unrepeatable(&owner, page.to_bytes())) {
+        match page.and_then(|page| grpc::memory::Reservation::new(&owner).cover(page.to_bytes())) {
             Ok(page) => Response::from_parts(head, Body::new(Full::new(page))),
             Err(status) => error(StatusCode::SERVICE_UNAVAILABLE, status.message()),
         }

@@ -24,7 +24,7 @@ const APPLY_GAP_PRIORITY_MAX: u64 = 10_000;
 impl<T> Member<T> {
     /// Admits a call that backpressure has let through, or responds with an error.
     pub(crate) fn admit_call(&mut self, call: Call<T>) {
-        let Call { responder, principal, body, cost } = call;
+        let Call { responder, principal, body, cost, copied_bytes } = call;
         if self.phase == Phase::Stopping {
             return self.reply(responder, Err(api::Error::Stopped));
         }
@@ -37,6 +37,7 @@ impl<T> Member<T> {
             Body::Write(request) => {
                 let finish = |header| EncodedRequest::finish(request, &header);
                 self.propose_encoded(Class::Write, responder, &principal, Waiter::Client, finish)
+                    .map(|id| self.proposals.set_copied_bytes(id, copied_bytes))
             }
             Body::Request(request) => self.admit(responder, &principal, request),
         };
@@ -237,9 +238,8 @@ impl<T> Member<T> {
     }
 
     fn fits_quota(&self, cost: i64) -> bool {
-        self.config.quota_bytes <= 0
-            || cost == 0
-            || self.apply.status().size_in_use + cost < self.config.quota_bytes
+        let size = || self.apply.status().size_in_use + self.proposals.copied_bytes() as i64;
+        self.config.quota_bytes <= 0 || cost == 0 || size() + cost < self.config.quota_bytes
     }
 
     /// Proposes the NOSPACE alarm, and fails the request once the alarm is active.
@@ -287,11 +287,11 @@ impl<T> Member<T> {
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) -> Result<(), (T, api::Error)> {
         let finish = |header| (encode(header, fill), PreparedValues::default());
-        self.propose_encoded(class, responder, principal, wrap, finish)
+        self.propose_encoded(class, responder, principal, wrap, finish).map(drop)
     }
 
     /// Proposes unless the backlog exceeds the limits for `class`. `finish` returns the data of the
-    /// entry with the given header, and its prepared values.
+    /// entry with the given header, and its prepared values. Returns the request ID.
     fn propose_encoded(
         &mut self,
         class: Class,
@@ -299,7 +299,7 @@ impl<T> Member<T> {
         principal: &Principal,
         wrap: fn(T) -> Waiter<T>,
         finish: impl FnOnce(pb::RequestHeader) -> (Bytes, PreparedValues),
-    ) -> Result<(), (T, api::Error)> {
+    ) -> Result<u64, (T, api::Error)> {
         // Keep capacity in reserve for the requests that end an overload.
         let mut max_gap = APPLY_GAP_MAX;
         let mut max_unwritten = self.config.max_unwritten_bytes;
@@ -348,7 +348,7 @@ impl<T> Member<T> {
         if !values.is_empty() && self.raft.last_index() == index {
             self.apply.add_prepared(PreparedEntry { index, data, values });
         }
-        Ok(())
+        Ok(id)
     }
 
     /// Returns the number of committed but unapplied entries. Proposals are rejected above
@@ -361,7 +361,7 @@ impl<T> Member<T> {
     /// Returns the total size of the proposals that are waiting for a quorum or for a leader.
     pub(crate) fn uncommitted_bytes(&self) -> usize {
         let in_raft = usize::try_from(self.raft.uncommitted_bytes()).unwrap_or(usize::MAX);
-        in_raft.saturating_add(self.proposals.held_bytes())
+        in_raft.saturating_add(self.proposals.held_bytes() + self.proposals.copied_bytes())
     }
 
     /// Proposes a request that originates in the member and has no client.

@@ -48,6 +48,8 @@ pub struct Call<T> {
     pub(crate) body: Body,
     /// Bytes that a Put or Txn adds to the backend; 0 for other requests.
     pub(crate) cost: i64,
+    /// The part of `cost` that is not in the request; see [`Call::copying`].
+    pub(crate) copied_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -122,7 +124,14 @@ impl<T> Call<T> {
             (Ok(()), request) => Body::Request(request),
         };
 
-        Call { responder, principal, body, cost }
+        Call { responder, principal, body, cost, copied_bytes: 0 }
+    }
+
+    /// Records that the write copies `bytes` of existing values with `ignore_value`. The quota and
+    /// backpressure then treat it as if it held those values.
+    #[must_use]
+    pub fn copying(self, bytes: usize) -> Self {
+        Call { cost: self.cost + bytes as i64, copied_bytes: bytes, ..self }
     }
 
     /// Returns the approximate size in bytes of the call's proposal, or 0 if the call must not wait
@@ -139,39 +148,6 @@ impl<T> Call<T> {
             ) => EncodedRequest::HEADER_BYTES,
             Body::Request(_) | Body::Invalid(_) => 0,
         }
-    }
-}
-
-/// Checks that applying `request` fits in memory.
-///
-/// # Errors
-/// `ResourceExhausted` if it does not. A caller who lacks the permission gets that error instead,
-/// and so learns nothing about the keys.
-pub fn check_memory(
-    principal: &Principal,
-    request: &Request,
-    applied: &Applied,
-) -> Result<(), api::Error> {
-    let auth_info = || principal.auth_info(applied.auth());
-
-    match request {
-        Request::Put(put) => applied.check_put_memory(put).or_else(|e| {
-            applied.check_put(&auth_info()?, put)?;
-            Err(e)
-        }),
-        Request::DeleteRange(delete) => applied.check_delete_memory(delete).or_else(|e| {
-            applied.check_delete_range(&auth_info()?, delete)?;
-            Err(e)
-        }),
-        Request::Txn(txn) => applied.check_txn_memory(txn).or_else(|e| {
-            applied.check_txn(&auth_info()?, txn)?;
-            Err(e)
-        }),
-        Request::UserAdd(_)
-        | Request::UserGrantRole(_)
-        | Request::RoleAdd(_)
-        | Request::RoleGrantPermission(_) => applied.check_auth_memory(),
-        _ => Ok(()),
     }
 }
 
@@ -192,9 +168,8 @@ pub fn prefetch_for(
         return None;
     }
 
-    let auth_info = principal.auth_info(applied.auth()).ok()?;
-    prefetch.retain_permitted(applied, &auth_info);
-    if prefetch.is_cached(applied) { None } else { Some(prefetch) }
+    prefetch.user = principal.auth_info(applied.auth()).ok()?;
+    prefetch.needed(applied)
 }
 
 /// Returns whether `request` can take the read fast path: being served at once from the latest

@@ -88,6 +88,9 @@ pub struct Proposals<T> {
     submitted: BTreeMap<u64, (Term, Bytes)>,
     /// Total size of the entries in `submitted`, in bytes.
     submitted_bytes: usize,
+    /// The bytes that each pending proposal [copies](crate::Call::copying), and their sum.
+    copies: BTreeMap<u64, usize>,
+    copied_bytes: usize,
     /// The applied term at which `submitted` was last searched for lost proposals.
     checked_term: Term,
     deadlines: VecDeque<(u64, u64)>,
@@ -100,6 +103,8 @@ impl<T> Default for Proposals<T> {
             by_id: BTreeMap::new(),
             submitted: BTreeMap::new(),
             submitted_bytes: 0,
+            copies: BTreeMap::new(),
+            copied_bytes: 0,
             checked_term: Term(0),
             deadlines: VecDeque::new(),
             held: HeldProposals::default(),
@@ -125,7 +130,21 @@ impl<T> Proposals<T> {
         self.submitted.insert(id, (term, data));
     }
 
+    /// Records that proposal `id`, if it is pending, [copies](crate::Call::copying) `bytes`.
+    pub fn set_copied_bytes(&mut self, id: u64, bytes: usize) {
+        if bytes > 0 && self.contains(id) {
+            self.copies.insert(id, bytes);
+            self.copied_bytes += bytes;
+        }
+    }
+
+    /// Returns the total size of the values that the pending proposals copy, in bytes.
+    pub fn copied_bytes(&self) -> usize {
+        self.copied_bytes
+    }
+
     fn remove_submitted(&mut self, id: u64) {
+        self.copied_bytes -= self.copies.remove(&id).unwrap_or(0);
         if let Some((_, data)) = self.submitted.remove(&id) {
             self.submitted_bytes -= data.len();
         }
@@ -311,6 +330,8 @@ impl<T> Proposals<T> {
         self.deadlines.clear();
         self.submitted.clear();
         self.submitted_bytes = 0;
+        self.copies.clear();
+        self.copied_bytes = 0;
         std::mem::take(&mut self.by_id).into_values().collect()
     }
 

@@ -6,16 +6,20 @@ use api::{ClusterId, MemberId, Term};
 use pb::request_op::Request;
 use pb::watch_request::RequestUnion;
 use store::watch::{Config, Effect, Hub, Input, StreamId};
-use store::{MemoryLimits, Options};
+use store::{Applied, Estimator, MemoryLimits, Options};
 
 /// Returns a store that allows responses of 400 KB, with 100 values of 10 KB under `k`.
 fn limited_world() -> World {
-    let memory_limits = MemoryLimits { response: 400_000, state: usize::MAX };
+    let memory_limits = MemoryLimits { response: 400_000, state: 4_800_000 };
     let mut world = World::new(Options { memory_limits, ..Options::default() });
     for n in 0..100 {
         world.put(&format!("k{n:02}"), vec![7; 10_000]).unwrap();
     }
     world
+}
+
+fn estimator(state: &Applied) -> Estimator<'_> {
+    Estimator { state, keep_going: &|_| true }
 }
 
 fn delete_all(prev_kv: bool) -> pb::DeleteRangeRequest {
@@ -40,21 +44,44 @@ fn index_estimate_survives_a_restart_and_falls_with_compaction() {
 }
 
 #[test]
-fn deletion_whose_previous_values_do_not_fit_is_refused_beforehand() {
+fn cost_of_a_deletion_includes_its_previous_values() {
     let (applied, _) = limited_world().publish();
 
     for prev_kv in [false, true] {
         let request = Some(nested(Request::RequestDeleteRange(delete_all(prev_kv))));
         let txn = pb::TxnRequest { failure: vec![pb::RequestOp { request }], ..Default::default() };
 
-        assert_eq!(applied.check_delete_memory(&delete_all(prev_kv)).is_err(), prev_kv);
-        assert_eq!(applied.check_txn_memory(&txn).is_err(), prev_kv);
+        let cost = estimator(&applied).deletion(&delete_all(prev_kv)).unwrap();
+        assert_eq!(cost.memory() > 2_000_000, prev_kv);
+        assert_eq!(estimator(&applied).txn(&txn), Ok(cost));
     }
 }
 
 #[test]
+fn cost_of_a_range_follows_the_values_that_it_holds_at_once() {
+    use pb::range_request::SortTarget;
+
+    let (applied, _) = limited_world().publish();
+    let values = |target: SortTarget, limit| {
+        let range = pb::RangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            sort_order: pb::range_request::SortOrder::Ascend as i32,
+            sort_target: target as i32,
+            limit,
+            ..Default::default()
+        };
+        estimator(&applied).range_in_windows(&range, 100_000).unwrap() / 20_100
+    };
+
+    assert_eq!([values(SortTarget::Key, 3), values(SortTarget::Key, 0)], [3, 10]);
+    assert_eq!([values(SortTarget::Mod, 3), values(SortTarget::Mod, 0)], [3, 100]);
+    assert_eq!(values(SortTarget::Value, 3), 100);
+}
+
+#[test]
 fn lease_takes_only_as_many_keys_as_its_expiry_can_delete() {
-    let memory_limits = MemoryLimits { response: usize::MAX, state: 100_000 };
+    let memory_limits = MemoryLimits { response: usize::MAX, state: 50_000 };
     let mut world = World::new(Options { memory_limits, ..Options::default() });
     for id in [1, 2] {
         let grant = pb::LeaseGrantRequest { id, ttl: 60 };
@@ -68,11 +95,11 @@ fn lease_takes_only_as_many_keys_as_its_expiry_can_delete() {
     let (applied, _) = world.publish();
 
     for (put, fits) in [(put(100, 1), false), (put(99, 1), true), (put(100, 2), true)] {
-        assert_eq!(applied.check_put_memory(&put).is_ok(), fits);
+        assert_eq!(estimator(&applied).put(&put).is_ok(), fits);
 
         let request = Some(nested(Request::RequestPut(put)));
         let txn = pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() };
-        assert_eq!(applied.check_txn_memory(&txn).is_ok(), fits);
+        assert_eq!(estimator(&applied).txn(&txn).is_ok(), fits);
     }
 }
 
@@ -101,7 +128,10 @@ fn large_range_is_served_only_in_parts() {
     assert!(applied.range_encoded(&all, 100_000, &|_| true).is_ok());
 
     let mut stream = applied.range_stream(&all, 10 << 20).unwrap();
-    let chunks = std::iter::from_fn(|| stream.next_chunk(&applied, &|_| ()).unwrap());
+    let chunks = std::iter::from_fn(|| {
+        stream.plan_chunk(&applied).unwrap();
+        stream.next_chunk(&applied, &|_| ()).unwrap()
+    });
     assert_eq!(chunks.map(|chunk| chunk.kvs.len()).sum::<usize>(), 100);
 }
 

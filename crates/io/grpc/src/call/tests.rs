@@ -62,12 +62,7 @@ impl MemberApi for FakeMember {
         receiver
     }
 
-    fn range_stream(
-        &self,
-        _: Caller,
-        _: pb::RangeRequest,
-        _: crate::Owner,
-    ) -> ChunkStream<pb::RangeStreamResponse> {
+    fn range_stream(&self, _: Caller, _: pb::RangeRequest) -> ChunkStream<pb::RangeStreamResponse> {
         Box::pin(futures_util::stream::empty())
     }
 

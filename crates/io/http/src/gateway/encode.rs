@@ -1,94 +1,151 @@
-//! Converts an encoded protobuf response to JSON, one nested message at a time.
+//! Converts an encoded protobuf response to JSON as it arrives, one field at a time.
 //!
 //! A `DynamicMessage` takes about a kilobyte for each nested message, which for a list of small
 //! keys is twenty times the response. Only scalar fields therefore go through one.
 //!
-//! The input is always one of the server's own responses. It has no map fields, and a field that is
-//! not repeated occurs at most once. It is nested as deeply as its request, so the recursion here
-//! needs the same large stack as decoding that request.
+//! The input is always one of the server's own responses. It has no map fields, the elements of a
+//! repeated field are adjacent, and any other field occurs at most once.
 
-use api::wire::DEPTH_MAX;
-use prost::encoding::{DecodeContext, decode_key, decode_varint, skip_field};
-use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, SerializeOptions};
 use std::error::Error;
 use std::io::Write as _;
 
-/// Estimated bytes of field names and punctuation per message. This is the figure for
-/// `mvccpb.KeyValue`, of which large responses consist.
-const MESSAGE_OVERHEAD_BYTES: usize = 96;
-
-/// One occurrence of a field in an encoded message.
-struct Field<'a> {
-    number: u32,
-    /// The field, including its protobuf tag.
-    encoded: &'a [u8],
+/// Converts one message. It keeps none of the input or the output.
+pub(crate) struct JsonEncoder {
+    /// The objects that have not been closed, outermost first.
+    open: Vec<Object>,
+    /// Number of bytes that have been converted.
+    position: usize,
 }
 
-impl<'a> Field<'a> {
-    /// Removes the first field from `message`. Returns `None` at the end, and leaves `message`
-    /// unchanged if it is malformed.
-    fn take(message: &mut &'a [u8]) -> Option<Field<'a>> {
-        if message.is_empty() {
-            return None;
+/// A message whose JSON object is being written.
+struct Object {
+    descriptor: MessageDescriptor,
+    /// The position at which the message ends.
+    end: usize,
+    last_field: Option<FieldDescriptor>,
+}
+
+impl Object {
+    /// Writes what precedes a value of `field`.
+    fn begin_value(&mut self, field: &FieldDescriptor, out: &mut Vec<u8>) -> std::io::Result<()> {
+        match &self.last_field {
+            Some(last) if last.number() == field.number() => return write!(out, ","),
+            Some(last) if last.is_list() => write!(out, "],")?,
+            Some(_) => write!(out, ",")?,
+            None => {}
         }
 
-        let mut rest = *message;
-        let (number, wire_type) = decode_key(&mut rest).ok()?;
-        skip_field(wire_type, number, &mut rest, DecodeContext::default()).ok()?;
-
-        let encoded = message.split_off(..message.len() - rest.len())?;
-        Some(Field { number, encoded })
+        self.last_field = Some(field.clone());
+        write!(out, "\"{}\":{}", field.name(), if field.is_list() { "[" } else { "" })
     }
 
-    /// Returns the message that this field holds.
-    fn contents(&self) -> Result<&'a [u8], prost::DecodeError> {
-        let mut rest = self.encoded;
-        let _key = decode_key(&mut rest)?;
-        let _length = decode_varint(&mut rest)?;
-        Ok(rest)
+    /// Writes one occurrence of a scalar field, unless it has its default value.
+    fn write_scalar(
+        &mut self,
+        field: &FieldDescriptor,
+        encoded: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<(), Box<dyn Error>> {
+        let mut json = Vec::new();
+        write_scalars(&self.descriptor, encoded, &mut json)?;
+
+        // Take the value out of `{"name":value}` or `{"name":[value]}`.
+        let Some(colon) = json.iter().position(|byte| *byte == b':') else { return Ok(()) };
+        let delimiters = 1 + usize::from(field.is_list());
+        self.begin_value(field, out)?;
+        out.extend_from_slice(&json[colon + delimiters..json.len() - delimiters]);
+        Ok(())
     }
 }
 
-/// Iterates over the occurrences of field `number` in `message`.
-fn occurrences(mut message: &[u8], number: u32) -> impl Iterator<Item = Field<'_>> {
-    let fields = std::iter::from_fn(move || Field::take(&mut message));
-    fields.filter(move |field| field.number == number)
+impl JsonEncoder {
+    /// Begins to convert a message of `len` bytes into `out`.
+    pub fn new(descriptor: MessageDescriptor, len: usize, out: &mut Vec<u8>) -> JsonEncoder {
+        out.push(b'{');
+        JsonEncoder { open: vec![Object { descriptor, end: len, last_field: None }], position: 0 }
+    }
+
+    /// Returns whether the whole message has been converted.
+    pub fn is_done(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Converts the complete fields at the start of `input`, and returns their size in bytes.
+    ///
+    /// # Errors
+    /// Fails if the input does not match the descriptor.
+    pub fn convert(&mut self, input: &[u8], out: &mut Vec<u8>) -> Result<usize, String> {
+        let start = self.position;
+        loop {
+            while let Some(object) = self.open.pop_if(|object| object.end == self.position) {
+                let is_in_list = object.last_field.is_some_and(|field| field.is_list());
+                out.extend_from_slice(if is_in_list { b"]}" } else { b"}" });
+            }
+
+            let converted = self.position - start;
+            match self.convert_field(&input[converted..], out).map_err(|e| e.to_string())? {
+                Some(len) => self.position += len,
+                None => return Ok(converted),
+            }
+        }
+    }
+
+    /// Converts or enters the first field of `input`. Returns the number of bytes that it has
+    /// consumed, or `None` if it needs more.
+    fn convert_field(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<Option<usize>, Box<dyn Error>> {
+        let Some(object) = self.open.last_mut() else { return Ok(None) };
+        let Some((number, contents)) = locate_field(input) else { return Ok(None) };
+        let field = object.descriptor.get_field(number).ok_or("unknown field")?;
+
+        match (field.kind(), input.get(..contents.end)) {
+            (Kind::Message(descriptor), _) if has_nested_messages(&descriptor) => {
+                object.begin_value(&field, out)?;
+                out.push(b'{');
+
+                let end = self.position + contents.end;
+                self.open.push(Object { descriptor, end, last_field: None });
+                return Ok(Some(contents.start));
+            }
+            (_, None) => return Ok(None),
+            (Kind::Message(descriptor), Some(encoded)) => {
+                object.begin_value(&field, out)?;
+                write_scalars(&descriptor, &encoded[contents.start..], out)?;
+            }
+            (_, Some(encoded)) => object.write_scalar(&field, encoded, out)?,
+        }
+        Ok(Some(contents.end))
+    }
 }
 
-/// Returns whether `message` consists of complete fields.
-fn is_well_formed(mut message: &[u8]) -> bool {
-    while Field::take(&mut message).is_some() {}
-    message.is_empty()
+/// Returns the number of the first field and the position of its contents, which may extend past
+/// `input`. Returns `None` if too little of the field has arrived.
+fn locate_field(input: &[u8]) -> Option<(u32, std::ops::Range<usize>)> {
+    let mut rest = input;
+    let (number, wire_type) = decode_key(&mut rest).ok()?;
+
+    let len = if wire_type == WireType::LengthDelimited {
+        u32::try_from(decode_varint(&mut rest).ok()?).ok()? as usize
+    } else {
+        let mut after = rest;
+        skip_field(wire_type, number, &mut after, DecodeContext::default()).ok()?;
+        rest.len() - after.len()
+    };
+
+    let start = input.len() - rest.len();
+    Some((number, start..start + len))
 }
 
 fn has_nested_messages(descriptor: &MessageDescriptor) -> bool {
     descriptor.fields().any(|field| matches!(field.kind(), Kind::Message(_)))
 }
 
-/// Estimates the size in bytes of the JSON for one of the server's own responses.
-pub(crate) fn estimate_json_bytes(descriptor: &MessageDescriptor, message: &[u8]) -> usize {
-    let base64_bytes = message.len() / 3 * 4;
-    base64_bytes + count_messages(descriptor, message) * MESSAGE_OVERHEAD_BYTES
-}
-
-/// Counts `message` and the messages that are nested in it.
-fn count_messages(descriptor: &MessageDescriptor, message: &[u8]) -> usize {
-    let mut count = 1;
-    for field in descriptor.fields() {
-        let Kind::Message(nested) = field.kind() else { continue };
-        let values = occurrences(message, field.number());
-
-        if has_nested_messages(&nested) {
-            let contents = values.filter_map(|value| value.contents().ok());
-            count += contents.map(|value| count_messages(&nested, value)).sum::<usize>();
-        } else {
-            count += values.count();
-        }
-    }
-    count
-}
-
-/// Converts an encoded protobuf message to JSON and appends it to `out`.
+/// Converts a complete protobuf message to JSON and appends it to `out`.
 ///
 /// # Errors
 /// Fails if `message` does not match `descriptor`, which cannot happen for the server's own
@@ -98,81 +155,10 @@ pub(crate) fn encode_response(
     message: &[u8],
     out: &mut Vec<u8>,
 ) -> Result<(), String> {
-    write_message(descriptor, message, 0, out).map_err(|e| e.to_string())
-}
+    let mut encoder = JsonEncoder::new(descriptor.clone(), message.len(), out);
+    encoder.convert(message, out)?;
 
-fn write_message(
-    descriptor: &MessageDescriptor,
-    message: &[u8],
-    depth: usize,
-    out: &mut Vec<u8>,
-) -> Result<(), Box<dyn Error>> {
-    if !has_nested_messages(descriptor) {
-        return write_scalars(descriptor, message, out);
-    }
-
-    if !is_well_formed(message) {
-        return Err(format!("{} is malformed", descriptor.name()).into());
-    }
-    if depth > DEPTH_MAX {
-        return Err(format!("{} is nested too deeply", descriptor.name()).into());
-    }
-
-    // Each member and element is followed by a comma, which `close` removes from the last one.
-    out.push(b'{');
-    for field in descriptor.fields() {
-        let mut values = occurrences(message, field.number()).peekable();
-        let Some(first) = values.peek() else { continue };
-
-        match field.kind() {
-            Kind::Message(nested) if field.is_list() => {
-                write!(out, "\"{}\":[", field.name())?;
-                for value in values {
-                    write_message(&nested, value.contents()?, depth + 1, out)?;
-                    out.push(b',');
-                }
-                close(b']', out);
-                out.push(b',');
-            }
-            Kind::Message(nested) => {
-                write!(out, "\"{}\":", field.name())?;
-                write_message(&nested, first.contents()?, depth + 1, out)?;
-                out.push(b',');
-            }
-            _ => write_scalar_member(descriptor, values, out)?,
-        }
-    }
-
-    close(b'}', out);
-    Ok(())
-}
-
-/// Ends an object or an array with `bracket`.
-fn close(bracket: u8, out: &mut Vec<u8>) {
-    out.pop_if(|last| *last == b',');
-    out.push(bracket);
-}
-
-/// Writes `"name":value,` for the occurrences of one scalar field, unless it has its default value.
-fn write_scalar_member<'a>(
-    descriptor: &MessageDescriptor,
-    values: impl Iterator<Item = Field<'a>>,
-    out: &mut Vec<u8>,
-) -> Result<(), Box<dyn Error>> {
-    let mut message = Vec::new();
-    for value in values {
-        message.extend_from_slice(value.encoded);
-    }
-
-    let mut object = Vec::new();
-    write_scalars(descriptor, &message, &mut object)?;
-
-    let without_braces = &object[1..object.len() - 1];
-    if !without_braces.is_empty() {
-        out.extend_from_slice(without_braces);
-        out.push(b',');
-    }
-    Ok(())
+    if encoder.is_done() { Ok(()) } else { Err(format!("{} is malformed", descriptor.name())) }
 }
 
 /// Writes the object for a message in which only scalar fields are set.

@@ -1,7 +1,7 @@
 //! The HTTP/JSON gateway (`POST /v3/...`), which translates requests into in-process gRPC calls.
 //!
 //! ```text
-//! body ─► values ─► decode_request ───────► gRPC call ─► response ─► encode_response ─► body
+//! body ─► values ─► decode_request ───────► gRPC call ─► response ─► JsonEncoder ─► body
 //! websocket ─┘      (once per message)      (same checks, limits and metrics as any other call)
 //! ```
 //!
@@ -27,9 +27,8 @@ use crate::util::run_blocking;
 use bytes::Bytes;
 use error::{error_response, no_route};
 use grpc::MemberApi;
-use grpc::handler::{
-    Body, ConnectionInfo, MethodType, RequestBody, ServerState, guarded, with_reservation,
-};
+use grpc::handler::{Body, ConnectionInfo, MethodType, RequestBody, ServerState};
+use grpc::memory::{guarded, with_reservation};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use oxetcd_net::producer;
@@ -42,6 +41,9 @@ use values::ValueReader;
 
 /// Number of stream requests that are decoded ahead of the call.
 const READ_AHEAD: usize = 1;
+/// Maximum size in bytes of a request that is converted on the network thread, which takes about 1
+/// ms. Larger ones use the blocking pool.
+const INLINE_MAX: usize = 64 << 10;
 /// Prefix of the HTTP headers that are forwarded as gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
@@ -110,15 +112,11 @@ pub(crate) async fn serve<M: MemberApi>(
     };
 
     let response = server.call(&request.conn, head.map(|()| requests)).await;
-    if method_type == MethodType::Unary {
-        response::unary(&request.conn.owner, output, response).await
-    } else {
-        response::stream(&request.conn.owner, output, response).await
-    }
+    response::convert(&request.conn.owner, output, method_type, response).await
 }
 
-/// Returns the bytes of memory that converting one request may take. With ample memory, the
-/// request budget does not bound this, because it admits one reservation of any size.
+/// Returns the bytes of memory that converting one request may take. Any request that needs
+/// more would exceed `max_message` once it is converted.
 fn memory_limit(max_message: usize) -> usize {
     // A message grows eightfold if every base64 digit is a `\u` escape, and conversion takes three
     // times the JSON.
@@ -155,7 +153,7 @@ async fn read_single_request(
 }
 
 async fn decode_json(descriptor: MessageDescriptor, value: Bytes) -> Result<Bytes, String> {
-    if value.len() > response::INLINE_MAX {
+    if value.len() > INLINE_MAX {
         run_blocking(move || decode_request(&descriptor, &value)).await
     } else {
         decode_request(&descriptor, &value)
@@ -190,7 +188,6 @@ fn grpc_request_head(path: &'static str, headers: &HeaderMap) -> Result<Request<
     *head.method_mut() = Method::POST;
     *head.uri_mut() = http::Uri::from_static(path);
     *head.version_mut() = http::Version::HTTP_2;
-    head.extensions_mut().insert(grpc::BufferedResponse);
 
     let metadata = head.headers_mut();
     metadata.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));

@@ -1,208 +1,188 @@
 //! Converts an in-process gRPC response to HTTP: a JSON object for a unary call, and one line of
 //! JSON per message for a stream.
+//!
+//! A large message is converted one chunk at a time, as the client reads it. A JSON response thus
+//! needs hardly more memory than the gRPC response, and a large range is still read in parts.
 
-use super::encode::{encode_response, estimate_json_bytes};
+use super::encode::JsonEncoder;
 use super::error::{JSON, error_line, error_response, stream_error_response};
 use super::json::escape_html;
-use crate::util::run_blocking;
-use bytes::{Bytes, BytesMut};
-use grpc::handler::{Body, PREFIX_LEN, StreamingBody, guarded, unrepeatable};
-use grpc::{Owner, Unsent};
+use bytes::{Buf as _, Bytes, BytesMut};
+use grpc::Owner;
+use grpc::handler::{Body, MethodType, PREFIX_LEN, StreamingBody};
+use grpc::memory::{Reservation, guarded};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use http_body::{Body as _, Frame};
 use prost_reflect::MessageDescriptor;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use tokio::sync::oneshot;
 use tonic::{Code, Status};
-
-/// Maximum size in bytes of a message that is converted on the network thread, which takes about 1
-/// ms. Larger messages use the blocking pool.
-pub(crate) const INLINE_MAX: usize = 64 << 10;
 
 /// The header in which grpc-gateway forwards the content type of the gRPC response.
 const METADATA_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 
-/// Reads the messages and the final status from a gRPC response body.
-struct ResponseReader {
-    body: Body,
-    buffer: BytesMut,
-    end: Option<Status>,
-}
-
-impl ResponseReader {
-    fn new(response: Response<Body>) -> ResponseReader {
-        let end = Status::from_header_map(response.headers());
-        ResponseReader { body: response.into_body(), buffer: BytesMut::new(), end }
-    }
-
-    /// Polls for the next message or error. Returns `None` after the last message of a successful
-    /// call.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        loop {
-            if let Some(message) = self.take_buffered_message() {
-                return Poll::Ready(Some(Ok(message)));
-            }
-
-            if let Some(end) = &self.end {
-                let failed = if end.code() == Code::Ok { None } else { Some(Err(end.clone())) };
-                // Report an error only once. Later polls see a successful end.
-                self.end = Some(Status::ok(""));
-                return Poll::Ready(failed);
-            }
-
-            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => self.buffer.extend_from_slice(&data),
-                    Err(frame) => {
-                        let trailers = frame.into_trailers().ok();
-                        self.end = trailers.and_then(|trailers| Status::from_header_map(&trailers));
-                    }
-                },
-                None => self.end = Some(Status::internal("gRPC response ended without a status")),
-                Some(Err(never)) => match never {},
-            }
-        }
-    }
-
-    fn take_buffered_message(&mut self) -> Option<Bytes> {
-        let (prefix, _) = self.buffer.split_first_chunk::<PREFIX_LEN>()?;
-        let [_, length @ ..] = *prefix;
-        let end = PREFIX_LEN + u32::from_be_bytes(length) as usize;
-        if self.buffer.len() < end {
-            return None;
-        }
-
-        let framed = self.buffer.split_to(end).freeze();
-        Some(framed.slice(PREFIX_LEN..))
-    }
-
-    async fn next(&mut self) -> Option<Result<Bytes, Status>> {
-        std::future::poll_fn(|cx| self.poll_next(cx)).await
-    }
-}
-
-/// Converts a unary gRPC response to a JSON response.
-pub(crate) async fn unary(
+/// Converts a gRPC response to JSON. As in grpc-gateway, the headers wait for the first message.
+pub(crate) async fn convert(
     owner: &Owner,
     descriptor: MessageDescriptor,
+    method_type: MethodType,
     response: Response<Body>,
 ) -> Response<Body> {
-    let mut reader = ResponseReader::new(response);
-    let mut message = Bytes::new();
-    while let Some(reply) = reader.next().await {
-        match reply {
-            Ok(reply) => message = reply,
-            // grpc-gateway does not forward response metadata for a failed call.
-            Err(err) => return error_response(&err),
-        }
-    }
-
-    // Count the message before it is scanned, because copying it has ended its own reservation.
-    let mut unsent = Unsent::unready(owner, message.len());
-    let json_bytes = estimate_json_bytes(&descriptor, &message);
-    unsent.set_unready(message.len() + json_bytes);
-
-    // The reader's buffer shares the message's memory.
-    drop(reader);
-
-    let is_large = message.len() > INLINE_MAX;
-    let encode = move || {
-        let mut out = Vec::with_capacity(json_bytes);
-        encode_response(&descriptor, &message, &mut out)?;
-
-        drop(message);
-        unsent.set_ready(out.len());
-        Ok(guarded(out.into(), unsent))
+    let is_stream = method_type != MethodType::Unary;
+    let mut json = JsonBody {
+        owner: owner.clone(),
+        descriptor,
+        is_stream,
+        status: Status::from_header_map(response.headers()),
+        source: response.into_body(),
+        input: BytesMut::new(),
+        encoder: None,
+        first: None,
+        sent: None,
+        is_finished: false,
     };
-    let json = if is_large { run_blocking(encode).await } else { encode() };
 
-    match json {
-        Ok(json) => with_metadata(json_response(Body::Text(json))),
-        Err(err) => error_response(&Status::internal(err)),
-    }
+    let body = match std::future::poll_fn(|cx| json.poll_chunk(cx)).await {
+        // grpc-gateway does not forward response metadata for a failed call.
+        Err(err) if is_stream => return stream_error_response(&err),
+        Err(err) => return error_response(&err),
+        Ok(None) => return Response::new(Body::Empty),
+        Ok(Some(whole)) if !is_stream && json.encoder.is_none() => Body::Text(whole.into()),
+        Ok(first) => Body::Stream(Box::new(JsonBody { first, ..json })),
+    };
+
+    let mut response = Response::new(body);
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, JSON);
+    headers.insert(METADATA_CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
 }
 
-/// Converts a streaming gRPC response to newline-delimited JSON. As in grpc-gateway, the headers
-/// wait for the first message.
-pub(crate) async fn stream(
-    owner: &Owner,
+/// The JSON of a gRPC response. In a stream, each message is a line of the form `{"result":{...}}`.
+struct JsonBody {
+    owner: Owner,
     descriptor: MessageDescriptor,
-    response: Response<Body>,
-) -> Response<Body> {
-    let mut reader = ResponseReader::new(response);
-    match reader.next().await {
-        None => Response::new(Body::Empty),
-        Some(Err(err)) => stream_error_response(&err),
-        Some(Ok(first)) => {
-            let lines = JsonLines {
-                first: Some(first),
-                reader,
-                descriptor,
-                owner: owner.clone(),
-                finished: false,
+    is_stream: bool,
+    source: Body,
+    /// The final status of `source`, once it has arrived.
+    status: Option<Status>,
+    /// The bytes from `source` that have not been converted.
+    input: BytesMut,
+    /// Set while a message is partly converted.
+    encoder: Option<JsonEncoder>,
+    /// The chunk for which the headers have waited.
+    first: Option<Vec<u8>>,
+    /// Completes when the connection has written the previous chunk of the current message.
+    sent: Option<oneshot::Receiver<()>>,
+    is_finished: bool,
+}
+
+impl JsonBody {
+    /// Polls for the next chunk of JSON, or `None` at the end of a successful call.
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Vec<u8>>, Status>> {
+        loop {
+            let chunk = self.convert_input().map_err(Status::internal)?;
+            if !chunk.is_empty() {
+                return Poll::Ready(Ok(Some(chunk)));
+            }
+
+            if let Some(status) = self.status.take() {
+                let is_complete = status.code() == Code::Ok && self.encoder.is_none();
+                return Poll::Ready(if is_complete { Ok(None) } else { Err(status) });
+            }
+
+            let Some(Ok(frame)) = ready!(Pin::new(&mut self.source).poll_frame(cx)) else {
+                return Poll::Ready(Err(Status::internal("gRPC response ended without a status")));
             };
-            with_metadata(json_response(Body::Stream(Box::new(lines))))
+            match frame.into_data() {
+                Ok(data) => self.input.extend_from_slice(&data),
+                Err(frame) => self.status = frame.trailers_ref().and_then(Status::from_header_map),
+            }
         }
     }
-}
 
-fn json_response(body: Body) -> Response<Body> {
-    let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, JSON);
-    response
-}
+    /// Converts what has arrived of the current or the next message.
+    fn convert_input(&mut self) -> Result<Vec<u8>, String> {
+        let mut out = Vec::new();
+        if self.encoder.is_none() && self.input.len() >= PREFIX_LEN {
+            let _is_compressed = self.input.get_u8();
+            let len = self.input.get_u32() as usize;
 
-fn with_metadata(mut response: Response<Body>) -> Response<Body> {
-    let grpc = HeaderValue::from_static("application/grpc");
-    response.headers_mut().insert(METADATA_CONTENT_TYPE, grpc);
-    response
-}
+            if self.is_stream {
+                out.extend_from_slice(b"{\"result\":");
+            }
+            self.encoder = Some(JsonEncoder::new(self.descriptor.clone(), len, &mut out));
+        }
+        let Some(encoder) = &mut self.encoder else { return Ok(out) };
 
-/// A streaming body that writes each message as one line of the form `{"result":{...}}`.
-struct JsonLines {
-    first: Option<Bytes>,
-    reader: ResponseReader,
-    descriptor: MessageDescriptor,
-    owner: Owner,
-    finished: bool,
-}
+        let converted = encoder.convert(&self.input, &mut out)?;
+        self.input.advance(converted);
+        if converted > self.input.len() {
+            // Free the buffer, which has the size of the largest value so far.
+            self.input = BytesMut::from(&self.input[..]);
+        }
 
-impl JsonLines {
-    fn line(&self, message: &[u8]) -> Result<Bytes, Status> {
-        let mut out = Vec::with_capacity(message.len() * 2);
-        out.extend_from_slice(b"{\"result\":");
-        encode_response(&self.descriptor, message, &mut out).map_err(Status::internal)?;
-        out.extend_from_slice(b"}\n");
-        unrepeatable(&self.owner, escape_html(out).into())
+        if encoder.is_done() {
+            self.encoder = None;
+            if self.is_stream {
+                out.extend_from_slice(b"}\n");
+            }
+        }
+        Ok(if self.is_stream { escape_html(out) } else { out })
+    }
+
+    /// Closes the connection, so that the client cannot take a part of a message for all of it.
+    fn abort<T>(&self) -> Poll<T> {
+        self.owner.close();
+        Poll::Pending
     }
 }
 
-impl StreamingBody for JsonLines {
+impl StreamingBody for JsonBody {
     fn poll_headers(&mut self, _: &mut Context<'_>) -> Poll<Option<HeaderMap>> {
         Poll::Ready(None)
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
-        if self.finished {
+        if self.is_finished {
             return Poll::Ready(None);
         }
+        if let Some(sent) = &mut self.sent {
+            let _ = ready!(Pin::new(sent).poll(cx));
+            self.sent = None;
 
-        let reply = match self.first.take() {
-            Some(first) => Some(Ok(first)),
-            None => ready!(self.reader.poll_next(cx)),
+            // Converting a chunk takes about a millisecond, so let other connections run.
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+
+        let next = match self.first.take() {
+            Some(first) => Ok(Some(first)),
+            None => ready!(self.poll_chunk(cx)),
         };
-        let result = reply.map(|reply| reply.and_then(|message| self.line(&message)));
-        self.finished = !matches!(result, Some(Ok(_)));
+        let is_last = !matches!(next, Ok(Some(_)));
+        let chunk = match next {
+            Ok(chunk) => chunk,
+            Err(_) if self.encoder.is_some() => return self.abort(),
+            Err(err) => Some(error_line(&err).into()),
+        };
+        self.is_finished = is_last;
+        let Some(chunk) = chunk else { return Poll::Ready(None) };
 
-        Poll::Ready(match result {
-            Some(Ok(json)) => Some(Frame::data(json)),
-            Some(Err(err)) => Some(Frame::data(error_line(&err).into())),
-            None => None,
-        })
+        let Ok(mut chunk) = Reservation::new(&self.owner).cover(chunk.into()) else {
+            return self.abort();
+        };
+        if self.encoder.is_some() {
+            let (dropped, sent) = oneshot::channel();
+            chunk = guarded(chunk, dropped);
+            self.sent = Some(sent);
+        }
+        Poll::Ready(Some(Frame::data(chunk)))
     }
 
     fn is_finished(&self) -> bool {
-        self.finished
+        self.is_finished
     }
 }

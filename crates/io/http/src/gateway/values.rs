@@ -6,7 +6,7 @@
 use super::source::Source;
 use bytes::{Bytes, BytesMut};
 use grpc::Owner;
-use grpc::handler::Reservation;
+use grpc::memory::{Purpose, Reservation};
 use tonic::Status;
 
 /// Bytes per JSON object while the gateway converts a request: a dynamic message and a node of its
@@ -64,10 +64,8 @@ impl ValueReader {
     /// # Errors
     /// Fails if the value is too large or the memory budget is exhausted.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        self.reservation.renew();
-
         loop {
-            self.reservation.hold(self.buffer.len())?;
+            self.reservation.hold(Purpose::Transit, self.buffer.len())?;
 
             let start = self.scanner.pos;
             let end = self.scanner.scan(&self.buffer);
@@ -94,14 +92,7 @@ impl ValueReader {
             }
 
             // The value is incomplete, so wait for more of the body.
-            let chunk = tokio::select! {
-                biased;
-                chunk = self.source.next() => chunk?,
-                err = std::future::poll_fn(|cx| self.reservation.poll_overdue(cx)) => {
-                    return Err(err);
-                }
-            };
-            match chunk {
+            match self.source.next().await? {
                 Some(chunk) => self.buffer.extend_from_slice(&chunk),
                 None => self.ended = true,
             }
@@ -120,7 +111,7 @@ impl ValueReader {
     fn take(&mut self, n: usize) -> Result<Bytes, Status> {
         let footprint = std::mem::take(&mut self.footprint);
         let remainder_len = self.buffer.len() - n;
-        self.reservation.hold(footprint + remainder_len)?;
+        self.reservation.hold(Purpose::State, footprint + remainder_len)?;
 
         let value = self.buffer.split_to(n).freeze();
         if self.buffer.len() < n {

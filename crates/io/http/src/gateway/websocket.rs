@@ -7,7 +7,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::SinkExt as _;
 use grpc::MemberApi;
-use grpc::handler::{Body, ConnectionInfo, Reservation, ServerState, with_reservation};
+use grpc::handler::{Body, ConnectionInfo, ServerState};
+use grpc::memory::{Purpose, Reservation, with_reservation};
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
@@ -65,7 +66,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Buffered<S> {
 
         let peak = self.peak.max(self.unparsed);
         self.peak = peak;
-        let held = self.reservation.hold_connection_buffer(peak);
+        let held = self.reservation.hold(Purpose::State, peak);
         Poll::Ready(held.map_err(|_| io::ErrorKind::OutOfMemory.into()))
     }
 }
@@ -207,9 +208,10 @@ async fn serve_socket<M: MemberApi, S>(
 
     // The call runs in its own task, which reads `source` and writes its response to `lines`.
     let (lines, mut responses) = mpsc::channel(CHANNEL_CAPACITY);
+    let memory = Reservation::new(&owner);
     let call = tokio::spawn(async move {
         let response = super::serve(server, gateway_request, Source::WebSocket(source)).await;
-        forward_lines(response, lines).await
+        forward_lines(response, memory, lines).await
     });
 
     // Relay between the socket and the call's channels, until one of them or the server stops.
@@ -225,7 +227,7 @@ async fn serve_socket<M: MemberApi, S>(
 
         tokio::select! {
             line = responses.recv() => {
-                let Some(line) = line else { break };
+                let Some((line, _memory)) = line else { break };
                 if send(&mut socket, line).await.is_err() {
                     break;
                 }
@@ -300,28 +302,33 @@ where
     socket.send(Message::text(text)).await.map_err(drop)
 }
 
-/// Splits the response body into lines and sends them to `lines`.
-async fn forward_lines(response: Response<Body>, lines: mpsc::Sender<Vec<u8>>) {
+/// Joins the frames of the response body into lines, and sends each to `lines` with its memory. No
+/// frame continues past the end of a line.
+async fn forward_lines(
+    response: Response<Body>,
+    mut memory: Reservation,
+    lines: mpsc::Sender<(Vec<u8>, Reservation)>,
+) {
     let mut body = response.into_body();
-    let mut buffer: Vec<u8> = Vec::new();
+    let mut line: Vec<u8> = Vec::new();
 
     while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
     {
         let Ok(data) = frame.into_data() else { break };
-        buffer.extend_from_slice(&data);
+        line.extend_from_slice(&data);
 
-        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
-            let rest = buffer.split_off(end + 1);
-            let mut line = std::mem::replace(&mut buffer, rest);
-            line.pop();
+        // The socket copies a message into its write buffer.
+        if memory.hold_response(2 * line.len()).is_err() {
+            return;
+        }
 
-            if lines.send(line).await.is_err() {
-                return;
-            }
+        let is_complete = line.pop_if(|last| *last == b'\n').is_some();
+        if is_complete && lines.send((std::mem::take(&mut line), memory.take())).await.is_err() {
+            return;
         }
     }
 
-    if !buffer.is_empty() {
-        let _ = lines.send(buffer).await;
+    if !line.is_empty() {
+        let _ = lines.send((line, memory)).await;
     }
 }

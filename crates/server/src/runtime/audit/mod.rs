@@ -96,7 +96,7 @@ impl AuditLog {
         tracing::info!(path, "opening the audit log; a pipe blocks until it has a reader");
         let file = AuditFile::open(path.as_ref(), config.audit_rotation()).map_err(failed)?;
 
-        let mut queue = Queue::new(config.memory_plan().audit_queue());
+        let mut queue = Queue::new((config.memory_plan().queue() / 4).min(32 << 20));
         if file.has_torn_tail() {
             queue.push(b"\n", true);
         }

@@ -2,13 +2,14 @@
 //! member.
 
 mod login;
+mod memory;
 mod recovery;
 mod tracking;
 mod usage;
 
 use super::auth::{self, AuthOutcome};
 use super::inbox::Inbox;
-use super::readers::Readers;
+use super::readers::{Readers, queue_full};
 use super::reply_batcher::{self};
 use super::responder::{Responder, WorkerId};
 use super::shared::Shared;
@@ -21,7 +22,7 @@ use futures_util::future::BoxFuture;
 use grpc::{Caller, ChunkStream, ResponseReceiver, WatchStream};
 use member::Responder as _;
 use member::audit::Category;
-use member::call::{can_read_directly, check_memory, prefetch_for, reads_local_state};
+use member::call::{can_read_directly, prefetch_for, reads_local_state};
 use member::fair::{Class, Flow};
 use member::{Call, Input, Principal, Request, Response};
 use metrics::MemberStats;
@@ -29,6 +30,7 @@ use rafthttp::Transport;
 use std::sync::Arc;
 use std::sync::mpsc::TrySendError;
 use std::time::Duration;
+use store::Cost;
 use store::auth::AccessType;
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -72,13 +74,17 @@ impl Handler {
 
     /// Validates a request on this thread and queues it for the core thread.
     fn send(&self, responder: Responder, principal: Principal, request: Request) {
-        let reserve = if responder.flow().class == Class::Control { CONTROL_RESERVE } else { 0 };
-        let call = Call::new(responder, principal, request, self.shared.limits.max_txn_ops);
+        self.send_call(Call::new(responder, principal, request, self.shared.limits.max_txn_ops));
+    }
+
+    fn send_call(&self, call: Call<Responder>) {
+        let is_control = call.responder.flow().class == Class::Control;
+        let reserve = if is_control { CONTROL_RESERVE } else { 0 };
 
         match self.inbox.try_send_without_wake(Input::Call(call).into(), reserve) {
             Ok(true) => self.waker.notify_one(),
             Ok(false) => {}
-            Err(TrySendError::Full(message)) => message.reject(api::Error::RequestTooManyRequests),
+            Err(TrySendError::Full(message)) => message.reject(queue_full()),
             Err(TrySendError::Disconnected(message)) => message.reject(api::Error::Stopped),
         }
     }
@@ -146,41 +152,38 @@ impl Handler {
             );
         }
 
-        let applied = self.shared.applied.load();
-        if let Err(e) = check_memory(&principal, &request, &applied) {
-            return responder.respond(Err(e));
-        }
-        if let Some(prefetch) = prefetch_for(&principal, &request, &applied) {
-            return self.prefetch_and_send(prefetch, responder, principal, request);
-        }
+        self.reserve_and_submit(responder, principal, request);
+    }
 
-        match request {
-            Request::UserAdd(_) | Request::UserChangePassword(_) => {
-                self.hash_password_and_send(responder, principal, request)
-            }
-            request => match normalize_peer_urls(request) {
-                Ok(request) => self.send(responder, principal, request),
-                Err(e) => responder.respond(Err(e)),
-            },
+    /// Prepares a request whose `cost` has been reserved, and sends it to the core thread.
+    fn submit(&self, responder: Responder, principal: Principal, request: Request, cost: Cost) {
+        if let Request::UserAdd(_) | Request::UserChangePassword(_) = request {
+            return self.hash_password_and_send(responder, principal, request);
+        }
+        let request = match normalize_peer_urls(request) {
+            Ok(request) => request,
+            Err(e) => return responder.respond(Err(e)),
+        };
+
+        let prefetch = prefetch_for(&principal, &request, &self.shared.applied.load());
+        let call = Call::new(responder, principal, request, self.shared.limits.max_txn_ops);
+        let call = call.copying(cost.copied_bytes);
+        match prefetch {
+            Some(prefetch) => self.prefetch_and_send(prefetch, call),
+            None => self.send_call(call),
         }
     }
 
     /// Reads the records that a write needs, then sends it to the core thread.
-    fn prefetch_and_send(
-        &self,
-        prefetch: store::Prefetch,
-        mut responder: Responder,
-        principal: Principal,
-        request: Request,
-    ) {
-        let done = self.readers.prefetch(responder.flow(), prefetch, &self.shared);
+    fn prefetch_and_send(&self, prefetch: store::Prefetch, mut call: Call<Responder>) {
+        let done = self.readers.prefetch(call.responder.flow(), prefetch, &self.shared);
 
         let handler = self.clone();
         tokio::spawn(async move {
             // The write is correct without the prefetch, so it does not wait for one indefinitely.
             let done = tokio::time::timeout(PREFETCH_TIMEOUT, done);
-            if responder.unless_abandoned(done).await.is_some() {
-                handler.send(responder, principal, request);
+            if call.responder.unless_abandoned(done).await.is_some() {
+                handler.send_call(call);
             }
         });
     }
@@ -299,14 +302,14 @@ impl grpc::MemberApi for Handler {
         &self,
         caller: Caller,
         request: pb::RangeRequest,
-        owner: grpc::Owner,
     ) -> ChunkStream<pb::RangeStreamResponse> {
+        let memory = caller.memory.clone().unwrap_or_default();
         let (out, admitted) = oneshot::channel();
         let flow = Flow { user: 0, client: caller.connection, class: Class::Read };
         let responder = Responder::RangeStream { out, worker: self.worker, flow, tracker: None };
         self.admit(caller, responder, Request::Range(request.clone()));
 
-        streams::range(self.shared.clone(), self.readers.clone(), admitted, request, owner)
+        streams::range(self.shared.clone(), self.readers.clone(), admitted, request, memory)
     }
 
     fn range_rest(&self, cursor: store::RangeCursor, owner: grpc::Owner) -> ChunkStream<Bytes> {
@@ -315,6 +318,7 @@ impl grpc::MemberApi for Handler {
 
     fn snapshot(&self, caller: Caller) -> ChunkStream<pb::SnapshotResponse> {
         let this = self.clone();
+        let owner = caller.memory.clone().unwrap_or_default().owner();
         let opened = async move {
             if !this.shared.status.catch_up().await {
                 return Err(api::Error::Timeout);
@@ -336,7 +340,7 @@ impl grpc::MemberApi for Handler {
             Ok((principal, snapshot, version))
         };
 
-        streams::snapshot(self.shared.clone(), self.readers.clone(), opened)
+        streams::snapshot(self.shared.clone(), self.readers.clone(), owner, opened)
     }
 
     fn authenticate(&self, caller: Caller) -> BoxFuture<'static, Principal> {

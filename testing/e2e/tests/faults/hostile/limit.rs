@@ -144,10 +144,14 @@ fn response_attacks() -> Vec<Attack> {
 
 /// Waits until the member's peak memory stops growing, or passes the limit.
 async fn settle(server: &Server) {
+    settle_for(server, SETTLE_TIME).await;
+}
+
+async fn settle_for(server: &Server, time: Duration) {
     let mut peak_mib = 0;
     while peak_mib < LIMIT_MIB && peak_mib != server.memory_peak_kib() >> 10 {
         peak_mib = server.memory_peak_kib() >> 10;
-        tokio::time::sleep(SETTLE_TIME).await;
+        tokio::time::sleep(time).await;
     }
 }
 
@@ -495,20 +499,130 @@ async fn full_key_index_raises_nospace_until_keys_are_deleted() {
 }
 
 #[tokio::test]
-async fn only_a_range_that_is_read_in_parts_may_exceed_the_response_limit() {
+async fn read_is_refused_only_if_it_would_not_fit_in_an_idle_member() {
     let dir = TempDir::new("response-limit");
     let server = start(&dir, 128);
     let client = Wire::connect(&server.client_url()).await;
-    for n in 0..12 {
+    for n in 0..50 {
         put(&client, &format!("k{n:02}"), &"v".repeat(1_000_000)).await.unwrap();
     }
 
     let list: pb::RangeResponse = client.unary(request::RANGE, &request::all_keys()).await.unwrap();
-    assert_eq!(list.kvs.len(), 12);
+    assert_eq!(list.kvs.len(), 50);
 
     let json = r#"{"key":"AA==","range_end":"AA=="}"#;
     let post =
         format!("POST /v3/kv/range HTTP/1.0\r\nContent-Length: {}\r\n\r\n{json}", json.len());
     let (_, body) = oxetcd_e2e::http::exchange(&server.client_address(), &post);
-    assert!(body.contains("the response is too large"), "{} bytes", body.len());
+    assert!(body.ends_with(r#"],"count":"50"}"#), "{} bytes", body.len());
+
+    let read_in_txn = async |end| {
+        let txn = request::txn(vec![], vec![request::range("k", end).op()], vec![]);
+        client.unary::<_, pb::TxnResponse>(request::TXN, &txn).await.map(drop)
+    };
+    read_in_txn("k20").await.unwrap();
+    assert_eq!(read_in_txn("l").await.unwrap_err().code(), Code::ResourceExhausted);
+
+    let (_, metrics) = oxetcd_e2e::http::get(&server.client_address(), "/metrics");
+    assert!(metrics.contains(r#"oxetcd_limit_reached_total{limit="request_memory"} 1"#));
+    assert!(server.wait_for_log("request_memory", RPC_TIMEOUT), "{}", server.log());
+}
+
+/// Each call writes the lock's key again, with its value of 1 MB.
+#[tokio::test]
+async fn repeated_locks_stop_at_the_quota() {
+    const QUOTA_BYTES: i64 = 32 << 20;
+
+    let dir = TempDir::new("repeated-locks");
+    let quota = format!("--quota-backend-bytes={QUOTA_BYTES}");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[&quota]).start();
+    let client = Wire::connect(&server.client_url()).await;
+    put_lock_key(&client).await;
+
+    let lock = api::pb::v3lockpb::LockRequest { name: "job".into(), lease: 7 }.encode_to_vec();
+    let mut calls = JoinSet::new();
+    for (client, lock) in std::iter::repeat_n((client.clone(), lock), 300) {
+        calls.spawn(async move { client.bytes("/v3lockpb.Lock/Lock", lock.into(), &[]).await });
+    }
+    assert!(calls.join_all().await.iter().any(Result::is_ok));
+
+    let status: pb::StatusResponse = client.unary(request::STATUS, &()).await.unwrap();
+    assert!(status.db_size_in_use < 2 * QUOTA_BYTES, "{status:?}");
+}
+
+async fn put_lock_key(client: &Wire) {
+    grant(client, 7, 3600).await;
+    let put = pb::PutRequest { lease: 7, ..request::put("job/7", &"v".repeat(1_000_000)) };
+    let _: pb::PutResponse = client.unary(request::PUT, &put).await.unwrap();
+}
+
+/// Returns a request for the method `name` that refers to the key of [`put_lock_key`], if it can.
+fn costly_request(name: &str) -> Vec<u8> {
+    let copy = pb::PutRequest { ignore_value: true, prev_kv: true, ..request::put("job/7", "") };
+    let copy = pb::PutRequest { ignore_lease: true, ..copy };
+    let history = pb::WatchCreateRequest { start_revision: 1, ..request::watch("job/7", "") };
+
+    match name {
+        "Range" | "RangeStream" => request::all_keys().encode_to_vec(),
+        "Put" => copy.encode_to_vec(),
+        "Txn" => request::txn(vec![], vec![copy.op()], vec![]).encode_to_vec(),
+        "Watch" => request::create(history).encode_to_vec(),
+        "Lock" | "Campaign" | "Leader" | "Observe" => {
+            api::pb::v3lockpb::LockRequest { name: "job".into(), lease: 7 }.encode_to_vec()
+        }
+        _ => Vec::new(),
+    }
+}
+
+#[tokio::test]
+async fn flood_of_any_method_or_path_stays_below_the_limit() {
+    const SMALL_LIMIT_MIB: u64 = 256;
+    const PATHS: [&str; 6] = ["metrics", "health", "livez", "readyz", "version", "debug/vars"];
+
+    oxetcd_e2e::long_test!();
+    let mut floods = Vec::new();
+    for method in metrics::methods() {
+        let path = method.path();
+        let body = costly_request(path.rsplit('/').next().unwrap());
+        let frames = |id| [call(id, &path, &[]), message_frames(id, false, &body, true)].concat();
+        let calls = (1..200).step_by(2).flat_map(frames).collect();
+        floods.push((path, 10, [preface_and_settings(), stream_window(1), calls].concat()));
+    }
+    for path in PATHS {
+        let get = format!("GET /{path} HTTP/1.1\r\nHost: a\r\n\r\n");
+        floods.push((path.into(), 900, get.repeat(2).into()));
+    }
+    for (path, json) in [
+        ("kv/range", r#"{"key":"am9iLzc="}"#),
+        ("kv/put", r#"{"key":"am9iLzc=","ignore_value":true,"prev_kv":true}"#),
+        ("watch", r#"{"create_request":{"key":"am9iLzc=","start_revision":1}}"#),
+        ("election/observe", r#"{"name":"am9i"}"#),
+        ("maintenance/snapshot", "{}"),
+    ] {
+        let post =
+            format!("POST /v3/{path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{json}", json.len());
+        floods.push((path.into(), 500, post.into()));
+    }
+
+    let mut failures = Vec::new();
+    for (name, connections, input) in floods {
+        let dir = TempDir::new("flood");
+        let server = start(&dir, SMALL_LIMIT_MIB);
+        put_lock_key(&Wire::connect(&server.client_url()).await).await;
+
+        let connect = |_| {
+            let mut tcp = TcpStream::connect(server.client_address()).unwrap();
+            let _ = tcp.write_all(&input);
+            tcp
+        };
+        let _connections: Vec<_> = (0..connections).map(connect).collect();
+        settle_for(&server, SETTLE_TIME / 6).await;
+
+        let peak_mib = server.memory_peak_kib() >> 10;
+        println!("{name}: {peak_mib} MiB");
+        if peak_mib >= SMALL_LIMIT_MIB {
+            failures.push((name, peak_mib));
+        }
+    }
+    assert_eq!(failures, []);
 }

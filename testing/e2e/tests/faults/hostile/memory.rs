@@ -1,7 +1,7 @@
 //! Tests small inputs that could make the server use a lot of memory: metadata, decoded requests,
 //! watchers, streams and unread responses.
 
-use super::{BUDGET_MIB, GROWTH_MAX_KIB, assert_serves};
+use super::{BUDGET_MIB, GROWTH_MAX_KIB, assert_serves, limited};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use oxetcd_e2e::cluster::CLUSTER_TIMEOUT;
@@ -9,8 +9,7 @@ use oxetcd_e2e::frames::{
     DATA, GOAWAY, HEADERS, Outcome, RST_STREAM, RawConnection, call, frame, message_frames,
     stream_window,
 };
-use oxetcd_e2e::paths::oxetcd_binary;
-use oxetcd_e2e::process::{Launch, Server};
+use oxetcd_e2e::process::Server;
 use oxetcd_e2e::request::{self, Op as _};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
@@ -30,8 +29,7 @@ pub(super) fn gzip(plain: &[u8]) -> Vec<u8> {
 }
 
 async fn start_with_auth(dir: &TempDir) -> Server {
-    let server =
-        Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--bcrypt-cost=4"]).start();
+    let server = limited(dir).with_flags(&["--bcrypt-cost=4"]).start();
     let client = Wire::connect(&server.client_url()).await;
     let user = pb::AuthUserAddRequest {
         name: "root".into(),
@@ -124,7 +122,7 @@ async fn decoded_transactions_count_against_the_budget_even_after_cancellation()
 async fn watchers_count_against_a_budget() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("large-watchers");
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let server = limited(&dir).start();
     let create = gzip(&request::create(request::watch(&"k".repeat(2_000_000), "")).encode_to_vec());
     let mut connection = RawConnection::open(&server.client_address());
     connection.send(&call(1, request::WATCH, &[GZIP]));
@@ -140,7 +138,7 @@ async fn watchers_count_against_a_budget() {
 async fn a_connection_that_fills_the_watcher_budget_does_not_lock_out_others() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("fair-watchers");
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let server = limited(&dir).start();
     let create = gzip(&request::create(request::watch(&"k".repeat(500_000), "")).encode_to_vec());
     let is_created = |connection: &mut RawConnection, n: u32| {
         let stream = 2 * n + 1;
@@ -167,7 +165,7 @@ async fn a_connection_that_fills_the_watcher_budget_does_not_lock_out_others() {
 async fn unread_responses_on_many_connections_take_bounded_memory() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("unread-connections");
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let server = limited(&dir).start();
     let client = Wire::connect(&server.client_url()).await;
     let _: pb::PutResponse = client
         .unary(request::PUT, &request::put("k", &"v".repeat(1 << 20)))
@@ -191,7 +189,7 @@ async fn unread_responses_on_many_connections_take_bounded_memory() {
     let _connections: Vec<_> = (0..40).map(stalled).collect();
     let peak_mib = server.memory_peak_kib() >> 10;
     assert!(
-        peak_mib < 2 * BUDGET_MIB as u64,
+        peak_mib < BUDGET_MIB as u64,
         "2560 MiB of responses made the member grow to {peak_mib} MiB"
     );
 }
@@ -199,7 +197,7 @@ async fn unread_responses_on_many_connections_take_bounded_memory() {
 /// Sends 400 requests with responses of 8 MiB each on a connection that does not read. Returns the
 /// server and that connection.
 async fn flood_unread(dir: &TempDir, path: &str, request: &[u8]) -> (Server, RawConnection) {
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let server = limited(dir).start();
     let client = Wire::connect(&server.client_url()).await;
     let grant = pb::LeaseGrantRequest { ttl: 3600, id: 1 };
     let _: pb::LeaseGrantResponse =
@@ -222,7 +220,7 @@ async fn unread_range_streams_are_delayed_instead_of_piling_up() {
     let dir = TempDir::new("unread-range-streams");
     let request = request::all_keys().encode_to_vec();
     let (server, mut stalled) = flood_unread(&dir, request::RANGE_STREAM, &request).await;
-    for _ in 0..40 {
+    for _ in 0..20 {
         stalled.until(|frame| frame.kind == DATA);
     }
     let mut other = RawConnection::open(&server.client_address());
@@ -249,7 +247,7 @@ async fn unread_range_streams_are_delayed_instead_of_piling_up() {
 }
 
 #[tokio::test]
-async fn a_connection_that_does_not_read_large_write_responses_is_closed() {
+async fn writes_wait_and_fail_while_their_connection_does_not_read() {
     oxetcd_e2e::long_test!();
     use pb::request_op::Request::{RequestPut, RequestRange};
     let dir = TempDir::new("unread-writes");
@@ -257,10 +255,8 @@ async fn a_connection_that_does_not_read_large_write_responses_is_closed() {
     let txn =
         request::txn(vec![], ops.map(|op| pb::RequestOp { request: Some(op) }).into(), vec![]);
     let (server, mut stalled) = flood_unread(&dir, request::TXN, &txn.encode_to_vec()).await;
-    let started = std::iter::from_fn(|| stalled.receive())
-        .filter(|frame| frame.kind == DATA)
-        .take(400)
-        .count();
+    let headers = (0..400).map(|_| stalled.until(|frame| frame.kind == HEADERS));
+    let started = headers.filter(|frame| !frame.ends_stream()).count();
     assert!(started < 200, "{started} responses were kept");
     assert_serves(&server, "unread write responses").await;
 }
@@ -271,16 +267,17 @@ async fn unread_lists_of_lease_keys_take_bounded_memory() {
     let dir = TempDir::new("unread-lease-keys");
     let request = pb::LeaseTimeToLiveRequest { id: 1, keys: true }.encode_to_vec();
     let (server, mut stalled) = flood_unread(&dir, request::TIME_TO_LIVE, &request).await;
-    std::iter::from_fn(|| stalled.receive()).filter(|frame| frame.kind == DATA).nth(399);
-    let peak_mib = server.memory_peak_kib() >> 10;
-    assert!(peak_mib < 2800, "3200 MiB of responses made the member grow to {peak_mib} MiB");
+    for _ in 0..400 {
+        stalled.until(|frame| frame.kind == HEADERS);
+    }
+    assert_within_budget(&server);
 }
 
 /// Each Txn has 1 KB, and copies 100 values of 100 KB.
 #[tokio::test]
 async fn small_transactions_that_copy_values_stop_at_the_quota() {
     let dir = TempDir::new("copied-values");
-    let launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
+    let launch = limited(&dir);
     let server = launch.with_flags(&["--quota-backend-bytes=32000000"]).start();
     let client = Wire::connect(&server.client_url()).await;
 
@@ -311,7 +308,7 @@ async fn small_transactions_that_copy_values_stop_at_the_quota() {
 async fn a_connection_whose_open_streams_exhaust_the_budget_is_closed() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("open-streams");
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let server = limited(&dir).start();
     let open = |stream, more: &[u8]| {
         frame(HEADERS, 4, stream, &[&call(stream, request::RANGE, &[])[9..], more].concat())
     };
@@ -330,7 +327,7 @@ async fn unread_responses_delay_reads_instead_of_piling_up() {
     oxetcd_e2e::long_test!();
     const READS: u32 = 1000;
     let dir = TempDir::new("unread-responses");
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let server = limited(&dir).start();
     let client = Wire::connect(&server.client_url()).await;
     let _: pb::PutResponse = client
         .unary(request::PUT, &request::put("k", &"v".repeat(1_400_000)))

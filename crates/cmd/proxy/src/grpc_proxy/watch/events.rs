@@ -6,7 +6,7 @@ use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::{Event, event::EventType};
 use bytes::Bytes;
 use grpc::Owner;
-use grpc::handler::guarded;
+use grpc::memory::{Purpose, Reservation};
 use pb::watch_create_request::FilterType;
 use prost::Message as _;
 use prost::encoding::message;
@@ -91,8 +91,9 @@ impl<'a> SharedEvents<'a> {
         }
 
         // Any slice keeps all of `fields` in memory, so all of it counts as unread.
-        let unread = self.admission.pool().mark_unread(owner, fields.len() + MESSAGE_OVERHEAD);
-        let fields = guarded(fields.clone(), unread);
+        let mut unread = Reservation::new(owner);
+        unread.set(Purpose::Shared, fields.len() + MESSAGE_OVERHEAD);
+        let fields = unread.attach(fields.clone());
 
         let head = pb::WatchResponse {
             header: self.response.header,
@@ -138,7 +139,6 @@ impl Encoding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::grpc_proxy::memory::EVENTS;
     use api::pb::mvccpb::KeyValue;
 
     fn event(kind: EventType, mod_revision: i64, size: usize) -> Event {
@@ -149,7 +149,7 @@ mod tests {
     /// Returns the responses as a client decodes them.
     fn select(events: &[Event], wanted: &Selection) -> Vec<pb::WatchResponse> {
         let owner = Owner::default();
-        let admission = ReadAdmission::new(&EVENTS, &owner, 0);
+        let admission = ReadAdmission::new(&owner, 0);
         let response = pb::WatchResponse { events: events.to_vec(), ..Default::default() };
 
         let mut decoded = Vec::new();

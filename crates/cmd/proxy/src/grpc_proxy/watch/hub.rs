@@ -2,7 +2,7 @@
 
 use super::events::{Filter, Selection, SharedEvents};
 use super::stream::{OfferResult, Outbox};
-use crate::grpc_proxy::memory::{EVENTS, Pool, READS, ReadAdmission};
+use crate::grpc_proxy::memory::ReadAdmission;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::Event;
 use bytes::Bytes;
@@ -140,7 +140,7 @@ impl WatchProxy {
 
         let next_revision = first.next_revision;
         let is_synced = next_revision == 0;
-        let admission = ReadAdmission::new(pool_for(is_synced), &first.outbox.owner, 0);
+        let admission = ReadAdmission::new(&first.outbox.owner, 0);
 
         state.last_group_id += 1;
         let group_id = state.last_group_id;
@@ -358,7 +358,7 @@ impl Group {
 
         // A reopened watch keeps its reservation, which is for the response after `created`.
         if !response.created {
-            self.admission.release(pool_for(self.is_synced));
+            let _ = self.admission.take();
         }
 
         // On keys without new events, only a progress response shows that the watch has caught up.
@@ -390,11 +390,6 @@ impl Group {
 
 fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
-}
-
-/// Returns the pool from which a group reserves memory for its responses.
-fn pool_for(is_synced: bool) -> &'static Pool {
-    if is_synced { &EVENTS } else { &READS }
 }
 
 impl Watcher {
@@ -527,7 +522,10 @@ impl Pump {
             }
 
             let Some(next_revision) = self.pause() else { break };
-            self.admission.wait_for_memory().await;
+            if let Err(error) = self.admission.wait_for_memory().await {
+                self.watches.fail(&self.hub, self.group_id, error);
+                break;
+            }
             start_revision = next_revision;
         }
 
@@ -560,7 +558,7 @@ impl Pump {
         let mut state = self.hub.state.lock();
         let group = state.groups.get_mut(&self.group_id)?;
         group.is_synced = false;
-        group.admission.release(pool_for(group.is_synced));
+        let _ = group.admission.take();
         Some(group.next_revision)
     }
 }

@@ -49,7 +49,7 @@ pub struct Outbox {
     watches: Arc<WatchProxy>,
     /// The client's connection.
     pub owner: Owner,
-    /// The memory of the stream's watchers and queue entries. Events are counted in their pool.
+    /// The memory of the stream's watchers and queue entries. Events are counted separately.
     pub account: Account,
     out: mpsc::Sender<Result<Box<Entry>, Status>>,
     bytes: AtomicUsize,

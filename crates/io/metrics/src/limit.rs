@@ -1,0 +1,59 @@
+//! Reports that a built-in limit has been reached.
+
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Minimum time between two log lines about the same limit.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A built-in limit that clients can reach. `docs/limits.md` lists them by name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Limit {
+    MemoryWait,
+    MemoryRefusal,
+    MemoryEviction,
+    RequestMemory,
+    RequestSize,
+    RequestQueue,
+    WriteBacklog,
+    Space,
+    Connections,
+}
+
+impl Limit {
+    /// Counts the event in `oxetcd_limit_reached_total`, and logs it at most every 10 s.
+    pub fn report(self) {
+        static LOGGED_AT: Mutex<BTreeMap<Limit, Instant>> = Mutex::new(BTreeMap::new());
+
+        let (limit, hint) = self.name_and_hint();
+        crate::LIMITS_REACHED.with(&[limit]).inc();
+
+        let mut logged_at = LOGGED_AT.lock();
+        if logged_at.get(&self).is_some_and(|time| time.elapsed() < LOG_INTERVAL) {
+            return;
+        }
+        logged_at.insert(self, Instant::now());
+        drop(logged_at);
+
+        tracing::warn!(limit, hint, "reached a limit");
+    }
+
+    fn name_and_hint(self) -> (&'static str, &'static str) {
+        const MORE_MEMORY: &str = "find the client with etcdctl top, or raise --memory-limit";
+
+        match self {
+            Limit::MemoryWait => ("memory_wait", MORE_MEMORY),
+            Limit::MemoryRefusal => ("memory_refusal", MORE_MEMORY),
+            Limit::MemoryEviction => ("memory_eviction", MORE_MEMORY),
+            Limit::RequestMemory => {
+                ("request_memory", "split the request, or raise --memory-limit")
+            }
+            Limit::RequestSize => ("request_size", "raise --max-request-bytes or --max-txn-ops"),
+            Limit::RequestQueue => ("request_queue", "send fewer requests at once, or add CPUs"),
+            Limit::WriteBacklog => ("write_backlog", "check the disks with etcdctl doctor"),
+            Limit::Space => ("space", "compact, delete keys, or raise --quota-backend-bytes"),
+            Limit::Connections => ("connections", "raise the limit of open files"),
+        }
+    }
+}
