@@ -1,6 +1,7 @@
 //! End-to-end tests that inject faults: crashes, network partitions, failing disks and misbehaving
 //! clients.
 
+mod containers;
 mod disaster_soak;
 mod fairness;
 mod full_disk;

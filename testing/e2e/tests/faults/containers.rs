@@ -1,0 +1,269 @@
+//! Runs ordinary workloads on Go etcd and on oxetcd, each in a cgroup with the same memory limit.
+//! Whatever Go etcd completes, oxetcd must complete.
+
+use api::pb::etcdserverpb as pb;
+use oxetcd_e2e::paths::{env_count, go_etcd, oxetcd_binary};
+use oxetcd_e2e::process::{Launch, Server};
+use oxetcd_e2e::request::{self, Op as _};
+use oxetcd_e2e::temp::TempDir;
+use oxetcd_e2e::wire::{Stream, Wire};
+use sim::rng::Rng;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::task::JoinSet;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const LEASE: i64 = 7;
+
+type Outcome = Result<(), Box<dyn std::error::Error + Send + Sync>>;
+
+/// Keys to load, and what `clients` clients then do with them.
+#[derive(Clone, Debug)]
+struct Workload {
+    limit_mib: usize,
+    keys: usize,
+    value_bytes: usize,
+    clients: usize,
+    reads: Vec<Read>,
+    idle_connections: usize,
+    removal: Removal,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Read {
+    List,
+    Txn,
+    Sorted,
+    Json,
+    History,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Removal {
+    Delete,
+    DeleteWithValues,
+    RevokeLease,
+}
+
+impl Workload {
+    fn generate(seed: u64) -> Workload {
+        let mut rng = Rng::new(seed);
+        let limit_mib = [128, 384, 1024][seed as usize % 3];
+        let value_bytes = *rng.pick(&[16, 500, 10_000, 1_000_000]);
+
+        // Go etcd fails at the upper end of these sizes.
+        let data_bytes = (limit_mib << 20) / (4 + rng.below(20) as usize);
+        let reads = [Read::List, Read::Txn, Read::Sorted, Read::Json, Read::History];
+        Workload {
+            limit_mib,
+            keys: data_bytes / (value_bytes + 250),
+            value_bytes,
+            clients: *rng.pick(&[1, 2, 8]),
+            reads: (0..2).map(|_| *rng.pick(&reads)).collect(),
+            idle_connections: *rng.pick(&[0, 100, 1100]),
+            removal: *rng.pick(&[Removal::Delete, Removal::DeleteWithValues, Removal::RevokeLease]),
+        }
+    }
+
+    async fn run(&self, server: &Server) -> Outcome {
+        let connect = || Wire::lazy(&server.client_url(), TIMEOUT);
+        let client = connect();
+        let _: pb::LeaseGrantResponse =
+            client.unary(request::GRANT, &request::grant(LEASE, 3600)).await?;
+
+        let idle = Vec::from_iter((0..self.idle_connections).map(|_| connect()));
+        for client in &idle {
+            let _: pb::RangeResponse = client.unary(request::RANGE, &request::get("a")).await?;
+        }
+
+        join((0..self.clients).map(|part| self.clone().load(connect(), part))).await?;
+        for read in &self.reads {
+            let run = |_| read.run(connect(), server.client_address(), self.keys);
+            join((0..self.clients).map(run)).await?;
+        }
+
+        let mut watch = open_watch(&client, 0).await?;
+        self.remove(&client).await?;
+        receive_events(&mut watch, self.keys).await?;
+
+        let _: pb::PutResponse = client.unary(request::PUT, &request::put("a", "b")).await?;
+        Ok(())
+    }
+
+    async fn load(self, client: Wire, part: usize) -> Outcome {
+        let value = "v".repeat(self.value_bytes);
+        let lease = if self.removal == Removal::RevokeLease { LEASE } else { 0 };
+        let put = |n| pb::PutRequest { lease, ..request::put(&format!("k/{n:08}"), &value) }.op();
+
+        let keys = Vec::from_iter((part..self.keys).step_by(self.clients));
+        for batch in keys.chunks((100_000 / self.value_bytes).clamp(1, 128)) {
+            let txn = request::txn(vec![], batch.iter().map(put).collect(), vec![]);
+            let _: pb::TxnResponse = client.unary(request::TXN, &txn).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove(&self, client: &Wire) -> Outcome {
+        if self.removal == Removal::RevokeLease {
+            let revoke = pb::LeaseRevokeRequest { id: LEASE };
+            let _: pb::LeaseRevokeResponse = client.unary(request::REVOKE, &revoke).await?;
+        } else {
+            let prev_kv = self.removal == Removal::DeleteWithValues;
+            let delete = pb::DeleteRangeRequest { prev_kv, ..request::delete("k", "l") };
+            let _: pb::DeleteRangeResponse = client.unary(request::DELETE, &delete).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Read {
+    async fn run(self, client: Wire, address: String, keys: usize) -> Outcome {
+        let mut range = request::all_keys();
+        match self {
+            Read::List => {}
+            Read::Sorted => {
+                range.set_sort_target(pb::range_request::SortTarget::Mod);
+                range.set_sort_order(pb::range_request::SortOrder::Descend);
+            }
+            Read::Txn => {
+                let txn = request::txn(vec![], vec![range.op()], vec![]);
+                let _: pb::TxnResponse = client.unary(request::TXN, &txn).await?;
+                return Ok(());
+            }
+            Read::Json => return list_as_json(&address, keys).await,
+            Read::History => return receive_events(&mut open_watch(&client, 1).await?, keys).await,
+        }
+
+        let response: pb::RangeResponse = client.unary(request::RANGE, &range).await?;
+        assert_eq!(response.kvs.len(), keys);
+        Ok(())
+    }
+}
+
+async fn list_as_json(address: &str, keys: usize) -> Outcome {
+    let json = r#"{"key":"AA==","range_end":"AA=="}"#;
+    let post =
+        format!("POST /v3/kv/range HTTP/1.0\r\nContent-Length: {}\r\n\r\n{json}", json.len());
+    let mut tcp = tokio::net::TcpStream::connect(address).await?;
+    tcp.write_all(post.as_bytes()).await?;
+
+    let mut response = String::new();
+    tcp.read_to_string(&mut response).await?;
+    let is_complete = response.ends_with(&format!(r#""{keys}"}}"#));
+    if is_complete { Ok(()) } else { Err(format!("incomplete JSON: {response:.600}").into()) }
+}
+
+async fn open_watch(client: &Wire, start_revision: i64) -> Result<Stream, tonic::Status> {
+    let create = pb::WatchCreateRequest { start_revision, ..request::watch("k", "l") };
+    let create = prost::Message::encode_to_vec(&request::create(create));
+
+    let mut stream = client.stream(request::WATCH, create.into(), &[]);
+    stream.next::<pb::WatchResponse>().await?;
+    Ok(stream)
+}
+
+async fn receive_events(stream: &mut Stream, mut count: usize) -> Outcome {
+    while count > 0 {
+        let response: pb::WatchResponse = stream.next().await?.ok_or("the stream has ended")?;
+        if response.canceled {
+            return Err(format!("the watch was canceled: {response:?}").into());
+        }
+        count -= response.events.len();
+    }
+    Ok(())
+}
+
+async fn join(tasks: impl Iterator<Item: Future<Output = Outcome> + Send + 'static>) -> Outcome {
+    JoinSet::from_iter(tasks).join_all().await.into_iter().collect()
+}
+
+/// A memory cgroup below that of this process, which is removed on drop.
+struct Cgroup(PathBuf);
+
+impl Cgroup {
+    /// Returns `None` without root or version 1 of cgroups. In version 2, a group that has
+    /// processes cannot limit its children.
+    fn create(name: &str, limit_mib: usize) -> Option<Cgroup> {
+        let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+        let (_, own) = groups.lines().find_map(|line| line.split_once(":memory:"))?;
+        let path = format!("/sys/fs/cgroup/memory{own}/{name}-{}", std::process::id());
+        std::fs::create_dir(&path).ok()?;
+
+        let group = Cgroup(path.into());
+        std::fs::write(group.0.join("memory.limit_in_bytes"), format!("{limit_mib}M")).ok()?;
+        Some(group)
+    }
+
+    /// Runs `workload` on a new server in this group.
+    async fn run(&self, binary: &Path, workload: &Workload) -> Outcome {
+        let dir = TempDir::new("container");
+        let enter = format!("echo $$ >{}/cgroup.procs && exec \"$@\"", self.0.display());
+        let mut launch = Launch::new(binary, &dir.join("data"));
+        launch.wrapper = ["sh", "-c", &enter, "sh"].map(Into::into).into();
+
+        let server = launch.start();
+        tokio::time::timeout(2 * TIMEOUT, workload.run(&server)).await?
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir(&self.0);
+    }
+}
+
+/// Requires oxetcd to complete each workload that Go etcd completes, and at least one.
+async fn compare(name: &str, workloads: impl Iterator<Item = Workload>) {
+    let Some(go) = go_etcd("3.7") else { return };
+
+    let mut completed = 0;
+    let mut failures = Vec::new();
+    for workload in workloads {
+        let Some(group) = Cgroup::create(name, workload.limit_mib) else {
+            return oxetcd_e2e::skipped!("needs root and version 1 of cgroups");
+        };
+
+        let on_go = group.run(&go, &workload).await.is_ok();
+        let ours = group.run(&oxetcd_binary(), &workload).await;
+        println!("{workload:?}: Go etcd completes: {on_go}; oxetcd: {ours:?}");
+
+        completed += u32::from(on_go);
+        failures.extend(ours.err().filter(|_| on_go).map(|error| (workload, error)));
+    }
+    assert!(completed > 0 && failures.is_empty(), "of {completed}: {failures:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn generated_workloads_complete_wherever_they_do_on_go() {
+    oxetcd_e2e::long_test!();
+    let first = env_count("OXETCD_SEED", 0);
+    let seeds = first..first + env_count("OXETCD_WORKLOADS", 6);
+
+    compare("generated", seeds.map(Workload::generate)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_requests_and_many_connections_fit_in_small_containers() {
+    oxetcd_e2e::long_test!();
+    let deletion = Workload {
+        limit_mib: 128,
+        keys: 90_000,
+        value_bytes: 16,
+        clients: 1,
+        reads: Vec::new(),
+        idle_connections: 0,
+        removal: Removal::Delete,
+    };
+    let reads = vec![Read::Txn, Read::Sorted, Read::Json];
+    let lists = Workload { limit_mib: 384, keys: 2600, value_bytes: 10_000, reads, ..deletion };
+    let connections = Workload { keys: 10, idle_connections: 1100, ..deletion.clone() };
+
+    for workload in [deletion, lists, connections] {
+        let Some(group) = Cgroup::create("examples", workload.limit_mib) else {
+            return oxetcd_e2e::skipped!("needs root and version 1 of cgroups");
+        };
+        let outcome = group.run(&oxetcd_binary(), &workload).await;
+        assert!(outcome.is_ok(), "{workload:?}: {outcome:?}");
+    }
+}
