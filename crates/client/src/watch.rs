@@ -184,6 +184,19 @@ impl Watch {
         Some(response)
     }
 
+    /// Returns whether the watch has an open stream. Without one, progress requests are ignored,
+    /// and dropping the future of [`Watch::next`] abandons its attempt to connect.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// assert!(!client.watch_with(Default::default()).is_connected());
+    /// assert!(client.watch("a").await?.is_connected());
+    /// # Ok(()) });
+    /// ```
+    pub fn is_connected(&self) -> bool {
+        self.stream.is_some()
+    }
+
     /// Requests a progress notification with the watch's current revision.
     ///
     /// ```

@@ -536,9 +536,11 @@ impl Pump {
     async fn deliver_from(&self, start_revision: i64) -> Result<(), Error> {
         let mut watch = self.watches.watch(&self.hub.range, start_revision, self.admission.clone());
         loop {
+            // Repeated progress requests would otherwise interrupt every attempt to reconnect.
+            let is_connected = watch.is_connected();
             let response = tokio::select! {
                 response = watch.next() => response?,
-                () = self.progress_request.notified() => {
+                () = self.progress_request.notified(), if is_connected => {
                     watch.request_progress().await;
                     continue;
                 }
