@@ -16,8 +16,9 @@ pub struct Progress {
     positions: HashMap<i64, i64>,
     /// Highest revision that the client may already have recorded for any watcher.
     newest_sent: i64,
-    /// The watchers that have yet to report in this round.
-    waiting: HashSet<i64>,
+    /// The watchers whose position must not be sent until they report. A position is unconfirmed
+    /// if it predates the latest round, or is derived from the client's start revision.
+    unconfirmed: HashSet<i64>,
     /// Lowest acceptable revision of the response, or `None` if no request is being served.
     min_revision: Option<i64>,
 }
@@ -31,13 +32,13 @@ impl Progress {
         } else {
             // Only a report shows that the start revision has been reached.
             self.positions.insert(id, start_revision - 1);
-            self.waiting.insert(id);
+            self.unconfirmed.insert(id);
         }
     }
 
     pub fn remove(&mut self, id: i64) {
         self.positions.remove(&id);
-        self.waiting.remove(&id);
+        self.unconfirmed.remove(&id);
     }
 
     /// Records that all events of a watcher up to `revision` have been queued.
@@ -53,18 +54,18 @@ impl Progress {
     }
 
     pub fn begin_round(&mut self, min_revision: i64) {
-        self.waiting = self.positions.keys().copied().collect();
+        self.unconfirmed = self.positions.keys().copied().collect();
         self.min_revision = Some(min_revision);
     }
 
-    /// Records the report of a watcher, and returns whether it was the last of the round.
+    /// Records the report of a watcher, and returns whether it was the last unconfirmed one.
     pub fn report(&mut self, id: i64, revision: i64) -> bool {
         self.advance(id, revision);
-        self.waiting.remove(&id) && self.waiting.is_empty()
+        self.unconfirmed.remove(&id) && self.unconfirmed.is_empty()
     }
 
-    pub fn waiting(&self) -> &HashSet<i64> {
-        &self.waiting
+    pub fn unconfirmed(&self) -> &HashSet<i64> {
+        &self.unconfirmed
     }
 
     pub fn is_requested(&self) -> bool {
@@ -78,7 +79,7 @@ impl Progress {
     /// Returns the revision with which the request can be answered now, if there is one.
     pub fn common_revision(&self) -> Option<i64> {
         let min_revision = self.min_revision?.max(self.newest_sent);
-        if !self.waiting.is_empty() {
+        if !self.unconfirmed.is_empty() {
             return None;
         }
         self.positions.values().copied().min().filter(|lowest| *lowest >= min_revision)
@@ -87,7 +88,7 @@ impl Progress {
     /// Returns the ID and position of each watcher that has reported in this round.
     pub fn reported(&self) -> Vec<(i64, i64)> {
         let positions = self.positions.iter().map(|(id, position)| (*id, *position));
-        positions.filter(|(id, _)| !self.waiting.contains(id)).collect()
+        positions.filter(|(id, _)| !self.unconfirmed.contains(id)).collect()
     }
 }
 

@@ -83,9 +83,9 @@ struct Inner {
     /// Whether an `Outbox::resume` task is already waiting for the client's response queue to
     /// drain, so that only one is spawned.
     is_waiting: bool,
-    /// Watch cancellation responses that did not fit in the client's response queue. They are sent
-    /// once it has drained.
-    pending_cancels: Vec<Entry>,
+    /// Cancellations and rejections of create requests that did not fit in the client's response
+    /// queue. They are sent once it has drained.
+    deferred: Vec<Entry>,
     /// The error with which to close the client's stream, held here until the full response queue
     /// has drained.
     failure: Option<Status>,
@@ -233,14 +233,14 @@ impl Outbox {
     /// Queues a response that must not be dropped, deferring it if the outbox is full.
     fn push_or_defer(self: &Arc<Self>, inner: &mut Inner, response: pb::WatchResponse) {
         // Push directly only if nothing is deferred, so that the responses stay in order.
-        if inner.pending_cancels.is_empty() {
+        if inner.deferred.is_empty() {
             let result = self.push(inner, response.clone().into(), false);
             if result != OfferResult::Full {
                 return;
             }
         }
 
-        inner.pending_cancels.extend(self.new_entry(response.into()));
+        inner.deferred.extend(self.new_entry(response.into()));
         self.schedule_resume(inner);
     }
 
@@ -277,7 +277,7 @@ impl Outbox {
     /// Queues a progress notification. As on a member, it is dropped if the queue is full.
     fn push_progress(&self, inner: &mut Inner, watch_id: i64, revision: i64) {
         // The client would also apply it to a watcher whose cancellation is deferred.
-        if !inner.pending_cancels.is_empty() {
+        if !inner.deferred.is_empty() {
             return;
         }
 
@@ -318,9 +318,9 @@ impl Outbox {
     /// Requests progress for the watchers that have yet to report. Returns whether there are any.
     fn request_missing_reports(self: &Arc<Self>) -> bool {
         let inner = self.inner.lock();
-        let waiting = inner.progress.waiting().iter();
+        let unconfirmed = inner.progress.unconfirmed().iter();
         let ranges: HashSet<WatchKey> =
-            waiting.filter_map(|id| inner.watchers.get(id)).cloned().collect();
+            unconfirmed.filter_map(|id| inner.watchers.get(id)).cloned().collect();
         drop(inner);
 
         for range in &ranges {
@@ -337,12 +337,12 @@ impl Outbox {
     }
 
     fn has_deferred(&self) -> bool {
-        !self.inner.lock().pending_cancels.is_empty()
+        !self.inner.lock().deferred.is_empty()
     }
 
     /// Queues as many deferred responses as fit.
     fn push_deferred(self: &Arc<Self>, inner: &mut Inner) {
-        for entry in std::mem::take(&mut inner.pending_cancels) {
+        for entry in std::mem::take(&mut inner.deferred) {
             self.push_or_defer(inner, entry.response.message);
         }
     }
@@ -360,7 +360,7 @@ impl Outbox {
         }
     }
 
-    /// Waits until the queue has drained. Then queues the cancellations and the error that did not
+    /// Waits until the queue has drained. Then queues the responses and the error that did not
     /// fit, and restarts the watchers that were paused.
     async fn resume(self: Arc<Self>) {
         self.drained().await;
@@ -486,6 +486,9 @@ impl RequestHandler {
 
     /// Creates a watcher, and waits until its response is queued, because clients match these
     /// responses to their requests by order.
+    ///
+    /// Later requests wait for this round trip, however long the cluster is unreachable. They do in
+    /// Go etcd too, where `recvLoop` checks permissions with a Range call that has no deadline.
     async fn create(
         &self,
         request: pb::WatchCreateRequest,
