@@ -85,10 +85,9 @@ impl Progress {
         self.positions.values().copied().min().filter(|lowest| *lowest >= min_revision)
     }
 
-    /// Returns the ID and position of each watcher that has reported in this round.
-    pub fn reported(&self) -> Vec<(i64, i64)> {
-        let positions = self.positions.iter().map(|(id, position)| (*id, *position));
-        positions.filter(|(id, _)| !self.unconfirmed.contains(id)).collect()
+    /// Returns the position of a watcher, unless it is unconfirmed or the watcher has been removed.
+    pub fn confirmed_position(&self, id: i64) -> Option<i64> {
+        if self.unconfirmed.contains(&id) { None } else { self.positions.get(&id).copied() }
     }
 }
 
@@ -103,6 +102,7 @@ mod tests {
         progress.begin_round(0);
         progress.add(1, 2, 5);
         assert!(!progress.report(0, 5));
+        assert_eq!([0, 1, 2].map(|id| progress.confirmed_position(id)), [Some(5), None, None]);
         assert_eq!(progress.common_revision(), None);
 
         progress.record_sent(6);

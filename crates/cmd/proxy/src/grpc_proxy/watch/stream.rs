@@ -287,9 +287,10 @@ impl Outbox {
         inner.progress.record_sent(revision);
     }
 
-    /// Serves one progress request. Reports below `last_write` are repeated, because a shared
-    /// upstream watch may have been responding to an earlier request.
-    async fn serve_progress(self: &Arc<Self>, last_write: i64) {
+    /// Serves one progress request, and returns `false` if events overtook the reports of every
+    /// round. Reports below `last_write` are repeated, because a shared upstream watch may have
+    /// been responding to an earlier request.
+    async fn serve_progress(self: &Arc<Self>, last_write: i64) -> bool {
         for round in 1..=PROGRESS_ROUNDS {
             // A lagging member may not reach the last write in time.
             let min_revision = if round < PROGRESS_ROUNDS { last_write } else { 0 };
@@ -303,15 +304,24 @@ impl Outbox {
             let mut inner = self.inner.lock();
             self.respond_to_progress(&mut inner);
             if !inner.progress.is_requested() {
-                return;
+                return true;
             }
         }
+        false
+    }
 
-        // Events have overtaken the reports of every round, so notify each watcher of its own
-        // position. To the users of clientv3, both forms of notification look the same.
-        let mut inner = self.inner.lock();
-        for (id, position) in inner.progress.reported() {
-            self.push_progress(&mut inner, id, position);
+    /// Notifies each watcher of its own position. To the users of clientv3, this looks the same as
+    /// a stream-wide notification.
+    async fn notify_each_watcher(&self) {
+        let ids = Vec::from_iter(self.inner.lock().watchers.keys().copied());
+        for id in ids {
+            // There may be more watchers than the queue holds. Leave half of it for events.
+            self.drained().await;
+
+            let mut inner = self.inner.lock();
+            if let Some(position) = inner.progress.confirmed_position(id) {
+                self.push_progress(&mut inner, id, position);
+            }
         }
     }
 
@@ -565,8 +575,13 @@ impl RequestHandler {
             self.progress_requested.notified().await;
 
             let serving = self.outbox.serve_progress(self.kv.last_write_revision());
-            let _ = timeout(PROGRESS_TIMEOUT, serving).await;
+            let has_responded = timeout(PROGRESS_TIMEOUT, serving).await;
             self.outbox.inner.lock().progress.end_request();
+
+            // This has no timeout, because it would cut off the same watchers every time.
+            if has_responded == Ok(false) {
+                self.outbox.notify_each_watcher().await;
+            }
         }
     }
 }
