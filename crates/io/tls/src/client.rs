@@ -102,7 +102,7 @@ impl Client {
         let name =
             ServerName::try_from(host.to_owned()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST).into());
 
-        self.store.refresh().await;
+        self.store.refresh().await.map_err(HandshakeError::other)?;
         let report = Arc::<VerifyReport>::default();
         let config = self.config(host, &report).map_err(HandshakeError::other)?;
         let connector = TlsConnector::from(config);

@@ -162,7 +162,7 @@ impl Server {
         let (hello, stream) = first.map_err(|Evicted| io::Error::other(EVICTED_MESSAGE))??;
         *server_name = hello.client_hello().server_name().unwrap_or_default().to_owned();
 
-        self.store.refresh().await;
+        self.store.refresh().await.map_err(io::Error::other)?;
         let config = self.config(report, stream.is_masked()).map_err(io::Error::other)?;
         let start = StartHandshake::from_parts(hello, stream);
         let mut encrypted = limiter.run(start.into_stream(config)).await?;

@@ -2,6 +2,7 @@
 //! those that have changed. A certificate and its key take effect only if they match. All other
 //! files are independent, so that a missing CA file, for example, does not hold back a revocation.
 //! If the file system hangs, only that thread blocks, and handshakes use the loaded contents.
+//! With a revocation list they fail instead, because the loaded list may be outdated.
 //!
 //! The thread also checks the files every second. Otherwise it would miss a revocation list that is
 //! installed and then lost between two handshakes, and go on using an older one.
@@ -33,6 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Duration after which a check counts as hung, and handshakes no longer wait for it. It is long
 /// enough to parse a large revocation list, and well within the handshake timeout.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+const CHECK_TIMED_OUT: &str = "timed out checking TLS files";
 
 /// A request to check the files. It is dropped once they have been checked.
 type CheckRequest = oneshot::Sender<()>;
@@ -60,6 +62,8 @@ struct Current {
     error: Option<String>,
     /// When the running check began, if there is one.
     checking_since: Option<Instant>,
+    /// Whether a timeout has been logged since the last check ended.
+    has_logged_timeout: bool,
 }
 
 /// The last attempt to load one part of the files.
@@ -105,7 +109,12 @@ impl CertStore {
         let material = Material::read(&settings)?;
         warn_if_expiring(&material);
 
-        let current = Current { material: Arc::new(material), error: None, checking_since: None };
+        let current = Current {
+            material: Arc::new(material),
+            error: None,
+            checking_since: None,
+            has_logged_timeout: false,
+        };
         Ok(Arc::new(CertStore {
             settings,
             provider,
@@ -141,19 +150,40 @@ impl CertStore {
     }
 
     /// Waits until the changes made to the files so far are loaded, unless the check hangs.
-    pub(crate) async fn refresh(&self) {
-        let checking_for = self.current.lock().checking_since.map(|since| since.elapsed());
-        let Some(timeout) = CHECK_TIMEOUT.checked_sub(checking_for.unwrap_or_default()) else {
-            return;
-        };
-        let Some(reloader) = self.reloader.lock().clone() else { return };
+    ///
+    /// # Errors
+    /// Fails if the check hangs and a revocation list is configured.
+    pub(crate) async fn refresh(&self) -> Result<(), String> {
+        let Some(reloader) = self.reloader.lock().clone() else { return Ok(()) };
 
-        let (request, checked) = oneshot::channel();
-        let _ = reloader.send(request);
-        if tokio::time::timeout(timeout, checked).await.is_err() {
+        if !self.is_check_hung() {
+            let (request, checked) = oneshot::channel();
+            let _ = reloader.send(request);
+            if tokio::time::timeout(CHECK_TIMEOUT, checked).await.is_ok() {
+                return Ok(());
+            }
+        }
+
+        self.log_timeout();
+        if self.settings.crl.is_empty() {
+            return Ok(());
+        }
+        Err(format!("cannot check revocation list {}: {CHECK_TIMED_OUT}", self.settings.crl))
+    }
+
+    fn is_check_hung(&self) -> bool {
+        self.current.lock().checking_since.is_some_and(|since| since.elapsed() > CHECK_TIMEOUT)
+    }
+
+    /// Logs a hung check once, on behalf of the blocked reload thread.
+    fn log_timeout(&self) {
+        let has_logged = std::mem::replace(&mut self.current.lock().has_logged_timeout, true);
+        if !has_logged {
             tracing::warn!(
+                error = CHECK_TIMED_OUT,
                 "cert-file" = self.settings.cert,
-                "timed out checking TLS files; keeping the previous ones"
+                "crl-file" = self.settings.crl,
+                "failed to reload TLS files; keeping the previous ones"
             );
         }
     }
@@ -194,7 +224,8 @@ impl CertStore {
         }
 
         let error = attempts.iter().find_map(Attempt::error).cloned();
-        *self.current.lock() = Current { material, error, checking_since: None };
+        *self.current.lock() =
+            Current { material, error, checking_since: None, has_logged_timeout: false };
     }
 
     /// Loads one part into `material` if its files have changed or a retry is due. Returns whether
@@ -285,11 +316,11 @@ impl CertStore {
 
     /// Returns the error of a failed reload, or `None` if the files on disk are the ones in use.
     pub fn reload_error(&self) -> Option<String> {
-        let current = self.current.lock();
-        if current.checking_since.is_some_and(|since| since.elapsed() > CHECK_TIMEOUT) {
-            return Some("timed out checking TLS files".to_owned());
+        if self.is_check_hung() {
+            self.log_timeout();
+            return Some(CHECK_TIMED_OUT.to_owned());
         }
-        current.error.clone()
+        self.current.lock().error.clone()
     }
 
     /// Returns the expiry of each certificate file in use.
@@ -351,16 +382,32 @@ mod tests {
 
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_time().start_paused(true).build().unwrap().block_on(async {
-            store.refresh().await;
+            store.refresh().await.unwrap();
             assert!(store.material().roots.is_some());
 
             // Later handshakes do not wait at all.
             store.current.lock().checking_since = Some(Instant::now() - 2 * CHECK_TIMEOUT);
             let started = tokio::time::Instant::now();
-            store.refresh().await;
+            store.refresh().await.unwrap();
 
             assert_eq!(started.elapsed(), Duration::ZERO);
             assert!(store.reload_error().is_some());
         });
+    }
+
+    #[test]
+    fn hung_check_is_logged_and_fails_handshakes_with_a_revocation_list() {
+        for checking_since in [None, Some(Instant::now() - 2 * CHECK_TIMEOUT)] {
+            let mut store = CertStore::open(Settings::default()).unwrap();
+            Arc::get_mut(&mut store).unwrap().settings.crl = "hung.crl".into();
+            let _hung = store.attempts.lock();
+            store.start_reloader().unwrap();
+            store.current.lock().checking_since = checking_since;
+
+            let mut builder = tokio::runtime::Builder::new_current_thread();
+            let runtime = builder.enable_time().start_paused(true).build().unwrap();
+            assert!(runtime.block_on(store.refresh()).is_err());
+            assert!(store.current.lock().has_logged_timeout);
+        }
     }
 }
