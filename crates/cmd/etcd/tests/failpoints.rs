@@ -861,6 +861,9 @@ fn livez_while_blocked_at(name: &str) -> oxetcd_e2e::web::Reply {
 
     let mut member = Member::start_with(&dir.0, &flags);
     let channel = wait(member.channel());
+
+    // Let the entries of the startup be applied first.
+    wait(put(&channel, "k")).expect("put failed");
     member.arm(name, "sleep(\"1h\")");
 
     // The request timeout is 5.2 seconds.
@@ -876,6 +879,11 @@ fn livez_fails_when_the_core_thread_is_stuck() {
     let reply = livez_while_blocked_at("raftBeforeSave");
     assert_eq!(reply.status, 503);
     assert!(reply.body.contains("the core thread is stuck"), "{}", reply.body);
+}
+
+#[test]
+fn livez_passes_during_a_slow_apply() {
+    assert_eq!(livez_while_blocked_at("beforeApplyOneEntryNormal").status, 200);
 }
 
 #[test]

@@ -261,8 +261,8 @@ impl Core {
         let compacts = self.member.compacts_at(now);
         let applies_inline = !self.member.is_pipelined();
 
-        // A restart would only repeat a slow replay.
-        let effects = if applies_inline && !self.shared.status.is_caught_up() {
+        // One entry can take any time to apply, and a restart would only replay it.
+        let effects = if applies_inline && self.member.apply_gap() > 0 {
             watchdog::pause(|| self.member.step(now))?
         } else {
             self.member.step(now)?

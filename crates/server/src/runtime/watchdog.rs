@@ -1,7 +1,8 @@
 //! Detects a stuck core thread, for `/livez`.
 //!
 //! The watchdog measures how long the thread has been busy without a [`pause`]. The thread pauses
-//! it while it waits for input or for the disk, because a restart would not shorten those waits.
+//! it while it waits for input or for the disk, and while it applies entries, because a restart
+//! would shorten none of these.
 
 use super::clock::Clock;
 use std::cell::OnceCell;
