@@ -9,23 +9,28 @@ use metrics::KeyFileStats;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tls::{Stamp, stamp};
 use tracing::{info, warn};
 
 /// Interval between checks for changed JWT key files. A check per request would cost more than the
 /// request itself.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// Duration after which a check counts as hung, as for TLS files.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The JWT keys named by `--auth-token=jwt,…`, reloaded when their files change.
 pub struct JwtKeys {
     options: BTreeMap<String, String>,
     jwt: ArcSwap<Jwt>,
-    /// Held during file I/O, so only the reload thread locks it.
-    files: Mutex<ReloadState>,
+    /// The state with which the reload thread starts.
+    initial_state: ReloadState,
+    /// When the running check began. `None` if there is none, or if it has been reported as hung.
+    checking_since: Mutex<Option<Instant>>,
     stats: Mutex<KeyFileStats>,
 }
 
+#[derive(Clone)]
 struct ReloadState {
     /// Metadata of the key files at the last load attempt, whether or not it succeeded.
     stamps: Vec<Stamp>,
@@ -56,8 +61,13 @@ impl JwtKeys {
         let stats = KeyFileStats { side: "token", ..KeyFileStats::default() };
         let jwt = ArcSwap::new(read(&options)?);
 
-        let files = ReloadState { stamps, last_error: None };
-        Ok(JwtKeys { options, jwt, files: Mutex::new(files), stats: Mutex::new(stats) })
+        Ok(JwtKeys {
+            options,
+            jwt,
+            initial_state: ReloadState { stamps, last_error: None },
+            checking_since: Mutex::new(None),
+            stats: Mutex::new(stats),
+        })
     }
 
     /// Starts the thread that reloads changed keys until the member stops.
@@ -66,8 +76,9 @@ impl JwtKeys {
     /// The thread could not be spawned.
     pub fn start_reloader(self: Arc<Self>) -> Result<(), member::Fatal> {
         threads::spawn("jwt-reload", move || {
+            let mut files = self.initial_state.clone();
             while threads::lifecycle().sleep(RELOAD_INTERVAL) {
-                self.reload_if_changed();
+                self.check(&mut files);
             }
         })?;
         Ok(())
@@ -78,14 +89,28 @@ impl JwtKeys {
         self.jwt.load_full()
     }
 
-    /// Returns the reload statistics.
+    /// Returns the reload statistics. Reports a hung check on behalf of the blocked reload thread.
     pub fn stats(&self) -> KeyFileStats {
-        self.stats.lock().clone()
+        let mut stats = self.stats.lock();
+
+        let hung = self.checking_since.lock().take_if(|since| since.elapsed() > CHECK_TIMEOUT);
+        if hung.is_some() {
+            stats.stale = true;
+            warn!(error = "timed out", "failed to reload JWT keys; keeping the previous keys");
+        }
+        stats.clone()
     }
 
-    fn reload_if_changed(&self) {
-        let mut files = self.files.lock();
+    /// Reloads changed keys, and records whether the keys in use are stale.
+    fn check(&self, files: &mut ReloadState) {
+        *self.checking_since.lock() = Some(Instant::now());
+        self.reload_if_changed(files);
+        *self.checking_since.lock() = None;
 
+        self.stats.lock().stale = files.last_error.is_some();
+    }
+
+    fn reload_if_changed(&self, files: &mut ReloadState) {
         // Record the metadata before reading, so that the next check detects a concurrent write.
         let stamps = stamps(&self.options);
         let has_changed = stamps != files.stamps;
@@ -100,8 +125,6 @@ impl JwtKeys {
         let outcome = read(&self.options);
 
         let mut stats = self.stats.lock();
-        stats.stale = outcome.is_err();
-
         match outcome {
             Ok(jwt) => {
                 self.jwt.store(jwt);
@@ -127,6 +150,8 @@ impl JwtKeys {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::Write as _;
+    use std::os::fd::AsRawFd as _;
 
     #[test]
     fn keys_reload_only_as_matching_pair() {
@@ -147,18 +172,19 @@ mod tests {
         ];
         let signing =
             JwtKeys::new(options.map(|(name, value)| (name.to_owned(), value)).into()).unwrap();
+        let mut files = signing.initial_state.clone();
         let old = signing.current().sign("root", 1, 0).unwrap();
         let is_valid = |token: &str| signing.current().user(token, 0).is_some();
 
         put("ed2.key", "key");
-        signing.reload_if_changed();
+        signing.check(&mut files);
         assert!(is_valid(&old));
         let stats = signing.stats();
         assert_eq!((stats.reloads, stats.failures, stats.stale), (0, 1, true));
 
         put("ed2.pub", "pub");
         assert!(is_valid(&old), "requests must not read the files");
-        signing.reload_if_changed();
+        signing.check(&mut files);
         assert!(!is_valid(&old));
 
         let new = signing.current().sign("root", 1, 0).unwrap();
@@ -167,5 +193,38 @@ mod tests {
         assert_eq!((stats.reloads, stats.failures, stats.stale), (1, 1, false));
 
         std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    /// Loads a key from a pipe, and returns the drained pipe too, to keep its path valid.
+    fn keys_from_pipe() -> (JwtKeys, std::io::PipeReader) {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        writer.write_all(b"secret").unwrap();
+        drop(writer);
+
+        let options = [
+            ("sign-method".to_owned(), "HS256".to_owned()),
+            ("priv-key".to_owned(), format!("/dev/fd/{}", reader.as_raw_fd())),
+        ];
+        (JwtKeys::new(options.into()).unwrap(), reader)
+    }
+
+    #[test]
+    fn drained_pipe_is_not_reloaded() {
+        let (keys, _pipe) = keys_from_pipe();
+        keys.check(&mut keys.initial_state.clone());
+
+        let stats = keys.stats();
+        assert_eq!((stats.reloads, stats.failures, stats.stale), (0, 0, false));
+    }
+
+    #[test]
+    fn keys_are_stale_while_a_check_hangs() {
+        let (keys, _pipe) = keys_from_pipe();
+        *keys.checking_since.lock() = Some(Instant::now() - 2 * CHECK_TIMEOUT);
+        assert!(keys.stats().stale);
+        assert!(keys.stats().stale, "the hang must outlast its first report");
+
+        keys.check(&mut keys.initial_state.clone());
+        assert!(!keys.stats().stale);
     }
 }
