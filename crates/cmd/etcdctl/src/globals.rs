@@ -12,6 +12,8 @@ use cli::{Call, Exit, Flag, Kind, Parsed, Value, eprint_line, prompt};
 use client::dns::Resolver;
 use client::{Client, Config, Error};
 use gocompat::log_string;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
 use tokio::runtime::Runtime;
@@ -155,6 +157,8 @@ pub struct Ctl {
     pub display: Printer,
     /// The client configuration and command line, used to generate hints on failure.
     pub context: HintContext,
+    /// The endpoints that have ever responded as a proxy with a namespace.
+    pub namespaced: Mutex<BTreeSet<String>>,
     timeout: Duration,
     timeout_given: bool,
 }
@@ -275,7 +279,15 @@ impl Ctl {
 
         let client = runtime.block_on(connect(config)).map_err(connection_error)?;
         let timeout_given = parsed.is_set("command-timeout");
-        Ok(Ctl { runtime, client, display, context, timeout, timeout_given })
+        Ok(Ctl {
+            runtime,
+            client,
+            display,
+            context,
+            namespaced: Mutex::default(),
+            timeout,
+            timeout_given,
+        })
     }
 
     /// Connects to a second cluster. TLS settings come from the flags that start with `prefix`, and

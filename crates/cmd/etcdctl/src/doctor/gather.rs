@@ -11,6 +11,7 @@ use api::pb::oxetcdpb::{
     ActivityRequest, InspectRequest, Inspection, LimitsRequest, Login, PeerProcess,
 };
 use client::{Address, Cause, Client, Config, Namespace};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
 /// Number of Status calls used to measure a member's latency.
@@ -271,8 +272,20 @@ async fn query_all(ctl: &Ctl, listed: Option<&[pb::Member]>, share: Duration) ->
     responses.sort_by_key(|(position, _)| *position);
 
     let mut members = Vec::from_iter(responses.into_iter().map(|(_, member)| member));
+    remember_namespaces(&mut members, &mut ctl.namespaced.lock());
     confine_to_namespace(&mut members, ctl.context.config.endpoints.len());
     merged(members.into_iter())
+}
+
+/// Adds the proxies with a namespace to `known`, and marks those that are already in it, because a
+/// failed call does not show that the namespace is gone.
+fn remember_namespaces(members: &mut [Member], known: &mut BTreeSet<String>) {
+    for member in members {
+        if member.is_namespaced {
+            known.insert(member.endpoint.clone());
+        }
+        member.is_namespaced = known.contains(&member.endpoint);
+    }
 }
 
 /// Discards the listed members and their addresses if the user gave only proxies with a namespace,
@@ -793,5 +806,20 @@ mod tests {
         let endpoints: Vec<&str> = planned.iter().map(|member| member.endpoint.as_str()).collect();
         assert_eq!(endpoints, ["http://a:1", "http://b:1", "", "c:1"]);
         assert_eq!(plan(None, &Config::new(["c:1"])).len(), 1);
+    }
+
+    #[test]
+    fn failed_sample_stays_confined_to_the_namespace() {
+        let mut known = BTreeSet::new();
+        for is_namespaced in [true, false] {
+            let mut members = vec![
+                Member { endpoint: "member:1".into(), is_listed: true, ..Member::default() },
+                Member { endpoint: "proxy:1".into(), is_namespaced, ..Member::default() },
+            ];
+
+            remember_namespaces(&mut members, &mut known);
+            confine_to_namespace(&mut members, 1);
+            assert_eq!(members.len(), 1);
+        }
     }
 }
