@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 
 const STEPS: u64 = 300;
 const WATCHERS_MAX: usize = 6;
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A watch stream and the expected state of its watchers.
 struct CheckedStream {
@@ -70,6 +71,27 @@ impl CheckedStream {
         let is_behind =
             |watcher: &Watcher| watcher.first_undelivered(model, model.revision).is_some();
         while !self.creating.is_empty() || self.watchers.values().any(is_behind) {
+            let response = next(&mut self.stream).await;
+            self.check(response, model);
+        }
+    }
+
+    /// Requests progress after the last write, and checks responses until it is reported.
+    async fn check_final_progress(&mut self, model: &Model) {
+        // A response requires at least one watcher, and none that starts in the future.
+        for (id, watcher) in &self.watchers {
+            if watcher.spec.request.start_revision > model.revision {
+                self.stream.send(&request::cancel(*id));
+            }
+        }
+        let spec = Spec { request: request::watch("a", "") };
+        self.stream.send(&request::create(spec.request.clone()));
+        self.creating.push_back((spec, model.revision));
+        self.check_remaining(model).await;
+
+        self.progress_responses = 0;
+        self.stream.send(&request::progress());
+        while self.progress_responses == 0 {
             let response = next(&mut self.stream).await;
             self.check(response, model);
         }
@@ -174,7 +196,8 @@ async fn run(seed: u64) {
 
     for stream in &mut streams {
         stream.check_remaining(&model).await;
-        assert!(stream.progress_responses > 0);
+        let progress = tokio::time::timeout(TIMEOUT, stream.check_final_progress(&model));
+        progress.await.expect("no response to the progress request");
     }
 }
 

@@ -871,7 +871,7 @@ async fn slow_requests_are_logged_without_secrets() {
         (&[][..], false),
         (&["--warning-apply-duration=1ns", "--warning-unary-request-duration=1ns"], true),
     ] {
-        let server = Launch::new(&oxetcd_binary(), &dir.join(&expect_warnings.to_string()))
+        let mut server = Launch::new(&oxetcd_binary(), &dir.join(&expect_warnings.to_string()))
             .with_flags(flags)
             .start();
         let client = Wire::connect(&server.client_url()).await;
@@ -900,6 +900,12 @@ async fn slow_requests_are_logged_without_secrets() {
                 );
             }
         }
+
+        // The log lags behind the responses, so it is complete only after the exit.
+        drop(client);
+        server.signal(rustix::process::Signal::TERM);
+        server.wait_for_exit();
+
         let log = server.log();
         let lines = |expected: &str| log.lines().filter(|line| line.contains(expected)).count();
         assert_eq!(lines("\"expected-duration\":\"1ns\"") > 0, expect_warnings, "{log}");

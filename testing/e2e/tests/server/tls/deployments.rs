@@ -153,9 +153,13 @@ fn files_can_be_pipes() {
         let output = run_with_input(&mut command, &pair);
         assert_eq!(text(&output.stdout), "OK\n", "{line}: {}", text(&output.stderr));
     }
-    // The already drained pipes must not be reported as stale.
+
+    // A handshake makes its side check the files, which must not report the drained pipes as stale.
+    // No request triggers a check of the JWT key, so a unit test in `signing.rs` covers that.
+    let mut peer = dial_port(&pki, &pki.client, server.launch().peer_port, rustls::ALL_VERSIONS);
+    peer.conn.complete_io(&mut peer.sock).expect("the peer handshake failed");
     let metrics = post_over_tls(&pki, &pki.client, &server, "/metrics", "");
-    for side in ["client", "peer", "token"] {
+    for side in ["client", "peer"] {
         assert!(
             metrics.contains(&format!("oxetcd_tls_files_stale{{side=\"{side}\"}} 0")),
             "{side}: {metrics}"
