@@ -279,18 +279,22 @@ async fn fragments(session: &mut ScriptSession) {
         };
     }
     record_event_summaries(session, &mut stream, 7).await;
-    // Watch again from the first put. The seven 400 kB events together exceed the size limit of a
-    // response, so the server splits them if `fragment` is set.
-    for fragment in [true, false] {
-        let replay = pb::WatchCreateRequest {
-            fragment,
-            start_revision: start,
-            ..request::watch("f/", "f0")
-        };
-        let mut stream = session.open_stream(request::WATCH, &request::create(replay));
-        expect(session, &mut stream, "replay", 1).await;
-        record_event_summaries(session, &mut stream, 7).await;
-    }
+
+    // The seven values together exceed the size limit of a response, so the server splits them only
+    // if `fragment` is set.
+    let replay = pb::WatchCreateRequest { start_revision: start, ..request::watch("f/", "f0") };
+    let mut stream = session.open_stream(request::WATCH, &request::create(replay));
+    expect(session, &mut stream, "replay", 1).await;
+    record_event_summaries(session, &mut stream, 7).await;
+
+    // These events must be new, because Go etcd does not split a replay that is ready before it has
+    // sent the `created` response.
+    let split =
+        pb::WatchCreateRequest { fragment: true, prev_kv: true, ..request::watch("f/", "f0") };
+    let mut stream = session.open_stream(request::WATCH, &request::create(split));
+    expect(session, &mut stream, "previous values", 1).await;
+    delete(session, request::delete("f/", "f0")).await;
+    record_event_summaries(session, &mut stream, 7).await;
 }
 
 /// Records the keys, revisions and fragment flags of responses until `events` events have arrived.
