@@ -62,8 +62,9 @@ impl std::fmt::Display for Wait {
             Wait::Recovered(peer) => write!(
                 f,
                 "this member has stopped serving, because member {peer:x} has been recovered as a \
-                 new cluster; to join that one, run etcdctl cluster recover while that member runs. \
-                 To continue the old cluster instead, stop that member and run etcdctl cluster resume"
+                 new cluster; to join that one, run etcdctl cluster recover with this member as the \
+                 endpoint, while that one runs. To continue the old cluster instead, stop that \
+                 member and run etcdctl cluster resume"
             ),
         }
     }
