@@ -275,7 +275,11 @@ async fn forward(
         tracker: WatchTracker::new(&client.shared, &client.caller),
         _alive: alive,
     };
-    let is_open = send_to_hub(inbox, Message::Open(stream, Box::new(outbox))).await;
+    let is_open = tokio::select! {
+        biased;
+        () = to_client.closed() => false,
+        is_sent = send_to_hub(inbox, Message::Open(stream, Box::new(outbox))) => is_sent,
+    };
     if !is_open {
         return;
     }
@@ -304,13 +308,17 @@ async fn forward(
 
         let request =
             Box::new(StreamRequest { stream, principal, request, admitted: Ok(()), permit });
-        let is_sent = send_to_hub(inbox, Message::Input(Input::Request(request))).await;
+        let is_sent = tokio::select! {
+            () = to_client.closed() => break,
+            is_sent = send_to_hub(inbox, Message::Input(Input::Request(request))) => is_sent,
+        };
         if !is_sent {
             return;
         }
     }
 
-    send_to_hub(inbox, Message::Input(Input::Close(stream))).await;
+    // Ignore the queue's capacity, because no reservation covers this task any longer.
+    let _ = inbox.send(Message::Input(Input::Close(stream)));
 }
 
 /// Waits until the client has read enough responses, then returns a request permit, or `None` if
