@@ -374,17 +374,20 @@ mod tests {
     use tokio_stream::StreamExt as _;
     use tonic::Code;
 
+    fn new_stream(
+        outbox: mpsc::Receiver<WatchOutput>,
+        taken: Arc<AtomicUsize>,
+        failed: oneshot::Receiver<Status>,
+    ) -> WatchResponseStream {
+        let owner = crate::Owner::default();
+        WatchResponseStream::new(outbox, taken, failed, WatchLedger::new(&owner), &owner)
+    }
+
     #[tokio::test]
     async fn watch_stream_ends_on_request_error_but_not_half_close() {
         let (responses, incoming) = mpsc::channel(8);
         let (failed, failure) = oneshot::channel();
-        let mut stream = WatchResponseStream::new(
-            incoming,
-            Arc::default(),
-            failure,
-            WatchLedger::default(),
-            &Default::default(),
-        );
+        let mut stream = new_stream(incoming, Arc::default(), failure);
 
         failed.send(Status::internal("bad")).unwrap();
         assert_eq!(stream.next().await.unwrap().err().unwrap().message(), "bad");
@@ -393,13 +396,7 @@ mod tests {
 
         let (responses, incoming) = mpsc::channel(8);
         let (failed, failure) = oneshot::channel();
-        let mut stream = WatchResponseStream::new(
-            incoming,
-            Arc::default(),
-            failure,
-            WatchLedger::default(),
-            &Default::default(),
-        );
+        let mut stream = new_stream(incoming, Arc::default(), failure);
 
         drop(failed);
         responses.send(WatchOutput::Response(pb::WatchResponse::default())).await.unwrap();
@@ -473,13 +470,7 @@ mod tests {
             let (outbox, incoming) = mpsc::channel(8);
             let (_failed, failure) = oneshot::channel();
             let taken = Arc::<AtomicUsize>::default();
-            let mut stream = WatchResponseStream::new(
-                incoming,
-                taken.clone(),
-                failure,
-                WatchLedger::default(),
-                &Default::default(),
-            );
+            let mut stream = new_stream(incoming, taken.clone(), failure);
             outbox.send(WatchOutput::Burst(burst.clone())).await.unwrap();
 
             let mut actual = Vec::new();
