@@ -30,10 +30,12 @@ use std::collections::BTreeMap;
 const WAITING_MAX: usize = 128 << 20;
 /// Bytes of unapplied entries that a follower always accepts: a few of the leader's messages.
 const RECEIVED_BYTES_MIN: usize = 4 << 20;
-/// Maximum time that a write is delayed by a slow backend flush. An apply backlog can extend the
-/// total delay to twice this value. The write then proceeds, so that the member's hard limits can
-/// reject it and the client learns of the stall.
-const MAX_DELAY_MS: u64 = 1_000;
+/// Time for which the queue may be stuck during a backend flush, or twice this for an apply
+/// backlog. Its writes then proceed, so that the member's hard limits can reject them and the
+/// clients learn of the stall.
+const STALL_MS: u64 = 1_000;
+/// Maximum time that a write waits in a queue that moves. It is below the request timeout.
+const DELAY_MS_MAX: u64 = 5_000;
 
 /// Number of one client's delayed writes that proceed together, so that their responses share a
 /// packet.
@@ -46,6 +48,8 @@ pub struct Backpressure<C> {
     waiting: FairQueue<(u64, usize, C)>,
     /// Number of waiting writes by arrival time.
     arrivals: BTreeMap<u64, usize>,
+    /// When a write last left the queue within the budgets.
+    moved_at_ms: u64,
     /// Number of writes that may still join the current batch.
     batch_budget: u64,
     /// Duration of the last WAL sync of entries, in milliseconds.
@@ -72,6 +76,7 @@ impl<C> Backpressure<C> {
         Backpressure {
             waiting: FairQueue::new(CLIENT_QUANTUM),
             arrivals: BTreeMap::new(),
+            moved_at_ms: 0,
             batch_budget: u64::MAX,
             sync_ms: 0,
             batch_entries,
@@ -185,14 +190,24 @@ impl<C> Backpressure<C> {
             return false;
         }
         let Some(oldest_ms) = self.arrivals.keys().next() else { return false };
+        if now_ms >= oldest_ms + DELAY_MS_MAX {
+            return true;
+        }
 
-        let has_waited = |periods| now_ms >= oldest_ms + periods * MAX_DELAY_MS;
-        (self.byte_budget > 0 || has_waited(1)) && (self.entry_budget > 0 || has_waited(2))
+        let is_stuck = |periods| now_ms >= self.moved_at_ms.max(*oldest_ms) + periods * STALL_MS;
+        (self.byte_budget > 0 || is_stuck(1)) && (self.entry_budget > 0 || is_stuck(2))
     }
 
     /// Removes and returns the next delayed write if it may proceed.
     pub fn pop_ready(&mut self, now_ms: u64) -> Option<C> {
-        if self.has_ready(now_ms) { self.pop() } else { None }
+        if !self.has_ready(now_ms) {
+            return None;
+        }
+
+        if self.byte_budget > 0 && self.entry_budget > 0 {
+            self.moved_at_ms = now_ms;
+        }
+        self.pop()
     }
 
     fn pop(&mut self) -> Option<C> {
@@ -375,10 +390,10 @@ mod tests {
         assert!(released.is_sorted());
 
         assert!(
-            !backpressure.has_ready(MAX_DELAY_MS),
+            !backpressure.has_ready(STALL_MS),
             "the apply limit should still hold after the backend delay expires"
         );
-        assert!(backpressure.has_ready(2 * MAX_DELAY_MS));
+        assert!(backpressure.has_ready(2 * STALL_MS));
     }
 
     #[test]
@@ -405,7 +420,7 @@ mod tests {
         assert_eq!(backpressure.admit(0, Flow::default(), WAITING_MAX, 'a'), None);
         assert_eq!(backpressure.admit(0, Flow::default(), 1, 'b'), Some('b'));
 
-        assert_eq!(backpressure.pop_ready(MAX_DELAY_MS), Some('a'));
+        assert_eq!(backpressure.pop_ready(STALL_MS), Some('a'));
         assert_eq!(backpressure.admit(0, Flow::default(), 1, 'c'), None);
     }
 
@@ -416,12 +431,29 @@ mod tests {
         assert_eq!(backpressure.admit(5, Flow::default(), 8, 'a'), None);
         assert_eq!(backpressure.admit(6, Flow::default(), 8, 'b'), None);
 
-        assert_eq!(backpressure.pop_ready(4 + MAX_DELAY_MS), None);
+        assert_eq!(backpressure.pop_ready(4 + STALL_MS), None);
         assert_eq!(
-            (backpressure.pop_ready(5 + MAX_DELAY_MS), backpressure.pop_ready(5 + MAX_DELAY_MS)),
+            (backpressure.pop_ready(5 + STALL_MS), backpressure.pop_ready(5 + STALL_MS)),
             (Some('a'), None)
         );
 
         assert_eq!(backpressure.drain().collect::<Vec<_>>(), ['b']);
+    }
+
+    #[test]
+    fn burst_keeps_waiting_while_the_queue_moves() {
+        const MIB: usize = 1 << 20;
+        let tuning = Tuning { stall_bytes: MIB, ..Tuning::default() };
+        let mut queue = Backpressure::new(&tuning, 8 * MIB);
+        for write in 0..20 {
+            queue.admit(0, Flow::default(), MIB, write);
+        }
+
+        // Each flush lets one write proceed.
+        let mut flush = |now_ms| {
+            queue.update_flush_backlog(0, MIB);
+            std::iter::from_fn(|| queue.pop_ready(now_ms)).count()
+        };
+        assert_eq!([500, 1000, 1500, 2000, DELAY_MS_MAX].map(&mut flush), [1, 1, 1, 1, 15]);
     }
 }
