@@ -206,7 +206,7 @@ async fn serve_monitoring<M: MemberApi>(
     request: &Request<Incoming>,
 ) -> Option<Response<Body>> {
     if path == "/metrics" {
-        return Some(serve_metrics(Some(&server.member().stats()), request.headers()));
+        return Some(serve_metrics(|| Some(server.member().stats()), request.headers()).await);
     }
 
     let query = request.uri().query().unwrap_or_default();
@@ -218,8 +218,24 @@ async fn serve_monitoring<M: MemberApi>(
 }
 
 /// Serves a `/metrics` request with `headers`. A proxy has no `member`.
-pub fn serve_metrics(member: Option<&MemberStats>, headers: &HeaderMap) -> Response<Body> {
-    match metrics::scrape(member, headers) {
+///
+/// A page takes about a millisecond to build and needs no credentials. Pages are therefore built
+/// one at a time on another thread, so that a flood of scrapes delays no other request.
+pub async fn serve_metrics(
+    member: impl FnOnce() -> Option<MemberStats>,
+    headers: &HeaderMap,
+) -> Response<Body> {
+    static SCRAPING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+    let guard = SCRAPING.lock().await;
+    let member = member();
+    let headers = headers.clone();
+    let scrape = tokio::task::spawn_blocking(move || {
+        let _guard = guard;
+        metrics::scrape(member.as_ref(), &headers).map_err(|e| e.to_string())
+    });
+
+    match scrape.await.unwrap_or_else(|e| Err(e.to_string())) {
         Ok(response) => response.map(Body::Text),
         Err(err) => error(
             StatusCode::INTERNAL_SERVER_ERROR,

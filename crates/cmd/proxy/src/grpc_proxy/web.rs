@@ -53,7 +53,9 @@ impl HttpService {
         let is_get = request.method() == Method::GET;
         match request.uri().path() {
             "/metrics" => self.metrics().await,
-            "/proxy/metrics" => oxetcd_http::serve_metrics(None, request.headers()).map(Body::new),
+            "/proxy/metrics" => {
+                oxetcd_http::serve_metrics(|| None, request.headers()).await.map(Body::new)
+            }
             "/health" | "/proxy/health" if !is_get => {
                 let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
                 response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
