@@ -1170,7 +1170,7 @@ impl History for Applied {
 
     fn max_revision_bytes(&self) -> usize {
         // Each hub reads one revision at a time, in the headroom above the limit.
-        self.memory_limits.state / 6
+        self.memory_limits.state / 12
     }
 
     fn scan(

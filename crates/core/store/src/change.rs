@@ -89,7 +89,7 @@ pub trait History: Send + Sync {
     /// Returns the compaction revision, at or below which events may be missing, or -1 if nothing
     /// was compacted.
     fn compact_revision(&self) -> Revision;
-    /// Returns the size in bytes above which the events of one revision do not fit in memory.
+    /// Returns the size in bytes above which the events of one revision need a reservation.
     fn max_revision_bytes(&self) -> usize {
         usize::MAX
     }

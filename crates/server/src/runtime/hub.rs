@@ -13,6 +13,7 @@ use super::shared::Shared;
 use super::tracker::{WatchTracker, requester};
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::LaggingWatcher;
+use grpc::memory::Reservation;
 use grpc::{Caller, Owner, WatchOutput};
 use member::Principal;
 use member::watch::{self, Effects, StreamRequest, Update, WatchService};
@@ -22,8 +23,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::mpsc::TrySendError;
 use std::time::{Duration, Instant};
-use store::watch::{Burst, Config, Counts, Effect, PrevValues, StreamId};
+use store::watch::{
+    Burst, Config, Counts, Effect, HistoryJob, HistoryResult, PrevValues, StreamId,
+};
 use store::{Applied, Change};
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 /// Number of streams that a hub takes before the next one is used. Each hub in use costs the core
@@ -197,7 +201,7 @@ impl Streams {
     /// with the stream.
     pub fn open(
         &self,
-        runtime: &tokio::runtime::Handle,
+        runtime: &Handle,
         caller: Caller,
         name: String,
         owner: Owner,
@@ -268,6 +272,7 @@ async fn forward(
         client: client.name.clone(),
         owner: client.owner.clone(),
         thread: Destination::current(),
+        runtime: Handle::current(),
         responses,
         consumed_responses: taken,
         outstanding: 0,
@@ -359,6 +364,7 @@ pub struct Outbox {
     owner: Owner,
     /// The network thread of that connection.
     thread: Destination,
+    runtime: Handle,
     responses: mpsc::Sender<WatchOutput>,
     /// Number of responses that the transport has consumed since the hub last checked.
     consumed_responses: Arc<AtomicUsize>,
@@ -725,18 +731,19 @@ impl Runner {
             match effect {
                 Effect::Send { stream, response } => self.send(stream, response),
                 Effect::SendBurst { stream, burst } => self.send_burst(stream, burst),
-                Effect::ReadHistory { job } => {
-                    // Return the history read's result with `send`, which ignores the queue's
-                    // capacity. The queue stays bounded, because only one history read runs at a
-                    // time.
-                    let inbox = self.queue.handle.inbox.clone();
-                    let reply = move |result| {
-                        let _ = inbox.send(Message::Input(Input::History(result)));
-                    };
-                    self.readers.run(Job::History { job, reply: Box::new(reply) });
-                }
+                Effect::ReadHistory { job } => self.read_history(job),
             }
         }
+    }
+
+    fn read_history(&self, job: HistoryJob) {
+        let payer = self.outboxes.get(&job.stream().0);
+        let read = HistoryRead {
+            readers: self.readers.clone(),
+            inbox: self.queue.handle.inbox.clone(),
+            payer: payer.map(|outbox| (outbox.owner.clone(), outbox.runtime.clone())),
+        };
+        read.start(job, Reservation::default());
     }
 
     fn send(&mut self, stream: StreamId, response: pb::WatchResponse) {
@@ -782,6 +789,45 @@ impl Runner {
         let took = started.elapsed().as_secs_f64();
         metrics::WATCH_SEND.observe(took);
         metrics::WATCH_SEND_PER_EVENT.observe(took / count.max(1) as f64);
+    }
+}
+
+/// A history read on its way from a hub to a reader thread and back.
+struct HistoryRead {
+    readers: Readers,
+    inbox: Sender<Message>,
+    /// The connection that reserves the memory for a large revision, and its network thread.
+    payer: Option<(Owner, Handle)>,
+}
+
+impl HistoryRead {
+    fn start(self, job: HistoryJob, memory: Reservation) {
+        let readers = self.readers.clone();
+        let reply = move |result| {
+            drop(memory);
+            self.on_result(result);
+        };
+        readers.run(Job::History { job, reply: Box::new(reply) });
+    }
+
+    fn on_result(self, mut result: HistoryResult) {
+        let Some(job) = result.large_read.take() else { return self.finish(result) };
+        let Some((owner, runtime)) = self.payer.clone() else { return self.finish(result) };
+
+        runtime.spawn(async move {
+            match Reservation::wait(&owner, job.memory_bytes()).await {
+                Ok(memory) => self.start(*job, memory),
+                Err(_) => {
+                    result.cancel_watchers();
+                    self.finish(result);
+                }
+            }
+        });
+    }
+
+    fn finish(self, result: HistoryResult) {
+        // `send` ignores the queue's capacity, but a hub has only one history read at a time.
+        let _ = self.inbox.send(Message::Input(Input::History(result)));
     }
 }
 

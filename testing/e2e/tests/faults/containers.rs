@@ -25,9 +25,13 @@ struct Workload {
     keys: usize,
     value_bytes: usize,
     clients: usize,
+    /// Number of connections that load the keys.
+    writers: usize,
     reads: Vec<Read>,
     idle_connections: usize,
     removal: Removal,
+    /// Whether the watcher of the removal asks for the previous values.
+    watches_values: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +67,8 @@ impl Workload {
             reads: (0..2).map(|_| *rng.pick(&reads)).collect(),
             idle_connections: *rng.pick(&[0, 100, 1100]),
             removal: *rng.pick(&[Removal::Delete, Removal::DeleteWithValues, Removal::RevokeLease]),
+            watches_values: *rng.pick(&[false, true]),
+            writers: *rng.pick(&[1, 8, 200]),
         }
     }
 
@@ -77,13 +83,13 @@ impl Workload {
             let _: pb::RangeResponse = client.unary(request::RANGE, &request::get("a")).await?;
         }
 
-        join((0..self.clients).map(|part| self.clone().load(connect(), part))).await?;
+        join((0..self.writers).map(|part| self.clone().load(connect(), part))).await?;
         for read in &self.reads {
             let run = |_| read.run(connect(), server.client_address(), self.keys);
             join((0..self.clients).map(run)).await?;
         }
 
-        let mut watch = open_watch(&client, 0).await?;
+        let mut watch = open_watch(&client, 0, self.watches_values).await?;
         self.remove(&client).await?;
         receive_events(&mut watch, self.keys).await?;
 
@@ -96,7 +102,7 @@ impl Workload {
         let lease = if self.removal == Removal::RevokeLease { LEASE } else { 0 };
         let put = |n| pb::PutRequest { lease, ..request::put(&format!("k/{n:08}"), &value) }.op();
 
-        let keys = Vec::from_iter((part..self.keys).step_by(self.clients));
+        let keys = Vec::from_iter((part..self.keys).step_by(self.writers));
         for batch in keys.chunks((100_000 / self.value_bytes).clamp(1, 128)) {
             let txn = request::txn(vec![], batch.iter().map(put).collect(), vec![]);
             let _: pb::TxnResponse = client.unary(request::TXN, &txn).await?;
@@ -132,7 +138,9 @@ impl Read {
                 return Ok(());
             }
             Read::Json => return list_as_json(&address, keys).await,
-            Read::History => return receive_events(&mut open_watch(&client, 1).await?, keys).await,
+            Read::History => {
+                return receive_events(&mut open_watch(&client, 1, false).await?, keys).await;
+            }
         }
 
         let response: pb::RangeResponse = client.unary(request::RANGE, &range).await?;
@@ -154,8 +162,12 @@ async fn list_as_json(address: &str, keys: usize) -> Outcome {
     if is_complete { Ok(()) } else { Err(format!("incomplete JSON: {response:.600}").into()) }
 }
 
-async fn open_watch(client: &Wire, start_revision: i64) -> Result<Stream, tonic::Status> {
-    let create = pb::WatchCreateRequest { start_revision, ..request::watch("k", "l") };
+async fn open_watch(
+    client: &Wire,
+    start_revision: i64,
+    prev_kv: bool,
+) -> Result<Stream, tonic::Status> {
+    let create = pb::WatchCreateRequest { start_revision, prev_kv, ..request::watch("k", "l") };
     let create = prost::Message::encode_to_vec(&request::create(create));
 
     let mut stream = client.stream(request::WATCH, create.into(), &[]);
@@ -251,15 +263,19 @@ async fn large_requests_and_many_connections_fit_in_small_containers() {
         keys: 90_000,
         value_bytes: 16,
         clients: 1,
+        writers: 1,
         reads: Vec::new(),
         idle_connections: 0,
         removal: Removal::Delete,
+        watches_values: false,
     };
     let reads = vec![Read::Txn, Read::Sorted, Read::Json];
     let lists = Workload { limit_mib: 384, keys: 2600, value_bytes: 10_000, reads, ..deletion };
+    let values =
+        Workload { keys: 180, value_bytes: 100_000, watches_values: true, ..deletion.clone() };
     let connections = Workload { keys: 10, idle_connections: 1100, ..deletion.clone() };
 
-    for workload in [deletion, lists, connections] {
+    for workload in [deletion, lists, connections, values] {
         let Some(group) = Cgroup::create("examples", workload.limit_mib) else {
             return oxetcd_e2e::skipped!("needs root and version 1 of cgroups");
         };

@@ -30,9 +30,26 @@ const EVENTS_FIELD: u32 = 11;
 pub(super) struct Encoder {
     out: Vec<u8>,
     len: usize,
+    /// The length of `out` and the number of events at the last [`Encoder::mark`].
+    mark: (usize, usize),
 }
 
 impl Encoder {
+    pub fn with_capacity(bytes: usize) -> Encoder {
+        Encoder { out: Vec::with_capacity(bytes), ..Encoder::default() }
+    }
+
+    pub fn mark(&mut self) {
+        self.mark = (self.out.len(), self.len);
+    }
+
+    /// Removes the events that were pushed since the last [`Encoder::mark`].
+    pub fn truncate_to_mark(&mut self) {
+        let (bytes, len) = self.mark;
+        self.out.truncate(bytes);
+        self.len = len;
+    }
+
     pub fn push(&mut self, event: &mvccpb::Event) {
         message::encode(EVENTS_FIELD, event, &mut self.out);
         self.len += 1;

@@ -3,7 +3,7 @@
 use super::burst::Encoder;
 use super::hub::WatcherId;
 use super::stream::WatchFilter;
-use super::{BYTES_PER_READ, Events, REVISIONS_PER_READ};
+use super::{BYTES_PER_READ, Events, REVISIONS_PER_READ, StreamId};
 use crate::{Change, Error, Event, History, Prev, YieldHook};
 use api::Revision;
 use prost::Message as _;
@@ -31,6 +31,8 @@ pub struct HistoryJob {
     pub(super) filter: WatchFilter,
     /// Whether all watchers start at `from` and have the same filter.
     pub(super) uniform: bool,
+    /// The size in bytes of a large revision that an earlier read has measured, or 0.
+    pub(super) measured_bytes: usize,
 }
 
 /// The result of a history read.
@@ -55,18 +57,49 @@ pub struct HistoryResult {
     pub(super) compact_revision: Revision,
     /// If set, the read serves only the watchers with `filter` that start at this revision.
     pub(super) only_from: Option<Revision>,
+    /// Set if the read stopped at a revision that is too large to load without a reservation. The
+    /// caller runs this job once it has [the memory](HistoryJob::memory_bytes), or else calls
+    /// [`HistoryResult::cancel_watchers`].
+    pub large_read: Option<Box<HistoryJob>>,
+}
+
+impl HistoryResult {
+    /// Reports the large revision as compacted, so that its watchers list the keys again.
+    pub fn cancel_watchers(&mut self) {
+        let large_revision = self.covered + 1;
+        tracing::warn!(
+            revision = large_revision.0,
+            "canceling watchers as compacted, because the events of one revision do not fit in \
+             memory; raise --memory-limit, or change fewer keys at once"
+        );
+        self.compact_revision = large_revision + 1;
+    }
 }
 
 impl HistoryJob {
-    /// Reads a bounded batch of history.
+    /// Returns the stream of the first watcher, which pays for a large read.
+    pub fn stream(&self) -> StreamId {
+        let (stream, _) = self.watchers[0];
+        stream
+    }
+
+    /// Returns the memory to reserve for this job in bytes: the encoded events, and half as much
+    /// for splitting them into fragments.
+    pub fn memory_bytes(&self) -> usize {
+        self.measured_bytes + self.measured_bytes / 2
+    }
+
+    /// Reads a bounded batch of history, or one revision of any size.
     ///
     /// # Errors
     /// Fails if a backend read fails.
     pub fn run(self, history: &dyn History) -> Result<HistoryResult, Error> {
-        self.run_throttled(history, &|_| ())
+        let mut result = self.run_throttled(history, &|_| ())?;
+        result.large_read.take().map_or(Ok(result), |job| job.run(history))
     }
 
-    /// Like `run`, but calls `yield_hook` after each event.
+    /// Like `run`, but calls `yield_hook` after each event, and stops before a
+    /// [large revision](HistoryResult::large_read).
     ///
     /// # Errors
     /// Fails if a backend read fails.
@@ -76,19 +109,22 @@ impl HistoryJob {
         yield_hook: YieldHook<'_>,
     ) -> Result<HistoryResult, Error> {
         let revision = history.revision();
-        let mut compact_revision = history.compact_revision();
+        let compact_revision = history.compact_revision();
         let from = self.from.max(compact_revision);
 
         // Previous values usually double the size of the events.
         let scan_bytes = if self.needs_prev_kv { BYTES_PER_READ / 2 } else { BYTES_PER_READ };
 
-        let mut batch =
-            Batch { max_revision_bytes: history.max_revision_bytes(), ..Batch::default() };
+        let mut batch = Batch {
+            matching: Encoder::with_capacity(self.measured_bytes),
+            max_revision_bytes: history.max_revision_bytes().max(self.measured_bytes),
+            ..Batch::default()
+        };
         let mut visit = |event: Event| {
             yield_hook(event.kv().key.len() + event.kv().value.len());
 
             let is_needed = !self.uniform || self.filter.matches(&event);
-            if !is_needed || batch.cut_before.is_some() {
+            if !is_needed || !batch.accepts(&event) {
                 return Ok(());
             }
 
@@ -102,39 +138,29 @@ impl HistoryJob {
             true => history.scan(from, revision, REVISIONS_PER_READ, scan_bytes, &mut visit)?,
             false => revision,
         };
-        batch.end_revision(&self);
+        let is_oversized = batch.is_oversized();
 
-        if let Some(oversized) = batch.oversized() {
-            // The first watcher may not need the large events. Later reads serve the others.
-            if !self.uniform {
-                let only_from = Some(self.from);
-                let first =
-                    HistoryJob { uniform: true, needs_prev_kv: self.filter.prev_kv, ..self };
-                return Ok(HistoryResult {
-                    only_from,
-                    ..first.run_throttled(history, yield_hook)?
-                });
-            }
-
-            tracing::warn!(
-                revision = oversized.0,
-                "canceling watchers as compacted, because the events of one revision do not fit in \
-                 memory; raise --memory-limit, or change fewer keys at once"
-            );
-            compact_revision = oversized + 1;
+        // The first watcher may not need the large events. Later reads serve the others.
+        if is_oversized && !self.uniform {
+            drop(batch);
+            let first = HistoryJob { uniform: true, needs_prev_kv: self.filter.prev_kv, ..self };
+            return first.run_throttled(history, yield_hook);
         }
 
-        let covered = batch.cut_before.map_or(scanned, |first_omitted| first_omitted - 1);
+        let covered = if batch.is_cut { batch.revision - 1 } else { scanned };
+        let large_read = is_oversized
+            .then(|| Box::new(HistoryJob { measured_bytes: batch.revision_bytes, ..self.clone() }));
         Ok(HistoryResult {
             watchers: self.watchers,
             changes: Change::group_by_revision(&batch.unfiltered, yield_hook),
-            changes_bytes: batch.complete_bytes,
+            changes_bytes: batch.bytes(),
             events: batch.matching.finish(),
             filter: self.filter,
             covered,
             revision,
             compact_revision,
-            only_from: None,
+            only_from: self.uniform.then_some(self.from),
+            large_read,
         })
     }
 }
@@ -146,58 +172,61 @@ struct Batch {
     matching: Encoder,
     /// Every event, so that the hub can serve watchers with other filters. Empty for a uniform job.
     unfiltered: Vec<Event>,
-    /// The events of the revision that is being read. They are not in the fields above yet.
-    current: Vec<Event>,
-    /// An upper bound of the encoded size of all these events.
-    bytes: usize,
-    /// The part of `bytes` that belongs to complete revisions.
-    complete_bytes: usize,
-    /// The first revision that did not fit.
-    cut_before: Option<Revision>,
-    /// Limit for `bytes` while all events are of a single revision.
+    /// The revision that is being read.
+    revision: Revision,
+    /// An upper bound of the encoded size of its events.
+    revision_bytes: usize,
+    /// The same bound for all earlier revisions.
+    earlier_bytes: usize,
+    /// Whether `revision` did not fit, so that the batch ends before it.
+    is_cut: bool,
+    /// Limit for the size of the first revision.
     max_revision_bytes: usize,
 }
 
 impl Batch {
-    /// Returns the first revision with events, if it did not fit even alone.
-    fn oversized(&self) -> Option<Revision> {
-        if self.complete_bytes == 0 { self.cut_before } else { None }
+    fn bytes(&self) -> usize {
+        if self.is_cut { self.earlier_bytes } else { self.earlier_bytes + self.revision_bytes }
+    }
+
+    /// Returns whether the first revision did not fit even alone.
+    fn is_oversized(&self) -> bool {
+        self.is_cut && self.earlier_bytes == 0
+    }
+
+    /// Returns whether `event` is of any use. Those of an oversized revision are only measured.
+    fn accepts(&self, event: &Event) -> bool {
+        !self.is_cut || (self.is_oversized() && event.kv().mod_revision == self.revision.0)
     }
 
     fn push(&mut self, event: Event, job: &HistoryJob) {
-        let revision = event.kv().mod_revision;
-        if self.current.last().is_some_and(|last| last.kv().mod_revision != revision) {
-            self.end_revision(job);
+        let revision = Revision(event.kv().mod_revision);
+        if revision != self.revision {
+            self.revision = revision;
+            self.earlier_bytes += std::mem::take(&mut self.revision_bytes);
+            self.matching.mark();
         }
 
-        self.bytes += EVENT_OVERHEAD + event.kv().encoded_len();
+        self.revision_bytes += EVENT_OVERHEAD + event.kv().encoded_len();
         if let Prev::Some(prev) = event.prev() {
-            self.bytes += prev.encoded_len();
+            self.revision_bytes += prev.encoded_len();
         }
 
         let max_bytes =
-            if self.complete_bytes > 0 { RESPONSE_BYTES_MAX } else { self.max_revision_bytes };
-        if self.bytes > max_bytes {
-            self.cut_before = Some(Revision(revision));
-            self.current.clear();
-            self.bytes = self.complete_bytes;
-        } else {
-            self.current.push(event);
+            if self.earlier_bytes > 0 { RESPONSE_BYTES_MAX } else { self.max_revision_bytes };
+        if self.earlier_bytes + self.revision_bytes > max_bytes {
+            self.is_cut = true;
+            self.matching.truncate_to_mark();
+            self.unfiltered.retain(|event| event.kv().mod_revision != revision.0);
+            return;
         }
-    }
 
-    fn end_revision(&mut self, job: &HistoryJob) {
-        self.complete_bytes = self.bytes;
-
-        for event in self.current.drain(..) {
-            if job.filter.matches(&event) {
-                let message = job.filter.event_to_pb(&event);
-                self.matching
-                    .push(&message.expect("previous values are loaded if they are needed"));
-            }
-            if !job.uniform {
-                self.unfiltered.push(event);
-            }
+        if job.filter.matches(&event) {
+            let message = job.filter.event_to_pb(&event);
+            self.matching.push(&message.expect("previous values are loaded if they are needed"));
+        }
+        if !job.uniform {
+            self.unfiltered.push(event);
         }
     }
 }

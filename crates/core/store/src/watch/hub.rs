@@ -736,7 +736,7 @@ impl Hub {
         let watchers = chosen.into_iter().map(|(_, watcher)| watcher).collect();
         self.reading = true;
         out.push(Effect::ReadHistory {
-            job: HistoryJob { watchers, from, needs_prev_kv, filter, uniform },
+            job: HistoryJob { watchers, from, needs_prev_kv, filter, uniform, measured_bytes: 0 },
         });
     }
 

@@ -136,7 +136,17 @@ fn large_range_is_served_only_in_parts() {
 }
 
 #[test]
-fn oversized_revision_cancels_only_the_watchers_that_need_its_values() {
+fn large_revision_is_delivered_if_there_is_memory() {
+    assert_eq!(watch_large_deletion(true), [(100, false), (100, false), (1, false)]);
+}
+
+#[test]
+fn large_revision_without_memory_cancels_only_the_watchers_that_need_its_values() {
+    assert_eq!(watch_large_deletion(false), [(100, false), (0, true), (1, false)]);
+}
+
+/// Returns each watcher's number of events, and whether it was told that they are compacted.
+fn watch_large_deletion(has_memory: bool) -> Vec<(usize, bool)> {
     let mut world = limited_world();
     world.apply(|request| request.delete_range = Some(delete_all(false))).unwrap();
     let (applied, _) = world.publish();
@@ -170,14 +180,19 @@ fn oversized_revision_cancels_only_the_watchers_that_need_its_values() {
             Effect::Send { response, .. } => responses.push(response),
             Effect::SendBurst { burst, .. } => responses.extend(burst.responses()),
             Effect::ReadHistory { job } => {
-                hub.handle(Input::HistoryRead(job.run(&*applied).unwrap()), &mut effects);
+                let mut result = job.run_throttled(&*applied, &|_| ()).unwrap();
+                match result.large_read.take() {
+                    Some(job) if has_memory => result = job.run(&*applied).unwrap(),
+                    Some(_) => result.cancel_watchers(),
+                    None => {}
+                }
+                hub.handle(Input::HistoryRead(result), &mut effects);
             }
         }
     }
 
     responses.sort_by_key(|response| response.watch_id);
-    let outcomes = Vec::from_iter(responses.iter().map(|r| (r.events.len(), r.compact_revision)));
-    assert_eq!(outcomes, [(100, 0), (0, revision.0 + 1), (1, 0)]);
+    responses.iter().map(|r| (r.events.len(), r.compact_revision == revision.0 + 1)).collect()
 }
 
 #[test]
