@@ -222,6 +222,7 @@ impl<T: Responder> Member<T> {
     fn start_call(&mut self, call: Call<T>) {
         let id = self.ids.peek();
         self.admit_call(call);
+        self.stall_behind_copies();
 
         if self.audit.is_some()
             && let Some(responder) = self.proposals.client_mut(id)
@@ -244,6 +245,7 @@ impl<T: Responder> Member<T> {
         let received = awaiting_apply + self.space.wal_inflight_bytes() as usize;
         let proposed = self.proposals.submitted_bytes() + self.proposals.copied_bytes();
         self.backpressure.count_unapplied(proposed, received);
+        self.stall_behind_copies();
 
         self.backpressure.update_apply_backlog(apply_gap);
         if self.is_pipelined() || self.out.wal_tasks.is_empty() {

@@ -35,9 +35,10 @@ impl<T> Member<T> {
         let admitted = match body {
             Body::Invalid(e) => Err((responder, e)),
             Body::Write(request) => {
+                let copies = request.copies;
                 let finish = |header| EncodedRequest::finish(request, &header);
                 self.propose_encoded(Class::Write, responder, &principal, Waiter::Client, finish)
-                    .map(|id| self.proposals.set_copied_bytes(id, copied_bytes))
+                    .map(|id| self.proposals.set_copies(id, copies, copied_bytes))
             }
             Body::Request(request) => self.admit(responder, &principal, request),
         };
@@ -240,6 +241,23 @@ impl<T> Member<T> {
     fn fits_quota(&self, cost: i64) -> bool {
         let size = || self.apply.status().size_in_use + self.proposals.copied_bytes() as i64;
         self.config.quota_bytes <= 0 || cost == 0 || size() + cost < self.config.quota_bytes
+    }
+
+    /// Delays further writes while the pending `ignore_value` copies could fill the quota.
+    ///
+    /// An earlier entry from any member may enlarge a value up to the size of a request, so the
+    /// size of a copy is certain only once it is applied. This worst case never rejects a write.
+    pub(crate) fn stall_behind_copies(&mut self) {
+        let copies = self.proposals.copied_values();
+        if copies == 0 || self.config.quota_bytes <= 0 {
+            return;
+        }
+
+        let worst_bytes = copies.saturating_mul(self.config.max_request_bytes);
+        let free_bytes = self.config.quota_bytes - self.apply.status().size_in_use;
+        if worst_bytes >= usize::try_from(free_bytes).unwrap_or(0) {
+            self.backpressure.stall();
+        }
     }
 
     /// Proposes the NOSPACE alarm, and fails the request once the alarm is active.

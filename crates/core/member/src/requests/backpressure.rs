@@ -127,6 +127,11 @@ impl<C> Backpressure<C> {
         self.entry_budget = self.stall_entries.saturating_sub(unapplied);
     }
 
+    /// Delays writes until the next [`Backpressure::update_flush_backlog`].
+    pub fn stall(&mut self) {
+        self.byte_budget = 0;
+    }
+
     /// Records how long the WAL took to sync a batch.
     pub fn on_synced(&mut self, duration_ms: u64) {
         self.sync_ms = duration_ms;

@@ -5,6 +5,7 @@ use crate::fair::Flow;
 use crate::{Principal, Request};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
+use pb::request_op::Request as Op;
 use prost::Message as _;
 use store::{Applied, Prefetch, PreparedValues, validate};
 
@@ -67,6 +68,8 @@ pub(crate) enum Body {
 pub(crate) struct EncodedRequest {
     data: Vec<u8>,
     values: PreparedValues,
+    /// Maximum number of puts with `ignore_value` that the request executes.
+    pub copies: usize,
 }
 
 impl EncodedRequest {
@@ -81,11 +84,16 @@ impl EncodedRequest {
         let mut request = pb::InternalRaftRequest::default();
         fill(&mut request);
 
+        let copies = match &request.put {
+            Some(put) => usize::from(put.ignore_value),
+            None => request.txn.as_ref().map_or(0, count_copies),
+        };
+
         let len = request.encoded_len();
         let values = PreparedValues::new(&request, len);
         let mut data = Vec::with_capacity(len + EncodedRequest::HEADER_BYTES);
         api::wire::append_entry(request, &mut data);
-        EncodedRequest { data, values }
+        EncodedRequest { data, values, copies }
     }
 
     /// Returns the complete data of the entry, and its prepared values.
@@ -96,6 +104,18 @@ impl EncodedRequest {
         encode(EncodedRequest::HEADER_FIELD, header, &mut self.data);
         (self.data.into(), self.values)
     }
+}
+
+/// Returns the number of puts with `ignore_value` in the branch of `txn` that has more of them.
+fn count_copies(txn: &pb::TxnRequest) -> usize {
+    let in_op = |op: &pb::RequestOp| match &op.request {
+        Some(Op::RequestPut(put)) => usize::from(put.ignore_value),
+        Some(Op::RequestTxn(nested)) => count_copies(nested),
+        _ => 0,
+    };
+    let in_branch = |ops: &[pb::RequestOp]| ops.iter().map(in_op).sum::<usize>();
+
+    in_branch(&txn.success).max(in_branch(&txn.failure))
 }
 
 impl<T> Call<T> {

@@ -88,8 +88,9 @@ pub struct Proposals<T> {
     submitted: BTreeMap<u64, (Term, Bytes)>,
     /// Total size of the entries in `submitted`, in bytes.
     submitted_bytes: usize,
-    /// The bytes that each pending proposal [copies](crate::Call::copying), and their sum.
-    copies: BTreeMap<u64, usize>,
+    /// The values and bytes that each pending proposal [copies](crate::Call::copying), and sums.
+    copies: BTreeMap<u64, (usize, usize)>,
+    copied_values: usize,
     copied_bytes: usize,
     /// The applied term at which `submitted` was last searched for lost proposals.
     checked_term: Term,
@@ -104,6 +105,7 @@ impl<T> Default for Proposals<T> {
             submitted: BTreeMap::new(),
             submitted_bytes: 0,
             copies: BTreeMap::new(),
+            copied_values: 0,
             copied_bytes: 0,
             checked_term: Term(0),
             deadlines: VecDeque::new(),
@@ -130,12 +132,18 @@ impl<T> Proposals<T> {
         self.submitted.insert(id, (term, data));
     }
 
-    /// Records that proposal `id`, if it is pending, [copies](crate::Call::copying) `bytes`.
-    pub fn set_copied_bytes(&mut self, id: u64, bytes: usize) {
-        if bytes > 0 && self.contains(id) {
-            self.copies.insert(id, bytes);
+    /// Records that proposal `id`, if it is pending, copies `values` with an estimated `bytes`.
+    pub fn set_copies(&mut self, id: u64, values: usize, bytes: usize) {
+        if values > 0 && self.contains(id) {
+            self.copies.insert(id, (values, bytes));
+            self.copied_values += values;
             self.copied_bytes += bytes;
         }
+    }
+
+    /// Returns the number of values that the pending proposals copy.
+    pub fn copied_values(&self) -> usize {
+        self.copied_values
     }
 
     /// Returns the total size of the values that the pending proposals copy, in bytes.
@@ -144,7 +152,10 @@ impl<T> Proposals<T> {
     }
 
     fn remove_submitted(&mut self, id: u64) {
-        self.copied_bytes -= self.copies.remove(&id).unwrap_or(0);
+        if let Some((values, bytes)) = self.copies.remove(&id) {
+            self.copied_values -= values;
+            self.copied_bytes -= bytes;
+        }
         if let Some((_, data)) = self.submitted.remove(&id) {
             self.submitted_bytes -= data.len();
         }
@@ -331,6 +342,7 @@ impl<T> Proposals<T> {
         self.submitted.clear();
         self.submitted_bytes = 0;
         self.copies.clear();
+        self.copied_values = 0;
         self.copied_bytes = 0;
         std::mem::take(&mut self.by_id).into_values().collect()
     }

@@ -3,6 +3,7 @@
 mod audit;
 mod boot;
 mod cluster;
+mod copies;
 mod limits;
 mod physical_compactions;
 mod repair_plans;
