@@ -1,7 +1,7 @@
 //! Tests of puts with `ignore_value`, whose small entries can write large values.
 
 use api::pb::etcdserverpb as pb;
-use disk::{SimDisk, SimOptions};
+use disk::{Crash, SimDisk, SimOptions};
 use driver::Driver;
 use member::Request;
 
@@ -50,4 +50,22 @@ fn copies_of_a_small_value_succeed_near_the_quota() {
     let driver = put_and_copy(&disk(), QUOTA_BYTES, 1);
 
     assert!(driver.responses.iter().all(|(_, result)| result.is_ok()));
+}
+
+#[test]
+fn replay_of_copies_is_bounded_by_flushes() {
+    // No flush job runs before the crash, so all 50 MiB are replayed.
+    let disk = disk();
+    let revision = put_and_copy(&disk, 0, LARGE_BYTES).member.applied().revision();
+    disk.crash_now();
+    disk.reboot(Crash::Lose);
+
+    let mut config = driver::boot_config(disk.shared());
+    config.member.max_unwritten_bytes = 4 << 20;
+    let driver: Driver = Driver::boot(config).unwrap();
+    assert_eq!(driver.member.applied().revision(), revision);
+
+    // Allow for two apply jobs of about 8 MiB.
+    let stats = driver.member.stats();
+    assert!(stats.overlay_bytes + stats.frozen_bytes < 20 << 20, "{stats:?}");
 }
