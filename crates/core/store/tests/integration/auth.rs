@@ -535,3 +535,34 @@ fn overlong_name_is_rejected_at_apply() {
     }
     world.flush();
 }
+
+#[test]
+fn follower_prefetches_only_keys_that_the_caller_may_read() {
+    // A prefetch of this many keys is needed even if they are cached.
+    let mut admin = Admin::with_alice(&[]);
+    for n in 0..20 {
+        admin.txn_as("root", vec![put(&format!("k{n}"), "v")]).unwrap();
+    }
+    let (applied, _) = admin.0.publish();
+
+    let compare = pb::Compare {
+        key: "k".into(),
+        range_end: "l".into(),
+        target: pb::compare::CompareTarget::Value as i32,
+        target_union: Some(pb::compare::TargetUnion::Value("v".into())),
+        ..Default::default()
+    };
+    let txn = pb::TxnRequest { compare: vec![compare], ..Default::default() };
+
+    for (user, is_needed) in [("root", true), ("alice", false), ("", false)] {
+        let auth_revision = applied.auth().revision();
+        let header = Some(pb::RequestHeader { id: 1, username: user.into(), auth_revision });
+        let request =
+            pb::InternalRaftRequest { header, txn: Some(txn.clone()), ..Default::default() };
+        let data = api::wire::encode_entry(request).into();
+        let entry = api::raft::Entry { data, ..Default::default() };
+
+        let prefetch = store::check_entry(&entry).unwrap().prefetch;
+        assert_eq!(prefetch.needed(&applied).is_some(), is_needed, "{user:?}");
+    }
+}
