@@ -65,6 +65,8 @@ struct Expiry {
 #[derive(Debug)]
 pub struct StatePins {
     quota_bytes: u64,
+    /// Number of pins that have expired since [`StatePins::take_expired`].
+    expired: usize,
     /// Each pin, with the expiry of its state if it has one.
     slots: Vec<(Weak<Slot>, Option<Expiry>)>,
 }
@@ -72,13 +74,22 @@ pub struct StatePins {
 impl StatePins {
     /// Creates an empty set for a backend with the given quota. A negative quota is unlimited.
     pub fn new(quota_bytes: i64) -> StatePins {
-        StatePins { quota_bytes: quota_bytes.try_into().unwrap_or(u64::MAX), slots: Vec::new() }
+        StatePins {
+            quota_bytes: quota_bytes.try_into().unwrap_or(u64::MAX),
+            expired: 0,
+            slots: Vec::new(),
+        }
     }
 
     /// Starts tracking `pin`, whose response was begun in the state `read`.
     pub fn register(&mut self, now_ms: u64, pin: &StatePin, read: &Arc<Applied>, latest: &Applied) {
         self.slots.push((Arc::downgrade(&pin.0), None));
         self.before_publish(now_ms, read, latest);
+    }
+
+    /// Returns the number of pins that have expired since the last call.
+    pub fn take_expired(&mut self) -> usize {
+        std::mem::take(&mut self.expired)
     }
 
     /// Gives `old` to the pins whose revision is compacted in `new`, and releases expired ones.
@@ -103,6 +114,7 @@ impl StatePins {
             };
             let mut state = slot.state();
             let released = state.take_if(is_expired);
+            self.expired += usize::from(released.is_some());
             released.is_none()
         });
     }

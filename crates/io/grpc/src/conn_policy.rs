@@ -390,6 +390,7 @@ impl<S> PolicyStream<S> {
         match filtered {
             Ok(unchanged) => {
                 if state.strikes > STRIKES_MAX {
+                    metrics::Limit::Pings.report();
                     self.close(GoAway::TOO_MANY_PINGS, LINGER);
                 }
                 self.unread = rest.into();
@@ -479,7 +480,9 @@ impl<S> PolicyStream<S> {
     fn poll_idle(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.phase {
             Phase::Preface(_, deadline) => {
-                deadline.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+                ready!(deadline.as_mut().poll(cx));
+                metrics::Limit::SilentConnection.report();
+                Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
             }
             Phase::Http1(_) => Poll::Pending,
             Phase::Http2(http2) => {

@@ -218,7 +218,12 @@ impl HeaderFilter {
         while !rest.is_empty() {
             let before = &block[..block.len() - rest.len()];
             let field = self.decode_field(&mut rest, &mut scratch)?;
+            let was_within_limit = size <= HEADER_LIST_MAX;
             size += field.size;
+            if was_within_limit && size > HEADER_LIST_MAX {
+                metrics::Limit::HeaderSize.report();
+            }
+
             // h2 refuses lists that are only somewhat too large, without closing the connection.
             if size > 2 * HEADER_LIST_MAX {
                 return None;
@@ -237,6 +242,7 @@ impl HeaderFilter {
             if let Some(out) = &mut out {
                 field.rewrite(out, &mut content_lengths);
                 if out.len() + content_lengths.len() > block.len() + EXPANSION_MAX {
+                    metrics::Limit::HeaderSize.report();
                     return None;
                 }
             }

@@ -184,6 +184,7 @@ impl Inbound {
         let (first, mut block) = self.block.take().unwrap_or((frame, Vec::new()));
         block.extend_from_slice(fragment);
         if block.len() > 2 * HEADER_LIST_MAX {
+            metrics::Limit::HeaderSize.report();
             return Err(GoAway::BAD_HEADER_BLOCK);
         }
 

@@ -150,9 +150,13 @@ impl Security {
                 match handshakes.await_first_message(first_byte).await {
                     Ok(Ok(Ok(Some(HANDSHAKE)))) => policy.accept(stream, handshakes).await,
                     Ok(Ok(Ok(Some(_)))) => Some(Secured::plain(stream)),
-                    // The client disconnected, timed out, or was evicted in favor of newer
-                    // connections.
-                    Ok(Ok(Ok(None) | Err(_)) | Err(_)) | Err(_) => None,
+                    // The client disconnected.
+                    Ok(Ok(Ok(None) | Err(_))) => None,
+                    // The client timed out, or was evicted in favor of newer connections.
+                    Ok(Err(_)) | Err(_) => {
+                        metrics::Limit::SilentConnection.report();
+                        None
+                    }
                 }
             }
         }
@@ -188,6 +192,9 @@ impl TlsPolicy {
             Err(rejected) => {
                 let remote = remote.map_or_else(|| "@".to_owned(), |address| address.to_string());
                 rejected.log("client", &remote);
+                if rejected.was_silent() {
+                    metrics::Limit::SilentConnection.report();
+                }
                 None
             }
         }

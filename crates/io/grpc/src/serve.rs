@@ -408,6 +408,9 @@ impl<M: MemberApi> Server<M> {
         };
 
         if let Err(e) = result {
+            if e.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_parse_too_large) {
+                metrics::Limit::HeaderSize.report();
+            }
             tracing::debug!(error = %e, "client connection ended");
         }
     }

@@ -19,6 +19,17 @@ pub enum Limit {
     WriteBacklog,
     Space,
     Connections,
+    PinnedPages,
+    PeerMemory,
+    CatchUp,
+    UnreadSnapshot,
+    BackupBuffer,
+    SilentConnection,
+    HeaderSize,
+    Pings,
+    ProxyConnections,
+    LogQueue,
+    AuditQueue,
 }
 
 impl Limit {
@@ -26,8 +37,7 @@ impl Limit {
     pub fn report(self) {
         static LOGGED_AT: Mutex<BTreeMap<Limit, Instant>> = Mutex::new(BTreeMap::new());
 
-        let (limit, hint) = self.name_and_hint();
-        crate::LIMITS_REACHED.with(&[limit]).inc();
+        self.count();
 
         let mut logged_at = LOGGED_AT.lock();
         if logged_at.get(&self).is_some_and(|time| time.elapsed() < LOG_INTERVAL) {
@@ -36,7 +46,14 @@ impl Limit {
         logged_at.insert(self, Instant::now());
         drop(logged_at);
 
+        let (limit, hint) = self.name_and_hint();
         tracing::warn!(limit, hint, "reached a limit");
+    }
+
+    /// Counts the event without logging it, for the code that writes the log.
+    pub fn count(self) {
+        let (limit, _) = self.name_and_hint();
+        crate::LIMITS_REACHED.with(&[limit]).inc();
     }
 
     fn name_and_hint(self) -> (&'static str, &'static str) {
@@ -54,6 +71,23 @@ impl Limit {
             Limit::WriteBacklog => ("write_backlog", "check the disks with etcdctl doctor"),
             Limit::Space => ("space", "compact, delete keys, or raise --quota-backend-bytes"),
             Limit::Connections => ("connections", "raise the limit of open files"),
+            Limit::PinnedPages => ("pinned_pages", "read responses faster, or compact less often"),
+            Limit::PeerMemory => ("peer_memory", "restrict the peer port, or raise --memory-limit"),
+            Limit::CatchUp => {
+                ("catch_up", "unless the follower is new, check its disk and network")
+            }
+            Limit::UnreadSnapshot => ("unread_snapshot", "check the database snapshot's receiver"),
+            Limit::BackupBuffer => {
+                ("backup_buffer", "check the backup store, or raise --backup-buffer-bytes")
+            }
+            Limit::SilentConnection => {
+                ("silent_connection", "find the client that connects and then stalls")
+            }
+            Limit::HeaderSize => ("header_size", "send smaller headers and auth tokens"),
+            Limit::Pings => ("pings", "ping less often, or lower --grpc-keepalive-min-time"),
+            Limit::ProxyConnections => ("proxy_connections", "add proxies"),
+            Limit::LogQueue => ("log_queue", "check the log's reader"),
+            Limit::AuditQueue => ("audit_queue", "check the audit log's disk"),
         }
     }
 }

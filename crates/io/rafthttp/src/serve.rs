@@ -331,6 +331,7 @@ impl RequestHandler {
             }
             let is_within_budget = reservation.grow(data.len());
             if !is_within_budget {
+                metrics::Limit::PeerMemory.report();
                 return Err(BodyError::TooLong);
             }
             buffer.extend_from_slice(&data);

@@ -196,6 +196,12 @@ impl Rejected {
         Rejected { error, server_name, names: peer_cert_names(stream), disconnected: false }
     }
 
+    /// Returns whether the handshake timed out, or was evicted before it began.
+    pub fn was_silent(&self) -> bool {
+        self.error == EVICTED_MESSAGE
+            || self.error == format_error(&io::Error::from(io::ErrorKind::TimedOut))
+    }
+
     /// Logs the rejection in Go etcd's format. `endpoint` is `client` or `peer`.
     pub fn log(&self, endpoint: &str, remote: &str) {
         let Rejected { error, server_name, names, disconnected } = self;

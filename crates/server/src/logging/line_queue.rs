@@ -65,6 +65,7 @@ impl State {
             self.pop();
             self.dropped += 1;
             metrics::LOG_LINES_DROPPED.inc();
+            metrics::Limit::LogQueue.count();
         }
     }
 

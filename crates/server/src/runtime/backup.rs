@@ -21,7 +21,7 @@ use member::{Call, InitialCluster, Input, Layout, Principal, Provenance, Request
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tracing::{error, info, warn};
@@ -48,6 +48,7 @@ pub fn start(
         inbox: inbox.clone(),
         layout: Layout::new(&config.data_path(), None),
         clock: Clock::start(),
+        reported_overflows: AtomicU64::new(0),
     };
     host.set_status(Status::default());
 
@@ -70,6 +71,7 @@ struct LocalMember {
     inbox: Inbox,
     layout: Layout,
     clock: Clock,
+    reported_overflows: AtomicU64,
 }
 
 impl LocalMember {
@@ -210,6 +212,11 @@ impl Host for LocalMember {
     }
 
     fn set_status(&self, status: Status) {
+        let reported = self.reported_overflows.swap(status.overflows, Ordering::Relaxed);
+        if status.overflows > reported {
+            metrics::Limit::BackupBuffer.report();
+        }
+
         *self.shared.backup.lock() = Some(metrics::BackupStats {
             age: Duration::from_millis(status.age_ms),
             revision: status.restorable.map_or(0, |object| object.end.revision.0),

@@ -378,6 +378,8 @@ impl Core {
                 Output::RaftLog(line) => super::events::raft(&line),
                 Output::MembersChanged => have_members_changed = true,
                 Output::SendSnapshot { message, applied } => {
+                    // Raft sends one only if the entries that the follower needs were discarded.
+                    metrics::Limit::CatchUp.report();
                     self.peers.send_snapshot(message, &applied)
                 }
                 Output::Replaced { applied } => self.on_replaced(applied),

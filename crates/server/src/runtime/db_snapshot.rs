@@ -285,6 +285,7 @@ fn wake(spooler: &Sender<()>) {
 }
 
 fn abort(state: &Mutex<State>, reason: &str) {
+    metrics::Limit::UnreadSnapshot.report();
     tracing::warn!(reason, "aborted sending database snapshot");
     release(state);
 }

@@ -133,8 +133,12 @@ impl AppliedState {
         let mut pins = self.pins.lock();
         pins.before_publish(self.clock.now_ms(), &self.state.load(), &applied);
         self.state.store(applied);
+        let expired_pins = pins.take_expired();
         drop(pins);
 
+        for _ in 0..expired_pins {
+            metrics::Limit::PinnedPages.report();
+        }
         if was_compacted {
             self.compacted.send_replace(compact_revision);
         }

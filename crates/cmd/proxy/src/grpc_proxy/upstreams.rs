@@ -99,6 +99,9 @@ impl Upstreams {
             if caller.private.is_none() {
                 caller.private = free.pop();
             }
+            if caller.private.is_none() {
+                metrics::Limit::ProxyConnections.report();
+            }
             client = caller.private.map_or(&self.overflow, |index| &self.private[index]);
         }
         Route { client: client.clone(), upstreams: self.clone(), caller_id: owner.id(), is_heavy }

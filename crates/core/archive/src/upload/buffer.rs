@@ -52,23 +52,26 @@ impl Buffer {
         self.bytes > self.max_bytes / 2
     }
 
-    /// Appends a delta, and drops the oldest ones beyond the size limit.
+    /// Appends a delta, and drops the oldest ones beyond the size limit. Returns whether it did.
     ///
     /// The buffer restarts after a delta that a change file cannot hold: one with a huge write, or
     /// one that does not follow the last, as after a database snapshot from the leader.
-    pub fn push(&mut self, next: TimedDelta) {
+    pub fn push(&mut self, next: TimedDelta) -> bool {
         let Delta { point, writes } = &next.delta;
         let is_too_large = writes.iter().any(|write| write.size() > MAX_WRITE_BYTES);
         if point.position != self.end() + 1 || is_too_large {
             *self = Buffer::new(*point, self.max_bytes);
-            return;
+            return false;
         }
 
         self.bytes += next.bytes();
         self.deltas.push_back(Arc::new(next));
+
+        let has_overflowed = self.bytes > self.max_bytes;
         while self.bytes > self.max_bytes {
             self.release(self.start() + 1);
         }
+        has_overflowed
     }
 
     /// Drops the deltas up to and including `position`.

@@ -117,6 +117,8 @@ pub struct Status {
     pub failures: u64,
     /// Number of damaged objects that were found.
     pub damaged_objects: u64,
+    /// Number of times that the full buffer has dropped changes.
+    pub overflows: u64,
 }
 
 /// Which tasks run, and when each kind is next due on the monotonic clock.
@@ -257,7 +259,8 @@ impl Uploader {
     /// Buffers one delta.
     fn record(&mut self, timed: TimedDelta) {
         let term = timed.delta.point.term;
-        self.buffer.push(timed);
+        let has_overflowed = self.buffer.push(timed);
+        self.status.overflows += u64::from(has_overflowed);
 
         if term != self.term {
             self.term = term;

@@ -145,7 +145,10 @@ impl AuditLog {
                 written.await;
             }
         };
-        tokio::time::timeout(BLOCK_TIMEOUT, wait).await.map_err(|_| STALLED)
+        tokio::time::timeout(BLOCK_TIMEOUT, wait).await.map_err(|_| {
+            metrics::Limit::AuditQueue.report();
+            STALLED
+        })
     }
 
     /// Queues the line of `record`, if the filter selects it. See [`Queue::push`].
@@ -161,7 +164,12 @@ impl AuditLog {
         if state.queue.is_empty() {
             self.changed.notify_all();
         }
+
+        let dropped_before = state.queue.stats().dropped;
         state.queue.push(&line, is_required);
+        if state.queue.stats().dropped > dropped_before {
+            metrics::Limit::AuditQueue.report();
+        }
     }
 
     fn encode(&self, record: Record, out: &mut Vec<u8>) {

@@ -67,6 +67,7 @@ impl Provider {
     /// so that all simple tokens assigned up to its index are known.
     pub fn check(&self, token: &str, now_ms: u64, applied: &Applied) -> TokenStatus {
         if token.len() > TOKEN_BYTES_MAX {
+            metrics::Limit::HeaderSize.report();
             return TokenStatus::Invalid;
         }
 
