@@ -398,7 +398,7 @@ mod tests {
             !backpressure.has_ready(STALL_MS),
             "the apply limit should still hold after the backend delay expires"
         );
-        assert!(backpressure.has_ready(2 * STALL_MS));
+        assert!(backpressure.has_ready(1 + 2 * STALL_MS), "the queue last moved at 1 ms");
     }
 
     #[test]

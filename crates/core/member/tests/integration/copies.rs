@@ -29,7 +29,7 @@ fn put_and_copy(disk: &SimDisk, quota_bytes: i64, value_bytes: usize) -> Driver 
         driver.enqueue("copy", Request::Put(copy.clone()));
     }
 
-    // The clock stands still, so no write proceeds because it has waited too long.
+    // No time passes, so no write proceeds because it has waited too long.
     for _ in 0..2 * COPIES {
         driver.run();
     }

@@ -176,7 +176,7 @@ struct Batch {
     revision: Revision,
     /// An upper bound of the encoded size of its events.
     revision_bytes: usize,
-    /// The same bound for all earlier revisions.
+    /// An upper bound of the encoded size of the earlier revisions.
     earlier_bytes: usize,
     /// Whether `revision` did not fit, so that the batch ends before it.
     is_cut: bool,
