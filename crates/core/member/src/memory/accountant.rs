@@ -10,12 +10,15 @@
 //! There is one rule for fairness: the client that holds least goes first, and the one that holds
 //! most yields. Hosts are compared before connections, so more connections gain a host nothing.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 /// Interval at which the caller must run [`Accountant::review`], in milliseconds.
 pub const REVIEW_MS: u64 = 2000;
 /// Bytes up to which a connection or a request may use the reserve.
 const SMALL_BYTES: usize = 64 << 10;
+/// Bytes of traffic that a connection may need before its first request.
+const HANDSHAKE_BYTES: u64 = 8 << 10;
 /// A connection is stalled if it would need more than this many reviews for its data in transit.
 const STALL_REVIEWS: u64 = 30;
 /// Number of reviews at the front of the queue after which a request displaces larger holders.
@@ -28,7 +31,7 @@ const AGING_MAX: u32 = 2;
 
 /// A client connection.
 pub trait Connection: Clone {
-    /// Returns a number that no other open connection has.
+    /// Returns a number that no other open connection has. Later connections have higher ones.
     fn id(&self) -> u32;
     /// Returns a number that identifies the client's machine.
     fn host(&self) -> u128;
@@ -429,7 +432,12 @@ impl<C: Connection, W> Accountant<C, W> {
     /// are left out, because closing every connection would not free their memory.
     fn restore_reserve(&mut self) {
         let limit = self.capacity + 2 * self.margin() + self.total.work;
-        let (holders, _) = self.largest_holders(limit, |_| true);
+        if self.used() <= limit {
+            return;
+        }
+
+        // Free some more, so that each new connection does not repeat the search.
+        let (holders, _) = self.largest_holders(limit - self.margin() / 2, |_| true);
         self.close(holders);
     }
 
@@ -452,15 +460,19 @@ impl<C: Connection, W> Accountant<C, W> {
             if account.is_closing {
                 used -= bytes;
             } else if bytes > 0 && is_eligible(account) {
-                candidates.push((self.host_balance_of(&account.connection).closable(), bytes, *id));
+                // Small holders count as equal. The oldest of those that have done little goes
+                // first, so that idle connections displace neither a new client nor a busy one.
+                let of_host = self.host_balance_of(&account.connection).closable();
+                let traffic = account.connection.transferred().max(HANDSHAKE_BYTES);
+                candidates.push((of_host, bytes.max(SMALL_BYTES), Reverse((traffic, *id))));
             }
         }
 
         while used > limit
-            && let Some((_, bytes, id)) = candidates.pop()
+            && let Some((_, _, Reverse((_, id)))) = candidates.pop()
         {
             chosen.push(id);
-            used -= bytes;
+            used -= self.accounts[&id].balance.closable();
         }
         (chosen, used <= limit)
     }
@@ -540,4 +552,38 @@ impl<C: Connection, W> Account<C, W> {
 
 fn size_class(bytes: usize) -> u32 {
     bytes.max(1).ilog2()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Connection 0 has been busy, and the others have only completed a handshake.
+    impl Connection for u32 {
+        fn id(&self) -> u32 {
+            *self
+        }
+
+        fn host(&self) -> u128 {
+            0
+        }
+
+        fn transferred(&self) -> u64 {
+            if *self == 0 { 1 << 20 } else { 3000 }
+        }
+    }
+
+    #[test]
+    fn idle_connections_are_closed_oldest_first() {
+        let mut accountant = Accountant::<u32, ()>::default();
+        accountant.measure(1 << 20, 0, 0);
+
+        let claim = Claim { purpose: Purpose::State, bytes: 16 << 10 };
+        for connection in 0..70 {
+            assert!(accountant.try_hold(&connection, Claim::default(), claim));
+        }
+
+        let decisions = accountant.take_decisions();
+        assert!(matches!(decisions[..], [Decision::Close(1), Decision::Close(2)]), "{decisions:?}");
+    }
 }
