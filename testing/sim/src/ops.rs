@@ -58,6 +58,23 @@ impl Op {
         }
     }
 
+    /// Returns whether the operation has a put with `ignore_value`.
+    pub fn copies_value(&self) -> bool {
+        fn in_txn(txn: &pb::TxnRequest) -> bool {
+            txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+                Some(TxnOp::RequestPut(put)) => put.ignore_value,
+                Some(TxnOp::RequestTxn(nested)) => in_txn(nested),
+                _ => false,
+            })
+        }
+
+        match self {
+            Op::Put(put) => put.ignore_value,
+            Op::Txn(txn) => in_txn(txn),
+            _ => false,
+        }
+    }
+
     /// Returns whether the operation may exceed the request size limit.
     fn is_too_large(&self) -> bool {
         self.log_bytes() > REQUEST_BYTES_MAX as u64

@@ -67,6 +67,10 @@ impl World {
         let wal_full = self.wal_may_be_full(op.log_bytes());
         self.call(call_id, op.request())?;
 
+        // Near the quota, puts wait behind a copy while other requests pass. The model needs the
+        // requests of a step in order, so a copy is the last one.
+        let ends_batch = self.plan.quota > 0 && op.copies_value();
+
         let sent_ms = self.now_ms;
         if op.is_read() {
             self.calls.insert(call_id, Call::Read { sent_ms });
@@ -75,7 +79,7 @@ impl World {
         }
 
         // Step only sometimes, so that one step can handle several requests.
-        if self.rng.one_in(3) { self.step_member() } else { Ok(()) }
+        if self.rng.one_in(3) || ends_batch { self.step_member() } else { Ok(()) }
     }
 
     pub(super) fn send_read(&mut self) -> Result<(), String> {
