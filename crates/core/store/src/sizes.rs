@@ -17,11 +17,17 @@ pub struct StoredSize {
     pub keys: u64,
     /// Size of the encoded key-value pairs of all revisions that are not compacted.
     pub bytes: u64,
+    /// Number of keys that are deleted or have older revisions.
+    pub keys_with_history: u64,
 }
 
 impl StoredSize {
     fn of(summary: Summary) -> StoredSize {
-        StoredSize { keys: summary.weight.into(), bytes: summary.bytes }
+        StoredSize {
+            keys: summary.weight.into(),
+            bytes: summary.bytes,
+            keys_with_history: summary.compactable.into(),
+        }
     }
 }
 

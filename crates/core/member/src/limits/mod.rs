@@ -35,6 +35,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use store::{Applied, StoredSize};
 
+/// Approximate memory in the key index of a short key that has been put and deleted, in bytes.
+const INDEX_ENTRY_BYTES: u64 = 256;
+
 /// Decides which requests are within the limits.
 #[derive(Debug, Default)]
 pub struct Limiter {
@@ -168,7 +171,7 @@ impl Limiter {
                     let new_keys = demand.missing_keys(scope, applied).min(added.puts);
                     new_keys > 0 && other_keys + new_keys > max
                 }
-                _ => stored.bytes + pending.max_bytes() > max,
+                _ => charged_bytes(stored, pending) > max,
             };
 
             let rules = self.rules.iter().filter(|rule| rule.governs(scope));
@@ -243,4 +246,12 @@ impl Reservation {
         self.stored = Some((applied.index(), stored));
         stored
     }
+}
+
+/// Returns what counts toward a `bytes` limit once the `pending` puts are applied: the size in the
+/// backend or that in the key index, whichever is larger, because either can raise NOSPACE.
+fn charged_bytes(stored: StoredSize, pending: Addition) -> u64 {
+    let backend_bytes = stored.bytes + pending.max_bytes();
+    let index_entries = stored.keys + stored.keys_with_history + pending.puts;
+    backend_bytes.max(index_entries * INDEX_ENTRY_BYTES)
 }

@@ -1,8 +1,9 @@
 //! Lists the subjects that are closest to each limit.
 
-use super::Limiter;
+use super::demand::Addition;
 use super::excess::Excesses;
 use super::rules::{Resource, Rule, Selector};
+use super::{Limiter, charged_bytes};
 use api::pb::oxetcdpb::LimitUsage;
 use api::usage::{ROWS_MAX, shorten};
 use bytes::Bytes;
@@ -127,5 +128,5 @@ impl Ranking<'_> {
 
 /// Returns the part of `size` that a storage resource counts.
 fn amount(size: StoredSize, resource: Resource) -> u64 {
-    if resource == Resource::Keys { size.keys } else { size.bytes }
+    if resource == Resource::Keys { size.keys } else { charged_bytes(size, Addition::default()) }
 }

@@ -277,3 +277,17 @@ fn new_rule_counts_the_watchers_that_already_exist() {
     fixture.release(existing);
     assert!(fixture.admit(Demand::watcher()).is_ok());
 }
+
+#[test]
+fn deleted_keys_count_with_their_size_in_the_index() {
+    let mut fixture = Fixture::new(&[rule(Resource::Bytes, 25_600)]);
+    for n in 0..100 {
+        let key = format!("/t/a/{n}");
+        assert!(fixture.put(&key, 0));
+        assert!(fixture.call(Request::DeleteRange(delete(&key))));
+    }
+
+    assert!(!fixture.put("/t/a/k", 0));
+    fixture.compact(0);
+    assert!(fixture.put("/t/a/k", 0));
+}
