@@ -273,3 +273,53 @@ fn flood_of_config_maps_leaves_other_namespaces_writable() {
     api.call("delete", path, None);
     wait_until("the compaction", || create().code.filter(|code| *code == 0));
 }
+
+#[test]
+fn full_namespace_can_delete_its_pods_and_becomes_writable() {
+    oxetcd_e2e::long_test!();
+    let Some(binary) = service("kube-apiserver") else { return };
+
+    let dir = TempDir::new("pods");
+    let (etcd, _) = start(&dir, "each-child-of: /registry/pods/, bytes: 450000, mode: enforce");
+    let flags = "--etcd-compaction-interval=2s --disable-admission-plugins=ServiceAccount";
+    let api = ApiServer::start(&binary, dir.path(), &etcd, flags);
+    api.call("create", "/api/v1/namespaces", Some(json!({"metadata": {"name": "shop"}})));
+
+    let create = |n: u32| {
+        let pod = json!({
+            "metadata": {
+                "name": format!("pod-{n}"),
+                "annotations": {"padding": "x".repeat(100_000)},
+                "finalizers": ["example.com/first", "example.com/second"],
+            },
+            "spec": {"containers": [{"name": "main", "image": "pause"}]},
+        });
+        api.try_kubectl(&format!("create --raw {SHOP}/pods -f -"), pod.to_string().as_bytes())
+    };
+    for n in 0..4 {
+        let output = create(n);
+        assert_eq!(output.code, Some(0), "{output:?}");
+    }
+    assert!(create(4).err.contains(EXCEEDED));
+
+    // Marking all pods fits into the reserve.
+    let paths: Vec<_> = (0..4).map(|n| format!("{SHOP}/pods/pod-{n}")).collect();
+    for path in &paths {
+        api.call("delete", path, None);
+    }
+
+    // Further updates may have to wait for a compaction.
+    for path in &paths {
+        for finalizers in [json!(["example.com/second"]), json!([])] {
+            let mut pod = api.call("get", path, None);
+            pod["metadata"]["finalizers"] = finalizers;
+
+            let line = format!("replace --raw {path} -f -");
+            let update = || api.try_kubectl(&line, pod.to_string().as_bytes());
+            wait_until("the removal of a finalizer", || update().code.filter(|code| *code == 0));
+        }
+    }
+
+    assert_eq!(api.call("get", &format!("{SHOP}/pods"), None)["items"], json!([]));
+    wait_until("the compaction", || create(4).code.filter(|code| *code == 0));
+}

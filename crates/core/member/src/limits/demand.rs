@@ -17,6 +17,11 @@ const COMPACTION_KEY: &[u8] = b"compact_rev_key";
 const COMPACTION_VALUE_MAX: usize = 20;
 /// Bytes of that key's history beyond which its writer is evidently not compacting.
 const COMPACTION_HISTORY_MAX: u64 = 1 << 20;
+/// Bytes by which a rewrite may grow its value, enough for a deletion mark or a final status.
+const REWRITE_GROWTH_MAX: u64 = 1 << 10;
+/// Size of a key's history, in multiples of its current size, at which its updates no longer count
+/// as rewrites. A key that is updated in a loop must leave the reserve to the other keys.
+const REWRITE_HISTORY_MAX: u64 = 16;
 
 /// The most that a request can use.
 #[derive(Debug, Default)]
@@ -25,6 +30,8 @@ pub struct Demand {
     pub(super) write_bytes: u64,
     pub(super) watchers: u64,
     pub(super) leases: u64,
+    /// Whether the request may use the reserve above a `bytes` limit; see [`is_rewrite`].
+    pub(super) is_rewrite: bool,
     /// What the request adds to each limited scope.
     pub(super) storage: BTreeMap<Scope, Addition>,
     /// The keys that any branch of the request puts, sorted and without duplicates.
@@ -87,7 +94,11 @@ impl Demand {
             Request::Txn(txn) if is_deletion(txn) || is_compaction_claim(txn, applied) => {
                 return None;
             }
-            Request::Txn(txn) => estimator().add_txn(txn, &mut demand),
+            Request::Txn(txn) => {
+                let estimator = estimator();
+                estimator.add_txn(txn, &mut demand);
+                demand.is_rewrite = !demand.storage.is_empty() && is_rewrite(txn, applied);
+            }
             Request::Range(range) if reads_only(range, COMPACTION_KEY) => return None,
             Request::Range(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_) => {}
             Request::LeaseGrant(_) => demand.leases = 1,
@@ -214,6 +225,22 @@ fn only_deletes(op: &Op) -> bool {
         Op::RequestTxn(nested) => operations(nested).all(only_deletes),
         Op::RequestRange(_) | Op::RequestPut(_) => false,
     }
+}
+
+/// Returns whether `txn` is a compare-and-swap that leaves an existing key at about its size.
+/// kube-apiserver needs those to delete an object: it marks the object, and removes its finalizers.
+fn is_rewrite(txn: &pb::TxnRequest, applied: &Applied) -> bool {
+    let [compare] = &txn.compare[..] else { return false };
+    let [pb::RequestOp { request: Some(Op::RequestPut(put)) }] = &txn.success[..] else {
+        return false;
+    };
+    let Some(old_bytes) = applied.pair_size(&put.key) else { return false };
+
+    let new_bytes = (put.key.len() + put.value.len()) as u64;
+    compare.key == put.key
+        && txn.failure.iter().all(|op| matches!(op.request, Some(Op::RequestRange(_))))
+        && new_bytes <= old_bytes + REWRITE_GROWTH_MAX
+        && applied.stored_at(&put.key).bytes < old_bytes * REWRITE_HISTORY_MAX
 }
 
 /// Returns whether `txn` is the one that kube-apiserver sends before each compaction.

@@ -291,3 +291,36 @@ fn deleted_keys_count_with_their_size_in_the_index() {
     fixture.compact(0);
     assert!(fixture.put("/t/a/k", 0));
 }
+
+fn compare_and_swap(key: &str, bytes: usize) -> Request {
+    let mut swap = txn(vec![Op::RequestPut(put(key, bytes))], vec![]);
+    swap.compare.push(pb::Compare {
+        key: key.to_owned().into(),
+        result: pb::compare::CompareResult::Greater as i32,
+        ..Default::default()
+    });
+    Request::Txn(swap)
+}
+
+#[test]
+fn full_prefix_allows_rewrites_up_to_twice_its_limit() {
+    let mut fixture = Fixture::new(&[rule(Resource::Bytes, 3100)]);
+    assert!(fixture.put("/t/a/k", 3000));
+
+    assert!(!fixture.call(compare_and_swap("/t/a/new", 100)));
+    assert!(!fixture.call(compare_and_swap("/t/a/k", 5000)));
+    assert!(fixture.call(compare_and_swap("/t/a/k", 3300)));
+
+    assert!(!fixture.call(compare_and_swap("/t/a/k", 3300)));
+    fixture.compact(0);
+    assert!(fixture.call(compare_and_swap("/t/a/k", 3300)));
+}
+
+#[test]
+fn key_that_is_updated_in_a_loop_leaves_the_reserve_to_others() {
+    let mut fixture = Fixture::new(&[rule(Resource::Bytes, 30_000)]);
+    assert!(fixture.put("/t/a/hot", 1000) && fixture.put("/t/a/cold", 2000));
+
+    assert!((0..100).any(|_| !fixture.call(compare_and_swap("/t/a/hot", 1000))));
+    assert!(fixture.call(compare_and_swap("/t/a/cold", 2000)));
+}
