@@ -42,6 +42,16 @@ impl Applied {
         StoredSize::of(self.keys.summary_between(prefix, key_after(prefix).as_deref()))
     }
 
+    /// Returns what the keys in a request's range store, in O(log n).
+    pub fn stored_in(&self, key: &[u8], range_end: &[u8]) -> StoredSize {
+        match range_end {
+            [] => self.stored_at(key),
+            [0] => StoredSize::of(self.keys.summary_between(key, None)),
+            end if end <= key => StoredSize::default(),
+            end => StoredSize::of(self.keys.summary_between(key, Some(end))),
+        }
+    }
+
     /// Returns what the revisions of `key` store.
     pub fn stored_at(&self, key: &[u8]) -> StoredSize {
         StoredSize::of(self.keys.get(key).map(KeyHistory::summary).unwrap_or_default())

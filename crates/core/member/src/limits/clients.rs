@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const SECOND_MS: u64 = 1000;
+/// The burst of deletions. It is longer than that of other requests, so that a client that is at
+/// its rate can still free space and release locks.
+const DELETION_BURST_MS: u64 = 10_000;
 
 /// The names of a client that holds watchers or leases. Holdings are recorded by holder and not by
 /// rule, so that a rule that is added later counts those that already exist.
@@ -101,10 +104,11 @@ impl Clients {
     ) {
         self.update(rules, requester, |rule, account| {
             for &(resource, max) in &rule.maximums {
-                let amount = demand.per_client(resource);
                 match resource {
-                    Resource::Requests => account.requests.charge(now_ms, amount, max),
-                    Resource::WriteBytes => account.write_bytes.charge(now_ms, amount, max),
+                    Resource::Requests => account.requests.charge(now_ms, demand, resource, max),
+                    Resource::WriteBytes => {
+                        account.write_bytes.charge(now_ms, demand, resource, max)
+                    }
                     _ => {}
                 }
             }
@@ -157,10 +161,10 @@ impl Account {
     }
 
     /// Returns whether the account may use more of `resource` now.
-    pub fn allows(&self, now_ms: u64, resource: Resource, max: u64) -> bool {
+    pub fn allows(&self, now_ms: u64, demand: &Demand, resource: Resource, max: u64) -> bool {
         match resource {
-            Resource::Requests => max > 0 && self.requests.allows(now_ms),
-            Resource::WriteBytes => max > 0 && self.write_bytes.allows(now_ms),
+            Resource::Requests => self.requests.allows(now_ms, demand, resource, max),
+            Resource::WriteBytes => self.write_bytes.allows(now_ms, demand, resource, max),
             _ => self.used(now_ms, resource) < max,
         }
     }
@@ -177,7 +181,7 @@ impl Account {
     }
 }
 
-/// A rate limiter that allows a burst of one second (the generic cell rate algorithm). A request of
+/// A rate limiter that allows a burst of one second (the generic cell rate algorithm). A write of
 /// any size passes while part of that burst is left, and the following ones wait for the excess.
 #[derive(Debug, Default)]
 struct Rate {
@@ -194,15 +198,26 @@ fn nanoseconds(ms: u64) -> u128 {
 }
 
 impl Rate {
-    fn allows(&self, now_ms: u64) -> bool {
-        self.paid_until_ns < nanoseconds(now_ms + SECOND_MS)
+    fn allows(&self, now_ms: u64, demand: &Demand, resource: Resource, per_second: u64) -> bool {
+        // A long scan cannot be paid for afterward, because it stalls all writes while it runs.
+        if resource == Resource::Requests && demand.requests > per_second.max(1) {
+            return false;
+        }
+
+        if demand.is_deletion {
+            return self.paid_until_ns < nanoseconds(now_ms + DELETION_BURST_MS);
+        }
+        per_second > 0 && self.paid_until_ns < nanoseconds(now_ms + SECOND_MS)
     }
 
-    fn charge(&mut self, now_ms: u64, amount: u64, per_second: u64) {
+    fn charge(&mut self, now_ms: u64, demand: &Demand, resource: Resource, per_second: u64) {
+        let amount = demand.per_client(resource);
+
         // An observed limit does not charge what it would have refused, so that it counts as many
         // requests over the limit as an enforced one.
-        if per_second > 0 && self.allows(now_ms) {
-            let cost_ns = (nanoseconds(SECOND_MS) * u128::from(amount)).div_ceil(per_second.into());
+        if self.allows(now_ms, demand, resource, per_second) {
+            let rate = u128::from(per_second.max(1));
+            let cost_ns = (nanoseconds(SECOND_MS) * u128::from(amount)).div_ceil(rate);
             self.paid_until_ns = self.paid_until_ns.max(nanoseconds(now_ms)) + cost_ns;
         }
 

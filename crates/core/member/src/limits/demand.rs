@@ -5,6 +5,7 @@ use crate::{Principal, Request};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use pb::request_op::Request as Op;
+use prost::Message as _;
 use std::collections::BTreeMap;
 use store::auth::{AccessType, AuthInfo};
 use store::{Applied, validate};
@@ -17,6 +18,12 @@ const COMPACTION_KEY: &[u8] = b"compact_rev_key";
 const COMPACTION_VALUE_MAX: usize = 20;
 /// Bytes of that key's history beyond which its writer is evidently not compacting.
 const COMPACTION_HISTORY_MAX: u64 = 1 << 20;
+/// Maximum encoded size of the transaction that writes that key.
+const COMPACTION_CLAIM_BYTES_MAX: usize = 128;
+/// Number of keys that a write may scan for the price of one request.
+const SCANNED_KEYS_PER_REQUEST: u64 = 1000;
+/// Bytes of values that count as one more scanned key.
+const SCANNED_BYTES_PER_KEY: u64 = 4 << 10;
 /// Bytes by which a rewrite may grow its value, enough for a deletion mark or a final status.
 const REWRITE_GROWTH_MAX: u64 = 1 << 10;
 /// Size of a key's history, in multiples of its current size, at which its updates no longer count
@@ -30,6 +37,8 @@ pub struct Demand {
     pub(super) write_bytes: u64,
     pub(super) watchers: u64,
     pub(super) leases: u64,
+    /// Whether the request only deletes keys, and so may overdraw a rate.
+    pub(super) is_deletion: bool,
     /// Whether the request may use the reserve above a `bytes` limit; see [`is_rewrite`].
     pub(super) is_rewrite: bool,
     /// What the request adds to each limited scope.
@@ -89,15 +98,23 @@ impl Demand {
         let mut demand = Demand { requests: 1, ..Demand::default() };
         match request {
             Request::Put(put) => estimator().add_put(put, &mut demand),
+            Request::DeleteRange(delete) => {
+                demand.write_bytes = delete.encoded_len() as u64;
+                demand.is_deletion = true;
+            }
             // Validation refuses this transaction later.
             Request::Txn(txn) if validate::is_oversized(txn, max_txn_ops) => {}
-            Request::Txn(txn) if is_deletion(txn) || is_compaction_claim(txn, applied) => {
-                return None;
-            }
+            Request::Txn(txn) if validate::is_read_only(txn) => {}
+            Request::Txn(txn) if is_compaction_claim(txn, applied) => return None,
             Request::Txn(txn) => {
                 let estimator = estimator();
                 estimator.add_txn(txn, &mut demand);
                 demand.is_rewrite = !demand.storage.is_empty() && is_rewrite(txn, applied);
+                demand.is_deletion = is_deletion(txn);
+
+                // The WAL stores all of the transaction, and other writes wait while it scans.
+                demand.write_bytes = demand.write_bytes.max(txn.encoded_len() as u64);
+                demand.requests += estimator.scanned_keys(txn) / SCANNED_KEYS_PER_REQUEST;
             }
             Request::Range(range) if reads_only(range, COMPACTION_KEY) => return None,
             Request::Range(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_) => {}
@@ -140,7 +157,7 @@ impl Demand {
     }
 }
 
-/// Adds up what the puts of one request would store.
+/// Adds up what one request would store and scan.
 struct Estimator<'a> {
     rules: &'a [Rule],
     applied: &'a Applied,
@@ -183,6 +200,35 @@ impl Estimator<'_> {
         larger.merge_writes(self.branch_demand(&txn.failure), u64::max);
 
         demand.merge_writes(larger, u64::saturating_add);
+    }
+
+    /// Estimates the keys that the comparisons of `txn` and the reads of its larger branch visit.
+    fn scanned_keys(&self, txn: &pb::TxnRequest) -> u64 {
+        let of_compare = |compare: &pb::Compare| self.scan_cost(&compare.key, &compare.range_end);
+        let of_op = |op: &pb::RequestOp| match &op.request {
+            Some(Op::RequestRange(range)) => self.scan_cost(&range.key, &range.range_end),
+            Some(Op::RequestTxn(nested)) => self.scanned_keys(nested),
+            _ => 1,
+        };
+
+        let compared: u64 = txn.compare.iter().map(of_compare).sum();
+        let success: u64 = txn.success.iter().map(of_op).sum();
+        let failure: u64 = txn.failure.iter().map(of_op).sum();
+        compared + success.max(failure)
+    }
+
+    /// Returns the cost of reading a range, in keys.
+    fn scan_cost(&self, key: &[u8], range_end: &[u8]) -> u64 {
+        // A read that will be denied must not reveal the size of another tenant's range.
+        if self.applied.auth().check(&self.auth_info, key, range_end, AccessType::Read).is_err() {
+            return 1;
+        }
+        if range_end.is_empty() {
+            return 1 + self.applied.pair_size(key).unwrap_or(0) / SCANNED_BYTES_PER_KEY;
+        }
+
+        let stored = self.applied.stored_in(key, range_end);
+        1 + stored.keys + stored.keys_with_history + stored.bytes / SCANNED_BYTES_PER_KEY
     }
 
     fn branch_demand(&self, ops: &[pb::RequestOp]) -> Demand {
@@ -256,5 +302,7 @@ fn is_compaction_claim(txn: &pb::TxnRequest, applied: &Applied) -> bool {
     txn.success.len() == 1
         && txn.failure.len() == 1
         && operations(txn).all(is_part_of_claim)
+        && txn.compare.iter().all(|c| c.key == COMPACTION_KEY && c.range_end.is_empty())
+        && txn.encoded_len() <= COMPACTION_CLAIM_BYTES_MAX
         && applied.stored_at(COMPACTION_KEY).bytes < COMPACTION_HISTORY_MAX
 }

@@ -51,7 +51,7 @@ impl Violation<'_> {
         let (verb, unit, remedy) = match self.resource {
             Resource::Bytes => ("store", "bytes including history", "delete keys and compact"),
             Resource::Keys => ("have", "keys", "delete keys"),
-            Resource::Requests => ("send", "requests per second", "slow down"),
+            Resource::Requests => ("send", "requests per second", "slow down, scan fewer keys"),
             Resource::WriteBytes => ("write", "bytes per second", "slow down"),
             Resource::Watchers => ("have", "watchers", "cancel some"),
             Resource::Leases => ("have", "leases", "revoke some"),

@@ -143,7 +143,8 @@ impl Limiter {
             let account = self.clients.accounts(position).get(name).unwrap_or(&unused);
 
             for &(resource, max) in &rule.maximums {
-                if demand.per_client(resource) > 0 && !account.allows(now_ms, resource, max) {
+                if demand.per_client(resource) > 0 && !account.allows(now_ms, demand, resource, max)
+                {
                     let violation = Violation { rule, resource, max, subject: name.as_bytes() };
                     self.excesses.record(now_ms, &violation)?;
                 }

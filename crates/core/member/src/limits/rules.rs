@@ -16,7 +16,7 @@ pub enum Resource {
     Keys,
     /// Requests per second.
     Requests,
-    /// Bytes of keys and values that are put per second.
+    /// Bytes of puts, deletes and writing transactions per second.
     WriteBytes,
     Watchers,
     Leases,

@@ -199,7 +199,7 @@ fn transaction_counts_its_larger_branch_with_nested_ones() {
 }
 
 #[test]
-fn only_transactions_that_delete_or_claim_a_compaction_always_pass() {
+fn only_transactions_that_delete_or_claim_a_compaction_pass_a_rate_of_zero() {
     let mut fixture = Fixture::new(&[rule(Resource::Requests, 0)]);
     let deletion = || Op::RequestDeleteRange(delete("k"));
     let claim = |bytes| Op::RequestPut(put("compact_rev_key", bytes));
@@ -323,4 +323,40 @@ fn key_that_is_updated_in_a_loop_leaves_the_reserve_to_others() {
 
     assert!((0..100).any(|_| !fixture.call(compare_and_swap("/t/a/hot", 1000))));
     assert!(fixture.call(compare_and_swap("/t/a/cold", 2000)));
+}
+
+#[test]
+fn deletions_overdraw_the_bandwidth_by_ten_seconds() {
+    let long = delete(&"k".repeat(1000));
+    let in_txn = txn(vec![Op::RequestDeleteRange(long.clone())], vec![]);
+
+    for request in [Request::DeleteRange(long), Request::Txn(in_txn)] {
+        let mut fixture = Fixture::new(&[rule(Resource::WriteBytes, 1000)]);
+        assert!(fixture.put("k", 1000) && !fixture.put("k", 1));
+
+        assert_eq!((0..20).filter(|_| fixture.call(request.clone())).count(), 9);
+    }
+}
+
+#[test]
+fn write_that_scans_more_than_its_rate_is_refused() {
+    let mut fixture = Fixture::new(&[rule(Resource::Requests, 5)]);
+    fixture.user = "free";
+    for n in 0..200 {
+        assert!(fixture.put(&format!("k{n}"), 1));
+    }
+    fixture.user = "alice";
+
+    let scan = pb::Compare { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let deletion = txn(vec![Op::RequestDeleteRange(delete("missing"))], vec![]);
+    let nested = txn(vec![Op::RequestTxn(deletion.clone())], vec![]);
+    let claim = txn(vec![Op::RequestPut(put("compact_rev_key", 1))], vec![get("compact_rev_key")]);
+
+    for mut request in [deletion, nested, claim] {
+        request.compare = vec![scan.clone(); 50];
+        assert!(!fixture.call(Request::Txn(request.clone())));
+
+        request.compare.truncate(1);
+        assert!(fixture.call(Request::Txn(request)));
+    }
 }
