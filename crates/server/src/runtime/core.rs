@@ -139,6 +139,10 @@ impl Core {
             self.member.handle(now, Input::ActivePeers(active))?;
         }
 
+        if self.shared.tenant_limits.as_ref().is_some_and(|limits| limits.take_tenant_full()) {
+            self.member.on_tenant_full();
+        }
+
         // Handle a batch of peer events, then a batch of messages from the inbox.
         let events: Vec<PeerEvent> = self.peers.drain().take(BATCH_MAX).collect();
         for event in events {

@@ -8,13 +8,14 @@ use api::pb::oxetcdpb::{LimitUsage, LimitsResponse};
 use arc_swap::ArcSwap;
 use member::Fatal;
 use member::access::Requester;
-use member::limits::{Demand, Limiter, Permit, Refusal, Rule};
+use member::limits::{Demand, Limiter, Permit, Refusal, Resource, Rule};
 use metrics::{LimitStats, LimitsStats};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use store::{Applied, YieldHook};
 
@@ -36,6 +37,10 @@ pub struct TenantLimits {
     file_error: Mutex<Option<Error>>,
     /// The highest use by any subject at the last measurement, by limit and resource.
     highest_use: Mutex<BTreeMap<(String, String), u64>>,
+    /// Whether a `bytes` limit has refused a request since the core thread last checked.
+    is_tenant_full: AtomicBool,
+    /// Whether autopilot or auto-compaction is enabled.
+    compacts_by_itself: bool,
     clock: Clock,
 }
 
@@ -60,6 +65,8 @@ impl TenantLimits {
             path,
             file_error: Mutex::default(),
             highest_use: Mutex::default(),
+            is_tenant_full: AtomicBool::new(false),
+            compacts_by_itself: config.autopilot || matches!(config.auto_compaction(), Ok(Some(_))),
             clock,
         };
         limits.set_rules(rules);
@@ -69,6 +76,16 @@ impl TenantLimits {
     fn set_rules(&self, rules: Vec<Rule>) {
         let enforced = rules.iter().filter(|rule| rule.is_enforced).count();
         let observed = rules.len() - enforced;
+
+        let counts_history =
+            |rule: &Rule| rule.maximums.iter().any(|(resource, _)| *resource == Resource::Bytes);
+        if !self.compacts_by_itself && rules.iter().any(counts_history) {
+            tracing::warn!(
+                hint = "set --auto-compaction-retention or --autopilot, unless a client such as \
+                        kube-apiserver compacts",
+                "limits on bytes need compaction; without it, a full prefix stays full"
+            );
+        }
 
         let mut limiter = self.limiter.lock();
         limiter.set_rules(rules.into());
@@ -100,8 +117,16 @@ impl TenantLimits {
             demand = inspect(limiter.rules(), &applied).unwrap_or_default();
         }
 
-        let permit = limiter.admit(now_ms, requester, demand, &applied)?;
-        Ok(Some(permit).filter(|permit| !permit.is_empty()))
+        let admitted = limiter.admit(now_ms, requester, demand, &applied);
+        if admitted.as_ref().is_err_and(|refusal| refusal.counts_history) {
+            self.is_tenant_full.store(true, Ordering::Relaxed);
+        }
+        Ok(Some(admitted?).filter(|permit| !permit.is_empty()))
+    }
+
+    /// Returns whether a `bytes` limit has refused a request since the previous call.
+    pub fn take_tenant_full(&self) -> bool {
+        self.is_tenant_full.swap(false, Ordering::Relaxed)
     }
 
     /// Frees what `permit` holds.

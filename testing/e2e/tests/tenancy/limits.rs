@@ -323,3 +323,15 @@ fn full_namespace_can_delete_its_pods_and_becomes_writable() {
     assert_eq!(api.call("get", &format!("{SHOP}/pods"), None)["items"], json!([]));
     wait_until("the compaction", || create(4).code.filter(|code| *code == 0));
 }
+
+#[test]
+fn limit_on_bytes_without_compaction_warns_at_startup() {
+    for (flag, warns) in [("--autopilot=false", true), ("--auto-compaction-retention=1h", false)] {
+        let dir = TempDir::new("warning");
+        let flags = [flag, "--log-level=info"];
+        let server = launch(&dir, "prefix: /a/, bytes: 1MiB").with_flags(&flags).start();
+
+        wait_until("the limits", || server.log().contains("loaded limits").then_some(()));
+        assert_eq!(server.log().contains("limits on bytes need compaction"), warns);
+    }
+}

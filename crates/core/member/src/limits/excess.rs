@@ -25,6 +25,8 @@ pub struct Refusal {
     pub error: api::Error,
     /// How long to wait before sending the error.
     pub delay_ms: u64,
+    /// Whether the limit counts history, so that a compaction may end the refusals.
+    pub counts_history: bool,
 }
 
 /// Returns whether `error` is that of a [`Refusal`].
@@ -123,7 +125,11 @@ impl Excesses {
         }
         let delay_ms = episode.next_refusal_ms.saturating_sub(now_ms).min(REFUSAL_DELAY_MAX_MS);
         episode.next_refusal_ms = now_ms + delay_ms + REFUSAL_INTERVAL_MS;
-        Err(Refusal { error: violation.error(), delay_ms })
+        Err(Refusal {
+            error: violation.error(),
+            delay_ms,
+            counts_history: resource == Resource::Bytes,
+        })
     }
 
     /// Returns the number of requests that have ever been over a limit.

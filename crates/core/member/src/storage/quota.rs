@@ -30,6 +30,8 @@ const COMPACTING_INDEX_PERCENT: u64 = 110;
 const FORECAST_WINDOWS: u64 = 6;
 /// Number of revision samples per minimum history. Each allows one early compaction.
 const SAMPLES_PER_HISTORY: u64 = 10;
+/// Least history that a compaction for a full tenant keeps, because it affects all other tenants.
+const TENANT_HISTORY_MIN_MS: u64 = 300_000;
 
 /// Measures how fast writes fill the database, over two consecutive windows.
 #[derive(Debug, Default)]
@@ -101,6 +103,10 @@ struct StorageStatus {
 pub struct QuotaMonitor {
     growth: Growth,
     revisions: RevisionSamples,
+    /// Like `revisions`, for the history that a compaction for a full tenant keeps.
+    tenant_revisions: RevisionSamples,
+    /// The applied revision when a `bytes` limit last refused a request at this member.
+    tenant_full_at: Option<Revision>,
     /// The warning level that was logged last, in percent of the quota, or 0.
     warned_percent: u64,
     /// Memory of the key index at the last tick, in bytes.
@@ -257,6 +263,39 @@ impl QuotaMonitor {
         None
     }
 
+    /// Returns the next compaction toward the revision at which a tenant was full. A follower
+    /// proposes it too, because only the member that has refused a request knows of it.
+    fn poll_tenant_compaction(
+        &mut self,
+        cx: Context,
+        is_compacting: bool,
+    ) -> Option<pb::CompactionRequest> {
+        // Auto-compaction already removes all that the configured retention allows.
+        if cx.config.auto_compaction.is_some() {
+            return None;
+        }
+        let history_ms = cx.config.tuning.autopilot?.min_history_ms.max(TENANT_HISTORY_MIN_MS);
+
+        self.tenant_revisions.record(cx.now_ms, cx.applied.revision(), history_ms);
+        let revision = self.tenant_revisions.take_old(cx.now_ms, history_ms)?;
+
+        let compacted = cx.applied.compact_revision().max(Revision(1));
+        let is_useful = revision.min(self.tenant_full_at?) > compacted;
+        let must_wait =
+            is_compacting || cx.is_between_leaders() || cx.has_alarm(AlarmType::Corrupt);
+        if !is_useful || must_wait {
+            return None;
+        }
+
+        info!(
+            revision = revision.0,
+            kept_history = duration_text(history_ms),
+            reason = "a prefix has reached its limit",
+            "starting early compaction"
+        );
+        Some(pb::CompactionRequest { revision: revision.0, physical: false })
+    }
+
     /// Returns a compaction down to the minimum history if the database is about to run out of
     /// space. Followers only sample revisions, so that they can act as soon as they lead.
     fn poll_early_compaction(
@@ -321,6 +360,12 @@ fn quota_percent(cx: Context, bytes: u64) -> u64 {
 }
 
 impl<T> Member<T> {
+    /// Records that a limit which counts history has refused a request. Autopilot compacts the
+    /// present history once it is old enough.
+    pub fn on_tenant_full(&mut self) {
+        self.quota.tenant_full_at = Some(self.applied.revision());
+    }
+
     pub(crate) fn tick_quota(&mut self) {
         let bytes_in_use = self.apply.status().size_in_use as u64;
         self.quota.observe(context!(self), bytes_in_use);
@@ -338,7 +383,9 @@ impl<T> Member<T> {
 
         let storage =
             StorageStatus { bytes_in_use, has_disk_space: self.space.has_space(), is_compacting };
-        if let Some(request) = self.quota.poll_early_compaction(context!(self), storage) {
+        let for_quota = self.quota.poll_early_compaction(context!(self), storage);
+        let for_tenant = self.quota.poll_tenant_compaction(context!(self), is_compacting);
+        if let Some(request) = for_quota.or(for_tenant) {
             let kind = Internal::Automatic(Action::Compact);
             self.propose_internal(kind, |q| q.compaction = Some(request));
         }

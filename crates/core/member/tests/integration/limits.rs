@@ -6,7 +6,7 @@ use api::recipes::op;
 use driver::Driver;
 use member::access::Requester;
 use member::limits::{Demand, Limiter, NameKind, Permit, Refusal, Resource, Rule, Selector};
-use member::{Principal, Request, Tuning};
+use member::{Autopilot, Policy, Principal, Request, Tuning};
 use pb::request_op::Request as Op;
 
 struct Fixture {
@@ -358,5 +358,37 @@ fn write_that_scans_more_than_its_rate_is_refused() {
 
         request.compare.truncate(1);
         assert!(fixture.call(Request::Txn(request)));
+    }
+}
+
+#[test]
+fn autopilot_compacts_for_a_full_tenant_but_keeps_five_minutes_and_the_retention() {
+    let hourly = Some(Policy::Periodic { period_ms: 3_600_000 });
+
+    for (retention, is_refused, recovers) in
+        [(None, true, true), (None, false, false), (hourly, true, false)]
+    {
+        let autopilot = Some(Autopilot { min_history_ms: 1000, ..Autopilot::default() });
+        let mut config = boot(disk(), Tuning { autopilot, ..Tuning::default() });
+        config.member.auto_compaction = retention;
+
+        let mut fixture = Fixture::new(&[rule(Resource::Bytes, 1500)]);
+        fixture.driver = Driver::boot(config).unwrap();
+        fixture.driver.advance(1000);
+
+        assert!(fixture.put("/t/a/k", 1000));
+        assert!(fixture.call(Request::DeleteRange(delete("/t/a/k"))));
+        if is_refused {
+            assert!(fixture.begin_put("/t/a/k", 1000).unwrap_err().counts_history);
+            fixture.driver.member.on_tenant_full();
+        }
+
+        for (seconds, is_writable) in [(299, false), (60, recovers)] {
+            for _ in 0..seconds {
+                fixture.driver.advance(1000);
+                fixture.driver.finish_jobs();
+            }
+            assert_eq!(fixture.put("/t/a/k", 1000), is_writable);
+        }
     }
 }
