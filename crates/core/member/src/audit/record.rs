@@ -14,11 +14,13 @@ use std::sync::Arc;
 
 /// Length in bytes to which every key is cut.
 const KEY_BYTES_MAX: usize = 4096;
-/// Approximate bytes of keys in the record of a request that had no effect. Any client can send
-/// such requests, and must not be able to fill the disk with a few of them.
-const FAILED_KEY_BYTES_MAX: usize = 2048;
-/// Bytes that a key adds to a line, apart from its own.
-const KEY_OVERHEAD_BYTES: usize = 24;
+/// Maximum size in bytes of a line's keys, as JSON. It leaves 512 bytes to each of the 128
+/// operations that a transaction can have by default.
+const LIST_BYTES_MAX: usize = 64 << 10;
+/// Like [`LIST_BYTES_MAX`], for a request that had no effect. Any client can send such requests.
+const NO_EFFECT_LIST_BYTES_MAX: usize = 2048;
+/// Length in bytes to which every key is cut if the list is too long.
+const SHORT_KEY_BYTES: usize = 256;
 /// Maximum number of peer URLs in a record.
 const URLS_MAX: usize = 8;
 
@@ -314,9 +316,9 @@ impl Record {
 
     /// Appends the record to `out` as one line of JSON.
     pub fn encode(mut self, time: &str, member: &str, out: &mut Vec<u8>) {
-        if self.had_no_effect() {
-            self.truncate_keys();
-        }
+        let max_bytes =
+            if self.had_no_effect() { NO_EFFECT_LIST_BYTES_MAX } else { LIST_BYTES_MAX };
+        self.truncate_keys(max_bytes);
 
         let line = Line { time, member, record: &self };
         serde_json::to_writer(&mut *out, &line).expect("a line has only string keys");
@@ -333,19 +335,51 @@ impl Record {
         self.category == Category::Write && !self.changed && !has_read
     }
 
-    fn truncate_keys(&mut self) {
-        let mut budget = FAILED_KEY_BYTES_MAX;
+    /// Cuts the keys until their JSON has at most `max_bytes`.
+    fn truncate_keys(&mut self, max_bytes: usize) {
+        if count_fitting(&self.keys, max_bytes) == self.keys.len() {
+            return;
+        }
 
-        self.keys.retain_mut(|op| {
-            let is_kept = budget > 0;
-            self.is_truncated |= !is_kept || op.key.len().max(op.range_end.len()) > budget;
+        self.is_truncated = true;
+        for op in &mut self.keys {
+            op.key.truncate(SHORT_KEY_BYTES);
+            op.range_end.truncate(SHORT_KEY_BYTES);
+        }
 
-            op.key.truncate(budget);
-            op.range_end.truncate(budget);
-            budget = budget.saturating_sub(KEY_OVERHEAD_BYTES + op.key.len() + op.range_end.len());
-            is_kept
+        // A client must not be able to hide a write behind comparisons and reads.
+        self.keys.sort_by_key(|key| match key.op {
+            "compare" => 2,
+            "get" => 1,
+            _ => 0,
         });
+        let count = count_fitting(&self.keys, max_bytes);
+        self.keys.truncate(count);
     }
+}
+
+/// Returns how many of the first `keys` fit in `max_bytes` of JSON.
+fn count_fitting(keys: &[KeyOp], max_bytes: usize) -> usize {
+    let mut json = Vec::with_capacity(SHORT_KEY_BYTES);
+
+    for (count, key) in keys.iter().enumerate() {
+        serde_json::to_writer(&mut json, key).expect("an operation has only string keys");
+        json.push(b',');
+        if json.len() > max_bytes {
+            return count;
+        }
+    }
+    keys.len()
+}
+
+/// Returns a key as text, unless it is binary. JSON needs six bytes for a control character, so a
+/// key with many of them counts as binary. One is always allowed, for the range end `\0`.
+fn as_text(key: &[u8]) -> Option<&str> {
+    let controls = key.iter().filter(|byte| byte.is_ascii_control()).count();
+    if controls > 1 + key.len() / 16 {
+        return None;
+    }
+    std::str::from_utf8(key).ok()
 }
 
 /// The match is exhaustive, so that a new request type cannot go unlogged by accident.
@@ -454,7 +488,7 @@ impl Line<'_> {
             Some(Ok(())) => map.serialize_entry("result", "ok")?,
             Some(Err(error)) => {
                 map.serialize_entry("result", if record.is_denied() { "denied" } else { "error" })?;
-                map.serialize_entry("error", error.message())?;
+                map.serialize_entry("error", &format_args!("{:.1024}", error.message()))?;
             }
         }
 
@@ -505,10 +539,10 @@ impl Serialize for KeyOp {
         map.serialize_entry("op", self.op)?;
 
         for (name, bytes) in [("key", &self.key), ("range_end", &self.range_end)] {
-            match std::str::from_utf8(bytes) {
-                Ok("") => {}
-                Ok(text) => map.serialize_entry(name, text)?,
-                Err(_) => {
+            match as_text(bytes) {
+                Some("") => {}
+                Some(text) => map.serialize_entry(name, text)?,
+                None => {
                     map.serialize_entry(&format!("{name}_base64"), &BASE64_STANDARD.encode(bytes))?
                 }
             }

@@ -40,13 +40,43 @@ fn transaction_lists_the_branch_that_ran() {
 
 #[test]
 fn keys_are_cut_further_if_the_request_had_no_effect() {
-    for (error, expected_len) in [(api::Error::PermissionDenied, 2048), (api::Error::Timeout, 4096)]
+    for (error, expected_len) in [(api::Error::PermissionDenied, 256), (api::Error::Timeout, 4096)]
     {
         let mut record = record(Request::DeleteRange(delete(&[b'k'; 9000], b"")));
         record.id = Some(1);
         record.set_result(Err(&error));
 
         assert_eq!(line(record)["keys"][0]["key"].as_str().unwrap().len(), expected_len);
+    }
+}
+
+#[test]
+fn escaping_does_not_multiply_the_size_of_a_key() {
+    let mut record = record(Request::DeleteRange(delete(&[1; 3000], b"\0")));
+    record.id = Some(1);
+
+    let expected = json!([{"op": "delete", "key_base64": "AQEB".repeat(1000), "range_end": "\0"}]);
+    assert_eq!(line(record)["keys"], expected);
+}
+
+#[test]
+fn encoded_line_is_bounded_and_keeps_the_write() {
+    for byte in [1, b'"', b'k', 0xff] {
+        for (error, max_len) in [(api::Error::UserEmpty, 3 << 10), (api::Error::Timeout, 65 << 10)]
+        {
+            let compare = pb::Compare { key: vec![byte; 4000].into(), ..Default::default() };
+            let success = vec![op(Op::RequestDeleteRange(delete(b"target", b"")))];
+            let txn = pb::TxnRequest { compare: vec![compare; 300], success, failure: vec![] };
+
+            let mut record = record(Request::Txn(txn));
+            record.id = Some(1);
+            record.set_result(Err(&error));
+
+            let line = line(record);
+            assert!(line.to_string().len() <= max_len);
+            assert_eq!(line["keys"][0]["key"], "target");
+            assert_eq!(line["truncated"], true);
+        }
     }
 }
 
