@@ -139,6 +139,27 @@ fn filters_select_reads_and_writes_but_hide_no_denial() {
     assert_eq!(keys, ["/t/alice/read", "/", "/denied"]);
 }
 
+#[tokio::test]
+async fn flood_of_denials_is_summarized() {
+    let dir = TempDir::new("audit-flood");
+    let (server, etcdctl) = start(&dir, &[]);
+    enable_auth(&etcdctl);
+
+    let wire = Wire::connect(&server.client_url()).await;
+    let put = request::put(&"k".repeat(1500), "");
+    for _ in 0..100 {
+        wire.unary::<_, pb::PutResponse>(request::PUT, &put).await.expect_err("auth is enabled");
+    }
+    server.stop();
+
+    let lines = all_lines(&dir);
+    let logged = matching(&lines, &json!({"method": "Put", "result": "denied"})).len();
+    let summaries = matching(&lines, &json!({"event": "rejected"}));
+    let omitted: u64 = summaries.iter().filter_map(|line| line["requests"].as_u64()).sum();
+    assert!(omitted > 0);
+    assert_eq!(logged as u64 + omitted, 100);
+}
+
 /// Asserts that each revision up to `last` has a line, and leads to the address of a client.
 fn assert_accounted_for(lines: &[Value], last: i64) {
     let requests = lines.iter().filter(|line| line["address"].is_string());

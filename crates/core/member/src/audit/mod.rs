@@ -1,7 +1,7 @@
 //! The audit log (`--audit-log-path`). The model is Vault's audit devices.
 //!
 //! ```text
-//! request and its outcome ─► Record ─► Filter ─► Queue ─► the runtime's writer
+//! request and its outcome ─► Record ─► Filter ─► Floods ─► Queue ─► the runtime's writer
 //! applied entries ─► Witness ──┘
 //! ```
 //!
@@ -10,11 +10,13 @@
 //! logs the revisions of such writes, under the same request ID.
 
 mod filter;
+mod floods;
 mod queue;
 mod record;
 mod witness;
 
 pub use filter::Filter;
+pub use floods::{Floods, Source};
 pub use queue::{Queue, QueueStats};
 pub use record::{Category, Event, Record};
 pub(crate) use witness::Witness;

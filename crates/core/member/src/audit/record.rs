@@ -35,6 +35,8 @@ pub enum Event {
     Applied,
     /// This member is sending its database to a peer.
     DatabaseSent,
+    /// The number of a client's rejected requests that have no lines of their own.
+    Rejected,
     /// Lines are missing before this one.
     Dropped,
     /// A sync has failed, so the disk may have lost the lines of the last second.
@@ -312,6 +314,13 @@ impl Record {
             Some(Err(error)) => limits::is_refusal(error),
             _ => false,
         }
+    }
+
+    /// Returns whether the request was denied, or has no user and failed without being proposed.
+    /// A malformed or canceled request can end before its credentials are checked.
+    pub(super) fn is_rejected(&self) -> bool {
+        let has_failed = self.event == Event::Request && self.outcome != Some(Ok(()));
+        self.is_denied() || (has_failed && self.user.is_none() && self.id.is_none())
     }
 
     /// Appends the record to `out` as one line of JSON.

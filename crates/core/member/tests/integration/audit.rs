@@ -3,7 +3,7 @@
 use api::pb::etcdserverpb as pb;
 use api::recipes::op;
 use member::access::Requester;
-use member::audit::{Filter, Queue, Record};
+use member::audit::{Filter, Floods, Queue, Record, Source};
 use member::{Request, Response};
 use pb::request_op::Request as Op;
 use serde_json::{Value, json};
@@ -120,4 +120,30 @@ fn hung_write_stalls_the_log_and_only_required_lines_exceed_its_capacity() {
     assert_eq!(lines, b"fits\nrequired\n");
     assert_eq!(line(report.unwrap())["lines"], 1);
     assert!(!queue.is_stalled(2000));
+}
+
+#[test]
+fn flood_from_many_hosts_is_bounded_and_hides_no_user() {
+    let mut floods = Floods::default();
+    let host = |n: u32| Source::Host(n.to_string());
+
+    let logged = (0..1000).filter(|n| floods.admit(0, host(*n), 32 << 10)).count();
+    assert_eq!(logged, 33);
+    assert!(floods.admit(0, Source::User("alice".into()), 300));
+    assert!(!floods.is_due(59_999) && floods.is_due(60_000));
+
+    let summaries: Vec<Value> = floods.end_window().into_iter().map(line).collect();
+    assert_eq!(summaries.len(), 1);
+    assert_eq!(summaries[0]["requests"], 967);
+    assert!(floods.admit(60_000, host(0), 300));
+}
+
+#[test]
+fn write_that_may_take_effect_is_never_summarized() {
+    let mut record = record(Request::DeleteRange(delete(b"k", b"")));
+    record.set_result(Err(&api::Error::Timeout));
+    assert!(Source::of(&record).is_some());
+
+    record.id = Some(1);
+    assert_eq!(Source::of(&record), None);
 }

@@ -9,7 +9,7 @@ use crate::config::Config;
 use file::AuditFile;
 use gocompat::format_os_error;
 use member::Fatal;
-use member::audit::{Category, Event, Filter, Queue, Record};
+use member::audit::{Category, Event, Filter, Floods, Queue, Record, Source};
 use metrics::AuditStats;
 use parking_lot::{Condvar, Mutex};
 use std::borrow::Cow;
@@ -22,6 +22,8 @@ use tokio::sync::Notify;
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// Time between two syncs. A power cut loses the lines since the last one.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// How often an idle writer checks whether the summaries of floods are due.
+const SUMMARY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between two attempts to write to a failing file.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a stopping member waits for a stalled log.
@@ -58,6 +60,7 @@ pub struct AuditLog {
 
 struct State {
     queue: Queue,
+    floods: Floods,
     phase: WriterPhase,
 }
 
@@ -106,7 +109,11 @@ impl AuditLog {
             member_name: config.name.clone(),
             filter: config.audit_filter(),
             is_blocking: config.audit_log_on_stall == "block",
-            state: Mutex::new(State { queue, phase: WriterPhase::Running }),
+            state: Mutex::new(State {
+                queue,
+                floods: Floods::default(),
+                phase: WriterPhase::Running,
+            }),
             changed: Condvar::new(),
             written: Notify::new(),
             lifecycle: super::threads::lifecycle(),
@@ -151,16 +158,24 @@ impl AuditLog {
         })
     }
 
-    /// Queues the line of `record`, if the filter selects it. See [`Queue::push`].
+    /// Queues the line of `record`, if the filter selects it and it is not part of a flood.
+    /// See [`Queue::push`].
     pub fn append(&self, record: Record, is_required: bool) {
         if !self.filter.selects(&record) {
             return;
         }
 
+        let source = Source::of(&record);
         let mut line = Vec::with_capacity(LINE_BYTES);
         self.encode(record, &mut line);
 
         let mut state = self.state.lock();
+        if let Some(source) = source
+            && !state.floods.admit(self.clock.now_ms(), source, line.len())
+        {
+            return;
+        }
+
         if state.queue.is_empty() {
             self.changed.notify_all();
         }
@@ -240,7 +255,9 @@ impl AuditLog {
         if let Some(deadline) = deadline {
             self.changed.wait_while_until(&mut state, is_idle, deadline);
         } else {
-            self.changed.wait_while(&mut state, is_idle);
+            while is_idle(&mut state) && !state.floods.is_due(self.clock.now_ms()) {
+                self.changed.wait_for(&mut state, SUMMARY_POLL_INTERVAL);
+            }
         }
 
         // After `close` has given up, lines are missing, so no `Stopped` line may follow.
@@ -248,9 +265,16 @@ impl AuditLog {
         if phase == WriterPhase::Closed {
             return (Vec::new(), true);
         }
-        let (mut batch, dropped) = state.queue.start_batch(self.clock.now_ms());
+
+        let now_ms = self.clock.now_ms();
+        let (mut batch, dropped) = state.queue.start_batch(now_ms);
+        let ends_window = phase == WriterPhase::Closing || state.floods.is_due(now_ms);
+        let summaries = if ends_window { state.floods.end_window() } else { Vec::new() };
         drop(state);
 
+        for summary in summaries {
+            self.encode(summary, &mut batch);
+        }
         if let Some(report) = dropped {
             tracing::warn!(path = self.path, "dropped lines of the audit log");
             self.encode(report, &mut batch);
