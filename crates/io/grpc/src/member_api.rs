@@ -124,6 +124,10 @@ pub trait MemberApi: Send + Sync + 'static {
     /// Returns whether the member is a learner other than a replica. Such a learner rejects most
     /// client requests.
     fn is_learner(&self) -> bool;
+    /// Returns whether a stalled audit log blocks requests, or `None` without a log that can.
+    fn is_blocked_by_audit(&self) -> Option<bool> {
+        None
+    }
     /// Returns whether authentication is enabled.
     fn is_auth_enabled(&self) -> bool;
     /// Returns the cluster version and the storage version for `GET /version`.

@@ -337,8 +337,14 @@ async fn full_disk_blocks_writes_until_their_lines_fit() {
     assert_eq!(etcdctl.ok("get blocked"), "");
     etcdctl.wait_for_finding("CRITICAL audit");
 
+    let status = |path: &str| web::send(&server.client_address(), "GET", path, &[], "").status;
+    assert_eq!(status("/readyz"), 503);
+    assert_eq!(status("/readyz?exclude=audit_log"), 200);
+    assert_eq!(status("/livez"), 200);
+
     disk.clear();
     wait_until("the recovery", || metric(&server, "oxetcd_audit_stalled").filter(|n| *n == 0.0));
+    wait_until("readiness", || (status("/readyz") == 200).then_some(()));
     etcdctl.ok("put resumed v");
     server.stop();
     assert_accounted_for(&parse(&dir.join("logs/audit.log")), 3);

@@ -20,6 +20,8 @@ enum Kind {
         serializable: bool,
     },
     NonLearner,
+    /// Fails while a stalled audit log blocks requests.
+    AuditLog,
 }
 
 const SERIALIZABLE_READ: Check =
@@ -34,6 +36,7 @@ pub(crate) const READY: &[Check] = &[
     SERIALIZABLE_READ,
     Check { name: "linearizable_read", kind: Kind::Read { serializable: false } },
     Check { name: "non_learner", kind: Kind::NonLearner },
+    Check { name: "audit_log", kind: Kind::AuditLog },
 ];
 
 /// The name and result of a completed health check.
@@ -52,6 +55,11 @@ impl fmt::Display for CheckResult {
 }
 
 impl Check {
+    /// Returns whether `member` has this check. Without a blocking audit log, it has only Go's.
+    pub fn applies_to<M: MemberApi>(&self, member: &M) -> bool {
+        self.kind != Kind::AuditLog || member.is_blocked_by_audit().is_some()
+    }
+
     pub async fn run<M: MemberApi>(&self, member: &M, endpoint: &'static str) -> CheckResult {
         let result = match self.kind {
             Kind::Corruption => {
@@ -61,7 +69,10 @@ impl Check {
             }
             Kind::Read { serializable } => read(member, serializable).await,
             Kind::NonLearner if member.is_learner() => Err("not supported for learner".to_owned()),
-            Kind::NonLearner => Ok(()),
+            Kind::AuditLog if member.is_blocked_by_audit() == Some(true) => {
+                Err("the audit log is stalled; check the disk of --audit-log-path".to_owned())
+            }
+            Kind::NonLearner | Kind::AuditLog => Ok(()),
         };
 
         metrics::HEALTHCHECK

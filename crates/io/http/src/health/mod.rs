@@ -66,7 +66,9 @@ impl Probe {
             Probe::Checks { checks, endpoint, verbose } => {
                 let mut results = Vec::with_capacity(checks.len());
                 for check in checks {
-                    results.push(check.run(member, endpoint).await);
+                    if check.applies_to(member) {
+                        results.push(check.run(member, endpoint).await);
+                    }
                 }
                 checks_response(&results, endpoint, verbose)
             }
@@ -176,7 +178,10 @@ mod tests {
 
         let (ready, verbose) =
             names("/readyz", "exclude=non_learner&exclude=linearizable_read&verbose=0").unwrap();
-        assert_eq!((ready, verbose), (vec!["data_corruption", "serializable_read"], true));
+        assert_eq!(
+            (ready, verbose),
+            (vec!["data_corruption", "serializable_read", "audit_log"], true)
+        );
         assert_eq!(
             names("/readyz/serializable_read", "exclude=serializable_read").unwrap().0.len(),
             1

@@ -405,6 +405,11 @@ impl grpc::MemberApi for Handler {
         self.shared.applied.load().auth().is_enabled()
     }
 
+    fn is_blocked_by_audit(&self) -> Option<bool> {
+        let stats = self.shared.audit.as_ref()?.stats();
+        stats.is_blocking.then_some(stats.is_stalled)
+    }
+
     fn is_learner(&self) -> bool {
         failpoint::point!("afterIsMemberExist");
         self.shared.status.is_learner() && !self.shared.status.is_replica
