@@ -56,4 +56,4 @@ pub use settings::{Settings, Version};
 pub use sni::MaskedStream;
 pub use store::{CertStore, Expiry};
 pub use tokio_rustls::rustls::pki_types::ServerName;
-pub use x509::{CertNames, CertSummary};
+pub use x509::{CertNames, CertSummary, trusts_any_ca};

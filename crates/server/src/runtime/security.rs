@@ -134,8 +134,8 @@ impl Credentials {
 
 /// Returns why the peer port admits others than members, or `None` if it does not.
 pub fn peer_port_exposure(config: &Config) -> Option<&'static str> {
-    let requires_certificate =
-        config.peer_client_cert_auth || !config.peer_trusted_ca_file.is_empty();
+    let requires_certificate = !uses_peer_auto_tls(config)
+        && (config.peer_client_cert_auth || !config.peer_trusted_ca_file.is_empty());
     // File permissions restrict a Unix socket.
     let is_open =
         |url: &Url| url.socket_path().is_none() && !(url.is_tls() && requires_certificate);
@@ -145,15 +145,15 @@ pub fn peer_port_exposure(config: &Config) -> Option<&'static str> {
 
     let checks_names =
         !config.peer_cert_allowed_cn.is_empty() || !config.peer_cert_allowed_hostname.is_empty();
-    let peer_cas = certificates(&config.peer_trusted_ca_file);
-    let shares_ca = certificates(&config.trusted_ca_file).iter().any(|ca| peer_cas.contains(ca));
+    let peer_cas = tls::read_file(&config.peer_trusted_ca_file).unwrap_or_default();
+    let client_cas = tls::read_file(&config.trusted_ca_file).unwrap_or_default();
+    let shares_ca = tls::trusts_any_ca(&peer_cas, &client_cas);
     (shares_ca && !checks_names).then_some("client certificates are also valid for peers")
 }
 
-/// Returns the certificates in the PEM file at `path`, or none if it cannot be read.
-fn certificates(path: &str) -> Vec<Vec<u8>> {
-    let text = tls::read_file(path).unwrap_or_default();
-    tls::pem::blocks(&text).map(|block| block.der).collect()
+/// Returns whether `--peer-auto-tls` takes effect, which disables all verification of peers.
+fn uses_peer_auto_tls(config: &Config) -> bool {
+    config.peer_auto_tls && config.peer_cert_file.is_empty() && config.peer_key_file.is_empty()
 }
 
 /// Returns the resolver for checking a peer certificate's SANs against the remote address, or
@@ -254,7 +254,7 @@ fn peer_settings(config: &Config) -> Result<Settings, Fatal> {
     if !config.peer_auto_tls {
         return Ok(settings);
     }
-    if !settings.is_empty() {
+    if !uses_peer_auto_tls(config) {
         warn!("ignoring peer auto TLS since certs given");
         return Ok(settings);
     }
@@ -329,6 +329,20 @@ mod tests {
         config.initial_advertise_peer_urls =
             Url::parse_list("http://127.0.0.1:1,http://0.0.0.0:1").unwrap();
         assert_eq!(local_address(&config), None);
+    }
+
+    #[test]
+    fn peer_auto_tls_leaves_the_peer_port_exposed() {
+        let mut config = Config {
+            listen_peer_urls: Url::parse_list("https://127.0.0.1:1").unwrap(),
+            peer_auto_tls: true,
+            peer_client_cert_auth: true,
+            ..Config::default()
+        };
+        assert!(peer_port_exposure(&config).is_some());
+
+        config.peer_cert_file = "peer.pem".into();
+        assert_eq!(peer_port_exposure(&config), None);
     }
 
     fn read(text: &str) -> Config {

@@ -275,7 +275,7 @@ fn check_usable(certificate: &Certificate, now: i64) -> Result<(), VerifyError> 
 }
 
 /// Checks that `issuer` may sign certificates and that it signed `child`.
-fn check_signature(child: &Certificate, issuer: &Certificate) -> Result<(), String> {
+pub(super) fn check_signature(child: &Certificate, issuer: &Certificate) -> Result<(), String> {
     // Certificates before version 3 have no extensions, so they cannot say that they are CAs.
     let is_ca = match issuer.extensions.basic_constraints {
         Some(constraints) => constraints.is_ca,

@@ -11,12 +11,14 @@ mod crl;
 pub(crate) mod der;
 mod extensions;
 mod hostname;
+mod overlap;
 mod policy;
 mod uri;
 
 pub(crate) use certificate::Certificate;
 pub(crate) use chain::{Pool, Usage, VerifyError, verify};
 pub(crate) use crl::Revoked;
+pub use overlap::trusts_any_ca;
 
 use std::net::IpAddr;
 use std::time::SystemTime;
