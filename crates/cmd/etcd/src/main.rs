@@ -145,15 +145,15 @@ fn usage_error(text: &str) -> ExitCode {
     ExitCode::from(EXIT_USAGE)
 }
 
-/// Returns the `--version` output: Go etcd's four lines, followed by the oxetcd version.
+/// Returns the `--version` output: Go etcd's four lines. Only the first may contain "etcd", because
+/// scripts select it with `grep etcd`. The oxetcd version therefore appears as `ox X.Y.Z`.
 fn version() -> String {
     let os = platform::GOOS;
     let arch = arch::current();
     format!(
-        "etcd Version: {}\nGit SHA: {}\nGo Version: {}\nGo OS/Arch: {os}/{arch}\noxetcd {}\n",
+        "etcd Version: {}\nGit SHA: Not provided (ox {})\nGo Version: none (Rust)\n\
+         Go OS/Arch: {os}/{arch}\n",
         api::version::SERVER,
-        "Not provided (this is oxetcd)",
-        "none (this is oxetcd, in Rust)",
         env!("CARGO_PKG_VERSION")
     )
 }

@@ -355,7 +355,8 @@ fn flag_errors_exit_2_and_config_errors_exit_1() {
         version.status.success() && text(&version.stdout).starts_with("etcd Version: 3.7.5\n"),
         "{version:?}"
     );
-    assert_eq!(text(&version.stdout).lines().count(), 5);
+    assert_eq!(text(&version.stdout).lines().count(), 4);
+    assert_eq!(text(&version.stdout).matches("etcd").count(), 1);
     assert!(run(Command::new(oxetcd_binary()).arg("--help")).status.success());
 }
 
