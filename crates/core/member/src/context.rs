@@ -71,6 +71,13 @@ impl Context<'_> {
         self.applied.conf_state().learners.contains(&self.member_id)
     }
 
+    /// Returns whether this member may raise NOSPACE, which stops the writes of all members. Only a
+    /// voter may, because the cluster does not depend on a learner. A member that has yet to apply
+    /// its own addition is neither.
+    pub fn may_raise_nospace(&self) -> bool {
+        self.applied.conf_state().voters.contains(&self.member_id)
+    }
+
     /// Returns whether this member has known no leader for an election timeout.
     pub fn is_leaderless(&self) -> bool {
         let timeout_ms = self.config.election_timeout_ms();

@@ -260,8 +260,14 @@ impl<T> Member<T> {
         }
     }
 
-    /// Proposes the NOSPACE alarm, and fails the request once the alarm is active.
+    /// Proposes the NOSPACE alarm, and fails the request once the alarm is active. A learner only
+    /// fails the request.
     pub(crate) fn reject_over_quota(&mut self, responder: T) {
+        if !context!(self).may_raise_nospace() {
+            self.reply(responder, Err(api::Error::NoSpace));
+            return;
+        }
+
         events::log_quota_exceeded(context!(self), self.apply.status().backend_size());
         let alarm = self.nospace_alarm();
         self.propose_as(Waiter::NoSpace(responder), |q| q.alarm = Some(alarm));

@@ -48,6 +48,7 @@ impl<T> Member<T> {
     fn raise_nospace(&mut self, responder: Option<T>) {
         match responder {
             Some(responder) => self.reject_over_quota(responder),
+            None if !context!(self).may_raise_nospace() => {}
             None if self.raft.leader() == MemberId::NONE => {}
             // A member that is catching up applies writes faster than it can finish the compactions
             // between them. That must not stop the writes of the whole cluster.

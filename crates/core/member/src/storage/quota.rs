@@ -160,8 +160,7 @@ impl QuotaMonitor {
     /// Returns whether to propose NOSPACE because the key index is full. The writes of other
     /// members' clients would otherwise continue to grow it.
     fn poll_index_alarm(&mut self, cx: Context, is_compacting: bool) -> bool {
-        // The cluster does not depend on a learner, so one that is too small must not stop it.
-        if cx.is_learner() {
+        if !cx.may_raise_nospace() {
             return false;
         }
 

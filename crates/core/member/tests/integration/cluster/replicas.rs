@@ -155,3 +155,23 @@ fn learner_that_a_peer_would_reject_is_not_proposed() {
     let add = Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: url(9), is_learner: true });
     assert_eq!(cluster.call(leader, add), Err(api::Error::TooManyLearners));
 }
+
+#[test]
+fn replica_over_its_quota_rejects_only_its_own_clients() {
+    let (mut cluster, leader, replica) = with_replica(&[1]);
+
+    // The replica has received nothing yet, so it can start over with another quota.
+    cluster.quota_bytes = 1;
+    cluster.add(replica, &[]);
+    cluster.advance(1000);
+
+    cluster.put(leader, "a");
+    cluster.advance(1000);
+    assert!(cluster.node(leader).member.applied().alarms().is_empty());
+
+    assert_eq!(cluster.call(replica, put("b")), Err(api::Error::NoSpace));
+    cluster.put(leader, "c");
+    cluster.advance(1000);
+    assert!(cluster.node(leader).member.applied().alarms().is_empty());
+    assert_eq!(cluster.hashes().len(), 1);
+}
