@@ -15,7 +15,8 @@ use crate::config::gates::Gate;
 use api::pb::etcdserverpb as pb;
 use api::{ClusterId, Identity, MemberId, Revision};
 use member::corruption::{
-    HashComparison, PeerHash, compare_compaction, find_corrupt_member, mismatched_peers,
+    HashComparison, PeerHash, compare_compaction, exclude_learners, find_corrupt_member,
+    mismatched_peers,
 };
 use member::{Call, Fatal, Input, Principal, Request};
 use rafthttp::{Connector, PeerClient, PeerError, Url};
@@ -78,7 +79,7 @@ impl Checker {
         );
 
         let local = hash(applied, &|_| ())?;
-        let responses = self.runtime.block_on(self.fetch_all(applied, local.revision));
+        let responses = self.runtime.block_on(self.fetch_all(applied, local));
         let peer_hashes = returned_hashes(&responses);
         self.log_differences(applied, local, &peer_hashes);
 
@@ -166,7 +167,9 @@ impl Checker {
         }
     }
 
-    async fn fetch_all(&self, applied: &Applied, revision: Revision) -> PeerHashes {
+    /// Returns the other voters' hashes at the revision of `local`. A learner whose hash differs is
+    /// only logged.
+    async fn fetch_all(&self, applied: &Applied, local: KvHash) -> PeerHashes {
         let peers = applied
             .members()
             .into_iter()
@@ -174,8 +177,17 @@ impl Checker {
 
         let mut responses = PeerHashes::new();
         for peer in peers {
-            let response = self.fetch(&peer.peer_ur_ls, revision).await;
+            let response = self.fetch(&peer.peer_ur_ls, local.revision).await;
             responses.insert(MemberId(peer.id), response);
+        }
+
+        for id in exclude_learners(local, &applied.conf_state().learners, &mut responses) {
+            error!(
+                remote_peer_id = hex(id),
+                revision = local.revision.0,
+                "the hash of a learner differs from this member's; if the voters agree with each \
+                 other, remove the learner and add it again without its data"
+            );
         }
         responses
     }
@@ -350,8 +362,7 @@ impl Monitor {
         // Hash the local data, and fetch the peers' hashes at the same revision.
         let applied = self.shared.applied.load_full();
         let before = self.hash(&applied)?;
-        let responses =
-            self.checker.runtime.block_on(self.checker.fetch_all(&applied, before.revision));
+        let responses = self.checker.runtime.block_on(self.checker.fetch_all(&applied, before));
 
         // Hash again after a linearizable read, when no peer's response can be ahead of the leader.
         self.read_barrier()?;
@@ -438,8 +449,7 @@ impl Monitor {
         // Try the unverified compactions from newest to oldest, until one gives a clear result.
         let mut number_of_hashes_checked = 0_u64;
         for hash in hashes {
-            let responses =
-                self.checker.runtime.block_on(self.checker.fetch_all(&applied, hash.revision));
+            let responses = self.checker.runtime.block_on(self.checker.fetch_all(&applied, hash));
             let (compared, _) = split_comparable(hash, &responses);
             let number_of_peers_checked = compared.len();
             number_of_hashes_checked += 1;

@@ -38,6 +38,25 @@ pub fn mismatched_peers(own: KvHash, peers: &BTreeMap<MemberId, PeerHash>) -> Ve
     peers.iter().filter(|(_, peer)| differs(peer)).map(|(id, _)| *id).collect()
 }
 
+/// Removes the `learners` from `peers`, and returns those whose hash differs from `own`.
+///
+/// The cluster does not depend on a learner, so its hash must not raise an alarm, prevent a start
+/// or count toward a majority.
+pub fn exclude_learners(
+    own: KvHash,
+    learners: &[MemberId],
+    peers: &mut BTreeMap<MemberId, Option<PeerHash>>,
+) -> Vec<MemberId> {
+    let mut excluded = BTreeMap::new();
+    for id in learners {
+        if let Some(Some(hash)) = peers.remove(id) {
+            excluded.insert(*id, hash);
+        }
+    }
+
+    mismatched_peers(own, &excluded)
+}
+
 /// Returns the first member that the leader's periodic check finds corrupt, and the reason.
 ///
 /// `before` is the leader's hash when the peers were queried. `after` and `newest` are its hash and
@@ -68,7 +87,7 @@ pub fn find_corrupt_member(
     })
 }
 
-/// Compares the members' hashes of one compaction. `peers` has an entry for every other member,
+/// Compares the members' hashes of one compaction. `peers` has an entry for every other voter,
 /// which is `None` if that member did not respond.
 pub fn compare_compaction(
     own: MemberId,
@@ -121,6 +140,19 @@ mod tests {
             compact_revision: Revision(compact_revision),
             revision: Revision(revision),
         }
+    }
+
+    #[test]
+    fn corrupt_or_silent_learner_does_not_affect_the_voters_result() {
+        let hash = own(7, 9, 3);
+        let mut peers = BTreeMap::from([
+            (MemberId(2), Some(peer(7, 9, 3))),
+            (MemberId(3), Some(peer(8, 9, 3))),
+            (MemberId(4), None),
+        ]);
+
+        assert_eq!(exclude_learners(hash, &[MemberId(3), MemberId(4)], &mut peers), [MemberId(3)]);
+        assert_eq!(compare_compaction(MemberId(OWN), hash, &peers), HashComparison::Same);
     }
 
     #[test]
