@@ -18,12 +18,12 @@ use std::process::Command;
 
 /// Starts a voter from `binary`, and a replica that joins it.
 fn voter_and_replica(binary: &Path, dir: &TempDir) -> (Server, Server) {
-    let voter = Launch::new(binary, &dir.join("voter")).start();
+    let voter = Launch::new(binary, &dir.join("voter")).with_flags(&["--max-learners=2"]).start();
 
     let join = format!("--join={}", voter.launch().peer_url());
     let mut launch = Launch::new(&oxetcd_binary(), &dir.join("replica"));
     launch.initial_cluster = false;
-    let replica = launch.with_flags(&["--name=r1", "--replica", &join]).start();
+    let replica = launch.with_flags(&["--name=r1", "--replica", "--max-learners=2", &join]).start();
     (voter, replica)
 }
 
@@ -50,7 +50,7 @@ async fn check_replica_of(binary: &Path) {
     assert!(status.contains("200"), "{status}");
     let report = etcdctl.ok("check doctor");
     assert!(report.contains("): replica, ") && !report.contains(" learner: "), "{report}");
-    assert!(report.contains("replicas use all of --max-learners"), "{report}");
+    assert!(!report.contains("--max-learners"), "{report}");
     etcdctl.fails("member replace r1 --peer-urls=http://127.0.0.1:1", "is a replica");
 
     // Without a leader, clients must move on, and only stale reads remain.

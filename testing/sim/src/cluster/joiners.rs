@@ -153,6 +153,7 @@ impl World {
             former_members: Vec::new(),
             may_replace: true,
             max_learners: MAX_LEARNERS,
+            needs_spare_slot: false,
         });
     }
 

@@ -250,6 +250,7 @@ impl World {
             former_members: member::join::former_members(&disk, &layout())?,
             may_replace: true,
             max_learners: 1,
+            needs_spare_slot: false,
         }));
         Ok(())
     }

@@ -107,6 +107,9 @@ pub struct Joiner {
     /// Whether the leader may remove a started member with this machine's peer URL.
     pub may_replace: bool,
     pub max_learners: usize,
+    /// Whether to join only if another learner still fits. A replica never frees its slot, and a
+    /// voter can only be replaced through one.
+    pub needs_spare_slot: bool,
 }
 
 /// The next thing that a [`Joiner`] must do.
@@ -140,6 +143,8 @@ pub enum Obstacle {
     NoQuorum,
     SeveralClusters,
     TooManyLearners,
+    /// This replica would leave no learner slot free, unless `--max-learners` had this value.
+    NoSpareSlot(usize),
     /// The cluster's members allow this many learners, which is more than this member does.
     HigherMaxLearners(usize),
     NameTaken(MemberId),
@@ -188,6 +193,11 @@ impl std::fmt::Display for Obstacle {
             Obstacle::TooManyLearners => f.write_str(
                 "the cluster already has --max-learners learners, including replicas; wait for a \
                  promotion, remove a learner, or raise the flag on all members and on this one",
+            ),
+            Obstacle::NoSpareSlot(needed) => write!(
+                f,
+                "this replica would leave no learner slot for replacing a voter; set \
+                 --max-learners={needed} on all members and on this one"
             ),
             Obstacle::HigherMaxLearners(max) => write!(
                 f,
@@ -556,7 +566,12 @@ impl Joiner {
         if max_learners > self.max_learners {
             return Step::Wait(Obstacle::HigherMaxLearners(max_learners));
         }
-        if view.members.iter().filter(|m| m.is_learner).count() >= max_learners {
+
+        let learners_after = view.members.iter().filter(|m| m.is_learner).count() + 1;
+        if self.needs_spare_slot && learners_after >= max_learners {
+            return Step::Wait(Obstacle::NoSpareSlot(learners_after + 1));
+        }
+        if learners_after > max_learners {
             return Step::Wait(Obstacle::TooManyLearners);
         }
 
@@ -618,6 +633,17 @@ mod tests {
     }
 
     #[test]
+    fn replica_does_not_take_the_last_learner_slot() {
+        let new = Joiner { name: None, peer_urls: vec!["4".into()], ..joiner() };
+        let replica = Joiner { needs_spare_slot: true, max_learners: 2, ..new };
+        let one = with_status(running(true, true), Some(|peer| peer.max_learners = Some(1)));
+        let two = || with_status(running(true, true), Some(|peer| peer.max_learners = Some(2)));
+
+        check(&replica, [two(), two(), one], "NoSpareSlot(2)");
+        check(&replica, [two(), two(), two()], "AddLearnerNode");
+    }
+
+    #[test]
     fn member_with_a_lower_learner_limit_does_not_join() {
         let new = Joiner { name: None, peer_urls: vec!["4".into()], initial: None, ..joiner() };
         let peer = || with_status(running(true, true), Some(|peer| peer.max_learners = Some(3)));
@@ -668,6 +694,7 @@ mod tests {
             former_members: Vec::new(),
             may_replace: true,
             max_learners: 1,
+            needs_spare_slot: false,
         }
     }
 

@@ -265,6 +265,7 @@ fn new_joiner(config: &Config, urls_map: &UrlsMap) -> Result<Joiner, String> {
         former_members: Vec::new(),
         may_replace: false,
         max_learners: usize::try_from(config.max_learners).unwrap_or(0),
+        needs_spare_slot: config.replica,
     })
 }
 
