@@ -151,6 +151,7 @@ impl World {
             initial,
             restores: false,
             former_members: Vec::new(),
+            former_learner_urls: Vec::new(),
             may_replace: true,
             max_learners: MAX_LEARNERS,
             needs_spare_slot: false,

@@ -248,6 +248,7 @@ impl World {
             initial: machine.flags.initial.clone(),
             restores: machine.flags.restores,
             former_members: member::join::former_members(&disk, &layout())?,
+            former_learner_urls: Vec::new(),
             may_replace: true,
             max_learners: 1,
             needs_spare_slot: false,

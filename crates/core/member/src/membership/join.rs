@@ -104,6 +104,9 @@ pub struct Joiner {
     pub restores: bool,
     /// The peer URLs of each member of a cluster that this machine is known to have belonged to.
     pub former_members: Vec<Vec<String>>,
+    /// The peer URLs in `former_members` that belong to learners. They are queried, but need not
+    /// respond, because no commit has depended on them.
+    pub former_learner_urls: Vec<String>,
     /// Whether the leader may remove a started member with this machine's peer URL.
     pub may_replace: bool,
     pub max_learners: usize,
@@ -350,6 +353,8 @@ impl Joiner {
         }
 
         if must_wait {
+            let learners = others.iter().filter(|member| member.is_learner);
+            self.former_learner_urls = learners.flat_map(|m| m.peer_ur_ls.clone()).collect();
             self.former_members.extend(others.into_iter().map(|member| member.peer_ur_ls));
         }
         must_wait
@@ -477,7 +482,7 @@ impl Joiner {
         }
     }
 
-    /// Finds a peer that responded at none of its URLs.
+    /// Finds a required peer that responded at none of its URLs.
     fn find_unreachable(&self, peers: &PeerStates) -> Option<Obstacle> {
         let responded =
             |url: &String| matches!(peers.get(url), Some(PeerState::Empty | PeerState::Running(_)));
@@ -487,7 +492,13 @@ impl Joiner {
         let listed = views(peers).flat_map(|view| &view.members).map(|m| &m.peer_ur_ls);
         let members = initial.chain(listed).chain(&self.former_members);
         let available = members.filter(|urls| urls.iter().any(responded) || is_own(urls));
-        let available: Vec<&String> = available.flatten().chain(&self.peer_urls).collect();
+        let mut available: Vec<&String> = available.flatten().chain(&self.peer_urls).collect();
+
+        // A former learner is still needed if the flags make it a voter of the new cluster.
+        let is_initial = |url: &String| {
+            self.initial.iter().flat_map(|c| &c.members).any(|m| m.peer_urls.contains(url))
+        };
+        available.extend(self.former_learner_urls.iter().filter(|url| !is_initial(url)));
 
         peers.iter().find_map(|(url, state)| match state {
             PeerState::Unreachable(error) if !available.contains(&url) => {
@@ -692,6 +703,7 @@ mod tests {
             initial: Some(initial),
             restores: false,
             former_members: Vec::new(),
+            former_learner_urls: Vec::new(),
             may_replace: true,
             max_learners: 1,
             needs_spare_slot: false,
@@ -782,6 +794,21 @@ mod tests {
         assert!(!joiner.learn_former_members(&listed(&["2", "3"]), &alone), "another cluster");
         assert!(joiner.learn_former_members(&listed(&["1", "2", "3"]), &alone));
         assert_eq!(joiner.former_members, [["2"], ["3"]]);
+    }
+
+    #[test]
+    fn restore_queries_a_former_learner_but_does_not_wait_for_it() {
+        let mut members = listed(&["1", "2", "3"]);
+        members[2].is_learner = true;
+
+        let mut joiner = Joiner { restores: true, ..joiner() };
+        let own = crate::InitialMember { id: MemberId(1), name: "1".into(), peer_urls: vec![] };
+        joiner.initial.as_mut().unwrap().members.push(own);
+        assert!(joiner.learn_former_members(&members, &PeerStates::new()));
+
+        check(&joiner, [Empty, Empty, down()], "Restore");
+        check(&joiner, [Empty, down(), Empty], "Unreachable");
+        check(&joiner, [Empty, Empty, running(false, true)], "NoQuorum");
     }
 
     #[test]

@@ -263,6 +263,7 @@ fn new_joiner(config: &Config, urls_map: &UrlsMap) -> Result<Joiner, String> {
         initial,
         restores: !config.restore_url.is_empty(),
         former_members: Vec::new(),
+        former_learner_urls: Vec::new(),
         may_replace: false,
         max_learners: usize::try_from(config.max_learners).unwrap_or(0),
         needs_spare_slot: config.replica,
