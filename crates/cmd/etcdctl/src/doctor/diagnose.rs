@@ -1013,6 +1013,23 @@ mod tests {
     }
 
     #[test]
+    fn member_that_only_some_members_list_is_reported() {
+        let entry = |id| api::pb::etcdserverpb::Member { id, ..Default::default() };
+        let mut diagnostics = cluster(3);
+        for (member, count) in diagnostics.members.iter_mut().zip([3, 3, 4]) {
+            let state = member.state.as_mut().unwrap();
+            state.members = (1..=count).map(entry).collect();
+            state.is_idle = true;
+        }
+
+        assert_eq!(finding_keys(&diagnostics), one(Critical, "member-list", ""));
+        assert!(diagnose(&diagnostics)[0].problem.ends_with("listed by m3, but not by m1, m2"));
+
+        diagnostics.members[2].state.as_mut().unwrap().applied -= 1;
+        assert_eq!(finding_keys(&diagnostics), one(Warning, "member-list", ""));
+    }
+
+    #[test]
     fn a_missing_storage_version_is_not_a_different_one() {
         let mut diagnostics = cluster(3);
         diagnostics.members[1].state.as_mut().unwrap().storage_version.clear();

@@ -1,15 +1,14 @@
 //! The doctor's rules for leader priorities and read replicas.
 
 use super::Severity::{Critical, Note, Warning};
-use super::diagnose::{cluster_finding, is_oxetcd, voters};
+use super::diagnose::{cluster_finding, is_oxetcd, names, states, voters};
 use super::{Diagnostics, Finding, Member, State};
-use std::collections::BTreeSet;
 
 pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     findings.extend(misplaced_leader(diagnostics));
     findings.extend(different_max_learners(diagnostics));
     findings.extend(no_free_learner_slot(diagnostics));
-    check_member_lists(diagnostics, findings);
+    findings.extend(different_member_lists(diagnostics));
 
     for member in voters(diagnostics).filter(|m| m.metric("oxetcd_replica") == Some(1.0)) {
         let problem = "it has --replica but is a voter, so it counts toward the quorum";
@@ -57,34 +56,37 @@ fn misplaced_leader(diagnostics: &Diagnostics) -> Option<Finding> {
     Some(leader.finding(severity, "priority", problem, remedy))
 }
 
-/// Reports each member that does not list all of the cluster's running members, although it has
-/// applied their additions.
-fn check_member_lists(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    let ids = |state: &State| BTreeSet::from_iter(state.members.iter().map(|member| member.id));
-    let listed = diagnostics.members.iter().filter(|member| member.is_listed);
-    let states: Vec<(&Member, &State)> =
-        listed.filter_map(|member| Some((member, member.state.as_ref().ok()?))).collect();
+/// Reports a member that only some of the others list, whether or not it is running.
+fn different_member_lists(diagnostics: &Diagnostics) -> Option<Finding> {
+    let (_, first) = states(diagnostics).find(|(member, _)| member.is_listed)?;
 
-    for (member, state) in states.iter().filter(|(_, state)| !state.members.is_empty()) {
-        let is_missing = |other: &Member, its: &State| {
-            let has_applied_addition = !other.name.is_empty() && its.applied <= state.applied;
-            has_applied_addition && its.cluster == state.cluster && !ids(state).contains(&other.id)
-        };
-        let Some((other, _)) = states.iter().find(|(other, its)| is_missing(other, its)) else {
-            continue;
-        };
+    // The list of a member that is cut off is expected to be stale.
+    let current = || {
+        states(diagnostics).filter(|(member, state)| {
+            let is_member = member.is_listed && state.cluster == first.cluster;
+            is_member && state.leader != 0 && !state.members.is_empty()
+        })
+    };
+    let lists = |state: &State, id: u64| state.members.iter().any(|member| member.id == id);
 
-        let problem = format!(
-            "it does not list {} as a member, probably because of a lower --max-learners",
-            other.display_name()
-        );
-        let remedy = format!(
-            "run the check again; if this persists, run etcdctl member remove {:x}, move its data \
-             directory away, and let it --join with the other members' --max-learners",
-            member.id
-        );
-        findings.push(member.finding(Critical, "member-list", problem, remedy));
-    }
+    let mut ids = current().flat_map(|(_, state)| &state.members).map(|member| member.id);
+    let id = ids.find(|id| current().any(|(_, state)| !lists(state, *id)))?;
+    let (with, without): (Vec<_>, Vec<_>) = current().partition(|(_, state)| lists(state, id));
+
+    // At different indexes, a membership change may still be in progress.
+    let is_same_index = |a: &State, b: &State| a.is_idle && b.is_idle && a.applied == b.applied;
+    let is_certain = with.iter().any(|(_, a)| without.iter().any(|(_, b)| is_same_index(a, b)));
+    let severity = if is_certain { Critical } else { Warning };
+
+    let problem = format!(
+        "member lists differ: {id:x} is listed by {}, but not by {}",
+        names(with.iter().map(|(member, _)| *member)),
+        names(without.iter().map(|(member, _)| *member))
+    );
+    let remedy = "run the check again. If this persists and no member lags, give all members the \
+                  same --max-learners. Then remove that member through one that lists it, and add \
+                  it again without its data";
+    Some(cluster_finding(severity, "member-list", problem, remedy))
 }
 
 fn no_free_learner_slot(diagnostics: &Diagnostics) -> Option<Finding> {
