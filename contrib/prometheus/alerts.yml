@@ -13,13 +13,16 @@ groups:
           summary: '{{ $labels.instance }} is down.'
           runbook: docs/operations/alerts.md#etcdmemberdown
       - alert: EtcdMajorityInDanger
+        # Counts only voters. A member that is down has the role that it last reported.
         expr: |
-          sum by (job) (up{job=~".*etcd.*"}) <= floor(count by (job) (up{job=~".*etcd.*"}) / 2) + 1 and count by (job) (up{job=~".*etcd.*"}) > 2 and sum by (job) (up{job=~".*etcd.*"}) < count by (job) (up{job=~".*etcd.*"})
+          sum by (job) (up{job=~".*etcd.*"} unless on (job, instance) last_over_time(etcd_server_is_learner[7d]) == 1)
+          <= floor((count by (job) (up{job=~".*etcd.*"} unless on (job, instance) last_over_time(etcd_server_is_learner[7d]) == 1) > 2) / 2) + 1
+          and min by (job) (up{job=~".*etcd.*"} unless on (job, instance) last_over_time(etcd_server_is_learner[7d]) == 1) == 0
         for: 3m
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.job }}: quorum is lost or at risk ({{ $value }} members are up).'
+          summary: '{{ $labels.job }}: quorum is lost or at risk ({{ $value }} voters are up).'
           runbook: docs/operations/alerts.md#etcdmajorityindanger
       - alert: EtcdNoLeader
         expr: |
@@ -185,7 +188,7 @@ groups:
           runbook: docs/operations/alerts.md#etcddescriptorslow
       - alert: EtcdLearnerNotPromoted
         expr: |
-          etcd_server_is_learner == 1
+          etcd_server_is_learner == 1 unless on (job, instance) oxetcd_replica == 1
         for: 1h
         labels:
           severity: warning
