@@ -185,8 +185,13 @@ impl Stored {
         object.key_id == self.key_id || object.kind == Kind::Mark
     }
 
-    /// Returns whether an object with the name of `listed` is known with another size.
+    /// Returns whether an object with the name of `listed` is known with another size, or if it
+    /// was emptied before this process saw it. Only marks are uploaded empty.
     fn has_other_size(&self, listed: &Object) -> bool {
+        if listed.size == 0 && listed.kind != Kind::Mark {
+            return true;
+        }
+
         let same_name = Object { size: 0, ..*listed }..=Object { size: u64::MAX, ..*listed };
         self.catalog.objects.range(same_name).any(|known| known.size != listed.size)
     }

@@ -288,3 +288,17 @@ fn reboot_does_not_undo_a_promotion() {
 
     assert_eq!(cluster.roles(), [Role::Current, Role::Retired]);
 }
+
+#[test]
+fn change_file_emptied_during_a_restart_is_found_by_the_first_listing() {
+    let mut cluster = Cluster::new();
+    let emptied = cluster.catalog().newest_plan().unwrap().changes[3];
+    cluster.store.write(&names::object(&emptied), Some(Vec::new()));
+
+    cluster.replace_leader(0);
+    cluster.run(10);
+    assert!(cluster.age_ms() >= 10_000);
+
+    cluster.run(30);
+    assert_eq!(cluster.catalog().snapshots().count(), 2);
+}
