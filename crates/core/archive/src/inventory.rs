@@ -218,6 +218,23 @@ impl Inventory {
         Record::Promotion(Promotion { sequence, timeline, newest: self.newest_number() })
     }
 
+    /// Returns the current timeline and a newer, pending one, if a restored or recovered cluster
+    /// has claimed that. The current one may then end with changes that an operator has undone.
+    pub fn pending_replacement(&self) -> Option<(Timeline, Timeline)> {
+        let roles = self.roles();
+        let (&current, _) = roles.iter().find(|(_, role)| **role == Role::Current)?;
+        let lineage = self.claim(current).map_or(Lineage::UNKNOWN, |claim| claim.lineage);
+
+        let replacement = self.claims().find(|claim| {
+            let timeline = claim.timeline;
+            let is_pending = timeline > current && roles.get(&timeline) == Some(&Role::Pending);
+            let has_other_history =
+                timeline.cluster_id != current.cluster_id || claim.lineage.conflicts_with(lineage);
+            is_pending && has_other_history && current.is_related_to(timeline.cluster_id)
+        })?;
+        Some((current, replacement.timeline))
+    }
+
     /// Returns the role of each timeline.
     pub fn roles(&self) -> BTreeMap<Timeline, Role> {
         self.roles_with_writer(None)

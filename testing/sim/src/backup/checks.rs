@@ -82,11 +82,13 @@ impl World {
         }
 
         // A restore may refuse, unless the leader has reported the latest state as restorable.
+        // The leader needs a moment to object to a rehearsal's claim.
+        let backup = self.open_backup();
         let must_succeed = target == Target::Latest
             && self.is_healthy()
-            && self.true_ms >= self.unchecked_until_ms;
+            && self.true_ms >= self.unchecked_until_ms
+            && backup.inventory.pending_replacement().is_none();
 
-        let backup = self.open_backup();
         let request = self.request(target);
         let disk = new_disk(0).shared();
         let restored = backup

@@ -88,6 +88,7 @@ impl World {
         self.run_for(self.unchecked_until_ms.saturating_sub(self.true_ms) + 2000)?;
         self.wait_for_health()?;
         self.run_for(2000)?;
+        self.run_until("an objection", |world| world.inventory().pending_replacement().is_none())?;
         self.wait_for_health()?;
 
         self.check_restore(Target::Latest)?;

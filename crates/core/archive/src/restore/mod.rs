@@ -179,6 +179,25 @@ impl Backup {
     /// # Errors
     /// The backup does not cover the target, more than one state fits it, or the store failed.
     pub fn choose(&self, request: &Request) -> Result<Choice, Error> {
+        if request.target == Target::Latest
+            && request.timeline.is_empty()
+            && let Some((current, pending)) = self.inventory.pending_replacement()
+        {
+            return Err(Error::Config(format!(
+                "{} belongs to a restored cluster that has uploaded nothing yet, so the latest \
+                 state in the backup may have changes that were undone; pass the point of that \
+                 restore to --to (for etcd, --restore-to), or accept those changes with \
+                 --timeline (for etcd, --restore-timeline) {}",
+                self.directory(pending),
+                names::timeline(current)
+            )));
+        }
+
+        self.choose_stored(request)
+    }
+
+    /// Like [`Backup::choose`], but ignores pending timelines.
+    fn choose_stored(&self, request: &Request) -> Result<Choice, Error> {
         let mut candidates = self.candidates(&request.timeline)?;
         let search_count = if request.target == Target::Latest { 1 } else { candidates.len() };
         let mut locator = Locator::new(&*self.store, &request.keys);
@@ -346,7 +365,7 @@ impl Backup {
         observer: &dyn Observer,
     ) -> Result<Option<Vec<pb::Member>>, Error> {
         let request = Request { target: Target::Latest, ..request.clone() };
-        let choice = self.choose(&request);
+        let choice = self.choose_stored(&request);
 
         match choice.and_then(|choice| self.restore(&request, choice, disk, dir, observer)) {
             Ok(latest) => latest.members().map(Some),

@@ -2,6 +2,7 @@
 
 mod envelope;
 mod inventory;
+mod restore;
 mod uploader;
 
 use api::{ClusterId, Revision, Term};

@@ -1,0 +1,46 @@
+//! Which state a restore chooses.
+
+use super::{snapshot, timeline};
+use api::{ClusterId, Lineage, Revision};
+use archive::format::ReadKeys;
+use archive::restore::{Backup, Observer, Request, Target};
+use archive::{Claim, Error, Record, SimStore, Timeline, names};
+use std::sync::Arc;
+
+struct Quiet;
+
+impl Observer for Quiet {}
+
+/// Returns the position that a restore to `target` chooses.
+fn choose(store: &Arc<SimStore>, target: Target, timeline: &str) -> Result<u64, Error> {
+    let request = Request { target, timeline: timeline.to_owned(), keys: ReadKeys::default() };
+    let choice = Backup::open(store.clone(), &Quiet)?.choose(&request)?;
+    Ok(choice.point.position)
+}
+
+fn claim(timeline: Timeline) -> Record {
+    let point = snapshot(timeline, 20).end;
+    Record::Claim(Claim { timeline, point, term_hash: 0, lineage: Lineage::UNKNOWN, time_ms: 20 })
+}
+
+#[test]
+fn latest_is_refused_while_a_restored_cluster_is_pending() {
+    let store = Arc::new(SimStore::default());
+    let old = timeline(1);
+    store.write(&names::object(&snapshot(old, 10)), Some(vec![0]));
+
+    // A reboot undoes nothing.
+    claim(timeline(2)).put(&*store).unwrap();
+    assert_eq!(choose(&store, Target::Latest, "").unwrap(), 10);
+
+    let restored = Timeline { cluster_id: ClusterId(old.cluster_id.0 + 1), ..timeline(3) };
+    claim(restored).put(&*store).unwrap();
+    let error = choose(&store, Target::Latest, "").unwrap_err();
+    assert!(error.to_string().contains("has uploaded nothing yet"), "{error}");
+    assert_eq!(choose(&store, Target::Latest, &names::timeline(old)).unwrap(), 10);
+    assert_eq!(choose(&store, Target::Revision(Revision(10)), "").unwrap(), 10);
+
+    // An objection shows that it was a rehearsal.
+    Record::Objection { claimant: restored, objector: old }.put(&*store).unwrap();
+    assert_eq!(choose(&store, Target::Latest, "").unwrap(), 10);
+}
