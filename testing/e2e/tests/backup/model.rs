@@ -51,13 +51,21 @@ struct Writer {
     members: Vec<Wire>,
     rng: Rng,
     state: State,
-    /// The last state of each earlier revision, starting with revision 1.
+    /// The first state of the current revision.
+    first: State,
+    /// The first state of each earlier revision, starting with revision 1.
     history: Vec<State>,
 }
 
 impl Writer {
     fn new(members: Vec<Wire>) -> Writer {
-        Writer { members, rng: Rng::new(1), state: State::default(), history: Vec::new() }
+        Writer {
+            members,
+            rng: Rng::new(1),
+            state: State::default(),
+            first: State::default(),
+            history: Vec::new(),
+        }
     }
 
     async fn send(&mut self, path: &'static str, request: impl Message) {
@@ -90,7 +98,7 @@ impl Writer {
             Some(kv) => request::value_is("guard", std::str::from_utf8(&kv.value).unwrap()),
             None => request::absent("guard"),
         };
-        self.history.push(self.state.clone());
+        self.history.push(self.first.clone());
         let key = format!("k{}", self.rng.below(30));
         let leases: Vec<i64> = self.state.leases.keys().copied().chain([0, 0]).collect();
         let lease = *self.rng.pick(&leases);
@@ -101,6 +109,7 @@ impl Writer {
             self.put(&key, lease)
         };
         let txn = request::txn(vec![guard], vec![op, self.put("guard", 0)], Vec::new());
+        self.first = self.state.clone();
         self.send(request::TXN, txn).await;
     }
 
@@ -114,7 +123,10 @@ impl Writer {
                 let before = self.state.clone();
                 let (id, _) = self.state.leases.pop_first().unwrap();
                 self.state.keys.retain(|_, kv| kv.lease != id);
-                self.history.extend((before.keys != self.state.keys).then_some(before));
+                if before.keys != self.state.keys {
+                    self.history.push(self.first.clone());
+                    self.first = self.state.clone();
+                }
                 self.send(request::REVOKE, pb::LeaseRevokeRequest { id }).await;
             }
             2 if self.state.users.len() < 3 => {

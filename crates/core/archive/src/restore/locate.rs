@@ -78,24 +78,37 @@ impl<'a> Locator<'a> {
         let first_later = catalog.objects.iter().find(is_later);
         let limit = first_later.map_or(u64::MAX, |object| object.end.position);
 
-        let mut states: Vec<(Point, u64)> = Vec::new();
-        let last_named = catalog.objects.iter().rfind(|object| object.end.revision == revision);
-        states.extend(last_named.map(|object| (object.end, time_of(catalog, object))));
+        let named = catalog.objects.iter().filter(|object| object.end.revision == revision);
+        let mut states: Vec<(Point, u64)> = named.map(|o| (o.end, o.time.latest_ms)).collect();
 
-        let begins_in_time = |object: &&Object| object.start().is_some_and(|start| start < limit);
-        let files = catalog.objects.iter().filter(is_later).filter(begins_in_time);
+        // Read the files that may have the change that created the revision.
+        let created_by = states.first().map_or(limit, |(point, _)| point.position);
+        let files = catalog.objects.iter().filter(|object| {
+            object.end.revision >= revision && object.start().is_some_and(|at| at < created_by)
+        });
         let steps = self.read_steps(files.copied().collect())?;
         for step in steps.iter().filter(|step| step.point.revision == revision) {
             states.extend(step.time.map(|time| (step.point, time.latest_ms)));
         }
 
-        Ok(match states.into_iter().max_by_key(|(point, _)| point.position) {
-            None => Located::Outside,
-            Some((point, _)) if point.position >= limit || has_conflict(&steps) => {
-                Located::Unclear(FORKED.to_owned())
-            }
-            Some((point, time_ms)) => Located::At(point, time_ms),
-        })
+        if states.iter().any(|(point, _)| point.position >= limit) || has_conflict(&steps) {
+            return Ok(Located::Unclear(FORKED.to_owned()));
+        }
+
+        // Prefer a restorable state, because a range may begin in the middle of a revision.
+        let mut usable = catalog.clone();
+        for (object, _) in &self.unusable {
+            usable.objects.remove(object);
+        }
+        let windows = usable.windows();
+        let is_restorable = |position: u64| {
+            windows.iter().any(|w| (w.first.end.position..=w.last.end.position).contains(&position))
+        };
+
+        let first = states
+            .into_iter()
+            .min_by_key(|(point, ms)| (!is_restorable(point.position), point.position, *ms));
+        Ok(first.map_or(Located::Outside, |(point, time_ms)| Located::At(point, time_ms)))
     }
 
     fn locate_time(&mut self, catalog: &Catalog, target_ms: u64) -> Result<Located, Error> {

@@ -37,8 +37,8 @@ const MAX_LISTED_WINDOWS: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     Latest,
-    /// The last state with this revision that the backup has. Leases and users can change without
-    /// a new revision.
+    /// The first state with this revision that the backup has. Leases and users can change
+    /// without a new revision.
     Revision(Revision),
     /// The state at this Unix time in milliseconds.
     Time(u64),
@@ -213,7 +213,7 @@ impl Backup {
                     // A recovered cluster may begin with the revision at which the old one ended.
                     let is_end_of_predecessor = matches!(request.target, Target::Revision(_))
                         && !found.is_empty()
-                        && catalog.tip().is_some_and(|tip| tip.end == point);
+                        && catalog.tip().is_some_and(|tip| tip.end.revision == point.revision);
                     if !is_end_of_predecessor {
                         found.push(Found { index, point, time_ms });
                     }

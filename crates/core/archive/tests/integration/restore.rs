@@ -2,10 +2,11 @@
 
 use super::{snapshot, timeline};
 use api::{ClusterId, Lineage, Revision};
-use archive::format::ReadKeys;
+use archive::format::{self, ReadKeys, WriteKeys};
 use archive::restore::{Backup, Observer, Request, Target};
-use archive::{Claim, Error, Record, SimStore, Timeline, names};
+use archive::{Claim, Error, Kind, Link, Object, Record, SimStore, Timeline, names};
 use std::sync::Arc;
+use store::capture::{Delta, Point};
 
 struct Quiet;
 
@@ -43,4 +44,29 @@ fn latest_is_refused_while_a_restored_cluster_is_pending() {
     // An objection shows that it was a rehearsal.
     Record::Objection { claimant: restored, objector: old }.put(&*store).unwrap();
     assert_eq!(choose(&store, Target::Latest, "").unwrap(), 10);
+}
+
+#[test]
+fn revision_means_the_state_in_which_it_was_created() {
+    let store = Arc::new(SimStore::default());
+    let base = snapshot(timeline(1), 10);
+    store.write(&names::object(&base), Some(vec![0]));
+
+    // The changes at 11 and 13 create no revision, like the deletion of a user.
+    let deltas = [(11, 10), (12, 11), (13, 11)].map(|(position, revision)| {
+        let point = Point { position, revision: Revision(revision), ..base.end };
+        Delta { point, writes: Vec::new() }
+    });
+    let file = Object { end: deltas[2].point, kind: Kind::Changes(Link::to(base.end)), ..base };
+    let path = names::object(&file);
+
+    let mut contents = Vec::new();
+    let sealed = format::seal(&mut contents, &path, &WriteKeys::default(), &mut |out| {
+        format::write_changes(base.end, deltas.iter().map(|d| (d, base.time)), out, &|_| ())
+    });
+    sealed.unwrap();
+    store.write(&path, Some(contents));
+
+    assert_eq!(choose(&store, Target::Revision(Revision(10)), "").unwrap(), 10);
+    assert_eq!(choose(&store, Target::Revision(Revision(11)), "").unwrap(), 12);
 }
