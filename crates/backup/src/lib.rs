@@ -14,9 +14,11 @@ pub mod keys;
 mod provider;
 pub mod repository;
 pub mod upload;
+mod volume;
 
 pub use provider::parse_url;
 pub use repository::Repository;
+pub use volume::Volume;
 
 use archive::Error;
 use std::fs::Permissions;

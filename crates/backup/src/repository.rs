@@ -1,6 +1,6 @@
 //! Blocking access to the objects under a backup URL.
 
-use crate::provider;
+use crate::{Volume, provider};
 use archive::{Contents, Error, ObjectStore, names};
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -56,6 +56,7 @@ impl Connection {
 pub struct Repository {
     url: Url,
     root: Path,
+    volume: Volume,
     connection: Mutex<Connection>,
     runtime: Runtime,
     /// Each makes all requests fail once it is set. The first belongs to [`Repository::cancel`].
@@ -79,6 +80,7 @@ impl Repository {
 
         Ok(Repository {
             root: Path::from_url_path(url.path()).map_err(|e| failed(&e))?,
+            volume: Volume::default(),
             connection: Mutex::new(Connection::new(client)),
             runtime: runtime.build().map_err(|e| failed(&e))?,
             cancellations: vec![Arc::default()],
@@ -90,6 +92,17 @@ impl Repository {
     pub fn with_cancellation(mut self, flag: Arc<AtomicBool>) -> Repository {
         self.cancellations.push(flag);
         self
+    }
+
+    /// Tracks the mount point of a `file://` store in `volume`.
+    pub fn with_volume(mut self, volume: Volume) -> Repository {
+        self.volume = volume;
+        self
+    }
+
+    /// Fails if a request would reach the disk underneath an unmounted volume.
+    fn check_volume(&self) -> Result<(), Error> {
+        self.local_directory("").map_or(Ok(()), |directory| self.volume.check(&directory))
     }
 
     /// Makes all requests fail.
@@ -195,6 +208,8 @@ impl ObjectStore for Repository {
     }
 
     fn directories(&self) -> Result<Vec<String>, Error> {
+        self.check_volume()?;
+
         let listed = self.wait(self.client().list_with_delimiter(Some(&self.root)))?;
         let directories = listed.map_err(|e| self.failed("list", &e))?.common_prefixes;
 
@@ -211,6 +226,8 @@ impl ObjectStore for Repository {
     }
 
     fn list(&self, directory: &str, after: &str) -> Result<Vec<(String, u64)>, Error> {
+        self.check_volume()?;
+
         let prefix = self.path(directory);
         let client = self.client();
 
@@ -234,6 +251,8 @@ impl ObjectStore for Repository {
     }
 
     fn put(&self, path: &str, size_hint: u64, contents: Contents<'_>) -> Result<u64, Error> {
+        self.check_volume()?;
+
         if let Some(directory) = self.local_directory(path) {
             // A backup holds all secrets, so protect it like a data directory.
             let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
@@ -449,6 +468,30 @@ mod tests {
             repository.put(path, 0, &mut |_| Ok(())).unwrap();
         }
         repository
+    }
+
+    #[test]
+    fn unmounted_volume_fails_until_it_returns() {
+        let directory = tempfile::tempdir().unwrap();
+        let mount_point = directory.path().join("volume");
+        let url = format!("file://{}/backup", mount_point.display());
+
+        // A link to another file system stands in for a mount, which needs privileges.
+        let mount = || std::os::unix::fs::symlink("/dev", &mount_point).unwrap();
+        mount();
+        let running = Repository::open(&url).unwrap();
+        running.list(names::CONTROL, "").unwrap();
+
+        std::fs::remove_file(&mount_point).unwrap();
+        let saved = Volume::new(running.volume.mount_point());
+        let restarted = Repository::open(&url).unwrap().with_volume(saved);
+        for repository in [&running, &restarted] {
+            assert!(repository.directories().is_err());
+            assert!(repository.put(MARK, 0, &mut |_| Ok(())).is_err());
+        }
+
+        mount();
+        running.list(names::CONTROL, "").unwrap();
     }
 
     #[test]

@@ -13,8 +13,8 @@ use archive::output::DataDir;
 use archive::restore::{self, Backup, Observer, Target};
 use archive::upload::{Confirmation, Database, Notice, OwnershipStatus, Source, Status};
 use archive::{Error, Now, Period, Timeline, names};
-use backup::Repository;
 use backup::upload::{Clock, Host, Origin};
+use backup::{Repository, Volume};
 use disk::RealDisk;
 use member::timeline::{Event, Kind};
 use member::{Call, InitialCluster, Input, Layout, Principal, Provenance, Request};
@@ -42,11 +42,13 @@ pub fn start(
         return Ok(None);
     }
 
+    let layout = Layout::new(&config.data_path(), None);
     let host = LocalMember {
         id: identity.member_id,
         shared: shared.clone(),
         inbox: inbox.clone(),
-        layout: Layout::new(&config.data_path(), None),
+        volume: load_volume(&layout),
+        layout,
         clock: Clock::start(),
         reported_overflows: AtomicU64::new(0),
     };
@@ -61,8 +63,16 @@ pub fn start(
 
     // A member that has failed must upload nothing more, because its state may be wrong.
     let failed = shared.lifecycle.flag(Phase::Failed);
-    let repository = Repository::open(&config.backup_url)?.with_cancellation(failed);
+    let repository = Repository::open(&config.backup_url)?
+        .with_cancellation(failed)
+        .with_volume(host.volume.clone());
     Service::start(repository, config.backup_settings()?, origin, host).map(Some)
+}
+
+/// Returns the volume that was saved with the timeline. Unlike the timeline, it survives a reboot.
+fn load_volume(layout: &Layout) -> Volume {
+    let saved = std::fs::read_to_string(layout.backup_timeline()).unwrap_or_default();
+    Volume::new(saved.lines().nth(2).unwrap_or_default().into())
 }
 
 struct LocalMember {
@@ -70,6 +80,7 @@ struct LocalMember {
     shared: Arc<Shared>,
     inbox: Inbox,
     layout: Layout,
+    volume: Volume,
     clock: Clock,
     reported_overflows: AtomicU64,
 }
@@ -109,7 +120,9 @@ impl LocalMember {
     /// Returns the timeline that this very data directory has written.
     fn load_timeline(&self) -> Option<Timeline> {
         let saved = std::fs::read_to_string(self.layout.backup_timeline()).ok()?;
-        let (timeline, location) = saved.trim_end().split_once('\n')?;
+        let mut lines = saved.lines();
+        let timeline = lines.next()?;
+        let location = lines.next()?;
 
         if location != self.location()? {
             return None;
@@ -120,9 +133,10 @@ impl LocalMember {
     fn save_timeline(&self, timeline: &str) {
         let path = self.layout.backup_timeline();
         let location = self.location().unwrap_or_default();
+        let text = format!("{timeline}\n{location}\n{}\n", self.volume.mount_point().display());
 
         // Without the file, a restart only starts a new timeline.
-        if let Err(error) = std::fs::write(&path, format!("{timeline}\n{location}\n")) {
+        if let Err(error) = std::fs::write(&path, text) {
             warn!(path = %path.display(), %error, "failed to save the name of the backup timeline");
         }
     }
