@@ -69,7 +69,7 @@ func (s *scenario) verifyMarker(name string, shouldExist bool) {
 }
 
 func (s *scenario) startOxetcd(m *member, extraFlags ...string) {
-	s.etcd.start(m, *etcdBinary, append(extraFlags, "--autopilot", "--backup-url="+s.backupURL)...)
+	s.etcd.start(m, *etcdBinary, append(extraFlags, "--autopilot", "--backup-interval=1s", "--backup-url="+s.backupURL)...)
 }
 
 func (s *scenario) migrate() {

@@ -16,6 +16,8 @@ struct State {
     unix_ms: u64,
     is_down: bool,
     loses_responses: bool,
+    lists_and_puts: u64,
+    reads: u64,
 }
 
 impl SimStore {
@@ -44,6 +46,16 @@ impl SimStore {
         self.state().loses_responses = loses_responses;
     }
 
+    /// Returns the number of listings and uploads so far. Providers charge the same for both.
+    pub fn lists_and_puts(&self) -> u64 {
+        self.state().lists_and_puts
+    }
+
+    /// Returns the number of requests so far that have read an object or its time.
+    pub fn reads(&self) -> u64 {
+        self.state().reads
+    }
+
     /// Returns the paths of all objects.
     pub fn paths(&self) -> Vec<String> {
         self.state().objects.keys().cloned().collect()
@@ -70,6 +82,7 @@ impl ObjectStore for SimStore {
     }
 
     fn directories(&self) -> Result<Vec<String>, Error> {
+        self.state().lists_and_puts += 1;
         let state = self.serve()?;
 
         let names = state.objects.keys().filter_map(|path| Some(path.split_once('/')?.0));
@@ -77,6 +90,7 @@ impl ObjectStore for SimStore {
     }
 
     fn list(&self, directory: &str, after: &str) -> Result<Vec<(String, u64)>, Error> {
+        self.state().lists_and_puts += 1;
         let state = self.serve()?;
         let prefix = format!("{directory}/");
 
@@ -88,6 +102,7 @@ impl ObjectStore for SimStore {
     }
 
     fn put(&self, path: &str, _size_hint: u64, contents: Contents<'_>) -> Result<u64, Error> {
+        self.state().lists_and_puts += 1;
         let loses_response = self.serve()?.loses_responses;
 
         let mut bytes = Vec::new();
@@ -99,6 +114,7 @@ impl ObjectStore for SimStore {
     }
 
     fn modified_ms(&self, path: &str) -> Result<u64, Error> {
+        self.state().reads += 1;
         let stored_ms = self.serve()?.objects.get(path).map(|(_, stored_ms)| *stored_ms);
         let stored_ms = stored_ms.ok_or_else(|| Error::Store(format!("{path} is missing")))?;
 
@@ -129,6 +145,7 @@ impl Read for Download<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.current.position() == self.current.get_ref().len() as u64 {
             let Some((path, size)) = self.objects.next() else { return Ok(0) };
+            self.store.state().reads += 1;
             let state = self.store.serve().map_err(io::Error::other)?;
 
             let (contents, _) = state.objects.get(&path).ok_or(io::ErrorKind::NotFound)?;

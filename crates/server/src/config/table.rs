@@ -281,7 +281,7 @@ settings! {
     }
     Backup {
         backup_url: Text, "backup-url", "", "backup-url", "URL to back up to continuously: file:///DIR, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. Set it on all members. Only in oxetcd.";
-        backup_interval: Duration, "backup-interval", "1s", "backup-interval", "Time between two uploads of changes. Only in oxetcd.";
+        backup_interval: Duration, "backup-interval", "10s", "backup-interval", "Time between two uploads of changes. Only in oxetcd.";
         backup_snapshot_interval: Duration, "backup-snapshot-interval", "6h0m0s", "backup-snapshot-interval", "Time between two uploads of a full snapshot. Only in oxetcd.";
         backup_check_interval: Duration, "backup-check-interval", "1h0m0s", "backup-check-interval", "Time between two downloads of the objects that a restore needs, to verify their checksums. 0 disables the check. Only in oxetcd.";
         backup_retention: Duration, "backup-retention", "72h0m0s", "backup-retention", "How long a state remains restorable. 0 deletes nothing. Only in oxetcd.";

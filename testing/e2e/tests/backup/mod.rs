@@ -93,7 +93,7 @@ impl Fixture {
                 .extend(Fixture::credentials(&s3.link.url()).map(|(k, v)| (k.into(), v.into())));
         }
         launch.env.extend(self.env.clone());
-        launch.with_flags(&[&format!("--backup-url={}", self.url)])
+        launch.with_flags(&[&format!("--backup-url={}", self.url), "--backup-interval=1s"])
     }
 
     fn restore_flag(&self) -> String {

@@ -319,7 +319,8 @@ fn failing_backup_shows_the_error_of_a_leader_behind_a_port_forward() {
         std::fs::write(&obstacle, "").unwrap();
 
         let url = format!("--backup-url=file://{}/backup", obstacle.display());
-        let cluster = hidden_cluster(&vec![oxetcd_binary(); 3], dir.path(), &[&url]);
+        let cluster =
+            hidden_cluster(&vec![oxetcd_binary(); 3], dir.path(), &[&url, "--backup-interval=1s"]);
         let follower = (cluster.leader().await + 1) % 3;
         let etcdctl = Etcdctl::new(&cluster.url(follower));
 

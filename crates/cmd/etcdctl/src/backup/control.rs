@@ -1,5 +1,5 @@
 //! The `backup snapshot` and `backup promote` commands. Each adds a record to the store, which the
-//! uploaders look for every two seconds.
+//! uploaders look for at least every 30 seconds.
 
 use archive::restore::Observer as _;
 use archive::{Error, Inventory, Object, ObjectStore, Record, Role, names};

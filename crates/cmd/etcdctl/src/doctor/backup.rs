@@ -6,7 +6,7 @@ use super::{Diagnostics, Finding, Member};
 
 /// Backup age in seconds from which an error counts as a failure, and not as a passing one.
 const FAILING_S: f64 = 5.0;
-/// Backup age in seconds that is reported as a warning. A follower's view is up to 30 s old.
+/// Backup age in seconds that is reported as a warning. It is six default upload intervals.
 const WARNING_S: f64 = 60.0;
 /// Backup age in seconds that is reported as critical.
 const CRITICAL_S: f64 = 3600.0;

@@ -49,7 +49,12 @@ impl Buffer {
     }
 
     pub fn is_half_full(&self) -> bool {
-        self.bytes > self.max_bytes / 2
+        self.exceeds_one_part_in(2)
+    }
+
+    /// Returns whether more than `1 / parts` of the capacity is in use.
+    pub fn exceeds_one_part_in(&self, parts: usize) -> bool {
+        self.bytes > self.max_bytes / parts
     }
 
     /// Appends a delta, and drops the oldest ones beyond the size limit. Returns whether it did.

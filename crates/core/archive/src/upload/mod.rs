@@ -23,7 +23,7 @@ use crate::format::Invalid;
 use crate::{Error, Kind, Now, Object, Period, Record, TimeRange, Timeline};
 use api::{ClusterId, Term};
 use buffer::{Buffer, TimedDelta};
-use ownership::{Ownership, POLL_MS};
+use ownership::{Ownership, poll_ms};
 use retention::Uptime;
 use std::collections::{BTreeMap, BTreeSet};
 use store::capture::{Delta, Point};
@@ -259,8 +259,16 @@ impl Uploader {
     /// Buffers one delta.
     fn record(&mut self, timed: TimedDelta) {
         let term = timed.delta.point.term;
+
+        // A filling buffer does not wait for the interval. The leader uploads first, so that a
+        // follower's listing finds changes to drop.
+        let parts = if self.is_leader { 4 } else { 2 };
+        let was_filling = self.buffer.exceeds_one_part_in(parts);
         let has_overflowed = self.buffer.push(timed);
         self.status.overflows += u64::from(has_overflowed);
+        if !was_filling && self.buffer.exceeds_one_part_in(parts) {
+            self.schedule.hurry(if self.is_leader { TaskKind::Changes } else { TaskKind::List });
+        }
 
         if term != self.term {
             self.term = term;
@@ -393,7 +401,7 @@ impl Uploader {
         if self.schedule.take_due(TaskKind::List, now, self.config.interval_ms) {
             return Some(Task::List(self.begin_listing(now)));
         }
-        if self.is_leader && self.schedule.take_due(TaskKind::Poll, now, POLL_MS) {
+        if self.is_leader && self.schedule.take_due(TaskKind::Poll, now, poll_ms(&self.config)) {
             return Some(Task::Poll);
         }
         None

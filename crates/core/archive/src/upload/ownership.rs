@@ -7,7 +7,7 @@
 //! * Its data directory is the very one that wrote the timeline before. The runtime checks that.
 //! * The timeline has received a change that this process saw being made.
 //!
-//! A leader without proof claims a new timeline, and waits for [`PROBATION_MS`]. If the original
+//! A leader without proof claims a new timeline, and waits for [`probation_ms`]. If the original
 //! still runs, it objects, and the claimant never uploads anything. Otherwise the claimant succeeds
 //! the old timeline, provided that it has that timeline's data.
 
@@ -18,12 +18,26 @@ use api::{Lineage, LogIndex, LogPosition};
 use std::collections::BTreeMap;
 use store::capture::Point;
 
-/// Interval at which a leader looks for new records, in milliseconds. It is not configurable,
-/// because clusters with different flags rely on each other's.
-pub(super) const POLL_MS: u64 = 2000;
-/// How long a claimant waits for an objection, in milliseconds. A later one still keeps it from
-/// superseding the objector, but an operator must then choose between the two.
-const PROBATION_MS: u64 = 3 * POLL_MS;
+/// Upload intervals between two looks for new records. Each costs as much as an upload.
+const POLL_INTERVALS: u64 = 3;
+/// Minimum time between two looks for new records, in milliseconds.
+const MIN_POLL_MS: u64 = 2000;
+/// Maximum time between two looks for new records, in milliseconds. The default interval reaches
+/// it, so a claimant with the defaults waits long enough for an owner with any flags.
+const MAX_POLL_MS: u64 = 30_000;
+/// Time that an owner is given to store an objection, in milliseconds.
+const OBJECTION_MS: u64 = 2000;
+
+/// Returns the interval at which a leader looks for new records, in milliseconds.
+pub(super) fn poll_ms(config: &Config) -> u64 {
+    config.interval_ms.saturating_mul(POLL_INTERVALS).clamp(MIN_POLL_MS, MAX_POLL_MS)
+}
+
+/// Returns how long a claimant waits for an objection, in milliseconds. A later one still keeps it
+/// from superseding the objector, but an operator must then choose between the two.
+fn probation_ms(config: &Config) -> u64 {
+    2 * poll_ms(config) + OBJECTION_MS
+}
 
 /// Whether a restore would find a cluster's backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -156,7 +170,7 @@ impl Ownership {
 
         // Only a listing that began after the probation shows all objections that came in time.
         let is_alone = roles.keys().all(|other| *other == timeline);
-        let has_waited = listing.started.monotonic_ms >= found_ms + PROBATION_MS;
+        let has_waited = listing.started.monotonic_ms >= found_ms + probation_ms(config);
         let is_pending = roles.get(&timeline) == Some(&Role::Pending);
         let mut must_wait = is_pending && !is_alone && !has_waited;
         if failpoint::mutant!("backupCopyDoesNotWait") {

@@ -1,5 +1,6 @@
 //! Tests of single rules. The simulator's `backup` mode tests them together, with real databases.
 
+mod cost;
 mod envelope;
 mod inventory;
 mod restore;

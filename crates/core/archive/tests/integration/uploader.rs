@@ -14,11 +14,11 @@ use store::capture::{Delta, Point};
 const STEP_MS: u64 = 100;
 const SNAPSHOT_MS: u64 = 20_000;
 /// The term of the first write.
-const FIRST_TERM: Term = Term(2);
+pub(super) const FIRST_TERM: Term = Term(2);
 
 /// The cluster after the write at one position.
 #[derive(Clone, Copy)]
-struct At(Point);
+pub(super) struct At(pub(super) Point);
 
 impl Source for At {
     fn now(&self) -> Now {
