@@ -153,18 +153,8 @@ impl History {
             ));
         }
 
-        // Track the request, which must be applied at most once. Entries without one have ID 0.
         let Decoded { id, auth_info, op, cluster_version, lease_checkpoints } = decode(entry)?;
         self.lease_checkpoints += lease_checkpoints;
-        if id != 0 {
-            let is_new = self.ids.insert(id);
-            if !is_new {
-                return Err(format!("the request {id:x} is applied a second time, by {entry:?}"));
-            }
-        }
-        if let Some(op) = &op {
-            self.record_outcome(op)?;
-        }
         if entry.kind != EntryKind::Normal {
             self.last_conf_change = entry.index.0;
         }
@@ -183,6 +173,20 @@ impl History {
             }
             EntryKind::Normal | EntryKind::ConfChangeV2 => None,
         };
+
+        // Track the request, which must be applied at most once. Entries without one have ID 0. An
+        // entry with an old auth revision has no effect, and its request may be proposed again.
+        if self.ids.contains(&id) {
+            return Err(format!("the request {id:x} is applied a second time, by {entry:?}"));
+        }
+        if !matches!(outcome, Some(Err(api::Error::AuthOldRevision))) {
+            if id != 0 {
+                self.ids.insert(id);
+            }
+            if let Some(op) = &op {
+                self.record_outcome(op)?;
+            }
+        }
 
         self.models.push(Rc::new(model));
         self.log.push(Committed {

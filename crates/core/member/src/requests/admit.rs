@@ -350,6 +350,7 @@ impl<T> Member<T> {
         };
 
         let id = self.ids.next_id();
+        let auth_revision = auth_info.revision;
         let (data, values) = finish(header(id, auth_info));
         if data.len() > self.config.max_request_bytes {
             return Err((responder, api::Error::RequestTooLarge));
@@ -367,12 +368,47 @@ impl<T> Member<T> {
 
         let index = self.raft.last_index() + 1;
         self.submit(id, data.clone(), wrap(responder), context!(self).is_between_leaders());
+        self.proposals.set_caller(id, principal, auth_revision);
 
         // Only the leader appends its proposals. A follower receives them from the leader again.
         if !values.is_empty() && self.raft.last_index() == index {
             self.apply.add_prepared(PreparedEntry { index, data, values });
         }
         Ok(id)
+    }
+
+    /// Proposes request `id` again at the current auth revision, after an auth change has overtaken
+    /// its entry. Returns `false` if the request must fail instead.
+    ///
+    /// The first entry had no effect, and the second is authorized when it is applied. The request
+    /// keeps its ID and its deadline.
+    pub(crate) fn retry_after_auth_change(&mut self, id: u64) -> bool {
+        let Some((principal, old_revision, data)) = self.proposals.take_attempt(id) else {
+            return false;
+        };
+
+        // The change may have revoked the login. A JWT is bound to the revision that it names.
+        let Ok(auth_info) = principal.auth_info(self.applied.auth()) else { return false };
+        if auth_info.revision <= old_revision || self.phase == Phase::Stopping {
+            return false;
+        }
+
+        let Ok(mut request) = api::wire::decode_entry(&data) else { return false };
+        self.proposals.set_caller(id, &principal, auth_info.revision);
+        request.header = Some(header(id, auth_info));
+
+        let data = Bytes::from(api::wire::encode_entry(request));
+        let is_reserved = self.space.reserve_wal_space(data.len() as u64);
+        if !is_reserved {
+            return false;
+        }
+
+        if context!(self).is_between_leaders() {
+            self.proposals.hold(Held::Local(id, data));
+        } else {
+            self.submit_to_raft(id, data);
+        }
+        true
     }
 
     /// Returns the number of committed but unapplied entries. Proposals are rejected above

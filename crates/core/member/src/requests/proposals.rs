@@ -92,6 +92,8 @@ pub struct Proposals<T> {
     copies: BTreeMap<u64, (usize, usize)>,
     copied_values: usize,
     copied_bytes: usize,
+    /// The caller of each pending proposal that names a user, and the auth revision in its entry.
+    callers: BTreeMap<u64, (Principal, u64)>,
     /// The applied term at which `submitted` was last searched for lost proposals.
     checked_term: Term,
     deadlines: VecDeque<(u64, u64)>,
@@ -107,6 +109,7 @@ impl<T> Default for Proposals<T> {
             copies: BTreeMap::new(),
             copied_values: 0,
             copied_bytes: 0,
+            callers: BTreeMap::new(),
             checked_term: Term(0),
             deadlines: VecDeque::new(),
             held: HeldProposals::default(),
@@ -141,6 +144,23 @@ impl<T> Proposals<T> {
         }
     }
 
+    /// Records that proposal `id`, if it is pending, runs as `principal` at `auth_revision`.
+    pub fn set_caller(&mut self, id: u64, principal: &Principal, auth_revision: u64) {
+        if auth_revision > 0 && self.contains(id) {
+            self.callers.insert(id, (principal.clone(), auth_revision));
+        }
+    }
+
+    /// Removes and returns the caller, the auth revision and the entry of proposal `id`, which has
+    /// been applied. The proposal stays pending, so that it can be submitted again.
+    pub fn take_attempt(&mut self, id: u64) -> Option<(Principal, u64, Bytes)> {
+        let (principal, auth_revision) = self.callers.remove(&id)?;
+        let (_, data) = self.submitted.remove(&id)?;
+
+        self.submitted_bytes -= data.len();
+        Some((principal, auth_revision, data))
+    }
+
     /// Returns the number of values that the pending proposals copy.
     pub fn copied_values(&self) -> usize {
         self.copied_values
@@ -152,6 +172,7 @@ impl<T> Proposals<T> {
     }
 
     fn remove_submitted(&mut self, id: u64) {
+        self.callers.remove(&id);
         if let Some((values, bytes)) = self.copies.remove(&id) {
             self.copied_values -= values;
             self.copied_bytes -= bytes;
@@ -341,6 +362,7 @@ impl<T> Proposals<T> {
         self.deadlines.clear();
         self.submitted.clear();
         self.submitted_bytes = 0;
+        self.callers.clear();
         self.copies.clear();
         self.copied_values = 0;
         self.copied_bytes = 0;

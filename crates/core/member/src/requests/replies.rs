@@ -19,6 +19,11 @@ impl<T> Member<T> {
         self.handle_effects(effects);
 
         let Some(id) = request_id else { return };
+        let is_overtaken = matches!(reply, Err(api::Error::AuthOldRevision));
+        if is_overtaken && !entry.needs_alarm && self.retry_after_auth_change(id) {
+            return;
+        }
+
         let waiter = self.proposals.take(id);
         if entry.needs_alarm {
             return self.raise_nospace(waiter.and_then(Waiter::into_responder));

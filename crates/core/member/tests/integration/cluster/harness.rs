@@ -384,7 +384,7 @@ impl Cluster {
         self.enqueue_as(id, &Principal::Member, request)
     }
 
-    fn enqueue_as(&mut self, id: u64, principal: &Principal, request: Request) -> RequestId {
+    pub fn enqueue_as(&mut self, id: u64, principal: &Principal, request: Request) -> RequestId {
         self.next_request_id += 1;
         let request_id = self.next_request_id;
 

@@ -163,6 +163,32 @@ fn jwt_admin_access_ends_on_password_change_but_survives_unrelated_changes() {
     assert_eq!(call(&mut cluster, "root", add_role("two")), Err(Error::AuthOldRevision));
 }
 
+#[test]
+fn write_that_an_auth_change_overtakes_is_authorized_again() {
+    let cases = [
+        (add_role("unrelated"), Ok(())),
+        (revoke_role("alice", "root"), Err(Error::PermissionDenied)),
+        (change_password("alice"), Err(Error::AuthOldRevision)),
+    ];
+
+    for (change, expected) in cases {
+        let mut cluster = Cluster::new(&[1, 2, 3]);
+        let leader = cluster.leader();
+        set_up(&mut cluster, leader);
+        apply(&mut cluster, leader, [grant_role("alice", "root")]);
+        let before = cluster.node(leader).member.applied().clone();
+        let alice = client("alice", None, Some(before.auth().revision()));
+
+        let put = Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() });
+        cluster.enqueue_as(leader, &Principal::Member, change);
+        let request_id = cluster.submit_as(leader, &alice, put);
+
+        let writes = cluster.node(leader).member.applied().revision().0 - before.revision().0;
+        assert_eq!(cluster.responses.remove(&request_id).unwrap().map(drop), expected);
+        assert_eq!(writes, i64::from(expected.is_ok()));
+    }
+}
+
 /// Opens a stream as `principal` that watches the keys `a` (ID 0) and `b` (ID 1), applies
 /// `changes`, and returns the canceled watchers or the error that ended the stream.
 fn watch_through(
