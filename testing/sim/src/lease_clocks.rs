@@ -70,6 +70,14 @@ impl LeaseClocks {
         }
     }
 
+    /// Records a pause of the member from `paused_ms`, after which the leases that were alive may
+    /// last until `until_ms`.
+    pub fn paused(&mut self, paused_ms: u64, until_ms: u64) {
+        for clock in self.0.values_mut().filter(|clock| clock.latest_ms > paused_ms) {
+            clock.latest_ms = clock.latest_ms.max(until_ms);
+        }
+    }
+
     pub fn may_expire(&self, id: i64, now_ms: u64) -> bool {
         self.0.get(&id).is_some_and(|clock| clock.earliest_ms <= now_ms)
     }

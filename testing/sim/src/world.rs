@@ -318,7 +318,13 @@ impl World {
     }
 
     fn advance_time(&mut self, max_ms: u64) -> Result<(), String> {
+        let before_ms = self.now_ms;
         self.now_ms += self.rng.below(max_ms + 1);
+
+        let election_ms = TICK_MS * ELECTION_TICKS;
+        if self.now_ms - before_ms > election_ms {
+            self.clocks.paused(before_ms, self.now_ms + election_ms);
+        }
         self.step_member()
     }
 

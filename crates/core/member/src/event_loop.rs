@@ -147,7 +147,7 @@ impl<T: Responder> Member<T> {
     /// # Errors
     /// See [`Member::step`].
     pub fn handle(&mut self, now_ms: u64, input: Input<T>) -> Result<(), Fatal> {
-        self.now_ms = self.now_ms.max(now_ms);
+        self.advance_clock(now_ms);
         let apply_gap_before = self.apply_gap();
 
         match input {
@@ -201,7 +201,7 @@ impl<T: Responder> Member<T> {
     /// The disk failed or the state is corrupt. The caller must drop the member without sending
     /// further responses.
     pub fn step(&mut self, now_ms: u64) -> Result<Effects<T>, Fatal> {
-        self.now_ms = self.now_ms.max(now_ms);
+        self.advance_clock(now_ms);
         self.advance_phase();
 
         while let Some(call) = self.backpressure.pop_ready(self.now_ms) {
@@ -216,6 +216,17 @@ impl<T: Responder> Member<T> {
 
         self.update_backpressure();
         Ok(self.take_effects())
+    }
+
+    /// Advances the member's time. A running member steps at every tick, so a gap of more than an
+    /// election timeout is a pause. The member then gets that long to read the waiting keepalives.
+    fn advance_clock(&mut self, now_ms: u64) {
+        let election_ms = self.config.election_timeout_ms();
+        if now_ms.saturating_sub(self.now_ms) > election_ms {
+            self.leases.lessor.extend_after_pause(self.now_ms, now_ms + election_ms);
+        }
+
+        self.now_ms = self.now_ms.max(now_ms);
     }
 
     /// Admits a call, and tells its responder the request ID if it is proposed and audited.

@@ -47,6 +47,8 @@ struct LeaseState {
     checkpointing: bool,
     /// Expiration time in milliseconds. `None` unless the lessor is primary.
     expires_ms: Option<u64>,
+    /// Whether [`Lessor::extend_after_pause`] has postponed `expires_ms`.
+    is_extended: bool,
     /// Timer for the next time that the lease is reported as expired.
     due: Option<Timer>,
     checkpoint: Option<Timer>,
@@ -107,6 +109,7 @@ impl Lessor {
             remaining,
             checkpointing: false,
             expires_ms: None,
+            is_extended: false,
             due: None,
             checkpoint: None,
         };
@@ -126,6 +129,7 @@ impl Lessor {
 
         let Some(lease) = self.leases.get_mut(&id) else { return };
         lease.expires_ms = Some(expires_ms);
+        lease.is_extended = false;
         set_timer(&mut self.due, &mut lease.due, id, Some(expires_ms));
 
         let next_checkpoint_ms = self.checkpoint_ms.map(|every_ms| now_ms.saturating_add(every_ms));
@@ -194,6 +198,21 @@ impl Lessor {
 
         for (deadline_ms, id) in deadlines {
             self.set_deadline(id, now_ms, deadline_ms);
+        }
+    }
+
+    /// Keeps the leases that were alive at `paused_ms` until at least `until_ms`, because the
+    /// member could not read their keepalives in between.
+    ///
+    /// A lease is extended once per renewal, so that it expires even if the pauses continue.
+    pub fn extend_after_pause(&mut self, paused_ms: u64, until_ms: u64) {
+        for (id, lease) in &mut self.leases {
+            let is_affected = lease.expires_ms.is_some_and(|at| paused_ms < at && at < until_ms);
+            if is_affected && !lease.is_extended {
+                lease.is_extended = true;
+                lease.expires_ms = Some(until_ms);
+                set_timer(&mut self.due, &mut lease.due, *id, Some(until_ms));
+            }
         }
     }
 
@@ -370,6 +389,20 @@ mod tests {
             l.renew(LeaseId(7), 1_700),
             Renewal::Renewed { ttl: 10, clear_checkpoint: false }
         );
+    }
+
+    #[test]
+    fn pause_extends_only_live_leases_and_only_once() {
+        let mut l = Lessor::new(None);
+        l.promote(0, 0);
+        l.grant(LeaseId(1), 1, 0);
+        l.grant(LeaseId(2), 4, 0);
+
+        l.extend_after_pause(1_000, 8_000);
+        assert_eq!(l.expired(7_000, 9), [LeaseId(1)]);
+
+        l.extend_after_pause(7_000, 11_000);
+        assert_eq!(l.expired(10_000, 9), [LeaseId(2)]);
     }
 
     #[test]

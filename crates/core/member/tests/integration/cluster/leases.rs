@@ -43,6 +43,28 @@ fn paused_leader_does_not_forward_lease_revocations() {
     );
 }
 
+#[test]
+fn paused_member_reads_keepalives_before_it_expires_leases() {
+    let mut cluster = Cluster::new(&[1]);
+    let leader = cluster.leader();
+    for id in [7, 8] {
+        let grant = Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 4, id });
+        assert!(cluster.call(leader, grant).is_ok());
+    }
+
+    // The timers run before the keepalive is read.
+    cluster.now_ms += 6000;
+    cluster.stabilize();
+    let renewed =
+        cluster.call(leader, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 }));
+    assert!(matches!(&renewed, Ok(Response::LeaseKeepAlive(r)) if r.ttl == 4), "{renewed:?}");
+
+    cluster.advance(2000);
+    let applied = cluster.node(leader).member.applied();
+    assert!(applied.lease(LeaseId(7)).is_some());
+    assert!(applied.lease(LeaseId(8)).is_none(), "a lease without keepalives must expire");
+}
+
 /// A keepalive for a lease that has just expired waits for the revocation. If the leader is deposed
 /// first, its successor restarts the TTL, so the keepalive must be forwarded. Found by simulation
 /// scenario t19, seed 1.
