@@ -224,8 +224,8 @@ impl Hub {
         self.unsynced.len() > 0
     }
 
-    /// Returns whether a stream has just requested progress. Ticks then notify it of new revisions,
-    /// so they should be frequent.
+    /// Returns whether a stream has just requested progress. Ticks then respond to it or notify it
+    /// of new revisions, so they should be frequent.
     pub fn has_follow_ups(&self) -> bool {
         self.has_follow_ups
     }
@@ -310,7 +310,10 @@ impl Hub {
                     self.unsynced.set_has_capacity(stream, state.has_capacity());
                 }
             }
-            Input::Tick { now_ms } => self.tick(now_ms, out),
+            Input::Tick { now_ms } => {
+                self.tick(now_ms, out);
+                self.retry_progress(out);
+            }
         }
 
         self.read_history(out);
@@ -471,6 +474,7 @@ impl Hub {
     fn remove(&mut self, stream: StreamId, id: i64) -> bool {
         let Some(state) = self.streams.get_mut(&stream) else { return false };
         let Some(watcher) = state.watchers.remove(&id) else { return false };
+        state.awaits_progress &= !state.watchers.is_empty();
 
         self.index.remove(&watcher.filter.key, &watcher.filter.end, (stream, id));
         self.watchers -= 1;
@@ -498,8 +502,8 @@ impl Hub {
         assert!(!self.streams.is_empty() || self.watchers == 0, "a watcher outlived its stream");
     }
 
-    /// Handles a progress request. Responds only if all of the stream's watchers are caught up and
-    /// its outbox is not full.
+    /// Handles a progress request. If watchers are catching up, a later tick responds. As in Go
+    /// etcd, the request is dropped if the outbox is full or a watcher starts in the future.
     fn progress(&mut self, stream: StreamId, out: &mut Vec<Effect>) {
         let revision = self.revision;
         let Some(state) = self.streams.get_mut(&stream) else { return };
@@ -507,9 +511,12 @@ impl Hub {
             return;
         }
         if !state.watchers.values().all(|watcher| watcher.is_synced_at(revision)) {
+            state.awaits_progress = state.watchers.values().all(|w| w.start <= revision);
+            self.has_follow_ups |= state.awaits_progress;
             return;
         }
 
+        state.awaits_progress = false;
         state.start_follow_up(revision);
         self.has_follow_ups |= state.has_follow_up();
 
@@ -519,6 +526,16 @@ impl Hub {
             ..Default::default()
         };
         self.send(stream, response, out);
+    }
+
+    /// Repeats the progress requests that wait for watchers to catch up.
+    fn retry_progress(&mut self, out: &mut Vec<Effect>) {
+        let waiting = self.streams.iter().filter(|(_, state)| state.awaits_progress);
+        let waiting: Vec<StreamId> = waiting.map(|(stream, _)| *stream).collect();
+
+        for stream in waiting {
+            self.progress(stream, out);
+        }
     }
 
     fn tick(&mut self, now_ms: u64, out: &mut Vec<Effect>) {

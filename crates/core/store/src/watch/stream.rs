@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub(super) struct Watcher {
     pub filter: WatchFilter,
     /// The requested start revision, or 0 to watch from now on.
-    start: Revision,
+    pub start: Revision,
     /// First revision that the watcher has not received.
     pub next: Revision,
     pub synced: bool,
@@ -192,6 +192,8 @@ pub(super) struct Stream {
     /// Idle watchers whose progress notification was delayed because the outbox was full.
     pending_progress: BTreeSet<i64>,
     follow_up: Option<FollowUp>,
+    /// Whether a progress request waits for watchers to catch up.
+    pub awaits_progress: bool,
 }
 
 /// How long after a progress request a watcher is notified of new revisions, in milliseconds.
@@ -224,6 +226,7 @@ impl Stream {
             interval_ms,
             pending_progress: BTreeSet::new(),
             follow_up: None,
+            awaits_progress: false,
         }
     }
 

@@ -266,6 +266,30 @@ fn progress_is_reported_only_when_every_watcher_is_current() {
 }
 
 #[test]
+fn progress_request_is_answered_once_after_the_watcher_catches_up() {
+    let mut history = FakeHistory::default();
+    history.put("a");
+    let mut h = hub(2);
+    let tick = |h: &mut Hub, now_ms| {
+        let mut out = Vec::new();
+        h.handle(Input::Tick { now_ms }, &mut out);
+        sent(out)
+    };
+
+    let mut out = Vec::new();
+    let request_union = Some(RequestUnion::CreateRequest(create("a", "", 2)));
+    let request = pb::WatchRequest { request_union };
+    h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
+    send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+    assert!(tick(&mut h, 10).is_empty(), "progress must not overtake the event");
+
+    run(&mut h, &history, out);
+    let response = tick(&mut h, 20).remove(0);
+    assert_eq!((response.watch_id, response.header.unwrap().revision), (-1, 2));
+    assert!(tick(&mut h, 30).is_empty());
+}
+
+#[test]
 fn idle_watcher_receives_progress_notification() {
     let mut h = hub(3);
     send_request(
