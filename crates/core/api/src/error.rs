@@ -109,6 +109,14 @@ impl Error {
         std::borrow::Cow::Borrowed("context deadline exceeded"),
     );
 
+    /// A grant was not proposed, because it would leave the role with access that it should remove.
+    pub const PERMISSION_NOT_REPLACED: Error = Error::Coded(
+        Code::FailedPrecondition,
+        std::borrow::Cow::Borrowed(
+            "etcdserver: the role's permission on this range cannot be replaced; revoke it first",
+        ),
+    );
+
     /// All predefined errors, for tests and documentation.
     pub const TABLE: &'static [Error] = &[
         Error::EmptyKey,

@@ -193,6 +193,14 @@ impl<T> Member<T> {
                 self.propose(responder, principal, |q| q.auth_role_delete = Some(r))
             }
             Request::RoleGrantPermission(r) => {
+                // Other callers are denied at apply time, and must learn nothing about the role.
+                let auth = self.applied.auth();
+                let is_admin =
+                    principal.auth_info(auth).is_ok_and(|info| auth.check_admin(&info).is_ok());
+                if is_admin && auth.keeps_access_despite(&r) {
+                    return Err((responder, api::Error::PERMISSION_NOT_REPLACED));
+                }
+
                 self.propose(responder, principal, |q| q.auth_role_grant_permission = Some(r))
             }
             Request::RoleRevokePermission(r) => {

@@ -26,6 +26,7 @@ pub(crate) use apply::needs_admin;
 use crate::backend::Backend;
 use crate::{Error, schema};
 use api::pb::authpb;
+use api::pb::etcdserverpb::AuthRoleGrantPermissionRequest;
 use bytes::Bytes;
 use prost::Message as _;
 use range_perms::RangePermissions;
@@ -167,6 +168,21 @@ impl Auth {
             Some(user) if has_root_role(user) => Ok(()),
             Some(_) => Err(api::Error::PermissionDenied),
         }
+    }
+
+    /// Returns whether the role would keep a permission on the granted range that allows something
+    /// that the grant does not.
+    ///
+    /// As in Go etcd, applying a grant can replace only the first permission with its start key.
+    pub fn keeps_access_despite(&self, grant: &AuthRoleGrantPermissionRequest) -> bool {
+        let Some(role) = self.roles.get(&grant.name) else { return false };
+        let Some(granted) = &grant.perm else { return false };
+        if granted.perm_type == authpb::permission::Type::Readwrite as i32 {
+            return false;
+        }
+
+        let mut kept = role.key_permission.iter().filter(|p| p.key == granted.key).skip(1);
+        kept.any(|p| p.range_end == granted.range_end && p.perm_type != granted.perm_type)
     }
 
     fn has_role(&self, user: &str, role: &str) -> bool {

@@ -14,6 +14,7 @@ use member::{Principal, Request};
 pub fn is_refusal(e: &api::Error) -> bool {
     matches!(e, api::Error::RequestTooManyRequests)
         || *e == api::Error::NOT_PROPOSED
+        || *e == api::Error::PERMISSION_NOT_REPLACED
         || e.to_string() == "raft proposal dropped"
 }
 

@@ -91,6 +91,33 @@ fn client(name: &str, revision: Option<u64>, login_revision: Option<u64>) -> Pri
 }
 
 #[test]
+fn grant_that_would_not_remove_access_is_refused() {
+    let grant = |kind: Type, end: &'static str| {
+        let perm =
+            Some(Permission { perm_type: kind as i32, key: "/app/".into(), range_end: end.into() });
+        Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: "r".into(), perm })
+    };
+    let mut cluster = Cluster::new(&[1]);
+    let leader = cluster.leader();
+    set_up(&mut cluster, leader);
+
+    // The first permission of a key can be reduced, and any can be repeated or extended.
+    apply(&mut cluster, leader, [Type::Readwrite, Type::Read].map(|kind| grant(kind, "")));
+    let kinds = [Type::Read, Type::Read, Type::Readwrite];
+    apply(&mut cluster, leader, kinds.map(|kind| grant(kind, "/app0")));
+
+    let reduced = cluster.call(leader, grant(Type::Read, "/app0"));
+    assert_eq!(reduced, Err(Error::PERMISSION_NOT_REPLACED));
+
+    let revoke = Request::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest {
+        role: "r".into(),
+        key: "/app/".into(),
+        range_end: "/app0".into(),
+    });
+    apply(&mut cluster, leader, [revoke, grant(Type::Read, "/app0")]);
+}
+
+#[test]
 fn db_snapshot_revokes_same_tokens_as_skipped_entries() {
     let unrelated =
         vec![add_user("bob", HASH), add_role("s"), grant_key("s", "c"), grant_role("bob", "s")];
