@@ -415,6 +415,20 @@ fn retention_is_decimal_or_a_duration_in_both_modes() {
 }
 
 #[test]
+fn duration_as_a_revision_retention_logs_a_warning() {
+    for (mode, retention, is_expected) in
+        [("revision", "5m", true), ("revision", "1000", false), ("periodic", "5m", false)]
+    {
+        let line = format!("--auto-compaction-mode={mode} --auto-compaction-retention={retention}");
+        let mut logs = Vec::new();
+        validate(&loaded(&line, &[]).config, &mut logs).unwrap();
+
+        let has_warned = logs.iter().any(|record| record.message.contains("in revision mode"));
+        assert_eq!(has_warned, is_expected, "{line}");
+    }
+}
+
+#[test]
 fn log_settings_follow_flags_and_defaults() {
     let settings = |line: &str| log_settings(&loaded(line, &[]).config);
     assert_eq!(settings(""), Ok(Settings::default()));

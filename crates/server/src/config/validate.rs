@@ -365,6 +365,16 @@ fn add_warnings(config: &Config, logs: &mut Vec<LogRecord>) {
         warn("Running with --unsafe-no-fsync: a crash loses acknowledged writes");
     }
 
+    if let Ok(Some(member::Policy::Revision { retention })) = config.auto_compaction()
+        && gocompat::parse_int(&config.auto_compaction_retention, 10).is_err()
+    {
+        warn(&format!(
+            "--auto-compaction-retention={} keeps {retention} revisions in revision mode; give a \
+             number of revisions, or set --auto-compaction-mode=periodic",
+            config.auto_compaction_retention
+        ));
+    }
+
     if config.quota_backend_bytes > RECOMMENDED_QUOTA {
         warn("quota size exceeds the recommended maximum of 8 GiB");
     }
