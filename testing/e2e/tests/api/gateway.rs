@@ -253,6 +253,7 @@ fn walkthrough_plain_http_client() {
     let mut watch =
         web::open(&address, "POST", "/v3/watch", &[], r#"{"create_request":{"key":"bXlrZXk="}}"#);
     assert!(watch.lines(1)[0].contains(r#""created":true"#));
+    assert_eq!(watch.head.headers["x-accel-buffering"], "no");
     curl("/v3/kv/put", r#"{"key": "bXlrZXk=", "value": "bXl2YWx1ZQ=="}"#);
     let event: serde_json::Value = serde_json::from_str(&watch.lines(1)[0]).expect("invalid JSON");
     assert_eq!(event["result"]["events"][0]["kv"]["value"], "bXl2YWx1ZQ==");

@@ -57,6 +57,10 @@ pub(crate) async fn convert(
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, JSON);
     headers.insert(METADATA_CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    if is_stream {
+        // Otherwise nginx holds back watch events until its buffer is full.
+        headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
+    }
     response
 }
 
