@@ -191,11 +191,30 @@ async fn route<M: MemberApi>(
             debug::expvar::serve(&server.member().stats().raft)
         }
         "/version" | "/debug/vars" => method_not_allowed(),
+        path if path.starts_with("/v2/") => reject_v2_request(&conn),
         path if config.profiles => {
             debug::serve_profiles(path, request).await.unwrap_or_else(not_found)
         }
         _ => not_found(),
     }
+}
+
+/// Responds to a request for the v2 API with Go etcd's 404, and a header that gives the reason.
+/// Only the first such request is logged, because any client can send them.
+fn reject_v2_request(conn: &ConnectionInfo) -> Response<Body> {
+    static LOGGED: std::sync::Once = std::sync::Once::new();
+    LOGGED.call_once(|| {
+        let remote = conn.remote.as_ref().map(ToString::to_string).unwrap_or_default();
+        tracing::warn!(
+            "remote-addr" = remote,
+            "rejected a request for the removed v2 API; configure the client to use the v3 API"
+        );
+    });
+
+    let reason = HeaderValue::from_static("299 - \"the v2 API was removed; use the v3 API\"");
+    let mut response = not_found();
+    response.headers_mut().insert(http::header::WARNING, reason);
+    response
 }
 
 /// Serves the metrics and health endpoints, which a metrics listener also provides. Returns `None`

@@ -231,6 +231,17 @@ fn unary_calls_work_over_websockets() {
     );
 }
 
+#[test]
+fn v2_request_is_explained_and_logged() {
+    let dir = TempDir::new("v2-client");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+
+    let reply = web::send(&server.client_address(), "GET", "/v2/keys/a", &[], "");
+    assert_eq!(reply.status, 404);
+    assert!(reply.headers["warning"].contains("use the v3 API"));
+    assert!(server.wait_for_log("removed v2 API", std::time::Duration::from_secs(60)));
+}
+
 /// Walkthrough for clients without gRPC: writes, reads and watches using only HTTP and JSON.
 #[test]
 fn walkthrough_plain_http_client() {
