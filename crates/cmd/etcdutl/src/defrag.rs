@@ -5,6 +5,7 @@ use crate::log;
 use cli::{Call, Exit, Flag, Kind};
 use disk::RealDisk;
 use gocompat::log_string;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -94,7 +95,7 @@ fn replace_with_compacted(db: &bolt::Db, path: &Path) -> Result<(), Exit> {
     let progress = cli::progress::Progress::bytes("defragmenting", db.in_use_bytes());
     let copied = db.compact_to(RealDisk::shared(), &temporary, &|bytes| progress.advance(bytes));
     let outcome = match copied {
-        Ok(()) => rename_durably(&temporary, path).map_err(|e| failed("rename", e)),
+        Ok(()) => replace_file(&temporary, path).map_err(|e| failed("rename", e)),
         Err(e) => {
             Err(Exit::error(format!("copy {} to {}: {e}", path.display(), temporary.display())))
         }
@@ -109,8 +110,17 @@ fn replace_with_compacted(db: &bolt::Db, path: &Path) -> Result<(), Exit> {
     outcome
 }
 
-/// Renames `from` to `to`, and syncs the directory of `to` so that the rename survives a crash.
-fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {
+/// Durably renames `from` to `to`. Keeps the owner and mode of `to`, because the server could not
+/// open a file that root has created.
+fn replace_file(from: &Path, to: &Path) -> std::io::Result<()> {
+    let old = to.metadata()?;
+    let new = std::fs::File::open(from)?;
+
+    // Ignore errors, because only root may give a file away, and some file systems have no modes.
+    let _ = new.set_permissions(old.permissions());
+    let _ = std::os::unix::fs::fchown(&new, Some(old.uid()), Some(old.gid()));
+    new.sync_all()?;
+
     std::fs::rename(from, to)?;
     std::fs::File::open(disk::parent_dir(to))?.sync_all()
 }
@@ -118,4 +128,28 @@ fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {
 /// Returns a temporary file name that the server cleans up on startup.
 fn temporary(path: &Path) -> PathBuf {
     path.with_file_name(format!("db.tmp.{}", std::process::id()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    #[test]
+    fn replaced_database_keeps_its_owner_and_mode() {
+        let db = std::env::temp_dir().join(format!("oxetcd-defrag-{}", std::process::id()));
+        let copy = db.with_extension("tmp");
+        std::fs::write(&db, "old").unwrap();
+        std::fs::write(&copy, "new").unwrap();
+
+        std::fs::set_permissions(&db, std::fs::Permissions::from_mode(0o660)).unwrap();
+        // This succeeds only for root.
+        let _ = std::os::unix::fs::chown(&db, Some(1234), Some(1234));
+        let old = db.metadata().unwrap();
+
+        replace_file(&copy, &db).unwrap();
+        let new = db.metadata().unwrap();
+        std::fs::remove_file(&db).unwrap();
+        assert_eq!((new.uid(), new.gid(), new.mode()), (old.uid(), old.gid(), old.mode()));
+    }
 }
