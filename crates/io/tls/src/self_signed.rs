@@ -22,8 +22,8 @@ pub struct SelfSignedCert {
     pub key: PathBuf,
 }
 
-/// Returns the paths of `cert.pem` and `key.pem` in `dir`. If either is missing, generates a
-/// certificate for `hosts` (names or IP addresses, without ports) that is valid for `years`.
+/// Returns the paths of `cert.pem` and `key.pem` in `dir`. If either is missing or empty, generates
+/// a certificate for `hosts` (names or IP addresses, without ports) that is valid for `years`.
 ///
 /// # Errors
 /// Fails if `years` is out of range or the files cannot be created.
@@ -50,7 +50,8 @@ pub fn self_signed_cert(
     let dir = dir.canonicalize().map_err(failed)?;
 
     let files = SelfSignedCert { cert: dir.join("cert.pem"), key: dir.join("key.pem") };
-    if files.cert.exists() && files.key.exists() {
+    let has_content = |path: &Path| path.metadata().is_ok_and(|file| file.len() > 0);
+    if has_content(&files.cert) && has_content(&files.key) {
         return Ok(files);
     }
 
@@ -62,7 +63,9 @@ pub fn self_signed_cert(
     let (cert, key) = sign(hosts, not_after)
         .map_err(|e| format!("failed to generate a self-signed certificate: {e}"))?;
 
-    // Write the key first, so that a crash cannot leave a certificate without its key.
+    // The certificate is empty until the key is written, so that a crash cannot leave a pair that
+    // does not match.
+    write(&files.cert, 0o666, "").map_err(failed)?;
     write(&files.key, 0o600, &key).map_err(failed)?;
     write(&files.cert, 0o666, &cert).map_err(failed)?;
     tracing::info!(path = %files.cert.display(), "created cert file");

@@ -239,6 +239,23 @@ async fn expired_ca_is_not_trusted() {
     }
 }
 
+#[test]
+fn empty_self_signed_file_is_generated_again() {
+    let dir = TempDir::new();
+    let generate = || tls::self_signed_cert(&dir.0, &["localhost".into()], 1).unwrap();
+    let files = generate();
+
+    for path in [&files.cert, &files.key] {
+        std::fs::write(path, "").unwrap();
+        generate();
+        let generated = std::fs::read(path).unwrap();
+        assert!(!generated.is_empty());
+
+        generate();
+        assert_eq!(std::fs::read(path).unwrap(), generated);
+    }
+}
+
 /// Returns settings that present the self-signed pair `name` and trust only its certificate.
 fn self_signed(name: &str) -> Settings {
     Settings { trusted_ca: testdata(&format!("{name}.crt")), ..pair(name) }
