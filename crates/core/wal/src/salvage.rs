@@ -211,6 +211,9 @@ impl Scan {
             }
             Kind::Snapshot => {
                 let snapshot = WalSnapshot::decode(data).map_err(|e| corrupt(e.to_string()))?;
+                if snapshot.index.0.max(snapshot.term.0) > COUNTER_MAX {
+                    return Err(corrupt("the snapshot's term or index is out of range".into()));
+                }
                 self.on_snapshot(snapshot.position());
             }
         }
@@ -326,6 +329,22 @@ impl Scan {
             entries: self.entries,
             former_last: (!self.is_end_hidden).then_some(former_last),
             _segments: segments,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_record_out_of_range_is_corrupt() {
+        let location = Location { path: Path::new("0.wal"), offset: 0 };
+
+        for (index, term) in [(u64::MAX, 1), (1, u64::MAX)] {
+            let record = WalSnapshot { index: LogIndex(index), term: Term(term), conf_state: None };
+            let mut scan = Scan::new(LogPosition::default(), None);
+            assert!(scan.visit(&location, Kind::Snapshot, record.encode().into()).is_err());
         }
     }
 }
