@@ -83,9 +83,32 @@ pub struct Items<'a> {
 }
 
 impl Items<'_> {
-    fn read_varint(&mut self) -> i64 {
-        decode_varint(&mut self.bytes)
-            .expect("packed revisions are written only by `push` and must be valid") as i64
+    fn read_varint(&mut self) -> Option<i64> {
+        Some(decode_varint(&mut self.bytes).ok()? as i64)
+    }
+
+    /// Decodes the next item. Returns `None` if it is missing or malformed.
+    fn read_item(&mut self) -> Option<Item> {
+        let (first, rest) = self.bytes.split_first()?;
+        self.bytes = rest;
+
+        let main = self.last.rev.main.0.wrapping_add(self.read_varint()?);
+        let sub = i64::from(first >> 2);
+        let sub = if sub == SUB_ESCAPE { self.read_varint()? } else { sub };
+        let (created, version) = match first & 3 {
+            0 => (self.last.created, self.last.version.wrapping_add(1)),
+            1 => (Revision(main), 1),
+            2 => (Revision(0), 0),
+            _ => (Revision(self.read_varint()?), self.read_varint()?),
+        };
+
+        self.last = Item {
+            rev: Rev { main: Revision(main), sub },
+            created,
+            version,
+            size: self.read_varint()? as u32,
+        };
+        Some(self.last)
     }
 }
 
@@ -93,27 +116,22 @@ impl Iterator for Items<'_> {
     type Item = Item;
 
     fn next(&mut self) -> Option<Item> {
-        let (first, rest) = self.bytes.split_first()?;
-        self.bytes = rest;
-
-        let main = self.last.rev.main.0.wrapping_add(self.read_varint());
-        let sub = i64::from(first >> 2);
-        let sub = if sub == SUB_ESCAPE { self.read_varint() } else { sub };
-        let (created, version) = match first & 3 {
-            0 => (self.last.created, self.last.version.wrapping_add(1)),
-            1 => (Revision(main), 1),
-            2 => (Revision(0), 0),
-            _ => (Revision(self.read_varint()), self.read_varint()),
-        };
-
-        self.last = Item {
-            rev: Rev { main: Revision(main), sub },
-            created,
-            version,
-            size: self.read_varint() as u32,
-        };
-        Some(self.last)
+        if self.bytes.is_empty() {
+            return None;
+        }
+        Some(self.read_item().expect("packed revisions come from `push` or have passed `is_valid`"))
     }
+}
+
+/// Returns whether [`items`] can decode `bytes`. Bytes from a file must pass this check first.
+pub fn is_valid(bytes: &[u8]) -> bool {
+    let mut items = items(bytes);
+    while !items.bytes.is_empty() {
+        if items.read_item().is_none() {
+            return false;
+        }
+    }
+    true
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use super::writer::Journal;
 use crate::applied::Attached;
 use crate::index::{KeyIndex, Rev};
 use crate::key_history::KeyHistory;
+use crate::packed;
 use crate::records::RecordInfo;
 use crate::restore::Restore;
 use crate::tree::{Builder, Strings};
@@ -82,6 +83,8 @@ fn read(
 #[derive(Default)]
 struct Loader {
     keys: Builder<Strings, KeyHistory>,
+    /// The last key that was read. The builders require ascending keys.
+    last_key: Option<Vec<u8>>,
     attached: Builder<Strings, LeaseId>,
     lease_keys: BTreeMap<LeaseId, Builder<Strings, Attached>>,
     restore: Restore,
@@ -101,8 +104,16 @@ impl Loader {
             key.truncate(shared_len);
             key.extend_from_slice(frame.bytes()?);
 
+            if self.last_key.as_ref().is_some_and(|last| *last >= key) {
+                return None;
+            }
+            self.last_key.get_or_insert_default().clone_from(&key);
+
             let mut history = KeyHistory::new(frame.item()?);
             while let chunk @ [_, ..] = frame.bytes()? {
+                if !packed::is_valid(chunk) {
+                    return None;
+                }
                 history.push_packed(chunk);
             }
             self.keys.push(&key, history);
@@ -159,5 +170,33 @@ impl Loader {
             self.restore.add(record, key, item, lease);
         }
         Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checkpoint::format::Encoder;
+    use crate::index::Item;
+
+    fn accepts(keys: &[&str], history: &[u8]) -> bool {
+        let mut frame = Encoder::default();
+        for key in keys {
+            frame.uint(0);
+            frame.bytes(key.as_bytes());
+            frame.item(&Item::default());
+            frame.bytes(history);
+            frame.bytes(&[]);
+            frame.int(0);
+        }
+
+        Loader::default().keys(Decoder(&frame.0)).is_some()
+    }
+
+    #[test]
+    fn truncated_history_and_unordered_keys_are_rejected() {
+        assert!(accepts(&["a", "b"], &[1, 2, 3]));
+        assert!(!accepts(&["a", "b"], &[1, 2]));
+        assert!(!accepts(&["b", "a"], &[1, 2, 3]));
     }
 }
