@@ -581,16 +581,21 @@ impl Client {
                 return Err(status.into());
             }
 
-            // As in clientv3, sleep only each time a majority of the endpoints has been tried, not
-            // after every attempt.
-            let majority = self.pool.len() / 2 + 1;
-            if attempt.is_multiple_of(majority) {
-                let slept = within(self.deadline, tokio::time::sleep(RETRY_BACKOFF)).await;
-                if slept.is_none() {
-                    return Err(Error::DeadlineExceeded);
-                }
-            }
+            self.back_off(attempt).await?;
         }
+    }
+
+    /// Waits before the retry that follows `attempts` failures. As in clientv3, it sleeps only each
+    /// time a majority of the endpoints has been tried.
+    async fn back_off(&self, attempts: usize) -> Result<(), Error> {
+        let majority = self.pool.len() / 2 + 1;
+        if !attempts.is_multiple_of(majority) {
+            return Ok(());
+        }
+
+        within(self.deadline, tokio::time::sleep(RETRY_BACKOFF))
+            .await
+            .ok_or(Error::DeadlineExceeded)
     }
 
     /// Returns whether the server rejected a request without effect, and the same request may
@@ -677,7 +682,9 @@ impl Client {
             if token_refreshes < LOGINS_MAX && self.token_source.should_refresh(&error) {
                 self.refresh_token_with_backoff(logins, token_refreshes).await?;
                 token_refreshes += 1;
-            } else if !should_retry {
+            } else if should_retry {
+                self.back_off(attempt).await?;
+            } else {
                 return Err(error);
             }
         }

@@ -122,6 +122,16 @@ async fn a_write_without_a_token_is_resent_after_an_auth_change_or_a_wait_for_a_
 }
 
 #[tokio::test]
+async fn rejected_stream_is_retried_with_backoff() {
+    let fake = FakeServer::start(|_, _| Action::Reject(api::Error::AuthOldRevision)).await;
+    let client = fake.client().await.with_timeout(Duration::from_millis(500));
+
+    // At most 20 delays of 25 ms fit before the deadline, on a machine of any speed.
+    assert!(client.snapshot().await.is_err());
+    assert!(fake.count("Snapshot") <= 21);
+}
+
+#[tokio::test]
 async fn new_clients_spread_their_first_call_over_the_endpoints() {
     let start = || FakeServer::start(|_, _| Action::message(&pb::PutResponse::default()));
     let fakes = [start().await, start().await];
