@@ -199,7 +199,7 @@ impl Leasing {
             lease_lost: Notify::new(),
         });
 
-        let (session, watch) = session::open(&shared).await?;
+        let (session, watch) = client.until_deadline(session::open(&shared)).await?;
         *shared.session.lock() = Some(session);
 
         let task = tokio::spawn(session::maintain(shared.clone(), (session, watch)));

@@ -224,3 +224,12 @@ async fn repeated_token_rejection_retries_login() {
         }
     }
 }
+
+#[tokio::test]
+async fn leasing_join_ends_at_the_deadline() {
+    let fake = FakeServer::start(|_, _| Action::Hang).await;
+    let client = fake.client().await.with_timeout(Duration::from_millis(50));
+
+    let joined = oxetcd_client::Leasing::join(&client, "owners/", 60, Default::default()).await;
+    assert_eq!(joined.err(), Some(Error::DeadlineExceeded));
+}
