@@ -337,8 +337,12 @@ impl Cache {
     }
 
     /// Completes a write whose outcome is known. `cached` is the new value, as read back by the
-    /// same transaction.
-    pub fn end_write(&mut self, pending: PendingWrite, cached: Option<(&Bytes, CachedValue)>) {
+    /// same transaction. Returns the keys to release to stay within the limits.
+    pub fn end_write(
+        &mut self,
+        pending: PendingWrite,
+        cached: Option<(&Bytes, CachedValue)>,
+    ) -> Vec<Release> {
         for (key, id, writes_started) in pending.touched {
             let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.id == id) else {
                 continue;
@@ -354,6 +358,8 @@ impl Cache {
                 self.store(&key, cached.clone());
             }
         }
+
+        self.evict()
     }
 
     /// Completes a write whose outcome is unknown. Returns the keys to release.
@@ -541,5 +547,18 @@ mod tests {
 
         cache.invalidate(&"a".into(), 9, false, Instant::now());
         assert_eq!((cache.bytes, cache.entries.len(), cache.lru.len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn write_that_exceeds_the_size_limit_releases_keys() {
+        let mut cache = new_cache();
+        acquire(&mut cache, "k", 1);
+        let mut large = cached_value(2, "");
+        large.kv.as_mut().unwrap().value = vec![0; 2000].into();
+
+        let write = cache.begin_write(&["k".into()], &[]);
+        let releases = cache.end_write(write, Some((&"k".into(), large)));
+        assert_eq!(releases, [Release { key: "k".into(), revision: 1 }]);
+        assert!(cache.bytes <= cache.limits.bytes);
     }
 }

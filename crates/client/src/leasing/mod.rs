@@ -564,7 +564,8 @@ impl WriteGuard<'_> {
     /// Ends a write whose outcome is known: it was either applied or definitely not applied.
     fn end(mut self, cached: Option<(&Bytes, CachedValue)>) {
         if let Some(pending) = self.pending.take() {
-            self.leasing.shared.cache.lock().end_write(pending, cached);
+            let releases = self.leasing.shared.cache.lock().end_write(pending, cached);
+            self.leasing.spawn_releases(releases);
         }
     }
 }
