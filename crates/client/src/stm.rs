@@ -377,8 +377,13 @@ impl Stm {
     }
 
     async fn read(&self, key: Bytes) -> Result<Read, Error> {
-        self.fetch([key.clone()]).await?;
-        Ok(self.run.lock().reads.get(&key).cloned().expect("fetch added the key to the read set"))
+        // The commit empties the read set, and a task that the closure left running can race it.
+        loop {
+            self.fetch([key.clone()]).await?;
+            if let Some(read) = self.run.lock().reads.get(&key) {
+                return Ok(read.clone());
+            }
+        }
     }
 
     /// Reads keys in one request, at the pinned revision if there is one.
