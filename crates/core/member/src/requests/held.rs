@@ -43,10 +43,13 @@ impl<T> Member<T> {
 
     /// Queues again the proposals that were lost with an earlier leader.
     pub(crate) fn retry_lost_proposals(&mut self) {
-        for (id, data) in self.proposals.take_lost(self.applied.term()) {
-            if !self.proposals.is_leader_decision(id) {
+        for (id, lost) in self.proposals.take_lost(self.applied.term()) {
+            // A leader that lost its own entry was cut off, so it may have missed that the client
+            // gave up. A retry could overwrite what the client has since written elsewhere.
+            let may_be_abandoned = lost.was_leader && self.proposals.responder(id).is_some();
+            if !may_be_abandoned && !self.proposals.is_leader_decision(id) {
                 self.counters.proposals_retried += 1;
-                self.proposals.hold(Held::Local(id, data));
+                self.proposals.hold(Held::Local(id, lost.data));
                 continue;
             }
 
@@ -54,6 +57,9 @@ impl<T> Member<T> {
             match self.proposals.take(id) {
                 Some(Waiter::Renew(responder, principal, lease)) => {
                     self.forward_keep_alive(responder, principal, lease)
+                }
+                Some(waiter) if may_be_abandoned => {
+                    self.fail_proposal(waiter, api::Error::TimeoutDueToLeaderFail)
                 }
                 Some(waiter) => self.fail_proposal(waiter, api::Error::LeaderChanged),
                 None => {}

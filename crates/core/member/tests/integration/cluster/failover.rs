@@ -10,14 +10,14 @@ fn writes_lost_with_the_leader_commit_once_under_its_successor() {
     let old = cluster.leader();
 
     cluster.isolated.insert(old);
-    let requests = [1, 2, 3].map(|id| cluster.submit(id, put("k")));
+    let requests = [old % 3 + 1, (old + 1) % 3 + 1].map(|id| cluster.submit(id, put("k")));
     cluster.leader();
     assert_eq!(cluster.responses.len(), 2, "the followers' writes end with the election");
 
     cluster.isolated.clear();
     cluster.advance(500);
     assert!(requests.iter().all(|request| cluster.responses[request].is_ok()));
-    assert_eq!(cluster.node(old).member.applied().revision(), Revision(4));
+    assert_eq!(cluster.node(old).member.applied().revision(), Revision(3));
 }
 
 #[test]
@@ -38,4 +38,20 @@ fn delayed_copy_of_a_retried_proposal_is_ignored() {
     cluster.deliver(delayed);
     cluster.advance(500);
     assert_eq!(cluster.node(follower).member.applied().revision(), Revision(2));
+}
+
+#[test]
+fn leader_that_was_cut_off_does_not_overwrite_a_newer_write() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let old = cluster.leader();
+
+    cluster.isolated.insert(old);
+    let abandoned = cluster.submit(old, put("k"));
+    let new = cluster.leader();
+    cluster.put(new, "k");
+
+    cluster.isolated.clear();
+    cluster.advance(500);
+    assert!(matches!(cluster.responses[&abandoned], Err(api::Error::TimeoutDueToLeaderFail)));
+    assert_eq!(cluster.node(old).member.applied().revision(), Revision(2));
 }
