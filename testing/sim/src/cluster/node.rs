@@ -177,6 +177,11 @@ pub fn initial_member(id: u64) -> InitialMember {
     InitialMember { id: MemberId(id), name: format!("m{id}"), peer_urls: vec![peer_url(id)] }
 }
 
+/// Returns what a clock that runs fast by `drift_ppm` shows at `now_us`. It never steps back.
+fn drifted_us(now_us: u64, drift_ppm: i64) -> u64 {
+    now_us.saturating_add_signed(now_us as i64 * drift_ppm / 1_000_000)
+}
+
 impl Node {
     pub fn new(id: u64, initial_members: Vec<InitialMember>, rng: &mut Rng, plan: &Plan) -> Node {
         let drift = plan.drift_ppm as i64;
@@ -213,9 +218,7 @@ impl Node {
 
     /// Converts simulation time to this machine's clock, in milliseconds.
     pub fn clock_ms(&self, now_us: u64) -> u64 {
-        let drift_us = now_us as i64 / 1_000_000 * self.drift_ppm;
-        let clock_us = (now_us as i64 + drift_us) as u64;
-        clock_us / 1000 + self.jumped_ms
+        drifted_us(now_us, self.drift_ppm) / 1000 + self.jumped_ms
     }
 
     /// Returns the delay in microseconds until this machine's clock reaches `at_ms`, ignoring
@@ -449,5 +452,16 @@ impl Process {
             });
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_clock_never_steps_back() {
+        assert!((999_000..1_001_000).map(|now_us| drifted_us(now_us, -20_000)).is_sorted());
+        assert_eq!(drifted_us(1_000_000, -20_000), 980_000);
     }
 }
