@@ -511,10 +511,12 @@ impl World {
         let node = self.nodes.get_mut(&id).expect("the member just started");
         let found = node.recovered_wal();
 
-        // A member whose WAL was corrupted may lack entries if it knows that it has lost them.
+        // A member whose WAL was corrupted may lack entries if it knows that it has lost them. So
+        // may one that had them only in its damaged database, and was repaired with an older one.
+        let has_older_base = self.plan.self_healing && found.last() < node.shadow.base();
         let floor = node.process.as_ref().map(|process| process.member.provenance().floor.lost());
         let knows_loss = floor.is_some_and(|floor| floor.index.0 >= node.shadow.synced());
-        let may_lack_entries = node.has_injected_corruption && knows_loss;
+        let may_lack_entries = (node.has_injected_corruption || has_older_base) && knows_loss;
         if !may_lack_entries {
             node.shadow.check_recovered(&found).map_err(|e| format!("{id:x}: {e}"))?;
         }
