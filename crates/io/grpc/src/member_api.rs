@@ -49,10 +49,10 @@ impl Caller {
         Caller { principal: Some(Box::new(principal)), span: None, connection: 0, ..self.clone() }
     }
 
-    /// Returns whether the request continues a Lock or Election call, or releases what one has
-    /// acquired. Rates do not limit it, because other clients may wait for the release.
+    /// Returns whether the request continues a Lock or Election call. Rates do not limit it,
+    /// because the first request of that call has been charged.
     pub fn is_follow_up(&self) -> bool {
-        self.principal.is_some() || matches!(self.method, "Unlock" | "Resign")
+        self.principal.is_some()
     }
 
     /// Returns the length of the token in bytes.

@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const SECOND_MS: u64 = 1000;
-/// The burst of deletions. It is longer than that of other requests, so that a client that is at
-/// its rate can still free space and release locks.
-const DELETION_BURST_MS: u64 = 10_000;
+/// Least rate of remedies, in requests per second.
+const REMEDY_REQUESTS_MIN: u64 = 100;
+/// Least rate of remedies, in bytes per second.
+const REMEDY_BYTES_MIN: u64 = 16 << 10;
 
 /// The names of a client that holds watchers or leases. Holdings are recorded by holder and not by
 /// rule, so that a rule that is added later counts those that already exist.
@@ -187,6 +188,8 @@ impl Account {
 struct Rate {
     /// The time at which the use so far would have ended at exactly the allowed rate.
     paid_until_ns: u128,
+    /// The same for remedies, which the debt of other requests must not block.
+    remedies_paid_until_ns: u128,
     /// The second of the clock in which the latest request was charged.
     second: u64,
     this_second: u64,
@@ -197,6 +200,15 @@ fn nanoseconds(ms: u64) -> u128 {
     u128::from(ms) * 1_000_000
 }
 
+/// Returns the rate at which `demand` is paid for under a limit of `per_second`.
+fn rate_for(demand: &Demand, resource: Resource, per_second: u64) -> u64 {
+    match resource {
+        Resource::Requests if demand.is_remedy => per_second.max(REMEDY_REQUESTS_MIN),
+        Resource::WriteBytes if demand.is_remedy => per_second.max(REMEDY_BYTES_MIN),
+        _ => per_second,
+    }
+}
+
 impl Rate {
     fn allows(&self, now_ms: u64, demand: &Demand, resource: Resource, per_second: u64) -> bool {
         // A long scan cannot be paid for afterward, because it stalls all writes while it runs.
@@ -204,10 +216,10 @@ impl Rate {
             return false;
         }
 
-        if demand.is_deletion {
-            return self.paid_until_ns < nanoseconds(now_ms + DELETION_BURST_MS);
-        }
-        per_second > 0 && self.paid_until_ns < nanoseconds(now_ms + SECOND_MS)
+        let paid_until_ns =
+            if demand.is_remedy { self.remedies_paid_until_ns } else { self.paid_until_ns };
+        rate_for(demand, resource, per_second) > 0
+            && paid_until_ns < nanoseconds(now_ms + SECOND_MS)
     }
 
     fn charge(&mut self, now_ms: u64, demand: &Demand, resource: Resource, per_second: u64) {
@@ -216,9 +228,15 @@ impl Rate {
         // An observed limit does not charge what it would have refused, so that it counts as many
         // requests over the limit as an enforced one.
         if self.allows(now_ms, demand, resource, per_second) {
-            let rate = u128::from(per_second.max(1));
+            let rate = u128::from(rate_for(demand, resource, per_second));
             let cost_ns = (nanoseconds(SECOND_MS) * u128::from(amount)).div_ceil(rate);
-            self.paid_until_ns = self.paid_until_ns.max(nanoseconds(now_ms)) + cost_ns;
+
+            let paid_until_ns = if demand.is_remedy {
+                &mut self.remedies_paid_until_ns
+            } else {
+                &mut self.paid_until_ns
+            };
+            *paid_until_ns = (*paid_until_ns).max(nanoseconds(now_ms)) + cost_ns;
         }
 
         if now_ms / SECOND_MS > self.second {
@@ -238,6 +256,7 @@ impl Rate {
     }
 
     fn is_idle(&self, now_ms: u64) -> bool {
-        self.paid_until_ns <= nanoseconds(now_ms) && now_ms / SECOND_MS > self.second + 1
+        self.paid_until_ns.max(self.remedies_paid_until_ns) <= nanoseconds(now_ms)
+            && now_ms / SECOND_MS > self.second + 1
     }
 }

@@ -37,8 +37,9 @@ pub struct Demand {
     pub(super) write_bytes: u64,
     pub(super) watchers: u64,
     pub(super) leases: u64,
-    /// Whether the request only deletes keys, and so may overdraw a rate.
-    pub(super) is_deletion: bool,
+    /// Whether the request deletes keys or manages access. Those have rates of their own, so that
+    /// a client at its limit can still free space, release locks and revoke permissions.
+    pub(super) is_remedy: bool,
     /// Whether the request may use the reserve above a `bytes` limit; see [`is_rewrite`].
     pub(super) is_rewrite: bool,
     /// What the request adds to each limited scope.
@@ -100,7 +101,7 @@ impl Demand {
             Request::Put(put) => estimator().add_put(put, &mut demand),
             Request::DeleteRange(delete) => {
                 demand.write_bytes = delete.encoded_len() as u64;
-                demand.is_deletion = true;
+                demand.is_remedy = true;
             }
             // Validation refuses this transaction later.
             Request::Txn(txn) if validate::is_oversized(txn, max_txn_ops) => {}
@@ -110,7 +111,7 @@ impl Demand {
                 let estimator = estimator();
                 estimator.add_txn(txn, &mut demand);
                 demand.is_rewrite = !demand.storage.is_empty() && is_rewrite(txn, applied);
-                demand.is_deletion = is_deletion(txn);
+                demand.is_remedy = is_deletion(txn);
 
                 // The WAL stores all of the transaction, and other writes wait while it scans.
                 demand.write_bytes = demand.write_bytes.max(txn.encoded_len() as u64);
@@ -119,7 +120,10 @@ impl Demand {
             Request::Range(range) if reads_only(range, COMPACTION_KEY) => return None,
             Request::Range(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_) => {}
             Request::LeaseGrant(_) => demand.leases = 1,
-            _ => return None,
+            _ => {
+                let write_bytes = auth_bytes(request)? as u64;
+                return Some(Demand { write_bytes, is_remedy: true, ..Demand::default() });
+            }
         }
 
         demand.keys.sort_unstable();
@@ -241,6 +245,25 @@ impl Estimator<'_> {
             }
         }
         demand
+    }
+}
+
+/// Returns the size of an auth request whose size the client chooses. It reaches the WAL even if it
+/// is denied, because permissions are checked when it is applied.
+fn auth_bytes(request: &Request) -> Option<usize> {
+    match request {
+        Request::UserAdd(r) => Some(r.encoded_len()),
+        Request::UserGet(r) => Some(r.encoded_len()),
+        Request::UserDelete(r) => Some(r.encoded_len()),
+        Request::UserChangePassword(r) => Some(r.encoded_len()),
+        Request::UserGrantRole(r) => Some(r.encoded_len()),
+        Request::UserRevokeRole(r) => Some(r.encoded_len()),
+        Request::RoleAdd(r) => Some(r.encoded_len()),
+        Request::RoleGet(r) => Some(r.encoded_len()),
+        Request::RoleDelete(r) => Some(r.encoded_len()),
+        Request::RoleGrantPermission(r) => Some(r.encoded_len()),
+        Request::RoleRevokePermission(r) => Some(r.encoded_len()),
+        _ => None,
     }
 }
 

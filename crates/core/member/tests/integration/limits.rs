@@ -326,15 +326,20 @@ fn key_that_is_updated_in_a_loop_leaves_the_reserve_to_others() {
 }
 
 #[test]
-fn deletions_overdraw_the_bandwidth_by_ten_seconds() {
-    let long = delete(&"k".repeat(1000));
-    let in_txn = txn(vec![Op::RequestDeleteRange(long.clone())], vec![]);
+fn deletions_and_auth_requests_have_a_bandwidth_of_their_own() {
+    let name = "k".repeat(1000);
+    let in_txn = txn(vec![Op::RequestDeleteRange(delete(&name))], vec![]);
 
-    for request in [Request::DeleteRange(long), Request::Txn(in_txn)] {
+    for request in [
+        Request::DeleteRange(delete(&name)),
+        Request::Txn(in_txn),
+        Request::RoleAdd(pb::AuthRoleAddRequest { name }),
+    ] {
         let mut fixture = Fixture::new(&[rule(Resource::WriteBytes, 1000)]);
-        assert!(fixture.put("k", 1000) && !fixture.put("k", 1));
+        assert!(fixture.put("k", 100_000) && !fixture.put("k", 1));
 
-        assert_eq!((0..20).filter(|_| fixture.call(request.clone())).count(), 9);
+        let admitted = (0..40).filter(|_| fixture.admit(fixture.demand(&request).unwrap()).is_ok());
+        assert_eq!(admitted.count(), 17);
     }
 }
 
