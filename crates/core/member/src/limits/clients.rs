@@ -1,6 +1,6 @@
 //! What each client uses at this member: rates, watchers and leases.
 
-use super::demand::Demand;
+use super::demand::{Demand, SCAN_REQUESTS_MAX};
 use super::rules::{Resource, Rule};
 use crate::access::{Origin, Requester};
 use std::collections::BTreeMap;
@@ -212,7 +212,7 @@ fn rate_for(demand: &Demand, resource: Resource, per_second: u64) -> u64 {
 impl Rate {
     fn allows(&self, now_ms: u64, demand: &Demand, resource: Resource, per_second: u64) -> bool {
         // A long scan cannot be paid for afterward, because it stalls all writes while it runs.
-        if resource == Resource::Requests && demand.requests > per_second.max(1) {
+        if resource == Resource::Requests && demand.requests > per_second.max(SCAN_REQUESTS_MAX) {
             return false;
         }
 

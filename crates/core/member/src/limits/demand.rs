@@ -22,6 +22,10 @@ const COMPACTION_HISTORY_MAX: u64 = 1 << 20;
 const COMPACTION_CLAIM_BYTES_MAX: usize = 128;
 /// Number of keys that a write may scan for the price of one request.
 const SCANNED_KEYS_PER_REQUEST: u64 = 1000;
+/// Most requests that one write may count as, unless its client has a higher rate.
+pub(super) const SCAN_REQUESTS_MAX: u64 = 100;
+/// Most keys that one delete is charged for, so that a range of any size can be deleted.
+const DELETE_COST_MAX: u64 = SCAN_REQUESTS_MAX * SCANNED_KEYS_PER_REQUEST / 2;
 /// Bytes of values that count as one more scanned key.
 const SCANNED_BYTES_PER_KEY: u64 = 4 << 10;
 /// Bytes by which a rewrite may grow its value, enough for a deletion mark or a final status.
@@ -46,6 +50,8 @@ pub struct Demand {
     pub(super) storage: BTreeMap<Scope, Addition>,
     /// The keys that any branch of the request puts, sorted and without duplicates.
     keys: Vec<Bytes>,
+    /// For a transaction over [`SCAN_REQUESTS_MAX`], a scope that it scans under each rule.
+    pub(super) scanned: Vec<Scope>,
 }
 
 /// What some puts add to one scope.
@@ -101,6 +107,7 @@ impl Demand {
             Request::Put(put) => estimator().add_put(put, &mut demand),
             Request::DeleteRange(delete) => {
                 demand.write_bytes = delete.encoded_len() as u64;
+                demand.requests += estimator().delete_cost(delete) / SCANNED_KEYS_PER_REQUEST;
                 demand.is_remedy = true;
             }
             // Validation refuses this transaction later.
@@ -116,6 +123,9 @@ impl Demand {
                 // The WAL stores all of the transaction, and other writes wait while it scans.
                 demand.write_bytes = demand.write_bytes.max(txn.encoded_len() as u64);
                 demand.requests += estimator.scanned_keys(txn) / SCANNED_KEYS_PER_REQUEST;
+                if demand.requests > SCAN_REQUESTS_MAX {
+                    demand.scanned.extend(rules.iter().filter_map(|rule| scanned_scope(rule, txn)));
+                }
             }
             Request::Range(range) if reads_only(range, COMPACTION_KEY) => return None,
             Request::Range(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_) => {}
@@ -206,11 +216,16 @@ impl Estimator<'_> {
         demand.merge_writes(larger, u64::saturating_add);
     }
 
-    /// Estimates the keys that the comparisons of `txn` and the reads of its larger branch visit.
+    /// Estimates the keys that the comparisons of `txn` and the ranges of its larger branch visit.
     fn scanned_keys(&self, txn: &pb::TxnRequest) -> u64 {
-        let of_compare = |compare: &pb::Compare| self.scan_cost(&compare.key, &compare.range_end);
+        let of_compare = |compare: &pb::Compare| {
+            self.scan_cost(&compare.key, &compare.range_end, AccessType::Read)
+        };
         let of_op = |op: &pb::RequestOp| match &op.request {
-            Some(Op::RequestRange(range)) => self.scan_cost(&range.key, &range.range_end),
+            Some(Op::RequestRange(range)) => {
+                self.scan_cost(&range.key, &range.range_end, AccessType::Read)
+            }
+            Some(Op::RequestDeleteRange(delete)) => self.delete_cost(delete),
             Some(Op::RequestTxn(nested)) => self.scanned_keys(nested),
             _ => 1,
         };
@@ -221,10 +236,14 @@ impl Estimator<'_> {
         compared + success.max(failure)
     }
 
-    /// Returns the cost of reading a range, in keys.
-    fn scan_cost(&self, key: &[u8], range_end: &[u8]) -> u64 {
-        // A read that will be denied must not reveal the size of another tenant's range.
-        if self.applied.auth().check(&self.auth_info, key, range_end, AccessType::Read).is_err() {
+    fn delete_cost(&self, delete: &pb::DeleteRangeRequest) -> u64 {
+        self.scan_cost(&delete.key, &delete.range_end, AccessType::Write).min(DELETE_COST_MAX)
+    }
+
+    /// Returns the cost of visiting a range, in keys.
+    fn scan_cost(&self, key: &[u8], range_end: &[u8], access: AccessType) -> u64 {
+        // A scan that will be denied must not reveal the size of another tenant's range.
+        if self.applied.auth().check(&self.auth_info, key, range_end, access).is_err() {
             return 1;
         }
         if range_end.is_empty() {
@@ -269,6 +288,19 @@ fn auth_bytes(request: &Request) -> Option<usize> {
 
 fn operations(txn: &pb::TxnRequest) -> impl Iterator<Item = &Op> {
     txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref())
+}
+
+/// Returns a scope of `rule` in which a comparison, read or delete of `txn` starts.
+fn scanned_scope(rule: &Rule, txn: &pb::TxnRequest) -> Option<Scope> {
+    let of_op = |op: &Op| match op {
+        Op::RequestRange(range) => rule.scope_of(&range.key),
+        Op::RequestDeleteRange(delete) => rule.scope_of(&delete.key),
+        Op::RequestTxn(nested) => scanned_scope(rule, nested),
+        Op::RequestPut(_) => None,
+    };
+
+    let compared = txn.compare.iter().find_map(|compare| rule.scope_of(&compare.key));
+    compared.or_else(|| operations(txn).find_map(of_op))
 }
 
 fn reads_only(range: &pb::RangeRequest, key: &[u8]) -> bool {

@@ -28,7 +28,7 @@ use crate::Response;
 use crate::access::Requester;
 use api::{LeaseId, LogIndex};
 use clients::{Account, Clients, Holder};
-use demand::Addition;
+use demand::{Addition, SCAN_REQUESTS_MAX};
 use excess::{Excesses, Violation};
 use rules::Scope;
 use std::collections::BTreeMap;
@@ -109,7 +109,14 @@ impl Limiter {
         demand: Demand,
         applied: &Applied,
     ) -> Result<Permit, Refusal> {
-        self.check_client(now_ms, requester, &demand)?;
+        // The cost of a scan includes history, which a compaction removes.
+        let is_long_scan = demand.requests > SCAN_REQUESTS_MAX;
+        let note_history = |refusal: Refusal| Refusal { counts_history: is_long_scan, ..refusal };
+        if is_long_scan {
+            self.check_long_scan(now_ms, requester, &demand).map_err(note_history)?;
+        }
+
+        self.check_client(now_ms, requester, &demand).map_err(note_history)?;
         self.check_storage(now_ms, &demand, applied)?;
 
         self.clients.charge_rates(now_ms, &self.rules, requester, &demand);
@@ -128,6 +135,34 @@ impl Limiter {
             }
         }
         Ok(Permit { storage: demand.storage, holding, granted: None })
+    }
+
+    /// Counts a long scan as over every limit of its client or prefix, unless a rate decides on it.
+    fn check_long_scan(
+        &mut self,
+        now_ms: u64,
+        requester: Requester<'_>,
+        demand: &Demand,
+    ) -> Result<(), Refusal> {
+        let resource = Resource::Requests;
+        let has_rate = |rule: &Rule| {
+            rule.client_of(requester).is_some()
+                && rule.maximums.iter().any(|(limited, _)| *limited == resource)
+        };
+        if self.rules.iter().any(|rule| rule.is_enforced && has_rate(rule)) {
+            return Ok(());
+        }
+
+        for rule in self.rules.iter().filter(|rule| !has_rate(rule)) {
+            let scope = demand.scanned.iter().find(|scope| rule.governs(scope));
+            let prefix = scope.map(|scope| scope.name.as_slice());
+            let client = rule.client_of(requester).map(str::as_bytes);
+            let Some(subject) = prefix.or(client) else { continue };
+
+            let violation = Violation { rule, resource, max: SCAN_REQUESTS_MAX, subject };
+            self.excesses.record(now_ms, &violation)?;
+        }
+        Ok(())
     }
 
     fn check_client(

@@ -344,10 +344,10 @@ fn deletions_and_auth_requests_have_a_bandwidth_of_their_own() {
 }
 
 #[test]
-fn write_that_scans_more_than_its_rate_is_refused() {
+fn write_may_scan_more_than_its_rate_up_to_a_cap() {
     let mut fixture = Fixture::new(&[rule(Resource::Requests, 5)]);
     fixture.user = "free";
-    for n in 0..200 {
+    for n in 0..1000 {
         assert!(fixture.put(&format!("k{n}"), 1));
     }
     fixture.user = "alice";
@@ -358,10 +358,10 @@ fn write_that_scans_more_than_its_rate_is_refused() {
     let claim = txn(vec![Op::RequestPut(put("compact_rev_key", 1))], vec![get("compact_rev_key")]);
 
     for mut request in [deletion, nested, claim] {
-        request.compare = vec![scan.clone(); 50];
+        request.compare = vec![scan.clone(); 110];
         assert!(!fixture.call(Request::Txn(request.clone())));
 
-        request.compare.truncate(1);
+        request.compare.truncate(10);
         assert!(fixture.call(Request::Txn(request)));
     }
 }
@@ -395,5 +395,22 @@ fn autopilot_compacts_for_a_full_tenant_but_keeps_five_minutes_and_the_retention
             }
             assert_eq!(fixture.put("/t/a/k", 1000), is_writable);
         }
+    }
+}
+
+#[test]
+fn any_limit_refuses_a_long_scan_of_deleted_keys() {
+    let all = pb::DeleteRangeRequest { range_end: "/t/a0".into(), ..delete("/t/a/") };
+    let nested = Op::RequestTxn(txn(vec![Op::RequestDeleteRange(all.clone()); 60], vec![]));
+    let request = Request::Txn(txn(vec![nested; 60], vec![]));
+
+    for resource in [Resource::Keys, Resource::Watchers, Resource::Requests] {
+        let mut fixture = Fixture::new(&[rule(resource, 100)]);
+        for n in 0..50 {
+            assert!(fixture.put(&format!("/t/a/{n}"), 1));
+        }
+        assert!(fixture.call(Request::DeleteRange(all.clone())));
+
+        assert!(fixture.admit(fixture.demand(&request).unwrap()).unwrap_err().counts_history);
     }
 }
