@@ -28,6 +28,11 @@ pub(super) const SCAN_REQUESTS_MAX: u64 = 100;
 const DELETE_COST_MAX: u64 = SCAN_REQUESTS_MAX * SCANNED_KEYS_PER_REQUEST / 2;
 /// Bytes of values that count as one more scanned key.
 const SCANNED_BYTES_PER_KEY: u64 = 4 << 10;
+/// Multiple of a `bytes` limit up to which rewrites pass, so that each key can be rewritten once.
+const REWRITE_FACTOR: u64 = 2;
+/// The same for rewrites that shrink their key. They add only history, so a compaction always frees
+/// their part of the reserve.
+const SHRINK_FACTOR: u64 = 3;
 /// Bytes by which a rewrite may grow its value, enough for a deletion mark or a final status.
 const REWRITE_GROWTH_MAX: u64 = 1 << 10;
 /// Size of a key's history, in multiples of its current size, at which its updates no longer count
@@ -44,8 +49,8 @@ pub struct Demand {
     /// Whether the request deletes keys or manages access. Those have rates of their own, so that
     /// a client at its limit can still free space, release locks and revoke permissions.
     pub(super) is_remedy: bool,
-    /// Whether the request may use the reserve above a `bytes` limit; see [`is_rewrite`].
-    pub(super) is_rewrite: bool,
+    /// Multiple of a `bytes` limit up to which a rewrite passes, or 0 for other requests.
+    pub(super) reserve_factor: u64,
     /// What the request adds to each limited scope.
     pub(super) storage: BTreeMap<Scope, Addition>,
     /// The keys that any branch of the request puts, sorted and without duplicates.
@@ -117,7 +122,9 @@ impl Demand {
             Request::Txn(txn) => {
                 let estimator = estimator();
                 estimator.add_txn(txn, &mut demand);
-                demand.is_rewrite = !demand.storage.is_empty() && is_rewrite(txn, applied);
+                if !demand.storage.is_empty() {
+                    demand.reserve_factor = reserve_factor(txn, applied).unwrap_or(0);
+                }
                 demand.is_remedy = is_deletion(txn);
 
                 // The WAL stores all of the transaction, and other writes wait while it scans.
@@ -328,20 +335,23 @@ fn only_deletes(op: &Op) -> bool {
     }
 }
 
-/// Returns whether `txn` is a compare-and-swap that leaves an existing key at about its size.
+/// Returns the reserve of `txn` if it is a rewrite: a compare-and-swap that hardly grows its key.
 /// kube-apiserver needs those to delete an object: it marks the object, and removes its finalizers.
-fn is_rewrite(txn: &pb::TxnRequest, applied: &Applied) -> bool {
-    let [compare] = &txn.compare[..] else { return false };
+fn reserve_factor(txn: &pb::TxnRequest, applied: &Applied) -> Option<u64> {
+    let [compare] = &txn.compare[..] else { return None };
     let [pb::RequestOp { request: Some(Op::RequestPut(put)) }] = &txn.success[..] else {
-        return false;
+        return None;
     };
-    let Some(old_bytes) = applied.pair_size(&put.key) else { return false };
+    let old_bytes = applied.pair_size(&put.key)?;
 
     let new_bytes = (put.key.len() + put.value.len()) as u64;
-    compare.key == put.key
+    let is_rewrite = compare.key == put.key
         && txn.failure.iter().all(|op| matches!(op.request, Some(Op::RequestRange(_))))
         && new_bytes <= old_bytes + REWRITE_GROWTH_MAX
-        && applied.stored_at(&put.key).bytes < old_bytes * REWRITE_HISTORY_MAX
+        && applied.stored_at(&put.key).bytes < old_bytes * REWRITE_HISTORY_MAX;
+
+    let shrinks = !put.ignore_value && new_bytes + PAIR_OVERHEAD_BYTES <= old_bytes;
+    is_rewrite.then_some(if shrinks { SHRINK_FACTOR } else { REWRITE_FACTOR })
 }
 
 /// Returns whether `txn` is the one that kube-apiserver sends before each compaction.

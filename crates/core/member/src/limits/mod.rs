@@ -37,8 +37,6 @@ use store::{Applied, StoredSize};
 
 /// Approximate memory in the key index of a short key that has been put and deleted, in bytes.
 const INDEX_ENTRY_BYTES: u64 = 256;
-/// Multiple of a `bytes` limit up to which rewrites pass, so that each key can be rewritten once.
-const REWRITE_FACTOR: u64 = 2;
 
 /// Decides which requests are within the limits.
 #[derive(Debug, Default)]
@@ -210,8 +208,8 @@ impl Limiter {
                     new_keys > 0 && other_keys + new_keys > max
                 }
                 // Its own size is left out, so that a key as large as the limit can be rewritten.
-                _ if demand.is_rewrite => {
-                    charged_bytes(stored, reservation.in_flight) / REWRITE_FACTOR >= max
+                _ if demand.reserve_factor > 0 => {
+                    charged_bytes(stored, reservation.in_flight) / demand.reserve_factor >= max
                 }
                 _ => charged_bytes(stored, pending) > max,
             };

@@ -338,8 +338,8 @@ fn deletions_and_auth_requests_have_a_bandwidth_of_their_own() {
         let mut fixture = Fixture::new(&[rule(Resource::WriteBytes, 1000)]);
         assert!(fixture.put("k", 100_000) && !fixture.put("k", 1));
 
-        let admitted = (0..40).filter(|_| fixture.admit(fixture.demand(&request).unwrap()).is_ok());
-        assert_eq!(admitted.count(), 17);
+        let results = (0..40).map(|_| fixture.admit(fixture.demand(&request).unwrap()));
+        assert_eq!(results.filter(Result::is_ok).count(), 17);
     }
 }
 
@@ -413,4 +413,20 @@ fn any_limit_refuses_a_long_scan_of_deleted_keys() {
 
         assert!(fixture.admit(fixture.demand(&request).unwrap()).unwrap_err().counts_history);
     }
+}
+
+#[test]
+fn reserve_that_is_full_of_live_data_can_be_freed_by_shrinking() {
+    let mut fixture = Fixture::new(&[rule(Resource::Bytes, 1000)]);
+    assert!(fixture.put("/t/a/k", 900));
+    for bytes in [1500, 2100] {
+        assert!(fixture.call(compare_and_swap("/t/a/k", bytes)));
+        fixture.compact(0);
+    }
+    assert!(!fixture.call(compare_and_swap("/t/a/k", 2101)));
+
+    assert!(fixture.call(compare_and_swap("/t/a/k", 1500)));
+    assert!(!fixture.call(compare_and_swap("/t/a/k", 1400)));
+    fixture.compact(0);
+    assert!(fixture.call(compare_and_swap("/t/a/k", 1600)));
 }
