@@ -37,9 +37,9 @@ pub struct TenantLimits {
     file_error: Mutex<Option<Error>>,
     /// The highest use by any subject at the last measurement, by limit and resource.
     highest_use: Mutex<BTreeMap<(String, String), u64>>,
-    /// Whether a `bytes` limit has refused a request since the core thread last checked.
+    /// Whether history has caused a refusal since the core thread last checked.
     is_tenant_full: AtomicBool,
-    /// Whether autopilot or auto-compaction is enabled.
+    /// Whether history is compacted even if no client can write.
     compacts_by_itself: bool,
     clock: Clock,
 }
@@ -66,7 +66,10 @@ impl TenantLimits {
             file_error: Mutex::default(),
             highest_use: Mutex::default(),
             is_tenant_full: AtomicBool::new(false),
-            compacts_by_itself: config.autopilot || matches!(config.auto_compaction(), Ok(Some(_))),
+            compacts_by_itself: match config.auto_compaction() {
+                Ok(Some(policy)) => matches!(policy, member::Policy::Periodic { .. }),
+                _ => config.autopilot,
+            },
             clock,
         };
         limits.set_rules(rules);
@@ -81,8 +84,8 @@ impl TenantLimits {
             |rule: &Rule| rule.maximums.iter().any(|(resource, _)| *resource == Resource::Bytes);
         if !self.compacts_by_itself && rules.iter().any(counts_history) {
             tracing::warn!(
-                hint = "set --auto-compaction-retention or --autopilot, unless a client such as \
-                        kube-apiserver compacts",
+                hint = "set a periodic --auto-compaction-retention, or --autopilot without a \
+                        retention, unless a client such as kube-apiserver compacts",
                 "limits on bytes need compaction; without it, a full prefix stays full"
             );
         }
@@ -124,7 +127,7 @@ impl TenantLimits {
         Ok(Some(admitted?).filter(|permit| !permit.is_empty()))
     }
 
-    /// Returns whether a `bytes` limit has refused a request since the previous call.
+    /// Returns whether history has caused a refusal since the previous call.
     pub fn take_tenant_full(&self) -> bool {
         self.is_tenant_full.swap(false, Ordering::Relaxed)
     }
