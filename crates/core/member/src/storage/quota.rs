@@ -273,6 +273,11 @@ impl QuotaMonitor {
         if cx.config.auto_compaction.is_some() {
             return None;
         }
+
+        // The flags of a replica must not override the retention of the voters.
+        if !cx.applied.conf_state().voters.contains(&cx.member_id) {
+            return None;
+        }
         let history_ms = cx.config.tuning.autopilot?.min_history_ms.max(TENANT_HISTORY_MIN_MS);
 
         self.tenant_revisions.record(cx.now_ms, cx.applied.revision(), history_ms);
