@@ -55,6 +55,11 @@ impl Caller {
         self.principal.is_some()
     }
 
+    /// Returns whether the request releases what a Lock or Election call has acquired.
+    pub fn is_release(&self) -> bool {
+        matches!(self.method, "Unlock" | "Resign")
+    }
+
     /// Returns the length of the token in bytes.
     pub(crate) fn token_len(&self) -> usize {
         self.token.as_deref().map_or(0, str::len)

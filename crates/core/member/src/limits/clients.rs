@@ -188,7 +188,7 @@ impl Account {
 struct Rate {
     /// The time at which the use so far would have ended at exactly the allowed rate.
     paid_until_ns: u128,
-    /// The same for remedies, which the debt of other requests must not block.
+    /// Remedies are paid for separately, so that the debt of other requests does not block them.
     remedies_paid_until_ns: u128,
     /// The second of the clock in which the latest request was charged.
     second: u64,

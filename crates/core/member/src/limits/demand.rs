@@ -30,8 +30,8 @@ const DELETE_COST_MAX: u64 = SCAN_REQUESTS_MAX * SCANNED_KEYS_PER_REQUEST / 2;
 const SCANNED_BYTES_PER_KEY: u64 = 4 << 10;
 /// Multiple of a `bytes` limit up to which rewrites pass, so that each key can be rewritten once.
 const REWRITE_FACTOR: u64 = 2;
-/// The same for rewrites that shrink their key. They add only history, so a compaction always frees
-/// their part of the reserve.
+/// Rewrites that shrink their key pass up to this multiple. They add only history, so a compaction
+/// always frees their part of the reserve.
 const SHRINK_FACTOR: u64 = 3;
 /// Bytes by which a rewrite may grow its value, enough for a deletion mark or a final status.
 const REWRITE_GROWTH_MAX: u64 = 1 << 10;
@@ -146,6 +146,12 @@ impl Demand {
         demand.keys.sort_unstable();
         demand.keys.dedup();
         Some(demand)
+    }
+
+    /// Returns this demand as a step of Unlock or Resign, which is charged only for its bytes.
+    #[must_use]
+    pub fn for_release(self) -> Demand {
+        Demand { write_bytes: self.write_bytes, is_remedy: true, ..Demand::default() }
     }
 
     /// Counts the request's keys in `scope` that do not exist in `applied`.

@@ -29,7 +29,8 @@ impl Handler {
 
             let max_txn_ops = self.shared.limits.max_txn_ops;
             let demand = |rules: &[Rule], applied: &store::Applied| {
-                Demand::of(rules, &principal, &request, applied, max_txn_ops)
+                let demand = Demand::of(rules, &principal, &request, applied, max_txn_ops)?;
+                Some(if caller.is_release() { demand.for_release() } else { demand })
             };
             if let Err(refusal) = tracker.check_limits(requester, demand) {
                 return refuse(responder, refusal);
