@@ -19,8 +19,10 @@ const KEY_BYTES_MAX: usize = 4096;
 const LIST_BYTES_MAX: usize = 64 << 10;
 /// Like [`LIST_BYTES_MAX`], for a request that had no effect. Any client can send such requests.
 const NO_EFFECT_LIST_BYTES_MAX: usize = 2048;
-/// Length in bytes to which every key is cut if the list is too long.
-const SHORT_KEY_BYTES: usize = 256;
+/// Bytes that each read adds to [`NO_EFFECT_LIST_BYTES_MAX`] in a write that changed nothing.
+const READ_BYTES: usize = 128;
+/// Lengths in bytes to which keys are cut in turn while the list is too long.
+const SHORT_KEY_BYTES: [usize; 5] = [256, 128, 64, 32, 16];
 /// Maximum number of peer URLs in a record.
 const URLS_MAX: usize = 8;
 
@@ -68,8 +70,38 @@ pub(super) struct KeyOp {
     pub op: &'static str,
     pub key: Vec<u8>,
     pub range_end: Vec<u8>,
-    /// In a transaction, the result of the top-level comparisons for which the operation runs.
-    branch: Option<bool>,
+    /// The branch and the position in it for each enclosing transaction, innermost first.
+    path: Vec<(bool, usize)>,
+    /// Whether this is a transaction's delete that found no key.
+    is_noop: bool,
+}
+
+impl KeyOp {
+    /// Records the operation's result in `txn`. Returns false if its branch did not run.
+    fn resolve(&mut self, mut txn: &pb::TxnResponse) -> bool {
+        for &(branch, position) in self.path.iter().rev() {
+            if branch != txn.succeeded {
+                return false;
+            }
+
+            match txn.responses.get(position).and_then(|op| op.response.as_ref()) {
+                Some(OpResponse::ResponseTxn(nested)) => txn = nested,
+                Some(OpResponse::ResponseDeleteRange(delete)) => self.is_noop = delete.deleted == 0,
+                _ => break,
+            }
+        }
+        true
+    }
+
+    /// Returns the order in which operations get space in a line that is too long.
+    fn rank(&self) -> u8 {
+        match self.op {
+            _ if self.is_noop => 3,
+            "compare" => 2,
+            "get" => 1,
+            _ => 0,
+        }
+    }
 }
 
 /// The contents of a line, apart from the time and the member's name.
@@ -144,7 +176,13 @@ impl Record {
         let copy = |bytes: &[u8]| bytes[..bytes.len().min(KEY_BYTES_MAX)].to_vec();
 
         self.is_truncated |= key.len().max(range_end.len()) > KEY_BYTES_MAX;
-        self.keys.push(KeyOp { op, key: copy(key), range_end: copy(range_end), branch: None });
+        self.keys.push(KeyOp {
+            op,
+            key: copy(key),
+            range_end: copy(range_end),
+            path: Vec::new(),
+            is_noop: false,
+        });
     }
 
     pub(super) fn add_lease(&mut self, id: i64) {
@@ -181,19 +219,18 @@ impl Record {
         }
 
         for (branch, ops) in [(true, &txn.success), (false, &txn.failure)] {
-            let start = self.keys.len();
-            for op in ops.iter().filter_map(|op| op.request.as_ref()) {
+            for (position, op) in ops.iter().filter_map(|op| op.request.as_ref()).enumerate() {
+                let start = self.keys.len();
                 match op {
                     Op::RequestRange(r) => self.add_key("get", &r.key, &r.range_end),
                     Op::RequestPut(r) => self.add_key("put", &r.key, &[]),
                     Op::RequestDeleteRange(r) => self.add_key("delete", &r.key, &r.range_end),
                     Op::RequestTxn(nested) => self.describe_txn(nested),
                 }
-            }
 
-            // The outermost transaction comes last, and overwrites the nested ones' branches.
-            for key in &mut self.keys[start..] {
-                key.branch = Some(branch);
+                for key in &mut self.keys[start..] {
+                    key.path.push((branch, position));
+                }
             }
         }
     }
@@ -279,7 +316,7 @@ impl Record {
             }
             Response::Txn(r) => {
                 self.changed = has_written(r);
-                self.keys.retain(|key| key.branch.is_none_or(|branch| branch == r.succeeded));
+                self.keys.retain_mut(|key| key.resolve(r));
                 self.add("succeeded", r.succeeded);
                 r.header
             }
@@ -325,23 +362,25 @@ impl Record {
 
     /// Appends the record to `out` as one line of JSON.
     pub fn encode(mut self, time: &str, member: &str, out: &mut Vec<u8>) {
-        let max_bytes =
-            if self.had_no_effect() { NO_EFFECT_LIST_BYTES_MAX } else { LIST_BYTES_MAX };
-        self.truncate_keys(max_bytes);
+        self.truncate_keys(self.max_list_bytes());
 
         let line = Line { time, member, record: &self };
         serde_json::to_writer(&mut *out, &line).expect("a line has only string keys");
         out.push(b'\n');
     }
 
-    /// Returns whether the request is known to have neither changed nor returned any key.
-    fn had_no_effect(&self) -> bool {
-        if self.outcome != Some(Ok(())) {
-            return self.is_denied() || self.id.is_none();
+    /// Returns the space for the keys, which is small if the request is known to have no effect.
+    fn max_list_bytes(&self) -> usize {
+        match self.outcome {
+            Some(Ok(())) if self.category == Category::Write && !self.changed => {
+                let reads = self.keys.iter().filter(|key| key.op == "get").count();
+                LIST_BYTES_MAX.min(NO_EFFECT_LIST_BYTES_MAX + reads * READ_BYTES)
+            }
+            None | Some(Err(_)) if self.is_denied() || self.id.is_none() => {
+                NO_EFFECT_LIST_BYTES_MAX
+            }
+            _ => LIST_BYTES_MAX,
         }
-
-        let has_read = self.keys.iter().any(|key| key.op == "get");
-        self.category == Category::Write && !self.changed && !has_read
     }
 
     /// Cuts the keys until their JSON has at most `max_bytes`.
@@ -351,25 +390,38 @@ impl Record {
         }
 
         self.is_truncated = true;
-        for op in &mut self.keys {
-            op.key.truncate(SHORT_KEY_BYTES);
-            op.range_end.truncate(SHORT_KEY_BYTES);
+        self.keys.sort_by_key(KeyOp::rank);
+
+        // Each rank gets the space that the earlier ones leave, so padding cannot hide a write.
+        let mut start = 0;
+        while let Some(rank) = self.keys.get(start).map(KeyOp::rank) {
+            let end = self.keys.partition_point(|key| key.rank() <= rank);
+            shorten_keys(&mut self.keys[..end], start, max_bytes);
+            start = end;
         }
 
-        // A client must not be able to hide a write behind comparisons and reads.
-        self.keys.sort_by_key(|key| match key.op {
-            "compare" => 2,
-            "get" => 1,
-            _ => 0,
-        });
         let count = count_fitting(&self.keys, max_bytes);
         self.keys.truncate(count);
     }
 }
 
+/// Shortens the keys from `start` on, until all `keys` fit in `max_bytes` or cannot be shorter.
+fn shorten_keys(keys: &mut [KeyOp], start: usize, max_bytes: usize) {
+    for len in SHORT_KEY_BYTES {
+        if count_fitting(keys, max_bytes) == keys.len() {
+            return;
+        }
+
+        for op in &mut keys[start..] {
+            op.key.truncate(len);
+            op.range_end.truncate(len);
+        }
+    }
+}
+
 /// Returns how many of the first `keys` fit in `max_bytes` of JSON.
 fn count_fitting(keys: &[KeyOp], max_bytes: usize) -> usize {
-    let mut json = Vec::with_capacity(SHORT_KEY_BYTES);
+    let mut json = Vec::with_capacity(SHORT_KEY_BYTES[0]);
 
     for (count, key) in keys.iter().enumerate() {
         serde_json::to_writer(&mut json, key).expect("an operation has only string keys");

@@ -147,3 +147,35 @@ fn write_that_may_take_effect_is_never_summarized() {
     record.id = Some(1);
     assert_eq!(Source::of(&record), None);
 }
+
+#[test]
+fn padding_with_deletes_does_not_hide_a_write() {
+    let response = |deleted| {
+        let delete = pb::DeleteRangeResponse { deleted, ..Default::default() };
+        pb::ResponseOp { response: Some(pb::response_op::Response::ResponseDeleteRange(delete)) }
+    };
+
+    for (deleted, position, key_len) in [(0, 0_usize, 1000), (1, 127, 128)] {
+        let mut success = vec![op(Op::RequestDeleteRange(delete(&[b'a'; 999], &[b'b'; 999]))); 127];
+        success.push(op(Op::RequestDeleteRange(delete(&[b't'; 1000], b""))));
+        let mut responses = vec![response(deleted); 127];
+        responses.push(response(1));
+
+        let mut record = record(Request::Txn(pb::TxnRequest { success, ..Default::default() }));
+        let txn = pb::TxnResponse { succeeded: true, responses, ..Default::default() };
+        record.set_response(&Response::Txn(txn));
+
+        assert_eq!(line(record)["keys"][position]["key"], "t".repeat(key_len));
+    }
+}
+
+#[test]
+fn read_does_not_lift_the_bound_of_a_write_that_changed_nothing() {
+    let mut failure = vec![op(Op::RequestDeleteRange(delete(&[b'a'; 4000], b""))); 127];
+    failure.push(op(Op::RequestRange(pb::RangeRequest::default())));
+
+    let mut record = record(Request::Txn(pb::TxnRequest { failure, ..Default::default() }));
+    record.set_response(&Response::Txn(pb::TxnResponse::default()));
+
+    assert!(line(record).to_string().len() < 3 << 10);
+}
