@@ -357,7 +357,21 @@ impl Record {
     /// A malformed or canceled request can end before its credentials are checked.
     pub(super) fn is_rejected(&self) -> bool {
         let has_failed = self.event == Event::Request && self.outcome != Some(Ok(()));
-        self.is_denied() || (has_failed && self.user.is_none() && self.id.is_none())
+        self.is_denied() || (has_failed && self.user.is_none() && !self.may_be_proposed())
+    }
+
+    /// Returns whether a failed request may be in the raft log. Membership changes and physical
+    /// compactions have no `id`, so their error decides.
+    fn may_be_proposed(&self) -> bool {
+        let is_undecided = matches!(
+            self.outcome,
+            Some(Err(Error::Timeout
+                | Error::TimeoutDueToLeaderFail
+                | Error::TimeoutDueToConnectionLost
+                | Error::LeaderChanged
+                | Error::Stopped))
+        );
+        self.id.is_some() || (self.category == Category::Administration && is_undecided)
     }
 
     /// Appends the record to `out` as one line of JSON.

@@ -179,3 +179,11 @@ fn read_does_not_lift_the_bound_of_a_write_that_changed_nothing() {
 
     assert!(line(record).to_string().len() < 3 << 10);
 }
+
+#[test]
+fn administration_that_timed_out_is_never_summarized() {
+    let mut record = record(Request::MemberRemove(pb::MemberRemoveRequest { id: 1 }));
+    record.set_result(Err(&api::Error::Timeout));
+
+    assert_eq!(Source::of(&record), None);
+}
