@@ -170,19 +170,19 @@ impl Auth {
         }
     }
 
-    /// Returns whether the role would keep a permission on the granted range that allows something
-    /// that the grant does not.
+    /// Returns whether the grant narrows a `readwrite` permission that would stay in force.
+    /// Repeating a permission that the role already has does not count as narrowing.
     ///
     /// As in Go etcd, applying a grant can replace only the first permission with its start key.
     pub fn keeps_access_despite(&self, grant: &AuthRoleGrantPermissionRequest) -> bool {
         let Some(role) = self.roles.get(&grant.name) else { return false };
         let Some(granted) = &grant.perm else { return false };
-        if granted.perm_type == authpb::permission::Type::Readwrite as i32 {
-            return false;
-        }
 
-        let mut kept = role.key_permission.iter().filter(|p| p.key == granted.key).skip(1);
-        kept.any(|p| p.range_end == granted.range_end && p.perm_type != granted.perm_type)
+        let keeps = |perm_type: i32| {
+            let mut kept = role.key_permission.iter().filter(|p| p.key == granted.key).skip(1);
+            kept.any(|p| p.range_end == granted.range_end && p.perm_type == perm_type)
+        };
+        keeps(authpb::permission::Type::Readwrite as i32) && !keeps(granted.perm_type)
     }
 
     fn has_role(&self, user: &str, role: &str) -> bool {

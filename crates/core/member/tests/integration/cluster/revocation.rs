@@ -103,7 +103,7 @@ fn grant_that_would_not_remove_access_is_refused() {
 
     // The first permission of a key can be reduced, and any can be repeated or extended.
     apply(&mut cluster, leader, [Type::Readwrite, Type::Read].map(|kind| grant(kind, "")));
-    let kinds = [Type::Read, Type::Read, Type::Readwrite];
+    let kinds = [Type::Write, Type::Readwrite, Type::Write, Type::Readwrite];
     apply(&mut cluster, leader, kinds.map(|kind| grant(kind, "/app0")));
 
     let reduced = cluster.call(leader, grant(Type::Read, "/app0"));
@@ -114,7 +114,7 @@ fn grant_that_would_not_remove_access_is_refused() {
         key: "/app/".into(),
         range_end: "/app0".into(),
     });
-    apply(&mut cluster, leader, [revoke, grant(Type::Read, "/app0")]);
+    apply(&mut cluster, leader, [revoke, grant(Type::Read, "/app0"), grant(Type::Write, "/app0")]);
 }
 
 #[test]
