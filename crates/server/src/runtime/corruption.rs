@@ -167,8 +167,8 @@ impl Checker {
         }
     }
 
-    /// Returns the other voters' hashes at the revision of `local`. A learner whose hash differs is
-    /// only logged.
+    /// Returns the peers' hashes at the revision of `local`, except those of replicas. A replica
+    /// whose hash differs is only logged.
     async fn fetch_all(&self, applied: &Applied, local: KvHash) -> PeerHashes {
         let peers = applied
             .members()
@@ -176,12 +176,18 @@ impl Checker {
             .filter(|m| MemberId(m.id) != self.member_id && !m.peer_ur_ls.is_empty());
 
         let mut responses = PeerHashes::new();
+        let mut replicas = Vec::new();
         for peer in peers {
             let response = self.fetch(&peer.peer_ur_ls, local.revision).await;
             responses.insert(MemberId(peer.id), response);
+
+            // A silent learner may be a replica, and must not make the check inconclusive.
+            if peer.is_learner && (response.is_none() || self.is_replica(&peer.peer_ur_ls).await) {
+                replicas.push(MemberId(peer.id));
+            }
         }
 
-        for id in exclude_learners(local, &applied.conf_state().learners, &mut responses) {
+        for id in exclude_learners(local, &replicas, &mut responses) {
             error!(
                 remote_peer_id = hex(id),
                 revision = local.revision.0,
@@ -190,6 +196,16 @@ impl Checker {
             );
         }
         responses
+    }
+
+    /// Returns whether the peer at `urls` reports that it runs with `--replica`.
+    async fn is_replica(&self, urls: &[String]) -> bool {
+        for url in Url::parse_list(urls.iter().map(String::as_str)).unwrap_or_default() {
+            if let Ok(Some(status)) = super::forward::status(&self.client, &url).await {
+                return status.into_running().is_some_and(|member| member.is_replica);
+            }
+        }
+        false
     }
 
     async fn fetch(&self, urls: &[String], revision: Revision) -> Option<PeerHash> {

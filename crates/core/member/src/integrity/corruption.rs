@@ -40,8 +40,8 @@ pub fn mismatched_peers(own: KvHash, peers: &BTreeMap<MemberId, PeerHash>) -> Ve
 
 /// Removes the `learners` from `peers`, and returns those whose hash differs from `own`.
 ///
-/// The cluster does not depend on a learner, so its hash must not raise an alarm, prevent a start
-/// or count toward a majority.
+/// The cluster does not depend on a replica, so its hash must not raise an alarm, prevent a start
+/// or count toward a majority. Other learners are about to vote, so their hashes must count.
 pub fn exclude_learners(
     own: KvHash,
     learners: &[MemberId],
@@ -87,7 +87,7 @@ pub fn find_corrupt_member(
     })
 }
 
-/// Compares the members' hashes of one compaction. `peers` has an entry for every other voter,
+/// Compares the members' hashes of one compaction. `peers` has an entry for every checked peer,
 /// which is `None` if that member did not respond.
 pub fn compare_compaction(
     own: MemberId,
