@@ -235,6 +235,10 @@ impl<T: Responder> Member<T> {
         self.admit_call(call);
         self.stall_behind_copies();
 
+        if self.proposals.responder(id).is_some_and(|responder| !responder.has_deadline()) {
+            self.proposals.mark_without_deadline(id);
+        }
+
         if self.audit.is_some()
             && let Some(responder) = self.proposals.client_mut(id)
         {

@@ -242,6 +242,7 @@ fn admit<M: MemberApi, B>(
         span,
         connection: conn.owner.id(),
         reads_ranges_in_parts: !gzip,
+        has_deadline: timeout.is_some(),
         ..fields.caller()
     };
 

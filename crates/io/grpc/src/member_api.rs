@@ -41,6 +41,8 @@ pub struct Caller {
     /// Whether the response to a large Range may leave a rest for [`MemberApi::range_rest`]. A
     /// compressed response cannot, because its length is known only at its end.
     pub reads_ranges_in_parts: bool,
+    /// Whether the call has a `grpc-timeout`.
+    pub has_deadline: bool,
 }
 
 impl Caller {

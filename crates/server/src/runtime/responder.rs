@@ -25,6 +25,8 @@ pub enum Responder {
         flow: Flow,
         /// See [`grpc::Caller::reads_ranges_in_parts`].
         reads_ranges_in_parts: bool,
+        /// See [`member::Responder::has_deadline`].
+        has_deadline: bool,
         /// See [`grpc::Caller::memory`].
         memory: Option<CallMemory>,
         tracker: Option<Box<Tracker>>,
@@ -64,6 +66,7 @@ impl Responder {
             started: Instant::now(),
             flow: Flow::default(),
             reads_ranges_in_parts: false,
+            has_deadline: true,
             memory: None,
             tracker: None,
         }
@@ -85,6 +88,7 @@ impl Responder {
             started: Instant::now(),
             flow,
             reads_ranges_in_parts: caller.reads_ranges_in_parts,
+            has_deadline: caller.has_deadline,
             memory: caller.memory.clone(),
             tracker: None,
         }
@@ -239,6 +243,10 @@ impl member::Responder for Responder {
         if let Responder::Unary { tracker: Some(tracker), .. } = self {
             tracker.on_proposed(request_id);
         }
+    }
+
+    fn has_deadline(&self) -> bool {
+        !matches!(self, Responder::Unary { has_deadline: false, .. })
     }
 
     fn is_forwarded(&self) -> bool {

@@ -1,7 +1,7 @@
 //! Admission control: the checks that a request must pass before it is proposed or served as a
 //! read.
 
-use super::proposals::{Held, Internal, Submitted, Waiter};
+use super::proposals::{Held, Internal, Waiter};
 use crate::call::{Body, Call, EncodedRequest};
 use crate::config::request_timeout_ms;
 use crate::consensus::apply::PreparedEntry;
@@ -492,8 +492,7 @@ impl<T> Member<T> {
 
         if self.raft.propose(data.clone()).is_ok() {
             let term = self.raft.basic_status().hard_state.term;
-            let was_leader = self.leader_term == Some(term);
-            self.proposals.on_submitted(id, Submitted { term, was_leader, data });
+            self.proposals.on_submitted(id, term, data);
         } else if let Some(waiter) = self.proposals.take(id) {
             self.fail_proposal(waiter, api::Error::Other("raft proposal dropped".into()));
         }

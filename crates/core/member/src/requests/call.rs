@@ -14,6 +14,11 @@ pub trait Responder {
     /// Returns whether the caller has stopped waiting.
     fn is_canceled(&self) -> bool;
 
+    /// Returns whether this member notices that the caller's time is up without hearing from it.
+    fn has_deadline(&self) -> bool {
+        true
+    }
+
     /// Returns whether the caller is a peer that forwarded the request.
     fn is_forwarded(&self) -> bool;
 

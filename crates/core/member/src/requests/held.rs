@@ -3,6 +3,7 @@
 use super::proposals::{Held, Waiter};
 use crate::Member;
 use crate::context::context;
+use api::MemberId;
 use api::raft::{Message, MessageType};
 
 impl<T> Member<T> {
@@ -43,13 +44,14 @@ impl<T> Member<T> {
 
     /// Queues again the proposals that were lost with an earlier leader.
     pub(crate) fn retry_lost_proposals(&mut self) {
-        for (id, lost) in self.proposals.take_lost(self.applied.term()) {
-            // A leader that lost its own entry was cut off, so it may have missed that the client
-            // gave up. A retry could overwrite what the client has since written elsewhere.
-            let may_be_abandoned = lost.was_leader && self.proposals.responder(id).is_some();
+        for (id, data) in self.proposals.take_lost(self.applied.term()) {
+            // A member that missed the election was cut off, and may also have missed that the
+            // client gave up. A retry could overwrite what the client has since written elsewhere.
+            let was_cut_off = self.raft.basic_status().hard_state.vote == MemberId::NONE;
+            let may_be_abandoned = was_cut_off && self.proposals.lacks_deadline(id);
             if !may_be_abandoned && !self.proposals.is_leader_decision(id) {
                 self.counters.proposals_retried += 1;
-                self.proposals.hold(Held::Local(id, lost.data));
+                self.proposals.hold(Held::Local(id, data));
                 continue;
             }
 

@@ -10,7 +10,8 @@
 //! A proposal that raft has accepted can be appended only in that term (see
 //! `raft::Config::fence_proposals`). If it is still pending once an entry of a later term has been
 //! applied, it was lost with the old leader and can never commit. It is then proposed again, where
-//! Go etcd lets it time out. A client's write that the old leader itself has lost fails instead.
+//! Go etcd lets it time out. A member that missed the election fails it instead, if its client has
+//! set no deadline.
 //!
 //! A leader's internal proposals (lease revocations, lease checkpoints, versions) are not held for
 //! its successor, because they are valid only in that leader's term. Internal proposals made while
@@ -79,24 +80,17 @@ pub enum Internal {
     Automatic(crate::Action),
 }
 
-/// A pending proposal that raft has accepted.
-#[derive(Debug)]
-pub struct Submitted {
-    pub term: Term,
-    /// Whether this member was the leader of `term`.
-    pub was_leader: bool,
-    pub data: Bytes,
-}
-
 /// Pending proposals by request ID. All have the same timeout, so their deadlines are ordered by
 /// insertion.
 #[derive(Debug)]
 pub struct Proposals<T> {
     by_id: BTreeMap<u64, Waiter<T>>,
     /// The term and entry of each pending proposal that raft has accepted.
-    submitted: BTreeMap<u64, Submitted>,
+    submitted: BTreeMap<u64, (Term, Bytes)>,
     /// Total size of the entries in `submitted`, in bytes.
     submitted_bytes: usize,
+    /// The pending proposals whose clients have set no deadline.
+    without_deadline: BTreeSet<u64>,
     /// The values and bytes that each pending proposal [copies](crate::Call::copying), and sums.
     copies: BTreeMap<u64, (usize, usize)>,
     copied_values: usize,
@@ -115,6 +109,7 @@ impl<T> Default for Proposals<T> {
             by_id: BTreeMap::new(),
             submitted: BTreeMap::new(),
             submitted_bytes: 0,
+            without_deadline: BTreeSet::new(),
             copies: BTreeMap::new(),
             copied_values: 0,
             copied_bytes: 0,
@@ -138,10 +133,20 @@ impl<T> Proposals<T> {
         self.deadlines.push_back((deadline_ms, id));
     }
 
-    /// Records that raft accepted proposal `id`.
-    pub fn on_submitted(&mut self, id: u64, proposal: Submitted) {
-        self.submitted_bytes += proposal.data.len();
-        self.submitted.insert(id, proposal);
+    /// Records that the client of the pending proposal `id` has set no deadline.
+    pub fn mark_without_deadline(&mut self, id: u64) {
+        self.without_deadline.insert(id);
+    }
+
+    /// Returns whether proposal `id` has a client that has set no deadline.
+    pub fn lacks_deadline(&self, id: u64) -> bool {
+        self.without_deadline.contains(&id)
+    }
+
+    /// Records that raft accepted proposal `id` in `term`.
+    pub fn on_submitted(&mut self, id: u64, term: Term, data: Bytes) {
+        self.submitted_bytes += data.len();
+        self.submitted.insert(id, (term, data));
     }
 
     /// Records that proposal `id`, if it is pending, copies `values` with an estimated `bytes`.
@@ -164,7 +169,7 @@ impl<T> Proposals<T> {
     /// been applied. The proposal stays pending, so that it can be submitted again.
     pub fn take_attempt(&mut self, id: u64) -> Option<(Principal, u64, Bytes)> {
         let (principal, auth_revision) = self.callers.remove(&id)?;
-        let Submitted { data, .. } = self.submitted.remove(&id)?;
+        let (_, data) = self.submitted.remove(&id)?;
 
         self.submitted_bytes -= data.len();
         Some((principal, auth_revision, data))
@@ -186,7 +191,8 @@ impl<T> Proposals<T> {
             self.copied_values -= values;
             self.copied_bytes -= bytes;
         }
-        if let Some(Submitted { data, .. }) = self.submitted.remove(&id) {
+        self.without_deadline.remove(&id);
+        if let Some((_, data)) = self.submitted.remove(&id) {
             self.submitted_bytes -= data.len();
         }
     }
@@ -205,16 +211,16 @@ impl<T> Proposals<T> {
 
     /// Returns the proposals that can never commit, given that an entry of `applied_term` is
     /// applied.
-    pub fn take_lost(&mut self, applied_term: Term) -> Vec<(u64, Submitted)> {
+    pub fn take_lost(&mut self, applied_term: Term) -> Vec<(u64, Bytes)> {
         if self.checked_term == applied_term {
             return Vec::new();
         }
         self.checked_term = applied_term;
 
-        let lost = self.submitted.extract_if(.., |_, proposal| proposal.term < applied_term);
-        let lost: Vec<(u64, Submitted)> = lost.collect();
+        let lost = self.submitted.extract_if(.., |_, (term, _)| *term < applied_term);
+        let lost: Vec<(u64, Bytes)> = lost.map(|(id, (_, data))| (id, data)).collect();
 
-        self.submitted_bytes -= lost.iter().map(|(_, lost)| lost.data.len()).sum::<usize>();
+        self.submitted_bytes -= lost.iter().map(|(_, data)| data.len()).sum::<usize>();
         lost
     }
 

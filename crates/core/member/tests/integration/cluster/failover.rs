@@ -55,3 +55,20 @@ fn leader_that_was_cut_off_does_not_overwrite_a_newer_write() {
     assert!(matches!(cluster.responses[&abandoned], Err(api::Error::TimeoutDueToLeaderFail)));
     assert_eq!(cluster.node(old).member.applied().revision(), Revision(2));
 }
+
+#[test]
+fn follower_that_was_cut_off_does_not_overwrite_a_newer_write() {
+    let mut cluster = Cluster::new(&[1, 2, 3, 4, 5]);
+    let old = cluster.leader();
+    let follower = old % 5 + 1;
+
+    cluster.isolated.extend([old, follower]);
+    let abandoned = cluster.submit(follower, put("k"));
+    let new = cluster.leader();
+    cluster.put(new, "k");
+
+    cluster.isolated.clear();
+    cluster.advance(500);
+    assert!(matches!(cluster.responses[&abandoned], Err(api::Error::TimeoutDueToLeaderFail)));
+    assert_eq!(cluster.node(follower).member.applied().revision(), Revision(2));
+}

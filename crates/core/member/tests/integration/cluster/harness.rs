@@ -35,6 +35,10 @@ impl member::Responder for Caller {
         self.canceled.borrow().contains(&self.request_id)
     }
 
+    fn has_deadline(&self) -> bool {
+        false
+    }
+
     fn is_forwarded(&self) -> bool {
         false
     }
